@@ -85,10 +85,10 @@ impl Address {
     /// # Errors
     /// As [`Address::of`].
     pub(crate) fn with_root(scheme: &'static Scheme, url: &Url) -> Result<Self, String> {
-        let mut place = url.clone();
-        place.set_path("");
+        let mut location = url.clone();
+        location.set_path("");
         let root = format!("{}/", url.path().trim_end_matches('/'));
-        Ok(Self { root: Some(root), ..Self::of(scheme, &place)? })
+        Ok(Self { root: Some(root), ..Self::of(scheme, &location)? })
     }
 
     /// Applies a URL parameter. Returns `None` if `key` is not an address setting.
@@ -240,12 +240,12 @@ mod tests {
     #[test]
     fn a_secret_in_a_url_is_refused_with_what_to_do() {
         for text in ["ipfs://user:hidden@h", "ipfs://hidden@h"] {
-            let said = address(text).unwrap_err();
-            assert!(said.contains("auth=file:") && !said.contains("hidden"), "{said}");
+            let message = address(text).unwrap_err();
+            assert!(message.contains("auth=file:") && !message.contains("hidden"), "{message}");
         }
         let mut plain = address("ipfs://h").unwrap();
-        let said = plain.set("auth", "bearer:hidden").unwrap().unwrap_err();
-        assert!(said.contains("auth=env:") && !said.contains("hidden"), "{said}");
+        let message = plain.set("auth", "bearer:hidden").unwrap().unwrap_err();
+        assert!(message.contains("auth=env:") && !message.contains("hidden"), "{message}");
         plain.set("auth", "file:/etc/kubo").unwrap().unwrap();
         assert!(plain.set("ca", "/etc/ca.pem").unwrap().unwrap_err().contains("ipfs+https"));
         let mut tls = address("ipfs+https://h").unwrap();

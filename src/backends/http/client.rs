@@ -258,21 +258,21 @@ pub(crate) fn secret_in_url_error(auth_help: &str) -> String {
 /// `deadline`.
 ///
 /// Uses a dedicated thread and runtime, because the caller may already be in a runtime. Connections
-/// made by `ask` close when the temporary runtime ends.
+/// made by `probe` close when the temporary runtime ends.
 ///
 /// # Errors
-/// `Unavailable` on timeout, as for a hung disk; otherwise the error from `ask`.
+/// `Unavailable` on timeout, as for a hung disk; otherwise the error from `probe`.
 pub(crate) fn block_on_open<T, Asking>(
-    place: &str,
+    location: &str,
     deadline: Duration,
-    ask: impl FnOnce() -> Asking + Send + 'static,
+    probe: impl FnOnce() -> Asking + Send + 'static,
 ) -> Result<T, BackendError>
 where
     T: Send + 'static,
     Asking: Future<Output = Result<T, BackendError>>,
 {
     let late = || {
-        let message = format!("{place}: timed out: check the server and the network");
+        let message = format!("{location}: timed out: check the server and the network");
         BackendError::new(ErrorKind::Unavailable, message)
     };
     let no_thread = |error: io::Error| {
@@ -281,10 +281,10 @@ where
             format!("cannot start a thread to open the backend: {error}"),
         )
     };
-    let work = move || Ok(Bridge::start(1)?.wait(deadline, ask()));
+    let work = move || Ok(Bridge::start(1)?.wait(deadline, probe()));
     // Allow an extra second so that the bridge's own timeout fires first.
-    let answer = within(deadline + Duration::from_secs(1), work).map_err(no_thread)?;
-    answer.ok_or_else(late)?.map_err(no_thread)?.map_err(|_| late())?
+    let response = within(deadline + Duration::from_secs(1), work).map_err(no_thread)?;
+    response.ok_or_else(late)?.map_err(no_thread)?.map_err(|_| late())?
 }
 
 #[cfg(test)]

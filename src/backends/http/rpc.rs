@@ -258,9 +258,9 @@ impl Answer {
                 Err(frame) => {
                     let trailers = frame.into_trailers().unwrap_or_default();
                     // IPFS Cluster sends an empty trailer value before the actual error.
-                    let mut said = trailers.get_all("x-stream-error").iter();
-                    if let Some(said) = said.find(|said| !said.is_empty()) {
-                        let text = String::from_utf8_lossy(said.as_bytes());
+                    let mut error_text = trailers.get_all("x-stream-error").iter();
+                    if let Some(error_text) = error_text.find(|error_text| !error_text.is_empty()) {
+                        let text = String::from_utf8_lossy(error_text.as_bytes());
                         return Err((self.words.message)(&self.at, &text));
                     }
                 }
@@ -271,12 +271,12 @@ impl Answer {
     /// Reads the whole body.
     ///
     /// # Errors
-    /// `Corrupt` if it exceeds `most` bytes.
-    pub async fn whole(mut self, most: usize) -> Result<Bytes, BackendError> {
+    /// `Corrupt` if it exceeds `max` bytes.
+    pub async fn whole(mut self, max: usize) -> Result<Bytes, BackendError> {
         let mut all = BytesMut::new();
         while let Some(piece) = self.piece().await? {
-            if all.len() + piece.len() > most {
-                let message = format!("{} sent a response of more than {most} bytes", self.at);
+            if all.len() + piece.len() > max {
+                let message = format!("{} sent a response of more than {max} bytes", self.at);
                 return Err(BackendError::new(ErrorKind::Corrupt, message));
             }
             all.extend_from_slice(&piece);
@@ -289,10 +289,10 @@ impl Answer {
         self.json_of(LINE_MAX).await
     }
 
-    /// Parses a body of at most `most` bytes as one JSON value.
-    pub async fn json_of<T: DeserializeOwned>(self, most: usize) -> Result<T, BackendError> {
+    /// Parses a body of at most `max` bytes as one JSON value.
+    pub async fn json_of<T: DeserializeOwned>(self, max: usize) -> Result<T, BackendError> {
         let (words, at) = (self.words, self.at.clone());
-        parse(words, &at, &self.whole(most).await?)
+        parse(words, &at, &self.whole(max).await?)
     }
 
     /// Parses the next non-blank line as JSON. Returns `None` at the end of the body.

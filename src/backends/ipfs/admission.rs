@@ -63,7 +63,7 @@ pub(crate) struct FreeSpace(AtomicU64);
 impl FreeSpace {
     /// Reserves `bytes`. Returns `false` if the estimate is too small.
     pub fn take(&self, bytes: u64) -> bool {
-        let take = |room: u64| room.checked_sub(bytes);
+        let take = |free_space: u64| free_space.checked_sub(bytes);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 

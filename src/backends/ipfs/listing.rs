@@ -159,50 +159,50 @@ impl Listings {
     /// Returns one page. The cursor is the holder of the previous page's last block.
     pub async fn page(
         &self,
-        place: &dyn Pinned,
+        store: &dyn Pinned,
         from: Option<&str>,
         limit: usize,
     ) -> Result<ListPage, BackendError> {
         let limit = limit.clamp(1, PAGE_MAX);
         let Some(text) = from else {
-            return self.read_page(place, place.pins().await?, None, limit).await;
+            return self.read_page(store, store.pins().await?, None, limit).await;
         };
         let not_one = || {
             let message = format!("`{}` is not a valid page cursor", text.escape_debug());
             BackendError::new(ErrorKind::Invalid, message)
         };
         let last = text.parse::<Cid>().map_err(|_| not_one())?;
-        place.holders().block_of(&last).ok_or_else(not_one)?;
+        store.holders().block_of(&last).ok_or_else(not_one)?;
         let kept = self.0.lock().take().filter(|listing| listing.last == last);
         if let Some(listing) = kept {
             // The stream may have been closed, for example by a Kubo restart.
-            match self.read_page(place, listing.pins, None, limit).await {
+            match self.read_page(store, listing.pins, None, limit).await {
                 Ok(page) => return Ok(page),
                 Err(error) => tracing::debug!(%error, "pin stream failed; restarting the listing"),
             }
         }
-        self.read_page(place, place.pins().await?, Some(&last), limit).await
+        self.read_page(store, store.pins().await?, Some(&last), limit).await
     }
 
     /// Reads one page from `pins`, first skipping up to and including `behind` if it is given.
     async fn read_page(
         &self,
-        place: &dyn Pinned,
+        store: &dyn Pinned,
         mut pins: Pins,
         behind: Option<&Cid>,
         limit: usize,
     ) -> Result<ListPage, BackendError> {
         let mut page = ListPage::default();
-        let wanted = behind.map(|id| place.order(id));
+        let wanted = behind.map(|id| store.order(id));
         let mut before = Vec::new();
-        while let Some((holder, id, len)) = pins.next(place.holders()).await? {
+        while let Some((holder, id, len)) = pins.next(store.holders()).await? {
             if let Some(wanted) = &wanted {
-                let key = place.order(&holder);
+                let key = store.order(&holder);
                 if before >= key {
                     let message = format!(
                         "the listing of {} was interrupted and cannot resume because its pins \
                          are unordered; restart the listing",
-                        place.at()
+                        store.at()
                     );
                     return Err(BackendError::new(ErrorKind::Other, message));
                 }

@@ -10,11 +10,11 @@ use crate::types::Cid;
 
 /// Returns the names that start with `prefix`, sorted, with their CIDs.
 pub(crate) async fn all(
-    place: &dyn NameStore,
+    store: &dyn NameStore,
     prefix: &str,
 ) -> Result<Vec<(String, Cid)>, BackendError> {
     let mut newest: BTreeMap<String, NamePin> = BTreeMap::new();
-    for pin in place.name_pins(prefix).await? {
+    for pin in store.name_pins(prefix).await? {
         match newest.get(&pin.name) {
             Some(known) if order(known) >= order(&pin) => {}
             _ => {
@@ -28,12 +28,12 @@ pub(crate) async fn all(
 /// Points `name` at `target`. The new pin is added before the old ones are removed; if a crash
 /// leaves both, the higher version number wins.
 pub(crate) async fn point(
-    place: &dyn NameStore,
+    store: &dyn NameStore,
     name: &str,
     target: &Cid,
 ) -> Result<(), BackendError> {
     check::name(name)?;
-    let mut there = pins_of(place, name).await?;
+    let mut there = pins_of(store, name).await?;
     there.sort_by_key(order);
     let newest = there.pop();
     let number = match &newest {
@@ -41,27 +41,27 @@ pub(crate) async fn point(
         Some(newest) => newest.number.saturating_add(1),
         None => 1,
     };
-    let holder = place.holders().of_name(name, number, target)?;
+    let holder = store.holders().of_name(name, number, target)?;
     let is_listed = newest.as_ref().is_some_and(|newest| newest.holder == holder);
-    place.pin_name(&place.holders().pin_name(name), &holder, is_listed).await?;
+    store.pin_name(&store.holders().pin_name(name), &holder, is_listed).await?;
     there.extend(newest.filter(|_| !is_listed));
     for old in &there {
-        place.unpin(&old.holder).await?;
+        store.unpin(&old.holder).await?;
     }
     Ok(())
 }
 
 /// Removes a name.
-pub(crate) async fn forget(place: &dyn NameStore, name: &str) -> Result<(), BackendError> {
+pub(crate) async fn forget(store: &dyn NameStore, name: &str) -> Result<(), BackendError> {
     check::name(name)?;
-    for pin in pins_of(place, name).await? {
-        place.unpin(&pin.holder).await?;
+    for pin in pins_of(store, name).await? {
+        store.unpin(&pin.holder).await?;
     }
     Ok(())
 }
 
-async fn pins_of(place: &dyn NameStore, name: &str) -> Result<Vec<NamePin>, BackendError> {
-    let mut pins = place.name_pins(name).await?;
+async fn pins_of(store: &dyn NameStore, name: &str) -> Result<Vec<NamePin>, BackendError> {
+    let mut pins = store.name_pins(name).await?;
     pins.retain(|pin| pin.name == name);
     Ok(pins)
 }

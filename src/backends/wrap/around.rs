@@ -119,11 +119,11 @@ impl<A: Around> Backend for Wrapped<A> {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
-        let most = range
+        let max = range
             .as_ref()
             .map_or(Block::MAX_LEN as u64, |range| range.end.saturating_sub(range.start));
         let attempt = || self.inner.get(cid, range.clone());
-        let got = self.around.around(Operation::Get, most, &attempt).await?;
+        let got = self.around.around(Operation::Get, max, &attempt).await?;
         Ok(self.around.received(got))
     }
 

@@ -30,8 +30,8 @@ impl Around for ReadOnly {
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
         if operation.writes() && self.is_closed() {
-            let message = "the backend is set to read-only; run `cairn backend read-only ID --off` to \
-                 allow writes";
+            let message = "the backend is set to read-only; run `cairn backend read-only ID --off` \
+                 to allow writes";
             return Err(BackendError::new(ErrorKind::ReadOnly, message));
         }
         attempt().await
@@ -53,27 +53,27 @@ mod tests {
     #[tokio::test]
     async fn what_is_set_read_only_is_read_and_neither_written_nor_deleted() {
         let (switch, inner) = (Arc::new(AtomicBool::new(false)), Arc::new(MemoryBackend::new("m")));
-        let place = Wrapped::new(inner, ReadOnly::new(Arc::clone(&switch)));
+        let backend = Wrapped::new(inner, ReadOnly::new(Arc::clone(&switch)));
         let block = Block::raw("kept".into());
-        place.put(&block).await.unwrap();
+        backend.put(&block).await.unwrap();
         switch.store(true, Ordering::Release);
-        assert!(place.capabilities().read_only);
-        place.probe().await.unwrap();
-        assert_eq!(place.get(&block.cid, None).await.unwrap(), block.data);
+        assert!(backend.capabilities().read_only);
+        backend.probe().await.unwrap();
+        assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
         let other = Block::raw("other".into());
         let refused = [
-            place.put(&other).await,
-            place.put_many(std::slice::from_ref(&other)).await,
-            place.delete(&block.cid).await,
-            place.delete_many(std::slice::from_ref(&block.cid)).await,
-            place.put_name("a", &block.cid).await,
-            place.delete_name("a").await,
+            backend.put(&other).await,
+            backend.put_many(std::slice::from_ref(&other)).await,
+            backend.delete(&block.cid).await,
+            backend.delete_many(std::slice::from_ref(&block.cid)).await,
+            backend.put_name("a", &block.cid).await,
+            backend.delete_name("a").await,
         ];
-        for answer in refused {
-            assert_eq!(answer.unwrap_err().kind, ErrorKind::ReadOnly);
+        for response in refused {
+            assert_eq!(response.unwrap_err().kind, ErrorKind::ReadOnly);
         }
         switch.store(false, Ordering::Release);
-        assert!(!place.capabilities().read_only);
-        place.delete(&block.cid).await.unwrap();
+        assert!(!backend.capabilities().read_only);
+        backend.delete(&block.cid).await.unwrap();
     }
 }

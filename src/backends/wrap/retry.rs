@@ -32,8 +32,8 @@ impl Retry {
         let bound = self.first.saturating_mul(1 << attempt.min(16)).min(self.longest);
         let jitter = bound.mul_f64(fastrand::f64());
         match error.retry_after_ms.map(Duration::from_millis) {
-            Some(asked) if asked > self.longest => None,
-            Some(asked) => Some(asked + jitter),
+            Some(requested) if requested > self.longest => None,
+            Some(requested) => Some(requested + jitter),
             None => Some(jitter),
         }
     }

@@ -75,17 +75,17 @@ mod tests {
     #[tokio::test]
     async fn requests_are_counted_by_block_and_bytes_as_they_are_read() {
         let (meter, inner) = (Arc::new(Meter::default()), Arc::new(MemoryBackend::new("m")));
-        let place = Wrapped::new(inner, Spending::new(Arc::clone(&meter)));
+        let backend = Wrapped::new(inner, Spending::new(Arc::clone(&meter)));
         let blocks = [Block::raw("one".into()), Block::raw("three".into())];
-        place.put_many(&blocks).await.unwrap();
+        backend.put_many(&blocks).await.unwrap();
         assert_eq!(meter.take(), (2, 0));
-        place.presence(&[blocks[0].cid, blocks[1].cid]).await.unwrap();
-        place.get(&blocks[1].cid, None).await.unwrap();
-        place.get(&blocks[0].cid, Some(1..3)).await.unwrap();
+        backend.presence(&[blocks[0].cid, blocks[1].cid]).await.unwrap();
+        backend.get(&blocks[1].cid, None).await.unwrap();
+        backend.get(&blocks[0].cid, Some(1..3)).await.unwrap();
         assert_eq!(meter.take(), (4, 7));
-        assert!(place.get(&Block::raw("none".into()).cid, None).await.is_err());
-        place.names("").await.unwrap();
-        place.delete(&blocks[0].cid).await.unwrap();
+        assert!(backend.get(&Block::raw("none".into()).cid, None).await.is_err());
+        backend.names("").await.unwrap();
+        backend.delete(&blocks[0].cid).await.unwrap();
         assert_eq!((meter.take(), meter.take()), ((3, 0), (0, 0)));
     }
 }

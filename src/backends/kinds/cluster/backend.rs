@@ -115,29 +115,29 @@ struct Discovery {
 }
 
 async fn handshake(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Discovery, BackendError> {
-    let answer = rpc.request(Method::GET, "id", &[], None).await?;
-    let told: Identity = answer.json().await?;
-    if !told.error.is_empty() {
-        return Err(super::error::of_message(rpc.at(), &told.error));
+    let response = rpc.request(Method::GET, "id", &[], None).await?;
+    let reported: Identity = response.json().await?;
+    if !reported.error.is_empty() {
+        return Err(super::error::of_message(rpc.at(), &reported.error));
     }
-    if is_too_old(&told.version, MIN_VERSION) {
+    if is_too_old(&reported.version, MIN_VERSION) {
         let message =
-            format!("{} is IPFS Cluster {}: 1.0 or newer is needed", rpc.at(), told.version);
+            format!("{} is IPFS Cluster {}: 1.0 or newer is needed", rpc.at(), reported.version);
         return Err(BackendError::new(ErrorKind::Unsupported, message));
     }
     let mut members = Vec::new();
     if is_one {
-        let mut answer = rpc.request(Method::GET, "peers", &[], None).await?;
-        while let Some(peer) = answer.line::<Identity>().await? {
+        let mut response = rpc.request(Method::GET, "peers", &[], None).await?;
+        while let Some(peer) = response.line::<Identity>().await? {
             members.push((peer.id, peer.ipfs.unwrap_or_default().id));
         }
     }
-    let asks = kubos.iter().map(|kubo| async move {
+    let requests = kubos.iter().map(|kubo| async move {
         let KuboIdentity { id } = kubo.ask("id", &[]).await?;
         Ok((id, flushes(kubo).await))
     });
-    let peers = told.cluster_peers.unwrap_or_default().len();
-    Ok(Discovery { id: told.id, peers, members, kubos: join_all(asks).await })
+    let peers = reported.cluster_peers.unwrap_or_default().len();
+    Ok(Discovery { id: reported.id, peers, members, kubos: join_all(requests).await })
 }
 
 /// Checks that the peer named by `peer=` is up and that its blocks can be read.
@@ -251,11 +251,16 @@ impl ClusterBackend {
 
     /// Returns whether stored blocks are expected to survive a crash. With `create`, fails if they
     /// are not.
-    fn is_durable(loses: bool, least: i64, at: &str, create: bool) -> Result<bool, BackendError> {
+    fn is_durable(
+        loses: bool,
+        min_copies: i64,
+        at: &str,
+        create: bool,
+    ) -> Result<bool, BackendError> {
         let why = if loses {
             "the flatfs of a Kubo node has `sync: false`, Kubo's default, so a power failure may \
              lose acknowledged writes: set it to true in Datastore.Spec and datastore_spec"
-        } else if least < 2 {
+        } else if min_copies < 2 {
             "the cluster does not flush its pinset, so a pin acknowledged by a single peer may \
              be lost with that peer: set replication_min=2 or more (with replication_max=-1 for \
              copies on all peers)"
@@ -317,9 +322,9 @@ impl NameStore for ClusterBackend {
 
     async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>, BackendError> {
         let filter = self.holders.pin_name(prefix);
-        let Pins(mut answer) = self.pins().await?;
+        let Pins(mut response) = self.pins().await?;
         let mut found = Vec::new();
-        while let Some(pin) = answer.line::<Pin>().await? {
+        while let Some(pin) = response.line::<Pin>().await? {
             found.extend(pin.as_name(&self.holders, &filter));
         }
         Ok(found)
@@ -334,8 +339,8 @@ impl NameStore for ClusterBackend {
         if !is_listed {
             let options = self.options_with(pin_name, &[]);
             let path = format!("pins/{holder}");
-            let answer = self.rpc.request(Method::POST, &path, &options, None).await?;
-            answer.whole(1 << 20).await?;
+            let response = self.rpc.request(Method::POST, &path, &options, None).await?;
+            response.whole(1 << 20).await?;
         }
         self.wait_until_pinned(std::slice::from_ref(holder)).await
     }

@@ -85,18 +85,18 @@ fn of_answer(
     body: &[u8],
 ) -> BackendError {
     if let Ok(Answer { message }) = serde_json::from_slice(body) {
-        let told = of_message(at, &message);
-        let is_told = match status.as_u16() {
+        let reported = of_message(at, &message);
+        let is_reported = match status.as_u16() {
             500 => true,
-            400 => told.kind != ErrorKind::Other,
-            404 => told.kind == ErrorKind::NotFound,
+            400 => reported.kind != ErrorKind::Other,
+            404 => reported.kind == ErrorKind::NotFound,
             _ => false,
         };
-        if is_told {
-            return told;
+        if is_reported {
+            return reported;
         }
         if status == StatusCode::BAD_REQUEST {
-            return BackendError::new(ErrorKind::Invalid, told.message);
+            return BackendError::new(ErrorKind::Invalid, reported.message);
         }
     }
     of_status(&HINTS, at, status, retry_after_ms)
@@ -126,8 +126,8 @@ mod tests {
             assert_eq!(error.kind, kind, "{text}");
             assert!(error.message.starts_with("h says: "), "{error}");
             let body = format!(r#"{{"code":500,"message":"{text}"}}"#);
-            let told = of_answer("h", StatusCode::INTERNAL_SERVER_ERROR, None, body.as_bytes());
-            assert_eq!(told.kind, kind, "{text}");
+            let reported = of_answer("h", StatusCode::INTERNAL_SERVER_ERROR, None, body.as_bytes());
+            assert_eq!(reported.kind, kind, "{text}");
         }
         assert!(is_not_pinned(&of_message("h", "pin is not part of the pinset")));
         let long = of_message("h", &"x\n".repeat(1000));
@@ -157,8 +157,8 @@ mod tests {
             let error = of_answer("h", status, Some(7000), br#"{"code":1,"message":"something"}"#);
             assert_eq!(error.kind, kind, "{status}");
             assert!(error.message.contains(hint), "{error}");
-            let asks = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
-            assert_eq!(error.retry_after_ms, asks.then_some(7000), "{status}");
+            let has_retry_after = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
+            assert_eq!(error.retry_after_ms, has_retry_after.then_some(7000), "{status}");
         }
         let gone = br#"{"code":404,"message":"pin is not part of the pinset"}"#;
         assert!(is_not_pinned(&of_answer("h", StatusCode::NOT_FOUND, None, gone)));

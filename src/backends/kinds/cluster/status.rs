@@ -95,12 +95,12 @@ fn state(status: &str) -> State {
 impl StatusLine {
     fn into_status(self) -> PinStatus {
         let len = self.metadata.and_then(|all| all.get(LENGTH)?.parse().ok());
-        let peers = self.peer_map.unwrap_or_default().into_iter().map(|(id, said)| Peer {
-            name: if said.peername.is_empty() { id.clone() } else { said.peername },
+        let peers = self.peer_map.unwrap_or_default().into_iter().map(|(id, error_text)| Peer {
+            name: if error_text.peername.is_empty() { id.clone() } else { error_text.peername },
             id,
-            kubo: said.ipfs_peer_id,
-            state: state(&said.status),
-            error: said.error,
+            kubo: error_text.ipfs_peer_id,
+            state: state(&error_text.status),
+            error: error_text.error,
         });
         PinStatus { len, peers: peers.collect() }
     }
@@ -149,10 +149,11 @@ impl PinStatus {
         let have = format!("{} of {needed} required peers", self.count(State::Pinned));
         let failed = self.peers.iter().find(|peer| peer.state == State::Failed);
         if let Some(peer) = failed {
-            let told = of_message(at, &peer.error);
+            let reported = of_message(at, &peer.error);
             // A peer's failure to fetch the block does not mean that the block is absent.
-            let kind = if told.kind == ErrorKind::NotFound { ErrorKind::Other } else { told.kind };
-            let message = format!("{} (peer {}; {have} have it)", told.message, peer.name);
+            let kind =
+                if reported.kind == ErrorKind::NotFound { ErrorKind::Other } else { reported.kind };
+            let message = format!("{} (peer {}; {have} have it)", reported.message, peer.name);
             return Some(BackendError::new(kind, message));
         }
         let message = format!(
@@ -171,9 +172,9 @@ impl ClusterBackend {
         &self,
         holders: &[Cid],
     ) -> Result<HashMap<Cid, PinStatus>, BackendError> {
-        let asks: Vec<_> =
+        let requests: Vec<_> =
             holders.chunks(CIDS_PER_REQUEST).map(|some| self.fetch_statuses(some)).collect();
-        let answers: Vec<_> = iter(asks).buffered(CONCURRENCY).try_collect().await?;
+        let answers: Vec<_> = iter(requests).buffered(CONCURRENCY).try_collect().await?;
         Ok(answers.into_iter().flatten().collect())
     }
 
@@ -188,9 +189,9 @@ impl ClusterBackend {
         let mut texts: Vec<String> = left.iter().map(Cid::to_string).collect();
         texts.sort_unstable();
         let cids = texts.join(",");
-        let mut answer = self.rpc.request(Method::GET, "pins", &[("cids", &cids)], None).await?;
+        let mut response = self.rpc.request(Method::GET, "pins", &[("cids", &cids)], None).await?;
         let mut all = Vec::with_capacity(left.len());
-        while let Some(line) = answer.line::<StatusLine>().await? {
+        while let Some(line) = response.line::<StatusLine>().await? {
             if let Ok(id) = line.cid.parse::<Cid>()
                 && left.remove(&id)
             {

@@ -49,7 +49,7 @@ where
 }
 
 /// Returns whether `error` means that a Kubo node is unreachable or timed out.
-fn is_away(error: &BackendError) -> bool {
+fn is_unreachable(error: &BackendError) -> bool {
     matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Timeout)
 }
 
@@ -91,12 +91,12 @@ impl ClusterBackend {
         let holders = self.holders_of(blocks.iter().map(|block| &block.cid))?;
         let seen = self.statuses(&holders).await?;
         let none = PinStatus::default();
-        let looks: Vec<_> = blocks
+        let probes: Vec<_> = blocks
             .iter()
             .zip(&holders)
             .map(|(block, holder)| self.needs_put(block, seen.get(holder).unwrap_or(&none)))
             .collect();
-        let due: Vec<Option<&Block>> = all(CONCURRENCY, looks).await?;
+        let due: Vec<Option<&Block>> = all(CONCURRENCY, probes).await?;
         Ok(due.into_iter().flatten().collect())
     }
 
@@ -111,7 +111,7 @@ impl ClusterBackend {
                 whole &= match node.rpc.length(&block.cid).await {
                     Ok(len) => len == Some(block.data.len() as u64),
                     Err(error) if error.kind == ErrorKind::Corrupt => false,
-                    Err(error) if is_away(&error) => true,
+                    Err(error) if is_unreachable(&error) => true,
                     Err(error) => return Err(error),
                 };
             }
@@ -123,7 +123,7 @@ impl ClusterBackend {
         // overwrites a block.
         for node in &self.nodes {
             match node.rpc.remove_if_corrupt(block).await {
-                Err(error) if !is_away(&error) => return Err(error),
+                Err(error) if !is_unreachable(&error) => return Err(error),
                 _ => {}
             }
         }
@@ -138,8 +138,8 @@ impl ClusterBackend {
         let options = self.options_with(self.holders.block_name(), &fixed);
         let body = form(&[holder], &[block])
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
-        let answer = self.rpc.request(Method::POST, "add", &options, Some(body)).await?;
-        let added: Option<Vec<Added>> = answer.json().await?;
+        let response = self.rpc.request(Method::POST, "add", &options, Some(body)).await?;
+        let added: Option<Vec<Added>> = response.json().await?;
         let ids = added.unwrap_or_default();
         if ids.iter().any(|added| added.cid.parse::<Cid>().is_ok_and(|id| id == holder)) {
             return Ok(holder);
@@ -228,12 +228,12 @@ impl ClusterBackend {
         let holders = self.holders_of(cids)?;
         let seen = self.statuses(&holders).await?;
         let none = PinStatus::default();
-        let looks: Vec<_> = cids
+        let probes: Vec<_> = cids
             .iter()
             .zip(&holders)
             .map(|(id, holder)| self.presence_of(id, seen.get(holder).unwrap_or(&none)))
             .collect();
-        all(CONCURRENCY, looks).await
+        all(CONCURRENCY, probes).await
     }
 
     /// Determines a block's presence. It is present if at least one peer reports it as pinned and
@@ -257,7 +257,7 @@ impl ClusterBackend {
                         unsure = true;
                     }
                     // The Kubo node is unreachable; trust the peer's report.
-                    Err(error) if is_away(&error) => {}
+                    Err(error) if is_unreachable(&error) => {}
                     Err(error) => return Err(error),
                 }
             }
@@ -273,7 +273,7 @@ impl ClusterBackend {
     async fn length_of(&self, holder: &Cid) -> Result<Option<u64>, BackendError> {
         let path = format!("allocations/{holder}");
         match self.rpc.request(Method::GET, &path, &[], None).await {
-            Ok(answer) => Ok(answer.json::<Pin>().await?.length()),
+            Ok(response) => Ok(response.json::<Pin>().await?.length()),
             Err(error) if is_not_pinned(&error) => Ok(None),
             Err(error) => Err(error),
         }
@@ -295,7 +295,7 @@ impl ClusterBackend {
     pub(super) async fn end(&self, holder: &Cid) -> Result<bool, BackendError> {
         let path = format!("pins/{holder}");
         match self.rpc.request(Method::DELETE, &path, &[], None).await {
-            Ok(answer) => answer.whole(1 << 20).await.map(|_| true),
+            Ok(response) => response.whole(1 << 20).await.map(|_| true),
             Err(error) if is_not_pinned(&error) => Ok(false),
             Err(error) => Err(error),
         }

@@ -77,7 +77,11 @@ fn fails<T>(
     call: impl AsyncFn(Arc<dyn Backend>) -> Result<T, BackendError>,
 ) -> BackendError {
     let canned =
-        Canned::new(move |asked| if asked.starts_with(path) { bytes.clone() } else { well(asked) });
+        Canned::new(
+            move |requested| {
+                if requested.starts_with(path) { bytes.clone() } else { well(requested) }
+            },
+        );
     wait(call(opened(&canned))).err().unwrap()
 }
 
@@ -104,9 +108,9 @@ fn an_answer_of_a_cluster_that_ends_late_in_an_error_or_too_soon_is_none() {
     assert_eq!(page.blocks, [(block().cid, 7)]);
 }
 
-/// Starts a mock cluster that reports the next entry of `looks` on each poll and then repeats the
-/// last.
-fn says(looks: Vec<Vec<&'static str>>, add: Vec<u8>) -> Canned {
+/// Starts a mock cluster that reports the next entry of `statuses` on each poll and then repeats
+/// the last.
+fn mock_server(statuses: Vec<Vec<&'static str>>, add: Vec<u8>) -> Canned {
     let at = AtomicUsize::new(0);
     Canned::new(move |path| {
         if path.starts_with("/add") {
@@ -116,8 +120,8 @@ fn says(looks: Vec<Vec<&'static str>>, add: Vec<u8>) -> Canned {
             return ok("{}");
         }
         if path.starts_with("/pins") {
-            let index = at.fetch_add(1, Ordering::Relaxed).min(looks.len() - 1);
-            return chunked(&pin(&looks[index]), END);
+            let index = at.fetch_add(1, Ordering::Relaxed).min(statuses.len() - 1);
+            return chunked(&pin(&statuses[index]), END);
         }
         well(path)
     })
@@ -127,7 +131,7 @@ fn says(looks: Vec<Vec<&'static str>>, add: Vec<u8>) -> Canned {
 fn a_put_counts_only_when_enough_peers_say_that_they_have_it() {
     let none = vec!["unpinned", "unpinned"];
     let (some, all) = (vec!["pinned", "pinning"], vec!["pinned", "pinned"]);
-    let slow = says(vec![none.clone(), some.clone(), some, all], added());
+    let slow = mock_server(vec![none.clone(), some.clone(), some, all], added());
     wait(opened(&slow).put(&block())).unwrap();
     let heads = slow.requests.lock().clone();
     assert_eq!(heads.iter().filter(|head| head.starts_with("GET /pins")).count(), 4, "{heads:?}");
@@ -140,10 +144,10 @@ fn a_put_counts_only_when_enough_peers_say_that_they_have_it() {
     assert!(kubo.clone().count() > 2 && kubo.clone().all(|head| head.contains("offline=true")));
     // A failed pin is retried once.
     let failed = vec!["pinned", "pin_error"];
-    let healed = says(vec![none.clone(), failed.clone(), vec!["pinned", "pinned"]], added());
+    let healed = mock_server(vec![none.clone(), failed.clone(), vec!["pinned", "pinned"]], added());
     wait(opened(&healed).put(&block())).unwrap();
     assert!(healed.requests.lock().iter().any(|head| head.contains("/recover")));
-    let full = says(vec![none.clone(), failed], added());
+    let full = mock_server(vec![none.clone(), failed], added());
     let error = wait(opened(&full).put(&block())).unwrap_err();
     assert_eq!(error.kind, ErrorKind::Full);
     assert!(error.message.contains("n1") && error.message.contains("ipfs gc"), "{error}");
@@ -160,17 +164,17 @@ fn a_put_counts_only_when_enough_peers_say_that_they_have_it() {
             ErrorKind::Unavailable,
         ),
     ] {
-        let canned = says(vec![none.clone()], add);
+        let canned = mock_server(vec![none.clone()], add);
         assert_eq!(wait(opened(&canned).put(&block())).unwrap_err().kind, kind);
     }
     let large = Block::raw(vec![1; 20_000].into());
-    let error = wait(opened(&says(vec![none], added())).put(&large)).unwrap_err();
+    let error = wait(opened(&mock_server(vec![none], added())).put(&large)).unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Full | ErrorKind::Other), "{error}");
 }
 
 #[test]
 fn presence_at_a_cluster_is_what_its_peers_and_their_kubos_say() {
-    let looks = |states: &[&'static str], stat: &'static str| {
+    let statuses = |states: &[&'static str], stat: &'static str| {
         let line = chunked(&pin(states), END);
         let canned = Canned::new(move |path| match path {
             _ if path.starts_with("/pins") => line.clone(),
@@ -180,15 +184,15 @@ fn presence_at_a_cluster_is_what_its_peers_and_their_kubos_say() {
         wait(opened(&canned).presence(&[block().cid])).unwrap()[0]
     };
     let (right, wrong) = (r#"{"Key":"x","Size":1}"#, r#"{"Key":"x","Size":2}"#);
-    assert_eq!(looks(&["pinned", "pinning"], right), Presence::Present(1));
+    assert_eq!(statuses(&["pinned", "pinning"], right), Presence::Present(1));
     // Only the first peer's Kubo node can be queried.
-    assert_eq!(looks(&["pinned", "pinning"], wrong), Presence::Absent);
-    assert_eq!(looks(&["pinned", "pinning"], ""), Presence::Absent);
-    assert_eq!(looks(&["pinned", "pinned"], ""), Presence::Present(1));
-    assert_eq!(looks(&["remote", "pinned"], ""), Presence::Present(1));
-    assert_eq!(looks(&["pin_error", "pinning"], right), Presence::Absent);
-    assert_eq!(looks(&["pin_error", "cluster_error"], right), Presence::Unknown);
-    assert_eq!(looks(&["unpinned", "unpinned"], right), Presence::Absent);
+    assert_eq!(statuses(&["pinned", "pinning"], wrong), Presence::Absent);
+    assert_eq!(statuses(&["pinned", "pinning"], ""), Presence::Absent);
+    assert_eq!(statuses(&["pinned", "pinned"], ""), Presence::Present(1));
+    assert_eq!(statuses(&["remote", "pinned"], ""), Presence::Present(1));
+    assert_eq!(statuses(&["pin_error", "pinning"], right), Presence::Absent);
+    assert_eq!(statuses(&["pin_error", "cluster_error"], right), Presence::Unknown);
+    assert_eq!(statuses(&["unpinned", "unpinned"], right), Presence::Absent);
 }
 
 #[test]

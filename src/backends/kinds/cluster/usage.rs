@@ -46,8 +46,9 @@ impl ClusterBackend {
     where
         T: DeserializeOwned + Default,
     {
-        let told: Option<T> = self.rpc.request(Method::GET, path, &[], None).await?.json().await?;
-        Ok(told.unwrap_or_default())
+        let reported: Option<T> =
+            self.rpc.request(Method::GET, path, &[], None).await?.json().await?;
+        Ok(reported.unwrap_or_default())
     }
 
     async fn metrics(&self, name: &str) -> Result<Vec<Metric>, BackendError> {
@@ -60,9 +61,9 @@ impl ClusterBackend {
     pub(super) async fn space(&self) -> Result<Usage, BackendError> {
         let metrics = self.metrics("freespace").await?;
         let free: Vec<u64> = metrics.iter().filter_map(|one| one.value.parse().ok()).collect();
-        let (_, most) = self.copies;
+        let (_, max) = self.copies;
         // -1 means every peer. 0 means the cluster's setting, which defaults to every peer.
-        let copies = usize::try_from(most).ok().filter(|n| *n > 0).unwrap_or(free.len());
+        let copies = usize::try_from(max).ok().filter(|n| *n > 0).unwrap_or(free.len());
         let copies = copies.min(free.len());
         let left = (!free.is_empty()).then(|| room(free, copies));
         self.room.found(left.unwrap_or(NO_LIMIT));
@@ -100,31 +101,31 @@ impl ClusterBackend {
     /// change.
     pub(super) async fn health(&self) -> Result<(), BackendError> {
         let alerts: Vec<Metric> = self.get_json("health/alerts").await?;
-        let mut told: Vec<String> =
+        let mut reported: Vec<String> =
             alerts.iter().map(|alert| format!("{} of {}", alert.name, alert.peer)).collect();
-        told.sort_unstable();
-        told.dedup();
+        reported.sort_unstable();
+        reported.dedup();
         let up = self.metrics("ping").await?.len();
         let changed = {
             let mut last = self.alerts.lock();
-            let changed = *last != told;
-            last.clone_from(&told);
+            let changed = *last != reported;
+            last.clone_from(&reported);
             changed
         };
-        if changed && !told.is_empty() {
+        if changed && !reported.is_empty() {
             tracing::warn!(
                 backend = self.rpc.at(),
-                alerts = told.join(", "),
+                alerts = reported.join(", "),
                 "the cluster reports peer alerts"
             );
         }
-        let (least, _) = self.copies;
-        if usize::try_from(least).is_ok_and(|least| up < least) {
+        let (min_copies, _) = self.copies;
+        if usize::try_from(min_copies).is_ok_and(|min_copies| up < min_copies) {
             let message = format!(
-                "{}: {up} of {least} required peers are up (missing: {}): start them, or lower \
-                 replication_min=",
+                "{}: {up} of {min_copies} required peers are up (missing: {}): start them, or \
+                 lower replication_min=",
                 self.rpc.at(),
-                told.join(", ")
+                reported.join(", ")
             );
             return Err(BackendError::new(ErrorKind::Unavailable, message));
         }

@@ -110,11 +110,11 @@ impl Files for Folder {
 
     async fn length(&self, path: &str) -> Result<Option<u64>, BackendError> {
         let path = path.to_owned();
-        let ask = move |root: &PathBuf| {
+        let probe = move |root: &PathBuf| {
             let found = std::fs::metadata(root.join(&path)).map(|found| found.len());
             absent_or(root, &path, found)
         };
-        run(&self.threads, &self.root, ask).await
+        run(&self.threads, &self.root, probe).await
     }
 
     async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {

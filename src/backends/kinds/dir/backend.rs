@@ -54,19 +54,20 @@ impl DirBackend {
             (false, true) => Some(MOUNTED_READ_ONLY),
             (false, false) => None,
         };
-        let place = Root::open(&path, create, read_only.is_none())?;
-        let (major, minor) = (rustix::fs::major(place.device), rustix::fs::minor(place.device));
+        let root_dir = Root::open(&path, create, read_only.is_none())?;
+        let (major, minor) =
+            (rustix::fs::major(root_dir.device), rustix::fs::minor(root_dir.device));
         let domain = options
             .domain
             .map_or_else(|| format!("device:{major}:{minor}"), |name| format!("domain:{name}"));
-        let blocks = Arc::new(Blocks::new(place, options.capacity));
+        let blocks = Arc::new(Blocks::new(root_dir, options.capacity));
         count_in_background(&blocks);
         Ok(Self { blocks, domain, read_only, threads: Arc::new(Semaphore::new(THREADS)) })
     }
 
     /// Returns the ID in the backend's marker. Two paths to the same backend yield the same ID.
     pub fn id(&self) -> Uuid {
-        self.blocks.place.id
+        self.blocks.root_dir.id
     }
 
     /// Returns how many non-block files listings have skipped in `blocks`.
@@ -100,7 +101,7 @@ fn count_in_background(blocks: &Arc<Blocks>) {
         let Some(blocks) = weak.upgrade() else { return };
         let counted = blocks.count(|| Arc::strong_count(&blocks) > 1);
         if let Err(errno) = &counted {
-            let path = blocks.place.path.display();
+            let path = blocks.root_dir.path.display();
             tracing::warn!(%path, %errno, "cannot count blocks; backend usage is unknown");
         }
         blocks.counter.end(counted.unwrap_or(false));
@@ -118,11 +119,11 @@ impl Backend for DirBackend {
     }
 
     fn location(&self) -> String {
-        self.blocks.place.path.display().to_string()
+        self.blocks.root_dir.path.display().to_string()
     }
 
     fn id(&self) -> Option<Uuid> {
-        Some(self.blocks.place.id)
+        Some(self.blocks.root_dir.id)
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -171,11 +172,11 @@ impl Backend for DirBackend {
         let cid = *cid;
         let writable = self.read_only.is_none();
         self.run(move |blocks| {
-            let place = || {
-                blocks.place.check()?;
-                blocks.place.try_disk(writable)
+            let root_dir = || {
+                blocks.root_dir.check()?;
+                blocks.root_dir.try_disk(writable)
             };
-            blocks.get(&cid, range).map_err(|error| super::errno::of_block(error, place))
+            blocks.get(&cid, range).map_err(|error| super::errno::of_block(error, root_dir))
         })
         .await
     }
@@ -204,8 +205,8 @@ impl Backend for DirBackend {
         self.refuse_writes()?;
         let (name, cid) = (name.to_owned(), *cid);
         self.run(move |blocks| {
-            blocks.place.check()?;
-            super::names::put(&blocks.place, &name, &cid)
+            blocks.root_dir.check()?;
+            super::names::put(&blocks.root_dir, &name, &cid)
         })
         .await
     }
@@ -213,8 +214,8 @@ impl Backend for DirBackend {
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
         let prefix = prefix.to_owned();
         self.run(move |blocks| {
-            let found = super::names::list(&blocks.place, &prefix)?;
-            blocks.place.check()?;
+            let found = super::names::list(&blocks.root_dir, &prefix)?;
+            blocks.root_dir.check()?;
             Ok(found)
         })
         .await
@@ -224,17 +225,17 @@ impl Backend for DirBackend {
         self.refuse_writes()?;
         let name = name.to_owned();
         self.run(move |blocks| {
-            blocks.place.check()?;
-            super::names::delete(&blocks.place, &name)
+            blocks.root_dir.check()?;
+            super::names::delete(&blocks.root_dir, &name)
         })
         .await
     }
 
     async fn usage(&self) -> Result<Usage, BackendError> {
         self.run(|blocks| {
-            blocks.place.check()?;
-            let Room { capacity: size, available: free } = Room::under(&blocks.place.blocks)
-                .map_err(|errno| blocks.place.fail("query the free space of", errno))?;
+            blocks.root_dir.check()?;
+            let Room { capacity: size, available: free } = Room::under(&blocks.root_dir.blocks)
+                .map_err(|errno| blocks.root_dir.fail("query the free space of", errno))?;
             let used = blocks.used(blocks.counter.known());
             let left = |limit: u64| used.map(|used| limit.saturating_sub(used).min(free));
             Ok(Usage {
@@ -250,15 +251,15 @@ impl Backend for DirBackend {
         let writable = self.read_only.is_none();
         let was_mounted_so = self.read_only == Some(MOUNTED_READ_ONLY);
         self.run(move |blocks| {
-            blocks.place.check()?;
-            if was_mounted_so && !is_mounted_read_only(&blocks.place.path) {
+            blocks.root_dir.check()?;
+            if was_mounted_so && !is_mounted_read_only(&blocks.root_dir.path) {
                 let message = format!(
                     "{} is writable again and must be reopened",
-                    blocks.place.path.display()
+                    blocks.root_dir.path.display()
                 );
                 return Err(BackendError::new(ErrorKind::Unavailable, message));
             }
-            blocks.place.try_disk(writable)
+            blocks.root_dir.try_disk(writable)
         })
         .await
     }

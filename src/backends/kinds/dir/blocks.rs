@@ -44,7 +44,7 @@ enum Bulk {
 
 /// The block files of a backend, stored as `blocks/<shard>/<cid>`.
 pub(super) struct Blocks {
-    pub place: Root,
+    pub root_dir: Root,
     pub counter: Counter,
     pub capacity: Option<u64>,
     /// Total size of the packs in bytes. Counts toward the used space.
@@ -67,9 +67,9 @@ struct ShardState {
 }
 
 impl Blocks {
-    pub(super) fn new(place: Root, capacity: Option<u64>) -> Self {
+    pub(super) fn new(root_dir: Root, capacity: Option<u64>) -> Self {
         Self {
-            place,
+            root_dir,
             counter: Counter::default(),
             capacity,
             packed: AtomicU64::new(0),
@@ -84,7 +84,7 @@ impl Blocks {
     }
 
     fn open_shard(&self, shard: &str) -> Result<Option<OwnedFd>, Errno> {
-        match open_dir(&self.place.blocks, shard) {
+        match open_dir(&self.root_dir.blocks, shard) {
             Ok(dir) => Ok(Some(dir)),
             Err(Errno::NOENT) => Ok(None),
             Err(errno) => Err(errno),
@@ -100,22 +100,22 @@ impl Blocks {
         };
         for shard in &fresh {
             // Sync even if the shard already exists: another process may have just created it.
-            self.counter.create(shard, || make_dir(&self.place.blocks, shard))?;
+            self.counter.create(shard, || make_dir(&self.root_dir.blocks, shard))?;
         }
         if !fresh.is_empty() {
-            self.place.sync.dir(&self.place.blocks)?;
+            self.root_dir.sync.dir(&self.root_dir.blocks)?;
             let mut known = self.shards.lock();
             for shard in fresh {
                 known.entry(shard.clone()).or_default();
             }
         }
         let open = |shard: &String| {
-            let dir = match open_dir(&self.place.blocks, shard) {
+            let dir = match open_dir(&self.root_dir.blocks, shard) {
                 // The empty shard directory was removed externally.
                 Err(Errno::NOENT) => {
-                    make_dir(&self.place.blocks, shard)?;
-                    self.place.sync.dir(&self.place.blocks)?;
-                    open_dir(&self.place.blocks, shard)
+                    make_dir(&self.root_dir.blocks, shard)?;
+                    self.root_dir.sync.dir(&self.root_dir.blocks)?;
+                    open_dir(&self.root_dir.blocks, shard)
                 }
                 other => other,
             };
@@ -135,7 +135,7 @@ impl Blocks {
             }
         }
         let fds: Vec<_> = due.iter().map(|(_, dir, _)| *dir).collect();
-        let synced = self.place.sync.dirs(&fds);
+        let synced = self.root_dir.sync.dirs(&fds);
         let mut shards = self.shards.lock();
         for (shard, _, renames) in due {
             let state = shards.entry(shard.to_owned()).or_default();
@@ -171,7 +171,7 @@ impl Blocks {
     /// may persist in any order.
     pub(super) fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
         blocks.iter().try_for_each(check::block)?;
-        self.place.check()?;
+        self.root_dir.check()?;
         let mut rest = blocks;
         while !rest.is_empty() {
             let mut bytes = 0;
@@ -195,7 +195,7 @@ impl Blocks {
         rows: &[(Cid, u64)],
         read: &dyn Fn((Cid, u64)) -> Result<Bytes, BackendError>,
     ) -> Result<(), BackendError> {
-        self.place.check()?;
+        self.root_dir.check()?;
         for rows in rows.chunks(descriptor_share(32, CHUNK_LEAVES)) {
             let checked = |at: usize| {
                 let block = Block { cid: rows[at].0, data: read(rows[at])? };
@@ -214,7 +214,7 @@ impl Blocks {
         read: &dyn Fn(usize) -> Result<Bytes, BackendError>,
         bulk: Bulk,
     ) -> Result<(), BackendError> {
-        let fail = |errno| self.place.fail("write a block in", errno);
+        let fail = |errno| self.root_dir.fail("write a block in", errno);
         let names: Vec<(String, String)> =
             rows.iter().map(|(id, _)| id.to_string()).map(|name| (shard_of(&name), name)).collect();
         let shards = names.iter().map(|(shard, _)| shard.clone()).collect();
@@ -230,7 +230,7 @@ impl Blocks {
             } else {
                 bytes += len;
                 self.refuse_beyond_capacity(bytes)?;
-                let file = self.place.write_temporary(&read(at)?)?;
+                let file = self.root_dir.write_temporary(&read(at)?)?;
                 if bulk == Bulk::Yes {
                     file.write_back();
                 }
@@ -239,7 +239,7 @@ impl Blocks {
         }
         let written: Vec<_> = files.iter().flatten().map(Temporary::as_fd).collect();
         failpoint::reach("backend.put.written");
-        self.place.sync.files(&written).map_err(fail)?;
+        self.root_dir.sync.files(&written).map_err(fail)?;
         failpoint::reach("backend.put.synced");
         let mut unsynced = BTreeMap::new();
         for ((&(id, len), (shard, name)), file) in rows.iter().zip(&names).zip(files) {
@@ -261,7 +261,7 @@ impl Blocks {
 
     fn sync_all(&self, unsynced: &mut BTreeMap<&str, &OwnedFd>) -> Result<(), BackendError> {
         let dirs: Vec<_> = std::mem::take(unsynced).into_iter().collect();
-        self.sync_shards(&dirs).map_err(|errno| self.place.fail("sync", errno))
+        self.sync_shards(&dirs).map_err(|errno| self.root_dir.fail("sync", errno))
     }
 
     /// Renames a temporary file to its final name, and updates the byte count and the shard state.
@@ -298,7 +298,7 @@ impl Blocks {
         let Some(used) = self.used(self.counter.wait()) else {
             let message = format!(
                 "cannot enforce the capacity of {}: its blocks could not be counted; see the log",
-                self.place.path.display()
+                self.root_dir.path.display()
             );
             return Err(BackendError::new(ErrorKind::Unavailable, message));
         };
@@ -307,30 +307,30 @@ impl Blocks {
         }
         let message = format!(
             "{} holds {used} of the {capacity} bytes that its setting `capacity` allows",
-            self.place.path.display()
+            self.root_dir.path.display()
         );
         Err(BackendError::new(ErrorKind::Full, message))
     }
 
     /// Reads a block, or the given byte range of it.
     pub(crate) fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
-        let fail = |errno| self.place.fail(&format!("read block {cid} in"), errno);
+        let fail = |errno| self.root_dir.fail(&format!("read block {cid} in"), errno);
         let name = cid.to_string();
         let path = format!("{}/{name}", shard_of(&name));
         // Use `O_NONBLOCK` in case the path is a FIFO.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-        let file = match rustix::fs::openat(&self.place.blocks, &path, flags, Mode::empty()) {
+        let file = match rustix::fs::openat(&self.root_dir.blocks, &path, flags, Mode::empty()) {
             Err(Errno::NOENT) => {
                 // Report the block as missing only if the backend itself is still available.
-                self.place.check()?;
-                let message = format!("{} has no block {cid}", self.place.path.display());
+                self.root_dir.check()?;
+                let message = format!("{} has no block {cid}", self.root_dir.path.display());
                 return Err(BackendError::new(ErrorKind::NotFound, message));
             }
             other => File::from(other.map_err(fail)?),
         };
         let meta = file.metadata().map_err(|error| fail(errno_of(&error)))?;
         let corrupt = |what: &str| {
-            let message = format!("block {cid} in {} {what}", self.place.path.display());
+            let message = format!("block {cid} in {} {what}", self.root_dir.path.display());
             BackendError::new(ErrorKind::Corrupt, message)
         };
         if !meta.is_file() || meta.len() > Block::MAX_LEN as u64 {
@@ -357,7 +357,7 @@ impl Blocks {
         });
         let found: Vec<Presence> = found.collect();
         // Check after the lookups: their results are valid only if the backend is still available.
-        self.place.check()?;
+        self.root_dir.check()?;
         Ok(found)
     }
 
@@ -372,11 +372,11 @@ impl Blocks {
 
     /// Deletes blocks and syncs their directories.
     pub(super) fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
-        self.place.check()?;
+        self.root_dir.check()?;
         for chunk in cids.chunks(descriptor_share(32, CHUNK_FILES)) {
             let mut dirs = BTreeMap::new();
             for cid in chunk {
-                let fail = |errno| self.place.fail(&format!("remove block {cid} from"), errno);
+                let fail = |errno| self.root_dir.fail(&format!("remove block {cid} from"), errno);
                 let name = cid.to_string();
                 let shard = shard_of(&name);
                 let Some(dir) = self.open_shard(&shard).map_err(fail)? else { continue };
@@ -393,8 +393,8 @@ impl Blocks {
                 dirs.insert(shard, dir);
             }
             let dirs: Vec<_> = dirs.values().map(AsFd::as_fd).collect();
-            let synced = self.place.sync.dirs(&dirs);
-            synced.map_err(|errno| self.place.fail("sync", errno))?;
+            let synced = self.root_dir.sync.dirs(&dirs);
+            synced.map_err(|errno| self.root_dir.fail("sync", errno))?;
         }
         Ok(())
     }
@@ -402,7 +402,7 @@ impl Blocks {
     /// Returns one page of blocks, ordered by shard and then by CID string. The cursor is the last
     /// CID of the previous page.
     pub(super) fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
-        let fail = |errno| self.place.fail("list the blocks of", errno);
+        let fail = |errno| self.root_dir.fail("list the blocks of", errno);
         let limit = limit.clamp(1, PAGE_MAX);
         if let Some(text) = from.filter(|text| text.parse::<Cid>().is_err()) {
             let message = format!("`{}` is not a valid page cursor", text.escape_debug());
@@ -436,12 +436,12 @@ impl Blocks {
                 }
                 if page.blocks.len() == limit {
                     page.next = Some(name);
-                    self.place.check()?;
+                    self.root_dir.check()?;
                     return Ok(page);
                 }
             }
         }
-        self.place.check()?;
+        self.root_dir.check()?;
         Ok(page)
     }
 
@@ -465,7 +465,7 @@ impl Blocks {
     }
 
     fn shard_names(&self) -> Result<Vec<String>, Errno> {
-        let mut names = entries(&self.place.blocks)?;
+        let mut names = entries(&self.root_dir.blocks)?;
         names.retain(|name| name.len() <= 2 && name.bytes().all(|b| b.is_ascii_alphanumeric()));
         Ok(names)
     }

@@ -52,17 +52,17 @@ pub(super) fn errno_of(error: &std::io::Error) -> Errno {
 /// Classifies a failed block read as either a corrupt replica or a failed backend.
 ///
 /// A bad sector yields `EIO`; ext4 and XFS report damaged metadata as `EBADMSG` or `EUCLEAN`. For
-/// these errors, `place` probes the backend with a small write or read. If the disk responds, the
+/// these errors, `probe` probes the backend with a small write or read. If the disk responds, the
 /// replica is `Corrupt`; otherwise the probe's error is returned.
 pub(super) fn of_block(
     error: BackendError,
-    place: impl FnOnce() -> Result<(), BackendError>,
+    probe: impl FnOnce() -> Result<(), BackendError>,
 ) -> BackendError {
     let errno = error.source.as_ref().and_then(|source| source.downcast_ref::<Errno>());
     if !matches!(errno, Some(&(Errno::IO | Errno::BADMSG | Errno::UCLEAN))) {
         return error;
     }
-    match place() {
+    match probe() {
         // A backend that only rejects writes is still readable, so it does not count as failed.
         Err(dead)
             if !matches!(dead.kind, ErrorKind::Full | ErrorKind::ReadOnly | ErrorKind::Denied) =>

@@ -20,47 +20,47 @@ const DEPTH_MAX: usize = 100;
 
 /// Points `name` at `cid` by writing the CID and a newline to `names/NAME`. A name cannot be the
 /// parent directory of another name (`a` and `a/b`).
-pub(super) fn put(place: &Root, name: &str, cid: &Cid) -> Result<(), BackendError> {
+pub(super) fn put(root_dir: &Root, name: &str, cid: &Cid) -> Result<(), BackendError> {
     check::name(name)?;
-    let fail = |errno| place.fail(&format!("write the name `{name}` in"), errno);
-    let file = place.write_temporary(format!("{cid}\n").as_bytes())?;
-    place.sync.files(&[file.as_fd()]).map_err(fail)?;
+    let fail = |errno| root_dir.fail(&format!("write the name `{name}` in"), errno);
+    let file = root_dir.write_temporary(format!("{cid}\n").as_bytes())?;
+    root_dir.sync.files(&[file.as_fd()]).map_err(fail)?;
     failpoint::reach("backend.name.written");
-    let mut dir = place
+    let mut dir = root_dir
         .names
         .as_fd()
         .try_clone_to_owned()
-        .map_err(|e| place.fail("open the folder `names` of", super::errno::errno_of(&e)))?;
+        .map_err(|e| root_dir.fail("open the folder `names` of", super::errno::errno_of(&e)))?;
     let (parents, leaf) =
         name.rsplit_once('/').map_or(("", name), |(parents, leaf)| (parents, leaf));
     for part in parents.split('/').filter(|part| !part.is_empty()) {
         make_dir(&dir, part).map_err(fail)?;
         // Sync even if the directory already exists: its creator may not have synced it yet.
-        place.sync.dir(&dir).map_err(fail)?;
+        root_dir.sync.dir(&dir).map_err(fail)?;
         dir = open_dir(&dir, part).map_err(fail)?;
     }
     file.move_to(dir.as_fd(), leaf).map_err(fail)?;
     failpoint::reach("backend.name.shown");
-    place.sync.dir(&dir).map_err(fail)
+    root_dir.sync.dir(&dir).map_err(fail)
 }
 
 /// Returns the names that start with `prefix`, sorted.
-pub(super) fn list(place: &Root, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+pub(super) fn list(root_dir: &Root, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
     let mut found = Vec::new();
-    walk(place, "", prefix, 0, &mut found)?;
+    walk(root_dir, "", prefix, 0, &mut found)?;
     found.sort();
     Ok(found)
 }
 
 fn walk(
-    place: &Root,
+    root_dir: &Root,
     folder: &str,
     prefix: &str,
     depth: usize,
     found: &mut Vec<(String, Cid)>,
 ) -> Result<(), BackendError> {
-    let fail = |errno| place.fail("list the names of", errno);
-    let dir = match open_dir(&place.names, if folder.is_empty() { "." } else { folder }) {
+    let fail = |errno| root_dir.fail("list the names of", errno);
+    let dir = match open_dir(&root_dir.names, if folder.is_empty() { "." } else { folder }) {
         // The directory was removed during the walk.
         Err(Errno::NOENT) if depth > 0 => return Ok(()),
         other => other.map_err(fail)?,
@@ -75,17 +75,17 @@ fn walk(
             tracing::debug!(name, "ignoring a file in `names` that is not a valid name");
             continue;
         }
-        let stat = match rustix::fs::statat(&place.names, &name, AtFlags::empty()) {
+        let stat = match rustix::fs::statat(&root_dir.names, &name, AtFlags::empty()) {
             // The entry was removed during the walk, or is a broken symbolic link.
             Err(Errno::NOENT | Errno::LOOP) => continue,
             other => other.map_err(fail)?,
         };
         match rustix::fs::FileType::from_raw_mode(stat.st_mode) {
             rustix::fs::FileType::Directory if depth < DEPTH_MAX => {
-                walk(place, &name, prefix, depth + 1, found)?;
+                walk(root_dir, &name, prefix, depth + 1, found)?;
             }
             rustix::fs::FileType::RegularFile if name.starts_with(prefix) => {
-                found.extend(read(place, &name)?.map(|cid| (name, cid)));
+                found.extend(read(root_dir, &name)?.map(|cid| (name, cid)));
             }
             _ => {}
         }
@@ -93,30 +93,32 @@ fn walk(
     Ok(())
 }
 
-fn read(place: &Root, name: &str) -> Result<Option<Cid>, BackendError> {
+fn read(root_dir: &Root, name: &str) -> Result<Option<Cid>, BackendError> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
-    let fd = match rustix::fs::openat(&place.names, name, flags, Mode::empty()) {
+    let fd = match rustix::fs::openat(&root_dir.names, name, flags, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(None),
-        other => other.map_err(|errno| place.fail(&format!("read the name `{name}` of"), errno))?,
+        other => {
+            other.map_err(|errno| root_dir.fail(&format!("read the name `{name}` of"), errno))?
+        }
     };
     let mut text = Vec::new();
     File::from(fd).take(FILE_MAX).read_to_end(&mut text).map_err(|error| {
-        place.fail(&format!("read the name `{name}` of"), super::errno::errno_of(&error))
+        root_dir.fail(&format!("read the name `{name}` of"), super::errno::errno_of(&error))
     })?;
     Ok(Some(check::name_value(&text)))
 }
 
 /// Deletes a name, leaving its parent directories in place.
-pub(super) fn delete(place: &Root, name: &str) -> Result<(), BackendError> {
+pub(super) fn delete(root_dir: &Root, name: &str) -> Result<(), BackendError> {
     check::name(name)?;
-    let fail = |errno| place.fail(&format!("remove the name `{name}` of"), errno);
+    let fail = |errno| root_dir.fail(&format!("remove the name `{name}` of"), errno);
     let (parents, leaf) = name.rsplit_once('/').unwrap_or((".", name));
-    let dir = match open_dir(&place.names, parents) {
+    let dir = match open_dir(&root_dir.names, parents) {
         Err(Errno::NOENT | Errno::NOTDIR) => return Ok(()),
         other => other.map_err(fail)?,
     };
     match rustix::fs::unlinkat(&dir, leaf, AtFlags::empty()) {
-        Ok(()) | Err(Errno::NOENT) => place.sync.dir(&dir).map_err(fail),
+        Ok(()) | Err(Errno::NOENT) => root_dir.sync.dir(&dir).map_err(fail),
         Err(errno) => Err(fail(errno)),
     }
 }

@@ -47,16 +47,16 @@ struct Folder {
 impl DirBackend {
     /// Opens the pack store, creating its directory if the backend is writable.
     pub(crate) fn packs(&self) -> Result<Packs, BackendError> {
-        let place = &self.blocks.place;
-        let fail = |errno| place.fail("open the folder `packs` of", errno);
+        let root_dir = &self.blocks.root_dir;
+        let fail = |errno| root_dir.fail("open the folder `packs` of", errno);
         let writable = self.read_only.is_none();
-        let root = open_dir(rustix::fs::CWD, &place.path.to_string_lossy());
+        let root = open_dir(rustix::fs::CWD, &root_dir.path.to_string_lossy());
         let root = root.map_err(fail)?;
-        place.check()?;
+        root_dir.check()?;
         let dir = match open_dir(&root, FOLDER) {
             Err(Errno::NOENT) if writable => {
                 make_dir(&root, FOLDER).map_err(fail)?;
-                place.sync.dir(&root).map_err(fail)?;
+                root_dir.sync.dir(&root).map_err(fail)?;
                 open_dir(&root, FOLDER)
             }
             other => other,
@@ -65,7 +65,7 @@ impl DirBackend {
         if writable {
             // A crash may have left entries that are visible but not durable. Sync before trusting
             // them.
-            place.sync.dir(&dir).map_err(fail)?;
+            root_dir.sync.dir(&dir).map_err(fail)?;
         }
         let identity = identity(&rustix::fs::fstat(&dir).map_err(fail)?);
         let blocks = Arc::clone(&self.blocks);
@@ -75,21 +75,21 @@ impl DirBackend {
 
     /// Returns whether the `packs` directory exists, even if it is empty.
     pub(crate) fn has_packs(&self) -> bool {
-        self.blocks.place.path.join(FOLDER).is_dir()
+        self.blocks.root_dir.path.join(FOLDER).is_dir()
     }
 }
 
 impl Folder {
     fn fail(&self, action: &str, errno: Errno) -> BackendError {
-        self.blocks.place.fail(action, errno)
+        self.blocks.root_dir.fail(action, errno)
     }
 
     /// Runs [`super::root::Root::check`], and also checks that `packs` is still the directory that
     /// was opened.
     fn check(&self) -> Result<(), BackendError> {
-        let place = &self.blocks.place;
-        place.check()?;
-        let path = place.path.join(FOLDER);
+        let root_dir = &self.blocks.root_dir;
+        root_dir.check()?;
+        let path = root_dir.path.join(FOLDER);
         match rustix::fs::stat(&path) {
             Ok(stat) if identity(&stat) == self.identity => Ok(()),
             Ok(_) => {
@@ -104,22 +104,22 @@ impl Folder {
     /// Writes the file `name` atomically and durably.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), BackendError> {
         self.check()?;
-        let place = &self.blocks.place;
-        let fail = |errno| place.fail("write a pack in", errno);
-        let file = place.write_temporary(bytes)?;
+        let root_dir = &self.blocks.root_dir;
+        let fail = |errno| root_dir.fail("write a pack in", errno);
+        let file = root_dir.write_temporary(bytes)?;
         failpoint::reach("backend.pack.written");
-        place.sync.files(&[file.as_fd()]).map_err(fail)?;
+        root_dir.sync.files(&[file.as_fd()]).map_err(fail)?;
         failpoint::reach("backend.pack.synced");
         file.move_to(std::os::fd::AsFd::as_fd(&self.dir), name).map_err(fail)?;
         failpoint::reach("backend.pack.shown");
-        match place.sync.dir(&self.dir) {
+        match root_dir.sync.dir(&self.dir) {
             Ok(()) => {
                 self.suspect.lock().remove(name);
                 Ok(())
             }
             Err(errno) => {
                 self.suspect.lock().insert(name.to_owned());
-                Err(place.fail("sync", errno))
+                Err(root_dir.fail("sync", errno))
             }
         }
     }
@@ -140,7 +140,7 @@ impl Folder {
         let fail = |error: std::io::Error| {
             let failed = self.fail("read a pack in", errno_of(&error));
             of_block(failed, || {
-                self.check().and_then(|()| self.blocks.place.try_disk(self.writable))
+                self.check().and_then(|()| self.blocks.root_dir.try_disk(self.writable))
             })
         };
         let len = file.metadata().map_err(fail)?.len();
@@ -188,7 +188,7 @@ impl Folder {
                 Err(errno) => return Err(self.fail("remove a pack from", errno)),
             }
         }
-        self.blocks.place.sync.dir(&self.dir).map_err(|errno| self.fail("sync", errno))
+        self.blocks.root_dir.sync.dir(&self.dir).map_err(|errno| self.fail("sync", errno))
     }
 
     fn swap(&self, before: Option<&Tag>, head: &[u8]) -> Result<bool, BackendError> {
@@ -221,7 +221,7 @@ impl Packs {
 #[async_trait]
 impl PackStore for Packs {
     fn location(&self) -> String {
-        self.folder.blocks.place.path.join(FOLDER).display().to_string()
+        self.folder.blocks.root_dir.path.join(FOLDER).display().to_string()
     }
 
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {

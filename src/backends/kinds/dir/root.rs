@@ -126,7 +126,7 @@ impl Root {
         .map_err(fail("open the folder `tmp` of"))?;
         let stat = rustix::fs::fstat(&root).map_err(fail("stat"))?;
         let blocks_stat = rustix::fs::fstat(&blocks).map_err(fail("stat"))?;
-        let place = Self {
+        let root_dir = Self {
             path: path.to_owned(),
             id: marker.id,
             device: stat.st_dev,
@@ -138,9 +138,9 @@ impl Root {
             tmp,
         };
         if writable {
-            place.remove_stale();
+            root_dir.remove_stale();
         }
-        Ok(place)
+        Ok(root_dir)
     }
 
     /// Fails unless the path still refers to the directory that was opened. This prevents writing
@@ -176,7 +176,8 @@ impl Root {
         let fd = rustix::fs::openat(&self.tmp, &name, flags, Mode::RUSR | Mode::WUSR)
             .map_err(|errno| self.fail("write in", errno))?;
         let file = File::from(fd);
-        let temporary = Temporary { name: TemporaryName { place: self, name, moved: false }, file };
+        let temporary =
+            Temporary { name: TemporaryName { root_dir: self, name, moved: false }, file };
         // The lock marks the file as in use for other processes that clean `tmp`. It is exclusive
         // because NFS refuses a shared lock on a write-only file, and on SMB a shared lock forbids
         // writing.
@@ -275,7 +276,7 @@ pub(super) struct Temporary<'a> {
 }
 
 struct TemporaryName<'a> {
-    place: &'a Root,
+    root_dir: &'a Root,
     name: String,
     moved: bool,
 }
@@ -302,7 +303,7 @@ impl Temporary<'_> {
     pub(super) fn move_to(self, dir: BorrowedFd<'_>, name: &str) -> Result<(), Errno> {
         let Self { file, name: mut from } = self;
         flush(&file)?;
-        let rename = || rustix::fs::renameat(&from.place.tmp, &from.name, dir, name);
+        let rename = || rustix::fs::renameat(&from.root_dir.tmp, &from.name, dir, name);
         match rename() {
             // Some network shares cannot rename an open file.
             Err(Errno::BUSY | Errno::TXTBSY | Errno::ACCESS) => {
@@ -321,7 +322,7 @@ impl Drop for TemporaryName<'_> {
         if self.moved {
             return;
         }
-        if let Err(errno) = rustix::fs::unlinkat(&self.place.tmp, &self.name, AtFlags::empty()) {
+        if let Err(errno) = rustix::fs::unlinkat(&self.root_dir.tmp, &self.name, AtFlags::empty()) {
             tracing::debug!(%errno, "cannot remove a temporary file until the next open");
         }
     }

@@ -226,7 +226,7 @@ async fn files_that_a_crash_left_go_and_those_in_use_stay() {
     let scene = Scene::new();
     let backend = scene.open(true).unwrap();
     fs::write(scene.root().join("tmp/stale"), "half").unwrap();
-    let running = backend.blocks.place.write_temporary(b"in use").unwrap();
+    let running = backend.blocks.root_dir.write_temporary(b"in use").unwrap();
     drop(scene.open(false).unwrap());
     assert!(!scene.root().join("tmp/stale").exists());
     assert_eq!(fs::read_dir(scene.root().join("tmp")).unwrap().count(), 1);

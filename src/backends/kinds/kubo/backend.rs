@@ -197,7 +197,7 @@ impl KuboBackend {
             ("fast-provide-dag", "false"),
         ];
         match self.rpc.send("pin/update", &arguments, None).await {
-            Ok(answer) => answer.whole(1 << 16).await.map(|_| true),
+            Ok(response) => response.whole(1 << 16).await.map(|_| true),
             Err(error) if is_not_pinned(&error) => Ok(false),
             Err(error) => Err(error),
         }
@@ -225,8 +225,8 @@ impl KuboBackend {
 
     async fn space(&self) -> Result<Usage, BackendError> {
         let size: Size = self.rpc.ask("repo/stat", &[("size-only", "true")]).await?;
-        let most = self.options.capacity.unwrap_or(size.storage_max);
-        let capacity = (most < NO_LIMIT).then_some(most);
+        let max = self.options.capacity.unwrap_or(size.storage_max);
+        let capacity = (max < NO_LIMIT).then_some(max);
         let left = capacity.map(|capacity| capacity.saturating_sub(size.repo_size));
         self.room.found(left.unwrap_or(NO_LIMIT));
         // The repo may also hold the user's own data, so Cairn's share comes from the replica
@@ -263,9 +263,9 @@ impl NameStore for KuboBackend {
         // prefixes.
         let arguments =
             [("type", "direct"), ("stream", "true"), ("names", "true"), ("name", filter.as_str())];
-        let mut answer = self.rpc.send("pin/ls", &arguments, None).await?;
+        let mut response = self.rpc.send("pin/ls", &arguments, None).await?;
         let mut found = Vec::new();
-        while let Some(pin) = answer.line::<Pin>().await? {
+        while let Some(pin) = response.line::<Pin>().await? {
             found.extend(pin.as_name(&self.holders, &filter));
         }
         Ok(found)
@@ -294,7 +294,7 @@ impl NameStore for KuboBackend {
     async fn unpin(&self, holder: &Cid) -> Result<bool, BackendError> {
         let argument = holder.to_string();
         match self.rpc.send("pin/rm", &[("arg", &argument)], None).await {
-            Ok(answer) => answer.whole(1 << 16).await.map(|_| true),
+            Ok(response) => response.whole(1 << 16).await.map(|_| true),
             Err(error) if is_not_pinned(&error) => Ok(false),
             Err(error) => Err(error),
         }

@@ -42,22 +42,22 @@ impl Rpc {
         self.read(id, &[("arg", &argument), ("offline", "true")]).await
     }
 
-    /// Reads a block, letting Kubo search the network for up to `most`.
-    pub async fn fetch(&self, id: &Cid, most: Duration) -> Result<Bytes, BackendError> {
-        let (argument, most) = (raw(id).to_string(), format!("{}s", most.as_secs()));
-        self.read(id, &[("arg", &argument), ("timeout", &most)]).await
+    /// Reads a block, letting Kubo search the network for up to `max`.
+    pub async fn fetch(&self, id: &Cid, max: Duration) -> Result<Bytes, BackendError> {
+        let (argument, max) = (raw(id).to_string(), format!("{}s", max.as_secs()));
+        self.read(id, &[("arg", &argument), ("timeout", &max)]).await
     }
 
     async fn read(&self, id: &Cid, arguments: &[(&str, &str)]) -> Result<Bytes, BackendError> {
-        let answer = self.request(Method::POST, "block/get", arguments, None).await;
-        let answer = answer.map_err(|error| {
+        let response = self.request(Method::POST, "block/get", arguments, None).await;
+        let response = response.map_err(|error| {
             if is_absent(&error) {
                 let message = format!("{} has no block {id}", self.at());
                 return BackendError::new(ErrorKind::NotFound, message);
             }
             error
         })?;
-        answer.whole(Block::MAX_LEN).await
+        response.whole(Block::MAX_LEN).await
     }
 
     /// Removes Kubo's copy of `block` if it is corrupt, so that a put can replace it.
@@ -78,9 +78,9 @@ impl Rpc {
     async fn remove(&self, id: &Cid) -> Result<(), BackendError> {
         tracing::warn!(backend = %self.at(), %id, "replacing a corrupt block");
         let argument = unpinned(id).to_string();
-        let mut answer =
+        let mut response =
             self.send("block/rm", &[("arg", &argument), ("force", "true")], None).await?;
-        while let Some(line) = answer.line::<Removed>().await? {
+        while let Some(line) = response.line::<Removed>().await? {
             if !line.error.is_empty() {
                 return Err(of_message(self.at(), &line.error));
             }

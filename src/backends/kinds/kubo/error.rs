@@ -17,8 +17,8 @@ pub(crate) static HINTS: ErrorHints = ErrorHints {
     message: of_message,
     answer: of_answer,
     refused: "nothing is listening: start `ipfs daemon`, or use the address in its Addresses.API",
-    denied: "access denied: use auth=file:/path to supply the secret of an API.Authorizations entry \
-         whose AllowedPaths include /api/v0, or version, block, dag, pin and repo/stat",
+    denied: "access denied: use auth=file:/path to supply the secret of an API.Authorizations \
+         entry whose AllowedPaths include /api/v0, or version, block, dag, pin and repo/stat",
     other: "not a Kubo RPC API: use the port of Addresses.API (5001), not the gateway port",
     elsewhere: "unexpected redirect: use the final address (ipfs+https:// for TLS)",
     long: "a proxy rejects request bodies of 8 MiB: raise its limit (client_max_body_size)",
@@ -117,9 +117,9 @@ mod tests {
             assert_eq!(error.kind, kind, "{text}");
             assert!(error.message.starts_with("ipfs://h says: "), "{error}");
             let body = format!(r#"{{"Message":"{text}","Code":0,"Type":"error"}}"#);
-            let told =
+            let reported =
                 of_answer("ipfs://h", StatusCode::INTERNAL_SERVER_ERROR, None, body.as_bytes());
-            assert_eq!(told.kind, kind, "{text}");
+            assert_eq!(reported.kind, kind, "{text}");
         }
         assert!(is_not_pinned(&of_message("h", "path 'x' is not pinned")));
         assert!(!is_not_pinned(&of_message("h", "ipld: could not find x")));
@@ -149,8 +149,8 @@ mod tests {
             let error = of_answer("ipfs://h", status, Some(7000), b"<html>");
             assert_eq!(error.kind, kind, "{status}");
             assert!(error.message.contains(hint), "{error}");
-            let asks = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
-            assert_eq!(error.retry_after_ms, asks.then_some(7000), "{status}");
+            let has_retry_after = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
+            assert_eq!(error.retry_after_ms, has_retry_after.then_some(7000), "{status}");
         }
         let body = br#"{"Message":"argument \"cid\" is required","Code":1,"Type":"error"}"#;
         let error = of_answer("h", StatusCode::BAD_REQUEST, None, body);

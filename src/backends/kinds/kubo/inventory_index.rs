@@ -16,7 +16,7 @@ use crate::types::{Cid, cid};
 /// Cached contents of a folder's inventories, keyed by holder CID.
 pub(crate) struct InventoryIndex {
     pub(super) index: Index,
-    place: Uuid,
+    backend_id: Uuid,
     /// When Kubo's pins were last listed. The lock is held while listing pins or rewriting
     /// inventories.
     pub(super) asked: Mutex<Option<Instant>>,
@@ -55,12 +55,12 @@ impl InventoryIndex {
     /// `Other` if the index cannot be created, for example for lack of space.
     pub fn open(folder: &str, dir: Option<&Path>) -> Result<Self, BackendError> {
         let hash = cid::sha256(format!("cairn inventories {folder}").as_bytes());
-        let mut place = [0; 16];
-        place.copy_from_slice(&hash[..16]);
-        let place = Uuid::from_bytes(place);
-        let index = Index::open(dir, place).map_err(|error| local(&error))?;
+        let mut backend_id = [0; 16];
+        backend_id.copy_from_slice(&hash[..16]);
+        let backend_id = Uuid::from_bytes(backend_id);
+        let index = Index::open(dir, backend_id).map_err(|error| local(&error))?;
         let (invalidations, settled) = (AtomicU64::new(1), AtomicU64::new(0));
-        Ok(Self { index, place, asked: Mutex::default(), invalidations, settled })
+        Ok(Self { index, backend_id, asked: Mutex::default(), invalidations, settled })
     }
 
     /// Returns a guard for a pin change that is about to start.
@@ -78,7 +78,7 @@ impl InventoryIndex {
         let row = |(id, len): &Row| label::Row { cid: *id, offset: 0, len: *len as u32 };
         let bytes = rows.iter().map(|(_, len)| len).sum();
         let rows = rows.iter().map(row).collect();
-        let label = label::Label { backend: self.place, created: 0, rows, end: 0 };
+        let label = label::Label { backend: self.backend_id, created: 0, rows, end: 0 };
         self.index.add(&holder.to_string(), bytes, &label).map_err(|error| local(&error))
     }
 

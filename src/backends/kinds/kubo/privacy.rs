@@ -31,11 +31,11 @@ pub(crate) fn is_known_private(location: &str) -> bool {
 
 /// Checks the node and records the result. A node that rejects the query counts as public.
 pub(crate) async fn check(rpc: &Rpc) {
-    let Ok(answer) = tokio::time::timeout(DEADLINE, ask(rpc)).await else {
+    let Ok(response) = tokio::time::timeout(DEADLINE, ask(rpc)).await else {
         tracing::debug!("the privacy check timed out; keeping the previous result");
         return;
     };
-    let is_private = answer.unwrap_or_else(|error| {
+    let is_private = response.unwrap_or_else(|error| {
         tracing::debug!(%error, "cannot determine whether the Kubo node is private");
         false
     });

@@ -126,10 +126,12 @@ impl Body for PipeBody {
             let piece = Bytes::copy_from_slice(read.filled());
             return Poll::Ready(Some(Ok(Frame::data(piece))));
         }
-        let said = ready!(Pin::new(&mut feed.is_whole).poll(context));
+        let error_text = ready!(Pin::new(&mut feed.is_whole).poll(context));
         let end = feed.end.take();
         let cut = io::Error::new(io::ErrorKind::UnexpectedEof, "the tree was not read completely");
-        Poll::Ready(Some(said.map_err(|_| cut).map(|()| Frame::data(end.unwrap_or_default()))))
+        Poll::Ready(Some(
+            error_text.map_err(|_| cut).map(|()| Frame::data(end.unwrap_or_default())),
+        ))
     }
 }
 
@@ -171,8 +173,9 @@ impl Publisher {
         };
         let arguments = [("pin-roots", "true"), ("stats", "false")];
         let body = Some((CONTENT_TYPE, reqwest::Body::wrap(feed)));
-        let answer = self.rpc.exchange(Method::POST, ("dag/import", &arguments), &[], body).await?;
-        all_pinned(self.rpc.at(), answer, &[holder]).await?;
+        let response =
+            self.rpc.exchange(Method::POST, ("dag/import", &arguments), &[], body).await?;
+        all_pinned(self.rpc.at(), response, &[holder]).await?;
         Ok(root)
     }
 
@@ -204,7 +207,7 @@ impl Publisher {
         for (holder, _) in self.pinned_roots().await?.iter().filter(|(pin, _)| Some(*pin) != kept) {
             let argument = holder.to_string();
             match self.rpc.send("pin/rm", &[("arg", &argument)], None).await {
-                Ok(answer) => answer.whole(1 << 16).await.map(drop)?,
+                Ok(response) => response.whole(1 << 16).await.map(drop)?,
                 Err(error) if is_not_pinned(&error) => {}
                 Err(error) => return Err(error),
             }
@@ -214,8 +217,8 @@ impl Publisher {
     }
 
     async fn files(&self, verb: &str, arguments: &[(&str, &str)]) -> Result<(), BackendError> {
-        let answer = self.rpc.send(&format!("files/{verb}"), arguments, None).await?;
-        answer.whole(1 << 16).await.map(drop)
+        let response = self.rpc.send(&format!("files/{verb}"), arguments, None).await?;
+        response.whole(1 << 16).await.map(drop)
     }
 
     /// Links `root` at `path` in Kubo's MFS, or removes the path if `root` is `None`. An existing
@@ -279,7 +282,7 @@ impl Publisher {
         let arguments =
             [("arg", root.as_str()), ("key", key), ("allow-offline", "true"), ("resolve", "false")];
         // Unlike the other requests, this one needs the network and is not sent with `offline`.
-        let answer = self.rpc.request(Method::POST, "name/publish", &arguments, None).await?;
-        answer.json::<Entry>().await.map(|entry| entry.name)
+        let response = self.rpc.request(Method::POST, "name/publish", &arguments, None).await?;
+        response.json::<Entry>().await.map(|entry| entry.name)
     }
 }

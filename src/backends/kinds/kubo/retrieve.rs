@@ -50,8 +50,8 @@ impl Retriever {
     /// # Errors
     /// Fails if the Kubo request fails.
     pub async fn addresses(&self) -> Result<Vec<String>, BackendError> {
-        let told: Identity = self.rpc.ask("id", &[]).await?;
-        let mut addresses = told.addresses.unwrap_or_default();
+        let reported: Identity = self.rpc.ask("id", &[]).await?;
+        let mut addresses = reported.addresses.unwrap_or_default();
         addresses.sort_by_key(|one| one.starts_with("/ip4/127.") || one.starts_with("/ip6/::1/"));
         addresses.truncate(ADDRESSES_MAX);
         Ok(addresses)
@@ -75,10 +75,11 @@ impl Retriever {
             BackendError::new(ErrorKind::NotFound, text)
         };
         let arguments = [("arg", root.as_str()), ("progress", "false")];
-        let asked = self.rpc.request(Method::POST, "dag/export", &arguments, None);
-        let mut answer = tokio::time::timeout(IDLE_TIMEOUT, asked).await.map_err(nobody)??;
+        let requested = self.rpc.request(Method::POST, "dag/export", &arguments, None);
+        let mut response =
+            tokio::time::timeout(IDLE_TIMEOUT, requested).await.map_err(nobody)??;
         while let Some(piece) =
-            tokio::time::timeout(IDLE_TIMEOUT, answer.piece()).await.map_err(nobody)??
+            tokio::time::timeout(IDLE_TIMEOUT, response.piece()).await.map_err(nobody)??
         {
             to.write_all(&piece).await.map_err(|error| written(&error))?;
         }
@@ -87,8 +88,8 @@ impl Retriever {
 
     async fn connect_to(&self, origin: &str) {
         let arguments = [("arg", origin)];
-        let asked = self.rpc.request(Method::POST, "swarm/connect", &arguments, None);
-        if !matches!(tokio::time::timeout(CONNECT_TIMEOUT, asked).await, Ok(Ok(_))) {
+        let requested = self.rpc.request(Method::POST, "swarm/connect", &arguments, None);
+        if !matches!(tokio::time::timeout(CONNECT_TIMEOUT, requested).await, Ok(Ok(_))) {
             tracing::debug!(origin, "Kubo cannot connect to an origin of the pin request");
         }
     }

@@ -120,13 +120,13 @@ impl KuboBackend {
         }
         let mut held = self.held_by_inventory(blocks).await?;
         let others = blocks.iter().filter(|(id, _)| !held.contains(id));
-        let asks: Vec<_> = others
+        let requests: Vec<_> = others
             .map(|(id, len)| async move {
                 let is_held = self.is_held(&self.holders.of(id, *len)?).await?;
                 Ok::<_, BackendError>(is_held.then_some(*id))
             })
             .collect();
-        let answers: Vec<Option<Cid>> = iter(asks).buffered(CONCURRENCY).try_collect().await?;
+        let answers: Vec<Option<Cid>> = iter(requests).buffered(CONCURRENCY).try_collect().await?;
         held.extend(answers.into_iter().flatten());
         if surely && blocks.iter().any(|(id, _)| !held.contains(id)) {
             self.refresh().await?;
@@ -145,12 +145,12 @@ impl KuboBackend {
                     keys.insert(key);
                 }
             }
-            let asks: Vec<_> = keys
+            let requests: Vec<_> = keys
                 .iter()
                 .map(|key| async move { Ok::<_, BackendError>((self.is_whole(key).await?, key)) })
                 .collect();
             let found: Vec<(bool, &String)> =
-                iter(asks).buffered(CONCURRENCY).try_collect().await?;
+                iter(requests).buffered(CONCURRENCY).try_collect().await?;
             let gone: Vec<&str> =
                 found.iter().filter(|(whole, _)| !whole).map(|(_, key)| key.as_str()).collect();
             if gone.is_empty() {

@@ -50,11 +50,11 @@ pub(crate) struct Link {
 /// Reads a `dag/import` response and fails unless it confirms a pin for every holder.
 pub(crate) async fn all_pinned(
     at: &str,
-    mut answer: Answer,
+    mut response: Answer,
     holders: &[Cid],
 ) -> Result<(), BackendError> {
     let mut waited: HashSet<Cid> = holders.iter().copied().collect();
-    while let Some(line) = answer.line::<Imported>().await? {
+    while let Some(line) = response.line::<Imported>().await? {
         let Some(root) = line.root else { continue };
         if !root.pin_error_msg.is_empty() {
             let error = of_message(at, &root.pin_error_msg);
@@ -79,7 +79,7 @@ impl KuboBackend {
         let argument = holder.to_string();
         let arguments = [("arg", argument.as_str()), ("type", "recursive")];
         match self.rpc.send("pin/ls", &arguments, None).await {
-            Ok(answer) => answer.whole(1 << 16).await.map(|_| true),
+            Ok(response) => response.whole(1 << 16).await.map(|_| true),
             Err(error) if is_not_pinned(&error) => Ok(false),
             Err(error) => Err(error),
         }
@@ -87,17 +87,17 @@ impl KuboBackend {
 
     /// Checks whether Kubo has data for `id`, pinned or not.
     async fn has_bytes(&self, id: &Cid) -> Result<Presence, BackendError> {
-        let says_nothing =
+        let is_inconclusive =
             |error: &BackendError| matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid);
         let mut found = self.rpc.length(id).await;
-        if found.as_ref().is_err_and(says_nothing) {
+        if found.as_ref().is_err_and(is_inconclusive) {
             // Retry once in case the response was truncated.
             found = self.rpc.length(id).await;
         }
         match found {
             Ok(found) => Ok(found.map_or(Presence::Absent, Presence::Present)),
             // The data exists but is corrupt; a read will report the error.
-            Err(error) if says_nothing(&error) => {
+            Err(error) if is_inconclusive(&error) => {
                 tracing::debug!(%error, %id, "presence is unknown");
                 Ok(Presence::Unknown)
             }
@@ -106,21 +106,21 @@ impl KuboBackend {
     }
 
     pub(crate) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        let looks: Vec<_> = cids.iter().map(|id| self.has_bytes(id)).collect();
-        let found: Vec<Presence> = iter(looks).buffered(CONCURRENCY).try_collect().await?;
+        let probes: Vec<_> = cids.iter().map(|id| self.has_bytes(id)).collect();
+        let found: Vec<Presence> = iter(probes).buffered(CONCURRENCY).try_collect().await?;
         let pinned_roots = cids.iter().zip(&found).filter_map(|(id, found)| match found {
             Presence::Present(len) => Some((*id, *len)),
             Presence::Absent | Presence::Unknown => None,
         });
         let held = self.held(&pinned_roots.collect::<Vec<_>>(), true).await?;
-        let answer = |(id, found): (&Cid, Presence)| match found {
+        let response = |(id, found): (&Cid, Presence)| match found {
             Presence::Present(_) if !held.contains(id) => Presence::Absent,
             found => found,
         };
         for (id, _) in cids.iter().zip(&found).filter(|(_, found)| **found == Presence::Absent) {
             self.absent.insert(*id, Instant::now());
         }
-        Ok(cids.iter().zip(found).map(answer).collect())
+        Ok(cids.iter().zip(found).map(response).collect())
     }
 
     /// Uploads and pins `blocks`.
@@ -157,12 +157,12 @@ impl KuboBackend {
             let is_absent = known.is_some_and(|(_, since)| since.elapsed() < ABSENT_TTL);
             async move { if is_absent && !is_alone { Ok(None) } else { self.rpc.length(&id).await } }
         };
-        let looks: Vec<_> = blocks.iter().map(check_block).collect();
-        let looks = iter(looks).buffered(CONCURRENCY).map(|found| match found {
+        let probes: Vec<_> = blocks.iter().map(check_block).collect();
+        let probes = iter(probes).buffered(CONCURRENCY).map(|found| match found {
             Err(error) if error.kind == ErrorKind::Corrupt => Ok(Presence::Unknown),
             found => found.map(|len| len.map_or(Presence::Absent, Presence::Present)),
         });
-        let has_bytes: Vec<Presence> = looks.try_collect().await?;
+        let has_bytes: Vec<Presence> = probes.try_collect().await?;
         let whole = blocks.iter().zip(&has_bytes).filter_map(|(block, has_bytes)| {
             let len = block.data.len() as u64;
             (*has_bytes == Presence::Present(len)).then_some((block.cid, len))
@@ -218,8 +218,8 @@ impl KuboBackend {
         ];
         let body = form(holders, blocks)
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
-        let answer = self.rpc.send("dag/import", &arguments, Some(body)).await?;
-        all_pinned(self.rpc.at(), answer, holders).await
+        let response = self.rpc.send("dag/import", &arguments, Some(body)).await?;
+        all_pinned(self.rpc.at(), response, holders).await
     }
 
     /// Unpins blocks. Kubo's garbage collector frees their data unless the user's own content still

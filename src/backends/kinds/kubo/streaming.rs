@@ -117,8 +117,8 @@ impl KuboBackend {
         let body = form(&[first.cid], blocks)
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
         let arguments = [&UNPINNED[..], &[("stats", "false")]].concat();
-        let answer = self.rpc.send("dag/import", &arguments, Some(body)).await?;
-        answer.whole(1 << 16).await.map(drop)
+        let response = self.rpc.send("dag/import", &arguments, Some(body)).await?;
+        response.whole(1 << 16).await.map(drop)
     }
 
     async fn import_streamed(
@@ -130,10 +130,10 @@ impl KuboBackend {
         let archive = Archive::new(root, rows, leaves)?;
         let body = Some((CONTENT_TYPE, reqwest::Body::wrap(archive)));
         let arguments = [&UNPINNED[..], &[("stats", "true"), ("offline", "true")]].concat();
-        let mut answer =
+        let mut response =
             self.rpc.exchange(Method::POST, ("dag/import", &arguments), &[], body).await?;
         let mut count = 0;
-        while let Some(line) = answer.line::<Imported>().await? {
+        while let Some(line) = response.line::<Imported>().await? {
             count += line.stats.map_or(0, |stats| stats.block_count);
         }
         if count == rows.len() as u64 {

@@ -110,14 +110,14 @@ fn fails<T>(
     bytes: Vec<u8>,
     call: impl AsyncFn(Arc<dyn Backend>) -> Result<T, BackendError>,
 ) -> BackendError {
-    let canned = Canned::new(move |asked| {
-        if asked.contains(path) {
+    let canned = Canned::new(move |requested| {
+        if requested.contains(path) {
             return bytes.clone();
         }
-        if asked.contains("/block/stat") {
+        if requested.contains("/block/stat") {
             return answer("500 Error", r#"{"Message":"ipld: could not find x","Code":0}"#);
         }
-        if asked.contains("/repo/stat") {
+        if requested.contains("/repo/stat") {
             return ok(r#"{"RepoSize":1,"StorageMax":1000000}"#);
         }
         version()

@@ -29,8 +29,8 @@ impl Objects {
         let store = make()?;
         // Connections are tied to the runtime that created them, so this check uses a separate
         // store.
-        let ask = move || async move { Self(make()?).check().await };
-        client::block_on_open(&store.about.location, OPEN_DEADLINE, ask)?;
+        let probe = move || async move { Self(make()?).check().await };
+        client::block_on_open(&store.about.location, OPEN_DEADLINE, probe)?;
         Ok(Self(store))
     }
 

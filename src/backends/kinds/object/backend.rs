@@ -153,9 +153,10 @@ impl Backend for ObjectBackend {
         };
         capacity::start(&self.bucket);
         let used = self.bucket.counter.known();
-        let least = |limit: u64, there: Option<u64>| there.map_or(limit, |bytes| limit.min(bytes));
-        let left = used.map(|used| least(capacity.saturating_sub(used), free));
-        let capacity_bytes = Some(least(capacity, size));
+        let smaller =
+            |limit: u64, there: Option<u64>| there.map_or(limit, |bytes| limit.min(bytes));
+        let left = used.map(|used| smaller(capacity.saturating_sub(used), free));
+        let capacity_bytes = Some(smaller(capacity, size));
         Ok(Usage { used_bytes: used, capacity_bytes, available_bytes: left })
     }
 

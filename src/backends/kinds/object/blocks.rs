@@ -128,8 +128,8 @@ impl Bucket {
             }
         };
         let corrupt = |what: &str| {
-            let place = &self.store.about.location;
-            BackendError::new(ErrorKind::Corrupt, format!("block {cid} in {place} {what}"))
+            let location = &self.store.about.location;
+            BackendError::new(ErrorKind::Corrupt, format!("block {cid} in {location} {what}"))
         };
         let Some(range) = range else {
             let fits = data.len() <= Block::MAX_LEN;
@@ -162,17 +162,17 @@ impl Bucket {
     async fn presence_of(&self, cid: &Cid) -> Result<Presence, BackendError> {
         let key = key_of_cid(cid);
         let fail = |error| self.fail(&format!("check for block {cid} in"), error);
-        let says_nothing =
+        let is_inconclusive =
             |error: &BackendError| matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Other);
         let mut found = self.length(&key).await.map_err(fail);
-        if found.as_ref().is_err_and(says_nothing) {
+        if found.as_ref().is_err_and(is_inconclusive) {
             // Retry once to distinguish a transient error from a problem with this object.
             found = self.length(&key).await.map_err(fail);
         }
         match found {
             Ok(len) => Ok(len.map_or(Presence::Absent, Presence::Present)),
             // An error on one object says nothing about the others, so do not fail the batch.
-            Err(error) if says_nothing(&error) => {
+            Err(error) if is_inconclusive(&error) => {
                 tracing::debug!(%error, %cid, "cannot determine whether the block is stored");
                 Ok(Presence::Unknown)
             }
@@ -182,8 +182,9 @@ impl Bucket {
 
     /// Returns whether each block is stored.
     pub(crate) async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        let asked: Vec<_> = cids.iter().map(|cid| self.presence_of(cid)).collect();
-        let found: Vec<Presence> = stream::iter(asked).buffered(CONCURRENCY).try_collect().await?;
+        let requests: Vec<_> = cids.iter().map(|cid| self.presence_of(cid)).collect();
+        let found: Vec<Presence> =
+            stream::iter(requests).buffered(CONCURRENCY).try_collect().await?;
         // Check after the lookups: `Absent` is valid only if the backend still exists.
         if found.contains(&Presence::Absent) {
             self.check().await?;
@@ -201,9 +202,9 @@ impl Bucket {
         let fail = |error| self.fail("remove blocks from", error);
         let mut lengths = Vec::new();
         if self.counter.counts() {
-            let asked: Vec<_> = keys.iter().map(|key| self.length(key)).collect();
+            let requests: Vec<_> = keys.iter().map(|key| self.length(key)).collect();
             lengths =
-                stream::iter(asked).buffered(CONCURRENCY).try_collect().await.map_err(fail)?;
+                stream::iter(requests).buffered(CONCURRENCY).try_collect().await.map_err(fail)?;
         }
         match self.remove(keys.clone()).await {
             // A missing object counts as deleted, but a missing bucket is an error.

@@ -155,16 +155,16 @@ impl Bucket {
     /// last writer wins.
     pub(super) fn without_conditions(&self) {
         if self.conditional.swap(false, Ordering::Relaxed) {
-            let place = &self.store.about.location;
-            tracing::warn!(place, "conditional writes are not supported; set conditional=0");
+            let endpoint = &self.store.about.location;
+            tracing::warn!(endpoint, "conditional writes are not supported; set conditional=0");
         }
     }
 
     /// Returns the total and free space in bytes, if the store reports them (`WebDAV` only).
     pub(super) async fn room(&self) -> Result<(Option<u64>, Option<u64>), BackendError> {
         let Some(dav) = &self.store.dav else { return Ok((None, None)) };
-        let told = dav.room(self.store.small.context()).await;
-        let (used, free) = told.map_err(|error| self.fail("query the free space of", error))?;
+        let reported = dav.room(self.store.small.context()).await;
+        let (used, free) = reported.map_err(|error| self.fail("query the free space of", error))?;
         Ok((used.zip(free).map(|(used, free)| used.saturating_add(free)), free))
     }
 

@@ -268,9 +268,9 @@ pub(crate) fn is_broken(error: &opendal::Error) -> bool {
 }
 
 /// Converts an opendal error to a backend error of the form `cannot ACTION LOCATION: cause; hint`.
-pub(crate) fn explain(place: &str, action: &str, error: opendal::Error) -> BackendError {
+pub(crate) fn explain(location: &str, action: &str, error: opendal::Error) -> BackendError {
     let (kind, text, hint, wait) = if let Some(failure) = failure_of(&error) {
-        let told = match &failure.what {
+        let reported = match &failure.what {
             Cause::Status(status, code) => {
                 let parts = [format!("HTTP {status}"), code.clone(), failure.text.clone()];
                 let parts: Vec<String> =
@@ -280,20 +280,20 @@ pub(crate) fn explain(place: &str, action: &str, error: opendal::Error) -> Backe
             _ => failure.text.clone(),
         };
         let (kind, hint) = match &failure.what {
-            Cause::Status(status, _) if place.starts_with("webdav") => webdav_status(*status),
+            Cause::Status(status, _) if location.starts_with("webdav") => webdav_status(*status),
             _ => None,
         }
         .unwrap_or_else(|| (failure.kind(), failure.hint()));
-        (kind, told, hint, failure.retry_after_ms)
+        (kind, reported, hint, failure.retry_after_ms)
     } else {
         let text = said(error.message());
         let (kind, hint) = of_library(&error);
         // Signing errors read the same for every store, so choose the hint by URL scheme.
-        let unsigned = UNSIGNED.iter().find(|(scheme, _)| place.starts_with(scheme));
+        let unsigned = UNSIGNED.iter().find(|(scheme, _)| location.starts_with(scheme));
         let unsigned = unsigned.filter(|_| kind == ErrorKind::Denied);
         (kind, text, unsigned.map_or(hint, |(_, hint)| *hint), None)
     };
-    let message = format!("cannot {action} {place}: {text}; {hint}");
+    let message = format!("cannot {action} {location}: {text}; {hint}");
     // Keep only our own `Failure` as the source: opendal's error text may include headers.
     let mut explained = BackendError::new(kind, message);
     if let Some(failure) = failure_of(&error) {
@@ -390,7 +390,7 @@ pub(crate) fn webdav_status(status: u16) -> Option<(ErrorKind, &'static str)> {
 mod tests {
     use super::*;
 
-    fn told(status: u16, body: &str) -> BackendError {
+    fn reported(status: u16, body: &str) -> BackendError {
         let failure = Failure::of_status(status, body.as_bytes(), &HeaderMap::new());
         explain("s3://b at h", "read a block in", failure.into_library())
     }
@@ -459,14 +459,14 @@ mod tests {
             (503, "ServerBusy", Throttled, "requests="),
             (500, "OperationTimedOut", Timeout, "retrying"),
         ] {
-            let error = told(status, &xml(code));
+            let error = reported(status, &xml(code));
             assert_eq!(error.kind, kind, "{status} {code}: {error}");
             assert!(error.message.contains(hint), "{status} {code}: {error}");
             assert!(error.message.contains(&status.to_string()), "{error}");
             assert!(error.message.contains("it <said> so"), "{error}");
             assert!(error.message.starts_with("cannot read a block in s3://b at h: "), "{error}");
             // A body that is not XML and has no error code still yields a one-line message.
-            assert_eq!(told(status, "<html>no").message.lines().count(), 1);
+            assert_eq!(reported(status, "<html>no").message.lines().count(), 1);
         }
     }
 

@@ -132,8 +132,9 @@ impl Bucket {
                 continue;
             }
             if listed.len() + oversized.len() >= NAMES_MAX {
-                let place = &self.store.about.location;
-                let message = format!("{place} has more than {NAMES_MAX} names under `{prefix}`");
+                let location = &self.store.about.location;
+                let message =
+                    format!("{location} has more than {NAMES_MAX} names under `{prefix}`");
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
             let tag = self.store.tags.of(entry.metadata()).unwrap_or_default();

@@ -8,7 +8,7 @@ fn spec(url: &str) -> BackendSpec {
 
 #[test]
 fn an_s3_url_says_bucket_prefix_and_settings() {
-    for (text, id, url, place) in [
+    for (text, id, url, backend) in [
         (
             "s3://backups/cairn?endpoint=http://127.0.0.1:9000&region=eu-1",
             "backups",
@@ -37,7 +37,7 @@ fn an_s3_url_says_bucket_prefix_and_settings() {
         let parsed = spec(text);
         assert_eq!((parsed.id.as_str(), parsed.url.as_str()), (id, url));
         assert_eq!(spec(&parsed.url).url, url, "what is stored is read back the same");
-        assert!(parsed.is_same_place(&spec(place)) && parsed.path().is_none(), "{place}");
+        assert!(parsed.is_same_place(&spec(backend)) && parsed.path().is_none(), "{backend}");
     }
 }
 
@@ -81,7 +81,7 @@ fn a_wrong_s3_url_says_what_to_write() {
 
 #[test]
 fn urls_of_other_clouds_say_where_and_how() {
-    for (text, id, place) in [
+    for (text, id, backend) in [
         ("azblob://box/a/b?account=mine&tier=cloud", "box", "azblob://box/a/b/?account=mine"),
         (
             "azblob://box?account=mine&endpoint=http://127.0.0.1:1/me&auth=file:/k&packs=0&id=x",
@@ -98,7 +98,7 @@ fn urls_of_other_clouds_say_where_and_how() {
         let parsed = spec(text);
         assert_eq!(parsed.id.as_str(), id, "{text}");
         assert_eq!(spec(&parsed.url).url, parsed.url, "what is stored is read back the same");
-        assert!(parsed.is_same_place(&spec(place)) && parsed.path().is_none(), "{place}");
+        assert!(parsed.is_same_place(&spec(backend)) && parsed.path().is_none(), "{backend}");
     }
     for (url, hint) in [
         ("azblob://box/x", "add account=NAME"),
@@ -171,8 +171,8 @@ fn a_recovered_place_takes_its_keys_from_this_machine_and_keeps_what_it_is() {
     );
     let disk = spec("/mnt/b?domain=x");
     assert_eq!(disk.with_auth_of(&disk).url, disk.url);
-    let told = spec("s3://b00/p?endpoint=http://h&auth=file:/old&profile=x&region=a");
-    assert_eq!(told.without_auth().url, "s3://b00/p?endpoint=http%3A%2F%2Fh&region=a");
+    let recorded_spec = spec("s3://b00/p?endpoint=http://h&auth=file:/old&profile=x&region=a");
+    assert_eq!(recorded_spec.without_auth().url, "s3://b00/p?endpoint=http%3A%2F%2Fh&region=a");
 }
 
 #[test]

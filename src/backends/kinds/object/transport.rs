@@ -21,7 +21,7 @@ use crate::backends::http::client::TransportFailure;
 /// Maximum number of in-flight requests per backend.
 const REQUESTS: usize = 32;
 /// Maximum response size. The largest block is 2 MiB, and a listing page is smaller.
-const ANSWER_MAX: usize = 4 << 20;
+const RESPONSE_MAX: usize = 4 << 20;
 /// Maximum size of a `PROPFIND` response, which lists a whole directory. Enough for 100,000 files.
 const FOLDER_MAX: usize = 64 << 20;
 /// Maximum size of an error response body that is read.
@@ -82,37 +82,37 @@ impl Transport {
             || (status.is_redirection() && status != http::StatusCode::NOT_MODIFIED);
         if refused {
             // The status is enough if the error body cannot be read.
-            let said = read(answer, ERROR_BODY_MAX).await.unwrap_or_default();
-            return Err(Failure::of_status(status.as_u16(), &said, &headers));
+            let message = read(answer, ERROR_BODY_MAX).await.unwrap_or_default();
+            return Err(Failure::of_status(status.as_u16(), &message, &headers));
         }
-        let most = if parts.method == "PROPFIND" { FOLDER_MAX } else { ANSWER_MAX };
-        let data = if is_head { Bytes::new() } else { read(answer, most).await? };
+        let max = if parts.method == "PROPFIND" { FOLDER_MAX } else { RESPONSE_MAX };
+        let data = if is_head { Bytes::new() } else { read(answer, max).await? };
         let mut response = http::Response::new(data);
         (*response.status_mut(), *response.headers_mut()) = (status, headers);
         Ok(response)
     }
 }
 
-/// Reads the whole body. Fails if it exceeds `most` bytes.
-async fn read(mut answer: reqwest::Response, most: usize) -> Result<Bytes, Failure> {
+/// Reads the whole body. Fails if it exceeds `max` bytes.
+async fn read(mut answer: reqwest::Response, max: usize) -> Result<Bytes, Failure> {
     let too_long =
-        || Failure::new(Cause::TooLong, &format!("the response is longer than {most} bytes"));
-    let said = answer.content_length();
-    if said.is_some_and(|said| said > most as u64) {
+        || Failure::new(Cause::TooLong, &format!("the response is longer than {max} bytes"));
+    let message = answer.content_length();
+    if message.is_some_and(|message| message > max as u64) {
         return Err(too_long());
     }
     let mut data = BytesMut::new();
     loop {
         let chunk = answer.chunk().await.map_err(Failure::of_reading)?;
         let Some(chunk) = chunk else { return Ok(data.freeze()) };
-        if data.is_empty() && said == Some(chunk.len() as u64) {
+        if data.is_empty() && message == Some(chunk.len() as u64) {
             return Ok(chunk);
         }
-        if data.len() + chunk.len() > most {
+        if data.len() + chunk.len() > max {
             return Err(too_long());
         }
         if data.is_empty() {
-            data.reserve(said.unwrap_or(0) as usize);
+            data.reserve(message.unwrap_or(0) as usize);
         }
         data.extend_from_slice(&chunk);
     }
@@ -210,9 +210,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_refusal_has_its_status_its_word_and_its_time() {
-        let said = b"HTTP/1.1 503 no\r\nretry-after: 2\r\ncontent-length: 79\r\n\r\n\
+        let message = b"HTTP/1.1 503 no\r\nretry-after: 2\r\ncontent-length: 79\r\n\r\n\
             <Error><Code>SlowDown</Code><Message>Reduce your request rate</Message></Error>";
-        let failure = ask(&once(said, false).await).await.unwrap_err();
+        let failure = ask(&once(message, false).await).await.unwrap_err();
         assert_eq!(failure.what, Cause::Status(503, "SlowDown".into()));
         assert_eq!(failure.retry_after_ms, Some(2_000));
         assert_eq!(failure.text, "Reduce your request rate");

@@ -122,8 +122,8 @@ mod tests {
         for bad in ["cairn://", "cairn:///x", "cairn:x", "cairn://h/a"] {
             assert!(address(bad).unwrap_err().contains("cairn serve"), "{bad}");
         }
-        let said = address("cairn://user:hidden@h").unwrap_err();
-        assert!(said.contains("auth=file:") && !said.contains("hidden"), "{said}");
+        let message = address("cairn://user:hidden@h").unwrap_err();
+        assert!(message.contains("auth=file:") && !message.contains("hidden"), "{message}");
         let one = address("cairn://localhost").unwrap();
         assert!(one.is_same_place(&address("cairn://127.0.0.1:7180").unwrap()));
         assert!(!one.is_same_place(&address("cairn://127.0.0.1:7181").unwrap()));

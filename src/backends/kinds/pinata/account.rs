@@ -46,8 +46,8 @@ pub(crate) struct PinataAccount {
 }
 
 async fn handshake(rpc: &Rpc) -> Result<(), BackendError> {
-    let answer = rpc.request(Method::GET, "files/public", &[("limit", "1")], None).await?;
-    answer.json::<serde_json::Value>().await.map(drop)
+    let response = rpc.request(Method::GET, "files/public", &[("limit", "1")], None).await?;
+    response.json::<serde_json::Value>().await.map(drop)
 }
 
 /// Opens the backend: reads the secrets and checks that Pinata accepts them. Blocks the calling
@@ -233,7 +233,7 @@ impl Account for PinataAccount {
         // Request the raw block, so that the gateway does not treat HTML-like data as a web page.
         let (arguments, headers) = ([("format", "raw")], [(ACCEPT, RAW)]);
         match self.gateway.exchange(Method::GET, (&path, &arguments), &headers, None).await {
-            Ok(answer) => answer.whole(Block::MAX_LEN).await.map(Some),
+            Ok(response) => response.whole(Block::MAX_LEN).await.map(Some),
             Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }

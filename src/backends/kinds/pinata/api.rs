@@ -155,8 +155,8 @@ impl PinataAccount {
         ];
         arguments.extend(more);
         arguments.extend(from.map(|from| ("pageToken", from)));
-        let answer = self.api.request(Method::GET, "files/public", &arguments, None).await?;
-        let page: Data<Files> = answer.json_of(PAGE_BYTES).await?;
+        let response = self.api.request(Method::GET, "files/public", &arguments, None).await?;
+        let page: Data<Files> = response.json_of(PAGE_BYTES).await?;
         let Some(page) = page.data else { return Ok((Vec::new(), None)) };
         let files = page.files.unwrap_or_default();
         let next = page.next_page_token.filter(|next| !next.is_empty() && !files.is_empty());
@@ -177,7 +177,7 @@ impl PinataAccount {
     /// Fetches a file's current record, or `None` if it does not exist.
     pub(super) async fn file(&self, id: &str) -> Result<Option<File>, BackendError> {
         match self.api.request(Method::GET, &path_of(id)?, &[], None).await {
-            Ok(answer) => Ok(answer.json::<Data<File>>().await?.data),
+            Ok(response) => Ok(response.json::<Data<File>>().await?.data),
             Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
@@ -189,8 +189,8 @@ impl PinataAccount {
         let text = json!({ "keyvalues": keyvalues }).to_string();
         let body = Some(("application/json", Body::from(text)));
         let path = path_of(id)?;
-        let answer = self.api.exchange(Method::PUT, (&path, &[]), &[], body).await?;
-        let now = answer.json::<Data<File>>().await?.data;
+        let response = self.api.exchange(Method::PUT, (&path, &[]), &[], body).await?;
+        let now = response.json::<Data<File>>().await?.data;
         let wanted = keyvalues.get(DEAD).and_then(Value::as_str);
         if now.as_ref().is_some_and(|file| file.value(DEAD) != wanted) {
             let message = format!("{} did not store the dead list of {id}", self.shown);

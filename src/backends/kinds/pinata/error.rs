@@ -57,7 +57,7 @@ pub(super) fn is_refused(error: &BackendError) -> bool {
 }
 
 /// Extracts the error text from a response body. Returns `None` if it is not in Pinata's format.
-fn told(body: &[u8]) -> Option<String> {
+fn reported(body: &[u8]) -> Option<String> {
     let value: Value = serde_json::from_slice(body).ok()?;
     let error = value.get("error")?;
     let text = |value: &Value| value.as_str().map(str::to_owned);
@@ -73,7 +73,7 @@ fn of_answer(
     body: &[u8],
 ) -> BackendError {
     let mut error = of_status(&API_HINTS, at, status, retry_after_ms);
-    let Some(text) = told(body) else { return error };
+    let Some(text) = reported(body) else { return error };
     let lower = text.to_ascii_lowercase();
     let is_spent = ["limit", "quota", "storage", "exceed"].iter().any(|word| lower.contains(word));
     let is_plan = ["plan", "paid", "upgrade", "feature"].iter().any(|word| lower.contains(word));
@@ -134,8 +134,8 @@ mod tests {
             let error = of_answer("h", status, Some(7000), body.as_bytes());
             assert_eq!(error.kind, kind, "{status} {body}");
             assert!(error.message.contains(hint), "{error}");
-            let asks = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
-            assert_eq!(error.retry_after_ms, asks.then_some(7000), "{status}");
+            let has_retry_after = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
+            assert_eq!(error.retry_after_ms, has_retry_after.then_some(7000), "{status}");
         }
         let gone = |status| of_gateway("h", StatusCode::from_u16(status).unwrap(), None, b"");
         assert!([404, 410, 412].iter().all(|status| gone(*status).kind == ErrorKind::NotFound));

@@ -76,9 +76,9 @@ impl Upload<'_> {
     }
 }
 
-/// Returns up to `most` bytes of `pieces` starting at `offset`, without copying.
-fn part(pieces: &VecDeque<Bytes>, offset: u64, most: u64) -> VecDeque<Bytes> {
-    let (mut skip, mut left) = (offset, most);
+/// Returns up to `max` bytes of `pieces` starting at `offset`, without copying.
+fn part(pieces: &VecDeque<Bytes>, offset: u64, max: u64) -> VecDeque<Bytes> {
+    let (mut skip, mut left) = (offset, max);
     let mut part = VecDeque::new();
     for piece in pieces {
         let len = piece.len() as u64;
@@ -150,8 +150,8 @@ impl PinataAccount {
         ];
         let body = Body::wrap(in_form(&fields, upload.archive.clone()));
         let body = Some((CONTENT_TYPE, body));
-        let answer = self.uploads.exchange(Method::POST, ("files", &[]), &[], body).await?;
-        let file = answer.json::<Data<File>>().await?.data;
+        let response = self.uploads.exchange(Method::POST, ("files", &[]), &[], body).await?;
+        let file = response.json::<Data<File>>().await?.data;
         file.map(|file| file.id).ok_or_else(|| self.wrong("empty response to an upload"))
     }
 
@@ -209,8 +209,8 @@ impl PinataAccount {
         let (len, metadata) = (len.to_string(), upload.metadata());
         let headers =
             [RESUMABLE, (UPLOAD_LENGTH, len.as_str()), (UPLOAD_METADATA, metadata.as_str())];
-        let answer = self.uploads.exchange(Method::POST, ("files", &[]), &headers, None).await?;
-        let at = answer.header("location").unwrap_or_default().to_owned();
+        let response = self.uploads.exchange(Method::POST, ("files", &[]), &headers, None).await?;
+        let at = response.header("location").unwrap_or_default().to_owned();
         let base = self.uploads.base();
         let to = base.join(&at).ok().filter(|_| !at.is_empty());
         let origin = Url::origin(base);
@@ -222,9 +222,9 @@ impl PinataAccount {
     /// Returns the offset of a TUS upload (`HEAD`), or `None` if the server does not know the
     /// upload.
     async fn offset_of(&self, at: &str) -> Result<Option<u64>, BackendError> {
-        let answer = self.uploads.exchange(Method::HEAD, (at, &[]), &[RESUMABLE], None).await;
-        match answer {
-            Ok(answer) => Ok(answer.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok())),
+        let response = self.uploads.exchange(Method::HEAD, (at, &[]), &[RESUMABLE], None).await;
+        match response {
+            Ok(response) => Ok(response.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok())),
             // Servers report an unknown upload as 404, 410 or a bare 403. Restart it.
             Err(error)
                 if matches!(
@@ -244,18 +244,18 @@ impl PinataAccount {
         let headers = [RESUMABLE, (HeaderName::from_static(UPLOAD_OFFSET), from.as_str())];
         let body = Body::wrap(ChunkedBody::new(part(&upload.archive, offset, CHUNK_BYTES)));
         let body = Some(("application/offset+octet-stream", body));
-        let answer = self.uploads.exchange(Method::PATCH, (at, &[]), &headers, body).await?;
-        if let Some(told) = answer.header("upload-cid")
-            && told != upload.root.to_string()
+        let response = self.uploads.exchange(Method::PATCH, (at, &[]), &headers, body).await?;
+        if let Some(reported) = response.header("upload-cid")
+            && reported != upload.root.to_string()
         {
-            return Err(self.other(&upload.root, told));
+            return Err(self.other(&upload.root, reported));
         }
-        let next = answer.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok());
+        let next = response.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok());
         Ok(next.unwrap_or_else(|| (offset + CHUNK_BYTES).min(upload.len())))
     }
 
-    fn other(&self, root: &Cid, told: &str) -> BackendError {
-        let shown: String = told.chars().take(100).collect();
+    fn other(&self, root: &Cid, reported: &str) -> BackendError {
+        let shown: String = reported.chars().take(100).collect();
         let message = format!(
             "{} returned `{}` for the archive of {root}; its blocks are not counted as stored",
             self.shown,
@@ -342,10 +342,10 @@ mod tests {
             ["abc", "", "defg", "h"].map(|text| Bytes::from_static(text.as_bytes())).into();
         let all = b"abcdefgh";
         for from in 0..=all.len() {
-            for most in 1..=all.len() {
-                let part = part(&pieces, from as u64, most as u64);
+            for max in 1..=all.len() {
+                let part = part(&pieces, from as u64, max as u64);
                 let found: Vec<u8> = part.iter().flat_map(|piece| piece.to_vec()).collect();
-                assert_eq!(found, all[from..(from + most).min(all.len())], "{from} {most}");
+                assert_eq!(found, all[from..(from + max).min(all.len())], "{from} {max}");
             }
         }
     }

@@ -21,7 +21,7 @@ const CIDS_PER_REQUEST: usize = 10;
 /// seconds, and all pins of one second must fit in one response.
 const LIST_LIMIT: usize = 1000;
 /// Response size limit. Each result takes a few kilobytes, including the service's addresses.
-const ANSWER_MAX: usize = 8 << 20;
+const RESPONSE_MAX: usize = 8 << 20;
 /// Origin addresses per pin request; the API's maximum.
 pub(super) const ORIGINS: usize = 20;
 /// Characters to percent-encode in a path segment.
@@ -100,8 +100,8 @@ impl Request {
     /// Returns the service's human-readable status details, or an empty string.
     pub fn details(&self) -> String {
         let info = self.info.as_ref();
-        let told = info.and_then(|info| info.get("status_details")?.as_str());
-        told.unwrap_or_default().to_owned()
+        let reported = info.and_then(|info| info.get("status_details")?.as_str());
+        reported.unwrap_or_default().to_owned()
     }
 
     /// Returns the creation time in nanoseconds since the Unix epoch.
@@ -188,8 +188,8 @@ impl PinningBackend {
     }
 
     async fn listed(&self, arguments: &[(&str, &str)]) -> Result<Listed, BackendError> {
-        let answer = self.rpc.request(Method::GET, "pins", arguments, None).await?;
-        let text = answer.whole(ANSWER_MAX).await?;
+        let response = self.rpc.request(Method::GET, "pins", arguments, None).await?;
+        let text = response.whole(RESPONSE_MAX).await?;
         serde_json::from_slice(&text).map_err(|error| {
             let message = format!(
                 "{} sent a response that is not valid for a pinning service ({error})",
@@ -235,14 +235,14 @@ impl PinningBackend {
     pub(super) async fn end(&self, request: &Request) -> Result<(), BackendError> {
         let path = path_of(&request.requestid);
         match self.rpc.request(Method::DELETE, &path, &[], None).await {
-            Ok(answer) => answer.whole(1 << 16).await.map(drop),
+            Ok(response) => response.whole(1 << 16).await.map(drop),
             Err(error) if is_gone(&error) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     /// Lists the pin requests created at or after `from`, ordered by creation time and CID. Keeps
-    /// those that `counts` accepts, and stops once it has more than `most`.
+    /// those that `counts` accepts, and stops once it has more than `max`.
     ///
     /// A service reports the total count but returns only the newest matches, or an arbitrary
     /// subset (IPFS Cluster). The time window is therefore halved until one response covers it
@@ -251,7 +251,7 @@ impl PinningBackend {
         &self,
         which: &Filter<'_>,
         from: i64,
-        most: usize,
+        max: usize,
         mut counts: impl FnMut(i64, &Cid) -> bool,
     ) -> Result<Vec<(i64, Cid, Request)>, BackendError> {
         let soon = SystemTime::now() + Duration::from_hours(24);
@@ -263,7 +263,7 @@ impl PinningBackend {
             let (part, is_whole) = self.list_between(which, low, high).await?;
             if is_whole {
                 found.extend(part.into_iter().filter(|(at, id, _)| counts(*at, id)));
-                if found.len() > most {
+                if found.len() > max {
                     break;
                 }
                 (low, width) = (high, width.saturating_mul(2));

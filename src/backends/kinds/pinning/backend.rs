@@ -72,8 +72,8 @@ pub struct PinningBackend {
 }
 
 async fn handshake(rpc: &Rpc) -> Result<(), BackendError> {
-    let answer = rpc.request(Method::GET, "pins", &[("limit", "1")], None).await?;
-    answer.json::<serde_json::Value>().await.map(drop)
+    let response = rpc.request(Method::GET, "pins", &[("limit", "1")], None).await?;
+    response.json::<serde_json::Value>().await.map(drop)
 }
 
 impl PinningBackend {

@@ -75,7 +75,7 @@ fn of_answer(
         400 | 409 => ErrorKind::Invalid,
         _ => error.kind,
     };
-    let told = if details.is_empty() { reason } else { format!("{reason}: {details}") };
+    let reported = if details.is_empty() { reason } else { format!("{reason}: {details}") };
     let advice = if is_spent && error.kind == ErrorKind::Full {
         "; the account is out of space"
     } else if error.kind == ErrorKind::Denied {
@@ -83,7 +83,7 @@ fn of_answer(
     } else {
         ""
     };
-    error.message = format!("{at} answered {status}: {}{advice}", said(&told));
+    error.message = format!("{at} answered {status}: {}{advice}", said(&reported));
     error
 }
 
@@ -115,8 +115,8 @@ mod tests {
             let error = of_answer("h", status, Some(7000), b"<html>");
             assert_eq!(error.kind, kind, "{status}");
             assert!(error.message.contains(hint), "{error}");
-            let asks = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
-            assert_eq!(error.retry_after_ms, asks.then_some(7000), "{status}");
+            let has_retry_after = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
+            assert_eq!(error.retry_after_ms, has_retry_after.then_some(7000), "{status}");
         }
     }
 

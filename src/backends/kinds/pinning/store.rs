@@ -37,7 +37,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of service addresses (delegates) that the staging node dials.
 const DELEGATES: usize = 8;
 /// Size limit for gateway responses.
-const ANSWER_MAX: usize = Block::MAX_LEN + 1;
+const RESPONSE_MAX: usize = Block::MAX_LEN + 1;
 /// Maximum number of blocks per listing page, regardless of the requested limit.
 const PAGE_MAX: usize = 1000;
 
@@ -94,12 +94,12 @@ impl PinningBackend {
 
     /// Returns the addresses of the staging node from which the service can fetch blocks.
     pub(super) async fn origins(&self) -> Vec<String> {
-        let told = async {
-            let answer = self.peer.request(Method::POST, "id", &[], None).await?;
-            answer.json::<Identity>().await
+        let reported = async {
+            let response = self.peer.request(Method::POST, "id", &[], None).await?;
+            response.json::<Identity>().await
         };
-        let known: Vec<String> = match told.await {
-            Ok(told) => told.addresses.unwrap_or_default(),
+        let known: Vec<String> = match reported.await {
+            Ok(reported) => reported.addresses.unwrap_or_default(),
             Err(error) => {
                 tracing::debug!(%error, "cannot get the staging Kubo node's addresses");
                 Vec::new()
@@ -140,14 +140,14 @@ impl PinningBackend {
         let staging = self.staging().await?;
         let staged: Vec<Block> = due.iter().map(|(block, _)| (*block).clone()).collect();
         staging.put_many(&staged).await.map_err(|error| Staging::says(error, &self.at()))?;
-        let asks: Vec<_> = due
+        let queries: Vec<_> = due
             .iter()
             .map(|(block, holder)| {
                 let known = seen.get(holder).map(Vec::as_slice).unwrap_or_default();
                 self.ensure_requested(holder, block.data.len() as u64, best(known))
             })
             .collect();
-        let requests = all(asks).await?;
+        let requests = all(queries).await?;
         self.connect_delegates(&requests).await;
         let wanted: HashMap<Cid, u64> =
             due.iter().map(|(block, holder)| (*holder, block.data.len() as u64)).collect();
@@ -202,8 +202,8 @@ impl PinningBackend {
             addresses.filter(|one| seen.insert(one.as_str())).take(DELEGATES).collect();
         let goes = addresses.into_iter().map(|address| async move {
             let arguments = [("arg", address.as_str())];
-            let asked = self.peer.request(Method::POST, "swarm/connect", &arguments, None);
-            let went = tokio::time::timeout(CONNECT_TIMEOUT, asked).await;
+            let pending = self.peer.request(Method::POST, "swarm/connect", &arguments, None);
+            let went = tokio::time::timeout(CONNECT_TIMEOUT, pending).await;
             if !matches!(went, Ok(Ok(_))) {
                 tracing::debug!(address, "Kubo cannot connect to a delegate of the service");
             }
@@ -272,9 +272,10 @@ impl PinningBackend {
         // node, would not show that the service stores it.
         let headers = [(ACCEPT, RAW), (CACHE_CONTROL, "only-if-cached")];
         let arguments = [("format", "raw")];
-        let answer = self.gateway.exchange(Method::GET, (&path, &arguments), &headers, None).await;
-        let gone = match answer {
-            Ok(answer) => return answer.whole(ANSWER_MAX).await,
+        let response =
+            self.gateway.exchange(Method::GET, (&path, &arguments), &headers, None).await;
+        let gone = match response {
+            Ok(response) => return response.whole(RESPONSE_MAX).await,
             Err(error) if is_absent(&error) => error,
             Err(error) => return Err(error),
         };
@@ -298,15 +299,15 @@ impl PinningBackend {
     pub(super) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
         let holders: Vec<Cid> = cids.iter().map(|id| self.holder(id)).collect::<Result<_, _>>()?;
         let mut distinct = HashSet::new();
-        let asked: Vec<Cid> =
+        let pending: Vec<Cid> =
             holders.iter().filter(|holder| distinct.insert(**holder)).copied().collect();
-        let seen = self.seen(&asked).await?;
-        let looks: Vec<_> = cids
+        let seen = self.seen(&pending).await?;
+        let probes: Vec<_> = cids
             .iter()
             .zip(&holders)
             .map(|(id, holder)| self.presence_of(id, seen.get(holder).and_then(|all| best(all))))
             .collect();
-        all(looks).await
+        all(probes).await
     }
 
     async fn presence_of(

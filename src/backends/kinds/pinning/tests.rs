@@ -67,24 +67,24 @@ fn opened(canned: &Canned) -> Arc<dyn Backend> {
     open(&BackendSpec::parse(&url, &[]).unwrap(), true).unwrap()
 }
 
-/// Starts a mock service that reports the next status in `looks` on each poll and then repeats the
-/// last. It responds to new pin requests with `asked`.
-fn says(looks: &[&'static str], asked: &str) -> Canned {
-    let (looks, asked, at) = (looks.to_vec(), asked.to_owned(), AtomicUsize::new(0));
+/// Starts a mock service that reports the next status in `statuses` on each poll and then repeats
+/// the last. It responds to new pin requests with `requested`.
+fn mock_server(statuses: &[&'static str], requested: &str) -> Canned {
+    let (statuses, requested, at) = (statuses.to_vec(), requested.to_owned(), AtomicUsize::new(0));
     Canned::new(move |path| {
         if path.starts_with("/pins?cid") {
-            let scripted = looks[at.fetch_add(1, Ordering::Relaxed).min(looks.len() - 1)];
+            let scripted = statuses[at.fetch_add(1, Ordering::Relaxed).min(statuses.len() - 1)];
             if scripted.is_empty() {
                 return listed(0, &[]);
             }
             return listed(1, &[request("r 1", scripted, &holder(), "2026-01-02T03:04:05Z")]);
         }
-        let is_asked = path == "/pins" || path.starts_with("/pins/");
-        if is_asked { answer("202 Accepted", &asked) } else { well(path) }
+        let is_pin_request = path == "/pins" || path.starts_with("/pins/");
+        if is_pin_request { answer("202 Accepted", &requested) } else { well(path) }
     })
 }
 
-fn asked(canned: &Canned) -> Vec<String> {
+fn requested(canned: &Canned) -> Vec<String> {
     let all = canned.requests.lock();
     let lines = all.iter().filter_map(|head| head.lines().next());
     let ours = lines.filter(|line| line.contains(" /pins ") || line.contains(" /pins/"));
@@ -93,8 +93,8 @@ fn asked(canned: &Canned) -> Vec<String> {
 
 #[test]
 fn a_pin_is_followed_to_its_end_and_asked_for_once() {
-    let told = request("r 1", "queued", &holder(), "2026-01-02T03:04:05Z");
-    for (looks, wanted) in [
+    let parsed = request("r 1", "queued", &holder(), "2026-01-02T03:04:05Z");
+    for (statuses, wanted) in [
         (&["", "queued", "pinning", "pinned"][..], &["POST /pins"][..]),
         // A request remains from a put that crashed or timed out.
         (&["queued", "pinning", "pinned"], &[]),
@@ -103,20 +103,20 @@ fn a_pin_is_followed_to_its_end_and_asked_for_once() {
         (&["failed", "pinned"], &["DELETE /pins/r%201", "POST /pins"]),
         (&["", "failed", "queued", "pinned"], &["POST /pins", "DELETE /pins/r%201", "POST /pins"]),
     ] {
-        let service = says(looks, &told);
+        let service = mock_server(statuses, &parsed);
         wait(opened(&service).put(&block())).unwrap();
-        assert_eq!(asked(&service), wanted, "{looks:?}");
+        assert_eq!(requested(&service), wanted, "{statuses:?}");
     }
 }
 
 #[test]
 fn a_pin_that_fails_again_says_why_and_another_cid_is_refused() {
-    let told = request("r 1", "queued", &holder(), "2026-01-02T03:04:05Z");
-    let failed = wait(opened(&says(&["", "failed"], &told)).put(&block())).unwrap_err();
+    let parsed = request("r 1", "queued", &holder(), "2026-01-02T03:04:05Z");
+    let failed = wait(opened(&mock_server(&["", "failed"], &parsed)).put(&block())).unwrap_err();
     assert_eq!(failed.kind, ErrorKind::Other);
     assert!(failed.message.contains("no providers found"), "{failed}");
     let other = request("r 1", "pinned", &block().cid, "2026-01-02T03:04:05Z");
-    let wrong = wait(opened(&says(&[""], &other)).put(&block())).unwrap_err();
+    let wrong = wait(opened(&mock_server(&[""], &other)).put(&block())).unwrap_err();
     assert_eq!(wrong.kind, ErrorKind::Other);
     assert!(wrong.message.contains("but the service reports"), "{wrong}");
 }
@@ -131,7 +131,7 @@ fn what_is_only_asked_for_or_failed_is_not_there() {
         ("failed", Presence::Absent),
         ("", Presence::Absent),
     ] {
-        let found = wait(opened(&says(&[status], "{}")).presence(&[block().cid])).unwrap();
+        let found = wait(opened(&mock_server(&[status], "{}")).presence(&[block().cid])).unwrap();
         assert_eq!(found, [presence], "{status}");
     }
 }
@@ -166,10 +166,10 @@ fn many(total: u32, seconds: u32) -> Canned {
 }
 
 /// Returns every CID that the backend lists, following all pages.
-fn listing(place: &dyn Backend, limit: usize) -> Vec<Cid> {
+fn listing(backend: &dyn Backend, limit: usize) -> Vec<Cid> {
     let (mut all, mut from) = (Vec::new(), None::<String>);
     loop {
-        let page = wait(place.list(from.as_deref(), limit)).unwrap();
+        let page = wait(backend.list(from.as_deref(), limit)).unwrap();
         assert!(page.blocks.len() <= limit);
         all.extend(page.blocks.iter().map(|(id, _)| *id));
         from = page.next;
@@ -184,14 +184,14 @@ fn pins_are_listed_by_their_times_each_once() {
     // In the last case, most of each second's pins already appeared on an earlier page.
     for (total, seconds, limits) in [(700, 600, &[1000, 150][..]), (300, 2, &[7, 100])] {
         let service = many(total, seconds);
-        let place = opened(&service);
+        let backend = opened(&service);
         for limit in limits {
-            let all = listing(&*place, *limit);
+            let all = listing(&*backend, *limit);
             assert_eq!(all.len(), total as usize, "in pages of {limit}");
             let distinct: BTreeSet<_> = all.iter().map(Cid::to_bytes).collect();
             assert_eq!(distinct.len(), total as usize, "in pages of {limit}");
         }
-        assert_eq!(wait(place.list(Some("nowhere"), 10)).unwrap_err().kind, ErrorKind::Invalid);
+        assert_eq!(wait(backend.list(Some("nowhere"), 10)).unwrap_err().kind, ErrorKind::Invalid);
     }
     // Too many pins share one timestamp: the listing fails instead of returning a partial result.
     let crowded = opened(&many(300, 1));

@@ -25,7 +25,7 @@ const OPEN_DEADLINE: Duration = Duration::from_secs(9);
 
 /// A backend that stores blocks in a directory on an SFTP server.
 pub(crate) struct SftpBackend {
-    pub(super) place: Arc<RemoteDir>,
+    pub(super) remote: Arc<RemoteDir>,
     options: PlaceOptions,
     domain: String,
 }
@@ -49,28 +49,28 @@ impl SftpBackend {
         let (first, name, folder) = (settings.clone(), at.clone(), root.clone());
         let writable = !options.read_only;
         // Connections are tied to the runtime that created them, so do not use the pool here.
-        let ask = move || async move {
+        let probe = move || async move {
             let link = Connection::connect(&first).await;
             let link = Arc::new(link.map_err(|failure| explain(&name, "reach", failure))?);
             open_or_create(&link, (&name, &folder), create, writable).await
         };
-        let id = client::block_on_open(&at, OPEN_DEADLINE, ask)?;
-        let place = RemoteDir::new(ConnectionPool::new(settings), (at, root), id, counter);
-        Ok(Self { place: Arc::new(place), options, domain })
+        let id = client::block_on_open(&at, OPEN_DEADLINE, probe)?;
+        let remote = RemoteDir::new(ConnectionPool::new(settings), (at, root), id, counter);
+        Ok(Self { remote: Arc::new(remote), options, domain })
     }
 
     /// Returns the ID in the backend's marker.
     pub fn place_id(&self) -> Uuid {
-        self.place.id
+        self.remote.id
     }
 
     /// Returns the pack store, which holds small blocks in shared files.
     pub fn packs(&self) -> Arc<super::packs::Packs> {
-        Arc::new(super::packs::Packs(Arc::clone(&self.place)))
+        Arc::new(super::packs::Packs(Arc::clone(&self.remote)))
     }
 
     fn refuse_writes(&self) -> Result<(), BackendError> {
-        self.options.refuse_writes(&self.place.at)
+        self.options.refuse_writes(&self.remote.at)
     }
 }
 
@@ -104,11 +104,11 @@ impl Backend for SftpBackend {
     }
 
     fn location(&self) -> String {
-        self.place.at.clone()
+        self.remote.at.clone()
     }
 
     fn id(&self) -> Option<Uuid> {
-        Some(self.place.id)
+        Some(self.remote.id)
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -131,15 +131,15 @@ impl Backend for SftpBackend {
 
     async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        self.place.put_all(blocks).await
+        self.remote.put_all(blocks).await
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
-        self.place.get(cid, range).await
+        self.remote.get(cid, range).await
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        self.place.presence(cids).await
+        self.remote.presence(cids).await
     }
 
     async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
@@ -148,64 +148,65 @@ impl Backend for SftpBackend {
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        self.place.delete_all(cids).await
+        self.remote.delete_all(cids).await
     }
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
-        self.place.list(from, limit).await
+        self.remote.list(from, limit).await
     }
 
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        self.place.put_name(name, cid).await
+        self.remote.put_name(name, cid).await
     }
 
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
-        let found = self.place.names(prefix).await?;
-        self.place.check().await?;
+        let found = self.remote.names(prefix).await?;
+        self.remote.check().await?;
         Ok(found)
     }
 
     async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        self.place.delete_name(name).await
+        self.remote.delete_name(name).await
     }
 
     async fn usage(&self) -> Result<Usage, BackendError> {
-        self.place.check().await?;
-        let root = &self.place.root;
-        let ask = |link: Arc<Connection>| async move {
+        self.remote.check().await?;
+        let root = &self.remote.root;
+        let probe = |link: Arc<Connection>| async move {
             if link.can.statvfs { link.disk(root).await.map(Some) } else { Ok(None) }
         };
-        let disk = self.place.links.on(ask).await;
-        let disk = disk.map_err(|f| self.place.fail("query the free space of", f))?;
+        let disk = self.remote.links.on(probe).await;
+        let disk = disk.map_err(|f| self.remote.fail("query the free space of", f))?;
         let Some(capacity) = self.options.capacity else {
             let (size, free) = (disk.map(|d| d.capacity), disk.map(|d| d.available));
             return Ok(Usage { used_bytes: None, capacity_bytes: size, available_bytes: free });
         };
-        capacity::start(&self.place);
-        let used = self.place.counter.known();
-        let least = |limit: u64, there: Option<u64>| there.map_or(limit, |bytes| limit.min(bytes));
+        capacity::start(&self.remote);
+        let used = self.remote.counter.known();
+        let smaller =
+            |limit: u64, there: Option<u64>| there.map_or(limit, |bytes| limit.min(bytes));
         let left = used.map(|used| capacity.saturating_sub(used));
         Ok(Usage {
             used_bytes: used,
-            capacity_bytes: Some(least(capacity, disk.map(|d| d.capacity))),
-            available_bytes: left.map(|left| least(left, disk.map(|d| d.available))),
+            capacity_bytes: Some(smaller(capacity, disk.map(|d| d.capacity))),
+            available_bytes: left.map(|left| smaller(left, disk.map(|d| d.available))),
         })
     }
 
     async fn probe(&self) -> Result<(), BackendError> {
-        self.place.check().await?;
+        self.remote.check().await?;
         if self.options.read_only {
             return Ok(());
         }
-        let tmp = &self.place.path("tmp");
+        let tmp = &self.remote.path("tmp");
         // Dropping the returned `Temporary` deletes the probe file.
         let write =
             |link: Arc<Connection>| async move { link.write(tmp, b"probe\n").await.map(drop) };
-        match self.place.links.on(write).await {
+        match self.remote.links.on(write).await {
             Ok(()) => Ok(()),
-            Err(failure) => Err(self.place.explain_write("write in", failure, 0).await),
+            Err(failure) => Err(self.remote.explain_write("write in", failure, 0).await),
         }
     }
 }

@@ -108,9 +108,9 @@ impl RemoteDir {
         range: Option<Range<u64>>,
     ) -> Result<Bytes, BackendError> {
         let path = &self.path(&key_of(cid));
-        let asked = &range;
+        let requests = &range;
         let read = |link: Arc<Connection>| async move {
-            link.read(path, asked.clone(), Block::MAX_LEN as u64).await
+            link.read(path, requests.clone(), Block::MAX_LEN as u64).await
         };
         let found = self.links.on(read).await;
         let found = found.map_err(|f| self.fail(&format!("read block {cid} in"), f))?;
@@ -149,8 +149,8 @@ impl RemoteDir {
 
     /// Returns whether each block is durably stored.
     pub(super) async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        let asked: Vec<_> = cids.iter().map(|cid| self.presence_of(cid)).collect();
-        let found: Vec<Presence> = iter(asked).buffered(CONCURRENCY).try_collect().await?;
+        let requests: Vec<_> = cids.iter().map(|cid| self.presence_of(cid)).collect();
+        let found: Vec<Presence> = iter(requests).buffered(CONCURRENCY).try_collect().await?;
         // Check after the lookups: their results are valid only if the backend is still available.
         self.check().await?;
         Ok(found)

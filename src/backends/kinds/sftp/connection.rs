@@ -149,17 +149,17 @@ impl Connection {
 
     /// Returns what `ssh` wrote to stderr before it exited.
     fn exit_message(&self) -> String {
-        let mut said = vec![0; STDERR_MAX];
+        let mut message = vec![0; STDERR_MAX];
         let mut words = self.words.lock();
-        let read = words.as_mut().and_then(|words| words.read(&mut said).ok()).unwrap_or(0);
-        String::from_utf8_lossy(&said[..read]).trim().to_owned()
+        let read = words.as_mut().and_then(|words| words.read(&mut message).ok()).unwrap_or(0);
+        String::from_utf8_lossy(&message[..read]).trim().to_owned()
     }
 
     fn failed(&self, error: Error) -> Failure {
         let broken = |text: String| {
             self.is_broken.store(true, Ordering::Relaxed);
-            let said = self.exit_message();
-            Failure::Broken(if said.is_empty() { text } else { said })
+            let message = self.exit_message();
+            Failure::Broken(if message.is_empty() { text } else { message })
         };
         match error {
             Error::Status(status) => Failure::Status(status.status_code, status.error_message),
@@ -277,12 +277,12 @@ impl Connection {
     /// length.
     ///
     /// Returns `None` if the file does not exist, and fails with `TooLong` if it is larger than
-    /// `most` bytes.
+    /// `max` bytes.
     pub async fn read(
         self: &Arc<Self>,
         path: &str,
         range: Option<Range<u64>>,
-        most: u64,
+        max: u64,
     ) -> Result<Option<(Bytes, u64)>, Failure> {
         let opened = self.open(path, OpenFlags::READ).await;
         let file = match opened {
@@ -291,7 +291,7 @@ impl Connection {
         };
         let found = self.done(self.session.fstat(file.id()).await)?.attrs;
         let len = found.size.unwrap_or(0);
-        if !found.file_type().is_file() || len > most {
+        if !found.file_type().is_file() || len > max {
             file.close().await?;
             return Err(Failure::TooLong);
         }
@@ -349,15 +349,15 @@ impl Connection {
 
     /// Returns the capacity and free space of the filesystem that contains `path`.
     pub async fn disk(&self, path: &str) -> Result<Disk, Failure> {
-        let told = self.done(self.session.statvfs(path).await)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(told.fragment_size);
-        let used = told.blocks.saturating_sub(told.blocks_free);
+        let reported = self.done(self.session.statvfs(path).await)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(reported.fragment_size);
+        let used = reported.blocks.saturating_sub(reported.blocks_free);
         Ok(Disk {
             // Exclude the blocks reserved for root, as `df` does.
-            capacity: bytes(used.saturating_add(told.blocks_avail)),
-            available: bytes(told.blocks_avail),
+            capacity: bytes(used.saturating_add(reported.blocks_avail)),
+            available: bytes(reported.blocks_avail),
             // `SSH_FXE_STATVFS_ST_RDONLY`.
-            is_read_only: told.flags & 1 != 0,
+            is_read_only: reported.flags & 1 != 0,
         })
     }
 }
@@ -487,13 +487,14 @@ impl ConnectionPool {
     }
 
     async fn link(&self) -> Result<(Arc<Connection>, bool), Failure> {
-        let (asked, at) = (Instant::now(), self.next.fetch_add(1, Ordering::Relaxed) % POOL_SIZE);
+        let (requested, at) =
+            (Instant::now(), self.next.fetch_add(1, Ordering::Relaxed) % POOL_SIZE);
         let mut line = self.lines[at].lock().await;
         if let Some(link) = line.link.as_ref().filter(|link| link.is_up()) {
             return Ok((Arc::clone(link), false));
         }
         // Callers that waited for a failed attempt share its error instead of reconnecting.
-        if let Some((_, failure)) = line.failed.as_ref().filter(|(when, _)| *when >= asked) {
+        if let Some((_, failure)) = line.failed.as_ref().filter(|(when, _)| *when >= requested) {
             return Err(failure.clone());
         }
         // Drop the old connection first, so that the pool never exceeds its size.

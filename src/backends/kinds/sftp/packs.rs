@@ -41,17 +41,17 @@ impl PackStore for Packs {
     }
 
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
-        let (place, data) = (&self.0, &bytes);
+        let (remote, data) = (&self.0, &bytes);
         let put = |link: Arc<Connection>| async move {
-            let file = link.write(&place.path("tmp"), data).await?;
-            place.publish(&link, file, FOLDER, name).await?;
-            place.sync(&link, FOLDER).await
+            let file = link.write(&remote.path("tmp"), data).await?;
+            remote.publish(&link, file, FOLDER, name).await?;
+            remote.sync(&link, FOLDER).await
         };
-        match place.links.on(put).await {
+        match remote.links.on(put).await {
             Ok(()) => Ok(()),
             Err(failure) => {
                 let action = format!("write {FOLDER}/{name} in");
-                Err(place.explain_write(&action, failure, bytes.len() as u64).await)
+                Err(remote.explain_write(&action, failure, bytes.len() as u64).await)
             }
         }
     }
@@ -61,9 +61,10 @@ impl PackStore for Packs {
         name: &str,
         range: Option<Range<u64>>,
     ) -> Result<Option<Bytes>, BackendError> {
-        let (path, asked) = (&self.path(name), &range);
-        let read =
-            |link: Arc<Connection>| async move { link.read(path, asked.clone(), LENGTH_MAX).await };
+        let (path, requested) = (&self.path(name), &range);
+        let read = |link: Arc<Connection>| async move {
+            link.read(path, requested.clone(), LENGTH_MAX).await
+        };
         match self.0.links.on(read).await {
             Ok(Some((bytes, _))) => Ok(Some(bytes)),
             // Report the pack as missing only if the backend itself is still available.

@@ -211,10 +211,10 @@ impl RemoteDir {
             BackendError::new(kind, format!("cannot {action} {}: {what}", self.at))
         };
         if failure.is_unexplained() {
-            let ask = |link: Arc<Connection>| async move {
+            let probe = |link: Arc<Connection>| async move {
                 if link.can.statvfs { link.disk(&self.root).await.map(Some) } else { Ok(None) }
             };
-            match self.links.on(ask).await {
+            match self.links.on(probe).await {
                 Ok(Some(disk)) if disk.is_read_only => {
                     return error(ErrorKind::ReadOnly, "its filesystem is mounted read-only there");
                 }

@@ -8,7 +8,7 @@ fn spec(url: &str) -> BackendSpec {
 
 #[test]
 fn an_sftp_url_says_user_host_port_folder_and_settings() {
-    for (text, id, place) in [
+    for (text, id, backend) in [
         ("sftp://me@nas/srv/cairn", "cairn", "sftp://nas:22/srv/cairn/?tier=x"),
         ("sftp://me@nas:2222/~/Copies?identity=/k&id=x", "x", "sftp://me@NAS:2222/~/Copies"),
         ("sftp://[::1]/a%20b?config=/c&known_hosts=/h", "a-20b", "sftp://localhost/a%20b"),
@@ -18,15 +18,15 @@ fn an_sftp_url_says_user_host_port_folder_and_settings() {
             assert_eq!(parsed.id.as_str(), id, "{text}");
         }
         assert_eq!(spec(&parsed.url).url, parsed.url, "what is stored is read back the same");
-        assert!(parsed.is_same_place(&spec(place)) && parsed.path().is_none(), "{place}");
+        assert!(parsed.is_same_place(&spec(backend)) && parsed.path().is_none(), "{backend}");
     }
     let homes = (spec("sftp://one@nas/~/x"), spec("sftp://two@nas/~/x"));
     assert!(!homes.0.is_same_place(&homes.1));
     // Key and configuration paths are local to a machine and must not be taken from a manifest.
-    let told = spec("sftp://h/x?identity=/evil&config=/evil&known_hosts=/evil&tier=t");
-    assert_eq!(told.without_auth().url, "sftp://h/x?tier=t");
+    let recorded_spec = spec("sftp://h/x?identity=/evil&config=/evil&known_hosts=/evil&tier=t");
+    assert_eq!(recorded_spec.without_auth().url, "sftp://h/x?tier=t");
     let ours = spec("sftp://h/x?identity=/ours");
-    assert_eq!(told.with_auth_of(&ours).url, "sftp://h/x?tier=t&identity=%2Fours");
+    assert_eq!(recorded_spec.with_auth_of(&ours).url, "sftp://h/x?tier=t&identity=%2Fours");
 }
 
 #[test]

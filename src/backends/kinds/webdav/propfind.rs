@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn room_is_a_number_or_not_known() {
-        let answer = |available: &str| {
+        let response = |available: &str| {
             let xml = format!(
                 "<d:multistatus xmlns:d=\"DAV:\"><d:response><d:href>/</d:href><d:quota-used-bytes>5\
                  </d:quota-used-bytes><d:quota-available-bytes>{available}</d:quota-available-bytes>\
@@ -157,8 +157,8 @@ mod tests {
             let found = resources(&xml).unwrap().remove(0);
             (found.used, found.available)
         };
-        assert_eq!(answer("7"), (Some(5), Some(7)));
+        assert_eq!(response("7"), (Some(5), Some(7)));
         // Nextcloud uses negative values for an unknown or unlimited quota.
-        assert_eq!(answer("-3"), (Some(5), None));
+        assert_eq!(response("-3"), (Some(5), None));
     }
 }

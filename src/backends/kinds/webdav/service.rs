@@ -135,8 +135,8 @@ impl Dav {
         );
         let request = self.request("PROPFIND", at).header("Depth", depth);
         let request = request.header(CONTENT_TYPE, "application/xml");
-        let answer = self.send(ctx, request, Buffer::from(body)).await?.into_body().to_bytes();
-        let found = std::str::from_utf8(&answer).ok().and_then(resources);
+        let response = self.send(ctx, request, Buffer::from(body)).await?.into_body().to_bytes();
+        let found = std::str::from_utf8(&response).ok().and_then(resources);
         found
             .filter(|found| !found.is_empty())
             .ok_or_else(|| unexpected("invalid PROPFIND response"))
@@ -299,7 +299,7 @@ impl Dav {
             from.as_deref().is_none_or(|from| entry.path() > from || leads(from))
         };
         let (dav, context) = (self.clone(), ctx.clone());
-        let looks = entries.into_iter().filter(is_after).map(move |entry| {
+        let probes = entries.into_iter().filter(is_after).map(move |entry| {
             let (dav, ctx) = (dav.clone(), context.clone());
             async move {
                 let is_folder = entry.mode().is_dir();
@@ -308,8 +308,8 @@ impl Dav {
                 Ok::<_, Error>((entry, within))
             }
         });
-        let looked = stream::iter(looks).buffered(LIST_PREFETCH);
-        let files = looked.map_ok(move |(entry, within)| match within {
+        let probed = stream::iter(probes).buffered(LIST_PREFETCH);
+        let files = probed.map_ok(move |(entry, within)| match within {
             Some(within) => self.clone().walk(ctx.clone(), within, after.clone()),
             None => stream::iter([Ok(entry)]).boxed(),
         });
@@ -339,9 +339,9 @@ impl oio::StreamRead for Call {
         }
         let request = request.body(Buffer::new());
         let request = request.map_err(|error| unexpected("no request").set_source(error))?;
-        let answer = self.ctx.http_transport().fetch(request).await?;
-        let found = RpRead::new(parse_into_metadata(&self.path, answer.headers())?);
-        Ok((found, Box::new(answer.into_body())))
+        let response = self.ctx.http_transport().fetch(request).await?;
+        let found = RpRead::new(parse_into_metadata(&self.path, response.headers())?);
+        Ok((found, Box::new(response.into_body())))
     }
 }
 

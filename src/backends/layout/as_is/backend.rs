@@ -62,7 +62,7 @@ impl Location {
 
 /// A read-only backend over files written by other tools.
 pub(crate) struct AsIsBackend {
-    pub(super) place: Arc<Location>,
+    pub(super) source: Arc<Location>,
     options: PlaceOptions,
 }
 
@@ -87,23 +87,23 @@ impl AsIsBackend {
         dir: Option<&Path>,
     ) -> Result<Self, BackendError> {
         let hash = cid::sha256(format!("cairn found {}", files.location()).as_bytes());
-        let mut place = [0; 16];
-        place.copy_from_slice(&hash[..16]);
-        let index = Index::open(dir, Uuid::from_bytes(place)).map_err(|error| local(&error))?;
+        let mut source = [0; 16];
+        source.copy_from_slice(&hash[..16]);
+        let index = Index::open(dir, Uuid::from_bytes(source)).map_err(|error| local(&error))?;
         let phase = watch::Sender::new(Phase::Idle);
-        let place = Location { files, index, phase, failed: Mutex::default() };
-        Ok(Self { place: Arc::new(place), options })
+        let source = Location { files, index, phase, failed: Mutex::default() };
+        Ok(Self { source: Arc::new(source), options })
     }
 
     fn refuse<T>(&self) -> Result<T, BackendError> {
         let message =
-            format!("{} is read-only: its URL has `as_is=1`", self.place.files.location());
+            format!("{} is read-only: its URL has `as_is=1`", self.source.files.location());
         Err(BackendError::new(ErrorKind::ReadOnly, message))
     }
 
     /// Returns the indexed locations of a block. The caller must check that the file still exists.
     fn candidates(&self, id: &Cid) -> Result<Vec<Candidate>, BackendError> {
-        let index = &self.place.index;
+        let index = &self.source.index;
         let mut found = index.find_all(id).map_err(|error| local(&error))?;
         // A file named by multihash matches every CID with that hash.
         if let Ok(digest) = id.hash().digest().try_into()
@@ -123,29 +123,29 @@ impl AsIsBackend {
     }
 
     fn is_scanned(&self) -> bool {
-        self.place.index.is_known(SCAN_COMPLETE)
+        self.source.index.is_known(SCAN_COMPLETE)
     }
 
     /// Returns the presence of a block that was not found: `Unknown` until a scan has completed,
     /// then `Absent`.
     async fn absent(&self) -> Result<Presence, BackendError> {
         if !self.is_scanned() {
-            if let Some(error) = self.place.failure() {
+            if let Some(error) = self.source.failure() {
                 return Err(error);
             }
-            Scan::start(&self.place);
+            Scan::start(&self.source);
             return Ok(Presence::Unknown);
         }
-        self.place.files.check().await.map(|()| Presence::Absent)
+        self.source.files.check().await.map(|()| Presence::Absent)
     }
 
     async fn presence_of(&self, id: &Cid) -> Result<Presence, BackendError> {
-        let files = &self.place.files;
+        let files = &self.source.files;
         for spot in self.candidates(id)? {
             let (found, wanted, len) = match &spot {
                 Candidate::File { path, len } => (files.length(path).await?, Some(*len), *len),
                 Candidate::Section { archive, len, .. } => {
-                    (files.length(archive).await?, length_of(&self.place.index, archive), *len)
+                    (files.length(archive).await?, length_of(&self.source.index, archive), *len)
                 }
             };
             if found.is_some() && found == wanted {
@@ -153,7 +153,7 @@ impl AsIsBackend {
             }
             if found.is_some() {
                 // The file was rewritten. Report `Unknown` until it has been rescanned.
-                self.place.index.forget([SCAN_COMPLETE]);
+                self.source.index.forget([SCAN_COMPLETE]);
             }
         }
         self.absent().await
@@ -161,23 +161,23 @@ impl AsIsBackend {
 
     /// Waits up to [`SCAN_WAIT`] for the scan. Returns `false` if it is still running.
     async fn ended(&self) -> Result<bool, BackendError> {
-        let mut phase = self.place.phase.subscribe();
+        let mut phase = self.source.phase.subscribe();
         let ended = phase.wait_for(|phase| *phase == Phase::Idle);
         if tokio::time::timeout(SCAN_WAIT, ended).await.is_err() {
             return Ok(false);
         }
-        self.place.failure().map_or(Ok(true), Err)
+        self.source.failure().map_or(Ok(true), Err)
     }
 }
 
 #[async_trait]
 impl Backend for AsIsBackend {
     fn kind(&self) -> &'static str {
-        self.place.files.kind()
+        self.source.files.kind()
     }
 
     fn location(&self) -> String {
-        self.place.files.location()
+        self.source.files.location()
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -189,7 +189,7 @@ impl Backend for AsIsBackend {
             verifies: false,
             durable: true,
             read_only: true,
-            failure_domain: self.options.domain_or(&self.place.files.domain()),
+            failure_domain: self.options.domain_or(&self.source.files.domain()),
             parallel_puts: CONCURRENCY,
         }
     }
@@ -199,7 +199,7 @@ impl Backend for AsIsBackend {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
-        let files = &self.place.files;
+        let files = &self.source.files;
         for spot in self.candidates(cid)? {
             let (path, start, len) = match &spot {
                 Candidate::File { path, len } => (path, 0, *len),
@@ -222,8 +222,8 @@ impl Backend for AsIsBackend {
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        let asked: Vec<_> = cids.iter().map(|id| self.presence_of(id)).collect();
-        iter(asked).buffered(CONCURRENCY).try_collect().await
+        let requests: Vec<_> = cids.iter().map(|id| self.presence_of(id)).collect();
+        iter(requests).buffered(CONCURRENCY).try_collect().await
     }
 
     async fn delete(&self, _cid: &Cid) -> Result<(), BackendError> {
@@ -234,7 +234,7 @@ impl Backend for AsIsBackend {
     /// finishes.
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
         if from.is_none() {
-            Scan::refresh(&self.place);
+            Scan::refresh(&self.source);
         }
         let from = from.filter(|from| *from != SCANNING_CURSOR);
         if from.is_none() && !self.ended().await? {
@@ -247,7 +247,8 @@ impl Backend for AsIsBackend {
         let after: Option<Cid> =
             from.map(|text| text.parse().map_err(|_| refuse(text))).transpose()?;
         let limit = limit.clamp(1, 10_000);
-        let blocks = self.place.index.page(after.as_ref(), limit).map_err(|error| local(&error))?;
+        let blocks =
+            self.source.index.page(after.as_ref(), limit).map_err(|error| local(&error))?;
         let next = blocks.last().filter(|_| blocks.len() == limit).map(|(id, _)| id.to_string());
         Ok(ListPage { blocks, next })
     }
@@ -257,7 +258,7 @@ impl Backend for AsIsBackend {
     }
 
     async fn names(&self, _prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
-        self.place.files.check().await.map(|()| Vec::new())
+        self.source.files.check().await.map(|()| Vec::new())
     }
 
     async fn delete_name(&self, _name: &str) -> Result<(), BackendError> {
@@ -265,10 +266,10 @@ impl Backend for AsIsBackend {
     }
 
     async fn usage(&self) -> Result<Usage, BackendError> {
-        self.place.files.check().await.map(|()| Usage::default())
+        self.source.files.check().await.map(|()| Usage::default())
     }
 
     async fn probe(&self) -> Result<(), BackendError> {
-        self.place.files.check().await
+        self.source.files.check().await
     }
 }

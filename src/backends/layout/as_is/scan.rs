@@ -86,7 +86,7 @@ fn named(path: &str) -> Option<(usize, Cid)> {
 
 /// Collects block files into pseudo-packs, grouped by naming scheme.
 struct Groups<'p> {
-    place: &'p Location,
+    source: &'p Location,
     /// Start time of this scan, which distinguishes its pseudo-packs from older ones.
     when: u128,
     number: usize,
@@ -106,7 +106,7 @@ impl Groups<'_> {
         let rows = std::mem::take(&mut self.forms[form]);
         self.number += 1;
         let name = format!("={form}/{}/{}", self.when, self.number);
-        if rows.is_empty() { Ok(()) } else { self.place.add(&name, 0, rows) }
+        if rows.is_empty() { Ok(()) } else { self.source.add(&name, 0, rows) }
     }
 }
 
@@ -122,17 +122,17 @@ pub(super) struct Scan;
 
 impl Scan {
     /// Starts a scan unless one is running. The scan is cancelled when the backend is dropped.
-    pub fn start(place: &Arc<Location>) {
-        Self::request(place, Phase::UnderWay);
+    pub fn start(source: &Arc<Location>) {
+        Self::request(source, Phase::UnderWay);
     }
 
     /// Ensures that a scan starts after this call. A running scan may have listed the files
     /// already, so it is followed by another.
-    pub fn refresh(place: &Arc<Location>) {
-        Self::request(place, Phase::Outdated);
+    pub fn refresh(source: &Arc<Location>) {
+        Self::request(source, Phase::Outdated);
     }
 
-    fn request(place: &Arc<Location>, if_running: Phase) {
+    fn request(source: &Arc<Location>, if_running: Phase) {
         let begins = |phase: &mut Phase| {
             let idle = *phase == Phase::Idle;
             *phase = match *phase {
@@ -142,47 +142,47 @@ impl Scan {
             };
             idle
         };
-        if place.phase.send_if_modified(begins) {
-            Self::spawn(place);
+        if source.phase.send_if_modified(begins) {
+            Self::spawn(source);
         }
     }
 
-    fn spawn(place: &Arc<Location>) {
-        let weak = Arc::downgrade(place);
+    fn spawn(source: &Arc<Location>) {
+        let weak = Arc::downgrade(source);
         tokio::spawn(async move {
-            let Some(place) = weak.upgrade() else { return };
+            let Some(source) = weak.upgrade() else { return };
             // Stop when the backend is dropped, so that closing it does not wait for a bucket
             // listing.
             let closed = async {
-                while Arc::strong_count(&place) > 1 {
+                while Arc::strong_count(&source) > 1 {
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
             };
             let result = tokio::select! {
-                result = scan(&place) => result,
+                result = scan(&source) => result,
                 () = closed => return,
             };
             if let Err(error) = result {
-                let at = place.files.location();
-                tracing::warn!(place = at, %error, "cannot scan the as_is backend");
-                *place.failed.lock() = Some((Instant::now(), error.kind, error.message));
+                let at = source.files.location();
+                tracing::warn!(source = at, %error, "cannot scan the as_is backend");
+                *source.failed.lock() = Some((Instant::now(), error.kind, error.message));
             }
             let mut again = false;
-            place.phase.send_modify(|phase| {
+            source.phase.send_modify(|phase| {
                 again = *phase == Phase::Outdated;
                 *phase = if again { Phase::UnderWay } else { Phase::Idle };
             });
             if again {
-                Self::spawn(&place);
+                Self::spawn(&source);
             }
         });
     }
 }
 
-async fn scan(place: &Location) -> Result<(), BackendError> {
-    *place.failed.lock() = None;
+async fn scan(source: &Location) -> Result<(), BackendError> {
+    *source.failed.lock() = None;
     let when = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos());
-    let mut groups = Groups { place, when, number: 0, forms: Vec::new() };
+    let mut groups = Groups { source, when, number: 0, forms: Vec::new() };
     let (mut archives, mut any) = (Vec::new(), false);
     let mut each = |path: String, len: u64| {
         any = true;
@@ -196,7 +196,7 @@ async fn scan(place: &Location) -> Result<(), BackendError> {
             if archives.len() == ARCHIVES_MAX {
                 let message = format!(
                     "{} has more than {ARCHIVES_MAX} archives: use one of its subfolders",
-                    place.files.location()
+                    source.files.location()
                 );
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
@@ -204,29 +204,29 @@ async fn scan(place: &Location) -> Result<(), BackendError> {
         }
         Ok(())
     };
-    place.files.list(&mut each).await?;
+    source.files.list(&mut each).await?;
     if !any {
-        place.files.check().await?;
+        source.files.check().await?;
     }
     for form in 0..groups.forms.len() {
         groups.end(form)?;
     }
-    forget_old(place, &archives, when);
+    forget_old(source, &archives, when);
     for (path, len) in archives {
-        if length_of(&place.index, &path) != Some(len) {
-            scan_archive(place, &path, len).await?;
+        if length_of(&source.index, &path) != Some(len) {
+            scan_archive(source, &path, len).await?;
         }
     }
-    place.add(SCAN_COMPLETE, 0, Vec::new())?;
-    place.index.keep().map_err(|error| local(&error))
+    source.add(SCAN_COMPLETE, 0, Vec::new())?;
+    source.index.keep().map_err(|error| local(&error))
 }
 
 /// Removes the results of earlier scans, except for archives that are unchanged.
-fn forget_old(place: &Location, archives: &[(String, u64)], when: u128) {
+fn forget_old(source: &Location, archives: &[(String, u64)], when: u128) {
     let there: HashMap<&str, u64> =
         archives.iter().map(|(path, len)| (path.as_str(), *len)).collect();
     let stays = |path: &str| {
-        let known = length_of(&place.index, path);
+        let known = length_of(&source.index, path);
         known.is_some() && known == there.get(path).copied()
     };
     let when = format!("/{when}/");
@@ -236,13 +236,13 @@ fn forget_old(place: &Location, archives: &[(String, u64)], when: u128) {
         Some('#') => !stays(&pack[1..]),
         _ => false,
     };
-    let packs: Vec<String> = place.index.packs().into_iter().map(|(name, _)| name).collect();
+    let packs: Vec<String> = source.index.packs().into_iter().map(|(name, _)| name).collect();
     let old: Vec<&str> = packs.iter().filter(|pack| is_old(pack)).map(String::as_str).collect();
-    place.index.forget(old);
+    source.index.forget(old);
 }
 
 /// Indexes the sections of one archive.
-async fn scan_archive(place: &Location, path: &str, len: u64) -> Result<(), BackendError> {
+async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<(), BackendError> {
     let (mut base, mut rows) = (0, Vec::new());
     let mut each = |id: Cid, offset: u64, len: u32| {
         if !Index::takes(&id) {
@@ -251,19 +251,19 @@ async fn scan_archive(place: &Location, path: &str, len: u64) -> Result<(), Back
         if rows.len() == ROWS || offset - base > PART {
             let rows = std::mem::take(&mut rows);
             if !rows.is_empty() {
-                place.add(&format!("@{base}/{path}"), 0, rows)?;
+                source.add(&format!("@{base}/{path}"), 0, rows)?;
             }
             base = offset;
         }
         rows.push(label::Row { cid: id, offset: offset - base, len });
         Ok::<(), BackendError>(())
     };
-    if let Some(damage) = car::sections(&*place.files, (path, len), &mut each).await? {
-        let at = place.files.location();
-        tracing::warn!(place = at, archive = path, damage, "ignoring rest of damaged archive");
+    if let Some(damage) = car::sections(&*source.files, (path, len), &mut each).await? {
+        let at = source.files.location();
+        tracing::warn!(source = at, archive = path, damage, "ignoring rest of damaged archive");
     }
     if !rows.is_empty() {
-        place.add(&format!("@{base}/{path}"), 0, rows)?;
+        source.add(&format!("@{base}/{path}"), 0, rows)?;
     }
-    place.add(&archive_of(path), len, Vec::new())
+    source.add(&archive_of(path), len, Vec::new())
 }

@@ -40,10 +40,10 @@ fn open(folder: &Path, index: &Path) -> Arc<dyn Backend> {
 }
 
 /// Rescans the backend and returns every block.
-async fn listed(place: &dyn Backend) -> Vec<(Cid, u64)> {
+async fn listed(store: &dyn Backend) -> Vec<(Cid, u64)> {
     let (mut all, mut from) = (Vec::new(), None::<String>);
     loop {
-        let page = place.list(from.as_deref(), 7).await.unwrap();
+        let page = store.list(from.as_deref(), 7).await.unwrap();
         all.extend(page.blocks);
         from = page.next;
         if from.is_none() {
@@ -81,30 +81,30 @@ async fn blocks_in_the_files_and_archives_of_others_are_read_where_they_lie() {
         named.push(one);
     }
     let before = tree(&folder);
-    let place = open(&folder, &index);
+    let store = open(&folder, &index);
     let all: Vec<&Block> = inside.iter().chain(&second).chain(&named).collect();
-    assert_eq!(listed(&*place).await.len(), all.len());
+    assert_eq!(listed(&*store).await.len(), all.len());
     let cids: Vec<Cid> = all.iter().map(|one| one.cid).collect();
     let there: Vec<Presence> =
         all.iter().map(|one| Presence::Present(one.data.len() as u64)).collect();
-    assert_eq!(place.presence(&cids).await.unwrap(), there);
+    assert_eq!(store.presence(&cids).await.unwrap(), there);
     for one in &all {
-        assert_eq!(place.get(&one.cid, None).await.unwrap(), one.data);
-        assert_eq!(place.get(&one.cid, Some(3..9)).await.unwrap(), one.data[3..9]);
+        assert_eq!(store.get(&one.cid, None).await.unwrap(), one.data);
+        assert_eq!(store.get(&one.cid, Some(3..9)).await.unwrap(), one.data[3..9]);
     }
     // A file named by multihash matches every CID with that hash.
     let node = cid::v1(cid::DAG_PB, &sha256(&named[4].data));
-    let found = place.presence(&[node, cid::v1(cid::DAG_PB, &sha256(&named[0].data))]).await;
+    let found = store.presence(&[node, cid::v1(cid::DAG_PB, &sha256(&named[0].data))]).await;
     assert_eq!(found.unwrap(), [Presence::Present(304), Presence::Absent]);
-    for refused in [place.put(&second[0]).await, place.delete(&second[0].cid).await] {
+    for refused in [store.put(&second[0]).await, store.delete(&second[0].cid).await] {
         assert_eq!(refused.unwrap_err().kind, ErrorKind::ReadOnly);
     }
     assert_eq!(tree(&folder), before);
     // The index persists, so reopening needs no rescan.
-    drop(place);
-    let place = open(&folder, &index);
-    assert_eq!(place.presence(&cids[..3]).await.unwrap(), there[..3]);
-    assert_eq!(place.presence(&[block(9, 9).cid]).await.unwrap(), [Presence::Absent]);
+    drop(store);
+    let store = open(&folder, &index);
+    assert_eq!(store.presence(&cids[..3]).await.unwrap(), there[..3]);
+    assert_eq!(store.presence(&[block(9, 9).cid]).await.unwrap(), [Presence::Absent]);
 }
 
 fn block_paths_of(block: &Block) -> Vec<std::path::PathBuf> {
@@ -135,26 +135,26 @@ async fn what_others_change_is_found_anew_and_an_empty_place_says_nothing() {
     // Truncate the archive in its last block.
     let whole = archive(&blocks[..5]);
     fs::write(folder.join("a.car"), &whole[..whole.len() - 1]).unwrap();
-    let place = open(&folder, &index);
-    assert_eq!(listed(&*place).await.len(), 4);
-    assert_eq!(place.presence(&cids[4..5]).await.unwrap(), [Presence::Absent]);
+    let store = open(&folder, &index);
+    assert_eq!(listed(&*store).await.len(), 4);
+    assert_eq!(store.presence(&cids[4..5]).await.unwrap(), [Presence::Absent]);
     // After a rewrite, presence is unknown until the rescan.
     fs::write(folder.join("a.car"), archive(&blocks[3..9])).unwrap();
-    assert_eq!(place.presence(&cids[3..4]).await.unwrap(), [Presence::Unknown]);
+    assert_eq!(store.presence(&cids[3..4]).await.unwrap(), [Presence::Unknown]);
     let deadline = Instant::now() + Duration::from_mins(1);
-    while place.presence(&cids[3..4]).await.unwrap() != [Presence::Present(1000)] {
+    while store.presence(&cids[3..4]).await.unwrap() != [Presence::Present(1000)] {
         assert!(Instant::now() < deadline, "it is never found");
         tokio::task::yield_now().await;
     }
-    assert_eq!(place.presence(&cids[..1]).await.unwrap(), [Presence::Absent]);
-    assert_eq!(place.get(&cids[0], None).await.unwrap_err().kind, ErrorKind::NotFound);
+    assert_eq!(store.presence(&cids[..1]).await.unwrap(), [Presence::Absent]);
+    assert_eq!(store.get(&cids[0], None).await.unwrap_err().kind, ErrorKind::NotFound);
     // An unplugged disk leaves an empty folder.
     fs::remove_file(folder.join("a.car")).unwrap();
     for error in [
-        place.presence(&cids[..1]).await.map(drop),
-        place.get(&cids[3], None).await.map(drop),
-        place.probe().await,
-        place.list(None, 1).await.map(drop),
+        store.presence(&cids[..1]).await.map(drop),
+        store.get(&cids[3], None).await.map(drop),
+        store.probe().await,
+        store.list(None, 1).await.map(drop),
     ] {
         assert_eq!(error.unwrap_err().kind, ErrorKind::Unavailable);
     }

@@ -59,13 +59,13 @@ impl Bundle {
     ///
     /// # Errors
     /// Fails if there are no blocks, or too many.
-    pub fn of(place: Uuid, number: u32, blocks: &[Block]) -> Result<Self, BackendError> {
+    pub fn of(backend_id: Uuid, number: u32, blocks: &[Block]) -> Result<Self, BackendError> {
         let row = |block: &Block| {
             let len = Ipld::Integer(block.data.len() as i128);
             vec![Ipld::Bytes(block.cid.to_bytes()), len]
         };
         let id = Uuid::from_u128(number.into());
-        let label = label::encode(place, (id, 0), blocks.iter().map(row)).map_err(broken)?;
+        let label = label::encode(backend_id, (id, 0), blocks.iter().map(row)).map_err(broken)?;
         let label = Block::raw(label.into());
         let entry = |name: String, id: &Cid, len: usize| {
             let link = Link { cid: raw(id), size: 0, tsize: len as u64 };
@@ -186,8 +186,8 @@ mod tests {
         .unwrap();
         assert_eq!(found.len(), 5);
         assert!(blocks.iter().all(|block| found[&block.cid.to_string()] == block.data));
-        let (place, _, rows) = label::parse(&found[LABEL], 2).unwrap();
-        assert_eq!(place, folder_id("f"));
+        let (backend_id, _, rows) = label::parse(&found[LABEL], 2).unwrap();
+        assert_eq!(backend_id, folder_id("f"));
         let listed: Vec<(Cid, usize)> = rows.iter().map(|row| (row.0, row.1 as usize)).collect();
         let wanted: Vec<(Cid, usize)> = blocks.iter().map(|b| (b.cid, b.data.len())).collect();
         assert_eq!(listed, wanted);
@@ -206,9 +206,9 @@ mod tests {
         );
         assert!(Bundle::of(folder_id("f"), 0, &[]).is_err());
         // A full bundle fits in one directory node.
-        let most: Vec<Block> =
+        let max: Vec<Block> =
             (0..BLOCKS_MAX).map(|n| Block::raw(n.to_le_bytes().to_vec().into())).collect();
-        assert!(Bundle::of(folder_id("f"), 0, &most).is_ok());
+        assert!(Bundle::of(folder_id("f"), 0, &max).is_ok());
     }
 
     #[test]

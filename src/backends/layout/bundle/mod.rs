@@ -93,7 +93,7 @@ pub(crate) trait Account: NameStore {
 /// A backend that stores blocks as bundles on an [`Account`].
 pub(crate) struct BundleBackend<A> {
     account: A,
-    place: Uuid,
+    backend_id: Uuid,
     index: Index,
     /// Known bundles, keyed as in the index by their root CID string.
     entries: Mutex<HashMap<String, Entry>>,
@@ -119,11 +119,11 @@ impl<A: Account> BundleBackend<A> {
     /// # Errors
     /// `Other` if the index cannot be created.
     pub fn new(account: A, dir: Option<&Path>) -> Result<Self, BackendError> {
-        let place = folder_id(account.folder());
-        let index = Index::open(dir, place).map_err(|error| local(&error))?;
+        let backend_id = folder_id(account.folder());
+        let index = Index::open(dir, backend_id).map_err(|error| local(&error))?;
         Ok(Self {
             account,
-            place,
+            backend_id,
             index,
             entries: Mutex::default(),
             opened: OnceCell::new(),
@@ -216,7 +216,7 @@ impl<A: Account> BundleBackend<A> {
         let row = |(id, len): &(Cid, u64)| Row { cid: *id, offset: 0, len: *len as u32 };
         let bytes = rows.iter().map(|(_, len)| len).sum();
         let rows = rows.iter().map(row).collect();
-        let label = Label { backend: self.place, created: 0, rows, end: 0 };
+        let label = Label { backend: self.backend_id, created: 0, rows, end: 0 };
         let key = entry.root.to_string();
         self.index.add(&key, bytes, &label).map_err(|error| local(&error))?;
         self.learn(entry);
@@ -230,9 +230,9 @@ impl<A: Account> BundleBackend<A> {
         if cid::verify(&entry.label, &bytes) != cid::Verdict::Match {
             return Err(corrupt(format!("the label of {root} does not match its hash")));
         }
-        let (place, _, rows) = label::parse(&bytes, 2)
+        let (backend_id, _, rows) = label::parse(&bytes, 2)
             .map_err(|why| corrupt(format!("cannot parse the label of {root}: {why}")))?;
-        if place != self.place || rows.len() > archive::BLOCKS_MAX {
+        if backend_id != self.backend_id || rows.len() > archive::BLOCKS_MAX {
             return Err(corrupt(format!("the label of {root} belongs to another folder")));
         }
         Ok(Some(rows.into_iter().map(|(id, len, _)| (id, len.into())).collect()))
@@ -263,7 +263,7 @@ impl<A: Account> BundleBackend<A> {
 
     /// Refreshes the state of these bundles. Returns whether all of them still exist.
     async fn there(&self, keys: BTreeSet<String>) -> Result<bool, BackendError> {
-        let looks = keys.into_iter().map(|key| async move {
+        let probes = keys.into_iter().map(|key| async move {
             let now = match self.entry(&key) {
                 Some(entry) => self.account.fetch_entry(&entry).await?,
                 None => None,
@@ -274,7 +274,7 @@ impl<A: Account> BundleBackend<A> {
             }
             Ok::<_, BackendError>(now.is_some())
         });
-        let found: Vec<bool> = iter(looks).buffered(CONCURRENCY).try_collect().await?;
+        let found: Vec<bool> = iter(probes).buffered(CONCURRENCY).try_collect().await?;
         Ok(found.into_iter().all(|is_there| is_there))
     }
 
@@ -303,7 +303,7 @@ impl<A: Account> BundleBackend<A> {
         let rows: Vec<(Cid, u64)> =
             blocks.iter().map(|block| (block.cid, block.data.len() as u64)).collect();
         for number in 0..ATTEMPTS_MAX {
-            let bundle = Bundle::of(self.place, number, blocks)?;
+            let bundle = Bundle::of(self.backend_id, number, blocks)?;
             let entry = self.account.store(&bundle).await?;
             self.add(&entry, &rows)?;
             // Dead blocks mean that this is an older bundle with the same contents, so retry with
@@ -338,15 +338,15 @@ impl<A: Account> BundleBackend<A> {
     }
 
     async fn bytes(&self, id: &Cid) -> Result<Bytes, BackendError> {
-        let mut asked_all = false;
+        let mut queried_all = false;
         for _ in 0..ATTEMPTS_MAX {
             let Some((key, len)) = self.at(id)? else {
-                if asked_all {
+                if queried_all {
                     return Err(self.not_found(id));
                 }
                 // The block may be in another writer's bundle.
                 self.refresh(false).await?;
-                asked_all = true;
+                queried_all = true;
                 continue;
             };
             let Some(entry) = self.entry(&key) else {

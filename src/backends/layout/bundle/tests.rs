@@ -184,20 +184,20 @@ async fn an_account_of_bundles_passes_the_conformance_suite() {
 #[tokio::test]
 async fn many_blocks_are_one_bundle_and_their_deletion_is_one_text() {
     let account = memory(1000);
-    let place = account.backend();
+    let opened = account.backend();
     let all = blocks(0..600);
-    place.put_many(&all).await.unwrap();
+    opened.put_many(&all).await.unwrap();
     assert_eq!((account.bundles(), account.stored.load(Ordering::Relaxed)), (2, 2));
     // Delete all of the second bundle and part of the first.
-    place.delete_many(&cids(&all[500..])).await.unwrap();
+    opened.delete_many(&cids(&all[500..])).await.unwrap();
     assert_eq!(account.bundles(), 1);
-    let found = place.presence(&cids(&all)).await.unwrap();
+    let found = opened.presence(&cids(&all)).await.unwrap();
     let there = |n: usize| found[n] == Presence::Present(4);
     assert!((0..600).all(|n| there(n) == (n < 500)), "{found:?}");
     // Blocks uploaded again are placed in a new bundle.
-    place.put_many(&all[510..512]).await.unwrap();
+    opened.put_many(&all[510..512]).await.unwrap();
     assert_eq!(account.bundles(), 2);
-    assert_eq!(place.get(&all[511].cid, None).await.unwrap(), all[511].data);
+    assert_eq!(opened.get(&all[511].cid, None).await.unwrap(), all[511].data);
     // Another instance sees the same state.
     let other = account.backend();
     let found = other.presence(&cids(&all)).await.unwrap();
@@ -208,21 +208,21 @@ async fn many_blocks_are_one_bundle_and_their_deletion_is_one_text() {
 #[tokio::test]
 async fn what_lives_in_a_bundle_that_is_half_dead_is_written_anew() {
     let account = memory(1000);
-    let place = account.backend();
+    let opened = account.backend();
     let all = blocks(0..100);
-    place.put_many(&all).await.unwrap();
-    place.delete_many(&cids(&all[..49])).await.unwrap();
-    assert!(!place.compact().await.unwrap());
+    opened.put_many(&all).await.unwrap();
+    opened.delete_many(&cids(&all[..49])).await.unwrap();
+    assert!(!opened.compact().await.unwrap());
     assert_eq!(account.stored.load(Ordering::Relaxed), 1, "half of it lives");
-    let used = place.usage().await.unwrap().used_bytes;
-    place.delete(&all[49].cid).await.unwrap();
-    assert!(!place.compact().await.unwrap());
+    let used = opened.usage().await.unwrap().used_bytes;
+    opened.delete(&all[49].cid).await.unwrap();
+    assert!(!opened.compact().await.unwrap());
     assert_eq!((account.bundles(), account.stored.load(Ordering::Relaxed)), (1, 2));
-    assert_eq!((used, place.usage().await.unwrap().used_bytes), (Some(400), Some(200)));
-    for place in [place, account.backend()] {
-        assert_eq!(place.list(None, 1000).await.unwrap().blocks.len(), 50);
+    assert_eq!((used, opened.usage().await.unwrap().used_bytes), (Some(400), Some(200)));
+    for opened in [opened, account.backend()] {
+        assert_eq!(opened.list(None, 1000).await.unwrap().blocks.len(), 50);
         for block in &all[50..] {
-            assert_eq!(place.get(&block.cid, None).await.unwrap(), block.data);
+            assert_eq!(opened.get(&block.cid, None).await.unwrap(), block.data);
         }
     }
 }
@@ -230,29 +230,29 @@ async fn what_lives_in_a_bundle_that_is_half_dead_is_written_anew() {
 #[tokio::test]
 async fn the_same_blocks_put_again_are_the_bundle_that_is_there_unless_some_of_it_died() {
     let account = memory(1000);
-    let place = account.backend();
+    let opened = account.backend();
     let all = blocks(0..4);
-    place.put_many(&all).await.unwrap();
+    opened.put_many(&all).await.unwrap();
     // Simulate a retry after a lost response by repeating the put from a new instance.
     account.backend().put_many(&all).await.unwrap();
     assert_eq!(account.bundles(), 1);
-    place.delete_many(&cids(&all[..3])).await.unwrap();
+    opened.delete_many(&cids(&all[..3])).await.unwrap();
     let entry = account.kept.lock().bundles[0].0.clone();
-    let bundle = Bundle::of(place.place, 0, &all).unwrap();
+    let bundle = Bundle::of(opened.backend_id, 0, &all).unwrap();
     assert_eq!(account.store(&bundle).await.unwrap(), entry);
     // Only one of the four is live, so the other three form a new bundle.
-    place.put_many(&all).await.unwrap();
+    opened.put_many(&all).await.unwrap();
     assert_eq!(account.bundles(), 2);
-    place.delete_many(&cids(&all)).await.unwrap();
+    opened.delete_many(&cids(&all)).await.unwrap();
     assert_eq!(account.bundles(), 0);
     // Upload the same four while the old bundle still exists with every block dead.
     account.kept.lock().bundles.push((
         Entry { dead: Dead((0..4).collect()), ..entry.clone() },
         HashMap::from([(LABEL.to_owned(), bundle.label.data.clone())]),
     ));
-    place.put_many(&all).await.unwrap();
+    opened.put_many(&all).await.unwrap();
     assert_eq!(account.bundles(), 2);
-    let found = place.presence(&cids(&all)).await.unwrap();
+    let found = opened.presence(&cids(&all)).await.unwrap();
     assert_eq!(found, vec![Presence::Present(4); 4]);
     assert_eq!(account.backend().presence(&cids(&all)).await.unwrap(), found);
 }
@@ -269,11 +269,11 @@ async fn two_openings_see_what_the_other_one_does() {
     }
     two.delete(&all[0].cid).await.unwrap();
     one.delete_many(&cids(&all[4..])).await.unwrap();
-    for place in [&one, &two] {
-        let found = place.presence(&cids(&all)).await.unwrap();
+    for opened in [&one, &two] {
+        let found = opened.presence(&cids(&all)).await.unwrap();
         let (yes, no) = (Presence::Present(4), Presence::Absent);
         assert_eq!(found, [no, yes, yes, yes, no, no]);
-        assert_eq!(place.list(None, 10).await.unwrap().blocks.len(), 3);
+        assert_eq!(opened.list(None, 10).await.unwrap().blocks.len(), 3);
     }
     // Remove the bundles outside Cairn.
     account.kept.lock().bundles.clear();
@@ -287,14 +287,14 @@ async fn what_was_learnt_of_bundles_is_kept_and_not_read_again() {
     let account = memory(1000);
     let all = blocks(0..1000);
     let open = || BundleBackend::new(account.clone(), Some(dir.path())).unwrap();
-    let place = open();
-    place.put_many(&all).await.unwrap();
-    place.delete(&all[3].cid).await.unwrap();
-    assert_eq!(place.list(None, 10_000).await.unwrap().blocks.len(), 999);
-    drop(place);
+    let opened = open();
+    opened.put_many(&all).await.unwrap();
+    opened.delete(&all[3].cid).await.unwrap();
+    assert_eq!(opened.list(None, 10_000).await.unwrap().blocks.len(), 999);
+    drop(opened);
     let read = account.read.load(Ordering::Relaxed);
-    let place = open();
-    let found = place.presence(&cids(&all)).await.unwrap();
+    let opened = open();
+    let found = opened.presence(&cids(&all)).await.unwrap();
     assert_eq!(found.iter().filter(|one| **one == Presence::Absent).count(), 1);
     assert_eq!(account.read.load(Ordering::Relaxed), read, "labels are read once");
 }
@@ -302,10 +302,10 @@ async fn what_was_learnt_of_bundles_is_kept_and_not_read_again() {
 #[tokio::test]
 async fn a_bundle_of_which_something_is_wrong_hides_no_other() {
     let account = memory(1000);
-    let place = account.backend();
-    place.put_many(&blocks(0..2)).await.unwrap();
-    place.put_many(&blocks(2..4)).await.unwrap();
-    place.put_many(&blocks(4..6)).await.unwrap();
+    let opened = account.backend();
+    opened.put_many(&blocks(0..2)).await.unwrap();
+    opened.put_many(&blocks(2..4)).await.unwrap();
+    opened.put_many(&blocks(4..6)).await.unwrap();
     {
         let mut kept = account.kept.lock();
         kept.bundles[0].1.remove(LABEL);

@@ -254,7 +254,7 @@ impl PackBackend {
     }
 
     fn is_small(&self, block: &Block) -> bool {
-        self.limits.block.is_some_and(|most| block.data.len() <= most)
+        self.limits.block.is_some_and(|max| block.data.len() <= max)
             && super::runs::Key::of(&block.cid).is_some()
     }
 
@@ -264,11 +264,11 @@ impl PackBackend {
         &self,
         packs: BTreeSet<String>,
     ) -> Result<BTreeSet<String>, BackendError> {
-        let asked: Vec<_> = packs
+        let requests: Vec<_> = packs
             .into_iter()
             .map(|name| async move { Ok((self.pack_store.length(&name).await?, name)) })
             .collect();
-        let found: Vec<(Option<u64>, String)> = stream::iter(asked)
+        let found: Vec<(Option<u64>, String)> = stream::iter(requests)
             .buffered(CONCURRENCY)
             .try_collect::<Vec<_>>()
             .await
@@ -547,9 +547,9 @@ impl Backend for PackBackend {
         if others.is_empty() {
             return Ok(found);
         }
-        let asked: Vec<Cid> = others.iter().map(|n| cids[*n]).collect();
-        for (n, answer) in others.iter().zip(self.inner.presence(&asked).await?) {
-            found[*n] = answer;
+        let requests: Vec<Cid> = others.iter().map(|n| cids[*n]).collect();
+        for (n, response) in others.iter().zip(self.inner.presence(&requests).await?) {
+            found[*n] = response;
         }
         let others = absent(&found);
         if others.is_empty() {
@@ -557,8 +557,8 @@ impl Backend for PackBackend {
         }
         // The missing blocks may be in another writer's packs.
         self.refresh(false).await?;
-        let asked: Vec<Cid> = others.iter().map(|n| cids[*n]).collect();
-        for (n, at) in others.iter().zip(self.locate(&asked).await?) {
+        let requests: Vec<Cid> = others.iter().map(|n| cids[*n]).collect();
+        for (n, at) in others.iter().zip(self.locate(&requests).await?) {
             found[*n] = of(at);
         }
         Ok(found)

@@ -38,12 +38,12 @@ pub(super) fn seal(
     (id, created): (Uuid, i64),
     blocks: &[Block],
 ) -> Result<Sealed, FormatError> {
-    let said = |error: &dyn std::fmt::Display| error.to_string();
+    let message = |error: &dyn std::fmt::Display| error.to_string();
     let rows = blocks.iter().map(|block| {
         vec![Ipld::Bytes(block.cid.to_bytes()), Ipld::Integer(block.data.len() as i128)]
     });
     let label = Block::raw(label::encode(backend, (id, created), rows)?.into());
-    let header = encode_header(&[label.cid]).map_err(|error| said(&error))?;
+    let header = encode_header(&[label.cid]).map_err(|error| message(&error))?;
     let lens: Vec<(Cid, u32)> =
         blocks.iter().map(|block| (block.cid, block.data.len() as u32)).collect();
     let (header_len, label_len) = (header.len() as u64, label.data.len() as u64);
@@ -63,7 +63,7 @@ pub(super) fn seal(
         }
         write_index(&mut out, std::mem::take(&mut index)).map(drop)
     };
-    write().map_err(|error| said(&error))?;
+    write().map_err(|error| message(&error))?;
     let label = Label { backend, created, rows, end };
     Ok(Sealed { bytes: out.into(), label })
 }
@@ -139,8 +139,8 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
     // A header with one raw root has a fixed length.
     let header = encode_header(&[cid::of_raw(b"")]).map_or(0, |header| header.len());
     let start = V2_DATA_OFFSET as usize;
-    let said = bytes.get(start - 16..start - 8).and_then(|field| field.try_into().ok());
-    let end = V2_DATA_OFFSET.saturating_add(said.map_or(u64::MAX, u64::from_le_bytes));
+    let message = bytes.get(start - 16..start - 8).and_then(|field| field.try_into().ok());
+    let end = V2_DATA_OFFSET.saturating_add(message.map_or(u64::MAX, u64::from_le_bytes));
     let end = usize::try_from(end).unwrap_or(usize::MAX).min(bytes.len());
     let mut rows = Vec::new();
     let mut at = start + header;

@@ -64,12 +64,12 @@ impl PackBackend {
     /// writes the queued batch on behalf of the others.
     pub(super) async fn commit(&self, blocks: Vec<Block>) -> Result<(), BackendError> {
         loop {
-            let (done, mut told) = oneshot::channel();
+            let (done, mut reported) = oneshot::channel();
             self.waiting.lock().push(Waiting { blocks: blocks.clone(), done });
             let turn = tokio::select! {
                 biased;
-                answer = &mut told => match answer {
-                    Ok(answer) => return answer.map_err(Shared::into_error),
+                response = &mut reported => match response {
+                    Ok(response) => return response.map_err(Shared::into_error),
                     // The caller writing this batch was cancelled, so queue the blocks again.
                     Err(_) => continue,
                 },
@@ -80,8 +80,8 @@ impl PackBackend {
                 self.make(batch).await;
             }
             drop(turn);
-            if let Ok(answer) = told.await {
-                return answer.map_err(Shared::into_error);
+            if let Ok(response) = reported.await {
+                return response.map_err(Shared::into_error);
             }
         }
     }
@@ -112,10 +112,10 @@ impl PackBackend {
         let mut seen = HashSet::new();
         let all = batch.iter().flat_map(|one| &one.blocks);
         let blocks: Vec<Block> = all.filter(|block| seen.insert(block.cid)).cloned().collect();
-        let answer = self.store(&blocks).await.map_err(|error| Shared::of(&error));
+        let response = self.store(&blocks).await.map_err(|error| Shared::of(&error));
         for one in batch {
             // Sending fails only if the caller was cancelled.
-            drop(one.done.send(answer.clone()));
+            drop(one.done.send(response.clone()));
         }
     }
 

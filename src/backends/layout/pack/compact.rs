@@ -215,13 +215,13 @@ impl PackBackend {
             for (name, sealed) in &packs {
                 self.learn(name, sealed);
             }
-            let take_place = |head: &mut super::head::Head| {
+            let replace_packs = |head: &mut super::head::Head| {
                 for name in &names {
                     head.retired.remove(*name);
                 }
                 head.retired.extend(old.iter().map(|name| (name.clone(), now().seconds)));
             };
-            if self.change(known, more, take_place).await? {
+            if self.change(known, more, replace_packs).await? {
                 return Ok((old.len() as u64, packs.len() as u64));
             }
         }

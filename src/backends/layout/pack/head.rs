@@ -105,14 +105,14 @@ pub(super) fn encode_dead(dead: &Positions) -> String {
     text
 }
 
-/// Parses the dead list `name` and merges it into `dead`. Positions must be below `most`.
+/// Parses the dead list `name` and merges it into `dead`. Positions must be below `max`.
 ///
 /// # Errors
 /// Returns a description of the damage and leaves `dead` unchanged.
 pub(super) fn decode_dead(
     name: &str,
     text: &[u8],
-    most: u32,
+    max: u32,
     dead: &mut Positions,
 ) -> Result<(), String> {
     let text = std::str::from_utf8(text).map_err(|error| error.to_string())?;
@@ -139,7 +139,7 @@ pub(super) fn decode_dead(
         for range in ranges.split(',') {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
             let (first, last): (u32, u32) = match (first.parse(), last.parse()) {
-                (Ok(first), Ok(last)) if first <= last && last < most => (first, last),
+                (Ok(first), Ok(last)) if first <= last && last < max => (first, last),
                 _ => return Err(wrong()),
             };
             positions.extend(first..=last);
@@ -192,8 +192,8 @@ mod tests {
             ("cairn dead 1\na.car 100\nend\n", "invalid line"),
         ] {
             let mut read = Positions::new();
-            let said = decode_dead(&dead_name(bad), bad.as_bytes(), 100, &mut read).unwrap_err();
-            assert!(said.contains(hint) && read.is_empty(), "{bad:?}: {said}");
+            let message = decode_dead(&dead_name(bad), bad.as_bytes(), 100, &mut read).unwrap_err();
+            assert!(message.contains(hint) && read.is_empty(), "{bad:?}: {message}");
         }
     }
 

@@ -79,31 +79,31 @@ pub(super) fn seal(
     (id, created): (Uuid, i64),
     blocks: &[Block],
 ) -> Result<Sealed, FormatError> {
-    let said = |error: ParquetError| error.to_string();
-    let schema = Arc::new(parse_message_type(SCHEMA).map_err(said)?);
-    let properties = Arc::new(properties().map_err(said)?);
-    let mut writer = SerializedFileWriter::new(Vec::new(), schema, properties).map_err(said)?;
+    let message = |error: ParquetError| error.to_string();
+    let schema = Arc::new(parse_message_type(SCHEMA).map_err(message)?);
+    let properties = Arc::new(properties().map_err(message)?);
+    let mut writer = SerializedFileWriter::new(Vec::new(), schema, properties).map_err(message)?;
     let text = |text: String| ByteArray::from(text.into_bytes());
     let cids: Vec<ByteArray> = blocks.iter().map(|block| text(block.cid.to_string())).collect();
     let codecs: Vec<ByteArray> =
         blocks.iter().map(|block| text(codec_of(&block.cid).to_owned())).collect();
-    let mut group = writer.next_row_group().map_err(said)?;
+    let mut group = writer.next_row_group().map_err(message)?;
     for texts in [Some(&cids), Some(&codecs), None] {
-        let column = group.next_column().map_err(said)?;
+        let column = group.next_column().map_err(message)?;
         let mut column = column.ok_or("the schema lacks the expected columns")?;
         let typed = column.typed::<ByteArrayType>();
         if let Some(texts) = texts {
-            typed.write_batch(texts, None, None).map_err(said)?;
+            typed.write_batch(texts, None, None).map_err(message)?;
         } else {
             // The writer ends a page only between batches, so write one block per batch.
             for block in blocks {
                 let one = ByteArray::from(block.data.clone());
-                typed.write_batch(&[one], None, None).map_err(said)?;
+                typed.write_batch(&[one], None, None).map_err(message)?;
             }
         }
-        column.close().map_err(said)?;
+        column.close().map_err(message)?;
     }
-    group.close().map_err(said)?;
+    group.close().map_err(message)?;
     writer.flush().map_err(|error| error.to_string())?;
     let (pages, end) = pages_of(writer.inner(), blocks.len())?;
     let rows: Vec<Row> = blocks
@@ -122,7 +122,7 @@ pub(super) fn seal(
     writer.write_all(&label).map_err(|error| error.to_string())?;
     let where_it_is = format!("{end} {} {}", label.len(), cid::of_raw(&label));
     writer.append_key_value_metadata(KeyValue::new(LABEL.to_owned(), where_it_is));
-    let bytes = writer.into_inner().map_err(said)?.into();
+    let bytes = writer.into_inner().map_err(message)?.into();
     Ok(Sealed { bytes, label: Label { backend, created, rows, end } })
 }
 
@@ -165,10 +165,10 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read, FormatError> {
     let metadata = ParquetMetaDataReader::decode_metadata(metadata)
         .map_err(|error| format!("its metadata does not decode: {error}"))?;
     let pairs = metadata.file_metadata().key_value_metadata().into_iter().flatten();
-    let said = pairs.filter(|pair| pair.key == LABEL).find_map(|pair| pair.value.as_deref());
-    let said = said.ok_or("it has no label location")?;
+    let message = pairs.filter(|pair| pair.key == LABEL).find_map(|pair| pair.value.as_deref());
+    let message = message.ok_or("it has no label location")?;
     let wrong = || "its label location is invalid".to_owned();
-    let mut words = said.split(' ');
+    let mut words = message.split(' ');
     let mut number = || words.next().and_then(|word| word.parse::<u64>().ok()).ok_or_else(wrong);
     let (end, label_len) = (number()?, number()?);
     let id: Cid = words.next().and_then(|word| word.parse().ok()).ok_or_else(wrong)?;
@@ -372,9 +372,9 @@ mod tests {
                     let Ok(found) = data(&bad, row, &part) else { continue };
                     let wanted = block.data.slice(part.start as usize..);
                     // The caller verifies whole blocks.
-                    let is_told =
+                    let is_reported =
                         part.start == 0 && cid::verify(&row.cid, &found) != cid::Verdict::Match;
-                    assert!(found == wanted || is_told, "byte {at}");
+                    assert!(found == wanted || is_reported, "byte {at}");
                 }
             }
             let found = scan(Uuid::nil(), &bad).rows;

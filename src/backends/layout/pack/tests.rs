@@ -38,7 +38,7 @@ struct MemoryShelf {
     reads: AtomicU64,
     /// End offset of each range read.
     ends: Mutex<Vec<u64>>,
-    place: Arc<MemoryBackend>,
+    fixture: Arc<MemoryBackend>,
     /// Latency of each put.
     delay: Duration,
     /// Number of the first request to fail, and whether that request still takes effect.
@@ -139,11 +139,11 @@ impl PackStore for MemoryShelf {
     }
 
     fn hold(&self, bytes: u64) {
-        self.place.hold(bytes);
+        self.fixture.hold(bytes);
     }
 
     async fn refuse_beyond_capacity(&self, more: u64) -> Result<(), BackendError> {
-        if self.place.room().is_none_or(|room| room >= more) {
+        if self.fixture.room().is_none_or(|room| room >= more) {
             return Ok(());
         }
         Err(BackendError::new(ErrorKind::Full, "there is no room"))
@@ -155,7 +155,7 @@ const SMALL: Limits =
 const FORMS: [PackFormat; 2] = [PackFormat::Car, PackFormat::Parquet];
 
 /// Storage that outlives the backends opened on it.
-struct Place {
+struct Fixture {
     inner: Arc<MemoryBackend>,
     objects: Arc<Mutex<Objects>>,
     /// Format of new packs.
@@ -164,7 +164,7 @@ struct Place {
     least: usize,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         Self::of(PackFormat::Car)
     }
@@ -180,11 +180,11 @@ impl Place {
 
     fn open_with(&self, delay: Duration) -> (Arc<MemoryShelf>, PackBackend) {
         let objects = Arc::clone(&self.objects);
-        let place = Arc::clone(&self.inner);
+        let fixture = Arc::clone(&self.inner);
         let (requests, puts, reads) = Default::default();
         let (cut, ends) = (Mutex::new(None), Mutex::default());
         let pack_store =
-            Arc::new(MemoryShelf { objects, requests, puts, reads, ends, place, delay, cut });
+            Arc::new(MemoryShelf { objects, requests, puts, reads, ends, fixture, delay, cut });
         let inner = Arc::clone(&self.inner) as Arc<dyn Backend>;
         let dynamic = Arc::clone(&pack_store) as Arc<dyn PackStore>;
         let limits = Limits { form: self.form, least: self.least, ..SMALL };
@@ -204,8 +204,8 @@ fn block(n: u64, len: usize) -> Block {
 async fn packs_over_a_place_do_what_every_backend_does() {
     for form in FORMS {
         for least in [1, 8] {
-            let place = || Place { least, ..Place::of(form) };
-            let made = || async { Arc::new(place().open().1) as Arc<dyn Backend> };
+            let fixture = || Fixture { least, ..Fixture::of(form) };
+            let made = || async { Arc::new(fixture().open().1) as Arc<dyn Backend> };
             conformance::run(made).await.unwrap();
         }
     }
@@ -213,47 +213,49 @@ async fn packs_over_a_place_do_what_every_backend_does() {
 
 #[tokio::test]
 async fn a_few_small_blocks_that_come_alone_stay_files_and_more_share_one() {
-    let place = Place { least: 8, ..Place::new() };
-    let (pack_store, backend) = place.open();
+    let fixture = Fixture { least: 8, ..Fixture::new() };
+    let (pack_store, backend) = fixture.open();
     let puts = || pack_store.puts.load(Ordering::SeqCst);
     let few: Vec<Block> = (0..7).map(|n| block(n, 100)).collect();
     backend.put_many(&few).await.unwrap();
-    assert_eq!((puts(), place.inner.len()), (0, 7));
+    assert_eq!((puts(), fixture.inner.len()), (0, 7));
     // Interleaved large blocks do not split the pack.
     let mixed: Vec<Block> =
         (10..60).map(|n| block(n, if n % 3 == 0 { 2000 } else { 100 })).collect();
     backend.put_many(&mixed).await.unwrap();
     let large = mixed.iter().filter(|block| block.data.len() == 2000).count();
-    assert_eq!((puts(), place.inner.len()), (1, 7 + large));
-    assert!(told(&place, &[few, mixed.clone()].concat()).await.iter().all(|there| *there));
+    assert_eq!((puts(), fixture.inner.len()), (1, 7 + large));
+    assert!(
+        presence_flags(&fixture, &[few, mixed.clone()].concat()).await.iter().all(|there| *there)
+    );
     // An unpacked block is deleted directly, without writing a dead list.
     backend.delete(&block(0, 100).cid).await.unwrap();
-    assert_eq!((puts(), place.inner.len()), (1, 6 + large));
-    assert_eq!(told(&place, &[block(0, 100)]).await, [false]);
+    assert_eq!((puts(), fixture.inner.len()), (1, 6 + large));
+    assert_eq!(presence_flags(&fixture, &[block(0, 100)]).await, [false]);
 }
 
 #[tokio::test]
 async fn a_node_comes_when_the_large_blocks_before_it_are_there() {
-    let place = Place::new();
-    let (_, backend) = place.open();
+    let fixture = Fixture::new();
+    let (_, backend) = fixture.open();
     let node = |n: u8| {
         let data = Bytes::from(vec![0x0a, 0x03, 0x08, 0x01, n]);
         Block { cid: cid::of_dag_pb(&data), data }
     };
     let all = [block(1, 100), block(2, 2000), node(1), block(3, 2000), node(2)];
     // The second large block is rejected, so the node after it must not be stored.
-    place.inner.set_capacity(Some(3000));
+    fixture.inner.set_capacity(Some(3000));
     assert!(backend.put_many(&all).await.is_err());
-    assert_eq!(told(&place, &all[3..]).await, [false; 2]);
-    place.inner.set_capacity(None);
+    assert_eq!(presence_flags(&fixture, &all[3..]).await, [false; 2]);
+    fixture.inner.set_capacity(None);
     backend.put_many(&all).await.unwrap();
-    assert_eq!(told(&place, &all).await, [true; 5]);
+    assert_eq!(presence_flags(&fixture, &all).await, [true; 5]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn small_blocks_that_come_together_share_a_request() {
-    let place = Place::new();
-    let (pack_store, backend) = place.open_with(Duration::from_millis(20));
+    let fixture = Fixture::new();
+    let (pack_store, backend) = fixture.open_with(Duration::from_millis(20));
     let blocks: Vec<Block> = (0..1000).map(|n| block(n, 100)).collect();
     backend.put_many(&blocks).await.unwrap();
     assert_eq!(pack_store.puts.load(Ordering::SeqCst), 7, "16 KiB each");
@@ -271,7 +273,7 @@ async fn small_blocks_that_come_together_share_a_request() {
     // Stored blocks are not uploaded again.
     backend.put_many(&blocks).await.unwrap();
     assert_eq!(pack_store.puts.load(Ordering::SeqCst), puts);
-    let (_, other) = place.open();
+    let (_, other) = fixture.open();
     for n in [0, 999, 1100] {
         let len = if n < 1000 { 100 } else { 50 };
         let one = block(n, len);
@@ -281,8 +283,8 @@ async fn small_blocks_that_come_together_share_a_request() {
 
 #[tokio::test]
 async fn what_is_dead_stays_dead_and_what_is_put_again_lives() {
-    let place = Place::new();
-    let (_, backend) = place.open();
+    let fixture = Fixture::new();
+    let (_, backend) = fixture.open();
     let blocks: Vec<Block> = (0..300).map(|n| block(n, 100)).collect();
     backend.put_many(&blocks).await.unwrap();
     // Create enough dead lists to force a merge.
@@ -290,7 +292,7 @@ async fn what_is_dead_stays_dead_and_what_is_put_again_lives() {
         backend.delete(&one.cid).await.unwrap();
     }
     backend.put(&blocks[7]).await.unwrap();
-    let (_, other) = place.open();
+    let (_, other) = fixture.open();
     for opened in [&backend, &other] {
         for (n, one) in blocks.iter().enumerate() {
             let there = opened.presence(&[one.cid]).await.unwrap()[0];
@@ -298,13 +300,13 @@ async fn what_is_dead_stays_dead_and_what_is_put_again_lives() {
             assert_eq!(there, wanted, "{n}");
         }
     }
-    let lists = place.objects.lock().all.keys().filter(|name| name.starts_with("dead-")).count();
+    let lists = fixture.objects.lock().all.keys().filter(|name| name.starts_with("dead-")).count();
     assert!(lists <= LISTS_MAX + 1, "{lists}");
 }
 
 /// Returns whether each block is present according to a newly opened backend.
-async fn told(place: &Place, blocks: &[Block]) -> Vec<bool> {
-    let (_, backend) = place.open();
+async fn presence_flags(fixture: &Fixture, blocks: &[Block]) -> Vec<bool> {
+    let (_, backend) = fixture.open();
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
     let presence = backend.presence(&cids).await.unwrap();
     let mut listed = BTreeSet::new();
@@ -336,8 +338,8 @@ async fn repacking_keeps_what_lives_and_gives_back_what_is_dead() {
 }
 
 async fn repacks(form: PackFormat) {
-    let place = Place::of(form);
-    let (_, backend) = place.open();
+    let fixture = Fixture::of(form);
+    let (_, backend) = fixture.open();
     let blocks: Vec<Block> = (0..600).map(|n| block(n, 100)).collect();
     for part in blocks.chunks(5) {
         backend.put_many(part).await.unwrap();
@@ -345,15 +347,15 @@ async fn repacks(form: PackFormat) {
     let dead: Vec<Cid> =
         blocks.iter().enumerate().filter(|(n, _)| n % 3 > 0).map(|(_, b)| b.cid).collect();
     backend.delete_many(&dead).await.unwrap();
-    let packs = || place.objects.lock().all.keys().filter(|name| is_pack(name)).count();
+    let packs = || fixture.objects.lock().all.keys().filter(|name| is_pack(name)).count();
     let before = packs();
     while backend.compact().await.unwrap() {}
-    let (_, other) = place.open();
+    let (_, other) = fixture.open();
     other.ready().await.unwrap();
     let retired = other.refresh_head().await.unwrap().head.retired.len();
     assert!(retired >= 64 && packs() - before < retired / 10, "{retired} of {before}");
     let wanted: Vec<bool> = (0..600).map(|n| n % 3 == 0).collect();
-    assert_eq!(told(&place, &blocks).await, wanted);
+    assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
     assert!(packs() > before, "readers have an hour");
 }
 
@@ -368,7 +370,7 @@ async fn is_cut(form: PackFormat) {
     let blocks: Vec<Block> = (0..200).map(|n| block(n, 100)).collect();
     let gone: Vec<Cid> = blocks[..120].iter().map(|block| block.cid).collect();
     for step in ["put", "delete", "compact"] {
-        let prepared = Place::of(form);
+        let prepared = Fixture::of(form);
         let (_, first) = prepared.open();
         for part in blocks[..130].chunks(2) {
             first.put_many(part).await.unwrap();
@@ -379,9 +381,9 @@ async fn is_cut(form: PackFormat) {
         assert!(prepared.inner.is_empty(), "every block is in a pack");
         for done in [false, true] {
             for at in 1.. {
-                let place = Place::of(form);
-                place.objects.lock().clone_from(&prepared.objects.lock());
-                let (pack_store, backend) = place.open();
+                let fixture = Fixture::of(form);
+                fixture.objects.lock().clone_from(&prepared.objects.lock());
+                let (pack_store, backend) = fixture.open();
                 *pack_store.cut.lock() = Some((at, done));
                 let ended = match step {
                     "put" => backend.put_many(&blocks[130..]).await,
@@ -390,10 +392,10 @@ async fn is_cut(form: PackFormat) {
                 };
                 // Most failures hit a read and leave the objects unchanged, so that state is
                 // checked only once.
-                if at > 1 && ended.is_err() && *place.objects.lock() == *prepared.objects.lock() {
+                if at > 1 && ended.is_err() && *fixture.objects.lock() == *prepared.objects.lock() {
                     continue;
                 }
-                let there = told(&place, &blocks).await;
+                let there = presence_flags(&fixture, &blocks).await;
                 for (n, there) in there.into_iter().enumerate() {
                     let sure = match (step, n) {
                         ("put", 130..) => ended.is_ok().then_some(true),
@@ -410,7 +412,7 @@ async fn is_cut(form: PackFormat) {
                     break;
                 }
                 // The next writer completes the operation.
-                let (_, next) = place.open();
+                let (_, next) = fixture.open();
                 match step {
                     "put" => next.put_many(&blocks[130..]).await.unwrap(),
                     "delete" => next.delete_many(&gone).await.unwrap(),
@@ -432,8 +434,8 @@ async fn agrees(form: PackFormat) {
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
-    let place = Place::of(form);
-    let writers = [Arc::new(place.open().1), Arc::new(place.open().1)];
+    let fixture = Fixture::of(form);
+    let writers = [Arc::new(fixture.open().1), Arc::new(fixture.open().1)];
     // Each writer has its own blocks, and both compact.
     let mut model: HashMap<u64, bool> = HashMap::new();
     for _ in 0..40 {
@@ -459,19 +461,19 @@ async fn agrees(form: PackFormat) {
         }
         let all: Vec<Block> = (0..120).map(|n| block(n, 300)).collect();
         let wanted: Vec<bool> = (0..120).map(|n| model.get(&n).copied().unwrap_or(false)).collect();
-        assert_eq!(told(&place, &all).await, wanted, "seed {seed}");
+        assert_eq!(presence_flags(&fixture, &all).await, wanted, "seed {seed}");
     }
 }
 
 #[tokio::test]
 async fn a_pack_that_is_gone_or_damaged_is_not_believed() {
-    let place = Place::new();
-    let (_, backend) = place.open();
+    let fixture = Fixture::new();
+    let (_, backend) = fixture.open();
     let (one, two) = (block(1, 100), block(2, 100));
     backend.put(&one).await.unwrap();
     backend.put(&two).await.unwrap();
     let names = [one.cid, two.cid].map(|id| backend.index.find(&id).unwrap().unwrap().pack);
-    place.objects.lock().all.remove(&names[0]);
+    fixture.objects.lock().all.remove(&names[0]);
     let found = backend.presence(&[one.cid, two.cid]).await.unwrap();
     assert_eq!(found, [Presence::Absent, Presence::Present(100)]);
     assert_eq!(backend.get(&one.cid, None).await.unwrap_err().kind, ErrorKind::NotFound);
@@ -479,19 +481,19 @@ async fn a_pack_that_is_gone_or_damaged_is_not_believed() {
     assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
     // Corrupt the start of the pack. A new instance still finds the intact blocks.
     let rot = |at: usize| {
-        let mut objects = place.objects.lock();
+        let mut objects = fixture.objects.lock();
         let rotten = objects.all.get_mut(&names[1]).unwrap();
         *rotten = [&rotten[..at], &[rotten[at] ^ 1], &rotten[at + 1..]].concat().into();
     };
     rot(0);
-    let (_, other) = place.open();
+    let (_, other) = fixture.open();
     assert_eq!(other.presence(&[two.cid]).await.unwrap(), [Presence::Present(100)]);
     assert_eq!(other.get(&two.cid, None).await.unwrap(), two.data);
     // A corrupt block is returned unverified, and a later scan of the pack omits it.
     let at = other.index.find(&two.cid).unwrap().unwrap();
     rot(at.offset as usize + 5);
     assert_ne!(other.get(&two.cid, None).await.unwrap(), two.data);
-    let (_, other) = place.open();
+    let (_, other) = fixture.open();
     assert_eq!(other.presence(&[two.cid]).await.unwrap(), [Presence::Absent]);
     other.put(&two).await.unwrap();
     assert_eq!(other.get(&two.cid, None).await.unwrap(), two.data);
@@ -499,26 +501,26 @@ async fn a_pack_that_is_gone_or_damaged_is_not_believed() {
 
 #[tokio::test]
 async fn a_head_that_is_damaged_says_nothing_and_is_read_again() {
-    let place = Place::new();
-    let (_, backend) = place.open();
+    let fixture = Fixture::new();
+    let (_, backend) = fixture.open();
     let (one, two) = (block(1, 100), block(2, 100));
     backend.put_many(&[one.clone(), two.clone()]).await.unwrap();
     backend.delete(&one.cid).await.unwrap();
-    let head = place.objects.lock().head.clone();
-    let lists = place.objects.lock().all.clone();
+    let head = fixture.objects.lock().head.clone();
+    let lists = fixture.objects.lock().all.clone();
     let break_head = || {
-        let mut objects = place.objects.lock();
+        let mut objects = fixture.objects.lock();
         let (bytes, tag) = objects.head.clone().unwrap();
         objects.head = Some(([b"{", &bytes[..]].concat().into(), tag + 1));
     };
     let break_list = || {
-        let mut objects = place.objects.lock();
+        let mut objects = fixture.objects.lock();
         let list = objects.all.iter_mut().find(|(name, _)| name.starts_with("dead-")).unwrap();
         *list.1 = Bytes::from_static(b"cairn dead 1\nend\n");
     };
     for harm in [&break_head as &dyn Fn(), &break_list] {
         harm();
-        let (_, other) = place.open();
+        let (_, other) = fixture.open();
         for error in [
             other.presence(&[one.cid, two.cid]).await.err().unwrap(),
             other.get(&two.cid, None).await.err().unwrap(),
@@ -528,8 +530,8 @@ async fn a_head_that_is_damaged_says_nothing_and_is_read_again() {
             assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
             assert!(error.message.contains("is damaged"), "{error}");
         }
-        place.objects.lock().head.clone_from(&head);
-        place.objects.lock().all.clone_from(&lists);
+        fixture.objects.lock().head.clone_from(&head);
+        fixture.objects.lock().all.clone_from(&lists);
         let found = other.presence(&[one.cid, two.cid]).await.unwrap();
         assert_eq!(found, [Presence::Absent, Presence::Present(100)]);
     }
@@ -537,8 +539,8 @@ async fn a_head_that_is_damaged_says_nothing_and_is_read_again() {
 
 #[tokio::test]
 async fn what_another_one_gave_up_is_absent_and_comes_when_it_is_put() {
-    let place = Place::new();
-    let ((_, one), (pack_store, two)) = (place.open(), place.open());
+    let fixture = Fixture::new();
+    let ((_, one), (pack_store, two)) = (fixture.open(), fixture.open());
     let blocks: Vec<Block> = (0..5).map(|n| block(n, 100)).collect();
     one.put_many(&blocks).await.unwrap();
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
@@ -550,7 +552,7 @@ async fn what_another_one_gave_up_is_absent_and_comes_when_it_is_put() {
     two.put_many(&blocks).await.unwrap();
     assert_eq!(pack_store.puts.load(Ordering::SeqCst), 1);
     assert_eq!(one.presence(&cids).await.unwrap(), [Presence::Present(100); 5]);
-    assert_eq!(told(&place, &blocks).await, [true; 5]);
+    assert_eq!(presence_flags(&fixture, &blocks).await, [true; 5]);
 }
 
 #[tokio::test]
@@ -561,8 +563,8 @@ async fn what_is_put_again_at_once_lives() {
 }
 
 async fn puts_again(form: PackFormat) {
-    let place = Place::of(form);
-    let (_, backend) = place.open();
+    let fixture = Fixture::of(form);
+    let (_, backend) = fixture.open();
     let one = block(1, 100);
     for _ in 0..50 {
         backend.put(&one).await.unwrap();
@@ -575,8 +577,8 @@ async fn puts_again(form: PackFormat) {
 
 #[tokio::test]
 async fn reads_in_a_row_are_few_and_a_single_one_moves_nothing_else() {
-    let place = Place::new();
-    let (pack_store, backend) = place.open();
+    let fixture = Fixture::new();
+    let (pack_store, backend) = fixture.open();
     let blocks: Vec<Block> = (0..160).map(|n| block(n, 100)).collect();
     backend.put_many(&blocks[..80]).await.unwrap();
     backend.put_many(&blocks[80..]).await.unwrap();
@@ -595,7 +597,7 @@ async fn reads_in_a_row_are_few_and_a_single_one_moves_nothing_else() {
     }
     // Each block was already served once, so it is fetched again on its own.
     assert_eq!(pack_store.reads.load(Ordering::SeqCst) - before, 80);
-    let (pack_store, backend) = place.open();
+    let (pack_store, backend) = fixture.open();
     backend.ready().await.unwrap();
     let before = pack_store.reads.load(Ordering::SeqCst);
     for block in &order {
@@ -606,7 +608,7 @@ async fn reads_in_a_row_are_few_and_a_single_one_moves_nothing_else() {
     // A repeated read bypasses the cache.
     let at = backend.index.find(&blocks[3].cid).unwrap().unwrap();
     let damaged = |n: usize| {
-        let mut objects = place.objects.lock();
+        let mut objects = fixture.objects.lock();
         let pack = objects.all.get_mut(&at.pack).unwrap();
         *pack = [&pack[..n], &[pack[n] ^ 1], &pack[n + 1..]].concat().into();
     };
@@ -616,8 +618,8 @@ async fn reads_in_a_row_are_few_and_a_single_one_moves_nothing_else() {
 
 #[tokio::test]
 async fn reads_in_a_row_of_a_table_are_few_and_none_goes_beyond_its_end() {
-    let place = Place::of(PackFormat::Parquet);
-    let (pack_store, backend) = place.open();
+    let fixture = Fixture::of(PackFormat::Parquet);
+    let (pack_store, backend) = fixture.open();
     // Some blocks are much larger than their compressed pages.
     let blocks: Vec<Block> =
         (0..200).map(|n| if n % 3 == 0 { text(n) } else { block(n, 60) }).collect();
@@ -631,24 +633,24 @@ async fn reads_in_a_row_of_a_table_are_few_and_none_goes_beyond_its_end() {
     assert!((2..60).contains(&reads), "{reads}");
     // An isolated read transfers only its block and the page overhead.
     for n in [0, 29, 199] {
-        let (pack_store, backend) = place.open();
+        let (pack_store, backend) = fixture.open();
         backend.ready().await.unwrap();
         let one = &blocks[n];
         pack_store.ends.lock().clear();
         assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
         let at = backend.index.find(&one.cid).unwrap().unwrap();
         let len = backend.index.length(&at.pack).unwrap();
-        let most = len.min(at.offset + one.data.len() as u64 + 256);
+        let max = len.min(at.offset + one.data.len() as u64 + 256);
         let ends = pack_store.ends.lock().clone();
-        assert!(ends.len() == 1 && ends[0] <= most, "{n}: {ends:?}, {most}");
+        assert!(ends.len() == 1 && ends[0] <= max, "{n}: {ends:?}, {max}");
     }
 }
 
 #[tokio::test]
 async fn packs_count_as_used_and_are_refused_where_there_is_no_room() {
-    let place = Place::new();
-    place.inner.set_capacity(Some(10_000));
-    let (_, backend) = place.open();
+    let fixture = Fixture::new();
+    fixture.inner.set_capacity(Some(10_000));
+    let (_, backend) = fixture.open();
     let blocks: Vec<Block> = (0..20).map(|n| block(n, 1000)).collect();
     let mut taken = 0;
     let full = loop {
@@ -664,7 +666,7 @@ async fn packs_count_as_used_and_are_refused_where_there_is_no_room() {
     let large = backend.put(&block(1, 2000)).await.unwrap_err();
     assert_eq!(large.kind, ErrorKind::Full);
     // A new instance reports the same usage.
-    let (_, other) = place.open();
+    let (_, other) = fixture.open();
     assert_eq!(other.usage().await.unwrap().used_bytes, Some(used));
     // Dead blocks occupy space until an hour after compaction.
     backend.delete(&blocks[0].cid).await.unwrap();
@@ -678,13 +680,13 @@ fn text(n: u64) -> Block {
 
 #[tokio::test]
 async fn a_damaged_table_is_not_believed_and_what_is_well_in_it_is_found() {
-    let place = Place::of(PackFormat::Parquet);
-    let (_, backend) = place.open();
+    let fixture = Fixture::of(PackFormat::Parquet);
+    let (_, backend) = fixture.open();
     let blocks: Vec<Block> = (0..20).map(|n| block(n, 500)).collect();
     backend.put_many(&blocks).await.unwrap();
     let at = backend.index.find(&blocks[7].cid).unwrap().unwrap();
-    let whole = place.objects.lock().all[&at.pack].clone();
-    let write = |bytes: Vec<u8>| place.objects.lock().all.insert(at.pack.clone(), bytes.into());
+    let whole = fixture.objects.lock().all[&at.pack].clone();
+    let write = |bytes: Vec<u8>| fixture.objects.lock().all.insert(at.pack.clone(), bytes.into());
     let rotten = |at: usize| {
         let mut bytes = whole.to_vec();
         bytes[at] ^= 0x40;
@@ -714,39 +716,39 @@ async fn a_damaged_table_is_not_believed_and_what_is_well_in_it_is_found() {
     let all: Vec<bool> = blocks.iter().map(|_| true).collect();
     for bytes in [rotten(whole.len() - 1), rotten(whole.len() - 60), rotten(whole.len() - 6)] {
         write(bytes);
-        assert_eq!(told(&place, &blocks).await, all);
+        assert_eq!(presence_flags(&fixture, &blocks).await, all);
     }
     let last = backend.index.find(&blocks[15].cid).unwrap().unwrap();
     write(whole[..last.offset as usize + 9].to_vec());
     let wanted: Vec<bool> = (0..20).map(|n| n < 15).collect();
-    assert_eq!(told(&place, &blocks).await, wanted);
+    assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
     // Missing blocks are uploaded again.
-    let (_, other) = place.open();
+    let (_, other) = fixture.open();
     other.put_many(&blocks).await.unwrap();
-    assert_eq!(told(&place, &blocks).await, all);
+    assert_eq!(presence_flags(&fixture, &blocks).await, all);
 }
 
 #[tokio::test]
 async fn packs_of_both_forms_are_one_place_and_become_one_form() {
-    let mut place = Place::of(PackFormat::Car);
+    let mut fixture = Fixture::of(PackFormat::Car);
     let blocks: Vec<Block> = (0..300).map(|n| block(n, 100)).collect();
     for (part, form) in blocks.chunks(5).zip(FORMS.iter().cycle()) {
-        place.form = *form;
-        place.open().1.put_many(part).await.unwrap();
+        fixture.form = *form;
+        fixture.open().1.put_many(part).await.unwrap();
     }
     // Delete most of each pack, so that all are compacted.
     let gone = blocks.iter().enumerate().filter(|(n, _)| n % 3 > 0);
     let gone: Vec<Cid> = gone.map(|(_, block)| block.cid).collect();
-    place.open().1.delete_many(&gone).await.unwrap();
+    fixture.open().1.delete_many(&gone).await.unwrap();
     let wanted: Vec<bool> = (0..300).map(|n| n % 3 == 0).collect();
-    assert_eq!(told(&place, &blocks).await, wanted);
-    place.form = PackFormat::Parquet;
-    let (_, backend) = place.open();
+    assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
+    fixture.form = PackFormat::Parquet;
+    let (_, backend) = fixture.open();
     while backend.compact().await.unwrap() {}
-    assert_eq!(told(&place, &blocks).await, wanted);
+    assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
     let retired = backend.refresh_head().await.unwrap().head.retired;
     let left = |form: PackFormat| {
-        let objects = place.objects.lock();
+        let objects = fixture.objects.lock();
         let packs = objects.all.keys().filter(|name| is_pack(name) && PackFormat::of(name) == form);
         packs.filter(|name| !retired.contains_key(*name)).count()
     };
@@ -755,17 +757,17 @@ async fn packs_of_both_forms_are_one_place_and_become_one_form() {
 
 #[tokio::test]
 async fn full_packs_that_compressed_well_are_left_as_they_are() {
-    let place = Place::of(PackFormat::Parquet);
-    let (_, backend) = place.open();
+    let fixture = Fixture::of(PackFormat::Parquet);
+    let (_, backend) = fixture.open();
     // Each pack compresses to a tenth of its contents.
     let blocks: Vec<Block> = (0..400).map(text).collect();
     backend.put_many(&blocks).await.unwrap();
     let names = || -> Vec<String> {
-        place.objects.lock().all.keys().filter(|name| is_pack(name)).cloned().collect()
+        fixture.objects.lock().all.keys().filter(|name| is_pack(name)).cloned().collect()
     };
     let before = names();
     assert!(before.len() >= 20, "{}", before.len());
-    let bytes: usize = place.objects.lock().all.values().map(Bytes::len).sum();
+    let bytes: usize = fixture.objects.lock().all.values().map(Bytes::len).sum();
     assert!(bytes < 400 * 800 / 2, "{bytes}");
     assert!(!backend.compact().await.unwrap());
     assert_eq!(names(), before);
