@@ -99,7 +99,11 @@ impl<'a> DagScan<'a> {
             Ok(node) => node,
             Err(error) => {
                 if row.is_some() || self.is_unreported(id) {
-                    self.report.damaged.push(id, Some(offset), format!("is no UnixFS: {error}"));
+                    self.report.damaged.push(
+                        id,
+                        Some(offset),
+                        format!("is not valid UnixFS: {error}"),
+                    );
                 }
                 return Ok(());
             }

@@ -58,7 +58,7 @@ fn list(
             continue;
         }
         let Some(key) = Key::of(&id) else {
-            return Err(ArchiveError::Unusable(format!("block {id} is not named by sha2-256")));
+            return Err(ArchiveError::Unusable(format!("block {id} does not use a sha2-256 hash")));
         };
         if !seen.insert(key) {
             continue;
@@ -70,7 +70,8 @@ fn list(
         }
         let block = load(&id)?;
         if block.len() > Block::MAX_LEN {
-            let reason = format!("block {id} has {} bytes, over {}", block.len(), Block::MAX_LEN);
+            let reason =
+                format!("block {id} has {} bytes; the limit is {}", block.len(), Block::MAX_LEN);
             return Err(ArchiveError::Unusable(reason));
         }
         order.push((key, Some(block.len() as u32)));
@@ -124,7 +125,7 @@ pub fn export_telling(
     let indexed = match version {
         1 => false,
         2 => true,
-        _ => return Err(ArchiveError::Unusable(format!("there is no CAR version {version}"))),
+        _ => return Err(ArchiveError::Unusable(format!("unsupported CAR version {version}"))),
     };
     let order = list(roots, indexed, load, soon)?;
     let header = encode_header(roots)?;
@@ -147,7 +148,7 @@ pub fn export_telling(
         }
         let data = load(&id)?;
         if len.is_some_and(|len| len as usize != data.len()) || data.len() > Block::MAX_LEN {
-            let reason = format!("block {id} has {} bytes, not {len:?}", data.len());
+            let reason = format!("block {id} has {} bytes; expected {len:?}", data.len());
             return Err(ArchiveError::Unusable(reason));
         }
         put_section(out, &id, &data)?;

@@ -76,8 +76,9 @@ impl Shelf {
             let (offset, len) = (section.offset + before, section.data.len() as u32);
             self.blocks.entry(key).or_insert(BlockLocation { archive, offset, len });
             if self.blocks.len() > MAX_BLOCKS {
-                let reason =
-                    format!("they have more than {MAX_BLOCKS} blocks: take a part of them");
+                let reason = format!(
+                    "the archives have more than {MAX_BLOCKS} blocks; use fewer archives at a time"
+                );
                 return Err(ArchiveError::Unusable(reason));
             }
             progress(self.blocks.len() as u64);

@@ -66,7 +66,8 @@ impl Spool {
         let bytes = buffers::filled(stored.len as usize, read)?;
         if self.shared && cid::verify(id, &bytes) != cid::Verdict::Match {
             return Err(std::io::Error::other(format!(
-                "block {id} changed while the archive was read: try again when nobody writes to it"
+                "block {id} changed while the archive was being read; retry when nothing is \
+                 writing to it"
             )));
         }
         Ok(bytes)
@@ -220,7 +221,7 @@ impl Archive {
                     report.damaged.push(id, at, "does not match its hash");
                 }
                 (cid::Verdict::UnknownHash, _) => {
-                    let note = format!("has a hash of an unknown kind (0x{:x})", id.hash().code());
+                    let note = format!("uses an unknown hash function (0x{:x})", id.hash().code());
                     report.damaged.push(id, at, note);
                 }
             }
@@ -357,7 +358,7 @@ fn check_index(
     let mut visit = |row: &IndexRow<'_>| {
         let offset = header.data_offset.saturating_add(row.offset);
         let nothing =
-            || format!("a row leads to offset {offset}, where no block of its hash begins");
+            || format!("an entry points to offset {offset}, where no block with its hash starts");
         let id = spool.cid_at(offset).ok_or_else(nothing)?;
         if id.hash().digest() != row.digest || row.code.is_some_and(|code| code != id.hash().code())
         {
@@ -380,7 +381,7 @@ fn check_index(
     match read {
         Err(reason) => IndexState::Bad(reason),
         Ok(()) => match block_table.not_indexed() {
-            Some(id) => IndexState::Bad(format!("block {id} is not in it")),
+            Some(id) => IndexState::Bad(format!("block {id} is not indexed")),
             None => IndexState::Good,
         },
     }

@@ -165,7 +165,7 @@ impl DagStats {
 
     /// Fails with the first limit that is exceeded.
     pub fn check(&self) -> Result<(), ArchiveError> {
-        const REPACK: &str = "pack the data again, with a usual chunker and layout";
+        const REPACK: &str = "repack the data with a standard chunker and layout";
         const SPLIT: &str = "split it into several archives";
         let refuse = |cause: String, limit: &str, next: &str| {
             Err(ArchiveError::Unusable(format!("{cause} ({limit} limit); {next}")))
@@ -185,7 +185,7 @@ impl DagStats {
             return refuse(cause, "file size", "split that file or leave it out");
         }
         let expands = |most: u64, what: &str| {
-            format!("its {} links stand for more than {} {what}", grouped(*links), grouped(most))
+            format!("its {} links expand to more than {} {what}", grouped(*links), grouped(most))
         };
         let most = self.max_entries();
         if u64::from(all.entries) > most {
@@ -200,7 +200,7 @@ impl DagStats {
             return refuse(expands(most, "nodes or small blocks"), "expansion", SPLIT);
         }
         if all.bytes > MAX_TOTAL_SIZE {
-            let cause = format!("its files have more than {} in all", ByteSize(MAX_TOTAL_SIZE));
+            let cause = format!("its files total more than {}", ByteSize(MAX_TOTAL_SIZE));
             return refuse(cause, "total size", SPLIT);
         }
         Ok(())

@@ -42,7 +42,7 @@ fn unusable(text: &str) -> ArchiveError {
 }
 
 fn spool_error(error: impl std::fmt::Display) -> ArchiveError {
-    std::io::Error::other(format!("the archive's metadata cannot be spooled: {error}")).into()
+    std::io::Error::other(format!("cannot spool the archive's metadata: {error}")).into()
 }
 
 /// Reinterprets an inode number as signed, because `SQLite` has no unsigned integers.
@@ -133,10 +133,10 @@ fn fill(
                 Change::Inode(ino, Some(row)) => {
                     let times = [row.atime, row.mtime, row.ctime, row.btime];
                     if times.iter().any(|time| time.nanoseconds >= 1_000_000_000) {
-                        return Err(unusable("a time has more nanoseconds than a second"));
+                        return Err(unusable("a timestamp's nanoseconds are out of range"));
                     }
                     if row.parent == ino && top.replace(ino).is_some() {
-                        return Err(unusable("two inodes are the top"));
+                        return Err(unusable("more than one root inode"));
                     }
                     let (kind, mode, rdev) = (row.kind, row.mode & 0o7777, row.rdev);
                     let kept = Attributes { kind, mode, uid: row.uid, gid: row.gid, rdev, times };
@@ -162,7 +162,7 @@ fn fill(
             }
         }
     }
-    top.ok_or_else(|| unusable("no inode is the top"))
+    top.ok_or_else(|| unusable("no root inode"))
 }
 
 /// The node that the import created for an inode.

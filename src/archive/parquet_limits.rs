@@ -36,7 +36,10 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
     };
     let file = File::open(path)?;
     let (len, mut footer) = (file.metadata()?.len(), [0; 4]);
-    file.read_exact_at(&mut footer, len.checked_sub(8).ok_or_else(|| damaged(&"it is cut off"))?)?;
+    file.read_exact_at(
+        &mut footer,
+        len.checked_sub(8).ok_or_else(|| damaged(&"it is truncated"))?,
+    )?;
     let footer = u64::from(u32::from_le_bytes(footer));
     if (MAX_FOOTER..len).contains(&footer) {
         return Err(too_large(&format!("a footer of more than {}", ByteSize(MAX_FOOTER))));
@@ -58,7 +61,7 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
             let (start, size) = (start.cast_unsigned(), column.compressed_size().cast_unsigned());
             stored = stored.saturating_add(size);
             if start.saturating_add(size) > len || stored > len {
-                return Err(damaged(&"its columns do not fit into it").into());
+                return Err(damaged(&"its columns exceed the file size").into());
             }
             let page = largest_page(&file, start, start + size)?;
             decoded = decoded.saturating_add(page.ok_or_else(|| damaged(&"a bad page header"))?);

@@ -119,11 +119,11 @@ impl fmt::Display for Report {
                 _ => one.to_string(),
             }));
             if found.count > MAX_SHOWN as u64 {
-                parts.push(format!("{} blocks are {what} in all", found.count));
+                parts.push(format!("{} blocks are {what} in total", found.count));
             }
         }
         if let IndexState::Bad(reason) = &self.index {
-            parts.push(format!("the index is wrong: {reason}"));
+            parts.push(format!("invalid index: {reason}"));
         }
         if parts.is_empty() {
             return write!(f, "{} blocks, all intact", self.blocks);

@@ -108,8 +108,9 @@ impl Walk<'_, '_> {
             self.step(Step::Make { place: None, node: ImportNode::of(FileKind::Directory) })?;
         let mut seen = HashSet::new();
         for root in roots.iter().filter(|root| seen.insert(*root)) {
-            let name = Name::new(root.to_string().into_bytes())
-                .map_err(|e| ArchiveError::Unusable(format!("root {root} as a name: {e}")))?;
+            let name = Name::new(root.to_string().into_bytes()).map_err(|e| {
+                ArchiveError::Unusable(format!("cannot use root {root} as a name: {e}"))
+            })?;
             let node = self.node(root)?;
             self.make(Some((top, name)), node, *root, None)?;
         }
@@ -187,7 +188,7 @@ impl Walk<'_, '_> {
     ) -> Result<(), ArchiveError> {
         let name = Name::new(unescape_name(&entry.name)).map_err(|e| {
             let shown: String = entry.name.chars().take(Name::MAX_LEN).collect();
-            ArchiveError::Unusable(format!("the name `{}`: {e}", printable(&shown)))
+            ArchiveError::Unusable(format!("cannot use the name `{}`: {e}", printable(&shown)))
         })?;
         let hash = xxhash_rust::xxh3::xxh3_128(name.as_bytes());
         // The set stops growing at its memory limit. Creating a duplicate name fails later anyway.
@@ -216,7 +217,7 @@ impl Walk<'_, '_> {
             ino = None;
         }
         if ino.is_none() && open.ino.is_some() {
-            self.note(|| format!("{name:?} is in the tree, and not like this in the metadata"));
+            self.note(|| format!("{name:?} is in the tree but has no matching metadata"));
         }
         self.make(Some((open.node, name)), node, cid, ino)
     }
@@ -237,7 +238,7 @@ impl Walk<'_, '_> {
                     let node = (self.visit)(Step::Make { place: Some((parent, name)), node })?;
                     rows.set_made(ino, &CreatedNode { node, cid: None })?;
                 }
-                _ => self.note(|| format!("{name:?} is in the metadata only and is left out")),
+                _ => self.note(|| format!("{name:?} exists only in the metadata and is skipped")),
             }
         }
         Ok(())
@@ -262,7 +263,7 @@ impl Walk<'_, '_> {
             Node::Directory { .. } | Node::Shard { .. } => ImportNode::of(FileKind::Directory),
             Node::Symlink { target, .. } => {
                 if target.is_empty() || target.len() > MAX_TARGET || target.contains(&0) {
-                    let reason = format!("symlink {id} has a target that no filesystem takes");
+                    let reason = format!("symlink {id} has an invalid target");
                     return Err(ArchiveError::Unusable(reason));
                 }
                 ImportNode { target: target.to_vec(), ..ImportNode::of(FileKind::Symlink) }

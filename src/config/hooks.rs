@@ -45,37 +45,41 @@ impl HookConfig {
     pub fn check(&self) -> Result<(), String> {
         if self.on.is_empty() {
             let kinds = AlarmKind::ALL.map(AlarmKind::as_str).join(", ");
-            return Err(format!("a hook's `on` names no alarm; there are: {kinds}"));
+            return Err(format!(
+                "a hook's `on` must name at least one alarm; valid alarms: {kinds}"
+            ));
         }
         match (self.command.first(), self.webhook.is_empty()) {
             (Some(_), false) => return Err("a hook has a command or a webhook, not both".into()),
             (None, true) => return Err("a hook needs a `command` or a `webhook`".into()),
             (Some(program), true) if !program.starts_with('/') => {
                 return Err(format!(
-                    "the hook's command `{program}` is no absolute path: it runs in the folder /"
+                    "hook command `{program}` must be an absolute path, because hooks run in /"
                 ));
             }
             (None, false) => {
                 let schemes = ["https://", "http://", "env:", "file:/"];
                 if !schemes.iter().any(|scheme| self.webhook.starts_with(scheme)) {
-                    return Err("a webhook is a URL (https://..), env:NAME or file:/PATH".into());
+                    return Err(
+                        "a webhook must be a URL (https://..), env:NAME or file:/PATH".into()
+                    );
                 }
             }
             (Some(_), true) => {}
         }
         if !self.command.is_empty() && !self.headers.is_empty() {
-            return Err("a hook's headers are for a webhook".into());
+            return Err("a hook's `headers` require a webhook".into());
         }
         for (name, value) in &self.headers {
             let secret = value.starts_with("env:") || value.starts_with("file:/");
             if !secret && name.eq_ignore_ascii_case("authorization") {
                 return Err(
-                    "write the value of Authorization as env:NAME or file:/PATH, not into cairn.toml".into(),
+                    "do not store the Authorization value in cairn.toml; use env:NAME or file:/PATH".into(),
                 );
             }
         }
         if self.deadline_s == 0 || self.deadline_s > 3600 {
-            return Err("a hook's deadline_s is 1 to 3600".into());
+            return Err("a hook's deadline_s must be from 1 to 3600".into());
         }
         Ok(())
     }
@@ -95,13 +99,13 @@ mod tests {
         check("on = [\"cost\"]\nwebhook = \"https://x/\"\nheaders = { Authorization = \"env:X\" }")
             .unwrap();
         for (text, wanted) in [
-            ("on = []\ncommand = [\"/x\"]", "there are: below_min"),
+            ("on = []\ncommand = [\"/x\"]", "valid alarms: below_min"),
             ("on = [\"fire\"]\ncommand = [\"/x\"]", "backend_down"),
             ("on = [\"cost\"]", "needs a `command`"),
-            ("on = [\"cost\"]\ncommand = [\"x\"]", "no absolute path"),
+            ("on = [\"cost\"]\ncommand = [\"x\"]", "must be an absolute path"),
             ("on = [\"cost\"]\ncommand = [\"/x\"]\nwebhook = \"http://x\"", "not both"),
             ("on = [\"cost\"]\nwebhook = \"ftp://x\"", "https://"),
-            ("on = [\"cost\"]\ncommand = [\"/x\"]\nheaders = { A = \"b\" }", "for a webhook"),
+            ("on = [\"cost\"]\ncommand = [\"/x\"]\nheaders = { A = \"b\" }", "require a webhook"),
             (
                 "on = [\"cost\"]\nwebhook = \"https://x\"\nheaders = { authorization = \"y\" }",
                 "env:NAME",

@@ -50,7 +50,7 @@ impl HttpConfig {
             return Ok(None);
         }
         let wrong = |error| {
-            format!("http.listen = \"{text}\": {error}: write ADDRESS:PORT, as 127.0.0.1:7182")
+            format!("http.listen = \"{text}\": {error}; use ADDRESS:PORT, such as 127.0.0.1:7182")
         };
         text.parse().map(Some).map_err(wrong)
     }
@@ -65,15 +65,18 @@ impl HttpConfig {
     /// Rejects malformed or inconsistent values.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.cert.as_os_str().is_empty() != self.key.as_os_str().is_empty() {
-            return Err("http.cert and http.key go together: write both, or none".to_owned());
+            return Err(
+                "http.cert and http.key must be set together; set both or neither".to_owned()
+            );
         }
         let gateway = &self.gateway;
         if !gateway.is_empty() && !["https://", "http://"].iter().any(|s| gateway.starts_with(s)) {
-            return Err(format!("http.gateway: `{gateway}` is no address: write https://HOST"));
+            return Err(format!("http.gateway: `{gateway}` is not a valid URL; use https://HOST"));
         }
         if let Some(host) = self.hosts.iter().find(|host| host.contains(['/', ':', ' '])) {
             return Err(format!(
-                "http.hosts: `{host}` is no name: write it as nas.lan, without port"
+                "http.hosts: `{host}` is not a host name; use a name without a port, such as \
+                 nas.lan"
             ));
         }
         self.address().map(drop)
@@ -95,8 +98,8 @@ mod tests {
         for (bad, hint) in [
             ("listen = \"7182\"", "127.0.0.1:7182"),
             ("listen = \"localhost:7182\"", "ADDRESS:PORT"),
-            ("cert = \"a\"", "write both"),
-            ("hosts = [\"nas.lan:7182\"]", "without port"),
+            ("cert = \"a\"", "set both"),
+            ("hosts = [\"nas.lan:7182\"]", "without a port"),
         ] {
             let error = check(bad).unwrap_err();
             assert!(error.contains(hint), "{bad}: {error}");

@@ -125,7 +125,7 @@ impl Config {
         let size = config.store.cache_bytes;
         if config.store.role == LocalRole::Cache && size.0 < LEAST_CACHE {
             let least = ByteSize(LEAST_CACHE);
-            return Err(invalid(format!("store.cache_bytes = {size}: write at least {least}")));
+            return Err(invalid(format!("store.cache_bytes = {size}: must be at least {least}")));
         }
         config.replication.check().map_err(&invalid)?;
         config.capacity.ceiling().map_err(&invalid)?;
@@ -164,7 +164,7 @@ pub(super) fn parse_like_default(text: &str, default: &toml::Value) -> Result<to
             toml::Value::Array(parts.map(|part| toml::Value::String(part.to_owned())).collect())
         }
         toml::Value::Boolean(_) => {
-            toml::Value::Boolean(text.parse().map_err(|_| "write true or false".to_owned())?)
+            toml::Value::Boolean(text.parse().map_err(|_| "expected true or false".to_owned())?)
         }
         _ => toml::Value::String(text.to_owned()),
     })

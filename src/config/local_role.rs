@@ -27,7 +27,7 @@ impl FromStr for LocalRole {
         match text {
             "replica" => Ok(Self::Replica),
             "cache" => Ok(Self::Cache),
-            other => Err(format!("`{other}` is no role: use replica or cache")),
+            other => Err(format!("`{other}` is not a role: use replica or cache")),
         }
     }
 }
@@ -61,7 +61,7 @@ impl LocalChange {
         let role = self.role.unwrap_or(now);
         match self.cache_bytes {
             Some(_) if role == LocalRole::Replica => {
-                Err("--cache-size is of a cache: say --local-role cache, too, or leave it out"
+                Err("--cache-size applies only to a cache; add --local-role cache or omit it"
                     .into())
             }
             Some(size) if size.0 < LEAST_CACHE => Err(format!(

@@ -104,7 +104,8 @@ impl MemoryPlan {
         let sum: u64 = plan.parts().iter().map(|(_, bytes)| bytes).sum();
         if sum > budget {
             return Err(format!(
-                "mount.dirty_bytes, store.engine_cache_bytes and store.node_cache_bytes do not fit into mount.memory_bytes: all parts take {}, the budget is {}",
+                "mount.dirty_bytes, store.engine_cache_bytes and store.node_cache_bytes do not \
+                 fit into mount.memory_bytes: the total is {}, but the budget is {}",
                 ByteSize(sum),
                 ByteSize(budget)
             ));

@@ -84,15 +84,15 @@ impl ReplicationConfig {
         ];
         for (name, seconds, least) in times {
             if seconds < least {
-                return Err(format!("replication.{name} = 0: write at least 1"));
+                return Err(format!("replication.{name} = 0: must be at least 1"));
             }
             if seconds > MAX_SECONDS {
-                return Err(format!("replication.{name}: write at most ten years"));
+                return Err(format!("replication.{name}: must be at most ten years"));
             }
         }
         if self.scrub_bytes_per_second.0 == 0 {
-            let text =
-                "replication.scrub_bytes_per_second = 0: write at least 1, or a long scrub_days";
+            let text = "replication.scrub_bytes_per_second = 0: must be at least 1; to scrub less \
+                 often, raise scrub_days";
             return Err(text.into());
         }
         Ok(())
@@ -122,7 +122,7 @@ impl CapacityConfig {
             return Ok(None);
         }
         let wrong =
-            || format!("capacity.cost_ceiling = \"{text}\": write an amount such as \"12.50\"");
+            || format!("capacity.cost_ceiling = \"{text}\": expected an amount such as \"12.50\"");
         Micros::parse(text).map(Some).ok_or_else(wrong)
     }
 }

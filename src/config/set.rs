@@ -53,7 +53,8 @@ impl Config {
             let now = toml::Table::try_from(&settings).map_err(|e| invalid(e.to_string()))?;
             for (name, text) in values {
                 let Some((section, key)) = name.split_once('.') else {
-                    let text = format!("`{name}`: write SECTION.KEY, as replication.grace_s");
+                    let text =
+                        format!("`{name}`: expected SECTION.KEY, such as replication.grace_s");
                     return Err(invalid(text));
                 };
                 let Some(default) = defaults.get(section).and_then(|keys| keys.get(key)) else {
@@ -62,7 +63,7 @@ impl Config {
                     return Err(invalid(hint(&text, near.unwrap_or(&defaults))));
                 };
                 if name == "volume.policy" {
-                    let text = "the policy is changed by `cairn policy set`, which applies it, too";
+                    let text = "change the policy with `cairn policy set`, which also applies it";
                     return Err(invalid(text.into()));
                 }
                 let wanted = parse_like_default(text, default)
@@ -73,7 +74,7 @@ impl Config {
                 }
                 let over = env_name(section, key);
                 if environment(&over).is_some() {
-                    let reason = format!("it goes over {name} of the file: unset it first");
+                    let reason = format!("it overrides {name} in cairn.toml; unset it first");
                     return Err(ConfigError::Environment { name: over, reason });
                 }
                 let table = document.entry(section).or_insert_with(toml_edit::table);

@@ -2,44 +2,45 @@
 
 /// The initial content of `cairn.toml`, with every value at its default.
 pub const TEMPLATE: &str = "\
-# Cairn volume settings. Flags and CAIRN_<SECTION>_<KEY> variables go over this file.
-# Sizes: 4096, \"512MiB\", \"10GB\". Times are in seconds or milliseconds as the name says.
+# Cairn volume settings. Flags and CAIRN_<SECTION>_<KEY> variables override this file.
+# Sizes: 4096, \"512MiB\", \"10GB\". Keys that hold a time end in its unit, such as _s.
 
 [volume]
-# Copies and what an acknowledgement waits for. The local store counts as one.
+# Number of copies, and what an acknowledgement waits for. The local store counts as one copy.
 # level: LOCAL_DURABILITY, SINGLE, QUORUM, ALL, TIERED, PROGRESSIVE; wait_on: close, fsync;
-# on_degraded: queue, fail; `cairn policy set --help` has the other parts.
+# on_degraded: queue, fail. See `cairn policy set --help` for the other fields.
 policy = \"min=2,target=3,max=5,level=QUORUM,wait_on=close,on_degraded=queue\"
 
-# Policies by name, for `cairn policy set NAME PATH`; `cairn policy define` writes them.
+# Named policies for `cairn policy set NAME PATH`. Add them with `cairn policy define`.
 # [policies]
 # archive = \"min=3,target=3\"
 
 [mount]
 # Threads that read the kernel's requests.
 threads = 4
-# While one program asks again and again, a thread stays awake for so many microseconds after
-# each answer: faster, for more processor time. 0: never.
+# While one program sends requests back to back, a thread busy-polls for this many microseconds
+# after each reply. This lowers latency and uses more CPU. 0 disables it.
 poll_us = 60
-# Memory of the daemon in all: data being written, caches, buffers. The sizes below and
-# in [store] are parts of it; larger ones need a larger budget.
+# Total memory budget of the daemon: dirty data, caches and buffers. The sizes below and in
+# [store] count against it, so raise it if you raise them.
 memory_bytes = \"512MiB\"
-# Dirty data in memory; above it files being written go to the disk.
+# Limit on dirty data in memory. Above it, files being written spill to disk.
 dirty_bytes = \"64MiB\"
 # Files up to this size stay in memory until they are committed.
 memory_file_bytes = \"128KiB\"
 # Threads that hash a large file.
 hash_threads = 2
 
-# How soon changes are safe when no program syncs them.
+# How soon changes become durable when no program calls fsync.
 # [commit]
 # interval_s = 5          # durable on the local disk, open files included
 # replicate_open_s = 60   # a file that stays open is replicated this often
 
 [store]
-# replica: the local store is the first copy of everything. cache: it keeps up to
-# cache_bytes of what backends have, and counts as no copy; what they are not proven to
-# have stays beyond that. `cairn mount --local-role` changes it, too.
+# replica: the local store holds the first copy of everything.
+# cache: it keeps up to cache_bytes of the backends' data and does not count as a copy. Data
+# not yet verified on the backends is kept even above that limit.
+# `cairn mount --local-role` also changes the role.
 role = \"replica\"
 cache_bytes = \"20GiB\"
 # A pack is sealed at this size.
@@ -48,89 +49,87 @@ pack_bytes = \"64MiB\"
 engine_cache_bytes = \"64MiB\"
 # Cache of inner nodes of files and directories.
 node_cache_bytes = \"32MiB\"
-# Bytes of removed and overwritten files are given back to the disk this often,
-# and soon after this many were given up or when the disk is nearly full.
+# Garbage collection reclaims the space of deleted and overwritten files at this interval, soon
+# after collect_bytes of garbage accumulate, and when the disk is nearly full.
 collect_interval_s = 3600
 collect_bytes = \"256MiB\"
 
 [checkpoint]
-# A delta at least this often while there are changes.
+# Write a delta at least this often while there are changes.
 delta_interval_s = 30
-# A new base after this long with changes.
+# Write a new base after this long, if there are changes.
 base_interval_s = 300
-# A new base when the deltas have this many bytes.
+# Write a new base when the deltas reach this total size.
 base_bytes = \"64MiB\"
-# A new base when there are this many deltas.
+# Write a new base when there are this many deltas.
 max_deltas = 256
 
 [replication]
-# false: copies that lie at a backend which is away count on, nothing is read back to find
-# damage, and nothing is collected elsewhere, until `cairn heal`, `cairn pin verify` and
-# `cairn gc` are asked for it.
+# If false, copies on an unreachable backend keep counting, nothing is scrubbed, and no garbage
+# is collected on backends until you run `cairn heal`, `cairn pin verify` and `cairn gc`.
 automatic = true
-# Deadline of one call of a backend.
+# Timeout for one backend call.
 call_deadline_s = 30
-# How long a close or fsync waits for its level.
+# How long close or fsync waits for the policy's durability level.
 level_deadline_s = 60
-# How often backends are asked whether they are well, and for their space. An error of
-# any call is looked into at once.
+# Interval between health and free-space probes of each backend. A failed call triggers a
+# probe immediately.
 probe_interval_s = 300
-# How often backends that are away are asked whether they are back.
+# Interval between probes of an unreachable backend.
 retry_interval_s = 5
-# Copies at a backend that is away for longer than this do not count: others are made.
+# After a backend is unreachable for this long, its copies stop counting and are replaced.
 grace_s = 900
-# Every content is compared with its policy this often.
+# Interval between checks of every file against its policy.
 check_interval_s = 900
-# A copy is given up (trimmed, drained) only while enough others were proven within this.
+# A copy is released (trimmed or drained) only if enough others were verified this recently.
 proof_age_s = 86400
-# Every copy, here and elsewhere, is read back and hashed this often, at this rate.
+# Every local and remote copy is read back and hashed at this interval and rate.
 scrub_days = 30
 scrub_bytes_per_second = \"64MiB\"
-# Besides, so many contents of each place, chosen at random, are proven each day.
+# In addition, this many randomly chosen files are verified in each location every day.
 sample_contents = 64
-# A file that is written with a content that is known already relies on copies that were
-# looked at within this; older ones are audited before they count.
+# A new file that duplicates stored content reuses copies that were checked this recently.
+# Older copies are audited before they count.
 dedup_proof_s = 604800
-# What nothing needs any more is looked for on each backend this often (0: only by
-# `cairn gc`), and goes when it was found dead at least this long before.
+# Interval between garbage collections on each backend (0: only with `cairn gc`). Data is
+# deleted once it has been known to be unreferenced for collect_grace_s.
 collect_interval_s = 86400
 collect_grace_s = 86400
 
 [events]
-# How long `cairn events` goes back, and how many bytes it may take.
+# Retention period and size limit of the log that `cairn events` shows.
 keep_days = 90
 keep_bytes = \"256MiB\"
-# A backend that is down, or contents below their min, are an alarm after this long.
+# Raise an alarm when a backend is down, or files are below their min, for this long.
 alarm_after_s = 60
-# A place this full is an alarm.
+# Raise an alarm when a backend or the local store is this full.
 full_percent = 90
 
 [capacity]
-# More bytes of files than this are an alarm, and so are more in the local store. Nothing
-# stops: what must not be exceeded is a quota (`cairn quota set MOUNT --size 1TB`), and
-# for a backend `stop=` in its URL (`alarm=` there: 100 GB).
+# Raise an alarm when the total size of files, or of the local store, exceeds these values.
+# Alarms do not block writes. For a hard limit, use a quota (`cairn quota set MOUNT --size 1TB`)
+# or `stop=` in a backend's URL. A backend's own threshold is `alarm=` (default 100 GB).
 alarm_bytes = \"50GB\"
 local_alarm_bytes = \"100GB\"
-# What a month may cost: all copies by the backends' price_gb_month=, and what was read and
-# asked in the running month by price_gb_out= and price_request=; above it is an alarm, and
-# cheaper backends come first, whatever else is wished. The policies' copies are made
-# all the same. Empty: no ceiling.
+# Monthly cost limit. The cost is storage (each backend's price_gb_month=) plus this month's
+# downloads and requests (price_gb_out= and price_request=). Above the limit, an alarm is raised
+# and cheaper backends take priority over other placement preferences. Copies that policies
+# require are still made. Empty means no limit.
 cost_ceiling = \"\"
 
 [http]
-# The API and the dashboard (`cairn open`): an address such as \"127.0.0.1:7182\"; empty: off.
+# Address of the API and dashboard (`cairn open`), such as \"127.0.0.1:7182\". Empty disables them.
 listen = \"\"
-# Beyond this machine it takes certificates and their key (PEM), and a token (`cairn token`).
+# Remote access needs a certificate chain and its key (PEM), and a token (`cairn token`).
 cert = \"\"
 key = \"\"
-# Names of this machine that browsers ask by; addresses and localhost are known.
+# Host names that browsers use for this machine. IP addresses and localhost are always accepted.
 hosts = []
-# Without certificates beyond this machine: where something before it speaks TLS.
+# Allow remote access without a certificate, for use behind a proxy that terminates TLS.
 insecure = false
-# Requests a second that one caller may make, ten times as many at once; 0: no limit.
+# Requests per second for each client, with bursts of ten times as many. 0 disables the limit.
 rate = 1000
-# Where everybody sees what lies in IPFS: the dashboard's links to files that are at a Kubo, a
-# cluster or a pinning service.
+# Public IPFS gateway for the dashboard's links to files on Kubo, a cluster or a pinning service.
 gateway = \"https://dweb.link\"
 
 [log]
@@ -139,20 +138,20 @@ level = \"info\"
 # text or json
 format = \"text\"
 
-# What is told of alarms: below_min, corrupt, backend_down, capacity, cost. A command gets
-# JSON on its standard input; a webhook a POST. `cairn hooks test` tries them.
+# Alarm hooks. The alarms are below_min, corrupt, backend_down, capacity and cost. A command gets
+# JSON on standard input, and a webhook gets a POST. `cairn hooks test` sends a test alert.
 # [[hooks]]
 # on = [\"below_min\", \"corrupt\", \"backend_down\"]
-# command = [\"/usr/local/bin/tell-me\"]
-# interval_s = 3600       # one of a kind and subject in this time; the next says how many
+# command = [\"/usr/local/bin/send-alert\"]
+# interval_s = 3600       # rate limit per alarm and subject; the next alert has the count
 # deadline_s = 30
 # [[hooks]]
 # on = [\"corrupt\"]
 # webhook = \"https://example.org/alarm\"
 # headers = { Authorization = \"file:/etc/cairn/token\" }      # or env:NAME
 
-# Backends besides the local store; `cairn backend add URL` writes them.
+# Backends other than the local store. Add them with `cairn backend add URL`.
 # [[backends]]
 # id = \"disk-b\"
-# url = \"file:///mnt/disk-b/cairn\"      # or ipfs://127.0.0.1:5001, a Kubo
+# url = \"file:///mnt/disk-b/cairn\"      # or ipfs://127.0.0.1:5001 for Kubo
 ";

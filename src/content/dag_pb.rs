@@ -175,7 +175,10 @@ impl Fields {
             2 => {
                 let len = usize::try_from(self.varint()?).map_err(|e| e.to_string())?;
                 if len > self.rest.len() {
-                    return Err(format!("a field of {len} bytes, {} are left", self.rest.len()));
+                    return Err(format!(
+                        "a field of {len} bytes exceeds the remaining {}",
+                        self.rest.len()
+                    ));
                 }
                 Value::Bytes(self.rest.split_to(len))
             }
@@ -228,7 +231,7 @@ fn decode_link(bytes: Bytes) -> Result<PbLink, String> {
                 let id = Cid::try_from(&bytes[..]).map_err(|e| format!("link CID: {e}"))?;
                 // The CID parser ignores trailing bytes, so reject them here.
                 if id.encoded_len() != bytes.len() {
-                    return Err("a link CID with bytes after it".into());
+                    return Err("trailing bytes after a link CID".into());
                 }
                 cid = Some(id);
             }

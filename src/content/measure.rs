@@ -122,7 +122,7 @@ impl Measure<'_, '_> {
         }
         let block = inline.map_or_else(|| (self.load)(id), Ok)?;
         let Node::File { data, links, size, metadata } = parse_node(id, &block)? else {
-            return Err(malformed(id, "not a file, nor a part of one"));
+            return Err(malformed(id, "not a file or file chunk"));
         };
         let (mut tsize, mut blocks) = (block.len() as u64, 1u64);
         let mut below: [Vec<Option<Fit>>; 2] = [Vec::new(), Vec::new()];
@@ -130,7 +130,7 @@ impl Measure<'_, '_> {
             let child = self.part(&link.cid, depth + 1)?;
             if child.size != link.size {
                 let reason = format!(
-                    "it says that {} has {} bytes of content, which has {}",
+                    "the link to {} declares {} bytes of content, but the actual size is {}",
                     link.cid, link.size, child.size
                 );
                 return Err(malformed(id, reason));

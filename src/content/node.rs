@@ -157,7 +157,9 @@ fn file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<Node, 
         links.push(Link { cid: link.cid, size: block, tsize: link.tsize });
     }
     match unixfs.file_size {
-        Some(said) if said != size => Err(format!("file size {said}, its parts have {size}")),
+        Some(said) if said != size => {
+            Err(format!("declared file size is {said}, but its parts total {size}"))
+        }
         _ => Ok(Node::File { data, links, size, metadata }),
     }
 }

@@ -60,7 +60,7 @@ fn shard(names: &[&str], bitmap: &[u8], fanout: u64) -> Vec<u8> {
 #[test]
 fn dag_pb_that_is_not_exact_is_refused() {
     refused(&[], "without data");
-    refused(&[0x0a, 0x05, 1], "are left");
+    refused(&[0x0a, 0x05, 1], "exceeds the remaining");
     refused(&[0x0a, 0x82, 0x00, 8, 1], "over-long");
     refused(&[0x0a], "truncated");
     refused(&[0x0a, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f], "over 64 bits");
@@ -73,7 +73,7 @@ fn dag_pb_that_is_not_exact_is_refused() {
     let mut trailing = vec![0x12, 0x27, 0x0a, 0x25];
     trailing.extend_from_slice(&cid::of_raw(b"x").to_bytes());
     trailing.extend_from_slice(&[9, 0x0a, 2, 8, 1]);
-    refused(&trailing, "after it");
+    refused(&trailing, "trailing bytes");
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn unixfs_that_breaks_its_rules_is_refused() {
     let file = UnixFs { block_sizes: vec![u64::MAX, 2], ..unixfs(TYPE_FILE) };
     refused(&encode(&[link(b"", 1), link(b"", 1)], &file), "over 64 bits");
     let file = UnixFs { file_size: Some(5), block_sizes: vec![4], ..unixfs(TYPE_FILE) };
-    refused(&encode(&[link(b"", 1)], &file), "file size 5");
+    refused(&encode(&[link(b"", 1)], &file), "file size is 5");
     refused(&encode(&[link(b"", 1)], &unixfs(TYPE_SYMLINK)), "symlink with links");
     refused(&encode(&[link(b"\xff", 1)], &unixfs(TYPE_DIRECTORY)), "not UTF-8");
     let cbor = cid::v1(cid::DAG_CBOR, &cid::sha256(b"\xa0"));
@@ -325,7 +325,7 @@ fn a_tree_of_another_shape_has_no_profile_and_is_not_continued() {
     assert!(matches!(error, Err(ContentError::Malformed { .. })));
     // An incorrect leaf length is detected.
     let error = measure_file(&root.cid, &mut loader(&blocks), &mut |_| Ok(7)).unwrap_err();
-    assert!(error.to_string().contains("which has 7"), "{error}");
+    assert!(error.to_string().contains("actual size is 7"), "{error}");
 }
 
 proptest! {

@@ -179,7 +179,7 @@ impl Rebuild<'_, '_, '_> {
         }
         if level == 0 {
             return self.changed.leaves.get(&index).copied().ok_or_else(|| {
-                not_balanced(&Cid::default(), "a leaf beyond the former content was not given")
+                not_balanced(&Cid::default(), "a leaf beyond the previous content is missing")
             });
         }
         let children = (start..end).step_by(self.shape.width.saturating_pow(level - 1) as usize);

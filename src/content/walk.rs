@@ -122,7 +122,7 @@ pub(super) fn file_node(
         return Err(ContentError::Malformed { cid: link.cid, codec: "unixfs", reason });
     };
     if size != link.size {
-        let reason = format!("{size} bytes where its parent says {}", link.size);
+        let reason = format!("has {size} bytes, but its parent declares {}", link.size);
         return Err(ContentError::Malformed { cid: link.cid, codec: "unixfs", reason });
     }
     Ok((data.len() as u64, links))

@@ -41,7 +41,9 @@ impl Passthrough {
         let agreed = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
             && config.set_max_stack_depth(1).is_ok();
         if !agreed {
-            tracing::warn!("no passthrough: it needs Linux 6.9 with CONFIG_FUSE_PASSTHROUGH");
+            tracing::warn!(
+                "passthrough is unavailable: it needs Linux 6.9 with CONFIG_FUSE_PASSTHROUGH"
+            );
         }
         agreed
     }
@@ -67,11 +69,13 @@ impl Passthrough {
     /// the problem.
     fn open_backing(&self, vfs: &Vfs, ino: Ino, reply: &ReplyOpen) -> Option<BackingId> {
         vfs.lend(ino, |file| reply.open_backing(file)).unwrap_or_else(|error| {
-            self.warned.call_once(|| tracing::warn!(
-                %ino, %error,
-                "a file is read without passthrough, which needs root, and the volume on a disk \
-                 that has extended attributes and is no overlay; this is said once"
-            ));
+            self.warned.call_once(|| {
+                tracing::warn!(
+                    %ino, %error,
+                    "reading a file without passthrough, which needs root and a volume on a \
+                     non-overlay filesystem with extended attributes; this is logged only once"
+                )
+            });
             None
         })
     }

@@ -119,7 +119,7 @@ fn check(mountpoint: &Path) -> Result<(), MountError> {
     clear_dead(mountpoint)?;
     match std::fs::metadata(mountpoint) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Err(failed(mountpoint, "there is no such directory; make it with mkdir -p"));
+            return Err(failed(mountpoint, "no such directory; create it with mkdir -p"));
         }
         Err(error) => return Err(failed(mountpoint, error.to_string())),
         Ok(meta) if !meta.is_dir() => return Err(failed(mountpoint, "not a directory")),
@@ -128,7 +128,8 @@ fn check(mountpoint: &Path) -> Result<(), MountError> {
     if !Path::new("/dev/fuse").exists() {
         return Err(failed(
             mountpoint,
-            "there is no /dev/fuse; load the fuse module (modprobe fuse) or pass the device to the container",
+            "/dev/fuse does not exist; load the fuse module (modprobe fuse) or pass the device \
+             to the container",
         ));
     }
     let device = std::fs::File::options().read(true).write(true).open("/dev/fuse");
@@ -136,7 +137,8 @@ fn check(mountpoint: &Path) -> Result<(), MountError> {
         return Err(failed(
             mountpoint,
             format!(
-                "/dev/fuse cannot be opened ({error}); as root: chmod 666 /dev/fuse, as distributions have it"
+                "cannot open /dev/fuse: {error}; run `chmod 666 /dev/fuse` as root (the default \
+                 on most distributions)"
             ),
         ));
     }
@@ -147,7 +149,7 @@ fn check(mountpoint: &Path) -> Result<(), MountError> {
     if user && !helper {
         return Err(failed(
             mountpoint,
-            "an ordinary user mounts through fusermount3, which is missing; install the package fuse3",
+            "unprivileged mounts need fusermount3, which is missing; install the package fuse3",
         ));
     }
     Ok(())
@@ -196,7 +198,7 @@ pub fn mount(
         busy_poll.watch(session.as_fd().try_clone_to_owned()?);
         session.spawn()
     };
-    let refused = |e| failed(mountpoint, format!("the kernel refuses the mount: {e}"));
+    let refused = |e| failed(mountpoint, format!("the kernel refused the mount: {e}"));
     let background = if rustix::process::geteuid().is_root() {
         let device = super::root_mount::mount(mountpoint, options).map_err(refused)?;
         fuser::Session::from_fd(filesystem, device, config.acl, config).and_then(spawn).map_err(
@@ -235,7 +237,11 @@ pub fn unmount(mountpoint: &Path, lazy: bool) -> Result<(), MountError> {
     if rustix::process::geteuid().is_root() {
         let flags = if lazy { UnmountFlags::DETACH } else { UnmountFlags::empty() };
         return rustix::mount::unmount(mountpoint, flags).map_err(|error| match error {
-            Errno::BUSY => failed(mountpoint, "busy: a program has files open there or its folder is a current directory (see `fuser -vm`)"),
+            Errno::BUSY => failed(
+                mountpoint,
+                "busy: a process has open files or its working \
+                 directory in the mount (see `fuser -vm`)",
+            ),
             Errno::INVAL => failed(mountpoint, "not mounted"),
             other => failed(mountpoint, other.to_string()),
         });
@@ -253,7 +259,7 @@ pub fn unmount(mountpoint: &Path, lazy: bool) -> Result<(), MountError> {
         }
         Err(error) => Err(failed(
             mountpoint,
-            format!("fusermount3 cannot be run: {error}; install the package fuse3"),
+            format!("cannot run fusermount3: {error}; install the package fuse3"),
         )),
     }
 }

@@ -30,7 +30,7 @@ impl Drop for Owned {
 #[derive(Debug, thiserror::Error)]
 pub enum BridgeError {
     /// The future did not complete within the timeout.
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     Deadline(Duration),
 }
 

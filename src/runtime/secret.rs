@@ -58,7 +58,7 @@ impl SecretSource {
         };
         let text = text.trim_end();
         if text.is_empty() {
-            return Err(format!("{self} gives nothing"));
+            return Err(format!("{self} yields an empty secret"));
         }
         Ok(Secret::new(text.to_owned()))
     }
@@ -113,7 +113,10 @@ fn read_from_file(path: &Path) -> Result<String, String> {
     }
     let owner = metadata.uid();
     if owner != 0 && owner != rustix::process::geteuid().as_raw() {
-        return Err(format!("{shown} belongs to user {owner}, who may change it: chown it"));
+        return Err(format!(
+            "{shown} is owned by user {owner}, who can modify it; change its \
+             owner with chown"
+        ));
     }
     if metadata.len() > MAX_SECRET_BYTES {
         return Err(format!("{shown} is too long for a secret"));
@@ -124,7 +127,7 @@ fn read_from_file(path: &Path) -> Result<String, String> {
 }
 
 fn read_from_command(text: &str) -> Result<String, String> {
-    let fail = |error: std::io::Error| format!("`{text}` cannot be run: {error}");
+    let fail = |error: std::io::Error| format!("cannot run `{text}`: {error}");
     let mut command = Command::new("/bin/sh");
     command.args(["-c", text]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     // Use a new process group, so that its children can be killed with it.
@@ -149,7 +152,10 @@ fn read_from_command(text: &str) -> Result<String, String> {
     let status = child.wait().map_err(fail)?;
     let bytes = read
         .map_err(|_| {
-            format!("`{text}` gave no secret within {COMMAND_TIMEOUT:?}: does it ask something?")
+            format!(
+                "`{text}` printed no secret within {COMMAND_TIMEOUT:?}; check whether it \
+                 prompts for input"
+            )
         })?
         .map_err(fail)?;
     if bytes.len() as u64 > MAX_SECRET_BYTES {
@@ -158,7 +164,7 @@ fn read_from_command(text: &str) -> Result<String, String> {
     if !status.success() {
         return Err(format!("`{text}` failed ({status}): run it by hand to see why"));
     }
-    String::from_utf8(bytes).map_err(|_| format!("`{text}` printed what is not UTF-8"))
+    String::from_utf8(bytes).map_err(|_| format!("`{text}` printed invalid UTF-8"))
 }
 
 type Section = BTreeMap<String, Secret>;
@@ -172,7 +178,8 @@ fn parse(text: &str, section: &str) -> Result<Option<Section>, (usize, &'static 
             continue;
         }
         if let Some(name) = line.strip_prefix('[') {
-            let name = name.strip_suffix(']').ok_or((number, "a section is [NAME]"))?.trim();
+            let name =
+                name.strip_suffix(']').ok_or((number, "a section header must be [NAME]"))?.trim();
             // `config` files have `[profile NAME]`, `credentials` files `[NAME]`.
             let name = name.strip_prefix("profile ").unwrap_or(name).trim();
             if name == section {
@@ -222,7 +229,7 @@ mod tests {
         assert_eq!(read(&format!("command:cat {}", path.display())).unwrap(), "hidden");
         let said = read("command:echo hidden; exit 3").unwrap_err();
         assert!(said.contains("by hand") && !said.contains(" hidden\n"), "{said}");
-        assert!(read("command:true").unwrap_err().contains("gives nothing"));
+        assert!(read("command:true").unwrap_err().contains("empty secret"));
         assert!(read("command:cat /dev/zero").unwrap_err().contains("too much"));
         assert!(read("env:CAIRN_TEST_NOT_SET").unwrap_err().contains("CAIRN_TEST_NOT_SET"));
         assert!(read("file:/nonexistent/token").unwrap_err().contains("/nonexistent/token"));

@@ -30,7 +30,7 @@ pub enum StoreError {
     #[error("no space left in the local store")]
     NoSpace,
     /// The file would exceed the underlying filesystem's size limit (EFBIG).
-    #[error("the file is larger than the disk below allows")]
+    #[error("the file exceeds the size limit of the underlying filesystem")]
     TooLarge,
     /// An earlier fsync failed, so data written since cannot be trusted to be on disk.
     #[error("an earlier sync of the store failed; remount the volume")]

@@ -328,7 +328,8 @@ impl LocalStore {
     /// [`LocalStore::sync`].
     pub fn repair(&self, block: &Block) -> Result<(), StoreError> {
         if !block.is_intact() {
-            let reason = format!("bytes offered to repair {} do not match it", block.cid);
+            let reason =
+                format!("the replacement data for block {} does not match its CID", block.cid);
             return Err(StoreError::invalid(self.layout.root(), reason));
         }
         let ticket = self.put_replacement(block)?;
@@ -524,7 +525,10 @@ impl LocalStore {
         let start = usize::try_from(offset).unwrap_or(usize::MAX);
         let part = start.checked_add(buf.len()).and_then(|end| data.get(start..end));
         let part = part.ok_or_else(|| {
-            let reason = format!("block {cid} has no {} bytes at {offset}", buf.len());
+            let reason = format!(
+                "cannot read {} bytes at offset {offset} of block {cid}: out of range",
+                buf.len()
+            );
             StoreError::invalid(self.layout.root(), reason)
         })?;
         buf.copy_from_slice(part);

@@ -76,7 +76,7 @@ pub enum Verdict {
 /// times.
 pub fn append(cid: &Cid, out: &mut Vec<u8>) {
     let written = cid.write_bytes(out);
-    debug_assert!(written.is_ok(), "a vector takes all");
+    debug_assert!(written.is_ok(), "writing to a Vec cannot fail");
 }
 
 /// Like `Cid::to_bytes`, but with a single allocation.

@@ -14,10 +14,10 @@ pub struct Name(Vec<u8>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidName {
     /// Over 255 bytes (ENAMETOOLONG).
-    #[error("a name has at most 255 bytes")]
+    #[error("a name must be at most 255 bytes long")]
     TooLong,
     /// Empty, `.`, `..`, or containing `/` or NUL (EINVAL).
-    #[error("a name is not empty, `.` or `..`, and has no `/` and no NUL")]
+    #[error("a name must not be empty, `.` or `..`, or contain `/` or NUL")]
     Malformed,
 }
 

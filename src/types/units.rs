@@ -80,7 +80,7 @@ enum SizeText {
 
 /// The error for text that does not parse as a [`ByteSize`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a size: write a number with B, KB, KiB, MB, MiB, GB, GiB, TB or TiB")]
+#[error("`{0}` is not a size: use a number with B, KB, KiB, MB, MiB, GB, GiB, TB or TiB")]
 pub struct InvalidByteSize(pub String);
 
 impl TryFrom<SizeText> for ByteSize {

@@ -14,7 +14,7 @@ pub(crate) fn find(all: &[Conflict], id: Option<&String>) -> Result<Conflict, Fa
         ([only], None) => Ok(only.clone()),
         (_, None) => Err(usage(format!("there are several conflicts; name one: {}", ids()))),
         (_, Some(id)) => all.iter().find(|one| one.id == *id).cloned().ok_or_else(|| {
-            let text = format!("there is no conflict `{id}`; the volume has: {}", ids());
+            let text = format!("unknown conflict `{id}`; the volume has: {}", ids());
             Failure::new(ErrorCode::NotFound, text)
         }),
     }

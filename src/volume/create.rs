@@ -55,7 +55,7 @@ impl Volume {
 /// Creates the folder of a new volume, or checks that it is empty.
 pub(crate) fn prepare_folder(dir: &Path) -> Result<(), Failure> {
     if Identity::exists(dir) {
-        let text = format!("{} is a cairn volume already", dir.display());
+        let text = format!("{} is already a cairn volume", dir.display());
         return Err(Failure::new(ErrorCode::Usage, text));
     }
     let io = |e| failed(format!("{}: {e}", dir.display()));
@@ -68,7 +68,7 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<(), Failure> {
         )
     });
     if occupied {
-        let text = format!("{} has other files in it: name an empty or new folder", dir.display());
+        let text = format!("{} is not empty; choose an empty or new folder", dir.display());
         return Err(Failure::new(ErrorCode::Usage, text));
     }
     // The folder holds all file data, regardless of the permissions inside the mount.

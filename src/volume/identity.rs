@@ -74,7 +74,7 @@ impl Identity {
             std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => Failure::new(
                 ErrorCode::NotFound,
                 format!(
-                    "{} is not a cairn volume; `cairn init --volume DIR` makes one",
+                    "{} is not a cairn volume; `cairn init --volume DIR` creates one",
                     volume.display()
                 ),
             ),
@@ -82,7 +82,7 @@ impl Identity {
         })?;
         let damaged = |e: serde_json::Error| {
             let text = format!(
-                "{} is damaged: {e}; `cairn recover` makes the volume anew from a backend",
+                "{} is damaged: {e}; run `cairn recover` to restore the volume from a backend",
                 path.display()
             );
             Failure::new(ErrorCode::Damaged, text)
@@ -90,7 +90,7 @@ impl Identity {
         let head: Head = serde_json::from_slice(&bytes).map_err(damaged)?;
         if head.format > FORMAT {
             let text = format!(
-                "{} has format {}, newer than {FORMAT}, which this cairn knows: use a newer cairn",
+                "{} has format {}, but this cairn supports only up to {FORMAT}; use a newer cairn",
                 volume.display(),
                 head.format
             );
@@ -199,7 +199,7 @@ impl Lock {
     fn refusal(volume: &Path, pid: &str, ending: bool) -> Failure {
         let at = volume.display();
         let text = if ending {
-            format!("{at} is still being closed by process {pid}; try again when it has ended")
+            format!("{at} is still being closed by process {pid}; try again after it exits")
         } else {
             format!(
                 "{at} is in use by process {pid}; unmount it first (`cairn umount --volume {at}`)"

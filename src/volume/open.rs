@@ -255,7 +255,10 @@ impl Volume {
         });
         if let Some(reason) = volume.registry.fence_reason() {
             volume.close()?;
-            return Err(Failure::new(ErrorCode::Busy, format!("cannot own the volume: {reason}")));
+            return Err(Failure::new(
+                ErrorCode::Busy,
+                format!("cannot take ownership of the volume: {reason}"),
+            ));
         }
         if !mode.read_only
             && let Err(error) = volume.clear_spool()
@@ -278,9 +281,9 @@ fn apply_store_role(namespace: &Namespace, cache: bool, events: &Events) -> Resu
         namespace.forget_backend(&BackendId::local()).map_err(failed)?;
     }
     let detail = if cache {
-        "a cache now: what lies there is no copy"
+        "now a cache; local data no longer counts as a copy"
     } else {
-        "a replica again: what is not there is brought"
+        "a replica again; missing data will be downloaded"
     };
     events.emit_at(EventKind::LocalRole, &BackendId::local(), "store", detail);
     Ok(true)

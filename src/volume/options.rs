@@ -73,7 +73,8 @@ pub(crate) fn check_local(
     let role = change.check(now).map_err(usage)?;
     if role == LocalRole::Cache && change.role.is_some() && backends == 0 {
         return Err(usage(
-            "a cache keeps what backends have, and this volume has none: name one (--backend URL), or leave the local store a replica",
+            "a cache needs a backend, and this volume has none; add one (--backend URL) or keep \
+             the local store as a replica",
         ));
     }
     Ok(())

@@ -145,7 +145,7 @@ fn read_target(folder: &Path) -> Result<Option<ImportTarget>, Failure> {
     match serde_json::from_slice::<ImportTarget>(&text) {
         Ok(target) if target.format <= FORMAT => Ok(Some(target)),
         Ok(target) => Err(failed(format!(
-            "{} has format {}; this Cairn knows {FORMAT}: use a newer one",
+            "{} has format {}; this cairn supports format {FORMAT}; use a newer one",
             path.display(),
             target.format
         ))),

@@ -247,8 +247,8 @@ impl Startup<'_> {
         let waiting = |owner: &OwnerRecord, timeout: Duration| {
             once.call_once(|| {
                 (self.options.notify)(&format!(
-                    "the volume was not unmounted on {owner}; waiting up to {} s for it to answer \
-                     (--take-over does not wait)",
+                    "the volume was not unmounted on {owner}; waiting up to {} s for it to \
+                     respond (--take-over does not wait)",
                     timeout.as_secs()
                 ));
             });

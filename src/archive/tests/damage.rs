@@ -22,12 +22,12 @@ fn what_is_no_archive_is_said_to_be_none() {
     refused(&[0; 100], "not a CAR");
     refused(&with_length(b"\xa0"), "not a CAR");
     let (id, _) = one();
-    refused(&header(&[id], 3), "version 3 is not known");
-    refused(&header(&[id], 2), "version 2 is not known");
+    refused(&header(&[id], 3), "unsupported version 3");
+    refused(&header(&[id], 2), "unsupported version 2");
     refused(&header(&[], 1), "no root");
     // Declares a 63 GiB header that is absent.
     refused(&varint(63 << 30), "a header of");
-    refused(&[varint(32 << 20), vec![0xa2]].concat(), "cut off");
+    refused(&[varint(32 << 20), vec![0xa2]].concat(), "truncated");
 }
 
 #[test]
@@ -36,14 +36,14 @@ fn a_false_length_is_found_before_memory_is_taken() {
     let head = header(&[id], 1);
     refused(&[&head[..], &varint(1 << 40)].concat(), "a section of");
     refused(&[&head[..], &varint(2 * 1024 * 1024 + 161)].concat(), "a section of");
-    let error = refused(&[&head[..], &varint(2 * 1024 * 1024)].concat(), "cut off");
+    let error = refused(&[&head[..], &varint(2 * 1024 * 1024)].concat(), "truncated");
     assert!(error.is_damage());
-    refused(&[&car[..], &[0]].concat(), "a section of no bytes");
+    refused(&[&car[..], &[0]].concat(), "an empty section");
     refused(&[&head[..], &[0xaf, 0x00]].concat(), "over-long");
     refused(&[&head[..], &[0xff; 10]].concat(), "over 63 bits");
     let large = vec![0; 2 * 1024 * 1024 + 1];
     let id = cid::of_raw(&large);
-    refused(&car_v1(&[id], &[(id, &large)]), "over 2097152");
+    refused(&car_v1(&[id], &[(id, &large)]), "the limit is 2097152");
     let large = &large[1..];
     let id = cid::of_raw(large);
     assert!(read(&car_v1(&[id], &[(id, large)])).is_ok(), "2 MiB are taken");
@@ -64,7 +64,7 @@ fn a_file_that_changes_after_it_was_checked_gives_no_wrong_block() {
         car[at] ^= 1;
         std::fs::write(&path, &car).unwrap();
         let error = archive.load(&file.cid).unwrap_err().to_string();
-        assert!(error.contains("changed while the archive was read"), "{error}");
+        assert!(error.contains("changed while the archive was being read"), "{error}");
     }
 }
 
@@ -123,7 +123,7 @@ fn all_damaged_blocks_are_named_with_their_offsets() {
     // With truncation too, both defects are reported.
     car.pop();
     let text = report(&car).to_string();
-    assert!(text.contains("cut off") && text.contains("does not match its hash"), "{text}");
+    assert!(text.contains("truncated") && text.contains("does not match its hash"), "{text}");
     // The streaming reader stops at the first mismatch.
     let mut reader = CarReader::new(&car[..]).unwrap();
     assert_eq!(reader.next_section().unwrap().unwrap().cid, root.cid);
@@ -135,15 +135,15 @@ fn all_damaged_blocks_are_named_with_their_offsets() {
 #[test]
 fn blocks_that_cannot_be_checked_or_read_are_damage() {
     let blake = Cid::new_v1(cid::RAW, multihash::Multihash::wrap(0x1e, &[7; 32]).unwrap());
-    refused(&car_v1(&[blake], &[(blake, b"x")]), "unknown kind (0x1e)");
+    refused(&car_v1(&[blake], &[(blake, b"x")]), "unknown hash function (0x1e)");
     let pb = cid::of_dag_pb(b"not protobuf");
-    refused(&car_v1(&[pb], &[(pb, b"not protobuf")]), "is no UnixFS");
+    refused(&car_v1(&[pb], &[(pb, b"not protobuf")]), "is not valid UnixFS");
     let cbor = cid::v1(cid::DAG_CBOR, &cid::sha256(b"\xa0"));
     refused(&car_v1(&[cbor], &[(cbor, b"\xa0")]), "codec 0x71");
     let (id, _) = one();
     let mut wrong = header(&[id], 1);
     wrong.extend(with_length(&[9; 40]));
-    refused(&wrong, "a CID that does not decode");
+    refused(&wrong, "invalid CID");
     // An identity CID whose section holds different data.
     refused(&car_v1(&[id], &[(identity(b"abc"), b"abd"), (id, b"hello world")]), "does not match");
 }
@@ -215,16 +215,16 @@ fn a_version_2_archive_is_checked_in_all_its_parts() {
     refused(&patched(27, u64::MAX), "overflows");
     refused(&patched(35, 20), "shorter than the data's header");
     refused(&patched(35, 1 << 40), "inside the data");
-    refused(&patched(35, data.len() as u64 - 1), "goes beyond the data");
+    refused(&patched(35, data.len() as u64 - 1), "extends past the end of the data");
     refused(&patched(43, 60), "inside the data");
     refused(&patched(43, 1 << 40), "the padding before the index");
     let no_index = car_v2(&data, &[], (0, 0));
     let mut beyond = no_index.clone();
     beyond[35..43].copy_from_slice(&(1u64 << 40).to_le_bytes());
-    refused(&beyond, "cut off");
+    refused(&beyond, "truncated");
     refused(&car[..40], "the CARv2 header");
     // A `CARv2` nested in another, and a non-canonical pragma.
-    refused(&car_v2(&car, &[], (0, 0)), "version 2 is not known");
+    refused(&car_v2(&car, &[], (0, 0)), "unsupported version 2");
     let mut long = b"\x0b\xa1\x67version\x18\x02".to_vec();
     long.extend_from_slice(&car[11..]);
     refused(&long, "not a CAR");
@@ -238,14 +238,14 @@ fn a_wrong_index_is_found() {
     let wrong = |index: &[u8], word: &str| {
         refused(&car_v2(&data, index, (0, 0)), word);
     };
-    wrong(&index(&[(id, at + 1)]), "where no block of its hash begins");
-    wrong(&index(&[(id, 1 << 50)]), "where no block of its hash begins");
-    wrong(&index(&[(id, u64::MAX)]), "where no block of its hash begins");
-    wrong(&index(&[(other, at)]), "where no block of its hash begins");
-    wrong(&index(&[]), "is not in it");
-    wrong(&[&index(&[(id, at)])[..], &[0]].concat(), "bytes after it");
-    wrong(&index(&[(id, at)])[..50], "cut off");
-    wrong(&[0x82, 0x08], "no kind of index");
+    wrong(&index(&[(id, at + 1)]), "where no block with its hash starts");
+    wrong(&index(&[(id, 1 << 50)]), "where no block with its hash starts");
+    wrong(&index(&[(id, u64::MAX)]), "where no block with its hash starts");
+    wrong(&index(&[(other, at)]), "where no block with its hash starts");
+    wrong(&index(&[]), "is not indexed");
+    wrong(&[&index(&[(id, at)])[..], &[0]].concat(), "trailing bytes");
+    wrong(&index(&[(id, at)])[..50], "truncated");
+    wrong(&[0x82, 0x08], "unknown index codec");
     wrong(&[0x81, 0x88, 0x00], "over-long");
     let mut code = index(&[(id, at)]);
     code[6] = 0x13;
@@ -271,7 +271,7 @@ fn a_wrong_index_is_found() {
     let real = header(&[outer], 1).len() as u64 + section(&outer, &fake).len() as u64;
     let rows = |b_at| index(&[(outer, at), (b, b_at)]);
     assert!(read(&car_v2(&car, &rows(real), (0, 0))).unwrap().indexed);
-    refused(&car_v2(&car, &rows(inside), (0, 0)), "where no block of its hash begins");
+    refused(&car_v2(&car, &rows(inside), (0, 0)), "where no block with its hash starts");
 }
 
 #[test]
@@ -297,7 +297,7 @@ fn a_damaged_archive_of_any_size_has_a_short_report() {
     let found = report(&car_v1(&[id], &sections));
     assert_eq!((found.damaged.count, found.damaged.listed.len()), (1500, 1000));
     let text = found.to_string();
-    assert!(text.len() < 2000 && text.contains("1500 blocks are damaged in all"), "{text}");
+    assert!(text.len() < 2000 && text.contains("1500 blocks are damaged in total"), "{text}");
     assert_eq!(found.index, IndexState::Absent);
 }
 

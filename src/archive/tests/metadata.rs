@@ -194,7 +194,7 @@ fn where_tree_and_metadata_disagree_the_tree_is_right() {
     assert_eq!(node("/file").uid, Some(1002));
     assert_eq!(node("/file").content.as_ref().unwrap().link, changed);
     assert_eq!(plan.notes.len(), 3, "{:?}", plan.notes);
-    assert!(plan.notes.iter().any(|note| note.contains("odd") && note.contains("left out")));
+    assert!(plan.notes.iter().any(|note| note.contains("odd") && note.contains("is skipped")));
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn metadata_with_a_loop_or_without_a_top_does_no_harm() {
     other.rows.retain(|row| !matches!(row, Change::Inode(Ino(1), _)));
     let spool = tempfile::tempdir().unwrap();
     let error = other.archive(&spool).plan().unwrap_err().to_string();
-    assert!(error.contains("no inode is the top"), "{error}");
+    assert!(error.contains("no root inode"), "{error}");
     other.inode(FileKind::File, 1, 1);
     let error = other.archive(&spool).plan().unwrap_err().to_string();
     assert!(error.contains("another tree"), "{error}");

@@ -154,7 +154,7 @@ fn a_lie_about_a_length_is_found() {
     let root = blocks.put(cid::of_dag_pb(&block), block.clone());
     let car = car_v1(&[root], &[(root, &block), (part, b"12345")]);
     let error = read(&car).unwrap().plan().unwrap_err().to_string();
-    assert!(error.contains("which has 5"), "{error}");
+    assert!(error.contains("actual size is 5"), "{error}");
     // An export relies on declared leaf lengths and detects the mismatch too.
     let mut out = Vec::new();
     let done = crate::archive::export(&mut out, 2, &[root], &mut blocks.load(), &mut |_, _| {});
@@ -170,7 +170,7 @@ fn a_small_archive_cannot_stand_for_endless_files() {
         dir = blocks.directory(&V1, &[("a", dir), ("b", dir), ("c", dir), ("d", dir)]);
     }
     let error = plan(&blocks, dir.cid).unwrap_err().to_string();
-    assert!(error.contains("stand for more than"), "{error}");
+    assert!(error.contains("expand to more than"), "{error}");
     for _ in 0..2100 {
         dir = blocks.directory(&V1, &[("a", Link { tsize: 1, ..dir })]);
     }

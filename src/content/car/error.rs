@@ -9,7 +9,7 @@ pub enum CarError {
     #[error("not a CAR archive: {0}")]
     NotACar(String),
     /// The archive ends unexpectedly.
-    #[error("the archive is cut off at offset {offset}, inside {inside}")]
+    #[error("the archive is truncated at offset {offset}, inside {inside}")]
     Truncated {
         /// Offset at which the input ends.
         offset: u64,

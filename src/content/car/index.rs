@@ -63,7 +63,7 @@ pub struct IndexRow<'r> {
 fn array<const N: usize>(input: &mut dyn Read) -> Result<[u8; N], String> {
     let mut bytes = [0; N];
     input.read_exact(&mut bytes).map_err(|e| match e.kind() {
-        std::io::ErrorKind::UnexpectedEof => "it is cut off".to_owned(),
+        std::io::ErrorKind::UnexpectedEof => "it is truncated".to_owned(),
         _ => e.to_string(),
     })?;
     Ok(bytes)
@@ -97,7 +97,7 @@ pub fn read_index(
     let hash_count = match codec {
         INDEX_SORTED => 1,
         MULTIHASH_INDEX_SORTED => u32::from_le_bytes(array(input)?),
-        _ => return Err(format!("0x{codec:x} is no kind of index")),
+        _ => return Err(format!("unknown index codec 0x{codec:x}")),
     };
     for _ in 0..hash_count {
         let code = match codec {
@@ -110,7 +110,7 @@ pub fn read_index(
     }
     match input.read(&mut [0]).map_err(|e| e.to_string())? {
         0 => Ok(()),
-        _ => Err("there are bytes after it".into()),
+        _ => Err("it has trailing bytes".into()),
     }
 }
 
@@ -126,7 +126,7 @@ fn bucket(
     }
     let (mut row, mut last) = (vec![0; width as usize], Vec::new());
     for _ in 0..bytes / u64::from(width) {
-        input.read_exact(&mut row).map_err(|_| "it is cut off".to_owned())?;
+        input.read_exact(&mut row).map_err(|_| "it is truncated".to_owned())?;
         let Some((digest, offset)) = row.split_last_chunk::<8>() else {
             return Err("a row without an offset".into());
         };

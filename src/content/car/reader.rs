@@ -146,7 +146,7 @@ impl<R: Read> Counted<R> {
         let mut first = [0];
         self.exact(&mut first, "the header")?;
         if first[0] >> 5 != 5 {
-            return Err(CarError::NotACar(format!("what is at offset {start} is no header")));
+            return Err(CarError::NotACar(format!("no valid header at offset {start}")));
         }
         let body = [&first[..], &self.bytes(len - 1, "the header")?].concat();
         serde_ipld_dagcbor::from_slice(&body)
@@ -161,7 +161,7 @@ fn roots_of(map: HeaderMap) -> Result<Vec<Cid>, CarError> {
             Err(CarError::NotACar("its header has no list of roots".into()))
         }
         HeaderMap { version, .. } => {
-            Err(CarError::NotACar(format!("version {version} is not known")))
+            Err(CarError::NotACar(format!("unsupported version {version}")))
         }
     }
 }
@@ -195,7 +195,7 @@ impl<R: Read> CarReader<R> {
         let at = PRAGMA.len() as u64;
         let bad = |reason: String| CarError::Malformed { offset: at, reason };
         if input.offset != at {
-            return Err(CarError::NotACar("its CARv2 pragma is not the one there is".into()));
+            return Err(CarError::NotACar("invalid CARv2 pragma".into()));
         }
         let fields = input.bytes(V2_HEADER, "the CARv2 header")?;
         let number = |at: usize| {
@@ -248,7 +248,7 @@ impl<R: Read> CarReader<R> {
             cid::Verdict::UnknownHash => {
                 let code = section.cid.hash().code();
                 let reason =
-                    format!("block {} has a hash of an unknown kind (0x{code:x})", section.cid);
+                    format!("block {} uses an unknown hash function (0x{code:x})", section.cid);
                 Err(CarError::Malformed { offset: section.offset, reason })
             }
         }
@@ -268,7 +268,7 @@ impl<R: Read> CarReader<R> {
         let bad = |reason: String| CarError::Malformed { offset: start, reason };
         let len = self.input.varint()?;
         if len == 0 {
-            return Err(bad("a section of no bytes".into()));
+            return Err(bad("an empty section".into()));
         }
         if len > Block::MAX_LEN as u64 + MAX_CID {
             return Err(bad(format!(
@@ -277,15 +277,15 @@ impl<R: Read> CarReader<R> {
             )));
         }
         if self.end.is_some_and(|end| self.input.offset + len > end) {
-            return Err(bad(format!("a section of {len} bytes goes beyond the data")));
+            return Err(bad(format!("a section of {len} bytes extends past the end of the data")));
         }
         let body = buffers::filled(len as usize, |buf| self.input.exact(buf, "a section"))?;
         let mut rest = &body[..];
-        let id = Cid::read_bytes(&mut rest)
-            .map_err(|e| bad(format!("a CID that does not decode: {e}")))?;
+        let id = Cid::read_bytes(&mut rest).map_err(|e| bad(format!("invalid CID: {e}")))?;
         let data = body.slice(body.len() - rest.len()..);
         if data.len() > Block::MAX_LEN {
-            let reason = format!("block {id} has {} bytes, over {}", data.len(), Block::MAX_LEN);
+            let reason =
+                format!("block {id} has {} bytes; the limit is {}", data.len(), Block::MAX_LEN);
             return Err(bad(reason));
         }
         let verdict = cid::verify(&id, &data);

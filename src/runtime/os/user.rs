@@ -51,7 +51,7 @@ impl User {
             (None, Ok(uid)) => Entry::from_uid(Uid::from_raw(uid)).map_err(of_machine)?,
             (found, _) => found,
         };
-        let entry = entry.ok_or_else(|| format!("this machine has no user `{name}`"))?;
+        let entry = entry.ok_or_else(|| format!("no user named `{name}` on this machine"))?;
         let called = CString::new(entry.name).map_err(|error| error.to_string())?;
         let all = getgrouplist(&called, entry.gid).map_err(of_machine)?;
         let others = all.into_iter().filter(|gid| *gid != entry.gid);

@@ -60,7 +60,7 @@ impl Staging {
             let mut staging = Self::on(disk, dir, ino, 0, options);
             let bytes = staging.load_inline_row(row).filter(|bytes| *bytes == size);
             let refuse =
-                || StoreError::invalid(dir, "a staged record has other bytes than it says");
+                || StoreError::invalid(dir, "a staged record's length does not match its data");
             return bytes.map(|_| staging).ok_or_else(refuse);
         }
         let (id, original_size) = match header_of(pages) {

@@ -55,6 +55,9 @@ pub(super) fn read_exact(
     if got == buf.len() {
         Ok(())
     } else {
-        Err(StoreError::invalid(path, format!("ends at {}, inside its bytes", offset + got as u64)))
+        Err(StoreError::invalid(
+            path,
+            format!("unexpected end of file at offset {}", offset + got as u64),
+        ))
     }
 }

@@ -59,7 +59,7 @@ pub(crate) fn open_backend(
         Ok(open_in(&wanted, create, Some(&volume.join(PACK_INDEX_DIR))))
     };
     within(OPEN_DEADLINE, work).map_err(failed)?.unwrap_or_else(|| {
-        let text = format!("no answer within {OPEN_DEADLINE:?}: does its disk hang?");
+        let text = format!("no response within {OPEN_DEADLINE:?}; check whether its disk is hung");
         Ok(Err(BackendError::new(ErrorKind::Timeout, text)))
     })
 }

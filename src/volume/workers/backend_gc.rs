@@ -128,7 +128,7 @@ pub(crate) fn report_pass(events: &Events, id: &BackendId, report: &Collected) {
         return;
     }
     let (blocks, bytes) = (report.deleted_blocks, ByteSize(report.deleted_bytes));
-    let detail = format!("{blocks} blocks, {bytes}, that nothing needed any more");
+    let detail = format!("removed {blocks} unreferenced blocks, {bytes}");
     events.emit_at(EventKind::BlockCollected, id, id.as_str(), &detail);
     tracing::info!(backend = %id, blocks, %bytes, "collected garbage on the backend");
 }

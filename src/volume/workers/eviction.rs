@@ -114,8 +114,8 @@ pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> 
     }
     let mut why = Vec::new();
     for (bytes, what) in [
-        (state.waits_for_copies_bytes, "wait for copies at backends"),
-        (state.waits_for_proof_bytes, "wait for a proof at a backend"),
+        (state.waits_for_copies_bytes, "awaiting replication"),
+        (state.waits_for_proof_bytes, "awaiting verification on a backend"),
     ] {
         if bytes > 0 {
             why.push(format!("{} {what}", ByteSize(bytes)));
@@ -125,7 +125,7 @@ pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> 
         why.push("the rest is in use".to_owned());
     }
     let (used, budget) = (ByteSize(used), ByteSize(budget));
-    Some(format!("the cache takes {used}, its budget is {budget}: {}", why.join(", ")))
+    Some(format!("the cache uses {used}, over its budget of {budget}: {}", why.join(", ")))
 }
 
 /// Updates the cache metrics.

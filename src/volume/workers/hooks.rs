@@ -138,7 +138,7 @@ async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> 
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = match command.spawn() {
         Ok(child) => child,
-        Err(error) => return HookResult::failed(format!("{program} cannot be started: {error}")),
+        Err(error) => return HookResult::failed(format!("cannot start {program}: {error}")),
     };
     let pid = child.id().and_then(|id| i32::try_from(id).ok());
     let mut group = ProcessGroup(pid.and_then(rustix::process::Pid::from_raw));

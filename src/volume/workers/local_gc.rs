@@ -134,7 +134,7 @@ impl Collector {
                     );
                     if report.blocks_removed > 0 {
                         let (blocks, bytes) = (report.blocks_removed, ByteSize(report.bytes_freed));
-                        let detail = format!("{blocks} blocks, {bytes} given back to the disk");
+                        let detail = format!("{blocks} blocks, {bytes} reclaimed");
                         let local = BackendId::local();
                         self.events.emit_at(EventKind::BlockCollected, &local, "store", &detail);
                     }

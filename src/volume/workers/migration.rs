@@ -57,11 +57,11 @@ impl MigrationWorker {
             }
             let stays: u64 = report.stays.values().sum();
             let mut detail = match record.kind {
-                MoveKind::Replace => "nothing is left there".to_owned(),
-                _ => format!("{} contents, {}", record.contents, ByteSize(record.bytes)),
+                MoveKind::Replace => "no data remains on the old backend".to_owned(),
+                _ => format!("{} files, {}", record.contents, ByteSize(record.bytes)),
             };
             if stays > 0 {
-                detail = format!("{detail}; {stays} stay where they are");
+                detail = format!("{detail}; {stays} not moved");
             }
             if let (MoveKind::Replace, Some(from), Some(to)) =
                 (record.kind, &record.from, &record.to)

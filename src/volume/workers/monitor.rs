@@ -119,15 +119,15 @@ fn capacity_condition(
     let bytes = ByteSize(used);
     let stopped = stop.map_or(AlarmCondition::Absent, |stop| {
         threshold_condition(used, stop, || {
-            format!("{bytes} are there, stop= is {}: it takes no new copies", ByteSize(stop))
+            format!("{bytes} used and stop= is {}; it accepts no new copies", ByteSize(stop))
         })
     });
     let alarmed = threshold_condition(used, alarm, || {
-        format!("{bytes} are there, its alarm is at {}", ByteSize(alarm))
+        format!("{bytes} used; the alarm threshold is {}", ByteSize(alarm))
     });
     let full = match percent_used(usage) {
         Some(percent) if percent >= max_percent => {
-            AlarmCondition::Present(format!("{percent} % of its space are used"))
+            AlarmCondition::Present(format!("{percent} % of its space is used"))
         }
         Some(percent) if percent + FULL_MARGIN >= max_percent => AlarmCondition::NearLimit,
         _ => AlarmCondition::Absent,
@@ -224,8 +224,7 @@ impl Monitor {
 
     fn check_below_min(&self) {
         let count = self.namespace.stats().pins_by_state[0];
-        let cause =
-            (count > 0).then(|| format!("{count} contents have fewer copies than their min"));
+        let cause = (count > 0).then(|| format!("{count} files have fewer copies than their min"));
         let after = Duration::from_secs(self.config.alarm_after_s);
         self.events.observe(AlarmKind::BelowMin, "volume", cause.as_deref(), after);
     }
@@ -250,7 +249,7 @@ impl Monitor {
             self.update_alarm(AlarmKind::Capacity, BackendId::local().as_str(), &cause);
             if let Some(budget) = self.store.budget() {
                 let why = eviction::over_budget_reason(used, budget, &self.evictor.state());
-                let why = why.map(|why| format!("{why}; writes go on"));
+                let why = why.map(|why| format!("{why}; writes continue"));
                 let after = Duration::from_secs(self.config.alarm_after_s);
                 self.events.observe(AlarmKind::Capacity, "cache", why.as_deref(), after);
             } else {
@@ -266,7 +265,7 @@ impl Monitor {
         let limit = capacity.alarm_bytes.0;
         let message = || {
             let (bytes, limit) = (ByteSize(bytes), ByteSize(limit));
-            format!("{bytes} of files, capacity.alarm_bytes is {limit}; nothing stops")
+            format!("{bytes} of files, capacity.alarm_bytes is {limit}; writes continue")
         };
         self.update_alarm(
             AlarmKind::Capacity,
@@ -280,7 +279,11 @@ impl Monitor {
         let forecast = self.registry.cost_forecast();
         let cause = ceiling.map_or(AlarmCondition::Absent, |ceiling| {
             let message = || {
-                format!("copies cost {costs} a month ({used_up} of it for reads and requests so far, {forecast} in all if it goes on so), capacity.cost_ceiling is {ceiling}; the policies' copies are made all the same, at cheaper places where there are some")
+                format!(
+                    "copies cost {costs} a month ({used_up} of it for reads and requests so \
+                     far; forecast total {forecast}), capacity.cost_ceiling is {ceiling}; copies \
+                     that policies require are still made, on cheaper backends where possible"
+                )
             };
             threshold_condition(costs.0, ceiling.0.saturating_add(1), message)
         });
@@ -353,8 +356,8 @@ mod tests {
             AlarmCondition::Present(message) => message,
             other => panic!("{other:?}"),
         };
-        assert!(message(cause(500, 100, None)).contains("its alarm is at"));
-        assert!(message(cause(500, 100, Some(50))).contains("it takes no new copies"));
+        assert!(message(cause(500, 100, None)).contains("the alarm threshold is"));
+        assert!(message(cause(500, 100, Some(50))).contains("it accepts no new copies"));
         assert!(message(cause(100, 0, None)).contains("90 % of its space"));
         assert_eq!(cause(120, 0, None), AlarmCondition::NearLimit);
     }

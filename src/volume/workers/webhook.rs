@@ -43,9 +43,9 @@ fn value_of(text: &str) -> Result<Secret, String> {
 /// Builds the HTTP client, URL and headers for a hook.
 fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap), String> {
     let url = Url::parse(value_of(&hook.webhook)?.expose())
-        .map_err(|error| format!("the webhook is no URL: {error}"))?;
+        .map_err(|error| format!("invalid webhook URL: {error}"))?;
     if !matches!(url.scheme(), "http" | "https") {
-        return Err(format!("a webhook is http or https, not {}", url.scheme()));
+        return Err(format!("a webhook must use http or https, not {}", url.scheme()));
     }
     let mut headers = reqwest::header::HeaderMap::new();
     for (name, value) in &hook.headers {
@@ -63,7 +63,7 @@ fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap
         .user_agent(concat!("cairn/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(Duration::from_secs(10))
         .build()
-        .map_err(|error| format!("no client: {}", error.without_url()))?;
+        .map_err(|error| format!("cannot create the HTTP client: {}", error.without_url()))?;
     Ok((client, url, headers))
 }
 
@@ -106,7 +106,7 @@ pub(crate) async fn post(hook: &HookConfig, message: &Value, deadline: Duration)
         let answer = match tokio::time::timeout_at(end, sent).await {
             Err(_) => {
                 return HookResult::timeout(format!(
-                    "no answer within {deadline:?}, {tries} tries"
+                    "no response within {deadline:?}, {tries} tries"
                 ));
             }
             Ok(Ok(response)) if response.status().is_success() => {
