@@ -94,8 +94,8 @@ impl BlockTable {
     }
 
     fn row_of(&self, key: &Key) -> Option<usize> {
-        let is_it = |row: &u32| self.rows[*row as usize].key() == *key;
-        self.table.find(self.hasher.hash_one(key), is_it).map(|row| *row as usize)
+        let matches_key = |row: &u32| self.rows[*row as usize].key() == *key;
+        self.table.find(self.hasher.hash_one(key), matches_key).map(|row| *row as usize)
     }
 
     pub fn get(&self, id: &Cid) -> Option<&BlockEntry> {

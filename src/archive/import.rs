@@ -151,10 +151,10 @@ impl Archive {
         allowance: &Allowance,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, ArchiveError> {
-        let stays = file.metadata()?.is_file() && file.stream_position()? == 0;
-        let itself = stays.then(|| file.try_clone()).transpose()?;
+        let rereadable = file.metadata()?.is_file() && file.stream_position()? == 0;
+        let source_file = rereadable.then(|| file.try_clone()).transpose()?;
         let mut input = Interruptible { file, allowance };
-        Self::scan(&mut input, itself, spool_dir, allowance, progress)?.require_complete()
+        Self::scan(&mut input, source_file, spool_dir, allowance, progress)?.require_complete()
     }
 
     fn require_complete(self) -> Result<Self, ArchiveError> {
@@ -167,7 +167,7 @@ impl Archive {
 
     fn scan(
         input: &mut dyn Read,
-        itself: Option<File>,
+        source_file: Option<File>,
         spool_dir: &Path,
         allowance: &Allowance,
         progress: &mut dyn FnMut(u64),
@@ -177,8 +177,8 @@ impl Archive {
         if header.roots.is_empty() {
             return Err(ArchiveError::Unusable("it has no root".into()));
         }
-        let shared = itself.is_some();
-        let file = itself.map_or_else(|| Spool::create(spool_dir), Ok)?;
+        let shared = source_file.is_some();
+        let file = source_file.map_or_else(|| Spool::create(spool_dir), Ok)?;
         let mut spool = BufWriter::with_capacity(1 << 20, file);
         let mut block_table = BlockTable::default();
         let mut report = Report::default();

@@ -184,20 +184,24 @@ impl DagStats {
             let cause = format!("a file is larger than {}", ByteSize(MAX_FILE_SIZE));
             return refuse(cause, "file size", "split that file or leave it out");
         }
-        let expands = |most: u64, what: &str| {
-            format!("its {} links expand to more than {} {what}", grouped(*links), grouped(most))
+        let expands = |max_count: u64, what: &str| {
+            format!(
+                "its {} links expand to more than {} {what}",
+                grouped(*links),
+                grouped(max_count)
+            )
         };
-        let most = self.max_entries();
-        if u64::from(all.entries) > most {
-            let limit = if most == MAX_ENTRIES { "entry" } else { "expansion" };
-            return refuse(expands(most, "directory entries"), limit, SPLIT);
+        let max_count = self.max_entries();
+        if u64::from(all.entries) > max_count {
+            let limit = if max_count == MAX_ENTRIES { "entry" } else { "expansion" };
+            return refuse(expands(max_count, "directory entries"), limit, SPLIT);
         }
-        let most_in_file = BASE_FILE_BLOCKS + FILE_BLOCKS_PER_LINK * links;
-        if *max_small_blocks > most_in_file {
-            return refuse(expands(most_in_file, "small blocks in one file"), "expansion", REPACK);
+        let max_in_file = BASE_FILE_BLOCKS + FILE_BLOCKS_PER_LINK * links;
+        if *max_small_blocks > max_in_file {
+            return refuse(expands(max_in_file, "small blocks in one file"), "expansion", REPACK);
         }
-        if all.small_blocks().max(all.nodes.into()) > most {
-            return refuse(expands(most, "nodes or small blocks"), "expansion", SPLIT);
+        if all.small_blocks().max(all.nodes.into()) > max_count {
+            return refuse(expands(max_count, "nodes or small blocks"), "expansion", SPLIT);
         }
         if all.bytes > MAX_TOTAL_SIZE {
             let cause = format!("its files total more than {}", ByteSize(MAX_TOTAL_SIZE));

@@ -108,9 +108,9 @@ pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Metadata>, Ar
 fn copy_out(archive: &Archive, root: &Cid, path: &Path) -> Result<(), ArchiveError> {
     let load = &mut |id: &Cid| archive.load_node(id);
     let link = measure_file(root, load, &mut |id| archive.block_len(id))?.link;
-    let most = archive.report().bytes + TABLE_SLACK;
-    if link.size > most {
-        return Err(too_large(&format!("a table of more than {}", ByteSize(most))));
+    let max_table_bytes = archive.report().bytes + TABLE_SLACK;
+    if link.size > max_table_bytes {
+        return Err(too_large(&format!("a table of more than {}", ByteSize(max_table_bytes))));
     }
     let mut out = File::create_new(path)?;
     leaves(&link, 0..link.size, load, &mut |leaf| match parse_node(

@@ -240,8 +240,8 @@ impl Lookup<'_> {
             let (name, value): (Vec<u8>, Vec<u8>) = xattr.map_err(spool_error)?;
             bytes += (size_of::<[Vec<u8>; 2]>() + name.len() + value.len()) as u64;
             if bytes > MAX_INODE_XATTRS {
-                let most = ByteSize(MAX_INODE_XATTRS);
-                return Err(too_large(&format!("over {most} of xattrs on one file")));
+                let xattr_limit = ByteSize(MAX_INODE_XATTRS);
+                return Err(too_large(&format!("over {xattr_limit} of xattrs on one file")));
             }
             node.xattrs.push((name, value));
         }

@@ -192,8 +192,8 @@ impl Walk<'_, '_> {
         })?;
         let hash = xxhash_rust::xxh3::xxh3_128(name.as_bytes());
         // The set stops growing at its memory limit. Creating a duplicate name fails later anyway.
-        let has_room = (names.len() as u64) < self.archive.allowance().blocks / 4;
-        let is_repeated = if has_room { !names.insert(hash) } else { names.contains(&hash) };
+        let within_budget = (names.len() as u64) < self.archive.allowance().blocks / 4;
+        let is_repeated = if within_budget { !names.insert(hash) } else { names.contains(&hash) };
         if is_repeated {
             return Err(ArchiveError::Unusable(format!("{name:?} occurs twice in a directory")));
         }

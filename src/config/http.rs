@@ -58,8 +58,8 @@ impl HttpConfig {
     /// Returns the certificate and key paths, if TLS is configured.
     #[must_use]
     pub fn tls(&self) -> Option<(PathBuf, PathBuf)> {
-        let given = !self.cert.as_os_str().is_empty();
-        given.then(|| (self.cert.clone(), self.key.clone()))
+        let has_cert = !self.cert.as_os_str().is_empty();
+        has_cert.then(|| (self.cert.clone(), self.key.clone()))
     }
 
     /// Rejects malformed or inconsistent values.

@@ -124,8 +124,8 @@ impl Config {
         MemoryPlan::of(&config).map_err(&invalid)?;
         let size = config.store.cache_bytes;
         if config.store.role == LocalRole::Cache && size.0 < LEAST_CACHE {
-            let least = ByteSize(LEAST_CACHE);
-            return Err(invalid(format!("store.cache_bytes = {size}: must be at least {least}")));
+            let minimum = ByteSize(LEAST_CACHE);
+            return Err(invalid(format!("store.cache_bytes = {size}: must be at least {minimum}")));
         }
         config.replication.check().map_err(&invalid)?;
         config.capacity.ceiling().map_err(&invalid)?;
@@ -189,7 +189,7 @@ pub(super) fn hint(message: &str, defaults: &toml::Table) -> String {
         .min_by_key(|key| edit_distance(key, unknown))
         .filter(|key| edit_distance(key, unknown) <= 3)
     {
-        Some(near) => format!("unknown key `{unknown}`; did you mean `{near}`?"),
+        Some(suggestion) => format!("unknown key `{unknown}`; did you mean `{suggestion}`?"),
         None => format!("unknown key `{unknown}`; `cairn config show` lists the known ones"),
     }
 }

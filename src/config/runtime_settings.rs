@@ -82,8 +82,8 @@ impl ReplicationConfig {
             ("collect_interval_s", self.collect_interval_s, 0),
             ("collect_grace_s", self.collect_grace_s, 0),
         ];
-        for (name, seconds, least) in times {
-            if seconds < least {
+        for (name, seconds, minimum) in times {
+            if seconds < minimum {
                 return Err(format!("replication.{name} = 0: must be at least 1"));
             }
             if seconds > MAX_SECONDS {

@@ -58,9 +58,9 @@ impl Config {
                     return Err(invalid(text));
                 };
                 let Some(default) = defaults.get(section).and_then(|keys| keys.get(key)) else {
-                    let near = defaults.get(section).and_then(toml::Value::as_table);
+                    let known_keys = defaults.get(section).and_then(toml::Value::as_table);
                     let text = format!("unknown field `{key}`");
-                    return Err(invalid(hint(&text, near.unwrap_or(&defaults))));
+                    return Err(invalid(hint(&text, known_keys.unwrap_or(&defaults))));
                 };
                 if name == "volume.policy" {
                     let text = "change the policy with `cairn policy set`, which also applies it";
@@ -72,10 +72,10 @@ impl Config {
                     // The value is unchanged, so keep the user's notation.
                     continue;
                 }
-                let over = env_name(section, key);
-                if environment(&over).is_some() {
+                let variable = env_name(section, key);
+                if environment(&variable).is_some() {
                     let reason = format!("it overrides {name} in cairn.toml; unset it first");
-                    return Err(ConfigError::Environment { name: over, reason });
+                    return Err(ConfigError::Environment { name: variable, reason });
                 }
                 let table = document.entry(section).or_insert_with(toml_edit::table);
                 let mut value = value(text, default);

@@ -135,9 +135,9 @@ impl Measure<'_, '_> {
                 );
                 return Err(malformed(id, reason));
             }
-            let over = || malformed(id, "sizes over 64 bits");
-            tsize = tsize.checked_add(child.tsize).ok_or_else(over)?;
-            blocks = blocks.checked_add(child.blocks).ok_or_else(over)?;
+            let overflow = || malformed(id, "sizes over 64 bits");
+            tsize = tsize.checked_add(child.tsize).ok_or_else(overflow)?;
+            blocks = blocks.checked_add(child.blocks).ok_or_else(overflow)?;
             for (list, fit) in below.iter_mut().zip(child.fits) {
                 list.push(fit);
             }

@@ -157,8 +157,8 @@ fn file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<Node, 
         links.push(Link { cid: link.cid, size: block, tsize: link.tsize });
     }
     match unixfs.file_size {
-        Some(said) if said != size => {
-            Err(format!("declared file size is {said}, but its parts total {size}"))
+        Some(declared_size) if declared_size != size => {
+            Err(format!("declared file size is {declared_size}, but its parts total {size}"))
         }
         _ => Ok(Node::File { data, links, size, metadata }),
     }

@@ -168,10 +168,10 @@ mod tests {
     #[test]
     fn a_thread_that_is_held_up_keeps_no_other_from_the_kernel() {
         let busy_poll = serving(Duration::from_micros(2));
-        let held_up = busy_poll.enter(7);
+        let stalled = busy_poll.enter(7);
         std::thread::scope(|scope| drop(scope.spawn(|| drop(busy_poll.enter(7)))));
         assert_eq!(busy_poll.state.lock().serving, None);
-        assert!(held_up.try_flush_permit().is_none(), "nobody is there to take over");
+        assert!(stalled.try_flush_permit().is_none(), "nobody is there to take over");
     }
 
     #[test]

@@ -374,8 +374,8 @@ mod tests {
             drop(callers.watch(tid).unwrap());
             std::thread::yield_now();
         }
-        let looks = start.elapsed().as_millis() / POLL_INTERVAL.as_millis();
+        let polls = start.elapsed().as_millis() / POLL_INTERVAL.as_millis();
         let wakes = callers.shared.state.lock().wakes;
-        assert!(u128::from(wakes) <= looks + 2, "{wakes} for {looks} looks");
+        assert!(u128::from(wakes) <= polls + 2, "{wakes} for {polls} looks");
     }
 }

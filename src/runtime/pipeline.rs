@@ -25,18 +25,18 @@ pub fn pipeline<T: Send, E: Send>(
     made.and(taken)
 }
 
-/// Runs `here` on the current thread and `beside` on another, and waits for both.
+/// Runs `foreground` on the current thread and `background` on another, and waits for both.
 ///
 /// # Errors
 /// Fails, without running either, if the thread cannot be spawned.
 pub fn side_by_side<A, B: Send>(
-    here: impl FnOnce() -> A,
-    beside: impl FnOnce() -> B + Send,
+    foreground: impl FnOnce() -> A,
+    background: impl FnOnce() -> B + Send,
 ) -> std::io::Result<(A, B)> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name("cairn-beside".into());
-        let thread = thread.spawn_scoped(scope, beside)?;
-        Ok((here(), thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))))
+        let thread = thread.spawn_scoped(scope, background)?;
+        Ok((foreground(), thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))))
     })
 }
 
@@ -66,10 +66,11 @@ mod tests {
 
     #[test]
     fn items_come_in_order_until_either_half_fails() {
-        let run = |unmade: u8, untaken: u8| {
+        let run = |producer_fails_at: u8, consumer_fails_at: u8| {
             let (mut items, mut taken) = (0..4, Vec::new());
-            let make = || Some(items.next()).filter(|item| *item != Some(unmade)).ok_or("made");
-            let take = |item| (item != untaken).then(|| taken.push(item)).ok_or("taken");
+            let make =
+                || Some(items.next()).filter(|item| *item != Some(producer_fails_at)).ok_or("made");
+            let take = |item| (item != consumer_fails_at).then(|| taken.push(item)).ok_or("taken");
             (pipeline(make, take, |_| "thread"), taken)
         };
         assert_eq!(run(9, 9), (Ok(()), vec![0, 1, 2, 3]));

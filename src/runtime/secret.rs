@@ -222,13 +222,13 @@ mod tests {
         std::fs::write(&path, "hidden\n").unwrap();
         let file = format!("file:{}", path.display());
         std::fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
-        let said = read(&file).unwrap_err();
-        assert!(said.contains("chmod 600") && !said.contains("hidden"), "{said}");
+        let message = read(&file).unwrap_err();
+        assert!(message.contains("chmod 600") && !message.contains("hidden"), "{message}");
         std::fs::set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
         assert_eq!(read(&file).unwrap(), "hidden");
         assert_eq!(read(&format!("command:cat {}", path.display())).unwrap(), "hidden");
-        let said = read("command:echo hidden; exit 3").unwrap_err();
-        assert!(said.contains("by hand") && !said.contains(" hidden\n"), "{said}");
+        let message = read("command:echo hidden; exit 3").unwrap_err();
+        assert!(message.contains("by hand") && !message.contains(" hidden\n"), "{message}");
         assert!(read("command:true").unwrap_err().contains("empty secret"));
         assert!(read("command:cat /dev/zero").unwrap_err().contains("too much"));
         assert!(read("env:CAIRN_TEST_NOT_SET").unwrap_err().contains("CAIRN_TEST_NOT_SET"));

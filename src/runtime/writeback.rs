@@ -89,14 +89,14 @@ mod tests {
 
     #[test]
     fn a_stream_is_handed_on_once_in_whole_strides_and_scattered_writes_never() {
-        let handed = |from: u64, apart: u64, len: u64| -> Vec<Range<u64>> {
+        let flushed_ranges = |from: u64, spacing: u64, len: u64| -> Vec<Range<u64>> {
             let mut writeback = Writeback::default();
-            let starts = (from..3 * STRIDE).step_by(apart as usize);
+            let starts = (from..3 * STRIDE).step_by(spacing as usize);
             starts.filter_map(|at| writeback.due(at..at + len)).collect()
         };
         let strides = [0..STRIDE, STRIDE..2 * STRIDE, 2 * STRIDE..3 * STRIDE];
-        assert_eq!(handed(0, 1 << 20, 1 << 20), strides);
-        assert_eq!(handed(5, 70_001, 70_001), strides[1..]);
-        assert_eq!(handed(0, 8192, 4096), []);
+        assert_eq!(flushed_ranges(0, 1 << 20, 1 << 20), strides);
+        assert_eq!(flushed_ranges(5, 70_001, 70_001), strides[1..]);
+        assert_eq!(flushed_ranges(0, 8192, 4096), []);
     }
 }

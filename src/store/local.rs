@@ -427,14 +427,14 @@ impl LocalStore {
         if identity(cid).is_some() {
             return Ok(true);
         }
-        let here = match self.index.get(cid)? {
+        let present = match self.index.get(cid)? {
             Some(location) => self.files.holds(&location)?,
             None => false,
         };
-        if here {
+        if present {
             recent.touch(cid);
         }
-        Ok(here)
+        Ok(present)
     }
 
     fn find_to_read(&self, cid: &Cid) -> Result<Option<Location>, StoreError> {

@@ -107,8 +107,8 @@ mod tests {
         init_logging("debug,cairnfs::backends=trace", LogFormat::Json).unwrap();
         let error = init_logging("cairnfs=loud", LogFormat::Text).unwrap_err();
         assert!(error.contains("use error, warn"), "{error}");
-        let nowhere = LogTarget::File("/no/such/folder/log".into());
-        let error = init_logging_to("info", LogFormat::Json, &nowhere).unwrap_err();
+        let bad_target = LogTarget::File("/no/such/folder/log".into());
+        let error = init_logging_to("info", LogFormat::Json, &bad_target).unwrap_err();
         assert!(error.contains("/no/such/folder/log"), "{error}");
     }
 }

@@ -266,8 +266,8 @@ impl Metrics {
     }
 
     /// Sets the limit of one part of the memory budget, and its usage if known.
-    pub fn memory_part(&self, part: &'static str, most: i64, used: Option<i64>) {
-        self.daemon_memory_most_bytes.get_or_create(&MemoryPart { part }).set(most);
+    pub fn memory_part(&self, part: &'static str, limit: i64, used: Option<i64>) {
+        self.daemon_memory_most_bytes.get_or_create(&MemoryPart { part }).set(limit);
         if let Some(used) = used {
             self.daemon_memory_bytes.get_or_create(&MemoryPart { part }).set(used);
         }

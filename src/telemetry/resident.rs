@@ -19,7 +19,7 @@ mod tests {
 
     #[test]
     fn a_process_has_some_memory_and_had_no_less() {
-        let (now, most) = resident_bytes();
-        assert!(now > 1 << 20 && most >= now, "{now} {most}");
+        let (now, peak) = resident_bytes();
+        assert!(now > 1 << 20 && peak >= now, "{now} {peak}");
     }
 }

@@ -169,7 +169,7 @@ impl Lock {
             .map_err(failed)?;
         // Retry, because `is_held` in another process takes the lock briefly.
         let pause = Shutdown::default();
-        let (start, mut number, mut said) = (Instant::now(), 0, false);
+        let (start, mut number, mut logged) = (Instant::now(), 0, false);
         loop {
             match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => break,
@@ -181,12 +181,12 @@ impl Lock {
             let mut words = holder.split_whitespace();
             let pid = words.next().unwrap_or("?");
             let ending = words.next() == Some(CLOSING_MARKER);
-            if ending && !said {
+            if ending && !logged {
                 tracing::info!(volume = %volume.display(), pid, "waiting for the previous mount to shut down");
-                said = true;
+                logged = true;
             }
-            let patient = number < LOCK_TRIES || (ending && start.elapsed() < CLOSING_TIMEOUT);
-            if !patient || pause.wait(LOCK_PAUSE) {
+            let keep_waiting = number < LOCK_TRIES || (ending && start.elapsed() < CLOSING_TIMEOUT);
+            if !keep_waiting || pause.wait(LOCK_PAUSE) {
                 return Err(Self::refusal(volume, pid, ending));
             }
             number += 1;

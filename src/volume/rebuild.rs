@@ -151,8 +151,8 @@ impl Stage {
         let recovered = loaded.check(new, survey)?;
         match survey.backends.first() {
             Some(one) => {
-                let places = (checkpoints.as_path(), &*self.dir.join("events"));
-                recover_events(&one.backend, &head.manifest, places, new, &survey.bridge)?;
+                let dirs = (checkpoints.as_path(), &*self.dir.join("events"));
+                recover_events(&one.backend, &head.manifest, dirs, new, &survey.bridge)?;
             }
             None => fs::create_dir(self.dir.join("events"))?,
         }

@@ -177,8 +177,8 @@ fn load(
     backends.distrust_moved(&namespace, SystemClock.now()).map_err(failed)?;
     note_backends(&namespace, &backends.specs, &survey, (&recovered.manifest, &markers))?;
 
-    let places = (checkpoints.as_path(), &*dir.join("events"));
-    recover_events(&source.backend, &recovered.manifest, places, &namespace, &survey.bridge)
+    let dirs = (checkpoints.as_path(), &*dir.join("events"));
+    recover_events(&source.backend, &recovered.manifest, dirs, &namespace, &survey.bridge)
         .map_err(failed)?;
     let event = EventRecord::new(SystemClock.now(), EventKind::Recover, named.id.as_str());
     namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
@@ -253,8 +253,9 @@ impl KnownBackends {
             } else {
                 let id = known.id.clone();
                 *known = known.moved_to(named);
-                let twins = specs.iter().filter(|twin| twin.is_same_place(named) && twin.id != id);
-                dropped.extend(twins.map(|twin| twin.id.clone()));
+                let aliases =
+                    specs.iter().filter(|alias| alias.is_same_place(named) && alias.id != id);
+                dropped.extend(aliases.map(|alias| alias.id.clone()));
                 specs.retain(|spec| !dropped.contains(&spec.id));
                 moved = Some(id);
             }

@@ -200,18 +200,18 @@ impl Startup<'_> {
         all.sort_by_key(|(one, expected)| (*expected == Some(false), one.record.draining));
         let mut kept: Vec<Attached> = Vec::new();
         for (mut one, as_expected) in all {
-            let twin = one.opened.as_ref().ok().and_then(|backend| {
+            let alias = one.opened.as_ref().ok().and_then(|backend| {
                 kept.iter().find_map(|other| {
                     let first = (&other.spec, other.opened.as_ref().ok()?);
                     let same = aliases::is_alias(first, (&one.spec, backend), self.bridge);
                     // If the probe is inconclusive, backends that were distinct before are treated
                     // as copies.
-                    let apart =
+                    let known_distinct =
                         same == Some(false) || (same.is_none() && as_expected == Some(true));
-                    (!apart).then(|| (other.spec.id.clone(), same))
+                    (!known_distinct).then(|| (other.spec.id.clone(), same))
                 })
             });
-            match twin {
+            match alias {
                 Some((primary, Some(true))) if as_expected != Some(false) => {
                     let volume = (self.dir, namespace);
                     let notice = aliases::merge(volume, &one.spec.id, &primary, SystemClock.now())?;

@@ -26,14 +26,14 @@ fn the_blocks_of_a_folder_of_archives_are_found_and_damage_hides_no_other() {
     let shelf = Shelf::open(dir.path(), &mut |_| {}).unwrap();
     assert_eq!((shelf.archives(), shelf.damaged().len()), (4, 2), "{:?}", shelf.damaged());
     assert!(shelf.damaged()[0].contains("2.car") && shelf.damaged()[1].contains("3.car"));
-    let mut lacking = 0;
+    let mut missing_count = 0;
     for (id, data) in blocks.0.borrow().iter() {
         match shelf.block(id).unwrap() {
             Some(found) => assert_eq!(found, *data),
-            None => lacking += 1,
+            None => missing_count += 1,
         }
     }
-    assert_eq!(lacking, 1, "that of the archive that was cut off");
+    assert_eq!(missing_count, 1, "that of the archive that was cut off");
     assert_eq!(shelf.block(&cid::of_raw(b"other")).unwrap(), None);
     // Blocks are read from the files on demand, so later changes are visible.
     std::fs::remove_file(dir.path().join("0.car")).unwrap();

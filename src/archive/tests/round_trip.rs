@@ -83,8 +83,8 @@ fn an_archive_reads_back_as_it_was_written() {
 fn the_bytes_of_a_version_1_archive_are_these() {
     let blocks = Blocks::default();
     let file = blocks.file(&Profile::UNIXFS_V1_2025, b"hello world");
-    let by_hand = car_v1(&[file.cid], &[(file.cid, b"hello world")]);
-    assert_eq!(blocks.car(1, &[file.cid]), by_hand);
+    let expected_car = car_v1(&[file.cid], &[(file.cid, b"hello world")]);
+    assert_eq!(blocks.car(1, &[file.cid]), expected_car);
 }
 
 #[test]
@@ -196,25 +196,28 @@ fn what_will_be_loaded_is_told_before_and_not_long_before() {
     let blocks = Blocks::default();
     let root = tree(&blocks, &Profile::UNIXFS_V1_2025);
     for version in [1, 2] {
-        let (told, mut load) = (RefCell::new(HashSet::new()), blocks.load());
-        let (mut foretold, mut surprises, mut most) = (0, 0, 0);
+        let (hinted, mut load) = (RefCell::new(HashSet::new()), blocks.load());
+        let (mut hinted_loads, mut unhinted_loads, mut max_pending) = (0, 0, 0);
         let mut watched = |id: &Cid| {
-            most = most.max(told.borrow().len());
-            if told.borrow_mut().remove(id) {
-                foretold += 1;
+            max_pending = max_pending.max(hinted.borrow().len());
+            if hinted.borrow_mut().remove(id) {
+                hinted_loads += 1;
             } else {
-                surprises += 1;
+                unhinted_loads += 1;
             }
             load(id)
         };
         let mut soon = |id: &Cid, _: Option<u64>| {
-            told.borrow_mut().insert(*id);
+            hinted.borrow_mut().insert(*id);
         };
         let with = (&mut watched as &mut crate::content::Load<'_>, &mut soon as &mut Soon<'_>);
         let nothing = &mut |_, _| {};
         export_telling(&mut std::io::sink(), version, &[root.cid], with, nothing).unwrap();
-        assert_eq!(surprises, 1, "the root; {foretold} were foretold");
-        assert!(foretold > 10 && most <= 64, "{foretold} were, {most} at a time");
+        assert_eq!(unhinted_loads, 1, "the root; {hinted_loads} were foretold");
+        assert!(
+            hinted_loads > 10 && max_pending <= 64,
+            "{hinted_loads} were, {max_pending} at a time"
+        );
     }
 }
 
@@ -233,8 +236,8 @@ fn a_full_disk_is_an_io_error() {
     }
     let blocks = Blocks::default();
     let root = tree(&blocks, &Profile::UNIXFS_V1_2025);
-    for room in [0, 30, 100, 1 << 20] {
-        let done = export(&mut Full(room), 2, &[root.cid], &mut blocks.load(), &mut |_, _| {});
+    for capacity in [0, 30, 100, 1 << 20] {
+        let done = export(&mut Full(capacity), 2, &[root.cid], &mut blocks.load(), &mut |_, _| {});
         assert!(matches!(done, Err(ArchiveError::Io(_))));
     }
     let small = leaf(&Profile::UNIXFS_V1_2025, b"x").0;

@@ -12,12 +12,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// The smallest share that a subsystem can work with.
 const MIN_SHARE: usize = 16;
 
-/// Returns the descriptor limit divided by `part`, clamped to between 16 and `most`.
+/// Returns the descriptor limit divided by `part`, clamped to between 16 and `max_share`.
 #[must_use]
-pub fn descriptor_share(part: usize, most: usize) -> usize {
+pub fn descriptor_share(part: usize, max_share: usize) -> usize {
     let limit = getrlimit(Resource::Nofile).current;
     let limit = limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    (limit / part).clamp(MIN_SHARE, most)
+    (limit / part).clamp(MIN_SHARE, max_share)
 }
 
 /// Raises the soft limit to the hard limit. If that fails, the shares are smaller.

@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn an_absurd_answer_is_no_panic() {
-        let more_free_than_there = Room::of(&disk(10, 20, u64::MAX));
-        assert_eq!(more_free_than_there.capacity, u64::MAX);
+        let free_exceeds_total = Room::of(&disk(10, 20, u64::MAX));
+        assert_eq!(free_exceeds_total.capacity, u64::MAX);
     }
 }

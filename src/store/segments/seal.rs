@@ -88,8 +88,8 @@ impl LocalStore {
         for leaf in leaves {
             let location =
                 self.index.get(&leaf.cid)?.filter(|location| self.cache.is_verified(location));
-            let here = location.map_or(Ok(false), |location| self.files.holds(&location))?;
-            if !here {
+            let present = location.map_or(Ok(false), |location| self.files.holds(&location))?;
+            if !present {
                 return Ok(false);
             }
             recent.touch(&leaf.cid);

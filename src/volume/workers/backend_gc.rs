@@ -27,9 +27,9 @@ const RETRY_DELAY: Duration = Duration::from_hours(1);
 /// Returns the interval between passes and the grace period before an unreferenced block is
 /// deleted, or `None` if automatic collection is disabled.
 pub(crate) fn interval_and_grace(config: &ReplicationConfig) -> Option<(Duration, Duration)> {
-    let by_itself = config.automatic && config.collect_interval_s > 0;
+    let scheduled = config.automatic && config.collect_interval_s > 0;
     let seconds = Duration::from_secs;
-    by_itself.then(|| (seconds(config.collect_interval_s), seconds(config.collect_grace_s)))
+    scheduled.then(|| (seconds(config.collect_interval_s), seconds(config.collect_grace_s)))
 }
 
 struct BackendGcWorker {

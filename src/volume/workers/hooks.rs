@@ -97,8 +97,8 @@ async fn output_of(stream: Option<impl AsyncRead + Unpin>) -> String {
     let Some(mut stream) = stream else { return String::new() };
     let (mut kept, mut buffer) = (Vec::new(), [0u8; 1024]);
     while let Ok(count @ 1..) = stream.read(&mut buffer).await {
-        let room = MAX_OUTPUT_BYTES - kept.len();
-        kept.extend(buffer.iter().take(count.min(room)));
+        let remaining = MAX_OUTPUT_BYTES - kept.len();
+        kept.extend(buffer.iter().take(count.min(remaining)));
     }
     String::from_utf8_lossy(&kept).trim().to_owned()
 }
@@ -172,10 +172,10 @@ async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> 
             }
         }
     };
-    let told = tokio::time::timeout(OUTPUT_DEADLINE, output).await;
+    let captured = tokio::time::timeout(OUTPUT_DEADLINE, output).await;
     abort.0.abort();
     abort.1.abort();
-    let Ok(Ok((stdout, stderr))) = told else { return ended };
+    let Ok(Ok((stdout, stderr))) = captured else { return ended };
     let mut answer = ended.answer;
     for (name, text) in [("stdout", stdout), ("stderr", stderr)] {
         if !text.is_empty() {

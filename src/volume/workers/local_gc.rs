@@ -167,8 +167,8 @@ impl Collector {
     /// threshold is a tenth of the disk, at most 1 GiB.
     fn is_low_on_space(&self, garbage_bytes: u64) -> bool {
         self.store.usage().is_ok_and(|usage| {
-            let little = (usage.capacity_bytes / 10).min(1 << 30);
-            usage.available_bytes < little || garbage_bytes >= little
+            let low_space_bytes = (usage.capacity_bytes / 10).min(1 << 30);
+            usage.available_bytes < low_space_bytes || garbage_bytes >= low_space_bytes
         })
     }
 
@@ -251,8 +251,8 @@ impl Collector {
             if self.shutdown.is_triggered() {
                 return Err(Stop::Shutdown);
             }
-            if partial && let Ok(here) = self.store.get(id) {
-                return Ok(here);
+            if partial && let Ok(block) = self.store.get(id) {
+                return Ok(block);
             }
             Ok(Some(self.replicator.fetch(id).map_err(failed)?))
         })

@@ -133,9 +133,9 @@ fn capacity_condition(
         _ => AlarmCondition::Absent,
     };
     let all = [stopped, alarmed, full];
-    let near = all.contains(&AlarmCondition::NearLimit);
-    let there = all.into_iter().find(|cause| matches!(cause, AlarmCondition::Present(_)));
-    there.unwrap_or(if near { AlarmCondition::NearLimit } else { AlarmCondition::Absent })
+    let near_limit = all.contains(&AlarmCondition::NearLimit);
+    let present = all.into_iter().find(|cause| matches!(cause, AlarmCondition::Present(_)));
+    present.unwrap_or(if near_limit { AlarmCondition::NearLimit } else { AlarmCondition::Absent })
 }
 
 impl Monitor {

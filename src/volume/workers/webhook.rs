@@ -103,7 +103,7 @@ pub(crate) async fn post(hook: &HookConfig, message: &Value, deadline: Duration)
             .body(body.clone())
             .send();
         tries += 1;
-        let answer = match tokio::time::timeout_at(end, sent).await {
+        let last_failure = match tokio::time::timeout_at(end, sent).await {
             Err(_) => {
                 return HookResult::timeout(format!(
                     "no response within {deadline:?}, {tries} tries"
@@ -121,7 +121,7 @@ pub(crate) async fn post(hook: &HookConfig, message: &Value, deadline: Duration)
         let pause = RETRY_DELAYS.get(tries - 1).copied();
         match pause.filter(|pause| Instant::now() + *pause < end) {
             Some(pause) => tokio::time::sleep(pause).await,
-            None => return HookResult::failed(format!("{answer}, {tries} tries")),
+            None => return HookResult::failed(format!("{last_failure}, {tries} tries")),
         }
     }
 }
