@@ -117,7 +117,7 @@ fn malformed_archives_are_refused() {
         (1, "occurs twice", car(in_two_shards)),
         (6, "a section of", [named("a"), huge.clone()].concat()),
         (6, "a header of", huge),
-        (6, "which has 1", car(|dag, x| dag.file(&[(x, 1 << 30)]))),
+        (6, "actual size is 1", car(|dag, x| dag.file(&[(x, 1 << 30)]))),
     ]) {
         let path = write(&world, "bad.car", &car);
         world.cairn(&["import", &path, &mount.text("to")]).fails(code, &[cause]);

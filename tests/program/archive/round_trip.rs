@@ -82,7 +82,7 @@ fn a_damaged_archive_leaves_nothing_behind() {
     flipped[500_000] ^= 1;
     let cut = &whole[..whole.len() - 9];
     for (bytes, word) in
-        [(&flipped[..], "does not match its hash"), (cut, "cut off"), (b"nonsense", "not a CAR")]
+        [(&flipped[..], "does not match its hash"), (cut, "truncated"), (b"nonsense", "not a CAR")]
     {
         fs::write(&archive, bytes).unwrap();
         let message = world.cairn_fails(6, &["import", &archive, &mount.text("bad")]);

@@ -75,10 +75,10 @@ fn a_path_that_is_no_volume_is_said_to_be_none() {
 fn init_refuses_a_volume_and_a_folder_with_other_things_in_it() {
     let world = World::new();
     let volume = world.volume(&[], "");
-    volume.cairn(&["init"]).fails(2, &["is a cairn volume already"]);
+    volume.cairn(&["init"]).fails(2, &["is already a cairn volume"]);
     let dir = world.make_dir("full");
     fs::write(dir.join("thesis.tex"), b"").unwrap();
-    world.cairn(&["init", "--volume", dir.to_str().unwrap()]).fails(2, &["other files"]);
+    world.cairn(&["init", "--volume", dir.to_str().unwrap()]).fails(2, &["is not empty"]);
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "nothing was added to it");
 }
 

@@ -463,7 +463,7 @@ fn a_backend_at_its_stop_takes_no_more_and_says_so_and_soft_alarms_stop_nothing(
     assert!(told.contains("above its stop threshold"), "{told}");
     wait_until("the alarms are raised", || {
         let alarms = alarms(&volume);
-        alarms.contains("it takes no new copies") && alarms.contains("nothing stops")
+        alarms.contains("it accepts no new copies") && alarms.contains("writes continue")
     });
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();

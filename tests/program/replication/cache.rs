@@ -185,11 +185,11 @@ fn while_the_backend_is_away_writes_go_on_and_nothing_unproven_goes() {
     });
     let shown = local(&volume);
     let why = shown["cache"]["above_budget"].as_str().unwrap();
-    assert!(why.contains("wait for copies at backends"), "{why}");
+    assert!(why.contains("awaiting replication"), "{why}");
     let text = volume.cairn(&["status"]).ok().stdout;
     assert!(text.contains("writes go on") && text.contains("up to 16.0 MiB"), "{text}");
     wait_until("it is an alarm", || alarm().is_some());
-    assert!(alarm().unwrap().to_string().contains("wait for copies"), "{:?}", alarm());
+    assert!(alarm().unwrap().to_string().contains("awaiting replication"), "{:?}", alarm());
     assert!(blocks_taken(&volume) >= 48 * MIB);
     same(&world, &source, &mount);
     // A crash loses nothing either.
@@ -240,7 +240,7 @@ fn the_role_is_changed_both_ways_and_the_engine_follows() {
     wait_until("the cache is within its budget", || blocks_taken(&volume) <= 16 * MIB);
     same(&world, &source, &mount);
     let events = volume.cairn(&["events", "--kind", "local_role"]).ok().stdout;
-    assert!(events.contains("a cache now"), "{events}");
+    assert!(events.contains("now a cache"), "{events}");
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
     let mount = volume.mount_with(&["--local-role", "replica"]);
@@ -411,7 +411,7 @@ fn a_cache_without_backends_or_size_is_refused_with_what_to_do() {
     init(&["--local-role", "cache"]).fails(2, &["this volume has none", "--backend URL"]);
     init(&["--local-role", "disk"]).fails(2, &["use replica or cache"]);
     let url = world.backend_url("b");
-    init(&["--backend", &url, "--cache-size", "1GiB"]).fails(2, &["say --local-role cache"]);
+    init(&["--backend", &url, "--cache-size", "1GiB"]).fails(2, &["add --local-role cache"]);
     init(&["--backend", &url, "--local-role", "cache", "--cache-size", "1MiB"])
         .fails(2, &["at least 16.0 MiB"]);
     // A cache with fewer backends than the policy's minimum is allowed, with a warning.

@@ -98,7 +98,7 @@ fn removed_files_leave_the_backends_after_the_grace_period_and_come_back_until_t
     }
     world.cairn(&["trash", "restore", &other, &mount.text("gone")]).fails(3, &["is not known"]);
     let events = volume.cairn(&["--json", "events", "--kind", "block_collected"]).ok().stdout;
-    assert!(events.contains("that nothing needed any more"), "{events}");
+    assert!(events.contains("unreferenced blocks"), "{events}");
     mount.umount().ok();
     let mount = volume.mount_with(&["--read-only"]);
     volume.cairn(&["gc", "--run"]).fails(2, &["read-only"]);
@@ -178,11 +178,11 @@ fn a_mount_collects_by_itself_and_a_shared_folder_is_left_alone() {
     world.cairn(&["checkpoint", "--now", "--volume", folder]).ok();
     fs::remove_file(mount.path("kept")).unwrap();
     let refused = volume.cairn(&["gc", "--backend", "b", "--run"]);
-    refused.fails(1, &["has its data there, too", "a folder or bucket of its own"]);
+    refused.fails(1, &["also stores data there", "its own folder or bucket"]);
     assert!(lies_at(&place) >= 1 << 20);
     wait_until("it is an event", || {
         let events = volume.cairn(&["events", "--kind", "collection_aborted"]).ok().stdout;
-        events.contains("has its data there, too")
+        events.contains("also stores data there")
     });
     mount.umount().ok();
 }

@@ -59,7 +59,7 @@ fn a_backend_that_is_drained_is_emptied_after_others_have_all_and_the_last_ones_
     all_read(&mount);
     // No other backend can take over the replicas on `c`.
     let refused = volume.cairn(&["backend", "drain", "c", "--wait"]);
-    refused.fails(4, &["20 copies are still at c", "another place is needed"]);
+    refused.fails(4, &["20 copies are still at c", "add a backend or lower the target"]);
     for at in files(&mount) {
         assert_eq!(at, ["c", "d", "local"]);
     }

@@ -251,7 +251,7 @@ fn explain_names_the_places_of_the_tiers_before_the_copies_are_made() {
     let first = serde_json::json!([{ "round": 0, "job": "send" }]);
     let second = serde_json::json!([{ "round": 1, "job": "send" }]);
     assert_eq!((&place(&told, "fast")["steps"], &place(&told, "slow")["steps"]), (&first, &second));
-    assert_eq!(place(&told, "deep")["why_not"], "its tier wants none of this age");
+    assert_eq!(place(&told, "deep")["why_not"], "its tier does not hold files of this age");
     assert_eq!(place(&told, "other")["why_not"], "not needed");
     let text = world.cairn(&["policy", "explain", &mount.text("a")]).ok().stdout;
     assert!(text.contains("chosen, gets a copy in round 2"), "{text}");
@@ -283,7 +283,7 @@ fn a_name_that_is_not_defined_any_more_inherits_and_says_so() {
         .cairn(&["policy", "set", "nobody", &mount.text("a")])
         .fails(2, &["archive are defined", "cairn policy define"]);
     volume.cairn(&["policy", "set", "archive"]).fails(2, &["cairn policy set archive PATH"]);
-    volume.cairn(&["policy", "define", "other", "archive,min=1"]).fails(2, &["not of names"]);
+    volume.cairn(&["policy", "define", "other", "archive,min=1"]).fails(2, &["cannot refer to another policy"]);
     mount.umount().ok();
     // Edit the configuration file while the volume is unmounted.
     let path = volume.dir.join("cairn.toml");

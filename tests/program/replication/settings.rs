@@ -34,7 +34,7 @@ fn settings_hold_at_once_and_are_kept() {
     site.by(&admin, Method::POST, path, &bad.to_string()).is(400, "usage");
     let text = fs::read_to_string(volume.dir.join("cairn.toml")).unwrap();
     assert!(
-        text.contains("\ngrace_s = 60\n") && text.contains("\n# Copies at a backend"),
+        text.contains("\ngrace_s = 60\n") && text.contains("\n# After a backend is unreachable"),
         "{text}"
     );
     // The command reports which settings need a remount.
