@@ -5,18 +5,29 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
-
+use crate::admin::error::{Error, failed};
 use crate::admin::files::tree::each_file;
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{ContentRecord, EventKind, PinState};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::operations::backend::heal::{BlockedPins, Heal, HealReport, Trim};
+use crate::protocol::operations::backend::membership::{
+    ReadOnlyState, RecoverBackend, RecoveredBackend, SetReadOnly,
+};
 use crate::replication::BackendState;
 use crate::replication::machine::Ailing;
 use crate::types::{BackendId, Cid, Ino};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::{Volume, record_event};
+
+pub(crate) const OPERATIONS: &[Registered] = &[
+    register::<Heal>(),
+    register::<Trim>(),
+    register::<RecoverBackend>(),
+    register::<SetReadOnly>(),
+];
 
 /// Number of pins processed per batch.
 const PAGE: usize = 512;
@@ -55,8 +66,8 @@ impl Scope {
     fn each(
         &self,
         volume: &Volume,
-        visit: &mut dyn FnMut(&[Cid]) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+        visit: &mut dyn FnMut(&[Cid]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         match self {
             Self::All | Self::At(_) | Self::Surplus => {
                 let mut after = None;
@@ -77,7 +88,7 @@ impl Scope {
                         .collect();
                     visit(&roots)?;
                     if volume.shutdown.is_triggered() {
-                        return Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
+                        return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
                     }
                 }
             }
@@ -105,40 +116,36 @@ impl Scope {
     }
 }
 
-/// Immediately schedules the missing replicas, and optionally waits for them.
-pub(crate) fn heal(
-    volume: &Volume,
-    backend: Option<&str>,
-    path: Option<&[u8]>,
-    wait: bool,
-    progress: Progress<'_>,
-) -> Result<Value, Failure> {
-    let scope = match (backend, path) {
-        (Some(id), None) => Scope::At(known_backend(volume, id)?),
-        (backend, Some(path)) => {
-            let backend = backend.map(|id| known_backend(volume, id)).transpose()?;
-            let (ino, what) = resolve(volume, path)?;
-            Scope::Below(ino, what, backend)
+impl Operation for Heal {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<HealReport, Error> {
+        let scope = match (self.backend.as_deref(), self.path.as_deref()) {
+            (Some(id), None) => Scope::At(known_backend(volume, id)?),
+            (backend, Some(path)) => {
+                let backend = backend.map(|id| known_backend(volume, id)).transpose()?;
+                let (ino, path) = resolve(volume, path)?;
+                Scope::Below(ino, path, backend)
+            }
+            (None, None) => Scope::All,
+        };
+        volume.replicator.look_at_space();
+        volume.replicator.ask_those_away();
+        volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);
+        let settings = volume.upkeep.read().replication.clone();
+        if !settings.automatic {
+            // With automatic maintenance off, nothing else writes off the replicas on
+            // long-unreachable backends.
+            let grace = Duration::from_secs(settings.grace_s);
+            volume.replicator.machine().give_up(grace);
         }
-        (None, None) => Scope::All,
-    };
-    volume.replicator.look_at_space();
-    volume.replicator.ask_those_away();
-    volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);
-    let upkeep = volume.upkeep.read().replication.clone();
-    if !upkeep.automatic {
-        // With automatic maintenance off, nothing else writes off the replicas on long-unreachable
-        // backends.
-        let grace = Duration::from_secs(upkeep.grace_s);
-        volume.replicator.machine().give_up(grace);
+        volume.replicator.look_at_all();
+        heal_scope(volume, &scope, self.wait, progress)
     }
-    volume.replicator.look_at_all();
-    heal_scope(volume, &scope, wait, progress)
 }
 
-/// Releases replicas above the policy's maximum, provided that enough others are verified.
-pub(crate) fn trim(volume: &Volume, wait: bool, progress: Progress<'_>) -> Result<Value, Failure> {
-    heal_scope(volume, &Scope::Surplus, wait, progress)
+impl Operation for Trim {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<HealReport, Error> {
+        heal_scope(volume, &Scope::Surplus, self.wait, progress)
+    }
 }
 
 fn heal_scope(
@@ -146,7 +153,7 @@ fn heal_scope(
     scope: &Scope,
     wait: bool,
     progress: Progress<'_>,
-) -> Result<Value, Failure> {
+) -> Result<HealReport, Error> {
     let mut found = Ailing::default();
     scope.each(volume, &mut |roots| volume.replicator.heal(roots, &mut found).map_err(failed))?;
     let first = found.clone();
@@ -168,33 +175,42 @@ fn response(
     first: &Ailing,
     now: &Ailing,
     waited: bool,
-) -> Result<Value, Failure> {
-    let stays = if waited { now.below_min } else { now.stays_below_min() };
+) -> Result<HealReport, Error> {
+    let below_min = if waited { now.below_min } else { now.stays_below_min() };
     let reasons: Vec<String> = now
         .stuck
         .iter()
-        .map(|(why, stuck)| {
+        .map(|(reason, stuck)| {
             let first: Vec<String> = stuck.first.iter().take(3).map(Cid::to_string).collect();
-            format!("{} contents: {why} ({})", stuck.contents, first.join(", "))
+            format!("{} contents: {reason} ({})", stuck.contents, first.join(", "))
         })
         .collect();
-    if stays > 0 {
-        let why = if reasons.is_empty() { "see `cairn status`".into() } else { reasons.join("; ") };
-        let text = format!("{stays} contents stay below their min; {why}");
-        return Err(Failure::new(ErrorCode::Degraded, text));
+    if below_min > 0 {
+        let reason =
+            if reasons.is_empty() { "see `cairn status`".into() } else { reasons.join("; ") };
+        let text = format!("{below_min} contents stay below their min; {reason}");
+        return Err(Error::new(ErrorCode::Degraded, text));
     }
     let pace = volume.replicator.pace();
-    Ok(json!({
-        "scope": scope.name(), "contents": now.looked, "due": first.due,
-        "due_bytes": first.due_bytes, "healed": first.due.saturating_sub(now.due),
-        "left": now.due, "below_min": now.below_min, "below_target": now.below_target,
-        "bytes_per_second": pace.map(|(rate, _)| rate),
-        "eta_s": pace.map(|(_, left)| left.as_secs()),
-        "cannot": now.stuck.iter().map(|(why, stuck)| json!({
-            "reason": why, "contents": stuck.contents, "below_min": stuck.below_min,
-            "first": stuck.first.iter().map(Cid::to_string).collect::<Vec<_>>(),
-        })).collect::<Vec<_>>(),
-    }))
+    let blocked = now.stuck.iter().map(|(reason, stuck)| BlockedPins {
+        reason: reason.clone(),
+        contents: stuck.contents,
+        below_min: stuck.below_min,
+        first: stuck.first.iter().map(Cid::to_string).collect(),
+    });
+    Ok(HealReport {
+        scope: scope.name(),
+        contents: now.looked,
+        due: first.due,
+        due_bytes: first.due_bytes,
+        healed: first.due.saturating_sub(now.due),
+        left: now.due,
+        below_min: now.below_min,
+        below_target: now.below_target,
+        bytes_per_second: pace.map(|(rate, _)| rate),
+        eta_s: pace.map(|(_, left)| left.as_secs()),
+        cannot: blocked.collect(),
+    })
 }
 
 fn wait_until_healed(
@@ -202,8 +218,8 @@ fn wait_until_healed(
     scope: &Scope,
     first: &Ailing,
     progress: Progress<'_>,
-) -> Result<Ailing, Failure> {
-    let (mut last, mut moved) = ((Ailing::default(), 0), Instant::now());
+) -> Result<Ailing, Error> {
+    let (mut last, mut progressed_at) = ((Ailing::default(), 0), Instant::now());
     loop {
         let (start, mut now) = (Instant::now(), Ailing::default());
         scope
@@ -222,9 +238,9 @@ fn wait_until_healed(
         }
         let state = (now.clone(), volume.replicator.progress().bytes_sent);
         if state != last {
-            (last, moved) = (state, Instant::now());
+            (last, progressed_at) = (state, Instant::now());
         }
-        if moved.elapsed() >= STALL_TIMEOUT
+        if progressed_at.elapsed() >= STALL_TIMEOUT
             || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * 10))
         {
             return Ok(now);
@@ -232,72 +248,78 @@ fn wait_until_healed(
     }
 }
 
-/// Reopens a backend, resets its health history, and verifies its replicas again.
-pub(crate) fn recover(
-    volume: &Volume,
-    id: &str,
-    wait: bool,
-    progress: Progress<'_>,
-) -> Result<Value, Failure> {
-    let id = known_backend(volume, id)?;
-    volume.replicator.recover_backend(&id).map_err(|error| {
-        let text = format!(
-            "backend `{id}` does not answer: {error}; attach it and try again, or have its copies made elsewhere (`cairn heal --backend {id}`)"
-        );
-        Failure::new(ErrorCode::Degraded, text)
-    })?;
-    volume.checkpointer.doubt(&id);
-    record_event(
-        volume,
-        EventKind::BackendBack,
-        id.as_str(),
-        "recovered by hand; its copies are proven",
-    );
-    let mut proven = volume.replicator.proven_at(&id).map_err(failed)?;
-    let (all, mut moved) = (proven.waiting, Instant::now());
-    while wait && proven.waiting > 0 {
-        progress(ProgressReport {
-            what: format!("copies at {id} proven"),
-            done: all.saturating_sub(proven.waiting),
-            total: Some(all),
-        });
-        let down = volume
-            .registry
-            .statuses()
-            .iter()
-            .any(|one| one.id == id && one.state == BackendState::Down);
-        let (start, before) = (Instant::now(), proven);
-        if down || moved.elapsed() >= VERIFY_STALL_TIMEOUT || volume.shutdown.wait(POLL_INTERVAL) {
-            let why = if down { "it went away again" } else { "nothing moves" };
+impl Operation for RecoverBackend {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<RecoveredBackend, Error> {
+        let id = known_backend(volume, &self.id)?;
+        volume.replicator.recover_backend(&id).map_err(|error| {
             let text = format!(
-                "{} copies at {id} are not proven, {why}; it goes on by itself when it answers",
-                proven.waiting
+                "backend `{id}` does not answer: {error}; attach it and try again, or have its copies made elsewhere (`cairn heal --backend {id}`)"
             );
-            return Err(Failure::new(ErrorCode::Degraded, text));
+            Error::new(ErrorCode::Degraded, text).caused_by(error)
+        })?;
+        volume.checkpointer.doubt(&id);
+        record_event(
+            volume,
+            EventKind::BackendBack,
+            id.as_str(),
+            "recovered by hand; its copies are proven",
+        );
+        let mut verification = volume.replicator.proven_at(&id).map_err(failed)?;
+        let (total, mut progressed_at) = (verification.waiting, Instant::now());
+        while self.wait && verification.waiting > 0 {
+            progress(ProgressReport {
+                what: format!("copies at {id} proven"),
+                done: total.saturating_sub(verification.waiting),
+                total: Some(total),
+            });
+            let down = backend_state(volume, &id) == Some(BackendState::Down);
+            let (start, before) = (Instant::now(), verification);
+            if down
+                || progressed_at.elapsed() >= VERIFY_STALL_TIMEOUT
+                || volume.shutdown.wait(POLL_INTERVAL)
+            {
+                let reason = if down { "it went away again" } else { "nothing moves" };
+                let text = format!(
+                    "{} copies at {id} are not proven, {reason}; it goes on by itself when it answers",
+                    verification.waiting
+                );
+                return Err(Error::new(ErrorCode::Degraded, text));
+            }
+            verification = volume.replicator.proven_at(&id).map_err(failed)?;
+            if verification != before {
+                progressed_at = Instant::now();
+            }
+            let rest = start.elapsed().saturating_mul(5).saturating_sub(POLL_INTERVAL);
+            if !rest.is_zero() && volume.shutdown.wait(rest) {
+                break;
+            }
         }
-        proven = volume.replicator.proven_at(&id).map_err(failed)?;
-        if proven != before {
-            moved = Instant::now();
-        }
-        let rest = start.elapsed().saturating_mul(5).saturating_sub(POLL_INTERVAL);
-        if !rest.is_zero() && volume.shutdown.wait(rest) {
-            break;
-        }
+        Ok(RecoveredBackend {
+            state: backend_state(volume, &id),
+            id,
+            proven: verification.good,
+            waiting: verification.waiting,
+            bad: verification.bad,
+        })
     }
-    let state = volume.registry.statuses().into_iter().find(|one| one.id == id);
-    Ok(json!({
-        "id": id, "state": state.map(|one| one.state), "proven": proven.good,
-        "waiting": proven.waiting, "bad": proven.bad,
-    }))
 }
 
-/// Makes a backend read-only, which blocks writes and deletes, or writable again if `off` is set.
-pub(crate) fn read_only(volume: &Volume, id: &str, off: bool) -> Result<Value, Failure> {
-    let id = known_backend(volume, id)?;
-    volume.replicator.set_read_only(&id, !off).map_err(failed)?;
-    let said = if off { "it takes writes again" } else { "set by hand" };
-    let kind = if off { EventKind::BackendBack } else { EventKind::BackendReadOnly };
-    record_event(volume, kind, id.as_str(), said);
-    let state = volume.registry.statuses().into_iter().find(|one| one.id == id);
-    Ok(json!({ "id": id, "read_only": !off, "state": state.map(|one| one.state) }))
+impl Operation for SetReadOnly {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<ReadOnlyState, Error> {
+        let (id, off) = (known_backend(volume, &self.id)?, self.off);
+        volume.replicator.set_read_only(&id, !off).map_err(failed)?;
+        let detail = if off { "it takes writes again" } else { "set by hand" };
+        let kind = if off { EventKind::BackendBack } else { EventKind::BackendReadOnly };
+        record_event(volume, kind, id.as_str(), detail);
+        Ok(ReadOnlyState { state: backend_state(volume, &id), id, read_only: !off })
+    }
+}
+
+fn backend_state(volume: &Volume, id: &BackendId) -> Option<BackendState> {
+    volume
+        .registry
+        .statuses()
+        .into_iter()
+        .find(|status| status.id == *id)
+        .map(|status| status.state)
 }

@@ -4,16 +4,22 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use serde_json::{Value, json};
-
+use crate::admin::error::{Error, failed};
 use crate::admin::files::tree::each_file_of_all;
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::Micros;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::failure::ErrorCode;
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::operations::backend::heal::{
+    AffectedPath, BackendHealEstimate, HealCost, HealEstimate, LossReport, LossTally,
+    PlacementRejection, SimulateLoss,
+};
 use crate::replication::loss::{Harm, Healed, Loss, Pace, Tally};
 use crate::types::{BackendId, Cid, Ino};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<SimulateLoss>()];
 
 /// Number of pins read per page.
 const PAGE: usize = 1024;
@@ -22,42 +28,39 @@ const MAX_LISTED_PATHS: usize = 20;
 /// Maximum number of files searched for those paths.
 const MAX_SEARCHED_FILES: u64 = 2_000_000;
 
-/// Reports the effect of losing all the locations in `ids` at once. Changes nothing.
-pub(crate) fn simulate(
-    volume: &Volume,
-    ids: &[String],
-    progress: Progress<'_>,
-) -> Result<Value, Failure> {
-    let mut gone: Vec<BackendId> = Vec::new();
-    for id in ids {
-        let local = BackendId::local();
-        gone.push(if id == local.as_str() { local } else { known_backend(volume, id)? });
-    }
-    gone.sort();
-    gone.dedup();
-    let machine = volume.replicator.machine();
-    let places = machine.places();
-    let mut loss = Loss::new(&gone, &machine.moment(&places));
-    let (mut after, total) = (None, volume.namespace.stats().pins);
-    loop {
-        let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
-        let Some((last, _)) = page.last() else { break };
-        after = Some(*last);
-        for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
-            loss.add(root, record, &machine.policy_of(record));
+impl Operation for SimulateLoss {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<LossReport, Error> {
+        let mut gone: Vec<BackendId> = Vec::new();
+        for id in &self.ids {
+            let local = BackendId::local();
+            gone.push(if id == local.as_str() { local } else { known_backend(volume, id)? });
         }
-        progress(ProgressReport {
-            what: "contents looked at".into(),
-            done: loss.contents,
-            total: Some(total),
-        });
-        if volume.shutdown.is_triggered() {
-            return Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
+        gone.sort();
+        gone.dedup();
+        let machine = volume.replicator.machine();
+        let locations = machine.places();
+        let mut loss = Loss::new(&gone, &machine.moment(&locations));
+        let (mut after, total) = (None, volume.namespace.stats().pins);
+        loop {
+            let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+            let Some((last, _)) = page.last() else { break };
+            after = Some(*last);
+            for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
+                loss.add(root, record, &machine.policy_of(record));
+            }
+            progress(ProgressReport {
+                what: "contents looked at".into(),
+                done: loss.contents,
+                total: Some(total),
+            });
+            if volume.shutdown.is_triggered() {
+                return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
+            }
         }
+        let affected = loss.affected().map(|(harm, root)| (*root, harm)).collect();
+        let (paths, searched_all) = paths(volume, &affected)?;
+        Ok(response(volume, &gone, &loss, &paths, searched_all))
     }
-    let affected = loss.affected().map(|(harm, root)| (*root, harm)).collect();
-    let (paths, searched_all) = paths(volume, &affected)?;
-    Ok(response(volume, &gone, &loss, &paths, searched_all))
 }
 
 fn harm_name(harm: Harm) -> &'static str {
@@ -71,10 +74,10 @@ fn harm_name(harm: Harm) -> &'static str {
 
 /// Returns the paths of affected files, worst first, and whether the search stayed within its
 /// limit.
-pub(crate) fn paths(
+pub(super) fn paths(
     volume: &Volume,
     wanted: &HashMap<Cid, Harm>,
-) -> Result<(Vec<(Harm, String)>, bool), Failure> {
+) -> Result<(Vec<(Harm, String)>, bool), Error> {
     let Some(worst) = wanted.values().min().copied() else { return Ok((Vec::new(), true)) };
     let enough = wanted.values().filter(|harm| **harm == worst).count().min(MAX_LISTED_PATHS);
     let (mut found, mut searched): (Vec<(Harm, Ino)>, u64) = (Vec::new(), 0);
@@ -102,8 +105,8 @@ pub(crate) fn paths(
     Ok((paths, searched < MAX_SEARCHED_FILES))
 }
 
-fn tally(tally: &Tally) -> Value {
-    json!({ "contents": tally.contents, "bytes": tally.bytes })
+fn tally(tally: &Tally) -> LossTally {
+    LossTally { contents: tally.contents, bytes: tally.bytes }
 }
 
 fn format_cost(micros: u64) -> String {
@@ -116,64 +119,78 @@ fn response(
     loss: &Loss,
     paths: &[(Harm, String)],
     searched_all: bool,
-) -> Value {
+) -> LossReport {
     let pace = |id: &BackendId| {
         let (.., rate) = volume.replicator.machine().lanes().lock().lane(id);
         Pace {
             measured: (rate > 0.0).then_some(rate),
-            limit: loss.place(id).and_then(|place| place.settings.bandwidth),
+            limit: loss.place(id).and_then(|location| location.settings.bandwidth),
         }
     };
-    let takes = |(id, healed): (&BackendId, &Healed)| Loss::takes(healed, pace(id));
-    let times: Vec<Option<Duration>> = loss.healed.iter().map(takes).collect();
+    let duration = |(id, healed): (&BackendId, &Healed)| Loss::takes(healed, pace(id));
+    let times: Vec<Option<Duration>> = loss.healed.iter().map(duration).collect();
     let seconds = times
         .iter()
         .copied()
         .try_fold(Duration::ZERO, |longest, time| time.map(|time| longest.max(time)));
-    let not_measured: Vec<&BackendId> = loss
+    let not_measured: Vec<BackendId> = loss
         .healed
         .keys()
         .zip(&times)
         .filter(|(_, time)| time.is_none())
-        .map(|(id, _)| id)
+        .map(|(id, _)| id.clone())
         .collect();
-    let backends: Vec<Value> = loss
+    let backends = loss
         .healed
         .iter()
         .zip(&times)
-        .map(|((id, healed), time)| {
-            json!({
-                "id": id, "copies": healed.copies, "bytes": healed.bytes,
-                "seconds": time.map(|time| time.as_secs()),
-                "bytes_per_second": pace(id).measured.map(f64::round),
-                "limit": pace(id).limit,
-            })
+        .map(|((id, healed), time)| BackendHealEstimate {
+            id: id.clone(),
+            copies: healed.copies,
+            bytes: healed.bytes,
+            seconds: time.map(|time| time.as_secs()),
+            bytes_per_second: pace(id).measured.map(f64::round),
+            limit: pace(id).limit,
         })
         .collect();
     let (once, month) = loss.cost();
     let copies: u64 = loss.healed.values().map(|healed| healed.copies).sum();
     let bytes: u64 = loss.healed.values().map(|healed| healed.bytes).sum();
-    let why: Vec<Value> = loss
+    let unplaced_because = loss
         .passed_over
         .iter()
         .take(16)
-        .map(|((id, why), times)| json!({ "id": id, "reason": why, "times": times }))
+        .map(|((id, reason), times)| PlacementRejection {
+            id: id.clone(),
+            reason: (*reason).to_owned(),
+            times: *times,
+        })
         .collect();
-    json!({
-        "gone": gone, "places_left": loss.left(), "contents": loss.contents,
-        "lost": tally(&loss.lost), "uncertain": tally(&loss.uncertain),
-        "lost_before": tally(&loss.lost_before),
-        "below_min": tally(&loss.below_min), "below_target": tally(&loss.below_target),
-        "heal": {
-            "copies": copies, "bytes": bytes, "backends": backends,
-            "seconds": seconds.map(|time| time.as_secs()), "not_measured": not_measured,
-            "unplaced_copies": loss.unplaced.copies, "unplaced_bytes": loss.unplaced.bytes,
-            "unplaced_because": why,
+    let paths = paths
+        .iter()
+        .map(|(harm, path)| AffectedPath { harm: harm_name(*harm).to_owned(), path: path.clone() })
+        .collect();
+    LossReport {
+        gone: gone.to_vec(),
+        places_left: loss.left(),
+        contents: loss.contents,
+        lost: tally(&loss.lost),
+        uncertain: tally(&loss.uncertain),
+        lost_before: tally(&loss.lost_before),
+        below_min: tally(&loss.below_min),
+        below_target: tally(&loss.below_target),
+        heal: HealEstimate {
+            copies,
+            bytes,
+            backends,
+            seconds: seconds.map(|time| time.as_secs()),
+            not_measured,
+            unplaced_copies: loss.unplaced.copies,
+            unplaced_bytes: loss.unplaced.bytes,
+            unplaced_because,
         },
-        "cost": { "once": format_cost(once), "per_month": format_cost(month) },
-        "paths": paths.iter()
-            .map(|(harm, path)| json!({ "harm": harm_name(*harm), "path": path }))
-            .collect::<Vec<_>>(),
-        "paths_of_all_files": searched_all,
-    })
+        cost: HealCost { once: format_cost(once), per_month: format_cost(month) },
+        paths,
+        paths_of_all_files: searched_all,
+    }
 }

@@ -1,20 +1,24 @@
 //! Adds, reconfigures and removes backends, and adopts data that a backend already holds.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Value, json};
-
+use crate::admin::error::{Error, failed, usage};
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::Shelf;
-use crate::backends::{Backend, BackendSpec, InvalidBackendUrl, public_warning, wrap};
+use crate::backends::{Backend, BackendSpec, public_warning, wrap};
 use crate::config::Config;
 use crate::metadata::{BackendRecord, CopyRecord, EventKind};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::ProgressReport;
+use crate::protocol::operations::backend::membership::{
+    AddBackend, AddedBackend, AdoptionReport, ChangedBackend, ImportBackend, RemoveBackend,
+    RemovedBackend, SetBackend,
+};
 use crate::replication::loss::Harm;
 use crate::replication::machine::Standing;
 use crate::replication::{BlockSource, block_of_folder};
@@ -27,21 +31,39 @@ use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::startup::StartOptions;
 use crate::volume::{Volume, record_event};
 
+pub(crate) const OPERATIONS: &[Registered] = &[
+    register::<AddBackend>(),
+    register::<SetBackend>(),
+    register::<RemoveBackend>(),
+    register::<ImportBackend>(),
+];
+
 /// Maximum number of pins reported as losing their last replica.
 const MAX_LISTED_CONTENTS: usize = 4096;
 
 /// The result of adding a backend URL.
 enum Addition {
-    /// The response to the user.
-    Done(Value),
+    /// The backend was added, or moved to this URL.
+    Done(AddedBackend),
     /// The URL refers to this existing backend of the volume.
     Known(BackendId),
 }
 
-pub(crate) fn add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Value, Failure> {
+impl Operation for AddBackend {
+    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<AddedBackend, Error> {
+        add(volume, &self.url, mountpoint)
+    }
+}
+
+/// Adds the backend at `url`. Fails if the volume already has it.
+pub(crate) fn add(
+    volume: &Volume,
+    url: &str,
+    mountpoint: Option<&Path>,
+) -> Result<AddedBackend, Error> {
     match try_add(volume, url, mountpoint)? {
-        Addition::Done(answer) => Ok(answer),
-        Addition::Known(id) => Err(Failure::new(
+        Addition::Done(added) => Ok(added),
+        Addition::Known(id) => Err(Error::new(
             ErrorCode::Usage,
             format!(
                 "{url} is a backend of this volume already, as \"{id}\"; `cairn backend set {id}` \
@@ -68,9 +90,8 @@ pub(crate) fn add_to_unmounted(
     added
 }
 
-fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addition, Failure> {
+fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addition, Error> {
     let known = volume.registry.specs();
-    let usage = |error: InvalidBackendUrl| Failure::new(ErrorCode::Usage, error.to_string());
     let wanted = BackendSpec::parse(url, &[]).map_err(usage)?;
     if let Some(same) = known.iter().find(|spec| spec.is_same_backend(&wanted)) {
         return Ok(Addition::Known(same.id.clone()));
@@ -78,7 +99,7 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
     // The id may belong to the same backend that the URL refers to, so a clash is reported later.
     let taken: Vec<BackendId> = known.iter().map(|spec| spec.id.clone()).collect();
     let spec = BackendSpec::parse(url, &taken).map_err(usage);
-    let as_opened = spec.clone().unwrap_or_else(|_| wanted.clone());
+    let as_opened = spec.as_ref().unwrap_or(&wanted).clone();
     let as_opened = match volume.registry.write_refusal() {
         Some(_) => as_opened.read_only(),
         None => as_opened,
@@ -88,8 +109,9 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
         Err(error) => return Err(spec.err().unwrap_or_else(|| failed(error))),
     };
     let markers = volume.registry.markers();
-    let twins =
-        known.iter().filter(|one| markers.get(&one.id).is_some_and(|id| Some(*id) == opened.id()));
+    let twins = known
+        .iter()
+        .filter(|other| markers.get(&other.id).is_some_and(|id| Some(*id) == opened.id()));
     let mut moved = None;
     for twin in twins {
         let Some(backend) = volume.registry.get(&twin.id) else {
@@ -106,11 +128,11 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
     }
     let spec = spec?;
     {
-        let _alone = volume.registry.arrange();
+        let _membership_lock = volume.registry.arrange();
         let mut specs = volume.registry.specs();
         if specs.iter().any(|known| known.id == spec.id) {
             let text = format!("`{}` was added a moment ago: choose another id=", spec.id);
-            return Err(Failure::new(ErrorCode::Busy, text));
+            return Err(Error::new(ErrorCode::Busy, text));
         }
         specs.push(spec.clone());
         // An earlier backend with this id may have left rows, through an interrupted removal or a
@@ -126,10 +148,14 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
     record_event(volume, EventKind::BackendAdded, spec.id.as_str(), &spec.url);
     let contents = volume.replicator.replan().map_err(failed)?;
     let twin = shares_domain(volume, &spec.id);
-    Ok(Addition::Done(json!({
-        "id": spec.id, "url": spec.url, "contents_considered": contents, "same_place_as": twin,
-        "warning": public_warning(&spec),
-    })))
+    Ok(Addition::Done(AddedBackend {
+        warning: public_warning(&spec),
+        id: spec.id,
+        url: spec.url,
+        contents_considered: contents,
+        same_place_as: twin,
+        moved: false,
+    }))
 }
 
 /// Moves an unreachable backend to the new address at which its marker was found.
@@ -137,15 +163,18 @@ fn relocate(
     volume: &Volume,
     spec: &BackendSpec,
     mountpoint: Option<&Path>,
-) -> Result<Value, Failure> {
+) -> Result<AddedBackend, Error> {
     let writes = volume.registry.write_refusal().is_none();
     let as_opened = if writes { spec.clone() } else { spec.read_only() };
     let opened =
         connect::open_backend(&as_opened, &volume.dir, mountpoint, false)?.map_err(failed)?;
     {
-        let _alone = volume.registry.arrange();
+        let _membership_lock = volume.registry.arrange();
         let mut specs = volume.registry.specs();
-        specs.iter_mut().filter(|one| one.id == spec.id).for_each(|one| one.clone_from(spec));
+        specs
+            .iter_mut()
+            .filter(|other| other.id == spec.id)
+            .for_each(|other| other.clone_from(spec));
         Config::set_backends(&volume.dir, &specs).map_err(failed)?;
         volume.registry.change(spec.clone(), Ok(wrap_backend(volume, opened, spec)));
     }
@@ -157,10 +186,14 @@ fn relocate(
         &format!("moved to {}", spec.url),
     );
     let contents = volume.replicator.replan().map_err(failed)?;
-    Ok(json!({
-        "id": spec.id, "url": spec.url, "contents_considered": contents, "same_place_as": null,
-        "moved": true, "warning": public_warning(spec),
-    }))
+    Ok(AddedBackend {
+        id: spec.id.clone(),
+        url: spec.url.clone(),
+        contents_considered: contents,
+        same_place_as: None,
+        moved: true,
+        warning: public_warning(spec),
+    })
 }
 
 fn wrap_backend(volume: &Volume, opened: Arc<dyn Backend>, spec: &BackendSpec) -> Arc<dyn Backend> {
@@ -168,60 +201,64 @@ fn wrap_backend(volume: &Volume, opened: Arc<dyn Backend>, spec: &BackendSpec) -
     wrap::standard(opened, deadline, &spec.settings())
 }
 
-/// Changes the settings in a backend's URL, such as prices, limits, tier and connection options. An
-/// empty value removes a setting.
-///
-/// If the backend cannot be opened with the new settings, nothing changes, unless it was already
-/// unreachable.
-pub(crate) fn set(
-    volume: &Volume,
-    id: &str,
-    values: &BTreeMap<String, String>,
-    mountpoint: Option<&Path>,
-) -> Result<Value, Failure> {
-    let id = known_backend(volume, id)?;
-    let usage = |error: InvalidBackendUrl| Failure::new(ErrorCode::Usage, error.to_string());
-    let _alone = volume.registry.arrange();
-    let mut specs = volume.registry.specs();
-    let Some(spec) = specs.iter_mut().find(|spec| spec.id == id) else {
-        return Err(Failure::new(ErrorCode::NotFound, format!("`{id}` was removed meanwhile")));
-    };
-    let changed = spec.with(values).map_err(usage)?;
-    if changed == *spec {
-        return Ok(json!({ "id": id, "url": spec.url, "changed": [] }));
-    }
-    // Opening must not write to a backend that the user made read-only.
-    let closed = volume.registry.statuses().iter().any(|one| one.id == id && one.read_only);
-    let closed = closed || volume.registry.write_refusal().is_some();
-    let wanted = if closed { changed.read_only() } else { changed.clone() };
-    let opened = match connect::open_backend(&wanted, &volume.dir, mountpoint, false)? {
-        Err(error) if volume.registry.get(&id).is_some() => {
-            let text = format!("{error}\nNothing was changed: it answers as it is set now");
-            return Err(Failure::new(ErrorCode::Failed, text));
+impl Operation for SetBackend {
+    /// If the backend cannot be opened with the new settings, nothing changes, unless it was
+    /// already unreachable.
+    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<ChangedBackend, Error> {
+        let id = known_backend(volume, &self.id)?;
+        let _membership_lock = volume.registry.arrange();
+        let mut specs = volume.registry.specs();
+        let Some(spec) = specs.iter_mut().find(|spec| spec.id == id) else {
+            return Err(Error::new(ErrorCode::NotFound, format!("`{id}` was removed meanwhile")));
+        };
+        let changed = spec.with(&self.values).map_err(usage)?;
+        if changed == *spec {
+            return Ok(ChangedBackend {
+                id,
+                url: changed.url,
+                changed: Vec::new(),
+                contents_considered: None,
+            });
         }
-        opened => opened.map(|opened| wrap_backend(volume, opened, &changed)),
-    };
-    spec.clone_from(&changed);
-    Config::set_backends(&volume.dir, &specs).map_err(failed)?;
-    volume.registry.change(changed.clone(), opened);
-    let keys: Vec<&String> = values.keys().collect();
-    for key in &keys {
-        // Record only the key: a value may reveal where a secret is stored, and events are kept for
-        // a long time.
-        record_event(volume, EventKind::SettingChanged, id.as_str(), key);
+        // Opening must not write to a backend that the user made read-only.
+        let read_only =
+            volume.registry.statuses().iter().any(|other| other.id == id && other.read_only);
+        let read_only = read_only || volume.registry.write_refusal().is_some();
+        let wanted = if read_only { changed.read_only() } else { changed.clone() };
+        let opened = match connect::open_backend(&wanted, &volume.dir, mountpoint, false)? {
+            Err(error) if volume.registry.get(&id).is_some() => {
+                let text = format!("{error}\nNothing was changed: it answers as it is set now");
+                return Err(Error::new(ErrorCode::Failed, text).caused_by(error));
+            }
+            opened => opened.map(|opened| wrap_backend(volume, opened, &changed)),
+        };
+        spec.clone_from(&changed);
+        Config::set_backends(&volume.dir, &specs).map_err(failed)?;
+        volume.registry.change(changed.clone(), opened);
+        let keys: Vec<String> = self.values.into_keys().collect();
+        for key in &keys {
+            // Record only the key: a value may reveal where a secret is stored, and events are kept
+            // for a long time.
+            record_event(volume, EventKind::SettingChanged, id.as_str(), key);
+        }
+        let contents = volume.replicator.replan().map_err(failed)?;
+        Ok(ChangedBackend {
+            id,
+            url: changed.url,
+            changed: keys,
+            contents_considered: Some(contents),
+        })
     }
-    let contents = volume.replicator.replan().map_err(failed)?;
-    Ok(json!({ "id": id, "url": changed.url, "changed": keys, "contents_considered": contents }))
 }
 
 /// Returns the id of the backend at `url`, adding it if necessary.
-pub(crate) fn add_or_known(
+pub(super) fn add_or_known(
     volume: &Volume,
     url: &str,
     mountpoint: Option<&Path>,
-) -> Result<BackendId, Failure> {
+) -> Result<BackendId, Error> {
     match try_add(volume, url, mountpoint)? {
-        Addition::Done(added) => serde_json::from_value(added["id"].clone()).map_err(failed),
+        Addition::Done(added) => Ok(added.id),
         Addition::Known(id) => Ok(id),
     }
 }
@@ -239,111 +276,118 @@ fn shares_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
         .find(|other| other != id && volume.registry.domain_of(other).as_ref() == Some(&domain))
 }
 
-pub(crate) fn remove(volume: &Volume, id: &str, force: bool) -> Result<Value, Failure> {
-    let id = known_backend(volume, id)?;
-    if volume.replicator.machine().is_moving(&id) {
-        let text = format!(
-            "copies are being moved from or to `{id}` (`cairn status`): wait for the end, or end it with --stop"
-        );
-        return Err(Failure::new(ErrorCode::Busy, text));
-    }
-    if volume.registry.is_local_cache() && volume.registry.specs().len() == 1 && !force {
-        let text = format!(
-            "the local store is a cache, and `{id}` is the only backend: nothing would keep what is written. Add another one first, or make the local store a replica (`cairn mount --local-role replica`)"
-        );
-        return Err(Failure::new(ErrorCode::Busy, text));
-    }
-    // Find the pins that have no verified, readable replica elsewhere.
-    let places = volume.replicator.machine().places();
-    let proven = |copy: &CopyRecord| match places.standing(copy) {
-        Some((number, Standing::Good)) => copy.is_proven() && places.all[number].readable,
-        _ => false,
-    };
-    let (mut after, mut last_copies, mut dying) = (None, 0u64, HashMap::new());
-    loop {
-        let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
-        let Some((last, _)) = page.last() else { break };
-        after = Some(*last);
-        for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
-            let holds = record.good_copies().any(|copy| copy.backend == id);
-            if holds && !record.copies.iter().any(|copy| copy.backend != id && proven(copy)) {
-                last_copies += 1;
-                if dying.len() < MAX_LISTED_CONTENTS {
-                    dying.insert(*root, Harm::Lost);
+impl Operation for RemoveBackend {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedBackend, Error> {
+        let (id, force) = (known_backend(volume, &self.id)?, self.force);
+        if volume.replicator.machine().is_moving(&id) {
+            let text = format!(
+                "copies are being moved from or to `{id}` (`cairn status`): wait for the end, or end it with --stop"
+            );
+            return Err(Error::new(ErrorCode::Busy, text));
+        }
+        if volume.registry.is_local_cache() && volume.registry.specs().len() == 1 && !force {
+            let text = format!(
+                "the local store is a cache, and `{id}` is the only backend: nothing would keep what is written. Add another one first, or make the local store a replica (`cairn mount --local-role replica`)"
+            );
+            return Err(Error::new(ErrorCode::Busy, text));
+        }
+        // Find the pins that have no verified, readable replica elsewhere.
+        let locations = volume.replicator.machine().places();
+        let is_verified = |copy: &CopyRecord| match locations.standing(copy) {
+            Some((number, Standing::Good)) => copy.is_proven() && locations.all[number].readable,
+            _ => false,
+        };
+        let (mut after, mut last_copies, mut lost) = (None, 0u64, HashMap::new());
+        loop {
+            let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
+            let Some((last, _)) = page.last() else { break };
+            after = Some(*last);
+            for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
+                let holds = record.good_copies().any(|copy| copy.backend == id);
+                if holds
+                    && !record.copies.iter().any(|copy| copy.backend != id && is_verified(copy))
+                {
+                    last_copies += 1;
+                    if lost.len() < MAX_LISTED_CONTENTS {
+                        lost.insert(*root, Harm::Lost);
+                    }
                 }
             }
         }
+        let (paths, _) = super::loss::paths(volume, &lost)?;
+        let paths: Vec<String> = paths.into_iter().map(|(_, path)| path).collect();
+        if last_copies > 0 && !force {
+            let more = if last_copies > paths.len() as u64 { ", ..." } else { "" };
+            let named = match paths.as_slice() {
+                [] => String::new(),
+                paths => format!(" ({}{more})", paths.join(", ")),
+            };
+            let text = format!(
+                "backend `{id}` holds the last verified copy of {last_copies} contents that can be read now{named}; wait until others have them (`cairn sync`, `cairn backend drain`), or use --force, which gives them up",
+            );
+            return Err(Error::new(ErrorCode::Busy, text));
+        }
+        Membership::new(volume).forget(&id)?;
+        volume.replicator.replan().map_err(failed)?;
+        let cids: Vec<String> = lost.keys().map(ToString::to_string).collect();
+        Ok(RemovedBackend {
+            id,
+            last_copies_given_up: last_copies,
+            given_up_paths: paths,
+            given_up_cids: cids,
+        })
     }
-    let (paths, _) = super::loss::paths(volume, &dying)?;
-    let paths: Vec<String> = paths.into_iter().map(|(_, path)| path).collect();
-    if last_copies > 0 && !force {
-        let more = if last_copies > paths.len() as u64 { ", ..." } else { "" };
-        let named = match paths.as_slice() {
-            [] => String::new(),
-            paths => format!(" ({}{more})", paths.join(", ")),
-        };
-        let text = format!(
-            "backend `{id}` holds the last verified copy of {last_copies} contents that can be read now{named}; wait until others have them (`cairn sync`, `cairn backend drain`), or use --force, which gives them up",
-        );
-        return Err(Failure::new(ErrorCode::Busy, text));
-    }
-    Membership::new(volume).forget(&id)?;
-    volume.replicator.replan().map_err(failed)?;
-    let cids: Vec<String> = dying.keys().map(ToString::to_string).collect();
-    Ok(json!({
-        "id": id, "last_copies_given_up": last_copies, "given_up_paths": paths,
-        "given_up_cids": cids,
-    }))
 }
 
-/// Adopts data that a backend already holds as replicas, uploading blocks from `folder` if given.
-pub(crate) fn import(
-    volume: &Volume,
-    id: &str,
-    folder: Option<&[u8]>,
-    dry_run: bool,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
-    let id = known_backend(volume, id)?;
-    let folder = folder.map(|bytes| PathBuf::from(OsStr::from_bytes(bytes)));
-    let shelf = folder.as_deref().map(|folder| {
-        let mut read = |blocks| {
-            let what = format!("blocks found in the archives of {}", folder.display());
-            progress(ProgressReport { what, done: blocks, total: None });
-        };
-        Shelf::open(folder, &mut read).map_err(|error| {
-            let text = format!("{}: {error}", folder.display());
-            Failure::new(ErrorCode::NotFound, text)
-        })
-    });
-    let shelf = shelf.transpose()?.unwrap_or_default();
-    let source = folder.map(|folder| {
-        let shelf = &shelf;
-        move |cid: &Cid| match block_of_folder(&folder, cid)? {
-            Some(data) => Ok(Some(data)),
-            None => shelf.block(cid),
+impl Operation for ImportBackend {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<AdoptionReport, Error> {
+        let (id, dry_run) = (known_backend(volume, &self.id)?, self.dry_run);
+        let folder = self.folder.map(|bytes| PathBuf::from(OsStr::from_bytes(&bytes)));
+        let archives = folder.as_deref().map(|folder| {
+            let mut read = |blocks| {
+                let what = format!("blocks found in the archives of {}", folder.display());
+                progress(ProgressReport { what, done: blocks, total: None });
+            };
+            Shelf::open(folder, &mut read).map_err(|error| {
+                let text = format!("{}: {error}", folder.display());
+                Error::new(ErrorCode::NotFound, text).caused_by(error)
+            })
+        });
+        let archives = archives.transpose()?.unwrap_or_default();
+        let source = folder.map(|folder| {
+            let archives = &archives;
+            move |cid: &Cid| match block_of_folder(&folder, cid)? {
+                Some(data) => Ok(Some(data)),
+                None => archives.block(cid),
+            }
+        });
+        let source = source.as_ref().map(|source| source as &BlockSource<'_>);
+        let total = volume.namespace.stats().pins;
+        let found = volume.replicator.adopt(&id, source, dry_run, &mut |so_far| {
+            let what = format!("contents looked for at {id}");
+            progress(ProgressReport { what, done: so_far.looked, total: Some(total) });
+        });
+        let found = found.map_err(|error| {
+            Error::new(
+                ErrorCode::Failed,
+                format!("{error}; what was adopted before that stays, run it again"),
+            )
+            .caused_by(error)
+        })?;
+        if found.adopted > 0 && !dry_run {
+            let detail = format!("{} contents, {} bytes adopted", found.adopted, found.bytes);
+            record_event(volume, EventKind::CopyPlaced, id.as_str(), &detail);
         }
-    });
-    let source = source.as_ref().map(|source| source as &BlockSource<'_>);
-    let total = volume.namespace.stats().pins;
-    let found = volume.replicator.adopt(&id, source, dry_run, &mut |so_far| {
-        let what = format!("contents looked for at {id}");
-        progress(ProgressReport { what, done: so_far.looked, total: Some(total) });
-    });
-    let found = found.map_err(|error| {
-        Failure::new(
-            ErrorCode::Failed,
-            format!("{error}; what was adopted before that stays, run it again"),
-        )
-    })?;
-    if found.adopted > 0 && !dry_run {
-        let detail = format!("{} contents, {} bytes adopted", found.adopted, found.bytes);
-        record_event(volume, EventKind::CopyPlaced, id.as_str(), &detail);
+        Ok(AdoptionReport {
+            id,
+            dry_run,
+            looked: found.looked,
+            known: found.known,
+            adopted: found.adopted,
+            adopted_bytes: found.bytes,
+            incomplete: found.incomplete,
+            archives: archives.archives(),
+            archives_damaged: archives.damaged().to_vec(),
+        })
     }
-    Ok(json!({
-        "id": id, "dry_run": dry_run, "looked": found.looked, "known": found.known,
-        "adopted": found.adopted, "adopted_bytes": found.bytes,
-        "incomplete": found.incomplete, "archives": shelf.archives(),
-        "archives_damaged": shelf.damaged(),
-    }))
 }

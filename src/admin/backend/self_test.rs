@@ -3,17 +3,24 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use serde_json::{Value, json};
 
+use crate::admin::error::{Error, failed, usage};
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::{Backend, BackendError, BackendSpec, Presence, open};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::operations::backend::membership::{
+    BackendTestReport, BackendTestStep, TestBackend,
+};
+use crate::protocol::request::encode;
 use crate::runtime::Bridge;
 use crate::types::{Block, cid};
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<TestBackend>()];
 
 /// Runs the steps of a test and records their durations.
 struct Steps {
     bridge: Bridge,
-    rows: Vec<Value>,
+    rows: Vec<BackendTestStep>,
 }
 
 impl Steps {
@@ -21,18 +28,18 @@ impl Steps {
         &mut self,
         name: &str,
         future: impl Future<Output = Result<T, BackendError>>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, Error> {
         let start = Instant::now();
         let result = match self.bridge.wait(Duration::from_mins(1), future) {
-            Ok(result) => {
-                result.map_err(|e| Failure::new(ErrorCode::Failed, format!("{name} failed: {e}")))
-            }
-            Err(e) => Err(Failure::new(ErrorCode::Failed, format!("{name}: {e}"))),
+            Ok(result) => result.map_err(|e| {
+                Error::new(ErrorCode::Failed, format!("{name} failed: {e}")).caused_by(e)
+            }),
+            Err(e) => Err(Error::new(ErrorCode::Failed, format!("{name}: {e}")).caused_by(e)),
         };
         #[expect(clippy::cast_precision_loss, reason = "printed with three digits")]
         let ms = start.elapsed().as_micros() as f64 / 1000.0;
         let value = result?;
-        self.rows.push(json!({ "step": name, "ok": true, "ms": ms }));
+        self.rows.push(BackendTestStep { step: name.to_owned(), ok: true, ms });
         Ok(value)
     }
 }
@@ -42,22 +49,32 @@ impl Steps {
 ///
 /// # Errors
 /// `Usage` for an invalid URL; `Failed` for the first step that fails; `Damaged` for wrong data.
-pub fn test_backend(url: &str, make: bool) -> Result<Value, Failure> {
-    let spec = BackendSpec::parse(url, &[])
-        .map_err(|error| Failure::new(ErrorCode::Usage, error.to_string()))?;
+pub fn test_backend(url: &str, make: bool) -> Result<serde_json::Value, Failure> {
+    encode(&self_test(url, make)?)
+}
+
+impl Operation for TestBackend {
+    fn run(self, _: Context<'_>) -> Result<BackendTestReport, Error> {
+        self_test(&self.url, self.make)
+    }
+}
+
+/// Like [`test_backend`], with a typed result. Needs no volume.
+pub(crate) fn self_test(url: &str, make: bool) -> Result<BackendTestReport, Error> {
+    let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
     let backend = open(&spec, make).map_err(|error| {
         let text = "Nothing was written: a test does not make a new place without --make.";
-        if make { failed(error) } else { failed(format!("{error}\n{text}")) }
+        if make { failed(error) } else { failed(format!("{error}\n{text}")).caused_by(error) }
     })?;
     let bridge = Bridge::start(1).map_err(failed)?;
     let mut steps = Steps { bridge, rows: Vec::new() };
     run_test(backend.as_ref(), &mut steps)?;
-    Ok(json!({ "url": spec.url, "steps": steps.rows }))
+    Ok(BackendTestReport { url: spec.url, steps: steps.rows })
 }
 
-fn run_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Failure> {
+fn run_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
     let wrong =
-        |text: &str| Failure::new(ErrorCode::Damaged, format!("{}: {text}", backend.location()));
+        |text: &str| Error::new(ErrorCode::Damaged, format!("{}: {text}", backend.location()));
     if backend.capabilities().read_only {
         return read_test(backend, steps);
     }
@@ -90,7 +107,7 @@ fn run_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Failure> {
 }
 
 /// Tests a read-only backend by reading one block, if it has any.
-fn read_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Failure> {
+fn read_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
     steps.step("probe", backend.probe())?;
     let list = async {
         let mut page = backend.list(None, 1).await?;
@@ -105,7 +122,7 @@ fn read_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Failure> {
         let read = steps.step("get", backend.get(&id, None))?;
         if read.len() as u64 != len || cid::verify(&id, &read) == cid::Verdict::Mismatch {
             let text = format!("{}: block {id} is damaged there", backend.location());
-            return Err(Failure::new(ErrorCode::Damaged, text));
+            return Err(Error::new(ErrorCode::Damaged, text));
         }
     }
     steps.step("names", backend.names(""))?;

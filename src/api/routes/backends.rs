@@ -15,9 +15,15 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, PathParam, QueryParams};
 use crate::api::jobs::Job;
-use crate::protocol::operations::status::report::Backend;
+use crate::protocol::operations::backend::membership::{
+    AddBackend, AddedBackend, AdoptionReport, BackendTestReport, ImportBackend, RecoverBackend,
+    RecoveredBackend, RemoveBackend, RemovedBackend, SetBackend, SetReadOnly, TestBackend,
+};
+use crate::protocol::operations::backend::migration::{DrainBackend, DrainReport};
+use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
+use crate::protocol::operations::status::report::{Backend, ListBackends};
 use crate::protocol::released::command::Command;
-use crate::protocol::released::pins::QueueCommand;
+use crate::protocol::request::{IntoMessage, decode, encode};
 
 /// The backend to add.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -31,17 +37,17 @@ pub(super) struct BackendUrl {
 /// List all backends, starting with the local store.
 #[utoipa::path(get, path = "/api/replication/backends", tag = "backends", responses((status = 200, body = Vec<Backend>)))]
 pub(super) async fn list(State(provider): ProviderState) -> JsonResult {
-    provider.value(Command::BackendList).await.map(Json)
+    Ok(Json(encode(&provider.call(ListBackends {}).await?)?))
 }
 
 /// Add a backend and replicate missing copies to it (admin).
-#[utoipa::path(post, path = "/api/replication/backends", tag = "backends", request_body = BackendUrl, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/backends", tag = "backends", request_body = BackendUrl, responses((status = 200, body = AddedBackend), (status = 202, body = Job)))]
 pub(super) async fn add(
     State(provider): ProviderState,
     change: ChangeRequest,
     JsonBody(BackendUrl { url }): JsonBody<BackendUrl>,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Admin, ("add a backend", Command::BackendAdd { url })).await
+    change.submit(&provider, Role::Admin, ("add a backend", AddBackend { url })).await
 }
 
 /// The backend to test.
@@ -57,22 +63,23 @@ pub(super) struct TestBackendRequest {
 }
 
 /// Test and time write, read, list and delete operations on a backend before adding it (admin).
-#[utoipa::path(post, path = "/api/replication/test-backend", tag = "backends", request_body = TestBackendRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/test-backend", tag = "backends", request_body = TestBackendRequest, responses((status = 200, body = BackendTestReport), (status = 202, body = Job)))]
 pub(super) async fn test_url(
     State(provider): ProviderState,
     change: ChangeRequest,
     JsonBody(TestBackendRequest { url, make }): JsonBody<TestBackendRequest>,
 ) -> Result<Response, Problem> {
-    let command = Command::BackendTest { url, make };
-    change.submit(&provider, Role::Admin, ("test a place", command)).await
+    let request = TestBackend { url, make };
+    change.submit(&provider, Role::Admin, ("test a place", request)).await
 }
 
 /// Get a backend.
 #[utoipa::path(get, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Backend ID")), responses((status = 200, body = Backend)))]
 pub(super) async fn show(State(provider): ProviderState, PathParam(id): PathParam) -> JsonResult {
-    let mut all = provider.value(Command::BackendList).await?;
-    let found = all.as_array_mut().and_then(|all| all.iter_mut().find(|one| one["id"] == id));
-    found.map(|one| Json(one.take())).ok_or_else(|| {
+    let mut all = encode(&provider.call(ListBackends {}).await?)?;
+    let found =
+        all.as_array_mut().and_then(|all| all.iter_mut().find(|backend| backend["id"] == id));
+    found.map(|backend| Json(backend.take())).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("there is no backend `{id}`"))
             .hint("GET /api/replication/backends lists them")
     })
@@ -98,18 +105,19 @@ pub(super) async fn set(
     PathParam(id): PathParam,
     JsonBody(settings): JsonBody<BackendSettings>,
 ) -> Result<Response, Problem> {
-    let queue = |queue| Command::Queue { queue };
-    let command = match (settings.read_only, settings.paused, settings.settings) {
-        (Some(read_only), None, None) => Command::BackendReadOnly { id, off: !read_only },
-        (None, Some(true), None) => queue(QueueCommand::Pause { backend: Some(id) }),
-        (None, Some(false), None) => queue(QueueCommand::Resume { backend: Some(id) }),
-        (None, None, Some(values)) if !values.is_empty() => Command::BackendSet { id, values },
+    let request = match (settings.read_only, settings.paused, settings.settings) {
+        (Some(read_only), None, None) => SetReadOnly { id, off: !read_only }.into_message()?,
+        (None, Some(true), None) => PauseQueue { backend: Some(id) }.into_message()?,
+        (None, Some(false), None) => ResumeQueue { backend: Some(id) }.into_message()?,
+        (None, None, Some(values)) if !values.is_empty() => {
+            SetBackend { id, values }.into_message()?
+        }
         _ => {
             let text = "write one of read_only, paused and settings";
             return Err(Problem::new(ProblemCode::Usage, text));
         }
     };
-    change.submit(&provider, Role::Admin, ("set a backend", command)).await
+    change.submit(&provider, Role::Admin, ("set a backend", request)).await
 }
 
 /// Options for removing a backend.
@@ -124,15 +132,15 @@ pub(super) struct RemoveBackendParams {
 }
 
 /// Remove a backend; fails if it holds the last verified copy of any file (admin).
-#[utoipa::path(delete, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Backend ID"), RemoveBackendParams), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(delete, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Backend ID"), RemoveBackendParams), responses((status = 200, body = RemovedBackend), (status = 202, body = Job)))]
 pub(super) async fn remove(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(id): PathParam,
     QueryParams(RemoveBackendParams { force }): QueryParams<RemoveBackendParams>,
 ) -> Result<Response, Problem> {
-    let command = Command::BackendRemove { id, force };
-    change.submit(&provider, Role::Admin, ("remove a backend", command)).await
+    let request = RemoveBackend { id, force };
+    change.submit(&provider, Role::Admin, ("remove a backend", request)).await
 }
 
 /// Options for draining a backend.
@@ -146,26 +154,26 @@ pub(super) struct DrainRequest {
 }
 
 /// Start or stop moving all copies off a backend (admin).
-#[utoipa::path(post, path = "/api/replication/backends/{id}/drain", tag = "backends", params(("id" = String, Path, description = "Backend ID")), request_body = DrainRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/backends/{id}/drain", tag = "backends", params(("id" = String, Path, description = "Backend ID")), request_body = DrainRequest, responses((status = 200, body = DrainReport), (status = 202, body = Job)))]
 pub(super) async fn drain(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(id): PathParam,
     JsonBody(DrainRequest { stop }): JsonBody<DrainRequest>,
 ) -> Result<Response, Problem> {
-    let command = Command::BackendDrain { id, stop, wait: false };
-    change.submit(&provider, Role::Admin, ("drain a backend", command)).await
+    let request = DrainBackend { id, stop, wait: false };
+    change.submit(&provider, Role::Admin, ("drain a backend", request)).await
 }
 
 /// Return a backend to service: probe it now, clear its failures and verify its copies (operator).
-#[utoipa::path(post, path = "/api/replication/backends/{id}/recover", tag = "backends", params(("id" = String, Path, description = "Backend ID")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/backends/{id}/recover", tag = "backends", params(("id" = String, Path, description = "Backend ID")), responses((status = 200, body = RecoveredBackend), (status = 202, body = Job)))]
 pub(super) async fn recover(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(id): PathParam,
 ) -> Result<Response, Problem> {
-    let command = Command::BackendRecover { id, wait: false };
-    change.submit(&provider, Role::Operator, ("recover a backend", command)).await
+    let request = RecoverBackend { id, wait: false };
+    change.submit(&provider, Role::Operator, ("recover a backend", request)).await
 }
 
 /// Options for adopting data that is already on a backend.
@@ -179,15 +187,15 @@ pub(super) struct BackendImportRequest {
 }
 
 /// Adopt the copies that are already on a backend, without uploading them again (admin).
-#[utoipa::path(post, path = "/api/replication/backends/{id}/import", tag = "backends", params(("id" = String, Path, description = "Backend ID")), request_body = BackendImportRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/backends/{id}/import", tag = "backends", params(("id" = String, Path, description = "Backend ID")), request_body = BackendImportRequest, responses((status = 200, body = AdoptionReport), (status = 202, body = Job)))]
 pub(super) async fn import(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(id): PathParam,
     JsonBody(BackendImportRequest { dry_run }): JsonBody<BackendImportRequest>,
 ) -> Result<Response, Problem> {
-    let command = Command::BackendImport { id, folder: None, dry_run };
-    change.submit(&provider, Role::Admin, ("import from a backend", command)).await
+    let request = ImportBackend { id, folder: None, dry_run };
+    change.submit(&provider, Role::Admin, ("import from a backend", request)).await
 }
 
 /// Options for exporting a backend.
@@ -215,7 +223,7 @@ pub(super) async fn export(
 }
 
 /// Test and time write, read, list and delete operations on a backend (operator).
-#[utoipa::path(post, path = "/api/replication/backends/{id}/test", tag = "backends", params(("id" = String, Path, description = "Backend ID")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/backends/{id}/test", tag = "backends", params(("id" = String, Path, description = "Backend ID")), responses((status = 200, body = BackendTestReport), (status = 202, body = Job)))]
 pub(super) async fn test(
     State(provider): ProviderState,
     change: ChangeRequest,
@@ -227,7 +235,7 @@ pub(super) async fn test(
         return Err(Problem::new(ProblemCode::Usage, text));
     }
     let Json(backend) = show(State(provider.clone()), PathParam(id)).await?;
-    let url = backend["url"].as_str().unwrap_or_default().to_owned();
-    let command = Command::BackendTest { url, make: false };
-    change.submit(&provider, Role::Operator, ("test a backend", command)).await
+    let Backend { url, .. } = decode(backend)?;
+    let request = TestBackend { url, make: false };
+    change.submit(&provider, Role::Operator, ("test a backend", request)).await
 }

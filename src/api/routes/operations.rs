@@ -11,9 +11,13 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::Problem;
 use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
-use crate::protocol::operations::pins::What;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pins::{PinCommand, QueueCommand};
+use crate::protocol::failure::Failure;
+use crate::protocol::operations::backend::heal::{Heal, SimulateLoss, Trim};
+use crate::protocol::operations::backend::migration::{Migrate, Rebalance};
+use crate::protocol::operations::maintenance::WriteCheckpoint;
+use crate::protocol::operations::pins::{MapPins, VerifyPins, What};
+use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
+use crate::protocol::request::{IntoMessage, Message};
 
 /// A maintenance operation. Paths are relative to the volume root.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -96,47 +100,45 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    /// Returns the required role, the job description and the daemon command.
-    fn command(self) -> (Role, &'static str, Command) {
+    /// Returns the required role, the job description and the request.
+    fn into_request(self) -> Result<(Role, &'static str, Message), Failure> {
         let bytes = |path: Option<String>| path.map(String::into_bytes);
-        match self {
+        let (role, description, message) = match self {
             Self::Heal { backend, path, wait } => {
-                (Role::Operator, "heal", Command::Heal { backend, path: bytes(path), wait })
+                (Role::Operator, "heal", Heal { backend, path: bytes(path), wait }.into_message())
             }
             Self::Scrub { backend, path, audit, older_than_s } => {
                 let of = vec![What::Path(bytes(path).unwrap_or_default())];
-                let (older_s, wait) = (older_than_s, true);
-                let pin = PinCommand::Verify { of, backend, audit, older_s, wait };
-                (Role::Operator, "scrub", Command::Pin { pin })
+                let request = VerifyPins { of, backend, audit, older_s: older_than_s, wait: true };
+                (Role::Operator, "scrub", request.into_message())
             }
-            Self::Trim { wait } => (Role::Operator, "trim", Command::Trim { wait }),
+            Self::Trim { wait } => (Role::Operator, "trim", Trim { wait }.into_message()),
             Self::Pause { backend } => {
-                let queue = QueueCommand::Pause { backend };
-                (Role::Operator, "pause", Command::Queue { queue })
+                (Role::Operator, "pause", PauseQueue { backend }.into_message())
             }
             Self::Resume { backend } => {
-                let queue = QueueCommand::Resume { backend };
-                (Role::Operator, "resume", Command::Queue { queue })
+                (Role::Operator, "resume", ResumeQueue { backend }.into_message())
             }
             Self::Checkpoint {} => {
-                (Role::Operator, "checkpoint", Command::Checkpoint { base: false, now: true })
+                let request = WriteCheckpoint { base: false, now: true };
+                (Role::Operator, "checkpoint", request.into_message())
             }
             Self::SimulateLoss { backends } => {
-                (Role::Operator, "simulate loss", Command::SimulateLoss { ids: backends })
+                (Role::Operator, "simulate loss", SimulateLoss { ids: backends }.into_message())
             }
             Self::Map { path } => {
-                let pin = PinCommand::Map { path: bytes(path).unwrap_or_default() };
-                (Role::Operator, "map", Command::Pin { pin })
+                let request = MapPins { path: bytes(path).unwrap_or_default() };
+                (Role::Operator, "map", request.into_message())
             }
             Self::Rebalance { dry_run, stop } => {
-                let command = Command::BackendRebalance { wait: false, dry_run, stop };
-                (Role::Admin, "rebalance", command)
+                (Role::Admin, "rebalance", Rebalance { wait: false, dry_run, stop }.into_message())
             }
             Self::Migrate { from, to, path, dry_run, stop } => {
-                let (path, wait) = (bytes(path), false);
-                (Role::Admin, "migrate", Command::Migrate { from, to, path, wait, dry_run, stop })
+                let request = Migrate { from, to, path: bytes(path), wait: false, dry_run, stop };
+                (Role::Admin, "migrate", request.into_message())
             }
-        }
+        };
+        Ok((role, description, message?))
     }
 }
 
@@ -148,8 +150,8 @@ pub(super) async fn operate(
     change: ChangeRequest,
     JsonBody(operation): JsonBody<Operation>,
 ) -> Result<Response, Problem> {
-    let (role, what, command) = operation.command();
-    change.submit(&provider, role, (what, command)).await
+    let (role, description, request) = operation.into_request()?;
+    change.submit(&provider, role, (description, request)).await
 }
 
 #[cfg(test)]
@@ -166,10 +168,9 @@ mod tests {
     fn heal_forwards_its_scope() {
         for (backend, path) in [(None, None), (Some("b"), None), (Some("b"), Some("docs"))] {
             let heal = parse(json!({ "operation": "heal", "backend": backend, "path": path }));
-            let Command::Heal { backend: sent_backend, path: sent_path, .. } = heal.command().2
-            else {
-                panic!("expected a heal command");
-            };
+            let (.., message) = heal.into_request().unwrap();
+            assert_eq!(message.name(), "heal");
+            let Heal { backend: sent_backend, path: sent_path, .. } = message.decode().unwrap();
             assert_eq!(sent_backend.as_deref(), backend);
             assert_eq!(sent_path.as_deref(), path.map(str::as_bytes));
         }

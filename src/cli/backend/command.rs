@@ -4,9 +4,9 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use serde_json::Value;
+use serde::Deserialize;
 
-use super::migrate::{MoveOptions, print_move_report};
+use super::migrate::{MoveOptions, print_move_report, print_rebalance_report};
 use super::table::print_backends;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::car::write;
@@ -14,7 +14,14 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::volume::setup;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::backend::membership::{
+    AddBackend, AddedBackend, ImportBackend, RecoverBackend, RemoveBackend, SetBackend, SetReadOnly,
+};
+use crate::protocol::operations::backend::migration::{DrainBackend, Rebalance, ReplaceBackend};
+use crate::protocol::operations::status::report::{GetStatus, ListBackends};
+use crate::protocol::operations::status::safety::Safety;
 use crate::protocol::released::command::Command;
+use crate::protocol::request::{decode, encode};
 
 const SHOWN_FIELDS: [&str; 12] = [
     "id",
@@ -208,56 +215,51 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
     match verb {
         BackendVerb::Add { url, volume } => {
             let url = absolute(url)?;
-            let value = Target::of_volume(volume)?.send(&Command::BackendAdd { url }, output)?;
-            output.fields(&value, &["id", "url", "contents_considered"]);
-            note_shared_device(&value, output);
-            if let Some(warning) = value["warning"].as_str() {
-                output.note(&format!("warning: {warning}"));
-            }
+            let response = Target::of_volume(volume)?.call(&AddBackend { url }, output)?;
+            print_added(&response, output);
         }
         BackendVerb::List { target } => {
             let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-            let value = target.send(&Command::BackendList, output)?;
-            print_backends(output, &value);
+            let response = encode(&target.call(&ListBackends {}, output)?)?;
+            print_backends(output, &response);
         }
         BackendVerb::Show { id, volume } => {
-            let value = Target::of_volume(volume)?.send(&Command::BackendList, output)?;
-            let one =
-                value.as_array().into_iter().flatten().find(|backend| backend["id"] == id.clone());
-            let one = one.ok_or_else(|| {
+            let response = encode(&Target::of_volume(volume)?.call(&ListBackends {}, output)?)?;
+            let found = response
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|backend| backend["id"] == id.clone());
+            let found = found.ok_or_else(|| {
                 Failure::new(
                     ErrorCode::NotFound,
                     format!("there is no backend `{id}`; `cairn backend list` shows them"),
                 )
             })?;
-            output.fields(one, &SHOWN_FIELDS);
+            output.fields(found, &SHOWN_FIELDS);
         }
         BackendVerb::Remove { id, force, volume } => {
-            let value =
-                Target::of_volume(volume)?.send(&Command::BackendRemove { id, force }, output)?;
-            output.fields(&value, &["id", "last_copies_given_up"]);
-            for path in value["given_up_paths"].as_array().into_iter().flatten() {
-                output.note(&format!("given up: {}", path.as_str().unwrap_or_default()));
+            let response = Target::of_volume(volume)?.call(&RemoveBackend { id, force }, output)?;
+            output.fields(&response, &["id", "last_copies_given_up"]);
+            for path in &response.given_up_paths {
+                output.note(&format!("given up: {path}"));
             }
         }
         BackendVerb::Drain { id, stop, wait, volume } => {
-            let command = Command::BackendDrain { id, stop, wait };
-            let value = Target::of_volume(volume)?.send(&command, output)?;
-            output.fields(&value, &["id", "draining", "copies_left"]);
+            let request = DrainBackend { id, stop, wait };
+            let response = Target::of_volume(volume)?.call(&request, output)?;
+            output.fields(&response, &["id", "draining", "copies_left"]);
         }
         BackendVerb::Import { id, from, dry_run, volume } => {
             let folder = from.map(std::path::absolute).transpose().map_err(failed)?;
             let folder = folder.map(|path| path.into_os_string().into_vec());
-            let command = Command::BackendImport { id, folder, dry_run };
-            let value = Target::of_volume(volume)?.send(&command, output)?;
+            let request = ImportBackend { id, folder, dry_run };
+            let response = Target::of_volume(volume)?.call(&request, output)?;
             let shown =
                 ["id", "looked", "known", "adopted", "adopted_bytes", "incomplete", "archives"];
-            output.fields(&value, &shown);
-            for damage in value["archives_damaged"].as_array().into_iter().flatten() {
-                output.note(&format!(
-                    "not all of an archive was read: {}",
-                    damage.as_str().unwrap_or_default()
-                ));
+            output.fields(&response, &shown);
+            for damage in &response.archives_damaged {
+                output.note(&format!("not all of an archive was read: {damage}"));
             }
         }
         BackendVerb::Export { id, output: file, car_version: version, volume } => {
@@ -269,35 +271,31 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
             let url = url.map(absolute).transpose()?;
             let (target, adds) = (Target::of_volume(volume)?, url.is_some());
             print_move_report(
-                &target.send(&Command::BackendReplace { old, url, wait, stop }, output)?,
+                &target.call(&ReplaceBackend { old, url, wait, stop }, output)?,
                 output,
             );
             if adds {
-                let status = target.send(&Command::Status, output)?;
-                let warnings = status["safety"]["warnings"].as_array().into_iter().flatten();
-                for warning in warnings.filter_map(Value::as_str) {
-                    output.note(&format!("warning: {warning}"));
-                }
+                note_safety_warnings(&target, output)?;
             }
         }
         BackendVerb::Rebalance { options: MoveOptions { wait, dry_run, stop }, volume } => {
-            let command = Command::BackendRebalance { wait, dry_run, stop };
-            print_move_report(&Target::of_volume(volume)?.send(&command, output)?, output);
+            let request = Rebalance { wait, dry_run, stop };
+            print_rebalance_report(&Target::of_volume(volume)?.call(&request, output)?, output);
         }
         BackendVerb::Set { id, settings, volume } => {
-            let command = Command::BackendSet { id, values: settings.into_iter().collect() };
-            let value = Target::of_volume(volume)?.send(&command, output)?;
-            output.fields(&value, &["id", "url", "contents_considered"]);
+            let request = SetBackend { id, values: settings.into_iter().collect() };
+            let response = Target::of_volume(volume)?.call(&request, output)?;
+            output.fields(&response, &["id", "url", "contents_considered"]);
         }
         BackendVerb::ReadOnly { id, off, volume } => {
-            let command = Command::BackendReadOnly { id, off };
-            let value = Target::of_volume(volume)?.send(&command, output)?;
-            output.fields(&value, &["id", "read_only", "state"]);
+            let request = SetReadOnly { id, off };
+            let response = Target::of_volume(volume)?.call(&request, output)?;
+            output.fields(&response, &["id", "read_only", "state"]);
         }
         BackendVerb::Recover { id, wait, volume } => {
-            let command = Command::BackendRecover { id, wait };
-            let value = Target::of_volume(volume)?.send(&command, output)?;
-            output.fields(&value, &["id", "state", "proven", "waiting", "bad"]);
+            let request = RecoverBackend { id, wait };
+            let response = Target::of_volume(volume)?.call(&request, output)?;
+            output.fields(&response, &["id", "state", "proven", "waiting", "bad"]);
         }
         BackendVerb::Test { url, make } => setup::backend_test(&url, make, output)?,
     }
@@ -318,10 +316,28 @@ fn absolute(url: String) -> Result<String, Failure> {
     Ok(if url.contains("id=") || url.contains(':') { url } else { spec.url })
 }
 
-fn note_shared_device(value: &Value, output: &Output) {
-    if let Some(twin) = value["same_place_as"].as_str() {
+fn print_added(added: &AddedBackend, output: &Output) {
+    output.fields(added, &["id", "url", "contents_considered"]);
+    if let Some(twin) = &added.same_place_as {
         output.note(&format!(
             "it is on the same device as `{twin}`: copies on both count as one. Use another disk, or say with ?domain=NAME that they fail apart"
         ));
     }
+    if let Some(warning) = &added.warning {
+        output.note(&format!("warning: {warning}"));
+    }
+}
+
+/// The part of the status that holds the safety warnings. An older daemon omits it.
+#[derive(Deserialize)]
+struct SafetyStatus {
+    safety: Option<Safety>,
+}
+
+fn note_safety_warnings(target: &Target, output: &Output) -> Result<(), Failure> {
+    let status: SafetyStatus = decode(encode(&target.call(&GetStatus {}, output)?)?)?;
+    for warning in status.safety.iter().flat_map(|safety| &safety.warnings) {
+        output.note(&format!("warning: {warning}"));
+    }
+    Ok(())
 }

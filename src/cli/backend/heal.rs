@@ -4,16 +4,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use clap::Args;
-use serde_json::Value;
 
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::backend::heal::{self, HealReport, Trim};
 
-pub(crate) fn heal(request: Heal, output: &Output) -> Result<(), Failure> {
-    let (target, path) = match (request.path, request.volume) {
+pub(crate) fn heal(args: Heal, output: &Output) -> Result<(), Failure> {
+    let (target, path) = match (args.path, args.volume) {
         (Some(path), None) => {
             let (target, path) = Target::of_path(&path)?;
             (target, Some(path))
@@ -21,27 +20,23 @@ pub(crate) fn heal(request: Heal, output: &Output) -> Result<(), Failure> {
         (Some(path), volume) => {
             (Target::of_volume(volume)?, Some(path.as_os_str().as_bytes().to_vec()))
         }
-        (None, volume) => (Target::of_volume_or_path(request.mountpoint, volume)?, None),
+        (None, volume) => (Target::of_volume_or_path(args.mountpoint, volume)?, None),
     };
-    let command = Command::Heal { backend: request.backend, path, wait: request.wait };
-    print_heal_report(&target.send(&command, output)?, output);
+    let request = heal::Heal { backend: args.backend, path, wait: args.wait };
+    print_heal_report(&target.call(&request, output)?, output);
     Ok(())
 }
 
 pub(crate) fn trim(target: MountOrVolume, wait: bool, output: &Output) -> Result<(), Failure> {
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    print_heal_report(&target.send(&Command::Trim { wait }, output)?, output);
+    print_heal_report(&target.call(&Trim { wait }, output)?, output);
     Ok(())
 }
 
-fn print_heal_report(value: &Value, output: &Output) {
-    output.fields(value, &["scope", "due", "due_bytes", "healed", "left", "eta_s"]);
-    for cannot in value["cannot"].as_array().into_iter().flatten() {
-        output.note(&format!(
-            "{} contents stay as they are: {}",
-            cannot["contents"],
-            cannot["reason"].as_str().unwrap_or_default()
-        ));
+fn print_heal_report(report: &HealReport, output: &Output) {
+    output.fields(report, &["scope", "due", "due_bytes", "healed", "left", "eta_s"]);
+    for blocked in &report.cannot {
+        output.note(&format!("{} contents stay as they are: {}", blocked.contents, blocked.reason));
     }
 }
 

@@ -4,50 +4,46 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::Value;
 
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
-use crate::types::{ByteSize, printable};
+use crate::protocol::operations::backend::heal::{self, LossReport, LossTally};
+use crate::types::{BackendId, ByteSize, printable};
 
-fn counted(value: &Value) -> String {
-    let bytes = ByteSize(value["bytes"].as_u64().unwrap_or(0));
-    format!("{} contents ({bytes})", value["contents"])
+fn format_tally(tally: &LossTally) -> String {
+    format!("{} contents ({})", tally.contents, ByteSize(tally.bytes))
 }
 
-pub(crate) fn simulate(request: SimulateLoss, output: &Output) -> Result<(), Failure> {
-    let target = Target::of_volume(request.volume)?;
-    let value = target.send(&Command::SimulateLoss { ids: request.backends }, output)?;
-    output.lines(&value, &lines(&value));
+pub(crate) fn simulate(args: SimulateLoss, output: &Output) -> Result<(), Failure> {
+    let target = Target::of_volume(args.volume)?;
+    let report = target.call(&heal::SimulateLoss { ids: args.backends }, output)?;
+    output.lines(&report, &lines(&report));
     Ok(())
 }
 
-fn lines(value: &Value) -> Vec<String> {
-    let heal = &value["heal"];
-    let bytes = |value: &Value| ByteSize(value.as_u64().unwrap_or(0)).to_string();
+fn lines(report: &LossReport) -> Vec<String> {
+    let LossReport { heal, cost, .. } = report;
     let mut lines = vec![
-        format!("lost          {}", counted(&value["lost"])),
+        format!("lost          {}", format_tally(&report.lost)),
         format!(
             "uncertain     {}, what is left of them is not proven",
-            counted(&value["uncertain"])
+            format_tally(&report.uncertain)
         ),
-        format!("below min     {}", counted(&value["below_min"])),
-        format!("below target  {}", counted(&value["below_target"])),
-        format!("to heal       {} copies, {}", heal["copies"], bytes(&heal["bytes"])),
+        format!("below min     {}", format_tally(&report.below_min)),
+        format!("below target  {}", format_tally(&report.below_target)),
+        format!("to heal       {} copies, {}", heal.copies, ByteSize(heal.bytes)),
     ];
-    for one in heal["backends"].as_array().into_iter().flatten() {
+    for backend in &heal.backends {
         lines.push(format!(
             "              {} copies, {} to {}",
-            one["copies"],
-            bytes(&one["bytes"]),
-            one["id"].as_str().unwrap_or_default()
+            backend.copies,
+            ByteSize(backend.bytes),
+            backend.id
         ));
     }
-    let unmeasured: Vec<&str> =
-        heal["not_measured"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    lines.push(match heal["seconds"].as_u64() {
+    let unmeasured: Vec<&str> = heal.not_measured.iter().map(BackendId::as_str).collect();
+    lines.push(match heal.seconds {
         Some(seconds) => {
             format!("time          {}", humantime::format_duration(Duration::from_secs(seconds)))
         }
@@ -56,35 +52,24 @@ fn lines(value: &Value) -> Vec<String> {
             unmeasured.join(", ")
         ),
     });
-    let cost = &value["cost"];
-    lines.push(format!(
-        "cost          {} once, {} a month",
-        cost["once"].as_str().unwrap_or_default(),
-        cost["per_month"].as_str().unwrap_or_default()
-    ));
-    if heal["unplaced_copies"].as_u64().unwrap_or(0) > 0 {
+    lines.push(format!("cost          {} once, {} a month", cost.once, cost.per_month));
+    if heal.unplaced_copies > 0 {
         lines.push(format!(
             "no place      for {} copies, {}: add a backend, or set a lower target",
-            heal["unplaced_copies"],
-            bytes(&heal["unplaced_bytes"])
+            heal.unplaced_copies,
+            ByteSize(heal.unplaced_bytes)
         ));
-        for one in heal["unplaced_because"].as_array().into_iter().flatten() {
+        for rejection in &heal.unplaced_because {
             lines.push(format!(
                 "              {}: {} ({} times)",
-                one["id"].as_str().unwrap_or_default(),
-                one["reason"].as_str().unwrap_or_default(),
-                one["times"]
+                rejection.id, rejection.reason, rejection.times
             ));
         }
     }
-    for one in value["paths"].as_array().into_iter().flatten() {
-        lines.push(format!(
-            "{:13} {}",
-            one["harm"].as_str().unwrap_or_default(),
-            printable(one["path"].as_str().unwrap_or_default())
-        ));
+    for file in &report.paths {
+        lines.push(format!("{:13} {}", file.harm, printable(&file.path)));
     }
-    if value["paths_of_all_files"] == false {
+    if !report.paths_of_all_files {
         lines.push("Not all files were looked at for paths.".into());
     }
     lines

@@ -4,30 +4,38 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use clap::Args;
-use serde_json::Value;
 
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::backend::migration::{self, MigrationReport, RebalanceReport};
+use crate::protocol::operations::status::report::Move;
 
-pub(super) fn print_move_report(value: &Value, output: &Output) {
-    output.fields(value, &["what", "moved", "moved_bytes", "left", "left_bytes"]);
-    for id in value["room_not_known"].as_array().into_iter().flatten() {
-        output.note(&format!(
-            "{} does not say how much room it has, and takes no part",
-            id.as_str().unwrap_or_default()
-        ));
+const SHOWN_FIELDS: [&str; 5] = ["what", "moved", "moved_bytes", "left", "left_bytes"];
+
+pub(super) fn print_move_report(report: &MigrationReport, output: &Output) {
+    output.fields(report, &SHOWN_FIELDS);
+    note_unmoved(&report.job, output);
+}
+
+pub(super) fn print_rebalance_report(report: &RebalanceReport, output: &Output) {
+    output.fields(report, &SHOWN_FIELDS);
+    for id in &report.room_not_known {
+        output.note(&format!("{id} does not say how much room it has, and takes no part"));
     }
-    for (kind, word) in [("stays", "stay"), ("waits", "wait")] {
-        for (why, count) in value[kind].as_object().into_iter().flatten() {
-            output.note(&format!("{count} contents {word}: {why}"));
+    note_unmoved(&report.migration.job, output);
+}
+
+fn note_unmoved(job: &Move, output: &Output) {
+    for (counts, verb) in [(&job.stays, "stay"), (&job.waits, "wait")] {
+        for (reason, count) in counts {
+            output.note(&format!("{count} contents {verb}: {reason}"));
         }
     }
 }
 
-pub(crate) fn migrate(request: Migrate, output: &Output) -> Result<(), Failure> {
-    let (target, path) = match (request.path, request.volume) {
+pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<(), Failure> {
+    let (target, path) = match (args.path, args.volume) {
         (Some(path), None) => {
             let (target, path) = Target::of_path(&path)?;
             (target, Some(path))
@@ -37,10 +45,10 @@ pub(crate) fn migrate(request: Migrate, output: &Output) -> Result<(), Failure> 
         }
         (None, volume) => (Target::of_volume(volume)?, None),
     };
-    let MoveOptions { wait, dry_run, stop } = request.options;
-    let (from, to) = (request.from, request.to);
-    let command = Command::Migrate { from, to, path, wait, dry_run, stop };
-    print_move_report(&target.send(&command, output)?, output);
+    let MoveOptions { wait, dry_run, stop } = args.options;
+    let (from, to) = (args.from, args.to);
+    let request = migration::Migrate { from, to, path, wait, dry_run, stop };
+    print_move_report(&target.call(&request, output)?, output);
     Ok(())
 }
 

@@ -1,7 +1,6 @@
 //! The detail page of a backend and its actions.
 
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
@@ -13,13 +12,18 @@ use crate::api::dashboard::view::View;
 use crate::api::dashboard::{backend_form, outcome};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::PathParam;
-use crate::protocol::operations::status::report::Backend;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pins::QueueCommand;
+use crate::protocol::operations::backend::heal::SimulateLoss;
+use crate::protocol::operations::backend::membership::{
+    RecoverBackend, RemoveBackend, SetBackend, SetReadOnly, TestBackend,
+};
+use crate::protocol::operations::backend::migration::DrainBackend;
+use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
+use crate::protocol::operations::status::report::{Backend, ListBackends};
+use crate::protocol::request::{IntoMessage, decode, encode};
 use crate::types::grouped;
 
 async fn find(view: &View, id: &str) -> Result<Backend, Problem> {
-    let all: Vec<Backend> = view.get(Command::BackendList).await?;
+    let all: Vec<Backend> = decode(encode(&view.call(ListBackends {}).await?)?)?;
     all.into_iter().find(|backend| backend.id == id).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("there is no backend `{id}`"))
             .hint("it may have been removed: /backends lists those that there are")
@@ -80,8 +84,8 @@ fn facts(backend: &Backend) -> Markup {
 }
 
 fn actions(view: &View, backend: &Backend) -> Markup {
-    let either = |is_so: bool, on: (&str, &str), off: (&str, &str)| {
-        let (action, words) = if is_so { off } else { on };
+    let either = |is_set: bool, on: (&str, &str), off: (&str, &str)| {
+        let (action, words) = if is_set { off } else { on };
         button(action, words)
     };
     html! {
@@ -102,7 +106,8 @@ fn actions(view: &View, backend: &Backend) -> Markup {
 pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
     view.caller.need(Role::Admin)?;
     let backend = find(&view, &id).await?;
-    let loss: Value = view.get(Command::SimulateLoss { ids: vec![id.clone()] }).await?;
+    let loss = view.call(SimulateLoss { ids: vec![id.clone()] }).await?;
+    let loss = encode(&loss).map_err(Problem::from)?;
     let body = html! {
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } " / " a href={ "/backends/" (id) } { (id) } }
         h1 { "Remove " (id) "?" }
@@ -122,34 +127,40 @@ pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields)
     let backend = find(&view, &id).await?;
     // A removed backend has no page, so redirect to the list.
     let back = if fields.one("do") == "remove" { String::new() } else { format!("/{id}") };
-    let queue = |queue| Command::Queue { queue };
-    let (role, what, command) = match fields.one("do") {
+    let (role, description, request) = match fields.one("do") {
         "test" => {
-            let command = Command::BackendTest { url: backend.url, make: false };
-            (Role::Operator, "test", command)
+            let request = TestBackend { url: backend.url, make: false }.into_message();
+            (Role::Operator, "test", request)
         }
-        "recover" => (Role::Operator, "look again", Command::BackendRecover { id, wait: false }),
-        "pause" => (Role::Operator, "pause", queue(QueueCommand::Pause { backend: Some(id) })),
-        "resume" => (Role::Operator, "go on", queue(QueueCommand::Resume { backend: Some(id) })),
+        "recover" => {
+            (Role::Operator, "look again", RecoverBackend { id, wait: false }.into_message())
+        }
+        "pause" => (Role::Operator, "pause", PauseQueue { backend: Some(id) }.into_message()),
+        "resume" => (Role::Operator, "go on", ResumeQueue { backend: Some(id) }.into_message()),
         "read_only" => {
-            (Role::Admin, "make it read-only", Command::BackendReadOnly { id, off: false })
+            (Role::Admin, "make it read-only", SetReadOnly { id, off: false }.into_message())
         }
         "writable" => {
-            (Role::Admin, "let it be written to", Command::BackendReadOnly { id, off: true })
+            (Role::Admin, "let it be written to", SetReadOnly { id, off: true }.into_message())
         }
-        "drain" => (Role::Admin, "drain", Command::BackendDrain { id, stop: false, wait: false }),
-        "stay" => {
-            (Role::Admin, "stop draining", Command::BackendDrain { id, stop: true, wait: false })
+        "drain" => {
+            (Role::Admin, "drain", DrainBackend { id, stop: false, wait: false }.into_message())
         }
+        "stay" => (
+            Role::Admin,
+            "stop draining",
+            DrainBackend { id, stop: true, wait: false }.into_message(),
+        ),
         "set" => {
             let values = backend_form::parse_form(&backend.url, &fields);
-            (Role::Admin, "set a backend", Command::BackendSet { id, values })
+            (Role::Admin, "set a backend", SetBackend { id, values }.into_message())
         }
         "remove" => {
             let force = fields.one("force") == "1";
-            (Role::Admin, "remove a backend", Command::BackendRemove { id, force })
+            (Role::Admin, "remove a backend", RemoveBackend { id, force }.into_message())
         }
         _ => return Err(fields.unknown()),
     };
-    view.change(role, (what, command), &format!("/backends{back}")).await
+    let request = request.map_err(Problem::from)?;
+    view.change(role, (description, request), &format!("/backends{back}")).await
 }

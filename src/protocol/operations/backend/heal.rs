@@ -1,8 +1,11 @@
-//! Requests that restore the number of replicas, or predict the effect of a loss.
+//! Requests that restore the number of replicas or predict the effect of a loss, and their
+//! responses.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::protocol::request::Request;
+use crate::types::BackendId;
 
 /// Creates missing replicas immediately.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -18,7 +21,7 @@ pub(crate) struct Heal {
 
 impl Request for Heal {
     const NAME: &'static str = "heal";
-    type Response = serde_json::Value;
+    type Response = HealReport;
 
     fn is_open_to_user_tokens(&self) -> bool {
         self.path.is_none()
@@ -35,7 +38,7 @@ pub(crate) struct Trim {
 
 impl Request for Trim {
     const NAME: &'static str = "trim";
-    type Response = serde_json::Value;
+    type Response = HealReport;
 
     fn is_open_to_user_tokens(&self) -> bool {
         true
@@ -52,9 +55,158 @@ pub(crate) struct SimulateLoss {
 
 impl Request for SimulateLoss {
     const NAME: &'static str = "simulate_loss";
-    type Response = serde_json::Value;
+    type Response = LossReport;
 
     fn is_read_only(&self) -> bool {
         true
     }
+}
+
+/// The result of a heal or a trim.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct HealReport {
+    /// Description of the pins that were covered.
+    pub scope: String,
+    /// Number of pins examined.
+    pub contents: u64,
+    /// Number of pins that needed work at the start.
+    pub due: u64,
+    /// Bytes to replicate at the start.
+    pub due_bytes: u64,
+    /// Number of pins completed.
+    pub healed: u64,
+    /// Number of pins that still need work.
+    pub left: u64,
+    /// Number of pins below their policy's minimum.
+    pub below_min: u64,
+    /// Number of pins that meet their policy's minimum but not its target.
+    pub below_target: u64,
+    /// Current replication rate, if known.
+    pub bytes_per_second: Option<u64>,
+    /// Estimated seconds until replication is idle, if known.
+    pub eta_s: Option<u64>,
+    /// Pins that cannot be healed, by reason.
+    pub cannot: Vec<BlockedPins>,
+}
+
+/// Pins that cannot be healed for the same reason.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct BlockedPins {
+    /// Why they cannot be healed.
+    pub reason: String,
+    /// Number of pins.
+    pub contents: u64,
+    /// How many of them are below their policy's minimum.
+    pub below_min: u64,
+    /// CIDs of the first few.
+    pub first: Vec<String>,
+}
+
+/// The predicted effect of losing some storage locations.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct LossReport {
+    /// The locations treated as lost.
+    #[schema(value_type = Vec<String>)]
+    pub gone: Vec<BackendId>,
+    /// Number of locations that remain.
+    pub places_left: usize,
+    /// Number of pins examined.
+    pub contents: u64,
+    /// Pins with no replica left.
+    pub lost: LossTally,
+    /// Pins with no verified replica left.
+    pub uncertain: LossTally,
+    /// Pins that have no replica even without the loss.
+    pub lost_before: LossTally,
+    /// Pins that fall below their policy's minimum.
+    pub below_min: LossTally,
+    /// Pins that fall below their policy's target.
+    pub below_target: LossTally,
+    /// The replication needed to recover.
+    pub heal: HealEstimate,
+    /// The price of that replication.
+    pub cost: HealCost,
+    /// Some of the affected files, worst first.
+    pub paths: Vec<AffectedPath>,
+    /// False if the search for `paths` stopped at its limit.
+    pub paths_of_all_files: bool,
+}
+
+/// A number of pins and their size.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct LossTally {
+    /// Number of pins.
+    pub contents: u64,
+    /// Their total size.
+    pub bytes: u64,
+}
+
+/// The replication needed after a loss.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct HealEstimate {
+    /// Number of replicas to create.
+    pub copies: u64,
+    /// Their total size.
+    pub bytes: u64,
+    /// The share of each destination.
+    pub backends: Vec<BackendHealEstimate>,
+    /// Estimated duration. Null unless `not_measured` is empty.
+    pub seconds: Option<u64>,
+    /// Destinations whose upload rate is unknown.
+    #[schema(value_type = Vec<String>)]
+    pub not_measured: Vec<BackendId>,
+    /// Number of replicas that no remaining backend can take.
+    pub unplaced_copies: u64,
+    /// Their total size.
+    pub unplaced_bytes: u64,
+    /// Why backends cannot take them. A long list is truncated.
+    pub unplaced_because: Vec<PlacementRejection>,
+}
+
+/// The replicas that one backend would receive after a loss.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct BackendHealEstimate {
+    /// Id of the backend.
+    #[schema(value_type = String)]
+    pub id: BackendId,
+    /// Number of replicas.
+    pub copies: u64,
+    /// Their total size.
+    pub bytes: u64,
+    /// Estimated duration, if the upload rate is known.
+    pub seconds: Option<u64>,
+    /// Measured upload rate, rounded to a whole number.
+    pub bytes_per_second: Option<f64>,
+    /// Configured bandwidth limit in bytes per second.
+    pub limit: Option<u64>,
+}
+
+/// A reason for which the planner skipped a backend.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct PlacementRejection {
+    /// Id of the backend.
+    #[schema(value_type = String)]
+    pub id: BackendId,
+    /// Why it was skipped.
+    pub reason: String,
+    /// How often it was skipped for this reason.
+    pub times: u64,
+}
+
+/// The price of healing, as decimal amounts.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct HealCost {
+    /// One-time cost.
+    pub once: String,
+    /// Monthly storage cost.
+    pub per_month: String,
+}
+
+/// A file that a loss would affect.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct AffectedPath {
+    /// One of `lost`, `uncertain`, `below_min` and `below_target`.
+    pub harm: String,
+    /// Path of the file.
+    pub path: String,
 }

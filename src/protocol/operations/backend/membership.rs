@@ -1,10 +1,13 @@
-//! Requests that add, change, test and remove backends.
+//! Requests that add, change, test and remove backends, and their responses.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::protocol::request::Request;
+use crate::replication::BackendState;
+use crate::types::BackendId;
 
 /// Adds a backend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -16,7 +19,7 @@ pub(crate) struct AddBackend {
 
 impl Request for AddBackend {
     const NAME: &'static str = "backend_add";
-    type Response = serde_json::Value;
+    type Response = AddedBackend;
 }
 
 /// Changes the settings in a backend's URL.
@@ -31,7 +34,7 @@ pub(crate) struct SetBackend {
 
 impl Request for SetBackend {
     const NAME: &'static str = "backend_set";
-    type Response = serde_json::Value;
+    type Response = ChangedBackend;
 
     fn is_read_only(&self) -> bool {
         true
@@ -51,7 +54,7 @@ pub(crate) struct TestBackend {
 
 impl Request for TestBackend {
     const NAME: &'static str = "backend_test";
-    type Response = serde_json::Value;
+    type Response = BackendTestReport;
 
     fn is_read_only(&self) -> bool {
         true
@@ -70,7 +73,7 @@ pub(crate) struct RemoveBackend {
 
 impl Request for RemoveBackend {
     const NAME: &'static str = "backend_remove";
-    type Response = serde_json::Value;
+    type Response = RemovedBackend;
 }
 
 /// Makes a backend read-only.
@@ -85,7 +88,7 @@ pub(crate) struct SetReadOnly {
 
 impl Request for SetReadOnly {
     const NAME: &'static str = "backend_read_only";
-    type Response = serde_json::Value;
+    type Response = ReadOnlyState;
 }
 
 /// Probes a backend immediately, resets its health history, and verifies its replicas.
@@ -100,7 +103,7 @@ pub(crate) struct RecoverBackend {
 
 impl Request for RecoverBackend {
     const NAME: &'static str = "backend_recover";
-    type Response = serde_json::Value;
+    type Response = RecoveredBackend;
 }
 
 /// Adopts data that a backend already holds as replicas.
@@ -117,9 +120,136 @@ pub(crate) struct ImportBackend {
 
 impl Request for ImportBackend {
     const NAME: &'static str = "backend_import";
-    type Response = serde_json::Value;
+    type Response = AdoptionReport;
 
     fn is_read_only(&self) -> bool {
         self.dry_run
     }
+}
+
+/// A backend that was added, or found at a new address.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct AddedBackend {
+    /// Id of the backend.
+    #[schema(value_type = String)]
+    pub id: BackendId,
+    /// Normalized URL of the backend.
+    pub url: String,
+    /// Number of pins whose placement was planned again.
+    pub contents_considered: u64,
+    /// Another location in the same failure domain. Replicas on both count as one.
+    #[schema(value_type = Option<String>)]
+    pub same_place_as: Option<BackendId>,
+    /// Present if the URL is the new address of an unreachable backend of this volume.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub moved: bool,
+    /// Warning that the backend makes data public.
+    pub warning: Option<String>,
+}
+
+/// A backend after a change of its settings.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ChangedBackend {
+    /// Id of the backend.
+    #[schema(value_type = String)]
+    pub id: BackendId,
+    /// URL with the new settings.
+    pub url: String,
+    /// Names of the requested settings. Empty if the URL did not change.
+    pub changed: Vec<String>,
+    /// Number of pins whose placement was planned again. Absent if the URL did not change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contents_considered: Option<u64>,
+}
+
+/// The result of a backend test that passed.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct BackendTestReport {
+    /// Normalized URL of the backend.
+    pub url: String,
+    /// The steps, in the order in which they ran.
+    pub steps: Vec<BackendTestStep>,
+}
+
+/// One timed call of a backend test.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct BackendTestStep {
+    /// Name of the step, such as `put`.
+    pub step: String,
+    /// Always true: a failed step fails the whole test.
+    pub ok: bool,
+    /// Duration in milliseconds.
+    pub ms: f64,
+}
+
+/// A removed backend and the data that only it held.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RemovedBackend {
+    /// Id of the backend.
+    #[schema(value_type = String)]
+    pub id: BackendId,
+    /// Number of pins that lost their last verified replica.
+    pub last_copies_given_up: u64,
+    /// Paths of some of the affected files.
+    #[serde(default)]
+    pub given_up_paths: Vec<String>,
+    /// CIDs of the affected pins. A long list is truncated.
+    #[serde(default)]
+    pub given_up_cids: Vec<String>,
+}
+
+/// A backend after it was made read-only or writable.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ReadOnlyState {
+    /// Id of the backend.
+    #[schema(value_type = String)]
+    pub id: BackendId,
+    /// Whether writes and deletes are blocked.
+    pub read_only: bool,
+    /// Health of the backend. Null if it was removed concurrently.
+    #[schema(value_type = Option<String>)]
+    pub state: Option<BackendState>,
+}
+
+/// A recovered backend and the verification of its replicas.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RecoveredBackend {
+    /// Id of the backend.
+    #[schema(value_type = String)]
+    pub id: BackendId,
+    /// Health of the backend. Null if it was removed concurrently.
+    #[schema(value_type = Option<String>)]
+    pub state: Option<BackendState>,
+    /// Number of verified replicas.
+    pub proven: u64,
+    /// Number of replicas that await verification.
+    pub waiting: u64,
+    /// Number of replicas that failed verification.
+    pub bad: u64,
+}
+
+/// The replicas that an import found on a backend.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct AdoptionReport {
+    /// Id of the backend.
+    #[schema(value_type = String)]
+    pub id: BackendId,
+    /// Whether the import only reported what it would adopt.
+    pub dry_run: bool,
+    /// Number of pins examined.
+    pub looked: u64,
+    /// Number of pins that already had a replica on the backend.
+    pub known: u64,
+    /// Number of pins adopted.
+    pub adopted: u64,
+    /// Total size of the adopted pins.
+    pub adopted_bytes: u64,
+    /// Number of pins of which some blocks are missing.
+    pub incomplete: u64,
+    /// Number of CAR archives in the source folder.
+    #[serde(default)]
+    pub archives: usize,
+    /// One message for each archive that could not be read completely.
+    #[serde(default)]
+    pub archives_damaged: Vec<String>,
 }

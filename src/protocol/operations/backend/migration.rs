@@ -1,8 +1,11 @@
 //! Requests that move replicas between backends: drain, replace, rebalance and migrate.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
+use crate::protocol::operations::status::report::Move;
 use crate::protocol::request::Request;
+use crate::types::BackendId;
 
 /// Moves all replicas off a backend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -18,7 +21,7 @@ pub(crate) struct DrainBackend {
 
 impl Request for DrainBackend {
     const NAME: &'static str = "backend_drain";
-    type Response = serde_json::Value;
+    type Response = DrainReport;
 }
 
 /// Replaces one backend with another.
@@ -37,7 +40,7 @@ pub(crate) struct ReplaceBackend {
 
 impl Request for ReplaceBackend {
     const NAME: &'static str = "backend_replace";
-    type Response = serde_json::Value;
+    type Response = MigrationReport;
 }
 
 /// Moves replicas from fuller backends to emptier ones.
@@ -54,7 +57,7 @@ pub(crate) struct Rebalance {
 
 impl Request for Rebalance {
     const NAME: &'static str = "backend_rebalance";
-    type Response = serde_json::Value;
+    type Response = RebalanceReport;
 
     fn is_read_only(&self) -> bool {
         self.dry_run
@@ -85,9 +88,78 @@ pub(crate) struct Migrate {
 
 impl Request for Migrate {
     const NAME: &'static str = "migrate";
-    type Response = serde_json::Value;
+    type Response = MigrationReport;
 
     fn is_read_only(&self) -> bool {
         self.dry_run
+    }
+}
+
+/// The progress of draining a backend.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct DrainReport {
+    /// Id of the backend.
+    #[schema(value_type = String)]
+    pub id: BackendId,
+    /// Whether the backend is being drained.
+    pub draining: bool,
+    /// Number of replicas still on the backend.
+    pub copies_left: u64,
+    /// Estimated seconds until replication is idle, if known.
+    pub eta_s: Option<u64>,
+}
+
+/// A migration job. With none of the flags set, the job is still running.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct MigrationReport {
+    /// The job and its progress.
+    #[serde(flatten)]
+    pub job: Move,
+    /// Present if the job was only planned.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
+    /// Present if the request stopped the job.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
+    /// Present if the job finished while the request waited.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub done: bool,
+}
+
+impl From<Move> for MigrationReport {
+    fn from(job: Move) -> Self {
+        Self { job, dry_run: false, stopped: false, done: false }
+    }
+}
+
+/// A rebalance job.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RebalanceReport {
+    /// The job and its progress.
+    #[serde(flatten)]
+    pub migration: MigrationReport,
+    /// Backends that are left out because their free space is unknown.
+    #[serde(default)]
+    #[schema(value_type = Vec<String>)]
+    pub room_not_known: Vec<BackendId>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::protocol::request::{decode, encode};
+
+    #[test]
+    fn rebalance_report_keeps_null_and_absent_keys() {
+        let wire = json!({
+            "what": "rebalance", "kind": "rebalance", "from": null, "to": null, "below": null,
+            "since": "2026-01-01T00:00:00Z", "moved": 1, "moved_bytes": 2, "left": 3,
+            "left_bytes": 4, "stays": {}, "waits": { "unreachable": 3 }, "dry_run": true,
+            "room_not_known": ["b"],
+        });
+        let report: RebalanceReport = decode(wire.clone()).unwrap();
+        assert_eq!(encode(&report).unwrap(), wire);
     }
 }
