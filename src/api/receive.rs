@@ -7,7 +7,6 @@ use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use futures_util::{Stream, StreamExt as _};
 use multer::{Field, Multipart};
-use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::auth::Access;
@@ -15,6 +14,8 @@ use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Expected, Upload, Written};
+use crate::protocol::operations::info::Info;
+use crate::protocol::request::decode;
 use crate::types::Name;
 
 /// Number of body chunks buffered ahead of the writer.
@@ -87,16 +88,16 @@ pub(super) async fn form(
     expected: &Expected,
     headers: &HeaderMap,
     body: Body,
-) -> Result<Vec<Value>, Problem> {
+) -> Result<Vec<Info>, Problem> {
     let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let boundary = multer::parse_boundary(kind).map_err(|_| {
         let text = "a form is multipart/form-data, with a boundary";
         Problem::new(ProblemCode::MediaType, text).hint("curl -F file=@NAME; or PUT a single file")
     })?;
     let mut parts = Multipart::new(body.into_data_stream(), boundary);
-    let mut added: Vec<Value> = Vec::new();
-    let before = |added: &[Value], mut problem: Problem| {
-        let names: Vec<&str> = added.iter().filter_map(|info| info["path"].as_str()).collect();
+    let mut added: Vec<Info> = Vec::new();
+    let with_added = |added: &[Info], mut problem: Problem| {
+        let names: Vec<&str> = added.iter().map(|info| info.path.as_str()).collect();
         if !names.is_empty() {
             problem.detail = format!("{}; added before it: {}", problem.detail, names.join(", "));
         }
@@ -108,9 +109,9 @@ pub(super) async fn form(
             Ok(Ok(None)) => break,
             Ok(Err(error)) => {
                 let problem = Problem::new(ProblemCode::Usage, format!("the form: {error}"));
-                return Err(before(&added, problem));
+                return Err(with_added(&added, problem));
             }
-            Err(_) => return Err(before(&added, cut().into())),
+            Err(_) => return Err(with_added(&added, cut().into())),
         };
         // Skip fields that are not files.
         let Some(name) = name_of(&part) else { continue };
@@ -119,7 +120,7 @@ pub(super) async fn form(
             path.push(b'/');
         }
         let name = Name::new(name).map_err(|error| {
-            before(&added, Problem::new(ProblemCode::Usage, format!("a `filename`: {error}")))
+            with_added(&added, Problem::new(ProblemCode::Usage, format!("a `filename`: {error}")))
         })?;
         path.extend(name.as_bytes());
         let (handler, expected) = (provider.handler(), expected.clone());
@@ -128,8 +129,8 @@ pub(super) async fn form(
             write_all(handler.upload(&path, expected, &access)?, pieces)
         });
         match written.await {
-            Ok(written) => added.push(written.info),
-            Err(problem) => return Err(before(&added, problem)),
+            Ok(written) => added.push(decode(written.info)?),
+            Err(problem) => return Err(with_added(&added, problem)),
         }
     }
     if added.is_empty() {

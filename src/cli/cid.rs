@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
-use serde_json::json;
+use serde::Serialize;
 
 use super::client::Target;
 use super::output::Output;
@@ -14,8 +14,15 @@ use crate::content::{
     symlink,
 };
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::files::GetCid;
 use crate::types::printable;
+
+/// One element of the JSON output.
+#[derive(Serialize)]
+struct CidRow {
+    path: String,
+    cid: String,
+}
 
 pub(super) fn cid(
     paths: &[PathBuf],
@@ -23,17 +30,17 @@ pub(super) fn cid(
     no_hidden: bool,
     output: &Output,
 ) -> Result<(), Failure> {
-    let asked: Option<Profile> = profile
+    let requested: Option<Profile> = profile
         .map(str::parse)
         .transpose()
         .map_err(|e: UnknownProfile| Failure::new(ErrorCode::Usage, e.to_string()))?;
     let (mut rows, mut lines) = (Vec::new(), Vec::new());
     for path in paths {
         // The mount's CID uses the volume's profile and includes hidden files.
-        let known = if asked.is_none() && !no_hidden { cid_in_mount(path)? } else { None };
+        let known = if requested.is_none() && !no_hidden { cid_in_mount(path)? } else { None };
         let cid = match known {
             Some(cid) => cid,
-            None => cid_on_disk(path, &asked.unwrap_or(Profile::UNIXFS_V1_2025), no_hidden)?
+            None => cid_on_disk(path, &requested.unwrap_or(Profile::UNIXFS_V1_2025), no_hidden)?
                 .ok_or_else(|| {
                     let text = format!(
                         "{} is a device, pipe or socket: UnixFS has no form for it",
@@ -45,9 +52,9 @@ pub(super) fn cid(
                 .to_string(),
         };
         lines.push(format!("{cid}  {}", printable(&path.display().to_string())));
-        rows.push(json!({ "path": path.display().to_string(), "cid": cid }));
+        rows.push(CidRow { path: path.display().to_string(), cid });
     }
-    output.lines(&json!(rows), &lines);
+    output.lines(&rows, &lines);
     Ok(())
 }
 
@@ -61,8 +68,7 @@ fn cid_in_mount(path: &Path) -> Result<Option<String>, Failure> {
     match rustix::fs::lgetxattr(path, "user.cairn.cid", &mut value[..]) {
         Ok(len) => Ok(Some(String::from_utf8_lossy(&value[..len]).into_owned())),
         Err(Errno::NODATA | Errno::PERM | Errno::OPNOTSUPP) => {
-            let answer = target.send(&Command::Cid { path: inner }, &Output::new(true))?;
-            Ok(Some(answer["cid"].as_str().unwrap_or_default().to_owned()))
+            Ok(Some(target.call(&GetCid { path: inner }, &Output::new(true))?.cid))
         }
         Err(Errno::NOENT) => Err(Failure::new(
             ErrorCode::NotFound,

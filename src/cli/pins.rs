@@ -5,14 +5,17 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use serde_json::{Value, json};
 
 use super::client::Target;
 use super::output::Output;
+use crate::metadata::VerifyMethod;
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::protocol::operations::pins::What;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pins::PinCommand;
+use crate::protocol::operations::pins::{
+    Copy, GetPinStatus, ListPins, ListedPin, MapPins, PinListing, PinMap, PinStatus, PinTotals,
+    PinsReplicated, PinsUnpinned, PinsVerified, ReplicatePins, SelectedPin, Unpin, UnpinnedPath,
+    VerifyPins, What,
+};
+use crate::protocol::request::Request;
 use crate::types::{ByteSize, Cid, Timestamp, printable};
 
 /// Number of scanned rows after which a listing stops and prints a cursor.
@@ -151,21 +154,26 @@ pub(super) enum PinVerb {
 
 /// Parses a selector as a path or a CID, and returns the volume if a mount identifies it. An
 /// existing path takes precedence over a CID. With `volume`, `./PATH` is relative to the volume
-/// root; with `begins`, a CID prefix is accepted.
-fn what(text: &OsString, volume: bool, begins: bool) -> Result<(Option<Target>, What), Failure> {
+/// root; with `allow_prefix`, a CID prefix is accepted.
+fn parse_selector(
+    text: &OsString,
+    volume: bool,
+    allow_prefix: bool,
+) -> Result<(Option<Target>, What), Failure> {
     let path = Path::new(text);
     if let Some(inner) = path.strip_prefix("./").ok().filter(|_| volume) {
         return Ok((None, What::Path(inner.as_os_str().as_bytes().to_vec())));
     }
     let cid = text.to_str().filter(|text| Cid::try_from(*text).is_ok());
-    let there = path.symlink_metadata().is_ok();
-    if let Some(cid) = cid.filter(|_| !there) {
+    let exists = path.symlink_metadata().is_ok();
+    if let Some(cid) = cid.filter(|_| !exists) {
         return Ok((None, What::Cid(cid.to_owned())));
     }
     if let Some((target, inner)) = Target::try_of_path(path)? {
         return Ok((Some(target), What::Path(inner)));
     }
-    if let Some(text) = text.to_str().filter(|text| begins && !there && !text.contains('/')) {
+    if let Some(text) = text.to_str().filter(|text| allow_prefix && !exists && !text.contains('/'))
+    {
         return Ok((None, What::Cid(text.to_owned())));
     }
     let text = format!(
@@ -183,7 +191,7 @@ pub(super) fn resolve_selectors(
     let mut found: Option<Target> = None;
     let mut all = Vec::with_capacity(of.len());
     for text in of {
-        let (target, what) = what(text, volume.is_some(), false)?;
+        let (target, selector) = parse_selector(text, volume.is_some(), false)?;
         if let Some(target) = target {
             if found.as_ref().is_some_and(|found| found.volume() != target.volume()) {
                 let text = "these lie in several volumes: name those of one at a time";
@@ -191,7 +199,7 @@ pub(super) fn resolve_selectors(
             }
             found = Some(target);
         }
-        all.push(what);
+        all.push(selector);
     }
     let target = match (found, volume) {
         (Some(target), None) => target,
@@ -200,15 +208,15 @@ pub(super) fn resolve_selectors(
     Ok((target, all))
 }
 
-/// Splits selectors into batches of about [`MAX_REQUEST_BYTES`].
-pub(super) fn requests(all: Vec<What>) -> Vec<Vec<What>> {
+/// Splits selectors into batches of about [`MAX_REQUEST_BYTES`]. Returns at least one batch.
+fn batches(all: Vec<What>) -> Vec<Vec<What>> {
     let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
-    for what in all {
-        bytes += match &what {
+    for selector in all {
+        bytes += match &selector {
             What::Path(path) => path.len(),
             What::Cid(text) => text.len(),
         };
-        part.push(what);
+        part.push(selector);
         if bytes >= MAX_REQUEST_BYTES {
             parts.push(std::mem::take(&mut part));
             bytes = 0;
@@ -218,8 +226,23 @@ pub(super) fn requests(all: Vec<What>) -> Vec<Vec<What>> {
     parts
 }
 
+/// Sends one request per batch of selectors, and merges the later responses into the first.
+pub(super) fn call_in_batches<R: Request>(
+    target: &Target,
+    selectors: Vec<What>,
+    output: &Output,
+    request: impl Fn(Vec<What>) -> R,
+    merge: impl Fn(&mut R::Response, R::Response),
+) -> Result<R::Response, Failure> {
+    let mut batches = batches(selectors).into_iter();
+    let mut total = target.call(&request(batches.next().unwrap_or_default()), output)?;
+    for batch in batches {
+        merge(&mut total, target.call(&request(batch), output)?);
+    }
+    Ok(total)
+}
+
 pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
-    let send = |target: &Target, pin| target.send(&Command::Pin { pin }, output);
     match verb {
         PinVerb::Ls {
             target,
@@ -237,7 +260,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
             // A path inside the mount acts as the prefix; the mountpoint selects everything.
             let at = target.mountpoint.as_ref().filter(|_| target.volume.is_none());
             let prefix = match (prefix, at) {
-                (Some(text), _) => Some(what(&text, target.volume.is_some(), true)?),
+                (Some(text), _) => Some(parse_selector(&text, target.volume.is_some(), true)?),
                 (None, Some(path)) => match Target::of_path(path)? {
                     (target, inner) if !inner.is_empty() => Some((Some(target), What::Path(inner))),
                     _ => None,
@@ -245,14 +268,14 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
                 (None, None) => None,
             };
             let (of_prefix, prefix) = match prefix {
-                Some((target, what)) => (target, Some(what)),
+                Some((target, selector)) => (target, Some(selector)),
                 None => (None, None),
             };
             let target = match of_prefix {
                 Some(target) => target,
                 None => Target::of_volume_or_path(target.mountpoint, target.volume)?,
             };
-            let list = PinCommand::List {
+            let request = ListPins {
                 state,
                 backend,
                 prefix,
@@ -264,57 +287,25 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
                 limit,
                 after,
             };
-            let value = pages(list, &mut |list| send(&target, list))?;
-            output.lines(&value, &listed(&value));
-            let looked_at = value["examined"].as_u64().filter(|rows| *rows >= MAX_SCANNED_ROWS);
-            if let (Some(rows), Some(next)) = (looked_at, value["next"].as_str()) {
-                output.note(&format!(
-                    "{rows} pins were looked at, and there are more: --after {next}"
-                ));
-            } else if let Some(next) = value["next"].as_str() {
-                output.note(&format!("there are more: --after {next}"));
-            }
-            Ok(())
+            list(&target, request, output)
         }
-        PinVerb::Status { named } => {
-            let (target, all) = resolve_selectors(&named.of, named.volume)?;
-            if all.is_empty() {
-                let value = send(&target, PinCommand::Status { of: all })?;
-                output.lines(&value, &totals(&value));
-                return Ok(());
-            }
-            let mut pins = Vec::new();
-            for of in requests(all) {
-                let value = send(&target, PinCommand::Status { of })?;
-                pins.extend(value["pins"].as_array().cloned().unwrap_or_default());
-            }
-            let value = json!({ "pins": pins });
-            let lines: Vec<String> = pins.iter().flat_map(status).collect();
-            output.lines(&value, &lines);
-            Ok(())
-        }
+        PinVerb::Status { named } => status(named, output),
         PinVerb::Verify { named, backend, audit, older_than, wait } => {
             let (target, all) = resolve_selectors(&named.of, named.volume)?;
-            let mut sum = Value::Null;
-            for of in requests(all) {
-                let older_s = older_than.map(|time| time.as_secs());
-                let backend = backend.clone();
-                let command = PinCommand::Verify { of, backend, audit, older_s, wait };
-                add(&mut sum, send(&target, command)?);
-            }
+            let older_s = older_than.map(|time| time.as_secs());
+            let request = |of| VerifyPins { of, backend: backend.clone(), audit, older_s, wait };
+            let total = call_in_batches(&target, all, output, request, |total, batch| {
+                add_verified(total, &batch);
+            })?;
             let mut fields = match (wait, audit) {
                 (false, _) => vec!["contents"],
                 (true, false) => vec!["contents", "verified", "repaired"],
                 (true, true) => vec!["contents", "verified", "audited", "repaired"],
             };
-            // Show these counters only if they are nonzero.
-            fields.extend(
-                ["left_out", "metadata_repaired"]
-                    .iter()
-                    .filter(|name| sum[**name].as_u64().is_some_and(|count| count > 0)),
-            );
-            output.fields(&sum, &fields);
-            if sum["waited"] == false {
+            fields.extend((total.left_out > 0).then_some("left_out"));
+            fields.extend((total.metadata_repaired > 0).then_some("metadata_repaired"));
+            output.fields(&total, &fields);
+            if !total.waited {
                 output.note("they are read in the background; what an unmount or a kill cuts off is not gone on with by itself: ask again (--older-than leaves out what was read)");
             }
             Ok(())
@@ -324,30 +315,29 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
                 Some(path) if at.volume.is_none() => Target::of_path(path)?,
                 _ => (Target::of_volume_or_path(at.mountpoint, at.volume)?, Vec::new()),
             };
-            let value = send(&target, PinCommand::Map { path })?;
-            output.lines(&value, &map_lines(&value));
+            let map = target.call(&MapPins { path }, output)?;
+            output.lines(&map, &map_lines(&map));
             Ok(())
         }
         PinVerb::Replicate { named, to, wait } => {
             let (target, all) = resolve_selectors(&named.of, named.volume)?;
-            let mut sum = Value::Null;
-            for of in requests(all) {
-                let command = PinCommand::Replicate { of, to: to.clone(), wait };
-                add(&mut sum, send(&target, command)?);
-            }
+            let request = |of| ReplicatePins { of, to: to.clone(), wait };
+            let total = call_in_batches(&target, all, output, request, |total, batch| {
+                add_replicated(total, &batch);
+            })?;
             let fields: &[&str] = if wait { &["contents", "complete"] } else { &["contents"] };
-            output.fields(&sum, fields);
+            output.fields(&total, fields);
             Ok(())
         }
         PinVerb::Unpin { named, files, dry_run } => {
             let (target, all) = resolve_selectors(&named.of, named.volume)?;
-            let mut rows = Vec::new();
-            for of in requests(all) {
-                let value = send(&target, PinCommand::Unpin { of, files, dry_run })?;
-                rows.extend(value["unpinned"].as_array().cloned().unwrap_or_default());
-            }
-            let lines: Vec<String> = rows.iter().map(unpinned).collect();
-            output.lines(&json!({ "dry_run": dry_run, "unpinned": rows }), &lines);
+            let request = |of| Unpin { of, files, dry_run };
+            let merge = |total: &mut PinsUnpinned, batch: PinsUnpinned| {
+                total.unpinned.extend(batch.unpinned);
+            };
+            let total = call_in_batches(&target, all, output, request, merge)?;
+            let lines: Vec<String> = total.unpinned.iter().map(unpinned_line).collect();
+            output.lines(&total, &lines);
             if dry_run {
                 output.note("this was a dry run: nothing was changed");
             }
@@ -356,36 +346,62 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
     }
 }
 
-/// Formats the pin map as a header followed by one line per row.
-fn map_lines(value: &Value) -> Vec<String> {
-    let texts = |value: &Value| -> Vec<String> {
-        let all = value.as_array().into_iter().flatten();
-        all.map(|one| one.as_str().map_or_else(|| one.to_string(), str::to_owned)).collect()
+fn list(target: &Target, request: ListPins, output: &Output) -> Result<(), Failure> {
+    let listing = fetch_pages(target, request, output)?;
+    output.lines(&listing, &listing.pins.iter().map(list_line).collect::<Vec<_>>());
+    match (listing.examined, &listing.next) {
+        (rows, Some(next)) if rows >= MAX_SCANNED_ROWS => {
+            output.note(&format!("{rows} pins were looked at, and there are more: --after {next}"));
+        }
+        (_, Some(next)) => output.note(&format!("there are more: --after {next}")),
+        (_, None) => {}
+    }
+    Ok(())
+}
+
+fn status(selection: PinSelection, output: &Output) -> Result<(), Failure> {
+    let (target, all) = resolve_selectors(&selection.of, selection.volume)?;
+    let merge = |total: &mut PinStatus, batch: PinStatus| {
+        if let PinStatus::Selected { pins } = total {
+            pins.extend(batch.into_pins());
+        }
     };
+    let status = call_in_batches(&target, all, output, |of| GetPinStatus { of }, merge)?;
+    let lines = match &status {
+        PinStatus::Totals(totals) => totals_lines(totals),
+        PinStatus::Selected { pins } => pins.iter().flat_map(status_lines).collect(),
+    };
+    output.lines(&status, &lines);
+    Ok(())
+}
+
+/// Formats the pin map as a header followed by one line per row.
+fn map_lines(map: &PinMap) -> Vec<String> {
     let line = |counts: &[String], files: &str, name: &str| {
         let counts: Vec<String> = counts.iter().map(|count| format!("{count:>13}")).collect();
         format!("{files:>9}{}  {name}", counts.concat())
     };
-    let rows = value["rows"].as_array().into_iter().flatten().map(|row| {
-        let name = row["name"].as_str().unwrap_or_default();
-        let end = if row["directory"] == true { "/" } else { "" };
-        line(&texts(&row["counts"]), &row["files"].to_string(), &format!("{name}{end}"))
+    let rows = map.rows.iter().map(|row| {
+        let counts: Vec<String> = row.counts.iter().map(ToString::to_string).collect();
+        let suffix = if row.directory { "/" } else { "" };
+        line(&counts, &row.files.to_string(), &format!("{}{suffix}", row.name))
     });
-    std::iter::once(line(&texts(&value["columns"]), "files", "")).chain(rows).collect()
+    std::iter::once(line(&map.columns, "files", "")).chain(rows).collect()
 }
 
-/// Adds the numeric fields of `more` to `sum`. Other fields keep their first value.
-pub(super) fn add(sum: &mut Value, more: Value) {
-    let (Some(fields), Some(new)) = (sum.as_object_mut(), more.as_object()) else {
-        *sum = more;
-        return;
-    };
-    for (name, value) in new {
-        let before = fields.get(name).and_then(Value::as_u64);
-        if let (Some(before), Some(value)) = (before, value.as_u64()) {
-            fields.insert(name.clone(), (before + value).into());
-        }
-    }
+fn add_verified(total: &mut PinsVerified, batch: &PinsVerified) {
+    total.contents += batch.contents;
+    total.verified += batch.verified;
+    total.audited += batch.audited;
+    total.repaired += batch.repaired;
+    total.left_out += batch.left_out;
+    total.metadata_repaired += batch.metadata_repaired;
+}
+
+fn add_replicated(total: &mut PinsReplicated, batch: &PinsReplicated) {
+    total.contents += batch.contents;
+    total.complete = total.complete.map(|count| count + batch.complete.unwrap_or(0));
+    total.there_before = total.there_before.map(|count| count + batch.there_before.unwrap_or(0));
 }
 
 /// Returns the Unix time, in seconds, of `time` ago.
@@ -396,161 +412,122 @@ fn ago(time: std::time::Duration) -> i64 {
 
 /// Fetches pages until the limit is reached, the listing ends or [`MAX_SCANNED_ROWS`] rows were
 /// scanned. Each request scans a bounded number of rows, so a page may be empty.
-fn pages(
-    mut command: PinCommand,
-    send: &mut dyn FnMut(PinCommand) -> Result<Value, Failure>,
-) -> Result<Value, Failure> {
+fn fetch_pages(
+    target: &Target,
+    mut request: ListPins,
+    output: &Output,
+) -> Result<PinListing, Failure> {
     let (mut pins, mut examined) = (Vec::new(), 0);
     loop {
-        let value = send(command.clone())?;
-        examined += value["examined"].as_u64().unwrap_or(0);
-        let page = value["pins"].as_array().cloned().unwrap_or_default();
-        let count = u16::try_from(page.len()).unwrap_or(u16::MAX);
-        pins.extend(page);
-        let next = value["next"].as_str().map(str::to_owned);
-        let PinCommand::List { limit, after, .. } = &mut command else { return Ok(value) };
-        *limit = limit.saturating_sub(count);
-        if *limit == 0 || next.is_none() || examined >= MAX_SCANNED_ROWS {
-            return Ok(json!({ "pins": pins, "examined": examined, "next": next }));
+        let page = target.call(&request, output)?;
+        examined += page.examined;
+        let count = u16::try_from(page.pins.len()).unwrap_or(u16::MAX);
+        pins.extend(page.pins);
+        request.limit = request.limit.saturating_sub(count);
+        if request.limit == 0 || page.next.is_none() || examined >= MAX_SCANNED_ROWS {
+            return Ok(PinListing { pins, examined, next: page.next });
         }
-        *after = next;
+        request.after = page.next;
     }
 }
 
-fn of(value: &Value) -> String {
-    match value {
-        Value::Null => "-".into(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    }
-}
-
-fn size(value: &Value) -> String {
-    value.as_u64().map_or_else(|| "-".into(), |bytes| ByteSize(bytes).to_string())
-}
-
-pub(super) fn copies(pin: &Value) -> String {
-    let copies = pin["copies"].as_array().map_or(&[][..], Vec::as_slice);
-    let one = |copy: &Value| match copy["backend"].as_str() {
-        Some(id) => format!("{id}:{}", of(&copy["state"])),
-        None => of(&copy["state"]),
+/// Formats replicas as `BACKEND:STATE`, separated by spaces.
+pub(super) fn replica_states(copies: &[Copy]) -> String {
+    let state = |copy: &Copy| match &copy.backend {
+        Some(id) => format!("{id}:{}", copy.state),
+        None => copy.state.to_string(),
     };
-    copies.iter().map(one).collect::<Vec<_>>().join(" ")
+    copies.iter().map(state).collect::<Vec<_>>().join(" ")
 }
 
-fn listed(value: &Value) -> Vec<String> {
-    let pins = value["pins"].as_array().map_or(&[][..], Vec::as_slice);
-    let line = |pin: &Value| {
-        let path = pin["path"].as_str().map(|path| format!("  {path}")).unwrap_or_default();
-        format!(
-            "{:12} {:>10} {:>2}/{} {}  {}{path}",
-            of(&pin["pin"]),
-            size(&pin["size"]),
-            pin["have"],
-            pin["target"],
-            of(&pin["cid"]),
-            copies(pin),
-        )
+fn list_line(ListedPin { path, details: pin }: &ListedPin) -> String {
+    let path = path.as_ref().map(|path| format!("  {path}")).unwrap_or_default();
+    format!(
+        "{:12} {:>10} {}/{} {}  {}{path}",
+        pin.pin.as_str(),
+        ByteSize(pin.size).to_string(),
+        pin.have,
+        pin.target,
+        pin.cid,
+        replica_states(&pin.copies),
+    )
+}
+
+fn status_lines(selected: &SelectedPin) -> Vec<String> {
+    let (path, pin) = match selected {
+        SelectedPin::Stored(pin) => (&pin.path, Some(&pin.details)),
+        SelectedPin::Empty { path, .. } => (path, None),
     };
-    pins.iter().map(line).collect()
-}
-
-fn status(pin: &Value) -> Vec<String> {
-    let mut lines = Vec::new();
-    if pin["path"].is_string() {
-        lines.push(format!("path     {}", of(&pin["path"])));
-    }
-    if pin["cid"].is_null() {
+    let mut lines: Vec<String> = path.iter().map(|path| format!("path     {path}")).collect();
+    let Some(pin) = pin else {
         lines.push("content  none: there is nothing to copy".to_owned());
         return lines;
-    }
-    lines.push(format!(
-        "content  {} ({}, in {} files)",
-        of(&pin["cid"]),
-        size(&pin["size"]),
-        pin["files"]
-    ));
+    };
+    lines.push(format!("content  {} ({}, in {} files)", pin.cid, ByteSize(pin.size), pin.files));
     lines.push(format!(
         "pin      {}, {} of {} copies ({})",
-        of(&pin["pin"]),
-        pin["have"],
-        pin["target"],
-        of(&pin["status"])
+        pin.pin.as_str(),
+        pin.have,
+        pin.target,
+        pin.status.as_str()
     ));
-    for copy in pin["copies"].as_array().into_iter().flatten() {
-        let reason = copy["reason"].as_str().filter(|reason| !reason.is_empty());
+    for copy in &pin.copies {
+        let reason = Some(&copy.reason).filter(|reason| !reason.is_empty());
         lines.push(format!(
             "copy     {:16} {:9} {} {}{}",
-            of(&copy["backend"]),
-            of(&copy["state"]),
-            of(&copy["at"]),
-            of(&copy["method"]),
+            copy.backend.as_deref().unwrap_or("-"),
+            copy.state.to_string(),
+            copy.at.as_deref().unwrap_or("-"),
+            copy.method.map_or("-", VerifyMethod::as_str),
             reason.map(|reason| format!("  {}", printable(reason))).unwrap_or_default()
         ));
     }
-    if let Some(missing) = pin["missing"].as_str().filter(|missing| !missing.is_empty()) {
-        lines.push(format!("missing  {}", printable(missing)));
+    if !pin.missing.is_empty() {
+        lines.push(format!("missing  {}", printable(&pin.missing)));
     }
-    if pin["queue"].is_object() {
-        let row = &pin["queue"];
+    if let Some(row) = &pin.queue {
         lines.push(format!(
             "queue    since {}, {} attempts, next {}",
-            of(&row["since"]),
-            row["attempts"],
-            row["next_try"].as_str().unwrap_or("now")
+            row.since,
+            row.attempts,
+            row.next_try.as_deref().unwrap_or("now")
         ));
         lines.push(format!("eta      {}", super::queue::eta(row)));
     }
     lines
 }
 
-fn totals(value: &Value) -> Vec<String> {
-    let (pins, copies, queue) = (&value["pins"], &value["copies"], &value["queue"]);
+fn totals_lines(PinTotals { pins, copies, backends, queue }: &PinTotals) -> Vec<String> {
     let mut lines = vec![
         format!(
             "pins      {}: {} at target, {} below target, {} below min, {} over max",
-            pins["total"],
-            pins["at_target"],
-            pins["below_target"],
-            pins["below_min"],
-            pins["over_max"]
+            pins.total, pins.at_target, pins.below_target, pins.below_min, pins.over_max
         ),
         format!(
             "copies    {} verified, {} claimed, {} stale, {} draining; {} pins with a corrupt one, {} with a lost one",
-            copies["verified"],
-            copies["claimed"],
-            copies["stale"],
-            copies["draining"],
-            pins["corrupt"],
-            pins["lost"]
+            copies.verified, copies.claimed, copies.stale, copies.draining, pins.corrupt, pins.lost
         ),
     ];
-    for backend in value["backends"].as_array().into_iter().flatten() {
+    for backend in backends {
         lines.push(format!(
             "backend   {:16} {:>10} copies {:>11}",
-            of(&backend["id"]),
-            of(&backend["copies"]),
-            size(&backend["bytes"])
+            backend.id,
+            backend.copies,
+            ByteSize(backend.bytes).to_string()
         ));
     }
-    let paused = if queue["paused"] == true { ", PAUSED" } else { "" };
-    lines.push(format!(
-        "queue     {} pending, {} failed{paused}",
-        queue["pending"], queue["failed"]
-    ));
+    let paused = if queue.paused { ", PAUSED" } else { "" };
+    lines.push(format!("queue     {} pending, {} failed{paused}", queue.pending, queue.failed));
     lines
 }
 
-fn unpinned(row: &Value) -> String {
-    let shared = match row["shared"].as_u64() {
-        Some(0) | None => String::new(),
-        Some(shared) => format!(", {shared} of them in other files, too: what those ask for stays"),
+fn unpinned_line(row: &UnpinnedPath) -> String {
+    let shared = match row.shared {
+        0 => String::new(),
+        shared => format!(", {shared} of them in other files, too: what those ask for stays"),
     };
     format!(
         "{}: {} contents with {} copies elsewhere, which go when another is proven{shared} (undo: {})",
-        of(&row["path"]),
-        row["contents"],
-        row["copies_elsewhere"],
-        of(&row["undo"])
+        row.path, row.contents, row.copies_elsewhere, row.undo
     )
 }

@@ -1,15 +1,19 @@
 //! `cairn queue`: inspects and controls the replication queue.
 
 use clap::Subcommand;
-use serde_json::Value;
 
 use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
-use super::pins::{PinSelection, RequiredPinSelection, add, copies, requests, resolve_selectors};
+use super::pins::{
+    PinSelection, RequiredPinSelection, call_in_batches, replica_states, resolve_selectors,
+};
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pins::QueueCommand;
+use crate::protocol::operations::pins::{Paused, QueueRow};
+use crate::protocol::operations::queue::{
+    CancelQueued, ListQueue, PauseQueue, PinsCancelled, PinsRetried, QueueItem, QueueListing,
+    ResumeQueue, RetryQueued,
+};
 use crate::types::printable;
 
 const NOTHING_PAUSED: &str = "nothing is paused";
@@ -68,72 +72,71 @@ pub(super) enum QueueVerb {
 }
 
 pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
-    let send = |target: &Target, queue| target.send(&Command::Queue { queue }, output);
-    let of = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
+    let resolve =
+        |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         QueueVerb::Ls { target, limit, after } => {
-            let (target, mut after) = (of(target)?, after);
-            let (mut items, mut left) = (Vec::new(), limit);
-            let mut value = loop {
-                let command = QueueCommand::List { limit: left, after: after.clone() };
-                let mut value = send(&target, command)?;
-                let page = value["items"].as_array().cloned().unwrap_or_default();
-                left = left.saturating_sub(u16::try_from(page.len()).unwrap_or(u16::MAX));
-                items.extend(page);
-                after = value["next"].as_str().map(str::to_owned);
-                if left == 0 || after.is_none() {
-                    break value.take();
-                }
-            };
-            let mut lines: Vec<String> = items.iter().map(line).collect();
-            value["items"] = items.into();
-            let pauses = describe_pauses(&value);
+            let listing = fetch_pages(&resolve(target)?, ListQueue { limit, after }, output)?;
+            let mut lines: Vec<String> = listing.items.iter().map(item_line).collect();
+            let pauses = describe_pauses(&listing.paused);
             if pauses != NOTHING_PAUSED {
                 lines.insert(0, pauses);
             }
-            output.lines(&value, &lines);
-            if let Some(next) = value["next"].as_str() {
+            output.lines(&listing, &lines);
+            if let Some(next) = &listing.next {
                 output.note(&format!("there are more: --after {next}"));
             }
-            Ok(())
         }
         QueueVerb::Pause { target, backend } => {
-            let value = send(&of(target)?, QueueCommand::Pause { backend })?;
-            output.lines(&value, &[describe_pauses(&value)]);
-            Ok(())
+            let response = resolve(target)?.call(&PauseQueue { backend }, output)?;
+            output.lines(&response, &[describe_pauses(&response.paused)]);
         }
         QueueVerb::Resume { target, backend } => {
-            let value = send(&of(target)?, QueueCommand::Resume { backend })?;
-            output.lines(&value, &[describe_pauses(&value)]);
-            Ok(())
+            let response = resolve(target)?.call(&ResumeQueue { backend }, output)?;
+            output.lines(&response, &[describe_pauses(&response.paused)]);
         }
         QueueVerb::Retry { named } => {
             let (target, all) = resolve_selectors(&named.of, named.volume)?;
-            let mut sum = Value::Null;
-            for of in requests(all) {
-                add(&mut sum, send(&target, QueueCommand::Retry { of })?);
-            }
-            output.fields(&sum, &["contents"]);
-            Ok(())
+            let merge =
+                |total: &mut PinsRetried, batch: PinsRetried| total.contents += batch.contents;
+            let total = call_in_batches(&target, all, output, |of| RetryQueued { of }, merge)?;
+            output.fields(&total, &["contents"]);
         }
         QueueVerb::Cancel { named } => {
             let (target, all) = resolve_selectors(&named.of, named.volume)?;
-            let mut sum = Value::Null;
-            for of in requests(all) {
-                add(&mut sum, send(&target, QueueCommand::Cancel { of })?);
-            }
-            output.fields(&sum, &["contents", "cancelled"]);
-            Ok(())
+            let merge = |total: &mut PinsCancelled, batch: PinsCancelled| {
+                total.contents += batch.contents;
+                total.cancelled += batch.cancelled;
+            };
+            let total = call_in_batches(&target, all, output, |of| CancelQueued { of }, merge)?;
+            output.fields(&total, &["contents", "cancelled"]);
         }
+    }
+    Ok(())
+}
+
+/// Fetches pages until the limit is reached or the queue ends. The counters are the last page's.
+fn fetch_pages(
+    target: &Target,
+    mut request: ListQueue,
+    output: &Output,
+) -> Result<QueueListing, Failure> {
+    let mut items = Vec::new();
+    loop {
+        let mut page = target.call(&request, output)?;
+        let count = u16::try_from(page.items.len()).unwrap_or(u16::MAX);
+        items.append(&mut page.items);
+        request.limit = request.limit.saturating_sub(count);
+        if request.limit == 0 || page.next.is_none() {
+            return Ok(QueueListing { items, ..page });
+        }
+        request.after = page.next;
     }
 }
 
 /// Describes the paused backends in one line.
-fn describe_pauses(value: &Value) -> String {
-    let paused = &value["paused"];
-    let ids = paused["backends"].as_array().into_iter().flatten();
-    let ids: Vec<&str> = ids.filter_map(Value::as_str).collect();
-    match (paused["all"] == true, ids.as_slice()) {
+fn describe_pauses(paused: &Paused) -> String {
+    match (paused.all, paused.backends.as_slice()) {
         (true, _) => "the whole queue is paused".to_owned(),
         (false, []) => NOTHING_PAUSED.to_owned(),
         (false, ids) => format!("paused: {}", ids.join(", ")),
@@ -141,25 +144,26 @@ fn describe_pauses(value: &Value) -> String {
 }
 
 /// Formats an entry's ETA and the reason it is waiting.
-pub(super) fn eta(row: &Value) -> String {
-    let waits = printable(row["waits"].as_str().unwrap_or("-"));
-    row["eta_s"].as_u64().map_or_else(|| format!("unknown: {waits}"), |s| format!("{s} s: {waits}"))
+pub(super) fn eta(row: &QueueRow) -> String {
+    let waits = printable(&row.waits);
+    row.eta_s.map_or_else(|| format!("unknown: {waits}"), |s| format!("{s} s: {waits}"))
 }
 
-fn line(item: &Value) -> String {
-    let row = &item["queue"];
-    let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
-    let reason = text(&row["reason"]);
+fn item_line(item: &QueueItem) -> String {
+    let pin = &item.details;
+    // The row is absent if the pin left the queue while the page was read.
+    let row = pin.queue.as_ref();
+    let reason = row.map_or("-", |row| &row.reason);
     format!(
-        "{:12} {:>2}/{} {}  {} attempts, next {}, eta {}  {}{}",
-        text(&item["pin"]),
-        item["have"],
-        item["target"],
-        text(&item["cid"]),
-        row["attempts"],
-        row["next_try"].as_str().unwrap_or("now"),
-        eta(row),
-        copies(item),
-        if reason.is_empty() { String::new() } else { format!("  {}", printable(&reason)) },
+        "{:12} {}/{} {}  {} attempts, next {}, eta {}  {}{}",
+        pin.pin.as_str(),
+        pin.have,
+        pin.target,
+        pin.cid,
+        row.map_or_else(|| "null".to_owned(), |row| row.attempts.to_string()),
+        row.and_then(|row| row.next_try.as_deref()).unwrap_or("now"),
+        row.map_or_else(|| "unknown: -".to_owned(), eta),
+        replica_states(&pin.copies),
+        if reason.is_empty() { String::new() } else { format!("  {}", printable(reason)) },
     )
 }

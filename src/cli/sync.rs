@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::files::SyncPath;
 
 pub(crate) fn sync(
     path: Option<PathBuf>,
@@ -16,9 +16,9 @@ pub(crate) fn sync(
         (Some(path), _) => Target::of_path(&path)?,
         (None, volume) => (Target::of_volume(volume)?, Vec::new()),
     };
-    let value = target.send(&Command::Sync { path }, output)?;
-    output.fields(&value, &["path", "result"]);
-    match value["waits"].as_str() {
+    let synced = target.call(&SyncPath { path }, output)?;
+    output.fields(&synced, &["path", "result"]);
+    match synced.waits {
         Some(text) => Err(Failure::new(ErrorCode::Degraded, text)),
         None => Ok(()),
     }

@@ -1,61 +1,105 @@
 //! `cairn info`, `cid` and `sync`.
 
-use serde_json::{Value, json};
-
-use crate::protocol::failure::{Failure, failed};
+use crate::admin::error::{Error, failed};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::admin::pin::format::rfc3339;
+use crate::protocol::failure::Failure;
 use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::operations::files::{GetCid, PathCid, SyncPath, SyncedPath};
+use crate::protocol::operations::info::{GetInfo, Info, InfoCopy};
+use crate::protocol::request::encode;
 use crate::replication::WriteResult;
 use crate::types::FileKind;
 use crate::volume::Volume;
 use crate::volume::lookup::{resolve, vfs_failure};
 
-pub(crate) fn info(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
-    let (ino, what) = resolve(volume, path)?;
-    let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &what))?;
+pub(crate) const OPERATIONS: &[Registered] =
+    &[register::<GetInfo>(), register::<GetCid>(), register::<SyncPath>()];
+
+impl Operation for GetInfo {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Info, Error> {
+        describe(volume, &self.path)
+    }
+}
+
+impl Operation for GetCid {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PathCid, Error> {
+        let (ino, label) = resolve(volume, &self.path)?;
+        let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &label))?;
+        Ok(PathCid { cid: link.cid.to_string() })
+    }
+}
+
+impl Operation for SyncPath {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<SyncedPath, Error> {
+        sync(volume, &self.path, progress)
+    }
+}
+
+/// Returns the JSON form of [`describe`].
+pub(crate) fn info(volume: &Volume, path: &[u8]) -> Result<serde_json::Value, Failure> {
+    encode(&describe(volume, path)?)
+}
+
+/// Returns the details and replicas of a file or directory.
+pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info, Error> {
+    let (ino, label) = resolve(volume, path)?;
+    let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &label))?;
     let directory = info.inode.kind == FileKind::Directory;
-    let copies: Vec<Value> = info
+    let copies = info
         .content
         .iter()
         .flat_map(|content| &content.copies)
-        .map(|copy| {
-            let at = humantime::format_rfc3339_seconds(copy.at.to_system()).to_string();
-            json!({ "backend": copy.backend, "state": copy.state, "time": at, "method": copy.method })
+        .map(|copy| InfoCopy {
+            backend: copy.backend.to_string(),
+            state: copy.state,
+            time: rfc3339(copy.at),
+            method: copy.method,
         })
         .collect();
     let pin: Vec<_> = info.content.iter().map(|content| (info.link.cid, content.clone())).collect();
     let shown = volume.replicator.show_pins(&pin).map_err(failed)?;
-    Ok(json!({
-        "status": shown.first().map(|shown| shown.status),
-        "path": what, "inode": ino, "kind": info.inode.kind, "cid": info.link.cid.to_string(),
-        "size": info.inode.size,
-        "blocks": info.content.as_ref().map_or(u64::from(!directory), |content| content.blocks),
-        "dag_bytes": info.link.tsize,
-        "pin": info.content.as_ref().map(|content| content.pin),
-        "policy": info.policy.to_string(),
-        "copies": copies,
-    }))
+    Ok(Info {
+        path: label,
+        inode: ino.0,
+        kind: info.inode.kind.as_str().to_owned(),
+        cid: info.link.cid.to_string(),
+        size: info.inode.size,
+        blocks: info.content.as_ref().map_or(u64::from(!directory), |content| content.blocks),
+        dag_bytes: info.link.tsize,
+        pin: info.content.as_ref().map(|content| content.pin),
+        status: shown.first().map(|shown| shown.status),
+        policy: info.policy.to_string(),
+        copies,
+        result: None,
+    })
 }
 
-pub(crate) fn sync(volume: &Volume, path: &[u8], progress: Progress<'_>) -> Result<Value, Failure> {
-    let (ino, what) = resolve(volume, path)?;
+/// Waits until a path reaches its policy's durability level, or cannot make progress.
+pub(crate) fn sync(
+    volume: &Volume,
+    path: &[u8],
+    progress: Progress<'_>,
+) -> Result<SyncedPath, Error> {
+    let (ino, label) = resolve(volume, path)?;
     let reached = volume
         .vfs
         .sync(ino, &mut |done, total| {
             progress(ProgressReport { what: "files".into(), done, total: Some(total) });
         })
-        .map_err(|e| vfs_failure(e, &what))?;
+        .map_err(|e| vfs_failure(e, &label))?;
     if matches!(reached, WriteResult::BelowQuorum | WriteResult::NoReplication) {
-        let policy = volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &what))?;
+        let policy = volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &label))?;
         let local_counts = !volume.registry.is_local_cache();
         let wanted = policy.copies_to_wait_for(usize::from(policy.target), local_counts);
         if wanted > usize::from(local_counts) {
             // The client turns this message into an error.
             let text = format!(
-                "{what}: the level {} is not reached yet; everything is durable locally and queued (`cairn status` shows which backend is missing)",
+                "{label}: the level {} is not reached yet; everything is durable locally and queued (`cairn status` shows which backend is missing)",
                 policy.level.as_str()
             );
-            return Ok(json!({ "path": what, "result": reached, "waits": text }));
+            return Ok(SyncedPath { path: label, result: reached, waits: Some(text) });
         }
     }
-    Ok(json!({ "path": what, "result": reached, "waits": null }))
+    Ok(SyncedPath { path: label, result: reached, waits: None })
 }

@@ -1,46 +1,46 @@
 //! Lists directories and searches by name, with the attributes and replication state of each entry.
 
-use serde_json::{Value, json};
-
 use super::tree_walk::TreeWalk;
+use crate::admin::error::{Error, failed, usage};
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::cursor::cursor_error;
-use crate::admin::pin::format::{display_path, pin_json};
+use crate::admin::pin::format::{display_path, listed_pin, rfc3339};
 use crate::admin::pin::list::MAX_EXAMINED;
 use crate::admin::pin::select::content_of;
-use crate::protocol::failure::usage;
-use crate::protocol::failure::{Failure, failed};
+use crate::protocol::operations::files::{FileListing, ListFiles, ListedEntry};
 use crate::types::{FileKind, Ino, path_in_url, printable_path};
 use crate::vfs::HIDDEN;
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
 
+pub(crate) const OPERATIONS: &[Registered] = &[register::<ListFiles>()];
+
 /// An entry's path and inode.
 type Row = (Vec<u8>, Ino);
 
+impl Operation for ListFiles {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<FileListing, Error> {
+        list(volume, &self)
+    }
+}
+
 /// Returns a page of a directory or, if `name` is given, of the entries below it whose names
 /// contain `name`.
-pub(crate) fn list(
-    volume: &Volume,
-    path: &[u8],
-    name: Option<&str>,
-    limit: u16,
-    after: Option<&str>,
-) -> Result<Value, Failure> {
-    let (ino, what) = resolve(volume, path)?;
+fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing, Error> {
+    let (path, after) = (request.path.as_slice(), request.after.as_deref());
+    let (ino, label) = resolve(volume, path)?;
     let kind = volume.namespace.inode(ino).map_err(failed)?.kind;
     if kind != FileKind::Directory {
-        return Err(usage(format!("{what} is no directory: `info` tells of a file")));
+        return Err(usage(format!("{label} is no directory: `info` tells of a file")));
     }
-    let limit = usize::from(limit.max(1));
+    let limit = usize::from(request.limit.max(1));
     let path = path.strip_prefix(b"/").unwrap_or(path);
     let path = path.strip_suffix(b"/").unwrap_or(path);
-    let (rows, next) = match name.filter(|name| !name.is_empty()) {
+    let (rows, next) = match request.name.as_deref().filter(|name| !name.is_empty()) {
         None => entries(volume, (ino, path), limit, after)?,
         Some(name) => search(volume, (ino, path), name, limit, after)?,
     };
-    Ok(
-        json!({ "path": display_path(path), "entries": describe_entries(volume, rows)?, "next": next }),
-    )
+    Ok(FileListing { path: display_path(path), entries: describe_entries(volume, rows)?, next })
 }
 
 fn entries(
@@ -48,7 +48,7 @@ fn entries(
     (ino, path): (Ino, &[u8]),
     limit: usize,
     after: Option<&str>,
-) -> Result<(Vec<Row>, Option<String>), Failure> {
+) -> Result<(Vec<Row>, Option<String>), Error> {
     let cookie = match after {
         None => 0,
         Some(text) => {
@@ -73,7 +73,7 @@ fn search(
     name: &str,
     limit: usize,
     after: Option<&str>,
-) -> Result<(Vec<Row>, Option<String>), Failure> {
+) -> Result<(Vec<Row>, Option<String>), Error> {
     let wanted = name.to_lowercase();
     let mut walk = match after {
         None => TreeWalk::below(ino, path.to_vec()),
@@ -101,7 +101,7 @@ fn search(
     Ok((rows, Some(format!("t{}", position.join(".")))))
 }
 
-fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<Value>, Failure> {
+fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>, Error> {
     let (mut entries, mut contents) = (Vec::new(), Vec::new());
     for (path, ino) in rows {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
@@ -113,11 +113,15 @@ fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<Value>, Failu
         let content = content_of(volume, ino)?;
         let has_pin = content.is_some();
         contents.extend(content);
-        let modified = humantime::format_rfc3339_seconds(inode.mtime.to_system()).to_string();
-        let entry = json!({
-            "name": printable_path(name), "path": display_path(&path), "href": path_in_url(&path),
-            "kind": inode.kind, "size": inode.size, "modified": modified, "pin": null,
-        });
+        let entry = ListedEntry {
+            name: printable_path(name),
+            path: display_path(&path),
+            href: path_in_url(&path),
+            kind: inode.kind.as_str().to_owned(),
+            size: inode.size,
+            modified: rfc3339(inode.mtime),
+            pin: None,
+        };
         entries.push((entry, has_pin));
     }
     // Plan all pins of the page in one batch.
@@ -125,7 +129,7 @@ fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<Value>, Failu
     let mut all = Vec::with_capacity(entries.len());
     for (mut entry, has_pin) in entries {
         if has_pin && let Some(pin) = pins.next() {
-            entry["pin"] = pin_json(None, &pin)?;
+            entry.pin = Some(listed_pin(None, &pin));
         }
         all.push(entry);
     }

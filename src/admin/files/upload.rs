@@ -7,16 +7,15 @@ use std::fs::File;
 use std::io::{Seek, Write};
 use std::sync::Arc;
 
-use serde_json::json;
-
 use super::access::{may_change, may_replace};
-use super::info::{info, sync};
+use super::info::{describe, sync};
 use super::names::{EntryPath, NameEditor, found};
 use crate::admin::backup::transfer::{import, resolve_new_entry};
 use crate::metadata::RenameMode;
 use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Expected, Upload, Written};
+use crate::protocol::request::{decode, encode};
 use crate::types::{FileKind, Name};
 use crate::vfs::{HIDDEN, HandleId, Making, OpenOptions};
 use crate::volume::Volume;
@@ -160,13 +159,14 @@ pub(crate) fn remove(
 
 /// Waits for the replicas that the policy requires, then describes the uploaded path.
 fn written_response(volume: &Volume, path: &[u8], is_new: bool) -> Result<Written, Failure> {
-    let reached = sync(volume, path, &mut |_| {})?;
-    let mut info = info(volume, path)?;
-    info["result"] = json!(reached["result"]);
+    let synced = sync(volume, path, &mut |_| {})?;
+    let mut info = describe(volume, path)?;
+    // `Info` holds the result as its serialized name.
+    info.result = Some(decode(encode(&synced.result)?)?);
     let (ino, what) = resolve(volume, path)?;
     let row = volume.vfs.attributes(ino).map_err(|e| vfs_failure(e, &what))?;
     let tag = found(ino, &row).filter(|found| !found.is_directory).map(|found| found.tag());
-    Ok(Written { info, tag, is_new })
+    Ok(Written { info: encode(&info)?, tag, is_new })
 }
 
 /// A CAR archive upload in progress. The whole archive is spooled to disk before it is imported.

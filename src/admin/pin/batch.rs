@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::protocol::failure::{ErrorCode, Failure};
+use crate::admin::error::Error;
+use crate::protocol::failure::ErrorCode;
 use crate::volume::Volume;
 
 /// Maximum number of pins processed concurrently.
@@ -22,10 +23,14 @@ pub(crate) struct Failures {
 }
 
 impl Failures {
-    pub fn add(&mut self, what: &str, why: &str) {
+    pub fn add(&mut self, subject: &str, cause: &str) {
         self.count += 1;
         if self.named.len() < MAX_LISTED_FAILURES {
-            self.named.push(if why.is_empty() { what.into() } else { format!("{what} ({why})") });
+            self.named.push(if cause.is_empty() {
+                subject.into()
+            } else {
+                format!("{subject} ({cause})")
+            });
         }
     }
 
@@ -36,9 +41,15 @@ impl Failures {
     }
 }
 
-pub(crate) fn sleep_unless_closing(volume: &Volume) -> Result<(), Failure> {
+/// Returns whether an operation waits for its work. Without a daemon it always does, because nothing
+/// would continue the work.
+pub(super) fn must_wait(volume: &Volume, requested: bool) -> bool {
+    requested || !volume.is_served()
+}
+
+pub(crate) fn sleep_unless_closing(volume: &Volume) -> Result<(), Error> {
     if volume.shutdown.wait(POLL_INTERVAL) {
-        return Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
+        return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
     }
     Ok(())
 }

@@ -1,22 +1,23 @@
-//! Formats pins, paths and timestamps for responses.
+//! Converts pins, paths and timestamps to their form in responses.
 
-use serde_json::{Value, json};
-
-use crate::protocol::failure::{Failure, failed};
-use crate::replication::ShownPin;
-use crate::types::{Cid, printable_path};
+use crate::admin::error::{Error, failed};
+use crate::protocol::operations::pins::{Copy, ListedPin, PinDetails, QueueRow};
+use crate::replication::{ShownCopy, ShownPin, ShownRow};
+use crate::types::{Cid, Timestamp, printable_path};
 use crate::volume::Volume;
 
 /// Fills in the path of one file for each pin that was not requested by path.
-pub(super) fn with_paths(volume: &Volume, mut answer: Value) -> Result<Value, Failure> {
-    let pins = answer["pins"].as_array_mut().into_iter().flatten();
-    let root = |pin: &Value| pin["cid"].as_str()?.parse::<Cid>().ok();
-    let unnamed: Vec<&mut Value> = pins.filter(|pin| pin["path"].is_null()).collect();
+pub(super) fn fill_paths<'p>(
+    volume: &Volume,
+    pins: impl Iterator<Item = &'p mut ListedPin>,
+) -> Result<(), Error> {
+    let root = |pin: &ListedPin| pin.details.cid.parse::<Cid>().ok();
+    let unnamed: Vec<&mut ListedPin> = pins.filter(|pin| pin.path.is_none()).collect();
     let paths = volume.paths.paths(unnamed.iter().filter_map(|pin| root(pin))).map_err(failed)?;
     for pin in unnamed {
-        pin["path"] = json!(root(pin).and_then(|root| paths.get(&root)));
+        pin.path = root(pin).and_then(|root| paths.get(&root)).cloned();
     }
-    Ok(answer)
+    Ok(())
 }
 
 pub(crate) fn display_path(path: &[u8]) -> String {
@@ -24,22 +25,50 @@ pub(crate) fn display_path(path: &[u8]) -> String {
     if text.starts_with('/') { text } else { format!("/{text}") }
 }
 
-pub(crate) fn pin_json(path: Option<&[u8]>, pin: &ShownPin) -> Result<Value, Failure> {
-    let mut value = serde_json::to_value(pin).map_err(failed)?;
-    format_timestamps(&mut value, &["created"]);
-    value["path"] = path.map_or(Value::Null, |path| display_path(path).into());
-    for copy in value["copies"].as_array_mut().into_iter().flatten() {
-        format_timestamps(copy, &["at"]);
-    }
-    format_timestamps(&mut value["queue"], &["since", "next_try"]);
-    Ok(value)
+pub(crate) fn listed_pin(path: Option<&[u8]>, pin: &ShownPin) -> ListedPin {
+    ListedPin { path: path.map(display_path), details: pin_details(pin) }
 }
 
-/// Rewrites the timestamps in `fields` as RFC 3339 strings.
-pub(crate) fn format_timestamps(value: &mut Value, fields: &[&str]) {
-    for field in fields {
-        let Some(seconds) = value[*field]["seconds"].as_i64() else { continue };
-        let at = crate::types::Timestamp { seconds, nanoseconds: 0 };
-        value[*field] = humantime::format_rfc3339_seconds(at.to_system()).to_string().into();
+pub(super) fn pin_details(pin: &ShownPin) -> PinDetails {
+    PinDetails {
+        cid: pin.cid.to_string(),
+        size: pin.size,
+        files: pin.files,
+        created: rfc3339(pin.created),
+        pin: pin.pin,
+        status: pin.status,
+        have: pin.have as u64,
+        target: pin.target as u64,
+        copies: pin.copies.iter().map(replica).collect(),
+        missing: pin.missing.clone(),
+        queue: pin.queue.as_ref().map(queue_row),
     }
+}
+
+fn replica(copy: &ShownCopy) -> Copy {
+    Copy {
+        backend: copy.backend.as_ref().map(ToString::to_string),
+        state: copy.state,
+        at: copy.at.map(rfc3339),
+        method: copy.method,
+        reason: copy.reason.clone(),
+    }
+}
+
+fn queue_row(row: &ShownRow) -> QueueRow {
+    QueueRow {
+        since: rfc3339(row.since),
+        attempts: row.attempts,
+        next_try: row.next_try.map(rfc3339),
+        cancelled: row.cancelled,
+        reason: row.reason.clone(),
+        eta_s: row.eta_s,
+        waits_for: row.waits_for.iter().map(ToString::to_string).collect(),
+        waits: row.waits.clone(),
+    }
+}
+
+/// Formats a timestamp in RFC 3339, in whole seconds.
+pub(crate) fn rfc3339(time: Timestamp) -> String {
+    humantime::format_rfc3339_seconds(time.to_system()).to_string()
 }

@@ -1,19 +1,19 @@
 //! `cairn pin ls`: one page of pins, in index order or in tree order below a path.
 
-use serde_json::{Value, json};
-
+use crate::admin::error::{Error, failed, usage};
 use crate::admin::files::tree_walk::TreeWalk;
-use crate::protocol::failure::{Failure, failed, usage};
-use crate::protocol::operations::pins::What;
-use crate::protocol::released::pins::PinCommand;
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::protocol::operations::pins::{ListPins, PinListing, What};
 use crate::replication::{PinFilter, PinQuery};
 use crate::types::{BackendId, Cid, FileKind, printable};
 use crate::volume::Volume;
 use crate::volume::lookup::{known_backend, resolve};
 
 use super::cursor::{cursor_error, cursor_of_key, key_of_cursor};
-use super::format::pin_json;
+use super::format::{fill_paths, listed_pin};
 use super::select::{content_of, stored_cid_version};
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<ListPins>()];
 
 /// Maximum number of directory entries examined for one page.
 pub(crate) const MAX_EXAMINED: usize = 4096;
@@ -23,7 +23,7 @@ const PLAN_BATCH: usize = 64;
 const BASE_32: &[u8] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 /// Returns the start and end of the range of binary CIDs whose text form begins with `text`.
-fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>), Failure> {
+fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>), Error> {
     if let Ok(cid) = Cid::try_from(text) {
         let bytes = stored_cid_version(volume, cid)?.to_bytes();
         let end = [bytes.as_slice(), &[0]].concat();
@@ -50,13 +50,27 @@ fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>), Failure> 
     Ok((bytes(0), end))
 }
 
-pub(super) fn list(volume: &Volume, command: &PinCommand) -> Result<Value, Failure> {
-    let PinCommand::List { state, backend, prefix, sort, limit, after, .. } = command else {
-        return Err(usage("this is no list"));
-    };
-    let PinCommand::List { min_size, max_size, since_s, until_s, .. } = command else {
-        return Err(usage("this is no list"));
-    };
+impl Operation for ListPins {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PinListing, Error> {
+        let mut page = list(volume, &self)?;
+        fill_paths(volume, page.pins.iter_mut())?;
+        Ok(page)
+    }
+}
+
+fn list(volume: &Volume, request: &ListPins) -> Result<PinListing, Error> {
+    let ListPins {
+        state,
+        backend,
+        prefix,
+        min_size,
+        max_size,
+        since_s,
+        until_s,
+        sort,
+        limit,
+        after,
+    } = request;
     let state: Option<PinFilter> =
         state.as_ref().map(|text| text.parse()).transpose().map_err(usage)?;
     let backend = match backend.as_deref() {
@@ -90,12 +104,11 @@ pub(super) fn list(volume: &Volume, command: &PinCommand) -> Result<Value, Failu
         return Err(cursor_error());
     }
     let found = volume.replicator.list_pins(&query).map_err(failed)?;
-    let pins: Result<Vec<Value>, Failure> =
-        found.pins.iter().map(|pin| pin_json(None, pin)).collect();
-    Ok(json!({
-        "pins": pins?, "examined": found.examined,
-        "next": found.next.map(|key| cursor_of_key(&key)),
-    }))
+    Ok(PinListing {
+        pins: found.pins.iter().map(|pin| listed_pin(None, pin)).collect(),
+        examined: found.examined as u64,
+        next: found.next.map(|key| cursor_of_key(&key)),
+    })
 }
 
 /// Lists the pins of the files below `path`, in tree order.
@@ -104,22 +117,22 @@ fn list_below(
     path: &[u8],
     query: &PinQuery,
     after: Option<&str>,
-) -> Result<Value, Failure> {
+) -> Result<PinListing, Error> {
     let (ino, _) = resolve(volume, path)?;
     let (namespace, replicator) = (&volume.namespace, &volume.replicator);
     let mut pins = Vec::new();
     let is_directory = namespace.inode(ino).map_err(failed)?.kind == FileKind::Directory;
     if !is_directory {
-        let (places, content) = (replicator.machine().places(), content_of(volume, ino)?);
-        let moment = replicator.machine().moment(&places);
+        let (locations, content) = (replicator.machine().places(), content_of(volume, ino)?);
+        let moment = replicator.machine().moment(&locations);
         if let Some((root, record)) = content.filter(|(_, record)| query.may_match(record, &moment))
         {
             let found = replicator.show_pins(&[(root, record)]).map_err(failed)?;
             for pin in found.iter().filter(|pin| query.matches(pin)) {
-                pins.push(pin_json(Some(path), pin)?);
+                pins.push(listed_pin(Some(path), pin));
             }
         }
-        return Ok(json!({ "pins": pins, "examined": 1, "next": null }));
+        return Ok(PinListing { pins, examined: 1, next: None });
     }
     let mut walk = match after {
         None => TreeWalk::below(ino, path.to_vec()),
@@ -130,8 +143,8 @@ fn list_below(
             TreeWalk::resume(namespace, ino, path.to_vec(), &position).map_err(failed)?
         }
     };
-    let places = volume.registry.fleet().read().places();
-    let moment = replicator.machine().moment(&places);
+    let locations = volume.registry.fleet().read().places();
+    let moment = replicator.machine().moment(&locations);
     let (mut examined, limit) = (0, query.limit.max(1));
     let next = loop {
         // Collect the candidates and plan them in one batch.
@@ -153,7 +166,7 @@ fn list_below(
         }
         for (pin, path) in replicator.show_pins(&found).map_err(failed)?.iter().zip(&paths) {
             if query.matches(pin) {
-                pins.push(pin_json(Some(path), pin)?);
+                pins.push(listed_pin(Some(path), pin));
             }
         }
         if ended {
@@ -164,5 +177,5 @@ fn list_below(
             break Some(format!("t{}", position.join(".")));
         }
     };
-    Ok(json!({ "pins": pins, "examined": examined, "next": next }))
+    Ok(PinListing { pins, examined: examined as u64, next })
 }

@@ -1,17 +1,19 @@
 //! `cairn pin map`: counts files by directory, replication state and age of verification.
 
-use serde_json::{Value, json};
-
-use super::format::display_path;
+use super::format::{display_path, rfc3339};
 use super::select::content_of;
+use crate::admin::error::{Error, failed};
 use crate::admin::files::tree_walk::TreeWalk;
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{ContentRecord, PinState};
-use crate::protocol::failure::{Failure, failed};
 use crate::protocol::handler::ProgressReport;
+use crate::protocol::operations::pins::{MapPins, PinMap, PinMapRow};
 use crate::replication::machine::since;
 use crate::types::{FileKind, Timestamp, printable};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<MapPins>()];
 
 /// The categories of files. The age is that of the oldest verification needed to meet the policy's
 /// minimum replica count.
@@ -23,11 +25,10 @@ const MAX_ROWS: usize = 200;
 /// Number of entries between progress reports.
 const PROGRESS_EVERY: u64 = 4096;
 
-struct Row {
-    name: String,
-    is_directory: bool,
-    files: u64,
-    counts: [u64; COLUMNS.len()],
+impl Operation for MapPins {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinMap, Error> {
+        map(volume, &self.path, progress)
+    }
 }
 
 fn column(volume: &Volume, record: &ContentRecord, now: Timestamp) -> usize {
@@ -37,23 +38,23 @@ fn column(volume: &Volume, record: &ContentRecord, now: Timestamp) -> usize {
         PinState::AtTarget | PinState::OverMax => {}
     }
     let min = usize::from(volume.replicator.machine().policy_of(record).min.max(1));
-    let mut proofs: Vec<Timestamp> = record.good_copies().map(|copy| copy.at).collect();
-    proofs.sort_unstable_by(|a, b| b.cmp(a));
-    let oldest = proofs.get(min - 1).or(proofs.last()).copied().unwrap_or_default();
+    let mut verified_at: Vec<Timestamp> = record.good_copies().map(|copy| copy.at).collect();
+    verified_at.sort_unstable_by(|a, b| b.cmp(a));
+    let oldest = verified_at.get(min - 1).or(verified_at.last()).copied().unwrap_or_default();
     let age = since(oldest, now).as_secs();
     2 + AGES.iter().position(|most| age <= *most).unwrap_or(AGES.len())
 }
 
 /// Counts the files below a directory, with one row per direct child.
-pub(crate) fn map(
+fn map(
     volume: &Volume,
     path: &[u8],
     progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
+) -> Result<PinMap, Error> {
     let (ino, _) = resolve(volume, path)?;
     let now = volume.clock.now();
     let mut walk = TreeWalk::below(ino, Vec::new());
-    let (mut rows, mut last, mut seen) = (Vec::<Row>::new(), None, 0u64);
+    let (mut rows, mut last, mut seen) = (Vec::<PinMapRow>::new(), None, 0u64);
     while let Some((at, dentry)) = walk.next(&volume.namespace).map_err(failed)? {
         seen += 1;
         if seen.is_multiple_of(PROGRESS_EVERY) {
@@ -67,8 +68,8 @@ pub(crate) fn map(
                 let is_named = rows.len() < MAX_ROWS;
                 let name = printable(&String::from_utf8_lossy(first));
                 let name = if is_named { name } else { "all others".to_owned() };
-                let is_directory = is_named && dentry.kind == FileKind::Directory;
-                rows.push(Row { name, is_directory, files: 0, counts: Default::default() });
+                let directory = is_named && dentry.kind == FileKind::Directory;
+                rows.push(PinMapRow { name, directory, files: 0, counts: vec![0; COLUMNS.len()] });
             }
         }
         let Some(row) = rows.last_mut() else { continue };
@@ -82,11 +83,6 @@ pub(crate) fn map(
         }
     }
     let files: u64 = rows.iter().map(|row| row.files).sum();
-    let rows = rows.iter().map(|row| {
-        json!({ "name": row.name, "directory": row.is_directory, "files": row.files, "counts": row.counts })
-    });
-    Ok(json!({
-        "path": display_path(path), "time": humantime::format_rfc3339_seconds(now.to_system()).to_string(),
-        "files": files, "columns": COLUMNS, "rows": rows.collect::<Vec<_>>(),
-    }))
+    let columns = COLUMNS.map(str::to_owned).into();
+    Ok(PinMap { path: display_path(path), time: rfc3339(now), files, columns, rows })
 }

@@ -2,16 +2,13 @@
 
 mod batch;
 pub(super) mod cursor;
-mod dispatch;
 pub(super) mod format;
 pub(super) mod list;
-mod map;
+pub(super) mod map;
 pub(crate) mod queue;
-mod replicate;
+pub(super) mod replicate;
 mod replicate_to;
 pub(super) mod select;
-mod status;
-mod unpin;
-mod verify;
-
-pub(crate) use self::dispatch::execute;
+pub(super) mod status;
+pub(super) mod unpin;
+pub(super) mod verify;

@@ -1,71 +1,101 @@
 //! `cairn queue`: lists, pauses, resumes, retries and cancels replication work.
 
-use serde_json::{Value, json};
-
 use super::cursor::{cursor_of_key, key_of_cursor};
-use super::format::format_timestamps;
+use super::format::pin_details;
 use super::select::each_content;
+use crate::admin::error::{Error, failed};
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{EventKind, PinOrder};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::pins::What;
-use crate::protocol::released::pins::QueueCommand;
+use crate::protocol::operations::pins::{Paused, What, Work};
+use crate::protocol::operations::queue::{
+    CancelQueued, ListQueue, PauseQueue, PinsCancelled, PinsRetried, QueueItem, QueueListing,
+    QueuePauses, ResumeQueue, RetryQueued,
+};
+use crate::replication::ShownItem;
 use crate::types::Cid;
 use crate::volume::lookup::known_backend;
 use crate::volume::{Volume, record_event};
 
+pub(crate) const OPERATIONS: &[Registered] = &[
+    register::<ListQueue>(),
+    register::<PauseQueue>(),
+    register::<ResumeQueue>(),
+    register::<RetryQueued>(),
+    register::<CancelQueued>(),
+];
+
 /// Number of rows processed per batch.
 const PAGE: usize = 512;
 
-/// Executes a `cairn queue` command.
-pub(crate) fn execute(
-    volume: &Volume,
-    command: &QueueCommand,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
-    match command {
-        QueueCommand::List { limit, after } => list(volume, *limit, after.as_deref()),
-        QueueCommand::Pause { backend } => pause(volume, backend.as_deref(), true),
-        QueueCommand::Resume { backend } => pause(volume, backend.as_deref(), false),
-        QueueCommand::Retry { of } => retry(volume, of, progress),
-        QueueCommand::Cancel { of } => cancel(volume, of, progress),
+impl Operation for ListQueue {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<QueueListing, Error> {
+        list(volume, self.limit, self.after.as_deref())
+    }
+}
+
+impl Operation for PauseQueue {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<QueuePauses, Error> {
+        pause(volume, self.backend.as_deref(), true)
+    }
+}
+
+impl Operation for ResumeQueue {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<QueuePauses, Error> {
+        pause(volume, self.backend.as_deref(), false)
+    }
+}
+
+impl Operation for RetryQueued {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsRetried, Error> {
+        retry(volume, &self.of, progress)
+    }
+}
+
+impl Operation for CancelQueued {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsCancelled, Error> {
+        cancel(volume, &self.of, progress)
     }
 }
 
 /// Returns the pause state of the queue and of each backend.
-fn paused(volume: &Volume) -> Value {
+fn paused(volume: &Volume) -> Paused {
     let ids: Vec<String> = {
         let fleet = volume.registry.fleet().read();
         let held = fleet.members().filter(|(_, member)| member.record.paused);
         held.map(|(id, _)| id.to_string()).collect()
     };
-    json!({ "all": volume.registry.fleet().read().is_paused(), "backends": ids })
+    Paused { all: volume.registry.fleet().read().is_paused(), backends: ids }
 }
 
-fn list(volume: &Volume, limit: u16, after: Option<&str>) -> Result<Value, Failure> {
+fn list(volume: &Volume, limit: u16, after: Option<&str>) -> Result<QueueListing, Error> {
     let after = after.map(key_of_cursor).transpose()?;
     if after.as_ref().is_some_and(|key| !PinOrder::Waiting.has(key)) {
         let text = "--after is no cursor of the queue: leave it out to begin anew";
-        return Err(Failure::new(ErrorCode::Usage, text));
+        return Err(Error::new(ErrorCode::Usage, text));
     }
     let found = volume.replicator.list_queue(limit.into(), after.as_deref()).map_err(failed)?;
-    let mut items = Vec::with_capacity(found.items.len());
-    for item in &found.items {
-        let mut value = serde_json::to_value(item).map_err(failed)?;
-        for copy in value["copies"].as_array_mut().into_iter().flatten() {
-            format_timestamps(copy, &["at"]);
-        }
-        format_timestamps(&mut value["queue"], &["since", "next_try"]);
-        format_timestamps(&mut value, &["created"]);
-        items.push(value);
-    }
-    Ok(json!({
-        "pending": volume.namespace.stats().queued, "paused": paused(volume), "items": items,
-        "next": found.next.map(|key| cursor_of_key(&key)),
-    }))
+    let pending = volume.namespace.stats().queued;
+    Ok(QueueListing {
+        pending,
+        paused: paused(volume),
+        items: found.items.iter().map(queue_item).collect(),
+        next: found.next.map(|key| cursor_of_key(&key)),
+    })
 }
 
-fn pause(volume: &Volume, backend: Option<&str>, pause: bool) -> Result<Value, Failure> {
+fn queue_item(item: &ShownItem) -> QueueItem {
+    let work = item.work.iter().map(|work| Work {
+        backend: work.backend.to_string(),
+        job: work.job.to_owned(),
+        in_hand: work.in_hand,
+        eta_s: work.eta_s,
+    });
+    QueueItem { details: pin_details(&item.pin), work: work.collect(), eta_s: item.eta_s }
+}
+
+fn pause(volume: &Volume, backend: Option<&str>, pause: bool) -> Result<QueuePauses, Error> {
     let id = backend.map(|id| known_backend(volume, id)).transpose()?;
     let record = {
         let mut fleet = volume.registry.fleet().write();
@@ -81,14 +111,14 @@ fn pause(volume: &Volume, backend: Option<&str>, pause: bool) -> Result<Value, F
     let subject = id.as_ref().map_or("volume", |id| id.as_str());
     let kind = if pause { EventKind::QueuePaused } else { EventKind::QueueResumed };
     record_event(volume, kind, subject, "");
-    Ok(json!({ "backend": id, "paused": paused(volume) }))
+    Ok(QueuePauses { backend: id.as_ref().map(ToString::to_string), paused: paused(volume) })
 }
 
 fn retry(
     volume: &Volume,
     of: &[What],
     progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
+) -> Result<PinsRetried, Error> {
     let mut contents = 0u64;
     if of.is_empty() {
         let total = Some(volume.namespace.stats().queued);
@@ -116,14 +146,14 @@ fn retry(
         volume.replicator.retry(&page).map_err(failed)?;
     }
     volume.namespace.engine().persist().map_err(failed)?;
-    Ok(json!({ "contents": contents }))
+    Ok(PinsRetried { contents })
 }
 
 fn cancel(
     volume: &Volume,
     of: &[What],
     progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
+) -> Result<PinsCancelled, Error> {
     let (mut contents, mut cancelled) = (0u64, 0u64);
     each_content(volume, of, &mut |_, root, _| {
         contents += 1;
@@ -137,5 +167,5 @@ fn cancel(
     volume.events.flush();
     volume.namespace.engine().persist().map_err(failed)?;
     volume.replicator.wake();
-    Ok(json!({ "contents": contents, "cancelled": cancelled }))
+    Ok(PinsCancelled { contents, cancelled })
 }

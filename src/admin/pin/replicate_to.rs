@@ -5,14 +5,13 @@
 
 use std::collections::VecDeque;
 
-use serde_json::{Value, json};
-
 use super::batch::{Failures, MAX_IN_FLIGHT, sleep_unless_closing};
 use super::select::each_content;
+use crate::admin::error::{Error, failed};
 use crate::metadata::ContentRecord;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::pins::What;
+use crate::protocol::operations::pins::{PinsReplicated, What};
 use crate::replication::machine::Job;
 use crate::types::{BackendId, Cid};
 use crate::volume::Volume;
@@ -20,13 +19,13 @@ use crate::volume::lookup::known_backend;
 
 /// Returns the reason that backend `id` cannot accept this replica now, if any.
 fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<String> {
-    let places = volume.registry.fleet().read().places();
-    let Some(place) = places.get(id) else { return Some("it is no backend any more".into()) };
+    let locations = volume.registry.fleet().read().places();
+    let Some(location) = locations.get(id) else { return Some("it is no backend any more".into()) };
     let policy = volume.replicator.machine().policy_of(record);
-    if place.draining {
+    if location.draining {
         return Some("copies leave it: `cairn backend drain --stop` ends that".into());
     }
-    if place.paused {
+    if location.paused {
         return Some("it is paused: `cairn queue resume --backend` ends that".into());
     }
     if policy.exclude.contains(id) {
@@ -35,7 +34,8 @@ fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<St
     if record.good_copies().count() >= usize::from(policy.max) {
         return Some(format!("the policy has room for {} copies: raise its max", policy.max));
     }
-    (!place.takes(record.stored_bytes())).then(|| "it takes no writes now, or has no room".into())
+    (!location.takes(record.stored_bytes()))
+        .then(|| "it takes no writes now, or has no room".into())
 }
 
 /// The in-flight uploads and the results of the finished ones.
@@ -49,19 +49,19 @@ struct Placement<'v> {
 
 impl Placement<'_> {
     /// Removes finished uploads from the window and counts their results.
-    fn reap_finished(&mut self) -> Result<(), Failure> {
+    fn reap_finished(&mut self) -> Result<(), Error> {
         for _ in 0..self.window.len() {
-            let Some((what, root)) = self.window.pop_front() else { break };
+            let Some((label, root)) = self.window.pop_front() else { break };
             let record = self.volume.namespace.content(&root).map_err(failed)?;
-            let there =
+            let present =
                 record.is_none_or(|record| record.good_copies().any(|c| c.backend == self.id));
-            if there {
+            if present {
                 self.placed += 1;
             } else if self.volume.replicator.machine().is_busy(&root) {
-                self.window.push_back((what, root));
+                self.window.push_back((label, root));
             } else {
                 let row = self.volume.namespace.queue_row(&root).map_err(failed)?;
-                self.short.add(&what, &row.map(|row| row.last_error).unwrap_or_default());
+                self.short.add(&label, &row.map(|row| row.last_error).unwrap_or_default());
             }
         }
         Ok(())
@@ -75,10 +75,10 @@ pub(crate) fn replicate_to(
     to: &str,
     wait: bool,
     progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
+) -> Result<PinsReplicated, Error> {
     let id = known_backend(volume, to)?;
     let machine = volume.replicator.machine();
-    let (mut contents, mut there) = (0u64, 0u64);
+    let (mut contents, mut present) = (0u64, 0u64);
     let mut placement = Placement {
         volume,
         id: id.clone(),
@@ -86,17 +86,17 @@ pub(crate) fn replicate_to(
         placed: 0,
         short: Failures::default(),
     };
-    each_content(volume, of, &mut |what, root, record| {
+    each_content(volume, of, &mut |label, root, record| {
         contents += 1;
         if record.good_copies().any(|copy| copy.backend == id) {
-            there += 1;
+            present += 1;
             return Ok(());
         }
         // Retry while the pin is in flight or the backend's queue is full; earlier requests run
         // first.
         loop {
-            if let Some(why) = refusal(volume, &id, &record) {
-                placement.short.add(what, &why);
+            if let Some(cause) = refusal(volume, &id, &record) {
+                placement.short.add(label, &cause);
                 return Ok(());
             }
             let ids = std::slice::from_ref(&id);
@@ -107,7 +107,7 @@ pub(crate) fn replicate_to(
             sleep_unless_closing(volume)?;
         }
         volume.replicator.wake();
-        placement.window.push_back((what.to_owned(), root));
+        placement.window.push_back((label.to_owned(), root));
         while placement.window.len() >= MAX_IN_FLIGHT {
             placement.reap_finished()?;
             sleep_unless_closing(volume)?;
@@ -118,8 +118,8 @@ pub(crate) fn replicate_to(
     while wait && !placement.window.is_empty() {
         placement.reap_finished()?;
         let done = contents - placement.window.len() as u64;
-        let what = format!("copies to {id}");
-        progress(ProgressReport { what, done, total: Some(contents) });
+        let label = format!("copies to {id}");
+        progress(ProgressReport { what: label, done, total: Some(contents) });
         sleep_unless_closing(volume)?;
     }
     if placement.short.count > 0 {
@@ -128,8 +128,12 @@ pub(crate) fn replicate_to(
             placement.short.count,
             placement.short.text()
         );
-        return Err(Failure::new(ErrorCode::Degraded, text));
+        return Err(Error::new(ErrorCode::Degraded, text));
     }
-    let placed = wait.then_some(placement.placed);
-    Ok(json!({ "contents": contents, "to": id, "there_before": there, "complete": placed }))
+    Ok(PinsReplicated {
+        contents,
+        complete: wait.then_some(placement.placed),
+        to: Some(id.to_string()),
+        there_before: Some(present),
+    })
 }

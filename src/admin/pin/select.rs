@@ -1,19 +1,17 @@
 //! Resolves the paths and CIDs in a request to pins.
 
 use super::format::display_path;
+use crate::admin::error::{Error, failed, usage};
 use crate::admin::files::tree_walk::TreeWalk;
 use crate::metadata::ContentRecord;
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::pins::What;
 use crate::types::{Cid, FileKind, Ino, cid};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
 
 /// Returns the pin of a file's last committed content.
-pub(crate) fn content_of(
-    volume: &Volume,
-    ino: Ino,
-) -> Result<Option<(Cid, ContentRecord)>, Failure> {
+pub(crate) fn content_of(volume: &Volume, ino: Ino) -> Result<Option<(Cid, ContentRecord)>, Error> {
     // The file was removed concurrently.
     let Ok(inode) = volume.namespace.inode(ino) else { return Ok(None) };
     let Some(root) = inode.content else { return Ok(None) };
@@ -22,10 +20,10 @@ pub(crate) fn content_of(
 }
 
 /// Looks up a pin by CID. Fails unless a file references it.
-pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord), Failure> {
+pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord), Error> {
     let root = Cid::try_from(text).map_err(|_| usage(format!("`{text}` is no CID")))?;
     let root = stored_cid_version(volume, root)?;
-    let not_found = |text: String| Failure::new(ErrorCode::NotFound, text);
+    let not_found = |text: String| Error::new(ErrorCode::NotFound, text);
     match volume.namespace.content(&root).map_err(failed)? {
         Some(record) if record.refs > 0 => Ok((root, record)),
         Some(_) => Err(not_found(format!(
@@ -39,7 +37,7 @@ pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecor
 
 /// Returns the CID version under which `root` is stored, since `CIDv0` and `CIDv1` can name the
 /// same DAG.
-pub(super) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid, Failure> {
+pub(super) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid, Error> {
     if volume.namespace.content(&root).map_err(failed)?.is_some() {
         return Ok(root);
     }
@@ -58,13 +56,13 @@ pub(super) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid, Fail
 pub(crate) fn each_content(
     volume: &Volume,
     of: &[What],
-    each: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    if of.iter().any(|what| matches!(what, What::Path(_))) {
+    each: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<(), Error>,
+) -> Result<(), Error> {
+    if of.iter().any(|selector| matches!(selector, What::Path(_))) {
         volume.vfs.commit_all().map_err(failed)?;
     }
-    for what in of {
-        let path = match what {
+    for selector in of {
+        let path = match selector {
             What::Cid(text) => {
                 let (root, record) = find_pin(volume, text)?;
                 each(text, root, record)?;

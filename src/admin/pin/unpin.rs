@@ -3,19 +3,21 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use serde_json::{Value, json};
-
 use super::format::display_path;
 use super::select::{content_of, each_content, find_pin};
+use crate::admin::error::{Error, failed, usage};
 use crate::admin::files::tree::each_file_of_all;
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::policy::rules;
 use crate::metadata::{ContentRecord, EventKind};
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::pins::What;
+use crate::protocol::operations::pins::{PinsUnpinned, Unpin, UnpinnedPath, What};
 use crate::types::{Cid, Ino};
 use crate::volume::lookup::{resolve, vfs_failure};
 use crate::volume::{Volume, record_event};
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<Unpin>()];
 
 /// The policy of an unpinned path: one verified replica.
 const UNPINNED_POLICY: &str = "min=1,target=1,max=1,tiers=";
@@ -24,17 +26,19 @@ const MAX_FILES: usize = 1000;
 /// Maximum number of paths named in an error.
 const MAX_LISTED_PATHS: usize = 4;
 
+impl Operation for Unpin {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsUnpinned, Error> {
+        unpin(volume, &self, progress)
+    }
+}
+
 /// Unpins the given paths and, with `files`, all files that have the given CIDs. All arguments are
 /// validated before anything changes.
-pub(crate) fn unpin(
-    volume: &Volume,
-    of: &[What],
-    (files, dry_run): (bool, bool),
-    progress: Progress<'_>,
-) -> Result<Value, Failure> {
+fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<PinsUnpinned, Error> {
+    let &Unpin { ref of, files, dry_run } = request;
     let mut roots: Vec<Cid> = Vec::new();
-    for what in of {
-        match what {
+    for selector in of {
+        match selector {
             What::Cid(text) => roots.push(find_pin(volume, text)?.0),
             What::Path(path) => {
                 let (ino, text) = resolve(volume, path)?;
@@ -44,12 +48,12 @@ pub(crate) fn unpin(
     }
     roots.sort_unstable();
     roots.dedup();
-    let having =
+    let files_by_root =
         files_of(volume, &roots, if files { MAX_FILES + 1 } else { MAX_LISTED_PATHS }, progress)?;
     if let (false, Some(root)) = (files, roots.first()) {
-        return Err(refusal(volume, root, &having)?);
+        return Err(refusal(volume, root, &files_by_root)?);
     }
-    if having.values().map(Vec::len).sum::<usize>() > MAX_FILES {
+    if files_by_root.values().map(Vec::len).sum::<usize>() > MAX_FILES {
         let text = format!(
             "more than {MAX_FILES} files have these contents, and each would get a policy of its own: unpin the directories that they are in (`cairn pin unpin PATH`)"
         );
@@ -58,18 +62,18 @@ pub(crate) fn unpin(
     let mut found = Vec::new();
     for root in &roots {
         let before = found.len();
-        for ino in having.get(root).into_iter().flatten() {
+        for ino in files_by_root.get(root).into_iter().flatten() {
             // An unlinked open file has no path and disappears on close.
             let path = volume.namespace.path_of(*ino).map_err(failed)?;
             found.extend(path.map(|path| (root, path)));
         }
         if found.len() == before {
-            return Err(refusal(volume, root, &having)?);
+            return Err(refusal(volume, root, &files_by_root)?);
         }
     }
     let mut done = Vec::new();
-    for what in of {
-        let What::Path(path) = what else { continue };
+    for selector in of {
+        let What::Path(path) = selector else { continue };
         done.push(unpin_path(volume, path, None, dry_run, progress)?);
     }
     let shared = !found.is_empty() && !dry_run;
@@ -88,7 +92,7 @@ pub(crate) fn unpin(
             })
             .map_err(failed)?;
     }
-    Ok(json!({ "dry_run": dry_run, "unpinned": done }))
+    Ok(PinsUnpinned { dry_run, unpinned: done })
 }
 
 /// Returns the files that reference each of `roots`, at most `most` in total.
@@ -97,7 +101,7 @@ fn files_of(
     roots: &[Cid],
     most: usize,
     progress: Progress<'_>,
-) -> Result<BTreeMap<Cid, Vec<Ino>>, Failure> {
+) -> Result<BTreeMap<Cid, Vec<Ino>>, Error> {
     let mut found: BTreeMap<Cid, Vec<Ino>> = BTreeMap::new();
     if roots.is_empty() {
         return Ok(found);
@@ -128,11 +132,11 @@ fn files_of(
 fn refusal(
     volume: &Volume,
     root: &Cid,
-    having: &BTreeMap<Cid, Vec<Ino>>,
-) -> Result<Failure, Failure> {
+    files_by_root: &BTreeMap<Cid, Vec<Ino>>,
+) -> Result<Error, Error> {
     let refs = volume.namespace.content(root).map_err(failed)?.map_or(0, |record| record.refs);
     let mut named = Vec::new();
-    for ino in having.get(root).into_iter().flatten().take(MAX_LISTED_PATHS) {
+    for ino in files_by_root.get(root).into_iter().flatten().take(MAX_LISTED_PATHS) {
         if let Ok(Some(path)) = volume.namespace.path_of(*ino) {
             named.push(display_path(&path));
         }
@@ -141,7 +145,7 @@ fn refusal(
         let text = format!(
             "what has {root} has no name any more and is open, or changes just now: close it, and it is no pin; else ask again"
         );
-        return Ok(Failure::new(ErrorCode::Busy, text));
+        return Ok(Error::new(ErrorCode::Busy, text));
     }
     let more = refs.saturating_sub(named.len() as u64);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
@@ -159,7 +163,7 @@ fn unpin_path(
     found_by: Option<&Cid>,
     dry_run: bool,
     progress: Progress<'_>,
-) -> Result<Value, Failure> {
+) -> Result<UnpinnedPath, Error> {
     let (mut contents, mut shared, mut copies) = (0u64, 0u64, 0u64);
     let mut count = |record: &ContentRecord| {
         contents += 1;
@@ -175,12 +179,12 @@ fn unpin_path(
         let Some((_, record)) = has else {
             let text =
                 format!("{text} was changed meanwhile: what was unpinned before it is; again");
-            return Err(Failure::new(ErrorCode::Busy, text));
+            return Err(Error::new(ErrorCode::Busy, text));
         };
         count(&record);
     } else {
-        let what = What::Path(path.to_vec());
-        each_content(volume, &[what], &mut |_, _, record| {
+        let selector = What::Path(path.to_vec());
+        each_content(volume, &[selector], &mut |_, _, record| {
             let done = count(&record);
             progress(ProgressReport { what: "contents".into(), done, total: None });
             Ok(())
@@ -192,9 +196,13 @@ fn unpin_path(
         record_event(volume, EventKind::PinRemoved, &text, "");
     }
     let before = if before.is_empty() { "''".to_owned() } else { before };
-    Ok(json!({
-        "path": text, "cid": found_by.map(ToString::to_string),
-        "contents": contents, "copies_elsewhere": copies, "shared": shared,
-        "policy": UNPINNED_POLICY, "undo": format!("cairn policy set {before} PATH"),
-    }))
+    Ok(UnpinnedPath {
+        path: text,
+        cid: found_by.map(ToString::to_string),
+        contents,
+        copies_elsewhere: copies,
+        shared,
+        policy: UNPINNED_POLICY.to_owned(),
+        undo: format!("cairn policy set {before} PATH"),
+    })
 }

@@ -4,19 +4,21 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Value, json};
-
-use super::batch::{Failures, MAX_IN_FLIGHT, sleep_unless_closing};
+use super::batch::{Failures, MAX_IN_FLIGHT, must_wait, sleep_unless_closing};
 use super::select::each_content;
+use crate::admin::error::{Error, failed, usage};
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::CopyState;
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::pins::What;
+use crate::protocol::operations::pins::{PinsVerified, VerifyPins, What};
 use crate::replication::machine::{Job, Outcome, since};
 use crate::replication::{ReplicationError, Replicator};
 use crate::types::{BackendId, Cid};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<VerifyPins>()];
 
 /// Maximum number of pins without `--wait`, because the per-backend queues hold only a few thousand
 /// jobs.
@@ -24,10 +26,10 @@ const MAX_WITHOUT_WAIT: u64 = 4096;
 
 /// A pin whose replicas are being verified.
 struct PendingVerification {
-    pub(super) what: String,
-    pub(super) root: Cid,
-    pub(super) places: Vec<BackendId>,
-    pub(super) replicator: Arc<Replicator>,
+    label: String,
+    root: Cid,
+    backends: Vec<BackendId>,
+    replicator: Arc<Replicator>,
 }
 
 impl Drop for PendingVerification {
@@ -46,18 +48,24 @@ struct VerificationTally {
     recent: u64,
     bad: Failures,
     unread: Failures,
-    pub(super) contents: u64,
+    contents: u64,
 }
 
-pub(super) fn verify(
+impl Operation for VerifyPins {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsVerified, Error> {
+        verify(volume, &self, progress)
+    }
+}
+
+fn verify(
     volume: &Volume,
-    of: &[What],
-    (backend, older): (Option<&str>, Option<Duration>),
-    (audit, wait): (bool, bool),
+    request: &VerifyPins,
     progress: Progress<'_>,
-) -> Result<Value, Failure> {
+) -> Result<PinsVerified, Error> {
+    let (of, audit, wait) = (&request.of, request.audit, must_wait(volume, request.wait));
+    let older = request.older_s.map(Duration::from_secs);
     let job = if audit { Job::Audit } else { Job::Verify };
-    let only = match backend {
+    let only = match request.backend.as_deref() {
         Some("local") => Some(BackendId::local()),
         Some(id) => Some(known_backend(volume, id)?),
         None => None,
@@ -66,18 +74,18 @@ pub(super) fn verify(
         (VecDeque::<PendingVerification>::new(), VerificationTally::default());
     let machine = volume.replicator.machine();
     let now = volume.clock.now();
-    each_content(volume, of, &mut |what, root, record| {
+    each_content(volume, of, &mut |label, root, record| {
         tally.contents += 1;
         if !wait && tally.contents > MAX_WITHOUT_WAIT {
             return Err(usage(format!(
                 "these are more than {MAX_WITHOUT_WAIT} contents: use --wait"
             )));
         }
-        let places = volume.registry.fleet().read().places();
-        let mut asked = Vec::new();
+        let locations = volume.registry.fleet().read().places();
+        let mut readable = Vec::new();
         for copy in &record.copies {
             let wanted = only.as_ref().is_none_or(|id| *id == copy.backend);
-            let Some(place) = places.get(&copy.backend).filter(|_| wanted) else { continue };
+            let Some(location) = locations.get(&copy.backend).filter(|_| wanted) else { continue };
             if copy.state == CopyState::Released {
                 continue;
             }
@@ -86,35 +94,37 @@ pub(super) fn verify(
                 tally.recent += 1;
                 continue;
             }
-            let at = format!("{what} at {}", copy.backend);
-            if place.paused {
+            let at = format!("{label} at {}", copy.backend);
+            if location.paused {
                 tally.unread.add(&at, "paused: `cairn queue resume`");
-            } else if place.readable {
-                asked.push(copy.backend.clone());
+            } else if location.readable {
+                readable.push(copy.backend.clone());
             } else {
                 tally.unread.add(&at, "its place does not answer");
             }
         }
-        if asked.is_empty() {
+        if readable.is_empty() {
             return Ok(());
         }
-        while !machine.ask_for_proofs(&asked, job, (&root, &record), wait) {
+        while !machine.ask_for_proofs(&readable, job, (&root, &record), wait) {
             // The pin is in flight or a backend's queue is full; earlier requests run first.
             reap_finished(volume, &mut window, &mut tally)?;
             sleep_unless_closing(volume)?;
             let done = tally.contents;
             progress(ProgressReport { what: "contents read back".into(), done, total: None });
-            let places = volume.registry.fleet().read().places();
-            let there = |id| places.get(id).is_some_and(|place| place.readable && !place.paused);
-            if !asked.iter().all(there) {
-                tally.unread.add(what, "a place went away meanwhile");
+            let locations = volume.registry.fleet().read().places();
+            let is_available = |id| {
+                locations.get(id).is_some_and(|location| location.readable && !location.paused)
+            };
+            if !readable.iter().all(is_available) {
+                tally.unread.add(label, "a place went away meanwhile");
                 return Ok(());
             }
         }
         if wait {
             let replicator = Arc::clone(&volume.replicator);
-            let what = what.to_owned();
-            window.push_back(PendingVerification { what, root, places: asked, replicator });
+            let label = label.to_owned();
+            window.push_back(PendingVerification { label, root, backends: readable, replicator });
         }
         while window.len() >= MAX_IN_FLIGHT {
             reap_finished(volume, &mut window, &mut tally)?;
@@ -131,7 +141,7 @@ pub(super) fn verify(
         progress(ProgressReport { what: "contents read back".into(), done, total });
         sleep_unless_closing(volume)?;
     }
-    let metadata = if wait && !audit && of.iter().any(is_whole_volume) {
+    let metadata_repaired = if wait && !audit && of.iter().any(is_whole_volume) {
         verify_metadata(volume, only.as_ref(), &mut tally.unread, progress)?
     } else {
         0
@@ -143,7 +153,7 @@ pub(super) fn verify(
             bad.count,
             bad.text()
         );
-        return Err(Failure::new(ErrorCode::Damaged, text));
+        return Err(Error::new(ErrorCode::Damaged, text));
     }
     if unread.count > 0 {
         let text = format!(
@@ -151,17 +161,22 @@ pub(super) fn verify(
             unread.count,
             unread.text()
         );
-        return Err(Failure::new(ErrorCode::Degraded, text));
+        return Err(Error::new(ErrorCode::Degraded, text));
     }
-    Ok(json!({
-        "contents": contents, "verified": verified, "audited": audited, "repaired": repaired,
-        "left_out": recent, "waited": wait, "metadata_repaired": metadata,
-    }))
+    Ok(PinsVerified {
+        contents,
+        verified,
+        audited,
+        repaired,
+        left_out: recent,
+        waited: wait,
+        metadata_repaired,
+    })
 }
 
-/// Returns whether `what` is the root path.
-fn is_whole_volume(what: &What) -> bool {
-    matches!(what, What::Path(path) if path.iter().all(|byte| *byte == b'/'))
+/// Returns whether `selector` is the root path.
+fn is_whole_volume(selector: &What) -> bool {
+    matches!(selector, What::Path(path) if path.iter().all(|byte| *byte == b'/'))
 }
 
 /// Verifies the newest checkpoint on each backend, or on `only`. Returns the number of blocks
@@ -171,19 +186,21 @@ fn verify_metadata(
     only: Option<&BackendId>,
     unread: &mut Failures,
     progress: Progress<'_>,
-) -> Result<u64, Failure> {
+) -> Result<u64, Error> {
     let (mut repaired, checkpointer) = (0, &volume.checkpointer);
-    let places = volume.registry.fleet().read().places();
-    let asked = |id: &BackendId| !id.is_local() && only.is_none_or(|only| only == id);
-    for place in places.all.iter().filter(|place| asked(&place.id) && place.takes(0)) {
-        let what = format!("metadata at {} read back", place.id);
-        progress(ProgressReport { what: what.clone(), done: 0, total: Some(1) });
-        match checkpointer.prove(&place.id) {
+    let locations = volume.registry.fleet().read().places();
+    let is_selected = |id: &BackendId| !id.is_local() && only.is_none_or(|only| only == id);
+    for location in
+        locations.all.iter().filter(|location| is_selected(&location.id) && location.takes(0))
+    {
+        let label = format!("metadata at {} read back", location.id);
+        progress(ProgressReport { what: label.clone(), done: 0, total: Some(1) });
+        match checkpointer.prove(&location.id) {
             Ok(blocks) => repaired += blocks,
             Err(ReplicationError::ShuttingDown) => sleep_unless_closing(volume)?,
-            Err(error) => unread.add(&format!("metadata at {}", place.id), &error.to_string()),
+            Err(error) => unread.add(&format!("metadata at {}", location.id), &error.to_string()),
         }
-        progress(ProgressReport { what, done: 1, total: Some(1) });
+        progress(ProgressReport { what: label, done: 1, total: Some(1) });
     }
     Ok(repaired)
 }
@@ -193,7 +210,7 @@ fn reap_finished(
     volume: &Volume,
     window: &mut VecDeque<PendingVerification>,
     tally: &mut VerificationTally,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let machine = volume.replicator.machine();
     for _ in 0..window.len() {
         let Some(pending) = window.pop_front() else { break };
@@ -209,7 +226,7 @@ fn tally_if_finished(
     volume: &Volume,
     pending: &PendingVerification,
     tally: &mut VerificationTally,
-) -> Result<bool, Failure> {
+) -> Result<bool, Error> {
     let Some(record) = volume.namespace.content(&pending.root).map_err(failed)? else {
         return Ok(true);
     };
@@ -220,18 +237,18 @@ fn tally_if_finished(
         || volume.replicator.machine().is_stuck(&pending.root, &record);
     let good = |id: &BackendId| record.good_copies().any(|copy| copy.backend == *id);
     let was_bad = |id: &BackendId| {
-        seen.iter().any(|(place, outcome)| place == id && matches!(outcome, Outcome::Bad(_)))
+        seen.iter().any(|(location, outcome)| location == id && matches!(outcome, Outcome::Bad(_)))
     };
-    if !over && pending.places.iter().any(|id| was_bad(id) && !good(id)) {
+    if !over && pending.backends.iter().any(|id| was_bad(id) && !good(id)) {
         return Ok(false);
     }
-    let why = row.map(|row| row.last_error).unwrap_or_default();
-    for id in &pending.places {
-        let at = format!("{} at {id}", pending.what);
-        match seen.iter().find(|(place, _)| place == id).map(|(_, outcome)| outcome) {
+    let cause = row.map(|row| row.last_error).unwrap_or_default();
+    for id in &pending.backends {
+        let at = format!("{} at {id}", pending.label);
+        match seen.iter().find(|(location, _)| location == id).map(|(_, outcome)| outcome) {
             // A replica already known to be bad is uploaded again instead of verified.
             Some(Outcome::Bad(_) | Outcome::Stored(..)) if good(id) => tally.repaired += 1,
-            Some(Outcome::Bad(_) | Outcome::Stored(..)) => tally.bad.add(&at, &why),
+            Some(Outcome::Bad(_) | Outcome::Stored(..)) => tally.bad.add(&at, &cause),
             Some(Outcome::Failed(reason)) => tally.unread.add(&at, reason),
             Some(Outcome::Verified(_) | Outcome::Released(_)) => tally.verified += 1,
             Some(Outcome::Audited) => tally.audited += 1,

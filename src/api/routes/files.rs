@@ -8,19 +8,17 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
-use serde_json::Value;
 use tower::ServiceExt as _;
 use utoipa::IntoParams;
 
-use super::types::{JsonResult, ProviderState};
+use super::types::ProviderState;
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{QueryParams, VolumePath};
 use crate::api::receive::{form, receive, write_all};
 use crate::protocol::handler::Expected;
-use crate::protocol::operations::files::Tree;
-use crate::protocol::operations::info::Info;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::files::{FileListing, ListFiles, Tree};
+use crate::protocol::operations::info::{GetInfo, Info};
 
 /// Maximum size of an error body read from the file router.
 const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
@@ -42,8 +40,8 @@ pub(super) async fn info(
     Extension(caller): Extension<Caller>,
     QueryParams(_): QueryParams<InfoParams>,
     VolumePath(path): VolumePath,
-) -> JsonResult {
-    provider.value_for(&caller, Command::Info { path: path.unwrap_or_default() }).await.map(Json)
+) -> Result<Json<Info>, Problem> {
+    provider.call_as(&caller, GetInfo { path: path.unwrap_or_default() }).await.map(Json)
 }
 
 /// Default number of entries per page.
@@ -76,13 +74,19 @@ pub(super) async fn tree(
     Extension(caller): Extension<Caller>,
     VolumePath(path): VolumePath,
     QueryParams(TreeParams { name, limit, after, .. }): QueryParams<TreeParams>,
-) -> JsonResult {
+) -> Result<Json<FileListing>, Problem> {
     let limit = limit.unwrap_or(DEFAULT_PAGE_SIZE);
     if !(1..=MAX_PAGE_SIZE).contains(&limit) {
         return Err(Problem::new(ProblemCode::Usage, format!("limit is 1 to {MAX_PAGE_SIZE}")));
     }
     let path = path.unwrap_or_default();
-    provider.value_for(&caller, Command::List { path, name, limit, after }).await.map(Json)
+    provider.call_as(&caller, ListFiles { path, name, limit, after }).await.map(Json)
+}
+
+/// The body of an error response of the file router.
+#[derive(Deserialize)]
+struct FileRouterError {
+    message: String,
 }
 
 /// Converts an error response of the file router to a [`Problem`].
@@ -97,8 +101,8 @@ async fn problem(response: Response) -> Problem {
         _ => ProblemCode::Failed,
     };
     let body = to_bytes(response.into_body(), MAX_ERROR_BODY_BYTES).await.unwrap_or_default();
-    let error_body: Value = serde_json::from_slice(&body).unwrap_or_default();
-    let problem = Problem::new(code, error_body["message"].as_str().unwrap_or("it cannot be read"));
+    let message = serde_json::from_slice(&body).ok().map(|body: FileRouterError| body.message);
+    let problem = Problem::new(code, message.as_deref().unwrap_or("it cannot be read"));
     match code {
         ProblemCode::Forbidden => {
             problem.hint("an admin reads all files; others what others may read (chmod go+rX)")
@@ -121,8 +125,8 @@ pub(super) async fn get(
     caller.need(Role::Operator)?;
     let files = provider.files.of(caller.access());
     let of = request.uri().path().strip_prefix("/api/files/");
-    let about = of.and_then(|path| path.strip_suffix("/info"));
-    let about: Option<Vec<u8>> = about.map(|path| percent_decode_str(path).collect());
+    let info_path = of.and_then(|path| path.strip_suffix("/info"));
+    let info_path: Option<Vec<u8>> = info_path.map(|path| percent_decode_str(path).collect());
     let rest = request.uri().path_and_query().map_or("/", |rest| rest.as_str());
     let rest = rest.strip_prefix("/api").unwrap_or(rest).to_owned();
     let uri: Uri = rest
@@ -133,9 +137,9 @@ pub(super) async fn get(
     request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json"));
     // The router is infallible: errors are returned as responses.
     let Ok(response) = files.oneshot(request).await;
-    if let Some(path) = about.filter(|_| response.status() == StatusCode::NOT_FOUND) {
-        let about = provider.value_for(&caller, Command::Info { path }).await?;
-        return Ok(Json(about).into_response());
+    if let Some(path) = info_path.filter(|_| response.status() == StatusCode::NOT_FOUND) {
+        let info = provider.call_as(&caller, GetInfo { path }).await?;
+        return Ok(Json(info).into_response());
     }
     let refused = response.status().is_client_error() || response.status().is_server_error();
     if refused && response.status() != StatusCode::RANGE_NOT_SATISFIABLE {
@@ -251,7 +255,7 @@ pub(super) async fn add(
     headers: HeaderMap,
     uri: Uri,
     body: Body,
-) -> Result<(StatusCode, Json<Vec<Value>>), Problem> {
+) -> Result<(StatusCode, Json<Vec<Info>>), Problem> {
     caller.need(Role::Admin)?;
     let expected = if replace == Some(true) { Expected::Whatever } else { Expected::Nothing };
     let added =
@@ -268,7 +272,7 @@ pub(super) async fn add_to_root(
     headers: HeaderMap,
     uri: Uri,
     body: Body,
-) -> Result<(StatusCode, Json<Vec<Value>>), Problem> {
+) -> Result<(StatusCode, Json<Vec<Info>>), Problem> {
     add(state, caller, params, headers, uri, body).await
 }
 
@@ -285,6 +289,6 @@ pub(super) async fn remove(
     let (handler, access) = (provider.handler(), caller.access());
     let removed =
         tokio::task::spawn_blocking(move || handler.remove(&path, &expected, &access)).await;
-    removed.map_err(|cut| Problem::new(ProblemCode::Failed, cut.to_string()))??;
+    removed.map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))??;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -11,11 +11,13 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, PathParam};
 use crate::api::jobs::Job;
-use crate::protocol::operations::pin_requests::{PinRequests, WantedPin};
-use crate::protocol::operations::pins::What;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pin_requests::RequestCommand;
-use crate::protocol::released::pins::{PinCommand, QueueCommand};
+use crate::protocol::operations::pin_requests::{
+    AddPinRequest, AddPinRequests, PinRequest, PinRequests, WantedPin,
+};
+use crate::protocol::operations::pins::{
+    PinsReplicated, PinsUnpinned, PinsVerified, ReplicatePins, Unpin, VerifyPins, What,
+};
+use crate::protocol::operations::queue::{CancelQueued, PinsCancelled, PinsRetried, RetryQueued};
 
 /// Maximum number of CIDs and paths in one request.
 const MAX_PINS_PER_REQUEST: usize = 1000;
@@ -33,7 +35,7 @@ pub(super) struct Pins {
 }
 
 impl Pins {
-    fn all(self) -> Result<Vec<What>, Problem> {
+    fn selectors(self) -> Result<Vec<What>, Problem> {
         if self.cids.len() + self.paths.len() > MAX_PINS_PER_REQUEST {
             let text = format!("name at most {MAX_PINS_PER_REQUEST} at a time, or a directory");
             return Err(Problem::new(ProblemCode::Usage, text));
@@ -42,8 +44,8 @@ impl Pins {
         Ok(self.cids.into_iter().map(What::Cid).chain(paths).collect())
     }
 
-    fn some(self) -> Result<Vec<What>, Problem> {
-        let all = self.all()?;
+    fn required_selectors(self) -> Result<Vec<What>, Problem> {
+        let all = self.selectors()?;
         if all.is_empty() {
             let text = "name some: {\"cids\": [..]} or {\"paths\": [..]}";
             return Err(Problem::new(ProblemCode::Usage, text));
@@ -52,33 +54,32 @@ impl Pins {
     }
 }
 
-fn verify_command(of: Vec<What>) -> (&'static str, Command) {
-    let pin = PinCommand::Verify { of, backend: None, audit: false, older_s: None, wait: true };
-    ("verify pins", Command::Pin { pin })
+fn verify_change(of: Vec<What>) -> (&'static str, VerifyPins) {
+    ("verify pins", VerifyPins::all_replicas(of))
 }
 
-fn replicate_command(of: Vec<What>, to: Option<String>) -> (&'static str, Command) {
-    ("replicate pins", Command::Pin { pin: PinCommand::Replicate { of, to, wait: false } })
+fn replicate_change(of: Vec<What>, to: Option<String>) -> (&'static str, ReplicatePins) {
+    ("replicate pins", ReplicatePins { of, to, wait: false })
 }
 
 /// Verify copies now by reading and hashing them (operator).
-#[utoipa::path(post, path = "/api/replication/pins/verify", tag = "pins", request_body = Pins, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/verify", tag = "pins", request_body = Pins, responses((status = 200, body = PinsVerified), (status = 202, body = Job)))]
 pub(super) async fn verify(
     State(provider): ProviderState,
     change: ChangeRequest,
     JsonBody(pins): JsonBody<Pins>,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Operator, verify_command(pins.some()?)).await
+    change.submit(&provider, Role::Operator, verify_change(pins.required_selectors()?)).await
 }
 
 /// Verify the copies of one pin (operator).
-#[utoipa::path(post, path = "/api/replication/pins/{cid}/verify", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/{cid}/verify", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = PinsVerified), (status = 202, body = Job)))]
 pub(super) async fn verify_one(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Operator, verify_command(vec![What::Cid(cid)])).await
+    change.submit(&provider, Role::Operator, verify_change(vec![What::Cid(cid)])).await
 }
 
 /// The pins to replicate and an optional destination.
@@ -97,24 +98,24 @@ pub(super) struct ReplicateRequest {
 }
 
 /// Create missing copies now, skipping retry delays, or add a copy on a given backend (operator).
-#[utoipa::path(post, path = "/api/replication/pins/replicate", tag = "pins", request_body = ReplicateRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/replicate", tag = "pins", request_body = ReplicateRequest, responses((status = 200, body = PinsReplicated), (status = 202, body = Job)))]
 pub(super) async fn replicate(
     State(provider): ProviderState,
     change: ChangeRequest,
     JsonBody(ReplicateRequest { cids, paths, to }): JsonBody<ReplicateRequest>,
 ) -> Result<Response, Problem> {
-    let of = Pins { cids, paths }.some()?;
-    change.submit(&provider, Role::Operator, replicate_command(of, to)).await
+    let of = Pins { cids, paths }.required_selectors()?;
+    change.submit(&provider, Role::Operator, replicate_change(of, to)).await
 }
 
 /// Create the missing copies of one pin now (operator).
-#[utoipa::path(post, path = "/api/replication/pins/{cid}/replicate", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/{cid}/replicate", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = PinsReplicated), (status = 202, body = Job)))]
 pub(super) async fn replicate_one(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Operator, replicate_command(vec![What::Cid(cid)], None)).await
+    change.submit(&provider, Role::Operator, replicate_change(vec![What::Cid(cid)], None)).await
 }
 
 /// The pins to unpin, and options.
@@ -137,26 +138,26 @@ pub(super) struct UnpinRequest {
 }
 
 /// Stop replicating pins and keep one verified copy (admin).
-#[utoipa::path(post, path = "/api/replication/pins/unpin", tag = "pins", request_body = UnpinRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/unpin", tag = "pins", request_body = UnpinRequest, responses((status = 200, body = PinsUnpinned), (status = 202, body = Job)))]
 pub(super) async fn unpin(
     State(provider): ProviderState,
     change: ChangeRequest,
     JsonBody(params): JsonBody<UnpinRequest>,
 ) -> Result<Response, Problem> {
     let UnpinRequest { cids, paths, files, dry_run } = params;
-    let pin = PinCommand::Unpin { of: Pins { cids, paths }.some()?, files, dry_run };
-    change.submit(&provider, Role::Admin, ("unpin", Command::Pin { pin })).await
+    let request = Unpin { of: Pins { cids, paths }.required_selectors()?, files, dry_run };
+    change.submit(&provider, Role::Admin, ("unpin", request)).await
 }
 
 /// Unpin one CID; fails if any file uses it (admin).
-#[utoipa::path(post, path = "/api/replication/pins/{cid}/unpin", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/{cid}/unpin", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = PinsUnpinned), (status = 202, body = Job)))]
 pub(super) async fn unpin_one(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
-    let pin = PinCommand::Unpin { of: vec![What::Cid(cid)], files: false, dry_run: false };
-    change.submit(&provider, Role::Admin, ("unpin", Command::Pin { pin })).await
+    let request = Unpin { of: vec![What::Cid(cid)], files: false, dry_run: false };
+    change.submit(&provider, Role::Admin, ("unpin", request)).await
 }
 
 /// External content to pin.
@@ -179,63 +180,63 @@ pub(super) async fn register_all(
         let text = format!("name 1 to {MAX_PINS_PER_REQUEST}: {{\"cids\": [..]}}");
         return Err(Problem::new(ProblemCode::Usage, text));
     }
-    let request = RequestCommand::AddAll { cids };
-    change.submit(&provider, Role::Admin, ("register pins", Command::Requests { request })).await
+    let request = AddPinRequests { cids };
+    change.submit(&provider, Role::Admin, ("register pins", request)).await
 }
 
 /// Pin external content: one of the volume's Kubo backends fetches it, and it appears under
 /// `pinned/` (admin). `GET /psa/pins/{id}` reports the progress.
-#[utoipa::path(post, path = "/api/replication/pins/{cid}/register", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/{cid}/register", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = PinRequest), (status = 202, body = Job)))]
 pub(super) async fn register(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
     let pin = WantedPin { cid, name: None, origins: None, meta: None };
-    let request = RequestCommand::Add { pin, replaces: None };
-    change.submit(&provider, Role::Admin, ("register a pin", Command::Requests { request })).await
+    let request = AddPinRequest { pin, replaces: None };
+    change.submit(&provider, Role::Admin, ("register a pin", request)).await
 }
 
 /// Retry delayed or cancelled replication now. An empty selection retries everything (operator).
-#[utoipa::path(post, path = "/api/replication/queue/retry", tag = "queue", request_body = Pins, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/queue/retry", tag = "queue", request_body = Pins, responses((status = 200, body = PinsRetried), (status = 202, body = Job)))]
 pub(super) async fn retry(
     State(provider): ProviderState,
     change: ChangeRequest,
     JsonBody(pins): JsonBody<Pins>,
 ) -> Result<Response, Problem> {
-    let queue = QueueCommand::Retry { of: pins.all()? };
-    change.submit(&provider, Role::Operator, ("retry", Command::Queue { queue })).await
+    let request = RetryQueued { of: pins.selectors()? };
+    change.submit(&provider, Role::Operator, ("retry", request)).await
 }
 
 /// Retry the replication of one pin now (operator).
-#[utoipa::path(post, path = "/api/replication/queue/{cid}/retry", tag = "queue", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/queue/{cid}/retry", tag = "queue", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = PinsRetried), (status = 202, body = Job)))]
 pub(super) async fn retry_one(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
-    let queue = QueueCommand::Retry { of: vec![What::Cid(cid)] };
-    change.submit(&provider, Role::Operator, ("retry", Command::Queue { queue })).await
+    let request = RetryQueued { of: vec![What::Cid(cid)] };
+    change.submit(&provider, Role::Operator, ("retry", request)).await
 }
 
 /// Suspend the replication of one pin for a day (operator).
-#[utoipa::path(post, path = "/api/replication/queue/{cid}/cancel", tag = "queue", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/queue/{cid}/cancel", tag = "queue", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = PinsCancelled), (status = 202, body = Job)))]
 pub(super) async fn cancel_one(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
-    let queue = QueueCommand::Cancel { of: vec![What::Cid(cid)] };
-    change.submit(&provider, Role::Operator, ("cancel", Command::Queue { queue })).await
+    let request = CancelQueued { of: vec![What::Cid(cid)] };
+    change.submit(&provider, Role::Operator, ("cancel", request)).await
 }
 
 /// Suspend the replication of the selected pins for a day (operator).
-#[utoipa::path(post, path = "/api/replication/queue/cancel", tag = "queue", request_body = Pins, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/queue/cancel", tag = "queue", request_body = Pins, responses((status = 200, body = PinsCancelled), (status = 202, body = Job)))]
 pub(super) async fn cancel(
     State(provider): ProviderState,
     change: ChangeRequest,
     JsonBody(pins): JsonBody<Pins>,
 ) -> Result<Response, Problem> {
-    let queue = QueueCommand::Cancel { of: pins.some()? };
-    change.submit(&provider, Role::Operator, ("cancel", Command::Queue { queue })).await
+    let request = CancelQueued { of: pins.required_selectors()? };
+    change.submit(&provider, Role::Operator, ("cancel", request)).await
 }

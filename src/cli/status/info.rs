@@ -2,32 +2,31 @@
 
 use std::path::Path;
 
-use serde_json::Value;
-
 use crate::cli::client::Target;
-use crate::cli::output::{Output, line, plain};
+use crate::cli::output::{Output, line};
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::info::{GetInfo, Info};
+use crate::types::printable;
 
 pub(crate) fn info(path: &Path, output: &Output) -> Result<(), Failure> {
     let (target, path) = Target::of_path(path)?;
-    let value = target.send(&Command::Info { path }, output)?;
-    print_info(output, &value);
+    let info = target.call(&GetInfo { path }, output)?;
+    print_info(output, &info);
     Ok(())
 }
 
-fn print_info(output: &Output, value: &Value) {
-    if output.printed_json(value) {
+fn print_info(output: &Output, info: &Info) {
+    if output.printed_json(info) {
         return;
     }
-    output.fields(value, &["path", "kind", "cid", "size", "blocks", "pin", "policy"]);
-    for copy in value["copies"].as_array().into_iter().flatten() {
+    output.fields(info, &["path", "kind", "cid", "size", "blocks", "pin", "policy"]);
+    for copy in &info.copies {
         line(&format!(
             "copy    {:16} {:9} {} {}",
-            plain(&copy["backend"]),
-            plain(&copy["state"]),
-            plain(&copy["time"]),
-            plain(&copy["method"])
+            printable(&copy.backend),
+            copy.state.as_str(),
+            printable(&copy.time),
+            copy.method.as_str()
         ));
     }
 }

@@ -1,11 +1,12 @@
-//! Responses that list directories and search for files.
+//! Requests and responses that list directories, return CIDs and wait for replication.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::pins::Pin;
+use super::pins::{ListedPin, Pin};
 use crate::protocol::request::Request;
+use crate::replication::WriteResult;
 
 /// Returns a page of a directory, with each entry's pin.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -23,7 +24,7 @@ pub(crate) struct ListFiles {
 
 impl Request for ListFiles {
     const NAME: &'static str = "list";
-    type Response = serde_json::Value;
+    type Response = FileListing;
 
     fn is_read_only(&self) -> bool {
         true
@@ -40,7 +41,7 @@ pub(crate) struct GetCid {
 
 impl Request for GetCid {
     const NAME: &'static str = "cid";
-    type Response = serde_json::Value;
+    type Response = PathCid;
 
     fn is_read_only(&self) -> bool {
         true
@@ -57,7 +58,55 @@ pub(crate) struct SyncPath {
 
 impl Request for SyncPath {
     const NAME: &'static str = "sync";
-    type Response = serde_json::Value;
+    type Response = SyncedPath;
+}
+
+/// The response to [`GetCid`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PathCid {
+    pub cid: String,
+}
+
+/// The response to [`SyncPath`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SyncedPath {
+    pub path: String,
+    pub result: WriteResult,
+    /// Set if the policy's level is not reached. The client reports this message as an error.
+    pub waits: Option<String>,
+}
+
+/// The response to [`ListFiles`]. Clients read it as a [`Tree`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct FileListing {
+    pub path: String,
+    pub entries: Vec<ListedEntry>,
+    /// Pass this as `after` to get the next page. Null on the last page.
+    pub next: Option<String>,
+}
+
+/// An [`Entry`] as the response encodes it, with the keys of [`ListedPin`] in `pin`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ListedEntry {
+    pub name: String,
+    pub path: String,
+    pub href: String,
+    pub kind: String,
+    pub size: u64,
+    pub modified: String,
+    pub pin: Option<ListedPin>,
+}
+
+impl From<FileListing> for Tree {
+    fn from(FileListing { path, entries, next }: FileListing) -> Self {
+        Self { path, entries: entries.into_iter().map(Entry::from).collect(), next }
+    }
+}
+
+impl From<ListedEntry> for Entry {
+    fn from(ListedEntry { name, path, href, kind, size, modified, pin }: ListedEntry) -> Self {
+        Self { name, path, href, kind, size, modified, pin: pin.map(Pin::from) }
+    }
 }
 
 /// A page of a directory listing or of search results.

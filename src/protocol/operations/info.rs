@@ -1,4 +1,4 @@
-//! The response of `cairn info`: one file or directory and its replicas.
+//! The request and response of `cairn info`: one file or directory and its replicas.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -17,7 +17,7 @@ pub(crate) struct GetInfo {
 
 impl Request for GetInfo {
     const NAME: &'static str = "info";
-    type Response = serde_json::Value;
+    type Response = Info;
 
     fn is_read_only(&self) -> bool {
         true

@@ -1,4 +1,4 @@
-//! Responses about pins and the replication queue, and the path or CID that names a pin.
+//! Requests and responses of `cairn pin`, and the path or CID that names a pin.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -36,7 +36,7 @@ pub(crate) struct ListPins {
 
 impl Request for ListPins {
     const NAME: &'static str = "pin.list";
-    type Response = serde_json::Value;
+    type Response = PinListing;
 
     fn is_read_only(&self) -> bool {
         true
@@ -53,7 +53,7 @@ pub(crate) struct MapPins {
 
 impl Request for MapPins {
     const NAME: &'static str = "pin.map";
-    type Response = serde_json::Value;
+    type Response = PinMap;
 
     fn is_read_only(&self) -> bool {
         true
@@ -70,7 +70,7 @@ pub(crate) struct GetPinStatus {
 
 impl Request for GetPinStatus {
     const NAME: &'static str = "pin.status";
-    type Response = serde_json::Value;
+    type Response = PinStatus;
 
     fn is_read_only(&self) -> bool {
         true
@@ -95,9 +95,16 @@ pub(crate) struct VerifyPins {
     pub wait: bool,
 }
 
+impl VerifyPins {
+    /// Creates a request that reads every replica in full and waits for the result.
+    pub fn all_replicas(of: Vec<What>) -> Self {
+        Self { of, backend: None, audit: false, older_s: None, wait: true }
+    }
+}
+
 impl Request for VerifyPins {
     const NAME: &'static str = "pin.verify";
-    type Response = serde_json::Value;
+    type Response = PinsVerified;
 }
 
 /// Creates missing replicas immediately.
@@ -115,7 +122,7 @@ pub(crate) struct ReplicatePins {
 
 impl Request for ReplicatePins {
     const NAME: &'static str = "pin.replicate";
-    type Response = serde_json::Value;
+    type Response = PinsReplicated;
 }
 
 /// Reduces files to a single replica by setting their policy.
@@ -133,11 +140,278 @@ pub(crate) struct Unpin {
 
 impl Request for Unpin {
     const NAME: &'static str = "pin.unpin";
-    type Response = serde_json::Value;
+    type Response = PinsUnpinned;
 
     fn is_read_only(&self) -> bool {
         self.dry_run
     }
+}
+
+/// A pin as every response encodes it. Unlike [`Pin`], it writes `queue` even if that is null.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PinDetails {
+    /// Root CID.
+    pub cid: String,
+    /// Logical size in bytes.
+    pub size: u64,
+    /// Number of files with this content.
+    pub files: u64,
+    /// Time at which the volume first stored this content (RFC 3339).
+    pub created: String,
+    /// Replica count relative to the policy.
+    pub pin: PinState,
+    pub status: ReplicationStatus,
+    /// Number of distinct replicas that count toward the policy.
+    pub have: u64,
+    /// Target number of replicas.
+    pub target: u64,
+    /// Existing and planned replicas.
+    pub copies: Vec<Copy>,
+    /// Describes the missing replicas and the cause. Empty if none are missing.
+    pub missing: String,
+    /// The pin's entry in the replication queue, if it is queued.
+    pub queue: Option<QueueRow>,
+}
+
+/// A pin and the path of a file that has it. Clients read it as a [`Pin`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ListedPin {
+    /// The requested path, or else the path of one file with this content, if one was found.
+    pub path: Option<String>,
+    #[serde(flatten)]
+    pub details: PinDetails,
+}
+
+impl From<ListedPin> for Pin {
+    fn from(ListedPin { path, details }: ListedPin) -> Self {
+        Self {
+            cid: Some(details.cid),
+            path,
+            size: details.size,
+            files: details.files,
+            created: Some(details.created),
+            pin: Some(details.pin),
+            status: Some(details.status),
+            have: details.have,
+            target: details.target,
+            copies: details.copies,
+            missing: details.missing,
+            queue: details.queue,
+        }
+    }
+}
+
+/// The response to [`ListPins`]. Clients read it as a [`PinsPage`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PinListing {
+    /// The matching pins. May be empty although more follow.
+    pub pins: Vec<ListedPin>,
+    /// Number of rows scanned.
+    pub examined: u64,
+    /// Pass this as `after` to get the next page. Null on the last page.
+    pub next: Option<String>,
+}
+
+/// The response to [`GetPinStatus`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum PinStatus {
+    /// The request named no pin.
+    Totals(PinTotals),
+    /// The named pins, in request order. Clients read them as [`PinsOf`].
+    Selected { pins: Vec<SelectedPin> },
+}
+
+impl PinStatus {
+    /// Returns the named pins, of which the totals have none.
+    pub fn into_pins(self) -> Vec<SelectedPin> {
+        match self {
+            Self::Totals(_) => Vec::new(),
+            Self::Selected { pins } => pins,
+        }
+    }
+}
+
+/// The status of one path or CID.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum SelectedPin {
+    Stored(Box<ListedPin>),
+    /// An empty or special file, which has no blocks. It has the keys that [`Pin`] requires.
+    Empty {
+        path: Option<String>,
+        cid: (),
+        copies: Vec<Copy>,
+        missing: String,
+    },
+}
+
+impl SelectedPin {
+    /// Returns the status of a file that has no blocks.
+    pub fn empty(path: Option<String>) -> Self {
+        Self::Empty { path, cid: (), copies: Vec::new(), missing: String::new() }
+    }
+}
+
+impl From<SelectedPin> for Pin {
+    fn from(selected: SelectedPin) -> Self {
+        match selected {
+            SelectedPin::Stored(pin) => (*pin).into(),
+            SelectedPin::Empty { path, copies, missing, .. } => Self {
+                cid: None,
+                path,
+                size: 0,
+                files: 0,
+                created: None,
+                pin: None,
+                status: None,
+                have: 0,
+                target: 0,
+                copies,
+                missing,
+                queue: None,
+            },
+        }
+    }
+}
+
+/// The volume's pin, replica and queue counters.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PinTotals {
+    pub pins: PinsByState,
+    pub copies: ReplicasByState,
+    pub backends: Vec<BackendTotals>,
+    pub queue: QueueTotals,
+}
+
+/// Numbers of pins, by replica count relative to the policy and by replica state.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PinsByState {
+    pub total: u64,
+    pub below_min: u64,
+    pub below_target: u64,
+    pub at_target: u64,
+    pub over_max: u64,
+    /// Pins with a replica that is not verified.
+    pub claimed: u64,
+    /// Pins with a corrupt replica.
+    pub corrupt: u64,
+    /// Pins with a lost replica.
+    pub lost: u64,
+}
+
+/// Numbers of replicas, by state.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ReplicasByState {
+    pub verified: u64,
+    pub claimed: u64,
+    pub stale: u64,
+    pub draining: u64,
+}
+
+/// The replicas on one backend.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct BackendTotals {
+    pub id: String,
+    pub copies: u64,
+    /// Total logical size of the replicas.
+    pub bytes: u64,
+}
+
+/// The counters of the replication queue.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct QueueTotals {
+    pub pending: u64,
+    /// Queued pins whose last attempt failed.
+    pub failed: u64,
+    /// Whether the whole queue is paused.
+    pub paused: bool,
+}
+
+/// The response to [`MapPins`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PinMap {
+    pub path: String,
+    /// Time from which the ages are measured (RFC 3339).
+    pub time: String,
+    /// Number of files in all rows.
+    pub files: u64,
+    /// The category of each element of a row's `counts`.
+    pub columns: Vec<String>,
+    pub rows: Vec<PinMapRow>,
+}
+
+/// The files at or below one directory entry.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PinMapRow {
+    pub name: String,
+    pub directory: bool,
+    /// Number of files, including empty ones, which are in no column.
+    pub files: u64,
+    pub counts: Vec<u64>,
+}
+
+/// The result of verifying replicas.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct PinsVerified {
+    /// Number of selected pins.
+    pub contents: u64,
+    /// Replicas that were read in full and are intact.
+    pub verified: u64,
+    /// Replicas that passed an audit.
+    pub audited: u64,
+    /// Replicas that were bad and have been repaired.
+    pub repaired: u64,
+    /// Replicas skipped because they were verified recently.
+    pub left_out: u64,
+    /// Whether the request waited. If not, verification continues in the background.
+    pub waited: bool,
+    /// Checkpoint blocks that were repaired.
+    #[serde(default)]
+    pub metadata_repaired: u64,
+}
+
+/// The result of replicating pins.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct PinsReplicated {
+    /// Number of selected pins.
+    pub contents: u64,
+    /// Pins whose replication finished. Null if the request did not wait.
+    pub complete: Option<u64>,
+    /// Id of the requested backend, if there was one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to: Option<String>,
+    /// Pins that the requested backend already had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub there_before: Option<u64>,
+}
+
+/// The result of unpinning.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct PinsUnpinned {
+    /// Whether the request only reported its effect.
+    pub dry_run: bool,
+    /// The affected paths.
+    pub unpinned: Vec<UnpinnedPath>,
+}
+
+/// A file or directory that keeps a single replica.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct UnpinnedPath {
+    /// Path relative to the volume root.
+    pub path: String,
+    /// The CID that selected this file. Null if it was selected by path.
+    pub cid: Option<String>,
+    /// Number of pins at or below the path.
+    pub contents: u64,
+    /// Number of their replicas outside the local store.
+    pub copies_elsewhere: u64,
+    /// Pins that other files also reference.
+    pub shared: u64,
+    /// The policy that unpinning sets.
+    pub policy: String,
+    /// The command that restores the previous policy.
+    pub undo: String,
 }
 
 /// A page of pins.
@@ -291,4 +565,27 @@ pub enum What {
     Path(Vec<u8>),
     /// A CID or, in a list's `prefix`, the start of one.
     Cid(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::protocol::request::{decode, encode};
+
+    #[test]
+    fn pin_status_round_trips_null_and_absent_keys() {
+        let stored = json!({
+            "path": null, "cid": "bafk", "size": 1, "files": 1, "created": "2026-01-01T00:00:00Z",
+            "pin": "at_target", "status": "COMPLETE", "have": 1, "target": 1, "copies": [],
+            "missing": "", "queue": null,
+        });
+        let empty = json!({ "path": "/empty", "cid": null, "copies": [], "missing": "" });
+        let wire = json!({ "pins": [stored, empty] });
+        let status: PinStatus = decode(wire.clone()).unwrap();
+        assert_eq!(encode(&status).unwrap(), wire);
+        let pins: Vec<Pin> = status.into_pins().into_iter().map(Pin::from).collect();
+        assert_eq!(pins, decode::<PinsOf>(wire).unwrap().pins);
+    }
 }

@@ -1,8 +1,9 @@
-//! Requests of `cairn queue`.
+//! Requests and responses of `cairn queue`.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
-use super::pins::What;
+use super::pins::{Paused, PinDetails, What, Work};
 use crate::protocol::request::Request;
 
 /// Returns a page of the queue, most at risk first.
@@ -17,7 +18,7 @@ pub(crate) struct ListQueue {
 
 impl Request for ListQueue {
     const NAME: &'static str = "queue.list";
-    type Response = serde_json::Value;
+    type Response = QueueListing;
 
     fn is_read_only(&self) -> bool {
         true
@@ -34,7 +35,7 @@ pub(crate) struct PauseQueue {
 
 impl Request for PauseQueue {
     const NAME: &'static str = "queue.pause";
-    type Response = serde_json::Value;
+    type Response = QueuePauses;
 
     fn is_open_to_user_tokens(&self) -> bool {
         true
@@ -51,7 +52,7 @@ pub(crate) struct ResumeQueue {
 
 impl Request for ResumeQueue {
     const NAME: &'static str = "queue.resume";
-    type Response = serde_json::Value;
+    type Response = QueuePauses;
 
     fn is_open_to_user_tokens(&self) -> bool {
         true
@@ -68,7 +69,7 @@ pub(crate) struct RetryQueued {
 
 impl Request for RetryQueued {
     const NAME: &'static str = "queue.retry";
-    type Response = serde_json::Value;
+    type Response = PinsRetried;
 }
 
 /// Suspends the replication of queued pins for a day.
@@ -81,5 +82,52 @@ pub(crate) struct CancelQueued {
 
 impl Request for CancelQueued {
     const NAME: &'static str = "queue.cancel";
-    type Response = serde_json::Value;
+    type Response = PinsCancelled;
+}
+
+/// The response to [`ListQueue`]. Clients read it as a [`QueuePage`](super::pins::QueuePage).
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct QueueListing {
+    /// Total number of queued pins.
+    pub pending: u64,
+    pub paused: Paused,
+    pub items: Vec<QueueItem>,
+    /// Pass this as `after` to get the next page. Null on the last page.
+    pub next: Option<String>,
+}
+
+/// A queued pin. Unlike [`QueuedPin`](super::pins::QueuedPin), it has no `path` key.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct QueueItem {
+    #[serde(flatten)]
+    pub details: PinDetails,
+    /// Scheduled and running jobs.
+    pub work: Vec<Work>,
+    /// Estimated seconds until all jobs complete, if known.
+    pub eta_s: Option<u64>,
+}
+
+/// The pause state after a pause or a resume.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct QueuePauses {
+    /// Id of the affected backend. Null for the whole queue.
+    pub backend: Option<String>,
+    /// The work that is paused.
+    pub paused: Paused,
+}
+
+/// The result of retrying queued pins.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct PinsRetried {
+    /// Number of selected pins.
+    pub contents: u64,
+}
+
+/// The result of suspending queued pins.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct PinsCancelled {
+    /// Number of selected pins.
+    pub contents: u64,
+    /// Pins whose replication was suspended.
+    pub cancelled: u64,
 }

@@ -12,25 +12,25 @@ use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
 use crate::api::extract::VolumePath;
-use crate::protocol::operations::info::Info;
-use crate::protocol::operations::pins::{Pin, PinsOf, What};
-use crate::protocol::operations::policy::Explanation;
-use crate::protocol::operations::status::report::Backend;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pins::PinCommand;
+use crate::protocol::operations::info::GetInfo;
+use crate::protocol::operations::pins::{GetPinStatus, Pin, ReplicatePins, VerifyPins, What};
+use crate::protocol::operations::policy::{ExplainPolicy, Explanation, SetPolicy};
+use crate::protocol::operations::status::report::{Backend, ListBackends};
+use crate::protocol::request::{IntoMessage, decode, encode};
 use crate::replication::CopyStatus;
 use crate::types::path_in_url;
 
 /// Serves `GET /file?path=`.
 pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
     let path = path.unwrap_or_default();
-    let info: Info = view.get(Command::Info { path: path.clone() }).await?;
-    let explained: Explanation = view.get(Command::PolicyExplain { path: path.clone() }).await?;
+    let info = view.call(GetInfo { path: path.clone() }).await?;
+    let explained: Explanation = encode(&view.call(ExplainPolicy { path: path.clone() }).await?)
+        .and_then(decode)
+        .map_err(Problem::from)?;
     let is_directory = info.kind == "directory";
     let pin = if info.kind == "file" {
-        let pin = PinCommand::Status { of: vec![What::Path(path.clone())] };
-        let pins: PinsOf = view.get(Command::Pin { pin }).await?;
-        pins.pins.into_iter().next()
+        let status = view.call(GetPinStatus { of: vec![What::Path(path.clone())] }).await?;
+        status.into_pins().into_iter().next().map(Pin::from)
     } else {
         None
     };
@@ -46,7 +46,7 @@ pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
         }
         p { "Content " code.whole { (info.cid) } " "
             button type="button" data-copy=(info.cid) hidden { "Copy the CID" } }
-        @if let Some(pin) = &pin { (shared(&view, pin, &info.cid, &name).await?) }
+        @if let Some(pin) = &pin { (gateway_link(&view, pin, &info.cid, &name).await?) }
         (actions(&view, &href, &name, is_directory))
         @if let Some(pin) = &pin { (copies(pin)) }
         (policy(&view, &href, &explained))
@@ -55,15 +55,16 @@ pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
 }
 
 /// Renders a public gateway link if a gateway is configured and an IPFS backend holds a replica.
-async fn shared(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<Markup, Problem> {
+async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<Markup, Problem> {
     const PUBLIC: [&str; 4] = ["kubo", "cluster", "pinning", "pinata"];
     let gateway = &view.provider.site.gateway;
-    let is_there = |state| matches!(state, CopyStatus::Claimed | CopyStatus::Verified);
-    let good = pin.copies.iter().filter(|copy| is_there(copy.state));
-    let places: Vec<&str> = good.filter_map(|copy| copy.backend.as_deref()).collect();
-    let all: Vec<Backend> = view.get(Command::BackendList).await?;
+    let is_stored = |state| matches!(state, CopyStatus::Claimed | CopyStatus::Verified);
+    let good = pin.copies.iter().filter(|copy| is_stored(copy.state));
+    let holders: Vec<&str> = good.filter_map(|copy| copy.backend.as_deref()).collect();
+    let all: Vec<Backend> =
+        encode(&view.call(ListBackends {}).await?).and_then(decode).map_err(Problem::from)?;
     let is_public =
-        |one: &Backend| PUBLIC.contains(&one.kind.as_str()) && places.contains(&one.id.as_str());
+        |one: &Backend| PUBLIC.contains(&one.kind.as_str()) && holders.contains(&one.id.as_str());
     if gateway.is_empty() || !all.iter().any(is_public) {
         return Ok(Markup::default());
     }
@@ -168,22 +169,20 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let path = fields.path("path");
     let back = format!("/file?path={}", path_in_url(&path));
     let of = vec![What::Path(path.clone())];
-    let (role, what, command) = match fields.one("do") {
+    let (role, label, request) = match fields.one("do") {
         "replicate" => {
-            let pin = PinCommand::Replicate { of, to: None, wait: true };
-            (Role::Operator, "make missing copies", Command::Pin { pin })
+            let request = ReplicatePins { of, to: None, wait: true };
+            (Role::Operator, "make missing copies", request.into_message())
         }
         "verify" => {
-            let pin =
-                PinCommand::Verify { of, backend: None, audit: false, older_s: None, wait: true };
-            (Role::Operator, "read copies back", Command::Pin { pin })
+            (Role::Operator, "read copies back", VerifyPins::all_replicas(of).into_message())
         }
         "policy" => {
             let text = fields.one("text").to_owned();
-            let command = Command::PolicySet { path: Some(path), text, dry_run: false };
-            (Role::Admin, "set a policy", command)
+            let request = SetPolicy { path: Some(path), text, dry_run: false };
+            (Role::Admin, "set a policy", request.into_message())
         }
         _ => return Err(fields.unknown()),
     };
-    view.change(role, (what, command), &back).await
+    view.change(role, (label, request.map_err(Problem::from)?), &back).await
 }

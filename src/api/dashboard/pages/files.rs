@@ -10,13 +10,12 @@ use serde::Deserialize;
 
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{ago, bytes, cell, cid, copies, have, head, number, pager};
-use crate::api::dashboard::response::{ErrorPage, FormResult, Page};
+use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::extract::VolumePath;
 use crate::api::receive::form;
 use crate::protocol::handler::Expected;
-use crate::protocol::operations::files::{Entry, Tree};
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::files::{Entry, ListFiles, Tree};
 use crate::types::path_in_url;
 
 /// Number of entries per page.
@@ -59,9 +58,9 @@ pub(crate) async fn files(
     let name = name.trim().to_owned();
     let wanted = Some(name.clone()).filter(|name| !name.is_empty());
     let is_search = wanted.is_some();
-    let command =
-        Command::List { path: path.clone(), name: wanted, limit: PAGE_SIZE, after: after.clone() };
-    let tree: Tree = view.get(command).await.map_err(ErrorPage::from)?;
+    let request =
+        ListFiles { path: path.clone(), name: wanted, limit: PAGE_SIZE, after: after.clone() };
+    let tree = Tree::from(view.call(request).await?);
     let here = format!("/files?path={}&name={}", path_in_url(&path), path_in_url(name.as_bytes()));
     let next = tree.next.as_ref().map(|next| format!("{here}&after={next}"));
     let title = String::from_utf8_lossy(path.rsplit(|b| *b == b'/').next().unwrap_or_default());
@@ -77,7 +76,7 @@ pub(crate) async fn files(
             }
             a.button href={ "/file?path=" (path_in_url(&path)) } { "About this directory" }
         }
-        @if view.may(Role::Admin) { (sending(&path)) }
+        @if view.may(Role::Admin) { (upload_form(&path)) }
         div #entries data-live {
             @if tree.entries.is_empty() {
                 (empty_state(is_search, next.is_some()))
@@ -118,7 +117,7 @@ fn empty_state(is_search: bool, more: bool) -> Markup {
 }
 
 /// Renders the upload field, from which a script uploads files in chunks, and a fallback form.
-fn sending(path: &[u8]) -> Markup {
+fn upload_form(path: &[u8]) -> Markup {
     let to = path_in_url(path);
     let to = if to.is_empty() || to.ends_with('/') { to } else { format!("{to}/") };
     html! {

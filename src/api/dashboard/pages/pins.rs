@@ -16,11 +16,13 @@ use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::PathParam;
 use crate::metadata::EventQuery;
-use crate::protocol::operations::pins::{Pin, PinsOf, PinsPage, What};
-use crate::protocol::operations::status::events::EventsPage;
-use crate::protocol::operations::status::report::Backend;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pins::{PinCommand, QueueCommand};
+use crate::protocol::operations::pins::{
+    GetPinStatus, ListPins, Pin, ReplicatePins, Unpin, VerifyPins, What,
+};
+use crate::protocol::operations::queue::{CancelQueued, RetryQueued};
+use crate::protocol::operations::status::events::{EventsPage, ListEvents};
+use crate::protocol::operations::status::report::{Backend, ListBackends};
+use crate::protocol::request::{IntoMessage, decode, encode};
 use crate::types::{Timestamp, grouped, path_in_url};
 
 /// Number of pins per page.
@@ -76,14 +78,14 @@ impl PinFilter {
         format!("/pins?state={state}&backend={backend}&find={find}&sort={sort}&older={older}")
     }
 
-    fn command(&self) -> Command {
+    fn request(&self) -> ListPins {
         let some = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
         let prefix = some(&self.find).map(|text| match text.strip_prefix('/') {
             Some(path) => What::Path(path.as_bytes().to_vec()),
             None => What::Cid(text),
         });
         let now = Timestamp::from_system(std::time::SystemTime::now()).seconds;
-        let pin = PinCommand::List {
+        ListPins {
             state: some(&self.state),
             backend: some(&self.backend),
             prefix,
@@ -97,24 +99,25 @@ impl PinFilter {
             sort: some(&self.sort),
             limit: PAGE_SIZE,
             after: self.after.clone(),
-        };
-        Command::Pin { pin }
+        }
     }
 }
 
 /// Serves `GET /pins`.
-pub(crate) async fn pins(view: View, Query(asked): Query<PinFilter>) -> Page {
-    let page: PinsPage = view.get(asked.command()).await?;
-    let backends: Vec<Backend> = view.get(Command::BackendList).await?;
-    let here = asked.address();
+pub(crate) async fn pins(view: View, Query(filter): Query<PinFilter>) -> Page {
+    let page = view.call(filter.request()).await?;
+    let pins: Vec<Pin> = page.pins.into_iter().map(Pin::from).collect();
+    let backends: Vec<Backend> =
+        encode(&view.call(ListBackends {}).await?).and_then(decode).map_err(Problem::from)?;
+    let here = filter.address();
     let next = page.next.as_ref().map(|next| format!("{here}&after={next}"));
-    let is_all = asked.state.is_empty() && asked.backend.is_empty() && asked.find.is_empty();
-    let is_all = is_all && asked.older.is_empty();
+    let is_all = filter.state.is_empty() && filter.backend.is_empty() && filter.find.is_empty();
+    let is_all = is_all && filter.older.is_empty();
     let body = html! {
         h1 { "Pins" }
         p.quiet { "A pin is the content of a file, or of several that are the same, with its copies." }
-        (search(&asked, &backends))
-        @if page.pins.is_empty() {
+        (search(&filter, &backends))
+        @if pins.is_empty() {
             p.empty {
                 @if next.is_some() { "None among the " (grouped(page.examined)) " that were looked at. There are more: go on with the next page." }
                 @else if is_all { "There are no pins yet: each file gets one when it is written." }
@@ -124,38 +127,38 @@ pub(crate) async fn pins(view: View, Query(asked): Query<PinFilter>) -> Page {
             form #bulk method="post" action="/pins" {
                 input type="hidden" name="back" value=(here);
                 @if view.may(Role::Operator) { (tools(&view, &backends)) }
-                (table(&page.pins, view.may(Role::Operator)))
+                (table(&pins, view.may(Role::Operator)))
             }
         }
-        (pager(asked.after.as_ref().map(|_| here.as_str()), next.as_deref()))
+        (pager(filter.after.as_ref().map(|_| here.as_str()), next.as_deref()))
     };
     Ok(view.page("Pins", &body))
 }
 
-fn search(asked: &PinFilter, backends: &[Backend]) -> Markup {
+fn search(filter: &PinFilter, backends: &[Backend]) -> Markup {
     html! {
         form.search method="get" action="/pins" role="search" {
             label { "State " select name="state" {
                 @for (value, words) in STATES {
-                    option value=(value) selected[asked.state == *value] { (words) }
+                    option value=(value) selected[filter.state == *value] { (words) }
                 }
             } }
             label { "At " select name="backend" {
                 option value="" { "any backend" }
                 @for backend in backends {
-                    option value=(backend.id) selected[asked.backend == backend.id] { (backend.id) }
+                    option value=(backend.id) selected[filter.backend == backend.id] { (backend.id) }
                 }
             } }
             label { "Below or beginning with "
-                input type="search" name="find" value=(asked.find) placeholder="/photos or bafy…"; }
+                input type="search" name="find" value=(filter.find) placeholder="/photos or bafy…"; }
             label { "Sorted by " select name="sort" {
                 @for (value, words) in [("", "default"), ("size", "size"), ("age", "age")] {
-                    option value=(value) selected[asked.sort == value] { (words) }
+                    option value=(value) selected[filter.sort == value] { (words) }
                 }
             } }
             label { "Here for " select name="older" {
                 @for (value, words) in AGES {
-                    option value=(value) selected[asked.older == *value] { (words) }
+                    option value=(value) selected[filter.older == *value] { (words) }
                 }
             } }
             button type="submit" { "Find" }
@@ -217,19 +220,20 @@ fn table(pins: &[Pin], can_choose: bool) -> Markup {
 
 /// Serves `GET /pins/CID`.
 pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
-    let pin = PinCommand::Status { of: vec![What::Cid(id.clone())] };
-    let found: PinsOf = view.get(Command::Pin { pin }).await?;
-    let pin = found.pins.first().ok_or_else(|| {
+    let status = view.call(GetPinStatus { of: vec![What::Cid(id.clone())] }).await?;
+    let pin = status.into_pins().into_iter().next().map(Pin::from).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("{id} is no file's content in this volume"))
     })?;
     let query = EventQuery { subject: Some(id.clone()), limit: HISTORY, ..EventQuery::default() };
-    let events: EventsPage = view.get(Command::Events { query, follow: false }).await?;
+    let events: EventsPage = encode(&view.call(ListEvents { query, follow: false }).await?)
+        .and_then(decode)
+        .map_err(Problem::from)?;
     let body = html! {
         nav.way aria-label="Pins" { a href="/pins" { "All pins" } }
         h1.whole { (id) }
         dl.facts {
             (fact("Size", bytes(pin.size)))
-            (fact("Copies", have(pin)))
+            (fact("Copies", have(&pin)))
             (fact("In", counted(pin.files, "file", "files")))
         }
         @if view.may(Role::Operator) {
@@ -243,7 +247,7 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
                 button type="button" data-copy=(id) hidden { "Copy the CID" }
             }
         }
-        div #copies data-live { (file::copies(pin)) }
+        div #copies data-live { (file::copies(&pin)) }
         section #history data-live {
             h2 { "History" }
             @if events.events.is_empty() {
@@ -266,35 +270,26 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     }
     let back = Some(fields.one("back")).filter(|back| back.starts_with("/pins"));
     let back = back.unwrap_or("/pins").to_owned();
-    let pin = |pin| Command::Pin { pin };
-    let (role, what, command) = match (fields.some("to"), fields.one("do")) {
+    let (role, label, request) = match (fields.some("to"), fields.one("do")) {
         (Some(to), _) => {
-            let command = pin(PinCommand::Replicate { of, to: Some(to), wait: true });
-            (Role::Operator, "place copies", command)
+            let request = ReplicatePins { of, to: Some(to), wait: true };
+            (Role::Operator, "place copies", request.into_message())
         }
         (None, "replicate") => {
-            let command = pin(PinCommand::Replicate { of, to: None, wait: true });
-            (Role::Operator, "make missing copies", command)
+            let request = ReplicatePins { of, to: None, wait: true };
+            (Role::Operator, "make missing copies", request.into_message())
         }
         (None, "verify") => {
-            let (backend, audit, older_s) = (None, false, None);
-            let command = pin(PinCommand::Verify { of, backend, audit, older_s, wait: true });
-            (Role::Operator, "read copies back", command)
+            (Role::Operator, "read copies back", VerifyPins::all_replicas(of).into_message())
         }
-        (None, "retry") => {
-            (Role::Operator, "try again", Command::Queue { queue: QueueCommand::Retry { of } })
-        }
-        (None, "cancel") => (
-            Role::Operator,
-            "leave for a day",
-            Command::Queue { queue: QueueCommand::Cancel { of } },
-        ),
-        (None, doing @ ("look" | "unpin")) => {
-            let dry_run = doing == "look";
-            let what = if dry_run { "unpin (only looked at)" } else { "unpin" };
-            (Role::Admin, what, pin(PinCommand::Unpin { of, files: true, dry_run }))
+        (None, "retry") => (Role::Operator, "try again", RetryQueued { of }.into_message()),
+        (None, "cancel") => (Role::Operator, "leave for a day", CancelQueued { of }.into_message()),
+        (None, action @ ("look" | "unpin")) => {
+            let dry_run = action == "look";
+            let label = if dry_run { "unpin (only looked at)" } else { "unpin" };
+            (Role::Admin, label, Unpin { of, files: true, dry_run }.into_message())
         }
         _ => return Err(fields.unknown()),
     };
-    view.change(role, (what, command), &back).await
+    view.change(role, (label, request.map_err(Problem::from)?), &back).await
 }
