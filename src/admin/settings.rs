@@ -2,70 +2,111 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
-
+use super::error::{Error, failed, usage};
+use super::operation::{Context, Operation, Registered, register};
 use super::policy::rules;
-use crate::config::{Config, ConfigError, Upkeep};
+use crate::config::{CapacityConfig, Config, ConfigError, ReplicationConfig, Upkeep};
 use crate::metadata::EventKind;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::operations::settings::{
+    CapacitySettings, ChangedSettings, GetSettings, ReplicationSettings, SetSettings,
+    VolumeSettings,
+};
 use crate::volume::settings::{apply_to_machine, offline_grace};
 use crate::volume::{Volume, record_event};
 
+pub(crate) const OPERATIONS: &[Registered] =
+    &[register::<GetSettings>(), register::<SetSettings>()];
+
+impl Operation for GetSettings {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<VolumeSettings, Error> {
+        Ok(current(volume))
+    }
+}
+
+impl Operation for SetSettings {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<ChangedSettings, Error> {
+        let Self { values, policy } = self;
+        if !policy.is_empty() {
+            // Validate the policy before changing anything.
+            rules::changed_policy(volume, &policy)?;
+        }
+        let at_next_mount = values.keys().filter(|key| !Upkeep::has(key)).cloned().collect();
+        if !values.is_empty() {
+            for key in change(volume, &values)? {
+                let value = values.get(&key).map_or("", String::as_str);
+                record_event(volume, EventKind::SettingChanged, &key, value);
+            }
+        }
+        let contents = match policy.as_str() {
+            "" => None,
+            text => Some(rules::set_volume(volume, text, progress)?.contents),
+        };
+        Ok(ChangedSettings { settings: current(volume), contents, at_next_mount })
+    }
+}
+
 /// Returns the volume's policy and its replication and capacity settings.
-pub(crate) fn show(volume: &Volume) -> Value {
+fn current(volume: &Volume) -> VolumeSettings {
     let (policy, upkeep) = (volume.policy.read().clone(), volume.upkeep.read().clone());
-    json!({
-        "policy": policy.to_string(), "values": policy,
-        "replication": upkeep.replication, "capacity": upkeep.capacity,
-    })
+    // No `..`, so that a new setting cannot be left out of the response.
+    let ReplicationConfig {
+        automatic,
+        call_deadline_s,
+        level_deadline_s,
+        probe_interval_s,
+        retry_interval_s,
+        grace_s,
+        check_interval_s,
+        proof_age_s,
+        scrub_days,
+        scrub_bytes_per_second,
+        sample_contents,
+        dedup_proof_s,
+        collect_interval_s,
+        collect_grace_s,
+    } = upkeep.replication;
+    let CapacityConfig { alarm_bytes, local_alarm_bytes, cost_ceiling } = upkeep.capacity;
+    VolumeSettings {
+        policy: policy.to_string(),
+        values: policy,
+        replication: ReplicationSettings {
+            automatic,
+            call_deadline_s,
+            level_deadline_s,
+            probe_interval_s,
+            retry_interval_s,
+            grace_s,
+            check_interval_s,
+            proof_age_s,
+            scrub_days,
+            scrub_bytes_per_second: scrub_bytes_per_second.0,
+            sample_contents,
+            dedup_proof_s,
+            collect_interval_s,
+            collect_grace_s,
+        },
+        capacity: CapacitySettings {
+            alarm_bytes: alarm_bytes.0,
+            local_alarm_bytes: local_alarm_bytes.0,
+            cost_ceiling,
+        },
+    }
 }
 
-/// Changes values in `cairn.toml` and options of the volume's policy. Runtime settings take effect
-/// immediately, and the others at the next mount.
-pub(crate) fn set(
-    volume: &Volume,
-    values: &BTreeMap<String, String>,
-    policy: &str,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
-    if !policy.is_empty() {
-        // Validate the policy before changing anything.
-        rules::changed_policy(volume, policy)?;
-    }
-    let later: Vec<&String> = values.keys().filter(|key| !Upkeep::has(key)).collect();
-    if !values.is_empty() {
-        for key in change(volume, values)? {
-            let value = values.get(&key).map_or("", String::as_str);
-            record_event(volume, EventKind::SettingChanged, &key, value);
-        }
-    }
-    let mut shown = match policy {
-        "" => show(volume),
-        text => {
-            let set = rules::set_volume(volume, text, progress)?;
-            let mut shown = show(volume);
-            shown["contents"] = set["contents"].clone();
-            shown
-        }
-    };
-    shown["at_next_mount"] = json!(later);
-    Ok(shown)
-}
-
-fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<String>, Failure> {
+/// Writes `values` to `cairn.toml`, applies the runtime settings and returns the changed keys.
+fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<String>, Error> {
     // Hold the lock until the change is applied, so that concurrent changes leave the file and the
     // running values in agreement.
-    let mut now = volume.upkeep.write();
+    let mut upkeep = volume.upkeep.write();
     let (config, changed) = Config::set(&volume.dir, values).map_err(|error| match error {
         ConfigError::Io { .. } => failed(error),
-        error => Failure::new(ErrorCode::Usage, error.to_string()),
+        error => usage(error),
     })?;
-    *now = config.upkeep();
-    let mut told = Ok(());
-    let grace = offline_grace(&now.replication);
-    volume.replicator.set_times(grace, |options| told = apply_to_machine(&now, options));
-    told.map_err(failed)?;
+    *upkeep = config.upkeep();
+    let mut applied = Ok(());
+    let grace = offline_grace(&upkeep.replication);
+    volume.replicator.set_times(grace, |options| applied = apply_to_machine(&upkeep, options));
+    applied.map_err(failed)?;
     Ok(changed)
 }
 

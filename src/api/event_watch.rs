@@ -7,7 +7,8 @@ use tokio::sync::watch;
 
 use crate::metadata::EventQuery;
 use crate::protocol::handler::Handler;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::status::events::{Event, ListEvents};
+use crate::protocol::request::{Message, decode};
 
 /// Publishes the number of the newest event while there are subscribers.
 pub(crate) struct EventWatch {
@@ -45,19 +46,24 @@ impl EventWatch {
 
     fn forward_events(&self, handler: &dyn Handler) {
         let query = EventQuery { limit: 1, ..EventQuery::default() };
-        let command = Command::Events { query, follow: true };
         let mut wanted = true;
-        let ended = handler.stream(&command, &mut |event| {
-            if let Some(number) = event.as_ref().and_then(|event| event["number"].as_u64()) {
-                self.newest.send_replace(number);
+        let mut forward = |item: Option<_>| {
+            match item.map(decode::<Event>) {
+                Some(Ok(event)) => {
+                    self.newest.send_replace(event.number);
+                }
+                Some(Err(failure)) => tracing::debug!(%failure, "ignoring an undecodable event"),
+                None => {}
             }
             wanted = self.has_subscribers();
             wanted
-        });
+        };
+        let ended = Message::new(&ListEvents { query, follow: true })
+            .and_then(|message| handler.call_stream(&message, &mut forward).transpose());
         if !wanted {
             return;
         }
-        if let Some(Err(failure)) = ended {
+        if let Err(failure) = ended {
             tracing::debug!(%failure, "event subscription failed; falling back to polling");
         }
         *self.running.lock() = false;
@@ -75,6 +81,14 @@ mod tests {
     use super::*;
     use crate::protocol::failure::Failure;
     use crate::protocol::handler::ProgressReport;
+    use crate::protocol::released::command::Command;
+
+    fn event(number: u64) -> Value {
+        serde_json::json!({
+            "number": number, "time": "", "kind": "mount", "severity": "info", "subject": "",
+            "backend": null, "count": 1, "detail": "",
+        })
+    }
 
     /// A handler that emits events continuously and counts its subscriptions.
     #[derive(Default)]
@@ -97,7 +111,7 @@ mod tests {
         ) -> Option<Result<Value, Failure>> {
             self.0.fetch_add(1, Ordering::SeqCst);
             let mut number = 0;
-            while item(Some(serde_json::json!({ "number": number }))) {
+            while item(Some(event(number))) {
                 number += 1;
             }
             Some(Ok(Value::Null))

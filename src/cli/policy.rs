@@ -4,55 +4,54 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use serde_json::Value;
 
 use super::client::Target;
 use super::output::Output;
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::protocol::released::command::Command;
-use crate::replication::check_name;
-use crate::types::printable;
+use crate::protocol::operations::policy::{
+    DefinePolicy, ExplainPolicy, ListPolicies, Placement, PolicyChange, PolicyExplanation,
+    PolicyPreview, RemovePolicy, SetPolicy, ShowPolicy,
+};
+use crate::replication::{ReplicationStatus, check_name};
+use crate::types::{Timestamp, printable};
 
 pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<(), Failure> {
     match verb {
         PolicyVerb::Show { of, volume } => show(of, volume, output),
-        PolicyVerb::Set { text, path, dry_run, volume } => {
-            set((text, path), dry_run, volume, output)
-        }
+        PolicyVerb::Set { text, path, dry_run, volume } => set(text, path, dry_run, volume, output),
         PolicyVerb::Define { name, text, volume } => {
-            let command = Command::PolicyDefine { name, text };
-            let value = Target::of_volume(volume)?.send(&command, output)?;
-            output.text(&value, "policy");
-            note_unknown(&value, output);
+            let defined = Target::of_volume(volume)?.call(&DefinePolicy { name, text }, output)?;
+            output.text(&defined, "policy");
+            note_unknown(&defined.unknown_backends, output);
             Ok(())
         }
         PolicyVerb::Ls { volume } => {
-            let value = Target::of_volume(volume)?.send(&Command::PolicyList, output)?;
-            let rows = value["policies"].as_array().map_or(&[][..], Vec::as_slice);
-            let lines = rows
+            let list = Target::of_volume(volume)?.call(&ListPolicies {}, output)?;
+            let lines = list
+                .policies
                 .iter()
-                .map(|row| format!("{:16} {}", text_of(&row["name"]), text_of(&row["text"])));
-            output.lines(&value, &lines.collect::<Vec<_>>());
-            for name in value["undefined"].as_array().into_iter().flatten() {
+                .map(|row| format!("{:16} {}", printable(&row.name), printable(&row.text)));
+            output.lines(&list, &lines.collect::<Vec<_>>());
+            for name in &list.undefined {
                 output.note(&format!(
                     "`{}` is used and not defined: what is inherited holds",
-                    text_of(name)
+                    printable(name)
                 ));
             }
-            if rows.is_empty() {
+            if list.policies.is_empty() {
                 output.note("there is no named policy; `cairn policy define NAME TEXT` makes one");
             }
             Ok(())
         }
         PolicyVerb::Rm { name, volume } => {
-            let value = Target::of_volume(volume)?.send(&Command::PolicyRemove { name }, output)?;
-            output.fields(&value, &["name"]);
+            let response = Target::of_volume(volume)?.call(&RemovePolicy { name }, output)?;
+            output.fields(&response, &["name"]);
             Ok(())
         }
         PolicyVerb::Explain { path } => {
             let (target, path) = Target::of_path(&path)?;
-            let value = target.send(&Command::PolicyExplain { path }, output)?;
-            output.lines(&value, &explanation_lines(&value));
+            let response = target.call(&ExplainPolicy { path }, output)?;
+            output.lines(&response, &explanation_lines(&response));
             Ok(())
         }
     }
@@ -60,26 +59,24 @@ pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<(), Failure> {
 
 fn show(of: Option<PathBuf>, volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
     let name = of.as_deref().and_then(Path::to_str).filter(|text| check_name(text).is_ok());
-    let (target, command) = match (&of, name) {
+    let (target, request) = match (&of, name) {
         // An existing path takes precedence over a policy name; `./archive` is always a path.
         (Some(path), None) => of_path(path)?,
         (Some(path), Some(_)) if path.exists() => of_path(path)?,
         (_, Some(name)) => {
-            let command = Command::PolicyShow { path: None, name: Some(name.to_owned()) };
-            (Target::of_volume(volume)?, command)
+            let request = ShowPolicy { path: None, name: Some(name.to_owned()) };
+            (Target::of_volume(volume)?, request)
         }
-        (None, None) => {
-            (Target::of_volume(volume)?, Command::PolicyShow { path: None, name: None })
-        }
+        (None, None) => (Target::of_volume(volume)?, ShowPolicy { path: None, name: None }),
     };
-    let value = target.send(&command, output)?;
-    output.text(&value, "policy");
+    let response = target.call(&request, output)?;
+    output.text(&response, "policy");
     Ok(())
 }
 
-fn of_path(path: &Path) -> Result<(Target, Command), Failure> {
+fn of_path(path: &Path) -> Result<(Target, ShowPolicy), Failure> {
     let (target, path) = Target::of_path(path)?;
-    Ok((target, Command::PolicyShow { path: Some(path), name: None }))
+    Ok((target, ShowPolicy { path: Some(path), name: None }))
 }
 
 /// Returns the arguments as (TEXT, PATH), swapping them if only the first is an existing path.
@@ -93,7 +90,8 @@ fn in_order(text: OsString, path: Option<OsString>) -> (OsString, Option<PathBuf
 }
 
 fn set(
-    (text, path): (OsString, Option<OsString>),
+    text: OsString,
+    path: Option<OsString>,
     dry_run: bool,
     volume: Option<PathBuf>,
     output: &Output,
@@ -109,142 +107,140 @@ fn set(
         }
         None => (Target::of_volume(volume)?, None),
     };
-    let value = target.send(&Command::PolicySet { path, text, dry_run }, output)?;
-    if dry_run {
-        output.lines(&value, &preview_lines(&value));
-        output.note("this was a dry run: nothing was changed");
-        return Ok(());
+    let change = target.call(&SetPolicy { path, text, dry_run }, output)?;
+    match &change {
+        PolicyChange::Preview(preview) => {
+            output.lines(preview, &preview_lines(preview));
+            output.note("this was a dry run: nothing was changed");
+        }
+        PolicyChange::Path(change) => {
+            output.text(change, "policy");
+            note_unknown(&change.unknown_backends, output);
+        }
+        PolicyChange::Volume(change) => output.text(change, "policy"),
     }
-    output.text(&value, "policy");
-    note_unknown(&value, output);
     Ok(())
 }
 
 /// Formats the text output of `cairn policy set --dry-run`.
-fn preview_lines(value: &Value) -> Vec<String> {
-    let states = ["below_min", "below_target", "at_target", "over_max"];
-    let counts = states
-        .map(|state| format!("{state} {} (now {})", value["after"][state], value["before"][state]));
+fn preview_lines(preview: &PolicyPreview) -> Vec<String> {
+    let PolicyPreview { before, after, .. } = preview;
+    let counts = [
+        ("below_min", after.below_min, before.below_min),
+        ("below_target", after.below_target, before.below_target),
+        ("at_target", after.at_target, before.at_target),
+        ("over_max", after.over_max, before.over_max),
+    ];
+    let counts = counts.map(|(state, after, before)| format!("{state} {after} (now {before})"));
     vec![
-        format!("policy             {}", text_of(&value["policy"])),
-        format!("contents           {}: {}", value["contents"], counts.join(", ")),
-        format!("copies to make     {}", value["copies_to_make"]),
-        format!("bytes to send      {}", value["bytes_to_send"]),
-        format!("copies to give up  {}", value["copies_to_give_up"]),
+        format!("policy             {}", printable(&preview.policy)),
+        format!("contents           {}: {}", preview.contents, counts.join(", ")),
+        format!("copies to make     {}", preview.copies_to_make),
+        format!("bytes to send      {}", preview.bytes_to_send),
+        format!("copies to give up  {}", preview.copies_to_give_up),
     ]
 }
 
-fn note_unknown(value: &Value, output: &Output) {
-    for id in value["unknown_backends"].as_array().into_iter().flatten() {
+fn note_unknown(backends: &[String], output: &Output) {
+    for id in backends {
         output.note(&format!(
             "the volume has no backend `{}` (`cairn backend list` shows them)",
-            text_of(id)
+            printable(id)
         ));
-    }
-}
-
-fn text_of(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => printable(text),
-        other => other.to_string(),
     }
 }
 
 /// Formats the text output of `cairn policy explain`.
-fn explanation_lines(value: &Value) -> Vec<String> {
-    let array = |key: &str| value[key].as_array().cloned().unwrap_or_default();
-    let mut lines = vec![format!("path      {}", text_of(&value["path"]))];
-    for rule in array("rules") {
-        let (from, text) = (text_of(&rule["from"]), text_of(&rule["text"]));
+fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
+    let mut lines = vec![format!("path      {}", printable(&explanation.path))];
+    for rule in &explanation.rules {
+        let (from, text) = (printable(&rule.from), printable(&rule.text));
         lines.push(format!("rule      {text}  (from {from})"));
-        if let Some(definition) = rule["definition"].as_str() {
-            lines.push(format!("            {} is {definition}", text_of(&rule["name"])));
+        let Some(rule) = &rule.on_path else { continue };
+        if let Some(definition) = &rule.definition {
+            let name = printable(rule.name.as_deref().unwrap_or_default());
+            lines.push(format!("            {name} is {definition}"));
         }
-        if let Some(problem) = rule["problem"].as_str() {
+        if let Some(problem) = &rule.problem {
             lines.push(format!("            {problem}"));
         }
     }
-    lines.push(format!("policy    {}", text_of(&value["policy"])));
-    for part in array("parts") {
-        if part["from"] != "built in" {
-            lines.push(format!(
-                "            {}={}  (from {})",
-                text_of(&part["part"]),
-                text_of(&part["value"]),
-                text_of(&part["from"])
-            ));
-        }
-    }
-    lines.push(format!("fsync     {}", text_of(&value["wait"]["text"])));
-    let content = &value["content"];
-    if content.is_object() {
-        lines.push(format!("content   {}", text_of(&content["cid"])));
-        let asked = content["asked_by"].as_array().cloned().unwrap_or_default();
-        if asked.len() > 1 || content["files"].as_u64() > Some(1) {
-            lines.push(format!(
-                "            in {} files, so that it has",
-                text_of(&content["files"])
-            ));
-            lines.push(format!("            {}", text_of(&content["policy"])));
-        }
-        lines.push(format!("status    {}", text_of(&value["status"])));
-    }
-    for place in array("places") {
-        let mut words = Vec::new();
-        for flag in ["preferred", "excluded"] {
-            if place[flag] == true {
-                words.push(flag.to_owned());
-            }
-        }
-        let copy = &place["copy"];
-        if copy.is_object() {
-            let time = |key: &str| copy["at"][key].as_i64().unwrap_or_default();
-            let at = crate::types::Timestamp { seconds: time("seconds"), nanoseconds: 0 };
-            let at = humantime::format_rfc3339_seconds(at.to_system());
-            words.push(format!("{} {at} ({})", text_of(&copy["state"]), text_of(&copy["method"])));
-        } else if place["chosen"] == true {
-            words.push("chosen".into());
-        }
-        for step in place["steps"].as_array().into_iter().flatten() {
-            let what = match step["job"].as_str() {
-                Some("send") => "gets a copy",
-                Some("repair") => "is repaired",
-                Some("verify") => "is read back",
-                Some("audit") => "is audited",
-                _ => "gives its copy up",
-            };
-            let round = step["round"].as_u64().unwrap_or_default();
-            words.push(if round == 0 {
-                format!("{what} now")
-            } else {
-                format!("{what} in round {}", round + 1)
-            });
-        }
-        if let Some(why) = place["why_not"].as_str().filter(|why| !why.is_empty()) {
-            words.push(format!("no copy: {why}"));
-        }
-        lines.push(format!("place     {:16} {}", text_of(&place["id"]), words.join(", ")));
-    }
-    let cost = &value["cost"];
-    let ceiling = cost["ceiling"].as_str();
-    if ceiling.is_some() || cost["per_month"] != "0" || cost["volume_forecast"] != "0" {
+    lines.push(format!("policy    {}", printable(&explanation.policy)));
+    for part in explanation.parts.iter().filter(|part| part.from != "built in") {
         lines.push(format!(
-            "cost      {} a month, {} once; the volume {} this month{}{}",
-            text_of(&cost["per_month"]),
-            text_of(&cost["once"]),
-            text_of(&cost["volume_forecast"]),
-            ceiling.map(|ceiling| format!(" of {ceiling}")).unwrap_or_default(),
-            if cost["above"] == true { ": above it, cheaper places come first" } else { "" },
+            "            {}={}  (from {})",
+            printable(&part.part),
+            printable(&part.value),
+            printable(&part.from)
         ));
     }
-    for id in array("unknown") {
-        lines.push(format!("            the policy names `{}`, which is no backend", text_of(&id)));
+    lines.push(format!("fsync     {}", printable(&explanation.wait.text)));
+    if let Some(content) = &explanation.content {
+        lines.push(format!("content   {}", printable(&content.cid)));
+        if content.asked_by.len() > 1 || content.files > 1 {
+            lines.push(format!("            in {} files, so that it has", content.files));
+            lines.push(format!("            {}", printable(&content.policy)));
+        }
+        lines.push(format!(
+            "status    {}",
+            explanation.status.map_or("", ReplicationStatus::as_str)
+        ));
     }
-    if let Some(missing) = value["missing"].as_str().filter(|missing| !missing.is_empty()) {
-        lines.push(format!("missing   {missing}"));
+    lines.extend(explanation.places.iter().map(placement_line));
+    let cost = &explanation.cost;
+    if cost.ceiling.is_some() || cost.per_month != "0" || cost.volume_forecast != "0" {
+        lines.push(format!(
+            "cost      {} a month, {} once; the volume {} this month{}{}",
+            printable(&cost.per_month),
+            printable(&cost.once),
+            printable(&cost.volume_forecast),
+            cost.ceiling.as_ref().map(|ceiling| format!(" of {ceiling}")).unwrap_or_default(),
+            if cost.above { ": above it, cheaper places come first" } else { "" },
+        ));
+    }
+    for id in &explanation.unknown {
+        lines
+            .push(format!("            the policy names `{}`, which is no backend", printable(id)));
+    }
+    if !explanation.missing.is_empty() {
+        lines.push(format!("missing   {}", explanation.missing));
     }
     lines
+}
+
+/// Describes a location's replica and the work planned for it.
+fn placement_line(location: &Placement) -> String {
+    let mut phrases = Vec::new();
+    if location.preferred {
+        phrases.push("preferred".to_owned());
+    }
+    if location.excluded {
+        phrases.push("excluded".to_owned());
+    }
+    if let Some(copy) = &location.copy {
+        let time = Timestamp { nanoseconds: 0, ..copy.at };
+        let time = humantime::format_rfc3339_seconds(time.to_system());
+        phrases.push(format!("{} {time} ({})", copy.state.as_str(), copy.method.as_str()));
+    } else if location.chosen {
+        phrases.push("chosen".into());
+    }
+    for step in &location.steps {
+        let action = match step.job.as_str() {
+            "send" => "gets a copy",
+            "repair" => "is repaired",
+            "verify" => "is read back",
+            "audit" => "is audited",
+            _ => "gives its copy up",
+        };
+        phrases.push(match step.round {
+            0 => format!("{action} now"),
+            round => format!("{action} in round {}", round + 1),
+        });
+    }
+    if !location.why_not.is_empty() {
+        phrases.push(format!("no copy: {}", location.why_not));
+    }
+    format!("place     {:16} {}", printable(&location.id), phrases.join(", "))
 }
 
 const POLICY_PARTS: &str = "\

@@ -8,7 +8,8 @@ use super::client::Target;
 use super::output::Output;
 use crate::api::{SQL_ROWS, SQL_ROWS_MOST};
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::files::Found;
+use crate::protocol::operations::status::sql::RunQuery;
 use crate::types::printable;
 
 #[derive(Debug, Args)]
@@ -31,27 +32,26 @@ const SECONDS: u32 = 300;
 pub(super) fn query(request: Query, output: &Output) -> Result<(), Failure> {
     let at = request.target;
     let target = Target::of_volume_or_path(at.mountpoint, at.volume)?;
-    let command = Command::Query { sql: request.sql, limit: request.limit, seconds: SECONDS };
-    let found = target.send(&command, output)?;
+    let query = RunQuery { sql: request.sql, limit: request.limit, seconds: SECONDS };
+    let found = target.call(&query, output)?;
     output.lines(&found, &table(&found));
-    if found["more"] == true {
+    if found.more {
         output.note("there are more rows: --limit, or a narrower question");
     }
     Ok(())
 }
 
 /// Formats a query result as a table with a header row and right-aligned numbers.
-fn table(found: &Value) -> Vec<String> {
+fn table(found: &Found) -> Vec<String> {
     let text = |cell: &Value| match cell {
         Value::String(text) => printable(text),
         Value::Null => String::new(),
         other => other.to_string(),
     };
-    let list =
-        |row: &Value| -> Vec<String> { row.as_array().into_iter().flatten().map(text).collect() };
-    let rows: Vec<&Value> = found["rows"].as_array().into_iter().flatten().collect();
-    let lines: Vec<Vec<String>> =
-        std::iter::once(&found["columns"]).chain(rows.iter().copied()).map(list).collect();
+    let rows = &found.rows;
+    let header = found.columns.iter().map(|name| printable(name)).collect();
+    let body = rows.iter().map(|row| row.iter().map(text).collect());
+    let lines: Vec<Vec<String>> = std::iter::once(header).chain(body).collect();
     let width = |at: usize| lines.iter().map(|line| line[at].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..lines[0].len()).map(width).collect();
     let is_number = |at: usize| {
@@ -76,14 +76,15 @@ mod tests {
 
     #[test]
     fn an_answer_is_a_table_with_numbers_to_the_right() {
-        let found = json!({
-            "columns": ["path", "size", "cid"],
+        let parse = |value| serde_json::from_value::<Found>(value).unwrap();
+        let found = parse(json!({
+            "columns": ["path", "size", "cid"], "more": false,
             "rows": [["a", 12345, null], ["long\u{7}name", 1, "bafk"]],
-        });
+        }));
         assert_eq!(
             table(&found),
             ["path            size  cid", "a              12345", "long\\u{7}name      1  bafk"]
         );
-        assert_eq!(table(&json!({ "columns": ["n"], "rows": [] })), ["n"]);
+        assert_eq!(table(&parse(json!({ "columns": ["n"], "rows": [], "more": false }))), ["n"]);
     }
 }

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::state::DaemonState;
-use crate::admin::status::events::{
-    FOLLOW_POLL_INTERVAL, PAGE, event_json, query_with_paths, validate_query,
-};
+use crate::admin::status::events::{FOLLOW_POLL_INTERVAL, PAGE, read_page};
 use crate::metadata::EventQuery;
 use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::operations::status::events::{Event, EventsResponse, ListEvents};
+use crate::protocol::request::{Message, Sink};
 
 /// Maximum number of concurrent followers. Each occupies a thread.
 const MAX_FOLLOWERS: usize = 8;
@@ -25,47 +25,58 @@ impl Drop for SlotGuard<'_> {
 }
 
 impl DaemonState {
-    /// Sends the first page of `query` and then each new event, until the client disconnects or the
-    /// volume is unmounted. Holds the volume only while reading a page.
+    /// Adapts [`DaemonState::follow_events`] to the released `Handler::stream`.
     pub(crate) fn follow(
         &self,
         query: &EventQuery,
-        item: &mut dyn FnMut(Option<Value>) -> bool,
+        sink: Sink<'_, Value>,
     ) -> Result<Value, Failure> {
-        validate_query(query)?;
+        let message = Message::new(&ListEvents { query: query.clone(), follow: true })?;
+        message.serve_stream(sink, |request, sink| self.follow_events(request, sink))
+    }
+
+    /// Sends the first page of the query and then each new event, until the client disconnects or
+    /// the volume is unmounted. Holds the volume only while reading a page.
+    pub(crate) fn follow_events(
+        &self,
+        request: ListEvents,
+        sink: Sink<'_, Event>,
+    ) -> Result<EventsResponse, Failure> {
         if self.volume.lock().as_ref().is_some_and(|volume| !volume.is_served()) {
             let text = "nothing happens on a volume that is not mounted: `cairn mount` it first, or leave --follow out";
             return Err(Failure::new(ErrorCode::Usage, text));
         }
         let before = self.followers.fetch_add(1, Ordering::AcqRel);
-        let _one = SlotGuard(&self.followers);
+        let _slot = SlotGuard(&self.followers);
         if before >= MAX_FOLLOWERS {
             let text = format!("{MAX_FOLLOWERS} programs follow already; end one of them");
             return Err(Failure::new(ErrorCode::Busy, text));
         }
-        let mut query = query.clone();
-        let ended = || Ok(json!({ "ended": "the volume is being unmounted" }));
+        let mut query = request.query;
+        let ended =
+            || Ok(EventsResponse::Ended { ended: "the volume is being unmounted".to_owned() });
         loop {
             let Some(volume) = self.volume.lock().clone() else { return ended() };
             let (events, log) = (volume.events.clone(), Arc::clone(&volume.log));
             let paths = Arc::clone(&volume.paths);
             drop(volume);
             events.flush();
-            let page = query_with_paths(&log, &paths, &query)?;
+            let page = read_page(&log, &paths, &query)?;
             drop((log, paths));
-            for event in &page.events {
-                if !item(Some(event_json(event))) {
-                    return Ok(Value::Null);
+            let is_caught_up = !page.more || page.events.is_empty();
+            for event in page.events {
+                if !sink(Some(event)) {
+                    return Ok(EventsResponse::Disconnected);
                 }
             }
             query.after = Some(page.next);
             query.limit = PAGE;
-            if !page.more || page.events.is_empty() {
+            if is_caught_up {
                 events.wait_beyond(page.next, FOLLOW_POLL_INTERVAL);
             }
             drop(events);
-            if !item(None) {
-                return Ok(Value::Null);
+            if !sink(None) {
+                return Ok(EventsResponse::Disconnected);
             }
         }
     }

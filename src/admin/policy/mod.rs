@@ -1,4 +1,5 @@
 //! Operations on replication policies.
 
+pub(crate) mod explain;
 pub(crate) mod preview;
 pub(crate) mod rules;

@@ -1,32 +1,25 @@
 //! `cairn policy set --dry-run`: previews the effect of changing the volume's policy.
 
-use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
-use super::rules::changed_policy;
+use crate::admin::error::{Error, failed};
 use crate::metadata::{ContentRecord, PinState};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
+use crate::protocol::operations::policy::{PinStateCounts, PolicyPreview};
+use crate::replication::Policy;
 use crate::volume::Volume;
 
 /// Number of pins read per page.
 const PAGE: usize = 1024;
 
-/// Number of pins in each `PinState`.
-#[derive(Default)]
-struct Counts([u64; 4]);
-
-impl Counts {
-    fn add(&mut self, pin: PinState) {
-        self.0[pin as usize] += 1;
-    }
-
-    fn json(&self) -> Value {
-        let [below_min, below_target, at_target, over_max] = self.0;
-        json!({
-            "below_min": below_min, "below_target": below_target, "at_target": at_target,
-            "over_max": over_max,
-        })
-    }
+fn count(counts: &mut PinStateCounts, pin: PinState) {
+    *match pin {
+        PinState::BelowMin => &mut counts.below_min,
+        PinState::BelowTarget => &mut counts.below_target,
+        PinState::AtTarget => &mut counts.at_target,
+        PinState::OverMax => &mut counts.over_max,
+    } += 1;
 }
 
 fn copies(record: &ContentRecord) -> u64 {
@@ -36,27 +29,28 @@ fn copies(record: &ContentRecord) -> u64 {
 /// Evaluates every pin against the proposed policy. Changes nothing.
 pub(crate) fn preview(
     volume: &Volume,
-    text: &str,
+    policy: &Policy,
+    definitions: &BTreeMap<String, String>,
     progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
-    let (policy, definitions) = changed_policy(volume, text)?;
-    let book = volume.replicator.policies().tried(&policy, &definitions).map_err(failed)?;
-    let (mut before, mut after) = (Counts::default(), Counts::default());
-    let (mut made, mut made_bytes, mut given_up, mut contents) = (0u64, 0u64, 0u64, 0u64);
-    let (mut at, total) = (None, volume.namespace.stats().pins);
+) -> Result<PolicyPreview, Error> {
+    let book = volume.replicator.policies().tried(policy, definitions).map_err(failed)?;
+    let (mut before, mut after) = (PinStateCounts::default(), PinStateCounts::default());
+    let (mut copies_to_make, mut bytes_to_send, mut copies_to_give_up, mut contents) =
+        (0u64, 0u64, 0u64, 0u64);
+    let (mut cursor, total) = (None, volume.namespace.stats().pins);
     loop {
-        let page = volume.namespace.contents_page(at.as_ref(), PAGE).map_err(failed)?;
+        let page = volume.namespace.contents_page(cursor.as_ref(), PAGE).map_err(failed)?;
         let Some((last, _)) = page.last() else { break };
-        at = Some(*last);
+        cursor = Some(*last);
         for (_, record) in page.iter().filter(|(_, record)| record.refs > 0) {
             let wanted = book.of(&record.policies);
             contents += 1;
-            before.add(record.pin);
-            after.add(volume.replicator.judge(&wanted, &record.copies));
+            count(&mut before, record.pin);
+            count(&mut after, volume.replicator.judge(&wanted, &record.copies));
             let missing = u64::from(wanted.target).saturating_sub(copies(record));
-            made += missing;
-            made_bytes += missing.saturating_mul(record.stored_bytes());
-            given_up += copies(record).saturating_sub(u64::from(wanted.max));
+            copies_to_make += missing;
+            bytes_to_send += missing.saturating_mul(record.stored_bytes());
+            copies_to_give_up += copies(record).saturating_sub(u64::from(wanted.max));
         }
         progress(ProgressReport {
             what: "contents looked at".into(),
@@ -64,12 +58,17 @@ pub(crate) fn preview(
             total: Some(total),
         });
         if volume.shutdown.is_triggered() {
-            return Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
+            return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
         }
     }
-    Ok(json!({
-        "dry_run": true, "policy": policy.to_string(), "contents": contents,
-        "before": before.json(), "after": after.json(),
-        "copies_to_make": made, "bytes_to_send": made_bytes, "copies_to_give_up": given_up,
-    }))
+    Ok(PolicyPreview {
+        dry_run: true,
+        policy: policy.to_string(),
+        contents,
+        before,
+        after,
+        copies_to_make,
+        bytes_to_send,
+        copies_to_give_up,
+    })
 }

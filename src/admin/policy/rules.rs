@@ -1,32 +1,96 @@
-//! `cairn policy`: sets, lists, removes and explains replication policies.
+//! `cairn policy`: shows, sets, lists and removes replication policies.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use serde_json::{Value, json};
-
+use super::preview::preview;
+use crate::admin::error::{Error, failed, usage};
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::config::Config;
 use crate::metadata::EventKind;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::operations::policy::{
+    DefinePolicy, DefinedPolicy, ListPolicies, NamedPolicy, PathPolicyChange, Policies,
+    PolicyChange, RemovePolicy, RemovedPolicy, SetPolicy, ShowPolicy, ShownPolicy,
+    VolumePolicyChange,
+};
 use crate::replication::{InvalidPolicy, Policy, check_definition, split_rule};
-use crate::types::{FileKind, Ino, printable_path};
+use crate::types::{Ino, printable_path};
 use crate::vfs::VfsError;
 use crate::volume::lookup::{resolve, vfs_failure};
 use crate::volume::settings::policy_fingerprint;
 use crate::volume::{Volume, record_event};
 
+pub(crate) const OPERATIONS: &[Registered] = &[
+    register::<ShowPolicy>(),
+    register::<SetPolicy>(),
+    register::<DefinePolicy>(),
+    register::<ListPolicies>(),
+    register::<RemovePolicy>(),
+];
+
 /// Maximum number of paths named in an error.
 const MAX_LISTED_PATHS: usize = 10;
 
-fn usage(error: impl std::fmt::Display) -> Failure {
-    Failure::new(ErrorCode::Usage, error.to_string())
+impl Operation for ShowPolicy {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<ShownPolicy, Error> {
+        if let Some(name) = &self.name {
+            return show_named(volume, name);
+        }
+        let (ino, path) = resolve(volume, self.path.as_deref().unwrap_or_default())?;
+        let policy = volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &path))?;
+        Ok(ShownPolicy { name: None, text: None, policy: policy.to_string(), values: policy })
+    }
 }
 
-fn rule_failure(error: VfsError, what: &str) -> Failure {
+impl Operation for SetPolicy {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PolicyChange, Error> {
+        match &self.path {
+            Some(path) => set_path(volume, path, &self.text, progress).map(PolicyChange::Path),
+            None if self.dry_run => {
+                let (policy, definitions) = changed_policy(volume, &self.text)?;
+                preview(volume, &policy, &definitions, progress).map(PolicyChange::Preview)
+            }
+            None => set_volume(volume, &self.text, progress).map(PolicyChange::Volume),
+        }
+    }
+}
+
+impl Operation for DefinePolicy {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<DefinedPolicy, Error> {
+        define(volume, &self.name, &self.text)
+    }
+}
+
+impl Operation for ListPolicies {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Policies, Error> {
+        let definitions = volume.replicator.policies().definitions();
+        let policies = definitions.into_iter().map(|(name, definition)| NamedPolicy {
+            name,
+            text: definition.text,
+            policy: definition.policy.to_string(),
+        });
+        let default = volume.policy.read().to_string();
+        Ok(Policies {
+            volume: default,
+            policies: policies.collect(),
+            undefined: volume.vfs.undefined_policies(),
+        })
+    }
+}
+
+impl Operation for RemovePolicy {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedPolicy, Error> {
+        remove(volume, &self.name)?;
+        Ok(RemovedPolicy { name: self.name })
+    }
+}
+
+fn rule_failure(error: VfsError, path: &str) -> Error {
     match error {
         VfsError::InvalidPolicy(text) => usage(text),
-        error => vfs_failure(error, what),
+        error => vfs_failure(error, path).into(),
     }
 }
 
@@ -40,7 +104,7 @@ fn definitions_of(volume: &Volume) -> BTreeMap<String, String> {
 }
 
 /// Installs the default and named policies in the replicator and the checkpointer.
-pub(crate) fn apply_policies(
+fn apply_policies(
     volume: &Volume,
     policy: &Policy,
     definitions: &BTreeMap<String, String>,
@@ -51,7 +115,7 @@ pub(crate) fn apply_policies(
 }
 
 /// Records that every pin has been planned with the current policies.
-fn record_applied(volume: &Volume, policy: &Policy) -> Result<(), Failure> {
+fn record_applied(volume: &Volume, policy: &Policy) -> Result<(), Error> {
     volume
         .namespace
         .note_policies(policy_fingerprint(policy, &definitions_of(volume)))
@@ -63,7 +127,7 @@ fn record_applied(volume: &Volume, policy: &Policy) -> Result<(), Failure> {
 pub(crate) fn changed_policy(
     volume: &Volume,
     text: &str,
-) -> Result<(Policy, BTreeMap<String, String>), Failure> {
+) -> Result<(Policy, BTreeMap<String, String>), Error> {
     if let (Some(name), _) = split_rule(text) {
         let text = format!(
             "`{name}` is not key=value; a named policy is for a path: `cairn policy set {name} PATH` (the mount's root for all of it)"
@@ -85,7 +149,7 @@ pub(crate) fn set_volume(
     volume: &Volume,
     text: &str,
     progress: Progress<'_>,
-) -> Result<Value, Failure> {
+) -> Result<VolumePolicyChange, Error> {
     let (policy, definitions) = changed_policy(volume, text)?;
     let mounted = policy.overridden_by(&volume.policy_override).map_err(usage)?;
     Config::set_policy(&volume.dir, &policy).map_err(failed)?;
@@ -98,7 +162,7 @@ pub(crate) fn set_volume(
     volume.replicator.replan().map_err(failed)?;
     record_applied(volume, &policy)?;
     record_event(volume, EventKind::PolicySet, "volume", &policy.to_string());
-    Ok(json!({ "policy": policy.to_string(), "contents": contents }))
+    Ok(VolumePolicyChange { policy: policy.to_string(), contents })
 }
 
 /// Sets the policy of a file or directory tree. An empty `text` restores inheritance.
@@ -107,18 +171,21 @@ pub(crate) fn set_path(
     path: &[u8],
     text: &str,
     progress: Progress<'_>,
-) -> Result<Value, Failure> {
-    let (ino, what) = resolve(volume, path)?;
+) -> Result<PathPolicyChange, Error> {
+    let (ino, path) = resolve(volume, path)?;
     let text = text.trim();
-    let policy = volume.vfs.check_rule(ino, text).map_err(|e| rule_failure(e, &what))?;
+    let policy = volume.vfs.check_rule(ino, text).map_err(|e| rule_failure(e, &path))?;
     let contents = volume.vfs.set_policy_now(ino, text, &mut progress_reporter(progress));
-    let contents = contents.map_err(|e| rule_failure(e, &what))?;
-    record_event(volume, EventKind::PolicySet, &what, text);
-    let unknown = unknown_backends(volume, &policy);
-    Ok(json!({
-        "path": what, "policy": policy.to_string(), "set": text, "contents": contents,
-        "unknown_backends": unknown,
-    }))
+    let contents = contents.map_err(|e| rule_failure(e, &path))?;
+    record_event(volume, EventKind::PolicySet, &path, text);
+    let unknown_backends = unknown_backends(volume, &policy);
+    Ok(PathPolicyChange {
+        path,
+        policy: policy.to_string(),
+        set: text.to_owned(),
+        contents,
+        unknown_backends,
+    })
 }
 
 /// Returns the backends that `policy` names but the volume does not have.
@@ -130,53 +197,46 @@ fn unknown_backends(volume: &Volume, policy: &Policy) -> Vec<String> {
 }
 
 /// Creates or changes a named policy, and replans the pins that use it.
-pub(crate) fn define(volume: &Volume, name: &str, text: &str) -> Result<Value, Failure> {
+fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedPolicy, Error> {
     let policy = volume.policy.read().clone();
     let checked = check_definition(&policy, name, text).map_err(usage)?;
     let mut definitions = definitions_of(volume);
-    let known = definitions.insert(name.to_owned(), text.trim().to_owned()).is_some();
+    let changed = definitions.insert(name.to_owned(), text.trim().to_owned()).is_some();
     Config::set_definition(&volume.dir, name, Some(text.trim())).map_err(failed)?;
     apply_policies(volume, &policy, &definitions).map_err(usage)?;
     volume.vfs.definitions_changed();
     let contents = volume.replicator.replan().map_err(failed)?;
     record_applied(volume, &policy)?;
     record_event(volume, EventKind::PolicySet, &format!("[policies] {name}"), text);
-    Ok(json!({
-        "name": name, "text": text.trim(), "policy": checked.to_string(), "changed": known,
-        "contents_considered": contents, "unknown_backends": unknown_backends(volume, &checked),
-    }))
-}
-
-/// Lists the named policies.
-pub(crate) fn list(volume: &Volume) -> Value {
-    let known = volume.replicator.policies().definitions();
-    let rows = known.into_iter().map(|(name, definition)| {
-        json!({ "name": name, "text": definition.text, "policy": definition.policy.to_string() })
-    });
-    json!({
-        "volume": volume.policy.read().to_string(), "policies": rows.collect::<Vec<_>>(),
-        "undefined": volume.vfs.undefined_policies(),
+    Ok(DefinedPolicy {
+        name: name.to_owned(),
+        text: text.trim().to_owned(),
+        policy: checked.to_string(),
+        changed,
+        contents_considered: contents,
+        unknown_backends: unknown_backends(volume, &checked),
     })
 }
 
-/// Returns one named policy.
-pub(crate) fn show(volume: &Volume, name: &str) -> Result<Value, Failure> {
+fn show_named(volume: &Volume, name: &str) -> Result<ShownPolicy, Error> {
     let known = volume.replicator.policies().definitions();
     let definition = known.get(name).ok_or_else(|| not_defined(name, known.keys()))?;
-    Ok(json!({
-        "name": name, "text": definition.text, "policy": definition.policy.to_string(),
-        "values": definition.policy,
-    }))
+    Ok(ShownPolicy {
+        name: Some(name.to_owned()),
+        text: Some(definition.text.clone()),
+        policy: definition.policy.to_string(),
+        values: definition.policy.clone(),
+    })
 }
 
-fn not_defined<'n>(name: &str, known: impl Iterator<Item = &'n String>) -> Failure {
+fn not_defined<'n>(name: &str, known: impl Iterator<Item = &'n String>) -> Error {
     let known: Vec<&str> = known.map(String::as_str).collect();
     let known = if known.is_empty() { "none is".into() } else { known.join(", ") + " are" };
-    Failure::new(ErrorCode::NotFound, format!("policy `{name}` is not defined; {known}"))
+    Error::new(ErrorCode::NotFound, format!("policy `{name}` is not defined; {known}"))
 }
 
 /// Removes a named policy. Fails if any path uses it.
-pub(crate) fn remove(volume: &Volume, name: &str) -> Result<Value, Failure> {
+fn remove(volume: &Volume, name: &str) -> Result<(), Error> {
     let policy = volume.policy.read().clone();
     let before = definitions_of(volume);
     let mut definitions = before.clone();
@@ -192,7 +252,7 @@ pub(crate) fn remove(volume: &Volume, name: &str) -> Result<Value, Failure> {
             "policy `{name}` is used by {}; set another one there first (`cairn policy set`)",
             used.join(", ")
         );
-        Err(Failure::new(ErrorCode::Busy, text))
+        Err(Error::new(ErrorCode::Busy, text))
     })();
     if let Err(failure) = removed {
         apply_policies(volume, &policy, &before).map_err(usage)?;
@@ -201,19 +261,19 @@ pub(crate) fn remove(volume: &Volume, name: &str) -> Result<Value, Failure> {
     volume.vfs.definitions_changed();
     record_applied(volume, &policy)?;
     record_event(volume, EventKind::PolicyRemoved, &format!("[policies] {name}"), "");
-    Ok(json!({ "name": name }))
+    Ok(())
 }
 
 /// Returns some paths that use a named policy, followed by the number of further ones.
-fn users(volume: &Volume, name: &str) -> Result<Vec<String>, Failure> {
+fn users(volume: &Volume, name: &str) -> Result<Vec<String>, Error> {
     let (mut inos, mut more) = (Vec::new(), 0u64);
-    let seen = volume.namespace.each_policy(&mut |ino, text| {
+    let scan = volume.namespace.each_policy(&mut |ino, text| {
         if split_rule(text).0 == Some(name) {
             if inos.len() < MAX_LISTED_PATHS { inos.push(ino) } else { more += 1 }
         }
         ControlFlow::Continue(())
     });
-    seen.map_err(failed)?;
+    scan.map_err(failed)?;
     let mut used = Vec::new();
     for ino in inos {
         let path = volume.namespace.path_of(ino).map_err(failed)?;
@@ -224,85 +284,6 @@ fn users(volume: &Volume, name: &str) -> Result<Vec<String>, Failure> {
         used.push(format!("{more} more"));
     }
     Ok(used)
-}
-
-/// Explains a path's policy: the source of each rule, and the resulting placement.
-pub(crate) fn explain(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
-    let (ino, what) = resolve(volume, path)?;
-    let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &what))?;
-    let set = volume.vfs.rules_at(ino).map_err(|e| vfs_failure(e, &what))?;
-    let book = volume.replicator.policies();
-    let own = volume.policy.read().clone();
-    let base = own.overridden_by(&volume.policy_override).map_err(failed)?;
-    let rules: Vec<String> = set.iter().map(|(_, rule)| rule.clone()).collect();
-    let resolved = book.resolve(&base, &rules);
-    let mut steps = vec![(json!({ "from": "cairn.toml", "text": own.to_string() }), own)];
-    if !volume.policy_override.is_empty() {
-        let step = json!({ "from": "options of this mount", "text": volume.policy_override });
-        steps.push((step, base));
-    }
-    let definitions = book.definitions();
-    for ((at, rule), (policy, problem)) in set.iter().zip(&resolved.steps) {
-        let path = volume.namespace.path_of(*at).map_err(failed)?.unwrap_or_default();
-        let path = printable_path(&path);
-        let name = split_rule(rule).0;
-        let definition = name.and_then(|name| definitions.get(name)).map(|d| d.text.clone());
-        let step = json!({
-            "from": path, "text": rule, "name": name, "definition": definition, "problem": problem,
-        });
-        steps.push((step, policy.clone()));
-    }
-    let parts = origins(&steps);
-    let explained = volume
-        .replicator
-        .explain(info.content.as_ref().map(|record| (&info.link.cid, record)), &resolved.policy)
-        .map_err(failed)?;
-    let content = info.content.as_ref().map(|record| {
-        let numbers = if record.policies.is_empty() { &[0][..] } else { &record.policies };
-        let asked: Vec<Value> = numbers
-            .iter()
-            .map(|number| json!({ "number": number, "rules": book.expression_of(*number) }))
-            .collect();
-        json!({
-            "cid": info.link.cid.to_string(), "files": record.refs, "asked_by": asked,
-            "policy": book.of(&record.policies).to_string(), "pin": record.pin,
-        })
-    });
-    let rules: Vec<Value> = steps.into_iter().map(|(step, _)| step).collect();
-    let mut value = json!({
-        "path": what, "kind": info.inode.kind, "policy": resolved.policy.to_string(),
-        "values": resolved.policy, "rules": rules, "parts": parts, "content": content,
-        "empty": info.inode.kind == FileKind::File && info.content.is_none(),
-    });
-    let explained = serde_json::to_value(explained).map_err(failed)?;
-    if let (Some(value), Value::Object(more)) = (value.as_object_mut(), explained) {
-        value.extend(more);
-    }
-    Ok(value)
-}
-
-/// Returns the last rule that set each policy option.
-fn origins(steps: &[(Value, Policy)]) -> Vec<Value> {
-    let mut before =
-        Policy::default().parts().map(|(key, value)| (key, value, "built in".to_owned()));
-    for (step, policy) in steps {
-        let reset = step["definition"].is_string();
-        let from = step["from"].as_str().unwrap_or_default();
-        for (known, (_, value)) in before.iter_mut().zip(policy.parts()) {
-            let named = step["text"].as_str().is_some_and(|text| names(text, known.0));
-            if known.1 != value || named || reset {
-                (known.1, known.2) = (value, from.to_owned());
-            }
-        }
-    }
-    before
-        .into_iter()
-        .map(|(key, value, from)| json!({ "part": key, "value": value, "from": from }))
-        .collect()
-}
-
-fn names(text: &str, key: &str) -> bool {
-    text.split(',').filter_map(|part| part.split_once('=')).any(|(name, _)| name.trim() == key)
 }
 
 #[cfg(test)]

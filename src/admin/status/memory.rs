@@ -1,7 +1,6 @@
 //! Reports the current use of each part of the memory budget.
 
-use serde_json::{Value, json};
-
+use crate::protocol::operations::status::report::{Memory, MemoryPart};
 use crate::telemetry::resident_bytes;
 use crate::volume::Volume;
 
@@ -31,14 +30,18 @@ pub(crate) fn parts(volume: &Volume) -> Vec<(&'static str, u64, Option<u64>)> {
     parts.iter().map(|(name, bound)| (*name, *bound, used(volume, name))).collect()
 }
 
-pub(crate) fn memory_json(volume: &Volume) -> Value {
-    let (now, most) = resident_bytes();
-    let parts: Vec<Value> = parts(volume)
-        .into_iter()
-        .map(|(name, bound, used)| json!({ "part": name, "most_bytes": bound, "used_bytes": used }))
-        .collect();
-    json!({
-        "budget_bytes": volume.memory.budget, "resident_bytes": now, "most_resident_bytes": most,
-        "parts": parts,
-    })
+/// Returns the memory section of `cairn status`.
+pub(crate) fn report(volume: &Volume) -> Memory {
+    let (resident_bytes, most_resident_bytes) = resident_bytes();
+    let parts = parts(volume).into_iter().map(|(name, most_bytes, used_bytes)| MemoryPart {
+        part: name.to_owned(),
+        most_bytes,
+        used_bytes,
+    });
+    Memory {
+        budget_bytes: volume.memory.budget,
+        resident_bytes,
+        most_resident_bytes,
+        parts: parts.collect(),
+    }
 }

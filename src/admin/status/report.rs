@@ -1,21 +1,53 @@
 //! Builds the report of `cairn status`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::events;
+use super::memory;
 use super::summary::verdict;
 use crate::admin::backend::migration;
+use crate::admin::error::Error;
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::metadata::Stats;
+use crate::protocol::operations::status::report::{
+    Alarm, CacheUse, Capacity, Checkpoint, GetStatus, ListBackends, Month, PinCounts, QueueCounts,
+};
+use crate::protocol::operations::status::volume::{
+    BackendDetails, Location, LocationDetails, VolumeStatus,
+};
+use crate::protocol::request::{decode, encode};
+use crate::replication::{BackendState, BackendStatus};
 use crate::types::BackendId;
-use crate::volume::Volume;
-use crate::volume::file_names;
-use crate::volume::safety::{Assessor, open_folder_warning};
+use crate::volume::safety::{Assessor, advice, open_folder_warning};
 use crate::volume::workers::eviction::over_budget_reason;
+use crate::volume::{Volume, file_names};
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStatus>(), register::<ListBackends>()];
+
+impl Operation for GetStatus {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<VolumeStatus, Error> {
+        build_report(volume)
+    }
+}
+
+impl Operation for ListBackends {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<Location>, Error> {
+        Ok(build_report(volume)?.backends)
+    }
+}
 
 /// Returns the response of `cairn status`. Its cost is independent of the number of files.
 #[must_use]
 pub fn status_json(volume: &Volume) -> Value {
+    build_report(volume).and_then(|status| Ok(encode(&status)?)).unwrap_or_else(|error| {
+        tracing::error!(%error, "cannot encode the status");
+        Value::Null
+    })
+}
+
+fn build_report(volume: &Volume) -> Result<VolumeStatus, Error> {
     // A backend that has just come back is usually checked within this time.
     volume.checkpointer.await_reconciled(Duration::from_millis(200));
     let mut safety = Assessor::new(volume).assess();
@@ -28,42 +60,14 @@ pub fn status_json(volume: &Volume) -> Value {
     let stats = volume.namespace.stats();
     let progress = volume.replicator.progress();
     let [below_min, below_target, at_target, over_max] = stats.pins_by_state;
-    let usage = volume.store.usage().unwrap_or_default();
     let upkeep = volume.upkeep.read().clone();
-    let counts = |id: &BackendId| stats.backends.get(id).copied().unwrap_or((0, 0));
-    let mut backends = vec![json!({
-        "id": "local", "kind": "local", "url": volume.dir.join("store").display().to_string(),
-        "state": "up", "copies": counts(&BackendId::local()).0,
-        "alarm_bytes": upkeep.capacity.local_alarm_bytes.0,
-        "used_bytes": usage.used_bytes, "capacity_bytes": usage.capacity_bytes,
-        "domain": volume.registry.domain_of(&BackendId::local()), "last_error": "",
-        "role": volume.config.store.role.as_str(), "cache": cache_json(volume),
-    })];
+    let cache = cache_use(volume);
+    let over_budget = cache.as_ref().and_then(|cache| cache.above_budget.clone());
+    let mut backends =
+        vec![local_store(volume, &stats, upkeep.capacity.local_alarm_bytes.0, cache)];
     let statuses = volume.registry.statuses();
-    for status in &statuses {
-        let (copies, _) = counts(&status.id);
-        backends.push(json!({
-            "id": status.id, "kind": status.kind, "url": status.url, "state": status.state, "copies": copies,
-            "used_bytes": status.used,
-            "capacity_bytes": status.usage.capacity_bytes,
-            "domain": status.domain, "last_error": status.last_error,
-            "draining": status.draining, "read_only": status.read_only, "paused": status.paused,
-            "copies_count": !status.given_up && !volume.registry.is_fenced(),
-            "alarm_bytes": status.settings.alarm_bytes, "stop_bytes": status.settings.stop_bytes,
-            "stopped": status.stopped, "cost_per_month": status.cost.to_string(),
-            "spent_this_month": status.used_up.to_string(),
-            "month": {
-                "read_bytes": status.spent.bytes_out, "requests": status.spent.requests,
-            },
-            "tier": status.settings.tier, "latency_ms": status.latency.as_millis() as u64,
-            "read_bytes": status.read_bytes,
-            "read_mib_ms": status.mebibyte.map(|time| time.as_millis() as u64),
-            "send_mib_ms": status.send_mebibyte.map(|time| time.as_millis() as u64),
-            "answers_by_ms": histogram(&status.latencies), "errors": status.errors,
-        }));
-    }
-    let over_budget = backends[0]["cache"]["above_budget"].as_str();
-    let (state, summary) = verdict(volume, &stats, &safety, &statuses, over_budget);
+    backends.extend(statuses.iter().map(|status| backend(volume, &stats, status)));
+    let (state, summary) = verdict(volume, &stats, &safety, &statuses, over_budget.as_deref());
     let mut alarms = volume.events.alarms();
     file_names::name_in_alarms(&volume.paths, &mut alarms);
     let checkpoint = volume.checkpointer.status();
@@ -78,62 +82,151 @@ pub fn status_json(volume: &Volume) -> Value {
         let fleet = volume.registry.fleet().read();
         (fleet.costs(), fleet.used_up())
     };
-    json!({
-        "volume": volume.identity.id, "state": state,
-        "summary": summary, "safety": safety, "files": stats.files,
-        "directories": stats.directories, "bytes": stats.bytes,
-        "policy": volume.policy.read().to_string(),
-        "undefined_policies": volume.vfs.undefined_policies(),
-        "places": domains.len(), "wanted_places": volume.policy.read().target,
-        "pins": {
-            "total": stats.pins, "at_target": at_target, "below_target": below_target,
-            "below_min": below_min, "over_max": over_max, "unverified": stats.unverified,
+    let policy = volume.policy.read().clone();
+    let paused = volume.registry.fleet().read().is_paused();
+    Ok(VolumeStatus {
+        volume: volume.identity.id.to_string(),
+        state,
+        summary,
+        safety: Some(safety),
+        files: stats.files,
+        directories: stats.directories,
+        bytes: stats.bytes,
+        policy: policy.to_string(),
+        undefined_policies: volume.vfs.undefined_policies(),
+        places: domains.len() as u64,
+        wanted_places: policy.target.into(),
+        pins: PinCounts {
+            total: stats.pins,
+            at_target,
+            below_target,
+            below_min,
+            over_max,
+            unverified: stats.unverified,
         },
-        "queue": {
-            "pending": progress.pending, "failed": progress.failed,
-            "paused": volume.registry.fleet().read().is_paused(),
-            "automatic": upkeep.replication.automatic,
+        queue: QueueCounts {
+            pending: progress.pending,
+            failed: progress.failed,
+            paused,
+            automatic: upkeep.replication.automatic,
         },
-        "backends": backends,
-        "checkpoint": {
-            "sequence": checkpoint.sequence, "cid": checkpoint.cid,
-            "age_s": checkpoint.age_s, "copies": checkpoint.copies, "places": checkpoint.places,
-            "refused": checkpoint.refused,
+        backends,
+        checkpoint: Checkpoint {
+            sequence: checkpoint.sequence,
+            cid: checkpoint.cid,
+            age_s: checkpoint.age_s,
+            copies: checkpoint.copies.into(),
+            places: checkpoint.places.iter().map(ToString::to_string).collect(),
+            refused: checkpoint.refused,
         },
-        "alarms": alarms.iter().map(events::alarm_json).collect::<Vec<_>>(),
-        "moves": migration::moves_json(volume),
-        "capacity": {
-            "used_bytes": volume.namespace.bytes_without_holes(), "alarm_bytes": upkeep.capacity.alarm_bytes.0,
-            "cost_per_month": costs.to_string(), "spent_this_month": used_up.to_string(),
-            "cost_forecast": volume.registry.cost_forecast().to_string(),
-            "cost_ceiling": ceiling.map(|ceiling| ceiling.to_string()),
+        alarms: alarms.iter().map(describe_alarm).collect(),
+        moves: decode(migration::moves_json(volume))?,
+        capacity: Capacity {
+            used_bytes: volume.namespace.bytes_without_holes(),
+            alarm_bytes: upkeep.capacity.alarm_bytes.0,
+            cost_per_month: costs.to_string(),
+            spent_this_month: used_up.to_string(),
+            cost_forecast: volume.registry.cost_forecast().to_string(),
+            cost_ceiling: ceiling.map(|ceiling| ceiling.to_string()),
         },
-        "memory": crate::admin::status::memory::memory_json(volume),
+        memory: memory::report(volume),
     })
+}
+
+fn replica_count(stats: &Stats, id: &BackendId) -> u64 {
+    stats.backends.get(id).map_or(0, |(copies, _)| *copies)
+}
+
+fn local_store(
+    volume: &Volume,
+    stats: &Stats,
+    alarm_bytes: u64,
+    cache: Option<CacheUse>,
+) -> Location {
+    let usage = volume.store.usage().unwrap_or_default();
+    Location {
+        id: "local".to_owned(),
+        kind: "local".to_owned(),
+        url: volume.dir.join("store").display().to_string(),
+        state: BackendState::Up,
+        copies: replica_count(stats, &BackendId::local()),
+        used_bytes: usage.used_bytes,
+        capacity_bytes: Some(usage.capacity_bytes),
+        domain: volume.registry.domain_of(&BackendId::local()),
+        last_error: String::new(),
+        alarm_bytes: Some(alarm_bytes),
+        details: LocationDetails::Local {
+            role: volume.config.store.role.as_str().to_owned(),
+            cache,
+        },
+    }
+}
+
+fn backend(volume: &Volume, stats: &Stats, status: &BackendStatus) -> Location {
+    let millis = |time: Duration| time.as_millis() as u64;
+    let details = BackendDetails {
+        draining: status.draining,
+        read_only: status.read_only,
+        paused: status.paused,
+        copies_count: !status.given_up && !volume.registry.is_fenced(),
+        stop_bytes: status.settings.stop_bytes,
+        stopped: status.stopped,
+        cost_per_month: status.cost.to_string(),
+        spent_this_month: status.used_up.to_string(),
+        month: Month { read_bytes: status.spent.bytes_out, requests: status.spent.requests },
+        tier: status.settings.tier.clone(),
+        latency_ms: millis(status.latency),
+        read_bytes: status.read_bytes,
+        read_mib_ms: status.mebibyte.map(millis),
+        send_mib_ms: status.send_mebibyte.map(millis),
+        answers_by_ms: histogram(&status.latencies),
+        errors: status.errors.clone(),
+    };
+    Location {
+        id: status.id.to_string(),
+        kind: status.kind.clone(),
+        url: status.url.clone(),
+        state: status.state,
+        copies: replica_count(stats, &status.id),
+        used_bytes: status.used,
+        capacity_bytes: status.usage.capacity_bytes,
+        domain: Some(status.domain.clone()),
+        last_error: status.last_error.clone(),
+        alarm_bytes: Some(status.settings.alarm_bytes),
+        details: LocationDetails::Backend(Box::new(details)),
+    }
+}
+
+fn describe_alarm(alarm: &crate::replication::Alarm) -> Alarm {
+    Alarm {
+        alarm: alarm.kind.as_str().to_owned(),
+        subject: alarm.subject.clone(),
+        detail: alarm.detail.clone(),
+        since: humantime::format_rfc3339_seconds(alarm.since.to_system()).to_string(),
+        advice: advice(alarm).to_owned(),
+    }
 }
 
 /// Formats a latency histogram, keyed by each bucket's upper bound in milliseconds. Buckets are not
 /// cumulative, and empty ones are omitted.
-fn histogram(counts: &[u64]) -> Value {
+fn histogram(counts: &[u64]) -> BTreeMap<String, u64> {
     let last = counts.len().saturating_sub(1);
     let name = |n: usize| if n == last { "longer".to_owned() } else { (1u64 << n).to_string() };
     counts.iter().enumerate().filter(|(_, n)| **n > 0).map(|(n, count)| (name(n), *count)).collect()
 }
 
-/// Returns the local store's `cache` field for `cairn status`, or null if it is a replica.
-pub(crate) fn cache_json(volume: &Volume) -> Value {
-    let Some(budget) = volume.store.budget() else { return Value::Null };
+/// Returns the local store's cache usage, or `None` if it is a replica.
+fn cache_use(volume: &Volume) -> Option<CacheUse> {
+    let budget = volume.store.budget()?;
     let state = volume.evictor.state();
-    let said = over_budget_reason(
-        volume.store.usage().map_or(0, |usage| usage.used_bytes),
-        budget,
-        &state,
-    );
-    json!({
-        "budget_bytes": budget,
-        "evictable_bytes": state.evictable_bytes,
-        "waits_for_copies_bytes": state.waits_for_copies_bytes,
-        "waits_for_proof_bytes": state.waits_for_proof_bytes,
-        "looked_s": state.at_s, "stuck": state.stuck, "above_budget": said,
+    let used_bytes = volume.store.usage().map_or(0, |usage| usage.used_bytes);
+    Some(CacheUse {
+        budget_bytes: budget,
+        evictable_bytes: state.evictable_bytes,
+        waits_for_copies_bytes: state.waits_for_copies_bytes,
+        waits_for_proof_bytes: state.waits_for_proof_bytes,
+        looked_s: state.at_s,
+        stuck: state.stuck,
+        above_budget: over_budget_reason(used_bytes, budget, &state),
     })
 }

@@ -1,12 +1,23 @@
 //! `cairn stats`: exports the counters and gauges.
 
+use crate::admin::error::Error;
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::protocol::operations::status::history::{GetStats, MetricsText};
 use crate::replication::BackendState;
 use crate::runtime::Worker;
 use crate::telemetry::{metrics, resident_bytes};
 use crate::volume::Volume;
 
+pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStats>()];
+
+impl Operation for GetStats {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<MetricsText, Error> {
+        Ok(MetricsText { text: stats(volume) })
+    }
+}
+
 /// Refreshes the gauges and returns all metrics as text. Makes no backend requests.
-pub(crate) fn stats(volume: &Volume) -> String {
+fn stats(volume: &Volume) -> String {
     let metrics = metrics();
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let (dirty, memory) = volume.vfs.dirty_bytes();
@@ -39,10 +50,10 @@ pub(crate) fn stats(volume: &Volume) -> String {
     metrics.replication_queue_failed.set(number(stats.failed));
     metrics.replication_pins_below_min.set(number(below_min));
     metrics.replication_pins_below_target.set(number(below_target));
-    let takes_writes = |state| matches!(state, BackendState::Up | BackendState::Degraded);
+    let is_writable = |state| matches!(state, BackendState::Up | BackendState::Degraded);
     let statuses = volume.registry.statuses();
-    let away = statuses.iter().filter(|status| !takes_writes(status.state)).count();
-    metrics.replication_backends_away.set(number(away as u64));
+    let unavailable = statuses.iter().filter(|status| !is_writable(status.state)).count();
+    metrics.replication_backends_away.set(number(unavailable as u64));
     let checkpoint = volume.checkpointer.status();
     metrics.checkpoint_age_seconds.set(number(checkpoint.age_s));
     metrics.checkpoint_copies.set(i64::from(checkpoint.copies));

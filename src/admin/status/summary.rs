@@ -32,7 +32,7 @@ impl SummaryInputs {
             1 => "The only file has".to_owned(),
             files => format!("All {} files have", grouped(files)),
         };
-        let said = if self.below_min > 0 {
+        let sentence = if self.below_min > 0 {
             let few = counted(self.below_min, "content has", "contents have");
             format!("{few} fewer copies than the minimum of the policy")
         } else if self.below_target > 0 {
@@ -49,9 +49,9 @@ impl SummaryInputs {
             format!("{all} the copies that the policy asks for, and each was verified")
         };
         if self.writing == 0 {
-            return said + ".";
+            return sentence + ".";
         }
-        format!("{said}. {} were just written and are not counted yet.", ByteSize(self.writing))
+        format!("{sentence}. {} were just written and are not counted yet.", ByteSize(self.writing))
     }
 }
 
@@ -98,13 +98,13 @@ fn suspect_copies(volume: &Volume) -> Option<String> {
 }
 
 fn backend_problem(backend: &BackendStatus) -> Option<String> {
-    let trouble = match backend.state {
+    let problem = match backend.state {
         BackendState::Up | BackendState::ReadOnly => return None,
         BackendState::Degraded => "is returning errors",
         BackendState::Down => "is unreachable",
         BackendState::Full => "is full",
     };
-    Some(format!("Backend \"{}\" {trouble}.", backend.id))
+    Some(format!("Backend \"{}\" {problem}.", backend.id))
 }
 
 /// Describes the replica counts of the volume's files.
@@ -143,35 +143,35 @@ mod tests {
 
     #[test]
     fn the_sentence_says_the_worst_that_is_so() {
-        let well =
+        let healthy =
             SummaryInputs { files: 41_203, target: 3, everywhere: 3, ..SummaryInputs::default() };
-        let said = |change: &dyn Fn(&mut SummaryInputs)| {
-            let mut facts = well;
+        let sentence = |change: &dyn Fn(&mut SummaryInputs)| {
+            let mut facts = healthy;
             change(&mut facts);
             facts.sentence()
         };
-        assert_eq!(said(&|_| ()), "All 41,203 files have 3 verified copies.");
-        assert_eq!(said(&|f| f.files = 0), "There are no files yet.");
+        assert_eq!(sentence(&|_| ()), "All 41,203 files have 3 verified copies.");
+        assert_eq!(sentence(&|f| f.files = 0), "There are no files yet.");
         let one = |f: &mut SummaryInputs| (f.files, f.everywhere, f.target) = (1, 1, 1);
-        assert_eq!(said(&one), "The only file has 1 verified copy.");
+        assert_eq!(sentence(&one), "The only file has 1 verified copy.");
         assert_eq!(
-            said(&|f| f.everywhere = 1),
+            sentence(&|f| f.everywhere = 1),
             "All 41,203 files have the copies that the policy asks for, and each was verified."
         );
         assert_eq!(
-            said(&|f| (f.everywhere, f.unverified) = (2, 7)),
+            sentence(&|f| (f.everywhere, f.unverified) = (2, 7)),
             "All 41,203 files have the copies that the policy asks for; 7 contents have some that were not read back yet."
         );
         assert_eq!(
-            said(&|f| f.below_target = 1),
+            sentence(&|f| f.below_target = 1),
             "All 41,203 files have the minimum of copies; 1 content waits for more."
         );
         assert_eq!(
-            said(&|f| (f.below_min, f.below_target) = (12, 5)),
+            sentence(&|f| (f.below_min, f.below_target) = (12, 5)),
             "12 contents have fewer copies than the minimum of the policy."
         );
         assert!(
-            said(&|f| f.writing = 4096)
+            sentence(&|f| f.writing = 4096)
                 .ends_with("copies. 4.0 KiB were just written and are not counted yet.")
         );
     }

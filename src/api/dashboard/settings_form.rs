@@ -4,50 +4,105 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use maud::{Markup, html};
-use serde_json::Value;
 
 use super::components::button;
 use super::fields::Fields;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::settings::{SetSettings, VolumeSettings};
 use crate::types::ByteSize;
 
-/// How a setting is formatted and parsed.
+/// How a setting is read, formatted and parsed.
 #[derive(Clone, Copy)]
 enum Kind {
     /// Stored in seconds and shown like `15m`.
-    Time,
+    Time(fn(&VolumeSettings) -> u64),
     /// Stored in bytes and shown like `64MiB`.
-    Size,
+    Size(fn(&VolumeSettings) -> u64),
     /// Passed through unchanged.
-    Text,
+    Text(fn(&VolumeSettings) -> String),
 }
 
 /// Key (`section.key`), label and kind of each setting.
 const VALUES: &[(&str, &str, Kind)] = &[
-    ("replication.grace_s", "Make copies elsewhere when a backend is away for", Kind::Time),
-    ("replication.check_interval_s", "Compare all contents with their policy every", Kind::Time),
-    ("replication.probe_interval_s", "Ask backends whether they are well every", Kind::Time),
-    ("replication.retry_interval_s", "Ask those that are away every", Kind::Time),
-    ("replication.scrub_days", "Days in which every copy is read back", Kind::Text),
-    ("replication.scrub_bytes_per_second", "Read back at most, a second", Kind::Size),
-    ("replication.sample_contents", "Contents of each place proven daily besides", Kind::Text),
-    ("replication.proof_age_s", "A proof lets another copy go for", Kind::Time),
-    ("replication.dedup_proof_s", "A proof stands for a content written again for", Kind::Time),
-    ("replication.collect_interval_s", "Collect what nothing needs every", Kind::Time),
-    ("replication.collect_grace_s", "And keep it on backends at least for", Kind::Time),
-    ("capacity.alarm_bytes", "Alarm at so many bytes of files", Kind::Size),
-    ("capacity.local_alarm_bytes", "Alarm at so many in the local store", Kind::Size),
-    ("capacity.cost_ceiling", "Alarm when a month costs more than (empty: never)", Kind::Text),
+    (
+        "replication.grace_s",
+        "Make copies elsewhere when a backend is away for",
+        Kind::Time(|s| s.replication.grace_s),
+    ),
+    (
+        "replication.check_interval_s",
+        "Compare all contents with their policy every",
+        Kind::Time(|s| s.replication.check_interval_s),
+    ),
+    (
+        "replication.probe_interval_s",
+        "Ask backends whether they are well every",
+        Kind::Time(|s| s.replication.probe_interval_s),
+    ),
+    (
+        "replication.retry_interval_s",
+        "Ask those that are away every",
+        Kind::Time(|s| s.replication.retry_interval_s),
+    ),
+    (
+        "replication.scrub_days",
+        "Days in which every copy is read back",
+        Kind::Text(|s| s.replication.scrub_days.to_string()),
+    ),
+    (
+        "replication.scrub_bytes_per_second",
+        "Read back at most, a second",
+        Kind::Size(|s| s.replication.scrub_bytes_per_second),
+    ),
+    (
+        "replication.sample_contents",
+        "Contents of each place proven daily besides",
+        Kind::Text(|s| s.replication.sample_contents.to_string()),
+    ),
+    (
+        "replication.proof_age_s",
+        "A proof lets another copy go for",
+        Kind::Time(|s| s.replication.proof_age_s),
+    ),
+    (
+        "replication.dedup_proof_s",
+        "A proof stands for a content written again for",
+        Kind::Time(|s| s.replication.dedup_proof_s),
+    ),
+    (
+        "replication.collect_interval_s",
+        "Collect what nothing needs every",
+        Kind::Time(|s| s.replication.collect_interval_s),
+    ),
+    (
+        "replication.collect_grace_s",
+        "And keep it on backends at least for",
+        Kind::Time(|s| s.replication.collect_grace_s),
+    ),
+    (
+        "capacity.alarm_bytes",
+        "Alarm at so many bytes of files",
+        Kind::Size(|s| s.capacity.alarm_bytes),
+    ),
+    (
+        "capacity.local_alarm_bytes",
+        "Alarm at so many in the local store",
+        Kind::Size(|s| s.capacity.local_alarm_bytes),
+    ),
+    (
+        "capacity.cost_ceiling",
+        "Alarm when a month costs more than (empty: never)",
+        Kind::Text(|s| s.capacity.cost_ceiling.clone()),
+    ),
 ];
 
-fn written(kind: Kind, value: &Value) -> String {
-    match (kind, value.as_u64()) {
-        (Kind::Time, Some(seconds)) => {
-            humantime::format_duration(Duration::from_secs(seconds)).to_string()
+fn field_text(kind: Kind, settings: &VolumeSettings) -> String {
+    match kind {
+        Kind::Time(get) => {
+            humantime::format_duration(Duration::from_secs(get(settings))).to_string()
         }
-        (Kind::Size, Some(bytes)) => exact(bytes),
-        _ => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
+        Kind::Size(get) => exact(get(settings)),
+        Kind::Text(get) => get(settings),
     }
 }
 
@@ -60,25 +115,22 @@ fn exact(bytes: u64) -> String {
     whole.map_or_else(|| bytes.to_string(), |(name, unit)| format!("{}{name}", bytes / unit))
 }
 
-/// Renders the form from the response of `GET /api/replication/settings`.
-pub(super) fn form(settings: &Value) -> Markup {
-    let value = |key: &str| {
-        let (section, key) = key.split_once('.').unwrap_or_default();
-        &settings[section][key]
-    };
+/// Renders the form with the current settings.
+pub(super) fn form(settings: &VolumeSettings) -> Markup {
+    let automatic = settings.replication.automatic;
     html! {
         form.grid method="post" action="/policies" {
             div {
                 label for="automatic" { "What is lost or damaged is looked for and mended" }
                 select #automatic name="replication.automatic" {
-                    option value="true" selected[*value("replication.automatic") != false] { "by itself" }
-                    option value="false" selected[*value("replication.automatic") == false] { "when I ask for it" }
+                    option value="true" selected[automatic] { "by itself" }
+                    option value="false" selected[!automatic] { "when I ask for it" }
                 }
             }
             @for (key, label, kind) in VALUES {
                 div {
                     label for=(key) { (label) }
-                    input id=(key) name=(key) value=(written(*kind, value(key))) autocomplete="off";
+                    input id=(key) name=(key) value=(field_text(*kind, settings)) autocomplete="off";
                 }
             }
             p.actions { (button("keep", "Apply")) }
@@ -87,26 +139,26 @@ pub(super) fn form(settings: &Value) -> Markup {
     }
 }
 
-/// Converts the submitted form to the command that applies it.
-pub(super) fn parse_form(fields: &Fields) -> Result<Command, Problem> {
+/// Converts the submitted form to the request that applies it.
+pub(super) fn parse_form(fields: &Fields) -> Result<SetSettings, Problem> {
     let mut values = BTreeMap::new();
     values
         .insert("replication.automatic".to_owned(), fields.one("replication.automatic").to_owned());
     for (key, label, kind) in VALUES {
         let text = fields.one(key);
-        let wrong = |error: &dyn std::fmt::Display| {
+        let invalid = |error: &dyn std::fmt::Display| {
             Problem::new(ProblemCode::Usage, format!("{label} `{text}`: {error}"))
         };
         let value = match kind {
-            Kind::Time => {
-                humantime::parse_duration(text).map_err(|e| wrong(&e))?.as_secs().to_string()
+            Kind::Time(_) => {
+                humantime::parse_duration(text).map_err(|e| invalid(&e))?.as_secs().to_string()
             }
-            Kind::Size => text.parse::<ByteSize>().map_err(|e| wrong(&e))?.0.to_string(),
-            Kind::Text => text.to_owned(),
+            Kind::Size(_) => text.parse::<ByteSize>().map_err(|e| invalid(&e))?.0.to_string(),
+            Kind::Text(_) => text.to_owned(),
         };
         values.insert((*key).to_owned(), value);
     }
-    Ok(Command::Set { values, policy: String::new() })
+    Ok(SetSettings { values, policy: String::new() })
 }
 
 #[cfg(test)]
@@ -118,7 +170,9 @@ mod tests {
     #[test]
     fn what_the_form_shows_is_what_it_says_when_it_is_posted() {
         let settings = json!({
+            "policy": "", "values": {},
             "replication": {
+                "call_deadline_s": 60, "level_deadline_s": 60,
                 "automatic": true, "grace_s": 900, "check_interval_s": 901, "probe_interval_s": 300,
                 "retry_interval_s": 5, "scrub_days": 30, "scrub_bytes_per_second": 64 << 20,
                 "sample_contents": 64, "proof_age_s": 86_400, "dedup_proof_s": 604_800,
@@ -128,15 +182,14 @@ mod tests {
                 "alarm_bytes": 50_000_000_000_u64, "local_alarm_bytes": 1001, "cost_ceiling": "2.5",
             },
         });
-        let shown = VALUES.iter().map(|(key, _, kind)| {
-            let (section, name) = key.split_once('.').unwrap();
-            ((*key).to_owned(), written(*kind, &settings[section][name]))
-        });
+        let typed: VolumeSettings = serde_json::from_value(settings.clone()).unwrap();
+        let shown =
+            VALUES.iter().map(|(key, _, kind)| ((*key).to_owned(), field_text(*kind, &typed)));
         let automatic = ("replication.automatic".to_owned(), "true".to_owned());
         let fields: Vec<_> = shown.chain([automatic]).collect();
         assert!(fields.contains(&("replication.grace_s".into(), "15m".into())), "{fields:?}");
         assert!(fields.contains(&("capacity.alarm_bytes".into(), "50GB".into())), "{fields:?}");
-        let Ok(Command::Set { values, .. }) = parse_form(&Fields::of(fields)) else {
+        let Ok(SetSettings { values, .. }) = parse_form(&Fields::of(fields)) else {
             panic!("none")
         };
         for (key, value) in &values {

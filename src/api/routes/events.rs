@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use axum::http::HeaderMap;
-use axum::response::sse::{Event as Sent, KeepAlive, Sse};
+use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use tokio::sync::mpsc;
@@ -16,10 +16,10 @@ use utoipa::IntoParams;
 use super::types::{JsonResult, ProviderState};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{QueryParams, time_of};
-use crate::api::provider::MAX_FOLLOWERS;
+use crate::api::provider::{MAX_FOLLOWERS, Provider};
 use crate::metadata::{EventQuery, Severity};
-use crate::protocol::operations::status::events::{Event, EventsPage};
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::status::events::{Event, EventsPage, ListEvents};
+use crate::protocol::request::encode;
 use crate::types::Timestamp;
 
 /// Default number of events per page.
@@ -56,9 +56,9 @@ fn usage(text: String) -> Problem {
 
 pub(super) fn time(name: &str, text: Option<&str>) -> Result<Option<Timestamp>, Problem> {
     let Some(text) = text else { return Ok(None) };
-    let wrong =
+    let invalid =
         || usage(format!("{name}=`{text}` is no time: write 2h (ago) or 2026-11-22T08:00:00Z"));
-    time_of(text).map(Some).ok_or_else(wrong)
+    time_of(text).map(Some).ok_or_else(invalid)
 }
 
 impl EventsParams {
@@ -90,9 +90,12 @@ impl EventsParams {
 pub(super) async fn events(
     State(provider): ProviderState,
     QueryParams(params): QueryParams<EventsParams>,
-) -> JsonResult {
-    let command = Command::Events { query: params.query()?, follow: false };
-    provider.value(command).await.map(Json)
+) -> JsonResult<EventsPage> {
+    read_page(&provider, params.query()?).await.map(Json)
+}
+
+async fn read_page(provider: &Provider, query: EventQuery) -> Result<EventsPage, Problem> {
+    Ok(provider.call(ListEvents::page(query)).await?.into_page()?)
 }
 
 /// Number of events buffered for a slow client.
@@ -121,29 +124,31 @@ pub(super) async fn follow(
     query.after = last_event_id(&headers).or(query.after);
     if query.after.is_none() {
         let last = EventQuery { limit: 1, ..EventQuery::default() };
-        let page = provider.value(Command::Events { query: last, follow: false }).await?;
-        query.after = page["next"].as_u64();
+        query.after = Some(read_page(&provider, last).await?.next);
     } else {
         // Validate the query before the stream starts.
-        provider.value(Command::Events { query: query.clone(), follow: false }).await?;
+        read_page(&provider, query.clone()).await?;
     }
-    let (sender, mut receiver) = mpsc::channel::<Result<Sent, Infallible>>(BUFFERED_EVENTS);
+    let (sender, mut receiver) = mpsc::channel::<Result<SseEvent, Infallible>>(BUFFERED_EVENTS);
     tokio::spawn(async move {
         let _permit = permit;
         let mut event_watch = provider.follow();
         loop {
             event_watch.mark_unchanged();
-            let command = Command::Events { query: query.clone(), follow: false };
             // The volume is being unmounted. The client reconnects to the next daemon.
-            let Ok(page) = provider.value(command).await else { return };
-            for event in page["events"].as_array().into_iter().flatten() {
-                let sent = Sent::default().id(event["number"].to_string()).data(event.to_string());
+            let Ok(page) = read_page(&provider, query.clone()).await else { return };
+            for event in &page.events {
+                let data = match encode(event) {
+                    Ok(data) => data.to_string(),
+                    Err(failure) => return tracing::error!(%failure, "cannot encode an event"),
+                };
+                let sent = SseEvent::default().id(event.number.to_string()).data(data);
                 if sender.send(Ok(sent)).await.is_err() {
                     return;
                 }
             }
-            query.after = page["next"].as_u64().or(query.after);
-            if page["more"] == true {
+            query.after = Some(page.next);
+            if page.more {
                 continue;
             }
             tokio::select! {

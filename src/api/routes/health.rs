@@ -4,13 +4,15 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use serde_json::{Value, json};
+use serde::Serialize;
+use utoipa::ToSchema;
 
 use super::types::{JsonResult, ProviderState};
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::operations::status::report::Health;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::status::history::GetStats;
+use crate::protocol::operations::status::report::{GetStatus, Health};
+use crate::protocol::operations::status::volume::VolumeStatus;
 
 /// Check that the daemon is running.
 #[utoipa::path(get, path = "/healthz", tag = "about", security(()), responses((status = 200, body = String)))]
@@ -22,7 +24,7 @@ pub(super) async fn healthz() -> &'static str {
 #[utoipa::path(get, path = "/readyz", tag = "about", security(()), responses((status = 200, body = String)))]
 pub(super) async fn readyz(State(provider): ProviderState) -> Result<&'static str, Problem> {
     // The caller is unauthenticated, so the cause is only logged.
-    let ready = provider.value(Command::Status).await;
+    let ready = provider.call(GetStatus {}).await;
     ready.map(|_| "ready\n").map_err(|problem| {
         tracing::warn!(detail = %problem.detail, "the volume is not ready");
         Problem::new(ProblemCode::Ending, "the volume does not answer")
@@ -32,8 +34,7 @@ pub(super) async fn readyz(State(provider): ProviderState) -> Result<&'static st
 /// Get metrics in the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", tag = "about", responses((status = 200, body = String, content_type = "application/openmetrics-text")))]
 pub(super) async fn metrics(State(provider): ProviderState) -> Result<Response, Problem> {
-    let value = provider.value(Command::Stats).await?;
-    let text = value["text"].as_str().unwrap_or_default().to_owned();
+    let text = provider.call(GetStats {}).await?.text;
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     Ok(([(CONTENT_TYPE, kind)], text).into_response())
 }
@@ -43,14 +44,23 @@ pub(super) async fn metrics(State(provider): ProviderState) -> Result<Response, 
 pub(super) async fn health(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-) -> JsonResult {
-    let mut status = provider.value_for(&caller, Command::Status).await?;
-    let [state, summary, alarms] = ["state", "summary", "alarms"].map(|part| status[part].take());
-    Ok(Json(json!({ "state": state, "summary": summary, "alarms": alarms })))
+) -> JsonResult<Health> {
+    let VolumeStatus { state, summary, alarms, .. } =
+        provider.call_as(&caller, GetStatus {}).await?;
+    Ok(Json(Health { state, summary, alarms }))
+}
+
+/// The program's name and version.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct DaemonVersion {
+    /// Always `cairn`.
+    name: &'static str,
+    /// The version, such as `0.1.0`.
+    version: &'static str,
 }
 
 /// Get the daemon's version.
-#[utoipa::path(get, path = "/api/version", tag = "about", responses((status = 200, body = Value)))]
-pub(super) async fn version() -> Json<Value> {
-    Json(json!({ "name": "cairn", "version": env!("CARGO_PKG_VERSION") }))
+#[utoipa::path(get, path = "/api/version", tag = "about", responses((status = 200, body = DaemonVersion)))]
+pub(super) async fn version() -> Json<DaemonVersion> {
+    Json(DaemonVersion { name: "cairn", version: env!("CARGO_PKG_VERSION") })
 }

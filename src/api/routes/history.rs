@@ -10,8 +10,7 @@ use super::types::{JsonResult, ProviderState};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::QueryParams;
 use crate::api::limits::HISTORY_POINTS;
-use crate::protocol::operations::status::history::History;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::status::history::{GetHistory, History};
 
 /// Maximum number of points in a series.
 const MAX_POINTS: u16 = 2000;
@@ -39,17 +38,17 @@ pub(super) struct HistoryParams {
 pub(super) async fn history(
     State(provider): ProviderState,
     QueryParams(params): QueryParams<HistoryParams>,
-) -> JsonResult {
+) -> JsonResult<History> {
     let points = params.points.unwrap_or(HISTORY_POINTS);
     if !(1..=MAX_POINTS).contains(&points) {
         return Err(Problem::new(ProblemCode::Usage, format!("points is 1 to {MAX_POINTS}")));
     }
     let at = |name, text: Option<&str>| time(name, text).map(|at| at.map(|at| at.seconds));
-    let command = Command::History {
+    let request = GetHistory {
         metrics: params.metric.iter().flat_map(|all| all.split(',')).map(str::to_owned).collect(),
         from: at("from", params.from.as_deref())?,
         to: at("to", params.to.as_deref())?,
         points,
     };
-    provider.value(command).await.map(Json)
+    provider.call(request).await.map(Json)
 }

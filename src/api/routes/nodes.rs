@@ -16,8 +16,9 @@ use crate::api::error::Problem;
 use crate::api::extract::PathParam;
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
-use crate::protocol::operations::status::report::Backend;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::backend::membership::TestBackend;
+use crate::protocol::operations::status::report::{Backend, ListBackends};
+use crate::protocol::request::encode;
 
 /// Backend kind of a Cairn storage node.
 const KIND: &str = "cairn";
@@ -36,8 +37,8 @@ pub struct CheckedNode {
 }
 
 async fn nodes(provider: &Provider) -> Result<Vec<Backend>, Problem> {
-    let all: Vec<Backend> = provider.get(Command::BackendList).await?;
-    Ok(all.into_iter().filter(|backend| backend.kind == KIND).collect())
+    let all = provider.call(ListBackends {}).await?;
+    Ok(all.into_iter().filter(|backend| backend.kind == KIND).map(Backend::from).collect())
 }
 
 /// List the Cairn storage nodes (`cairn serve`) that are backends of this volume.
@@ -53,16 +54,17 @@ pub(super) async fn check(
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Vec<CheckedNode>>, Problem> {
     caller.need(Role::Operator)?;
-    let params = nodes(&provider).await?.into_iter().map(|node| async {
+    let checks = nodes(&provider).await?.into_iter().map(|node| async {
         let Backend { id, url, .. } = node;
-        let command = Command::BackendTest { url: url.clone(), make: false };
-        let (answers, result) = match provider.value(command).await {
+        let request = TestBackend { url: url.clone(), make: false };
+        let response = provider.call(request).await;
+        let (answers, result) = match response.and_then(|times| Ok(encode(&times)?)) {
             Ok(times) => (true, times),
             Err(problem) => (false, problem.detail.into()),
         };
         CheckedNode { id, url, answers, result }
     });
-    Ok(Json(join_all(params).await))
+    Ok(Json(join_all(checks).await))
 }
 
 /// Return a node to service: probe it now, clear its failures and verify its copies (operator).

@@ -12,13 +12,16 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::jobs::Job;
-use crate::protocol::operations::policy::{Explanation, Policies};
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::policy::{
+    DefinePolicy, ExplainPolicy, Explanation, ListPolicies, Policies, PolicyExplanation,
+    RemovePolicy, RemovedPolicy, SetPolicy,
+};
+use crate::protocol::request::IntoMessage;
 
 /// List the volume's policy and the named policies.
 #[utoipa::path(get, path = "/api/policies", tag = "policies", responses((status = 200, body = Policies)))]
-pub(super) async fn policies(State(provider): ProviderState) -> JsonResult {
-    provider.value(Command::PolicyList).await.map(Json)
+pub(super) async fn policies(State(provider): ProviderState) -> JsonResult<Policies> {
+    provider.call(ListPolicies {}).await.map(Json)
 }
 
 /// The path to explain.
@@ -38,10 +41,11 @@ pub(super) async fn explain(
     Extension(caller): Extension<Caller>,
     QueryParams(_): QueryParams<ExplainParams>,
     VolumePath(path): VolumePath,
-) -> JsonResult {
+) -> JsonResult<PolicyExplanation> {
     let path = path.unwrap_or_default();
-    provider.value_for(&caller, Command::PolicyExplain { path }).await.map(Json)
+    provider.call_as(&caller, ExplainPolicy { path }).await.map(Json)
 }
+
 /// A policy and its scope.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -65,10 +69,10 @@ pub(super) struct SetPolicyRequest {
 pub(super) async fn set(
     State(provider): ProviderState,
     change: ChangeRequest,
-    JsonBody(given): JsonBody<SetPolicyRequest>,
+    JsonBody(body): JsonBody<SetPolicyRequest>,
 ) -> Result<Response, Problem> {
-    let SetPolicyRequest { name, path, text, dry_run } = given;
-    let command = match (name, path) {
+    let SetPolicyRequest { name, path, text, dry_run } = body;
+    let message = match (name, path) {
         (Some(_), Some(_)) => {
             return Err(Problem::new(ProblemCode::Usage, "name and path exclude each other"));
         }
@@ -76,10 +80,12 @@ pub(super) async fn set(
             let text = "only what changes the volume's own policy can be looked at before";
             return Err(Problem::new(ProblemCode::Usage, text));
         }
-        (Some(name), None) => Command::PolicyDefine { name, text },
-        (None, path) => Command::PolicySet { path: path.map(String::into_bytes), text, dry_run },
+        (Some(name), None) => DefinePolicy { name, text }.into_message()?,
+        (None, path) => {
+            SetPolicy { path: path.map(String::into_bytes), text, dry_run }.into_message()?
+        }
     };
-    change.submit(&provider, Role::Admin, ("set a policy", command)).await
+    change.submit(&provider, Role::Admin, ("set a policy", message)).await
 }
 
 /// Selects a named policy.
@@ -92,11 +98,11 @@ pub(super) struct PolicyNameParams {
 }
 
 /// Remove a named policy; fails if it is in use (admin).
-#[utoipa::path(delete, path = "/api/policies", tag = "policies", params(PolicyNameParams), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(delete, path = "/api/policies", tag = "policies", params(PolicyNameParams), responses((status = 200, body = RemovedPolicy), (status = 202, body = Job)))]
 pub(super) async fn remove(
     State(provider): ProviderState,
     change: ChangeRequest,
     QueryParams(PolicyNameParams { name }): QueryParams<PolicyNameParams>,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Admin, ("remove a policy", Command::PolicyRemove { name })).await
+    change.submit(&provider, Role::Admin, ("remove a policy", RemovePolicy { name })).await
 }

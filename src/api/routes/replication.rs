@@ -11,10 +11,13 @@ use super::types::{JsonResult, ProviderState};
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{PathParam, QueryParams, VolumePath, time_of};
-use crate::protocol::operations::pins::{PinsOf, PinsPage, QueuePage, What};
+use crate::protocol::operations::pins::{
+    GetPinStatus, ListPins, PinsOf, PinsPage, QueuePage, What,
+};
+use crate::protocol::operations::queue::ListQueue;
+use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::operations::status::safety::StatusReport;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pins::{PinCommand, QueueCommand};
+use crate::protocol::request::{Request, encode};
 use crate::types::ByteSize;
 
 /// Default number of rows per page.
@@ -46,15 +49,15 @@ pub(super) async fn status(
     Extension(caller): Extension<Caller>,
 ) -> Result<Response, Problem> {
     if caller.user.is_some() {
-        return Ok(Json(provider.value_for(&caller, Command::Status).await?).into_response());
+        return Ok(Json(provider.call_as(&caller, GetStatus {}).await?).into_response());
     }
     let handler = provider.handler();
     let seen = || handler.seen();
-    let made = provider.status.get(&seen, async || {
-        let status = provider.value(Command::Status).await?;
-        Ok(status.to_string().into())
+    let cached = provider.status.get(&seen, async || {
+        let status = provider.call(GetStatus {}).await?;
+        Ok(encode(&status)?.to_string().into())
     });
-    Ok(([(CONTENT_TYPE, "application/json")], made.await?).into_response())
+    Ok(([(CONTENT_TYPE, "application/json")], cached.await?).into_response())
 }
 
 /// Filters for listing pins.
@@ -98,7 +101,7 @@ pub(super) async fn pins(
     State(provider): ProviderState,
     VolumePath(path): VolumePath,
     QueryParams(params): QueryParams<PinsParams>,
-) -> JsonResult {
+) -> JsonResult<<ListPins as Request>::Response> {
     let prefix = match (path.filter(|_| params.path.is_some()), params.cid) {
         (Some(_), Some(_)) => {
             return Err(Problem::new(ProblemCode::Usage, "path and cid exclude each other"));
@@ -106,7 +109,7 @@ pub(super) async fn pins(
         (Some(path), None) => Some(What::Path(path)),
         (None, cid) => cid.map(What::Cid),
     };
-    let pin = PinCommand::List {
+    let request = ListPins {
         state: params.state,
         backend: params.backend,
         prefix,
@@ -118,7 +121,7 @@ pub(super) async fn pins(
         limit: rows(params.limit)?,
         after: params.after,
     };
-    provider.value(Command::Pin { pin }).await.map(Json)
+    provider.call(request).await.map(Json)
 }
 
 /// Get the copies of a pin and the reason any are missing.
@@ -126,9 +129,9 @@ pub(super) async fn pins(
 pub(super) async fn pin_status(
     State(provider): ProviderState,
     PathParam(cid): PathParam,
-) -> JsonResult {
-    let pin = PinCommand::Status { of: vec![What::Cid(cid)] };
-    provider.value(Command::Pin { pin }).await.map(Json)
+) -> JsonResult<<GetPinStatus as Request>::Response> {
+    let request = GetPinStatus { of: vec![What::Cid(cid)] };
+    provider.call(request).await.map(Json)
 }
 
 /// Pagination of the replication queue.
@@ -148,7 +151,7 @@ pub(super) struct QueueParams {
 pub(super) async fn queue(
     State(provider): ProviderState,
     QueryParams(params): QueryParams<QueueParams>,
-) -> JsonResult {
-    let queue = QueueCommand::List { limit: rows(params.limit)?, after: params.after };
-    provider.value(Command::Queue { queue }).await.map(Json)
+) -> JsonResult<<ListQueue as Request>::Response> {
+    let request = ListQueue { limit: rows(params.limit)?, after: params.after };
+    provider.call(request).await.map(Json)
 }

@@ -15,7 +15,9 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::settings::{
+    ChangedSettings, GetSettings, SetSettings, VolumeSettings,
+};
 
 /// The `[replication]` section of `cairn.toml`, except for the deadlines, which apply only from the
 /// next mount. Omitted fields stay unchanged.
@@ -113,10 +115,10 @@ pub(super) struct Settings {
 }
 
 /// Flattens a section into the `section.key` pairs that `cairn config set` accepts.
-fn values(section: &str, given: &impl Serialize) -> Result<BTreeMap<String, String>, Problem> {
-    let given = serde_json::to_value(given)
+fn values(section: &str, changes: &impl Serialize) -> Result<BTreeMap<String, String>, Problem> {
+    let changes = serde_json::to_value(changes)
         .map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))?;
-    let named = given.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
+    let named = changes.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     Ok(named.map(|(key, value)| (format!("{section}.{key}"), text(value))).collect())
 }
@@ -146,26 +148,26 @@ impl Settings {
 }
 
 /// Get the volume's policy and replication settings.
-#[utoipa::path(get, path = "/api/replication/settings", tag = "policies", responses((status = 200, body = Value)))]
-pub(super) async fn settings(State(provider): ProviderState) -> JsonResult {
-    provider.value(Command::Settings).await.map(Json)
+#[utoipa::path(get, path = "/api/replication/settings", tag = "policies", responses((status = 200, body = VolumeSettings)))]
+pub(super) async fn settings(State(provider): ProviderState) -> JsonResult<VolumeSettings> {
+    provider.call(GetSettings {}).await.map(Json)
 }
 
 /// Change the volume's policy and replication settings. Changes apply immediately, including to
 /// existing files (admin).
-#[utoipa::path(post, path = "/api/replication/settings", tag = "policies", request_body = Settings, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/settings", tag = "policies", request_body = Settings, responses((status = 200, body = ChangedSettings), (status = 202, body = Job)))]
 pub(super) async fn change_settings(
     State(provider): ProviderState,
     change: ChangeRequest,
     JsonBody(settings): JsonBody<Settings>,
 ) -> Result<Response, Problem> {
-    let mut given = BTreeMap::new();
+    let mut changes = BTreeMap::new();
     if let Some(replication) = &settings.replication {
-        given.append(&mut values("replication", replication)?);
+        changes.append(&mut values("replication", replication)?);
     }
     if let Some(capacity) = &settings.capacity {
-        given.append(&mut values("capacity", capacity)?);
+        changes.append(&mut values("capacity", capacity)?);
     }
-    let command = Command::Set { values: given, policy: settings.text()? };
-    change.submit(&provider, Role::Admin, ("change settings", command)).await
+    let request = SetSettings { values: changes, policy: settings.text()? };
+    change.submit(&provider, Role::Admin, ("change settings", request)).await
 }

@@ -11,7 +11,7 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::JsonBody;
 use crate::api::limits::{SQL_ROWS, SQL_ROWS_MOST};
 use crate::protocol::operations::files::Found;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::status::sql::RunQuery;
 
 /// Query timeout in seconds. It is shorter than the provider's command timeout.
 const TIMEOUT_S: u32 = 25;
@@ -43,5 +43,5 @@ pub(super) async fn query(
     if !(1..=SQL_ROWS_MOST).contains(&limit) {
         return Err(Problem::new(ProblemCode::Usage, format!("limit is 1 to {SQL_ROWS_MOST}")));
     }
-    provider.get(Command::Query { sql, limit, seconds: TIMEOUT_S }).await.map(Json)
+    provider.call(RunQuery { sql, limit, seconds: TIMEOUT_S }).await.map(Json)
 }

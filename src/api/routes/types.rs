@@ -10,5 +10,5 @@ use crate::api::provider::Provider;
 
 pub(crate) type ProviderState = axum::extract::State<Arc<Provider>>;
 
-/// A command's JSON response, forwarded unchanged.
-pub(super) type JsonResult = Result<Json<Value>, Problem>;
+/// An operation's response as JSON.
+pub(super) type JsonResult<T = Value> = Result<Json<T>, Problem>;

@@ -2,59 +2,77 @@
 
 use serde_json::Value;
 
-use crate::cli::output::{Output, line, plain, size};
-use crate::types::printable;
+use crate::cli::output::{Output, line, or_dash, print_stderr};
+use crate::protocol::operations::status::report::Backend;
+use crate::protocol::operations::status::volume::{Location, as_backends};
+use crate::protocol::request::decode;
+use crate::replication::BackendState;
+use crate::types::{ByteSize, printable};
 
-/// Prints a backend list as a table, or as JSON with `--json`.
+/// Prints an encoded backend list as a table, or as JSON with `--json`.
 pub(crate) fn print_backends(output: &Output, value: &Value) {
     if output.printed_json(value) {
         return;
     }
+    match decode::<Vec<Location>>(value.clone()) {
+        Ok(locations) => print_table(&locations),
+        Err(failure) => print_stderr(format_args!("cairn: {failure}")),
+    }
+}
+
+/// Returns the text of the `state` column, in which a mode takes precedence over the health.
+fn state_label(backend: &Backend) -> &'static str {
+    match backend.state {
+        _ if backend.draining => "draining",
+        state if backend.read_only && state != BackendState::Down => "read_only",
+        _ if backend.paused => "paused",
+        _ if backend.role.as_deref() == Some("cache") => "cache",
+        BackendState::Up => "up",
+        BackendState::Degraded => "degraded",
+        BackendState::Down => "down",
+        BackendState::ReadOnly => "read_only",
+        BackendState::Full => "full",
+    }
+}
+
+/// Prints one row per location, followed by its problems and cache usage.
+pub(crate) fn print_table(locations: &[Location]) {
     line(&format!(
         "{:16} {:7} {:10} {:>8} {:>11} {:>11}  {}",
         "backend", "kind", "state", "copies", "used", "capacity", "url"
     ));
-    for backend in value.as_array().into_iter().flatten() {
+    let note = |text: &str| line(&format!("{:16} {text}", ""));
+    for backend in as_backends(locations) {
         line(&format!(
-            "{:16} {:7} {:10} {:>8} {:>11} {:>11}  {}",
-            plain(&backend["id"]),
-            plain(&backend["kind"]),
-            match (&backend["draining"], &backend["read_only"], &backend["paused"]) {
-                (Value::Bool(true), ..) => "draining".to_owned(),
-                (_, Value::Bool(true), _) if backend["state"] != "down" => "read_only".to_owned(),
-                (.., Value::Bool(true)) => "paused".to_owned(),
-                _ if backend["role"] == "cache" => "cache".to_owned(),
-                _ => plain(&backend["state"]),
-            },
-            backend["copies"],
-            size(&backend["used_bytes"]),
-            size(&backend["capacity_bytes"]),
-            plain(&backend["url"]),
+            "{:16} {:7} {:10} {} {:>11} {:>11}  {}",
+            printable(&backend.id),
+            printable(&backend.kind),
+            state_label(&backend),
+            backend.copies,
+            ByteSize(backend.used_bytes).to_string(),
+            or_dash(backend.capacity_bytes.map(ByteSize)),
+            printable(&backend.url),
         ));
-        if let Some(error) = backend["last_error"].as_str().filter(|error| !error.is_empty()) {
-            line(&format!("{:16} {}", "", printable(error)));
+        if !backend.last_error.is_empty() {
+            note(&printable(&backend.last_error));
         }
-        if backend["stopped"] == true {
-            let text = "at its stop= threshold: it takes no new copies";
-            line(&format!("{:16} {text}", ""));
+        if backend.stopped {
+            note("at its stop= threshold: it takes no new copies");
         }
-        let cache = &backend["cache"];
-        if cache.is_object() {
-            line(&format!(
-                "{:16} up to {}: {} may go, {} wait for copies, {} for a proof",
-                "",
-                size(&cache["budget_bytes"]),
-                size(&cache["evictable_bytes"]),
-                size(&cache["waits_for_copies_bytes"]),
-                size(&cache["waits_for_proof_bytes"]),
+        if let Some(cache) = &backend.cache {
+            note(&format!(
+                "up to {}: {} may go, {} wait for copies, {} for a proof",
+                ByteSize(cache.budget_bytes),
+                ByteSize(cache.evictable_bytes),
+                ByteSize(cache.waits_for_copies_bytes),
+                ByteSize(cache.waits_for_proof_bytes),
             ));
+            if let Some(reason) = &cache.above_budget {
+                note(&format!("{reason}; writes go on"));
+            }
         }
-        if let Some(text) = cache["above_budget"].as_str() {
-            line(&format!("{:16} {text}; writes go on", ""));
-        }
-        if backend["copies_count"] == false {
-            let text = "copies there do not count";
-            line(&format!("{:16} {text}", ""));
+        if !backend.copies_count {
+            note("copies there do not count");
         }
     }
 }

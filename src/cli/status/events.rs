@@ -3,15 +3,14 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use serde_json::Value;
 
 use crate::api::time_of;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
-use crate::cli::output::{Output, line, plain};
+use crate::cli::output::{Output, line, or_dash};
 use crate::metadata::{EventQuery, Severity};
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::status::events::{Event, EventsResponse, ListEvents, TestHooks};
 use crate::types::{Timestamp, printable};
 
 /// Parses the value of `--flag` as an age, such as `2h`, or an RFC 3339 time.
@@ -49,22 +48,30 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
     };
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     if follow {
-        let ended = target.follow(&Command::Events { query, follow }, &mut |event| {
+        let response = target.subscribe(&ListEvents { query, follow }, &mut |event| {
             print_event(output, &event);
             true
+        });
+        let response = response.ok_or_else(|| {
+            let text = format!(
+                "{} is not mounted: `cairn mount` it, or leave --follow out",
+                target.volume().display()
+            );
+            Failure::new(ErrorCode::Usage, text)
         })?;
-        if let Some(why) = ended["ended"].as_str() {
-            output.note(why);
+        if let EventsResponse::Ended { ended } = response? {
+            output.note(&ended);
         }
         return Ok(());
     }
     let from_start = query.after.is_some();
-    let value = target.send(&Command::Events { query, follow }, output)?;
-    let events = value["events"].as_array().map_or(&[][..], Vec::as_slice);
-    events.iter().for_each(|event| print_event(output, event));
-    if value["more"] == true {
+    let page = target.call(&ListEvents::page(query), output)?.into_page()?;
+    for event in &page.events {
+        print_event(output, event);
+    }
+    if page.more {
         let text = if from_start {
-            format!("more follow: --after {}", value["next"])
+            format!("more follow: --after {}", page.next)
         } else {
             "earlier ones are left out: --limit, or --after 0 for the first".to_owned()
         };
@@ -75,22 +82,25 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
 
 /// Runs `cairn hooks test`. Fails if any hook fails.
 pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
-    let value = Target::of_volume(volume)?.send(&Command::HooksTest, output)?;
-    let hooks = value["hooks"].as_array().map_or(&[][..], Vec::as_slice);
-    let text = |hook: &Value, key: &str| hook[key].as_str().unwrap_or_default().to_owned();
+    let response = Target::of_volume(volume)?.call(&TestHooks {}, output)?;
+    let hooks = &response.hooks;
     let lines: Vec<String> = hooks
         .iter()
-        .map(|hook| {
-            let answer = printable(&text(hook, "answer"));
-            let (outcome, name) = (text(hook, "outcome"), text(hook, "hook"));
-            format!("{outcome:8} {name} ({} ms): {answer}", hook["took_ms"])
+        .map(|test| {
+            format!(
+                "{:8} {} ({} ms): {}",
+                test.outcome,
+                test.hook,
+                test.took_ms,
+                printable(&test.answer)
+            )
         })
         .collect();
-    output.lines(&value, &lines);
+    output.lines(&response, &lines);
     if hooks.is_empty() {
         output.note("there are no hooks: write [[hooks]] into cairn.toml (`cairn config path`)");
     }
-    let failed = hooks.iter().filter(|hook| hook["outcome"] != "ok").count();
+    let failed = hooks.iter().filter(|hook| hook.outcome != "ok").count();
     if failed > 0 {
         let text = format!(
             "{failed} of {} hooks failed; put it right in cairn.toml, mount again, and try again",
@@ -158,21 +168,21 @@ pub(crate) enum HooksVerb {
 }
 
 /// Prints an event as one line of text or one JSON object.
-fn print_event(output: &Output, event: &Value) {
+fn print_event(output: &Output, event: &Event) {
     if output.printed_json(event) {
         return;
     }
-    let count = event["count"].as_u64().filter(|count| *count != 1);
+    let count = Some(event.count).filter(|count| *count != 1);
     line(&format!(
-        "{:>7} {:27} {:8} {:17} {:10} {}{} {}",
-        event["number"],
-        plain(&event["time"]),
-        plain(&event["severity"]),
-        plain(&event["kind"]),
-        plain(&event["backend"]),
-        plain(&event["subject"]),
+        "{} {:27} {:8} {:17} {:10} {}{} {}",
+        event.number,
+        printable(&event.time),
+        event.severity.as_str(),
+        printable(&event.kind),
+        or_dash(event.backend.as_ref()),
+        printable(&event.subject),
         count.map(|count| format!(" ({count} of them)")).unwrap_or_default(),
-        clipped(&plain(&event["detail"])),
+        clipped(&printable(&event.detail)),
     ));
 }
 

@@ -1,7 +1,6 @@
 //! `cairn history`: summarizes the metrics history of a volume.
 
 use clap::Args;
-use serde_json::Value;
 
 use super::events::time;
 use crate::api::HISTORY_POINTS;
@@ -9,7 +8,7 @@ use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::status::history::{GetHistory, Series};
 use crate::types::ByteSize;
 
 /// The metrics and time range to show.
@@ -33,7 +32,7 @@ pub(crate) struct HistoryArguments {
 }
 
 #[expect(clippy::cast_sign_loss, reason = "metric values are never negative")]
-fn shown(value: f64, unit: &str) -> String {
+fn format_value(value: f64, unit: &str) -> String {
     match unit {
         "bytes" => ByteSize(value.max(0.0) as u64).to_string(),
         "count" if value.fract() == 0.0 => value.to_string(),
@@ -42,21 +41,18 @@ fn shown(value: f64, unit: &str) -> String {
 }
 
 /// Formats a series as one line with its first, latest, minimum and maximum values.
-fn line(series: &Value) -> String {
-    let text = |name: &str| series[name].as_str().unwrap_or("-");
-    let values = series["points"].as_array().into_iter().flatten();
-    let values: Vec<f64> = values.filter_map(|point| point[1].as_f64()).collect();
-    let shown = |value: Option<f64>| value.map_or_else(String::new, |v| shown(v, text("unit")));
-    let least = values.iter().copied().reduce(f64::min);
-    let most = values.iter().copied().reduce(f64::max);
+fn line(series: &Series) -> String {
+    let values = || series.points.iter().map(|(_, value)| *value);
+    let cell =
+        |value: Option<f64>| value.map_or_else(String::new, |v| format_value(v, &series.unit));
     format!(
         "{:18} {:16} {:>12} {:>12} {:>12} {:>12}",
-        text("metric"),
-        text("backend"),
-        shown(values.first().copied()),
-        shown(series["newest"].as_f64()),
-        shown(least),
-        shown(most),
+        series.metric,
+        series.backend.as_deref().unwrap_or("-"),
+        cell(values().next()),
+        cell(Some(series.newest)),
+        cell(values().reduce(f64::min)),
+        cell(values().reduce(f64::max)),
     )
 }
 
@@ -67,15 +63,15 @@ pub(crate) fn history(arguments: HistoryArguments, output: &Output) -> Result<()
     };
     let (from, to) = (at("since", since)?, at("until", until)?);
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    let command = Command::History { metrics, from, to, points: HISTORY_POINTS };
-    let value = target.send(&command, output)?;
-    let series = value["series"].as_array().map_or(&[][..], Vec::as_slice);
+    let request = GetHistory { metrics, from, to, points: HISTORY_POINTS };
+    let history = target.call(&request, output)?;
+    let series = &history.series;
     let mut lines = vec![format!(
         "{:18} {:16} {:>12} {:>12} {:>12} {:>12}",
         "metric", "backend", "at first", "now", "least", "most"
     )];
     lines.extend(series.iter().map(line));
-    output.lines(&value, &lines);
+    output.lines(&history, &lines);
     if series.is_empty() {
         output.note("nothing was measured then: a mount measures every minute");
     }

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::status::history::GetStats;
 
 pub(crate) fn stats(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
-    let value = Target::of_volume(volume)?.send(&Command::Stats, output)?;
-    output.text(&value, "text");
+    let metrics = Target::of_volume(volume)?.call(&GetStats {}, output)?;
+    output.text(&metrics, "text");
     Ok(())
 }

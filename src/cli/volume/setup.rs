@@ -5,24 +5,71 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::Subcommand;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::admin::backend::self_test::test_backend;
 use crate::backends::public_warning;
 use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::config::{Config, LocalChange, LocalRole, Settings};
+use crate::config::{Config, LocalChange, LocalRole, Origin, Settings};
 use crate::content::Profile;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::released::command::Command;
-use crate::replication::Policy;
+use crate::protocol::operations::settings::SetSettings;
+use crate::protocol::request::{decode, encode};
+use crate::replication::{AlarmKind, Policy};
+use crate::types::VolumeId;
 use crate::volume::identity::{Identity, default_volume};
 use crate::volume::workers::hooks::hook_name;
 use crate::volume::{CreateOptions, Volume};
 
 fn usage(error: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorCode::Usage, error.to_string())
+}
+
+/// The output of `cairn init`.
+#[derive(Serialize)]
+struct CreatedVolume {
+    volume: VolumeId,
+    dir: String,
+    profile: String,
+}
+
+/// The output of `cairn config path`.
+#[derive(Serialize)]
+struct ConfigPath {
+    path: String,
+}
+
+/// One entry in the output of `cairn config show`.
+#[derive(Serialize)]
+struct Setting {
+    key: String,
+    /// Its type depends on the key.
+    value: Value,
+    origin: Origin,
+}
+
+/// A hook's settings, without the URL path and the headers, which may contain secrets.
+#[derive(Serialize)]
+struct HookSummary<'h> {
+    name: &'h str,
+    on: &'h [AlarmKind],
+    interval_s: u64,
+    deadline_s: u64,
+}
+
+/// The part of a backend test's result that the text output shows.
+#[derive(Deserialize)]
+struct TestTimings {
+    steps: Vec<StepTiming>,
+}
+
+#[derive(Deserialize)]
+struct StepTiming {
+    step: String,
+    ms: f64,
 }
 
 #[derive(Debug, Subcommand)]
@@ -70,8 +117,12 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
     for warning in config.backends.iter().filter_map(public_warning) {
         output.note(&format!("warning: {warning}"));
     }
-    let value = json!({ "volume": identity.id, "dir": dir.display().to_string(), "profile": identity.profile });
-    output.fields(&value, &["volume", "dir", "profile"]);
+    let created = CreatedVolume {
+        volume: identity.id,
+        dir: dir.display().to_string(),
+        profile: identity.profile,
+    };
+    output.fields(&created, &["volume", "dir", "profile"]);
     let (min, backends) = (usize::from(options.policy.min), options.backends.len());
     if local.role == Some(LocalRole::Cache) && backends < min {
         output.note(&format!(
@@ -101,14 +152,14 @@ fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Res
         })?;
         values.insert(key.trim().to_owned(), value.trim().to_owned());
     }
-    let command = Command::Set { values: values.clone(), policy: String::new() };
-    let answer = Target::of_volume(volume)?.send(&command, output)?;
-    let later = answer["at_next_mount"].as_array().map_or(&[][..], Vec::as_slice);
+    let request = SetSettings { values, policy: String::new() };
+    let changed = Target::of_volume(volume)?.call(&request, output)?;
     let line = |(key, value): (&String, &String)| {
-        let when = if later.contains(&json!(key)) { "from the next mount on" } else { "now" };
+        let when =
+            if changed.at_next_mount.contains(key) { "from the next mount on" } else { "now" };
         format!("{key} = {value}  # {when}")
     };
-    output.lines(&answer, &values.iter().map(line).collect::<Vec<_>>());
+    output.lines(&changed, &request.values.iter().map(line).collect::<Vec<_>>());
     Ok(())
 }
 
@@ -116,7 +167,7 @@ fn config_path(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> 
     let dir = volume_dir(volume.as_ref())?;
     Identity::load(&dir)?;
     let path = Config::path(&dir).display().to_string();
-    output.text(&json!({ "path": path }), "path");
+    output.text(&ConfigPath { path }, "path");
     Ok(())
 }
 
@@ -133,45 +184,44 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> 
             .map(|(section, key)| values[section][key].clone())
             .unwrap_or_default();
         lines.push(format!("{key} = {value}  # {origin}"));
-        rows.push(json!({ "key": key, "value": value, "origin": origin }));
+        rows.push(Setting { key: key.clone(), value, origin: *origin });
     }
-    let mut from_file = |line: &str, key: String, value: serde_json::Value| {
+    let mut from_file = |line: &str, key: String, value: Value| {
         lines.push(format!("{line}  # file"));
-        rows.push(json!({ "key": key, "value": value, "origin": "file" }));
+        rows.push(Setting { key, value, origin: Origin::File });
     };
     for (name, text) in &config.policies {
         from_file(
             &format!("policies.{name} = \"{text}\""),
             format!("policies.{name}"),
-            json!(text),
+            text.as_str().into(),
         );
     }
     for (number, hook) in (1..).zip(&config.hooks) {
-        // Show only the hook's name: the URL path and the headers may contain secrets.
         let (name, on) = (hook_name(hook), &hook.on);
         let alarms: Vec<&str> = on.iter().map(|kind| kind.as_str()).collect();
-        let value = json!({
-            "name": name, "on": on, "interval_s": hook.interval_s, "deadline_s": hook.deadline_s,
-        });
+        let value = encode(&HookSummary {
+            name: &name,
+            on,
+            interval_s: hook.interval_s,
+            deadline_s: hook.deadline_s,
+        })?;
         let line = format!("hook {number} = {name}, on {}", alarms.join(", "));
         from_file(&line, format!("hooks.{number}"), value);
     }
     for backend in &config.backends {
         let line = format!("backend {} = \"{}\"", backend.id, backend.url);
-        from_file(&line, format!("backends.{}", backend.id), json!(backend.url));
+        from_file(&line, format!("backends.{}", backend.id), backend.url.as_str().into());
     }
-    output.lines(&json!(rows), &lines);
+    output.lines(&rows, &lines);
     Ok(())
 }
 
 pub(crate) fn backend_test(url: &str, make: bool, output: &Output) -> Result<(), Failure> {
-    let value = test_backend(url, make)?;
-    let steps = value["steps"].as_array().map_or(&[][..], Vec::as_slice);
-    let line = |step: &serde_json::Value| {
-        let ms = step["ms"].as_f64().unwrap_or_default();
-        format!("{:10} ok  {ms:9.3} ms", step["step"].as_str().unwrap_or_default())
-    };
-    output.lines(&value, &steps.iter().map(line).collect::<Vec<_>>());
+    let result = test_backend(url, make)?;
+    let TestTimings { steps } = decode(result.clone())?;
+    let line = |StepTiming { step, ms }: &StepTiming| format!("{step:10} ok  {ms:9.3} ms");
+    output.lines(&result, &steps.iter().map(line).collect::<Vec<_>>());
     Ok(())
 }
 

@@ -1,11 +1,14 @@
-//! Responses that list replication policies and explain the policy of a path.
+//! Requests and responses of `cairn policy`.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
+use crate::metadata::{CopyRecord, PinState};
+use crate::protocol::failure::{Failure, usage};
 use crate::protocol::request::Request;
-use crate::replication::{BackendState, ReplicationStatus};
+use crate::replication::{BackendState, Policy, ReplicationStatus};
+use crate::types::FileKind;
 
 /// Returns the policy of a path, a named policy, or the volume's policy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -19,7 +22,7 @@ pub(crate) struct ShowPolicy {
 
 impl Request for ShowPolicy {
     const NAME: &'static str = "policy_show";
-    type Response = serde_json::Value;
+    type Response = ShownPolicy;
 
     fn is_read_only(&self) -> bool {
         true
@@ -38,7 +41,7 @@ pub(crate) struct DefinePolicy {
 
 impl Request for DefinePolicy {
     const NAME: &'static str = "policy_define";
-    type Response = serde_json::Value;
+    type Response = DefinedPolicy;
 }
 
 /// Lists the named policies.
@@ -48,7 +51,7 @@ pub(crate) struct ListPolicies {}
 
 impl Request for ListPolicies {
     const NAME: &'static str = "policy_list";
-    type Response = serde_json::Value;
+    type Response = Policies;
 
     fn is_read_only(&self) -> bool {
         true
@@ -65,7 +68,7 @@ pub(crate) struct RemovePolicy {
 
 impl Request for RemovePolicy {
     const NAME: &'static str = "policy_remove";
-    type Response = serde_json::Value;
+    type Response = RemovedPolicy;
 }
 
 /// Explains a path's policy: the source of each rule, and the resulting placement.
@@ -78,7 +81,7 @@ pub(crate) struct ExplainPolicy {
 
 impl Request for ExplainPolicy {
     const NAME: &'static str = "policy_explain";
-    type Response = serde_json::Value;
+    type Response = PolicyExplanation;
 
     fn is_read_only(&self) -> bool {
         true
@@ -101,11 +104,239 @@ pub(crate) struct SetPolicy {
 
 impl Request for SetPolicy {
     const NAME: &'static str = "policy_set";
-    type Response = serde_json::Value;
+    type Response = PolicyChange;
+
+    fn validate(&self) -> Result<(), Failure> {
+        if self.dry_run && self.path.is_some() {
+            return Err(usage(
+                "only a change of the volume's own policy can be looked at before it is made",
+            ));
+        }
+        Ok(())
+    }
 
     fn is_read_only(&self) -> bool {
         self.dry_run
     }
+}
+
+/// The response to [`ShowPolicy`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ShownPolicy {
+    /// The name, for a named policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// The definition as written, for a named policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+    /// The full policy, including inherited options.
+    pub policy: String,
+    /// The policy's options.
+    pub values: Policy,
+}
+
+/// The response to [`DefinePolicy`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct DefinedPolicy {
+    /// Name of the policy.
+    pub name: String,
+    /// The definition as written.
+    pub text: String,
+    /// The full policy, including inherited options.
+    pub policy: String,
+    /// Whether the name was already defined.
+    pub changed: bool,
+    /// Number of pins that were replanned.
+    pub contents_considered: u64,
+    /// Backends that the policy names but the volume does not have.
+    pub unknown_backends: Vec<String>,
+}
+
+/// The result of removing a named policy.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RemovedPolicy {
+    /// Name of the removed policy.
+    pub name: String,
+}
+
+/// The response to [`SetPolicy`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum PolicyChange {
+    Preview(PolicyPreview),
+    Path(PathPolicyChange),
+    /// Last, because the other variants also have its fields.
+    Volume(VolumePolicyChange),
+}
+
+/// The effect that changing the volume's policy would have.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PolicyPreview {
+    /// Always true.
+    pub dry_run: bool,
+    /// The proposed policy.
+    pub policy: String,
+    /// Number of pins evaluated.
+    pub contents: u64,
+    /// Their states under the current policy.
+    pub before: PinStateCounts,
+    /// Their states under the proposed policy.
+    pub after: PinStateCounts,
+    /// Number of replicas to create.
+    pub copies_to_make: u64,
+    /// Total size of those replicas.
+    pub bytes_to_send: u64,
+    /// Number of replicas to release.
+    pub copies_to_give_up: u64,
+}
+
+/// Number of pins in each [`PinState`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct PinStateCounts {
+    /// Pins with fewer replicas than their minimum.
+    pub below_min: u64,
+    /// Pins that meet their minimum but not their target.
+    pub below_target: u64,
+    /// Pins that meet their target.
+    pub at_target: u64,
+    /// Pins with more replicas than their maximum.
+    pub over_max: u64,
+}
+
+/// The result of setting a path's policy.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PathPolicyChange {
+    /// The path that was changed.
+    pub path: String,
+    /// Its effective policy.
+    pub policy: String,
+    /// The rule as written; empty if the path inherits its policy.
+    pub set: String,
+    /// Number of pins to which the policy was applied.
+    pub contents: u64,
+    /// Backends that the policy names but the volume does not have.
+    pub unknown_backends: Vec<String>,
+}
+
+/// The result of changing the volume's policy.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct VolumePolicyChange {
+    /// The new policy.
+    pub policy: String,
+    /// Number of pins to which the policy was applied.
+    pub contents: u64,
+}
+
+/// The response to [`ExplainPolicy`]. The released [`Explanation`] can read it, but omits a
+/// rule's `null` fields when it writes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PolicyExplanation {
+    /// The path being explained.
+    pub path: String,
+    /// File type, such as `file` or `directory`.
+    pub kind: FileKind,
+    /// The effective policy.
+    pub policy: String,
+    /// The effective policy's options as structured values.
+    pub values: Policy,
+    /// The applicable rules, from the volume's default down to the path's own.
+    pub rules: Vec<AppliedRule>,
+    /// Each policy option and the last rule that set it.
+    pub parts: Vec<Part>,
+    /// The file's current content. Null for other entries.
+    pub content: Option<ContentPolicies>,
+    /// Whether this is an empty file, which has no blocks.
+    pub empty: bool,
+    /// All storage locations, starting with the local store.
+    pub places: Vec<Placement>,
+    /// Backends that the policy names but the volume does not have.
+    pub unknown: Vec<String>,
+    /// The replicas that `fsync` waits for.
+    pub wait: ExplainedWait,
+    /// Replication status of the file.
+    pub status: Option<ReplicationStatus>,
+    /// The number of distinct good replicas, and the target number.
+    pub copies: Option<(u64, u64)>,
+    /// Describes the missing replicas and the cause. Empty if none are missing.
+    pub missing: String,
+    /// Cost of this file's replicas and of the whole volume.
+    pub cost: ExplainedCost,
+}
+
+/// A policy rule that applies to a path.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct AppliedRule {
+    /// The path or configuration source that sets the rule.
+    pub from: String,
+    /// The rule as written.
+    pub text: String,
+    /// `None` for the rules of the volume and the mount.
+    #[serde(flatten)]
+    pub on_path: Option<PathRule>,
+}
+
+/// The fields of a rule that is set on a path. Each must be present, even if `null`, so that other
+/// rules do not decode as this type.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PathRule {
+    /// The named policy that the rule refers to.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub name: Option<String>,
+    /// Definition of that named policy.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub definition: Option<String>,
+    /// The reason that the rule cannot be applied, if any.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub problem: Option<String>,
+}
+
+/// A file's content and the policies that apply to it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ContentPolicies {
+    /// Root CID.
+    pub cid: String,
+    /// Number of files with this content.
+    pub files: u64,
+    /// The policies of those files.
+    pub asked_by: Vec<PolicyReference>,
+    /// The effective policy, combined from all of them.
+    pub policy: String,
+    /// Replica count relative to that policy.
+    pub pin: PinState,
+}
+
+/// A policy that a pin refers to.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PolicyReference {
+    /// Number of the policy; 0 is the volume's.
+    pub number: u32,
+    /// The rules that the number stands for, if it is known.
+    pub rules: Option<String>,
+}
+
+/// A storage location and its role in the placement.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Placement {
+    /// Id of the backend, or `local`.
+    pub id: String,
+    /// Health of the backend. Null for the local store.
+    pub state: Option<BackendState>,
+    /// Failure domain.
+    pub domain: String,
+    /// Storage tier, if any.
+    pub tier: Option<String>,
+    /// Whether the policy prefers this location.
+    pub preferred: bool,
+    /// Whether the policy excludes this location.
+    pub excluded: bool,
+    /// Whether the location will hold a good replica once the planned work completes.
+    pub chosen: bool,
+    /// The reason that the location was not chosen.
+    pub why_not: String,
+    /// The work planned for this location.
+    pub steps: Vec<Step>,
+    /// The existing replica, whether good or bad.
+    pub copy: Option<CopyRecord>,
 }
 
 /// The volume's default policy and its named policies.
@@ -269,4 +500,22 @@ pub struct ExplainedCost {
     pub ceiling: Option<String>,
     /// Whether the cost exceeds the ceiling.
     pub above: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::protocol::request::{decode, encode};
+
+    #[test]
+    fn rules_keep_null_and_absent_keys() {
+        let wire = json!([
+            { "from": "cairn.toml", "text": "min=1" },
+            { "from": "/a", "text": "min=2", "name": null, "definition": null, "problem": null },
+        ]);
+        let rules: Vec<AppliedRule> = decode(wire.clone()).unwrap();
+        assert_eq!(encode(&rules).unwrap(), wire);
+    }
 }

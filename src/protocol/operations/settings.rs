@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::protocol::request::Request;
+use crate::replication::Policy;
 
 /// Returns the volume's policy and its replication and capacity settings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -13,7 +15,7 @@ pub(crate) struct GetSettings {}
 
 impl Request for GetSettings {
     const NAME: &'static str = "settings";
-    type Response = serde_json::Value;
+    type Response = VolumeSettings;
 
     fn is_read_only(&self) -> bool {
         true
@@ -32,9 +34,80 @@ pub(crate) struct SetSettings {
 
 impl Request for SetSettings {
     const NAME: &'static str = "set";
-    type Response = serde_json::Value;
+    type Response = ChangedSettings;
 
     fn is_read_only(&self) -> bool {
         self.policy.is_empty()
     }
+}
+
+/// The volume's policy and its runtime settings.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct VolumeSettings {
+    /// The volume's policy in text form.
+    pub policy: String,
+    /// The policy's options.
+    #[schema(value_type = Object)]
+    pub values: Policy,
+    /// The `[replication]` section of `cairn.toml`.
+    pub replication: ReplicationSettings,
+    /// The `[capacity]` section of `cairn.toml`.
+    pub capacity: CapacitySettings,
+}
+
+/// The settings that govern how replicas are maintained.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ReplicationSettings {
+    /// Whether lost replicas are replaced, and scrub and garbage collection run, automatically.
+    pub automatic: bool,
+    /// Timeout of a backend request, in seconds.
+    pub call_deadline_s: u64,
+    /// Seconds that a write waits for its durability level.
+    pub level_deadline_s: u64,
+    /// Seconds between probes of reachable backends.
+    pub probe_interval_s: u64,
+    /// Seconds between probes of unreachable backends.
+    pub retry_interval_s: u64,
+    /// Seconds after which copies on an unreachable backend stop counting.
+    pub grace_s: u64,
+    /// Seconds between scans that check all content against its policy.
+    pub check_interval_s: u64,
+    /// Seconds for which a verification allows another copy to be released.
+    pub proof_age_s: u64,
+    /// Days in which the scrub verifies every copy.
+    pub scrub_days: u64,
+    /// Maximum scrub rate, in bytes per second.
+    pub scrub_bytes_per_second: u64,
+    /// Number of additional pins verified on each backend per day.
+    pub sample_contents: u64,
+    /// Seconds for which a verification also covers identical content that is written again.
+    pub dedup_proof_s: u64,
+    /// Seconds between garbage collections on a backend.
+    pub collect_interval_s: u64,
+    /// Minimum number of seconds that unreferenced data stays on a backend.
+    pub collect_grace_s: u64,
+}
+
+/// The capacity alarms and the cost ceiling.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct CapacitySettings {
+    /// Total file size, in bytes, that raises an alarm.
+    pub alarm_bytes: u64,
+    /// Size of the local store, in bytes, that raises an alarm.
+    pub local_alarm_bytes: u64,
+    /// Monthly cost ceiling for copies; empty for no limit.
+    pub cost_ceiling: String,
+}
+
+/// The result of changing settings.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ChangedSettings {
+    /// The settings after the change.
+    #[serde(flatten)]
+    pub settings: VolumeSettings,
+    /// Number of pins to which the new policy was applied. Absent if no policy was given.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contents: Option<u64>,
+    /// The given keys that take effect at the next mount.
+    pub at_next_mount: Vec<String>,
 }

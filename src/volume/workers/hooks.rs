@@ -10,13 +10,14 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
+use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 
 use super::webhook;
 use crate::config::HookConfig;
 use crate::metadata::{EventKind, PathFinder};
+use crate::protocol::operations::status::events::{HookTest, HookTests};
 use crate::replication::{Alarm, AlarmKind, Events, Fire, Notice, RateLimit};
 use crate::runtime::{Bridge, Clock, Shutdown, Worker};
 use crate::telemetry::metrics;
@@ -56,19 +57,42 @@ impl HookResult {
     }
 }
 
-/// Builds the JSON payload for a hook.
-fn message(volume: &VolumeId, name: &str, notice: &Notice, finder: &PathFinder) -> Value {
+/// The JSON document that a hook receives.
+#[derive(Serialize)]
+struct Payload {
+    advice: String,
+    alarm: AlarmKind,
+    detail: String,
+    /// Number of earlier changes that the rate limit suppressed.
+    held_back: u64,
+    paths: Vec<String>,
+    since: String,
+    /// `raised` or `cleared`.
+    state: &'static str,
+    subject: String,
+    version: u32,
+    volume: VolumeId,
+    volume_dir: String,
+}
+
+/// Builds the payload for a hook.
+fn message(volume: &VolumeId, name: &str, notice: &Notice, finder: &PathFinder) -> Payload {
     let mut alarms = [notice.fire.alarm.clone()];
     let paths = crate::volume::file_names::name_in_alarms(finder, &mut alarms).concat();
     let [alarm @ Alarm { kind, subject, detail, since, .. }] = &alarms;
-    json!({
-        "version": 1,
-        "volume": volume, "volume_dir": name,
-        "alarm": kind, "state": if notice.fire.cleared { "cleared" } else { "raised" },
-        "subject": subject, "detail": detail, "paths": paths,
-        "since": humantime::format_rfc3339_seconds(since.to_system()).to_string(),
-        "held_back": notice.held_back, "advice": crate::volume::safety::advice(alarm),
-    })
+    Payload {
+        advice: crate::volume::safety::advice(alarm).to_owned(),
+        alarm: *kind,
+        detail: detail.clone(),
+        held_back: notice.held_back,
+        paths,
+        since: humantime::format_rfc3339_seconds(since.to_system()).to_string(),
+        state: if notice.fire.cleared { "cleared" } else { "raised" },
+        subject: subject.clone(),
+        version: 1,
+        volume: *volume,
+        volume_dir: name.to_owned(),
+    }
 }
 
 /// Returns a hook's name for messages. It never contains secrets.
@@ -81,15 +105,16 @@ pub fn hook_name(hook: &HookConfig) -> String {
 }
 
 /// Runs a hook once and records the outcome in the metrics.
-async fn run(hook: &HookConfig, message: &Value) -> HookResult {
+async fn run(hook: &HookConfig, message: &Payload) -> HookResult {
     let deadline = Duration::from_secs(hook.deadline_s);
-    let (by, ended) = if hook.command.is_empty() {
-        ("webhook", webhook::post(hook, message, deadline).await)
-    } else {
-        ("command", run_command(hook, message, deadline).await)
+    let transport = if hook.command.is_empty() { "webhook" } else { "command" };
+    let result = match serde_json::to_value(message) {
+        Err(error) => HookResult::failed(format!("cannot encode the alarm: {error}")),
+        Ok(body) if hook.command.is_empty() => webhook::post(hook, &body, deadline).await,
+        Ok(body) => run_command(hook, message, format!("{body}\n"), deadline).await,
     };
-    metrics().hook_run(by, ended.outcome);
-    ended
+    metrics().hook_run(transport, result.outcome);
+    result
 }
 
 /// Returns the first `MAX_OUTPUT_BYTES` of a stream, and reads and discards the rest.
@@ -123,7 +148,13 @@ impl Drop for ProcessGroup {
     }
 }
 
-async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> HookResult {
+/// Runs a hook's command with `line` on its standard input.
+async fn run_command(
+    hook: &HookConfig,
+    message: &Payload,
+    line: String,
+    deadline: Duration,
+) -> HookResult {
     let Some((program, arguments)) = hook.command.split_first() else {
         return HookResult::failed("it has no command");
     };
@@ -132,9 +163,7 @@ async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> 
     for name in INHERITED_VARIABLES {
         command.envs(std::env::var_os(name).map(|value| (name, value)));
     }
-    for (name, key) in [("CAIRN_ALARM", "alarm"), ("CAIRN_ALARM_STATE", "state")] {
-        command.env(name, message[key].as_str().unwrap_or_default());
-    }
+    command.env("CAIRN_ALARM", message.alarm.as_str()).env("CAIRN_ALARM_STATE", message.state);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = match command.spawn() {
         Ok(child) => child,
@@ -143,7 +172,6 @@ async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> 
     let pid = child.id().and_then(|id| i32::try_from(id).ok());
     let mut group = ProcessGroup(pid.and_then(rustix::process::Pid::from_raw));
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-    let line = format!("{message}\n");
     // A command that does not read its input can still succeed.
     let input = tokio::spawn(async move {
         if let Some(mut stdin) = stdin
@@ -154,7 +182,7 @@ async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> 
     });
     let output = tokio::spawn(async move { tokio::join!(output_of(stdout), output_of(stderr)) });
     let abort = (input.abort_handle(), output.abort_handle());
-    let ended = match tokio::time::timeout(deadline, child.wait()).await {
+    let result = match tokio::time::timeout(deadline, child.wait()).await {
         Err(_) => {
             group.kill();
             // Reap the killed process.
@@ -175,21 +203,21 @@ async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> 
     let captured = tokio::time::timeout(OUTPUT_DEADLINE, output).await;
     abort.0.abort();
     abort.1.abort();
-    let Ok(Ok((stdout, stderr))) = captured else { return ended };
-    let mut answer = ended.answer;
+    let Ok(Ok((stdout, stderr))) = captured else { return result };
+    let mut answer = result.answer;
     for (name, text) in [("stdout", stdout), ("stderr", stderr)] {
         if !text.is_empty() {
             answer = format!("{answer}; {name}: {text}");
         }
     }
-    HookResult { answer, ..ended }
+    HookResult { answer, ..result }
 }
 
 /// The result of delivering one alarm change to one hook.
 struct Delivery {
     hook: usize,
     fire: Fire,
-    ended: HookResult,
+    result: HookResult,
 }
 
 /// Dispatches the alarms of a mounted volume to its hooks.
@@ -234,10 +262,10 @@ impl Hooks {
 
     /// Resumes the previous session's alarms, and sends those that were never delivered.
     fn resume_alarms(&mut self) {
-        let (told, rest): (Vec<Alarm>, Vec<Alarm>) =
+        let (delivered, rest): (Vec<Alarm>, Vec<Alarm>) =
             self.events.alarms().into_iter().partition(|alarm| alarm.told);
         for (hook, limit) in &mut self.all {
-            for alarm in told.iter().filter(|alarm| hook.on.contains(&alarm.kind)) {
+            for alarm in delivered.iter().filter(|alarm| hook.on.contains(&alarm.kind)) {
                 limit.resume(alarm);
             }
         }
@@ -247,15 +275,15 @@ impl Hooks {
     }
 
     fn poll(&mut self) {
-        for Delivery { hook, fire, ended } in self.deliveries.1.try_iter() {
+        for Delivery { hook, fire, result } in self.deliveries.1.try_iter() {
             let Some((config, limit)) = self.all.get_mut(hook) else { continue };
             let alarm = &fire.alarm;
-            if ended.outcome == "ok" {
+            if result.outcome == "ok" {
                 self.events.mark_told(alarm.kind, &alarm.subject);
                 continue;
             }
             limit.failed(&fire);
-            let detail = format!("{}: {}: {}", alarm.kind.as_str(), ended.outcome, ended.answer);
+            let detail = format!("{}: {}: {}", alarm.kind.as_str(), result.outcome, result.answer);
             self.events.emit(EventKind::HookFailed, &hook_name(config), &detail);
         }
         let fires = self.events.take_fires();
@@ -285,22 +313,22 @@ impl Hooks {
             // The semaphore is never closed.
             let Ok(_one) = running.acquire().await else { return };
             let (start, name) = (Instant::now(), hook_name(&hook));
-            let ended = run(&hook, &message).await;
+            let result = run(&hook, &message).await;
             let took_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let (alarm, answer) = (notice.fire.alarm.kind.as_str(), &ended.answer);
-            if ended.outcome == "ok" {
+            let (alarm, answer) = (notice.fire.alarm.kind.as_str(), &result.answer);
+            if result.outcome == "ok" {
                 tracing::info!(hook = name, alarm, took_ms, answer, "delivered an alarm");
             } else {
                 tracing::error!(hook = name, alarm, took_ms, answer, "cannot deliver an alarm");
             }
             // The volume may be closed already.
-            drop(sender.send(Delivery { hook: index, fire: notice.fire, ended }));
+            drop(sender.send(Delivery { hook: index, fire: notice.fire, result }));
         });
     }
 }
 
 /// Implements `cairn hooks test`: sends a test alarm to each hook and waits for the results.
-pub(crate) fn test(volume: &Volume) -> Value {
+pub(crate) fn test(volume: &Volume) -> HookTests {
     let alarm = Alarm {
         kind: AlarmKind::Test,
         subject: "volume".into(),
@@ -311,19 +339,21 @@ pub(crate) fn test(volume: &Volume) -> Value {
     let notice = Notice { fire: Fire { alarm, cleared: false }, held_back: 0 };
     let message =
         message(&volume.identity.id, &volume.dir.display().to_string(), &notice, &volume.paths);
-    let results: Vec<Value> = volume
+    let hooks = volume
         .config
         .hooks
         .iter()
         .map(|hook| {
             let start = Instant::now();
-            let ended = volume.bridge.block_on(run(hook, &message));
-            json!({
-                "hook": hook_name(hook), "on": hook.on, "outcome": ended.outcome,
-                "answer": ended.answer,
-                "took_ms": u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
-            })
+            let result = volume.bridge.block_on(run(hook, &message));
+            HookTest {
+                hook: hook_name(hook),
+                on: hook.on.clone(),
+                outcome: result.outcome.to_owned(),
+                answer: result.answer,
+                took_ms: u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
+            }
         })
         .collect();
-    json!({ "hooks": results })
+    HookTests { hooks }
 }

@@ -17,11 +17,14 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::time_of;
 use crate::api::jobs::{Job, JobState};
 use crate::metadata::{EventQuery, Severity};
+use crate::protocol::operations::backend::heal::Heal;
+use crate::protocol::operations::maintenance::WriteCheckpoint;
 use crate::protocol::operations::pins::{QueuePage, QueuedPin};
-use crate::protocol::operations::status::events::{Event, EventsPage};
-use crate::protocol::operations::status::report::Backend;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pins::QueueCommand;
+use crate::protocol::operations::queue::{ListQueue, PauseQueue, ResumeQueue, RetryQueued};
+use crate::protocol::operations::status::events::{Event, ListEvents};
+use crate::protocol::operations::status::report::ListBackends;
+use crate::protocol::operations::status::volume::Location;
+use crate::protocol::request::{IntoMessage, decode, encode};
 use crate::types::path_in_url;
 
 /// Number of queue entries shown, highest risk first.
@@ -43,8 +46,8 @@ fn tabs(here: &str) -> Markup {
 
 /// Serves `GET /activity`: the queue and recent jobs.
 pub(crate) async fn activity(view: View) -> Page {
-    let queue = QueueCommand::List { limit: QUEUED, after: None };
-    let queue: QueuePage = view.get(Command::Queue { queue }).await?;
+    let queue = view.call(ListQueue { limit: QUEUED, after: None }).await?;
+    let queue: QueuePage = encode(&queue).and_then(decode).map_err(Problem::from)?;
     let jobs = view.provider.jobs.list();
     let body = html! {
         h1 { "Activity" }
@@ -142,16 +145,18 @@ fn job_table(jobs: &[Job]) -> Markup {
 
 /// Handles `POST /activity`: queue controls, heal and checkpoint.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
-    let queue = |queue| Command::Queue { queue };
-    let (what, command) = match fields.one("do") {
-        "pause" => ("pause", queue(QueueCommand::Pause { backend: None })),
-        "resume" => ("go on", queue(QueueCommand::Resume { backend: None })),
-        "retry" => ("try all again", queue(QueueCommand::Retry { of: Vec::new() })),
-        "heal" => ("heal", Command::Heal { backend: None, path: None, wait: true }),
-        "checkpoint" => ("write a checkpoint", Command::Checkpoint { base: false, now: true }),
+    let (label, message) = match fields.one("do") {
+        "pause" => ("pause", PauseQueue { backend: None }.into_message()),
+        "resume" => ("go on", ResumeQueue { backend: None }.into_message()),
+        "retry" => ("try all again", RetryQueued { of: Vec::new() }.into_message()),
+        "heal" => ("heal", Heal { backend: None, path: None, wait: true }.into_message()),
+        "checkpoint" => {
+            ("write a checkpoint", WriteCheckpoint { base: false, now: true }.into_message())
+        }
         _ => return Err(fields.unknown()),
     };
-    view.change(Role::Operator, (what, command), "/activity").await
+    let message = message.map_err(Problem::from)?;
+    view.change(Role::Operator, (label, message), "/activity").await
 }
 
 /// Query parameters that filter the event log.
@@ -207,21 +212,21 @@ impl EventFilter {
 }
 
 /// Serves `GET /events`: the filtered event log.
-pub(crate) async fn events(view: View, Query(asked): Query<EventFilter>) -> Page {
-    let page: EventsPage =
-        view.get(Command::Events { query: asked.query()?, follow: false }).await?;
-    let backends: Vec<Backend> = view.get(Command::BackendList).await?;
-    let address = asked.address();
+pub(crate) async fn events(view: View, Query(filter): Query<EventFilter>) -> Page {
+    let page =
+        view.call(ListEvents::page(filter.query()?)).await?.into_page().map_err(Problem::from)?;
+    let backends = view.call(ListBackends {}).await?;
+    let address = filter.address();
     let oldest = page.events.first().filter(|_| page.more);
     let body = html! {
         h1 { "Activity" }
         (tabs("/events"))
-        (search(&asked, &backends))
+        (search(&filter, &backends))
         div #events data-live {
             @if page.events.is_empty() { p.empty { "No event is like this." } } @else { (table(&page.events)) }
         }
         p.pager {
-            @if !asked.until.is_empty() { a href={ "/events?" (address) } { "Newest" } }
+            @if !filter.until.is_empty() { a href={ "/events?" (address) } { "Newest" } }
             @if let Some(oldest) = oldest { a rel="next" href={ "/events?" (address) "until=" (oldest.time) } { "Older" } }
             a href={ "/api/events?" (address) "limit=10000" } download="events.json" { "Export as JSON" }
         }
@@ -229,22 +234,22 @@ pub(crate) async fn events(view: View, Query(asked): Query<EventFilter>) -> Page
     Ok(view.page("Activity", &body))
 }
 
-fn search(asked: &EventFilter, backends: &[Backend]) -> Markup {
+fn search(filter: &EventFilter, backends: &[Location]) -> Markup {
     html! {
         form.search method="get" action="/events" role="search" {
             label { "At least " select name="severity" {
                 @for severity in Severity::ALL {
-                    option value=(severity.as_str()) selected[asked.severity == severity.as_str()] { (severity.as_str()) }
+                    option value=(severity.as_str()) selected[filter.severity == severity.as_str()] { (severity.as_str()) }
                 }
             } }
             label { "At " select name="backend" {
                 option value="" { "any backend" }
                 @for backend in backends {
-                    option value=(backend.id) selected[asked.backend == backend.id] { (backend.id) }
+                    option value=(backend.id) selected[filter.backend == backend.id] { (backend.id) }
                 }
             } }
-            label { "About " input type="search" name="subject" value=(asked.subject) placeholder="a path or CID"; }
-            label { "Since " input name="since" value=(asked.since) placeholder="2h"; }
+            label { "About " input type="search" name="subject" value=(filter.subject) placeholder="a path or CID"; }
+            label { "Since " input name="since" value=(filter.since) placeholder="2h"; }
             button type="submit" { "Find" }
         }
     }

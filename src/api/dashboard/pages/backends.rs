@@ -11,18 +11,20 @@ use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::operations::status::report::Backend;
-use crate::protocol::operations::status::safety::StatusReport;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::backend::heal::SimulateLoss;
+use crate::protocol::operations::backend::migration::Rebalance;
+use crate::protocol::operations::status::report::{Backend, GetStatus};
+use crate::protocol::operations::status::volume::as_backends;
+use crate::protocol::request::IntoMessage;
 use crate::types::grouped;
 
 /// Serves `GET /backends`.
 pub(crate) async fn backends(view: View) -> Page {
-    let StatusReport { status, safety, .. } = view.get(Command::Status).await?;
+    let status = view.call(GetStatus {}).await?;
     let body = html! {
         h1 { "Backends" }
         div #warnings data-live {
-            @for warning in &safety.warnings { p.notice { (crate::api::dashboard::outcome::sentence(warning)) } }
+            @for warning in status.safety.iter().flat_map(|safety| &safety.warnings) { p.notice { (crate::api::dashboard::outcome::sentence(warning)) } }
         }
         div.tools {
             @if view.may(Role::Admin) { a.button.first href="/backends/add" { "Add a backend" } }
@@ -33,7 +35,7 @@ pub(crate) async fn backends(view: View) -> Page {
         }
         div #moves data-live { (moves(&status.moves)) }
         form method="post" action="/backends" {
-            div #places data-live { (table(&status.backends, view.may(Role::Operator))) }
+            div #places data-live { (table(&as_backends(&status.backends), view.may(Role::Operator))) }
             @if view.may(Role::Operator) {
                 p.actions {
                     (button("loss", "What would the loss of these mean?"))
@@ -82,20 +84,21 @@ fn table(all: &[Backend], can_choose: bool) -> Markup {
 
 /// Handles `POST /backends`: simulates a loss or starts a rebalance.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
-    let (role, what, command) = match fields.one("do") {
+    let (role, label, message) = match fields.one("do") {
         "loss" => {
             let ids = fields.all("id");
             if ids.is_empty() {
                 let problem = Problem::new(ProblemCode::Usage, "no backend is chosen");
                 return Err(problem.hint("go back, and tick the boxes of some").into());
             }
-            (Role::Operator, "think of a loss", Command::SimulateLoss { ids })
+            (Role::Operator, "think of a loss", SimulateLoss { ids }.into_message())
         }
         "rebalance" => {
-            let command = Command::BackendRebalance { wait: false, dry_run: false, stop: false };
-            (Role::Admin, "even out backends", command)
+            let request = Rebalance { wait: false, dry_run: false, stop: false };
+            (Role::Admin, "even out backends", request.into_message())
         }
         _ => return Err(fields.unknown()),
     };
-    view.change(role, (what, command), "/backends").await
+    let message = message.map_err(Problem::from)?;
+    view.change(role, (label, message), "/backends").await
 }

@@ -9,11 +9,12 @@ use crate::api::dashboard::components::{
 use crate::api::dashboard::outcome;
 use crate::api::dashboard::response::Page;
 use crate::api::dashboard::view::View;
+use crate::api::error::Problem;
 use crate::metadata::{EventQuery, Severity};
-use crate::protocol::operations::status::events::{Event, EventsPage};
-use crate::protocol::operations::status::report::{Alarm, Backend, Move, Status, VolumeState};
-use crate::protocol::operations::status::safety::{Safety, StatusReport};
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::status::events::{Event, ListEvents};
+use crate::protocol::operations::status::report::{Alarm, Backend, GetStatus, Move, VolumeState};
+use crate::protocol::operations::status::safety::Safety;
+use crate::protocol::operations::status::volume::{VolumeStatus, as_backends};
 use crate::types::grouped;
 
 /// Number of events shown on the overview.
@@ -21,15 +22,16 @@ const RECENT_EVENTS: usize = 6;
 
 /// Serves `GET /`.
 pub(crate) async fn overview(view: View) -> Page {
-    let StatusReport { status, safety: recovery, .. } = view.get(Command::Status).await?;
+    let status = view.call(GetStatus {}).await?;
+    let recovery = status.safety.as_ref();
     let query = EventQuery {
         severity: Some(Severity::Notice),
         limit: RECENT_EVENTS,
         ..EventQuery::default()
     };
     // Events contain file names, so they are hidden from tokens bound to a user.
-    let events: Option<EventsPage> = match view.caller.user {
-        None => Some(view.get(Command::Events { query, follow: false }).await?),
+    let events = match view.caller.user {
+        None => Some(view.call(ListEvents::page(query)).await?.into_page().map_err(Problem::from)?),
         Some(_) => None,
     };
     let is_empty = status.files == 0 && status.state == VolumeState::Ok;
@@ -39,8 +41,10 @@ pub(crate) async fn overview(view: View) -> Page {
             p.state { (badge(class, word)) }
             h1 { (status.summary) }
             (alarms(&status.alarms))
-            @if recovery.unreplicated.files > 0 { p { "Open files: " (recovery.unreplicated) "." } }
-            @for warning in &recovery.warnings { p.notice { (outcome::sentence(warning)) } }
+            @if let Some(recovery) = recovery {
+                @if recovery.unreplicated.files > 0 { p { "Open files: " (recovery.unreplicated) "." } }
+                @for warning in &recovery.warnings { p.notice { (outcome::sentence(warning)) } }
+            }
             @if is_empty {
                 p { "Copy something into the mount, or " a href="/files" { "send files from here" } "." }
             }
@@ -50,7 +54,7 @@ pub(crate) async fn overview(view: View) -> Page {
         }
         section #places data-live aria-labelledby="backends" {
             h2 #backends { "Backends" }
-            (backends(&status.backends, &recovery))
+            (backends(&as_backends(&status.backends), recovery))
             @if status.backends.len() == 1 {
                 p { "All data is on this disk alone. " a href="/backends/add" { "Add a backend" } " for a second copy." }
             }
@@ -85,7 +89,7 @@ fn named(places: &[String]) -> String {
     shown.join(", ") + &more
 }
 
-fn facts(status: &Status) -> Markup {
+fn facts(status: &VolumeStatus) -> Markup {
     let checkpoint = &status.checkpoint;
     let queue = &status.queue;
     html! {
@@ -109,7 +113,7 @@ fn facts(status: &Status) -> Markup {
     }
 }
 
-fn safety(status: &Status) -> Markup {
+fn safety(status: &VolumeStatus) -> Markup {
     let pins = &status.pins;
     html! {
         h2 { "Contents by their copies" }
@@ -135,7 +139,7 @@ pub(crate) fn moves(all: &[Move]) -> Markup {
     }
 }
 
-fn backends(all: &[Backend], recovery: &Safety) -> Markup {
+fn backends(all: &[Backend], recovery: Option<&Safety>) -> Markup {
     html! {
         table {
             (head(&["Name", "State", "Restores alone", "#Contents", "#Used", "#A read takes"]))
@@ -149,7 +153,7 @@ fn backends(all: &[Backend], recovery: &Safety) -> Markup {
                             @if !backend.last_error.is_empty() { p.lines { (words(&backend.last_error)) } }
                         }))
                         (cell("Restores alone", html! {
-                            @for coverage in recovery.backends.iter().filter(|one| one.id == backend.id) { (coverage) }
+                            @for coverage in recovery.iter().flat_map(|safety| &safety.backends).filter(|one| one.id == backend.id) { (coverage) }
                         }))
                         (number("Contents", grouped(backend.copies)))
                         (number("Used", used(backend)))

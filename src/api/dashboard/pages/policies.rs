@@ -1,8 +1,9 @@
 //! The page that edits the volume's policy, its replication settings and named policies.
 
+use std::collections::BTreeMap;
+
 use axum::response::IntoResponse;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{button, cell, head};
@@ -11,9 +12,14 @@ use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::dashboard::{outcome, settings_form};
 use crate::api::error::Problem;
-use crate::protocol::operations::policy::Policies;
-use crate::protocol::operations::status::report::Backend;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::policy::{
+    DefinePolicy, ListPolicies, Policies, RemovePolicy, SetPolicy,
+};
+use crate::protocol::operations::settings::{GetSettings, VolumeSettings};
+use crate::protocol::operations::status::report::ListBackends;
+use crate::protocol::operations::status::volume::Location;
+use crate::protocol::request::IntoMessage;
+use crate::replication::Policy;
 
 /// Value and label of a select option.
 type Choice = (&'static str, &'static str);
@@ -53,16 +59,10 @@ struct PolicyForm {
 }
 
 impl PolicyForm {
-    /// Builds the form from the values that `cairn policy show` returns.
-    fn of(values: &Value) -> Self {
-        let text = |name: &str| match &values[name] {
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        };
-        let ids = |name: &str| {
-            let ids = values[name].as_array().into_iter().flatten().filter_map(Value::as_str);
-            ids.map(str::to_owned).collect()
-        };
+    /// Builds the form from a policy.
+    fn of(policy: &Policy) -> Self {
+        let parts = BTreeMap::from(policy.parts());
+        let text = |name: &str| parts.get(name).cloned().unwrap_or_default();
         Self {
             numbers: ["min", "target", "max"].map(text),
             level: text("level"),
@@ -70,8 +70,8 @@ impl PolicyForm {
             on_degraded: text("on_degraded"),
             distinct: text("distinct"),
             strategy: text("strategy"),
-            prefer: ids("prefer"),
-            exclude: ids("exclude"),
+            prefer: policy.prefer.iter().map(ToString::to_string).collect(),
+            exclude: policy.exclude.iter().map(ToString::to_string).collect(),
         }
     }
 
@@ -104,21 +104,22 @@ impl PolicyForm {
 
 /// Serves `GET /policies`.
 pub(crate) async fn policies(view: View) -> Page {
-    let shown: Value = view.get(Command::Settings).await?;
-    Ok(page(&view, (&PolicyForm::of(&shown["values"]), &shown), &html! {}).await?)
+    let current = view.call(GetSettings {}).await?;
+    Ok(page(&view, &PolicyForm::of(&current.values), &current, &html! {}).await?)
 }
 
 async fn page(
     view: &View,
-    (settings, shown): (&PolicyForm, &Value),
-    came: &Markup,
+    settings: &PolicyForm,
+    current: &VolumeSettings,
+    notice: &Markup,
 ) -> Result<Markup, Problem> {
-    let policies: Policies = view.get(Command::PolicyList).await?;
-    let backends: Vec<Backend> = view.get(Command::BackendList).await?;
+    let policies = view.call(ListPolicies {}).await?;
+    let backends = view.call(ListBackends {}).await?;
     let is_admin = view.may(Role::Admin);
     let body = html! {
         h1 { "Policies" }
-        (came)
+        (notice)
         section aria-labelledby="own" {
             h2 #own { "Of the whole volume" }
             @if is_admin { (form(settings, &backends)) } @else { p { code.whole { (policies.volume) } } }
@@ -126,7 +127,7 @@ async fn page(
         @if is_admin {
             section aria-labelledby="kept" {
                 h2 #kept { "How copies are kept" }
-                (settings_form::form(shown))
+                (settings_form::form(current))
             }
         }
         section aria-labelledby="named" {
@@ -151,7 +152,7 @@ fn select(name: &str, label: &str, choices: &[Choice], now: &str) -> Markup {
     }
 }
 
-fn choose(name: &str, legend: &str, backends: &[Backend], chosen: &[String]) -> Markup {
+fn choose(name: &str, legend: &str, backends: &[Location], chosen: &[String]) -> Markup {
     html! {
         fieldset {
             legend { (legend) }
@@ -165,7 +166,7 @@ fn choose(name: &str, legend: &str, backends: &[Backend], chosen: &[String]) -> 
     }
 }
 
-fn form(settings: &PolicyForm, backends: &[Backend]) -> Markup {
+fn form(settings: &PolicyForm, backends: &[Location]) -> Markup {
     let numbers = [
         ("min", "Fewer copies are an alarm"),
         ("target", "Copies that are made"),
@@ -235,44 +236,44 @@ fn named(policies: &Policies, is_admin: bool) -> Markup {
 /// Handles `POST /policies`: previews or applies changes to policies and settings.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let name = fields.one("name").to_owned();
-    let (what, command) = match fields.one("do") {
+    let (label, message) = match fields.one("do") {
         "look" => {
             view.caller.need(Role::Admin)?;
             let settings = PolicyForm::parse_form(&fields);
-            let command = Command::PolicySet { path: None, text: settings.text(), dry_run: true };
-            let job = view.provider.run_job(&view.caller, ("look at a policy", command)).await?;
-            let shown: Value = view.get(Command::Settings).await?;
+            let request = SetPolicy { path: None, text: settings.text(), dry_run: true };
+            let job = view.provider.run_job(&view.caller, ("look at a policy", request)).await?;
+            let current = view.call(GetSettings {}).await?;
             // Show the form again with the submitted values.
-            let page = page(&view, (&settings, &shown), &outcome::notice(&job)).await?;
+            let page = page(&view, &settings, &current, &outcome::notice(&job)).await?;
             return Ok(page.into_response());
         }
         "apply" => {
             let text = PolicyForm::parse_form(&fields).text();
-            let command = Command::PolicySet { path: None, text, dry_run: false };
-            ("change the volume's policy", command)
+            let request = SetPolicy { path: None, text, dry_run: false };
+            ("change the volume's policy", request.into_message())
         }
-        "keep" => ("change settings", settings_form::parse_form(&fields)?),
+        "keep" => ("change settings", settings_form::parse_form(&fields)?.into_message()),
         "define" => {
             let text = fields.one("text").to_owned();
-            ("define a policy", Command::PolicyDefine { name, text })
+            ("define a policy", DefinePolicy { name, text }.into_message())
         }
-        "remove" => ("remove a policy", Command::PolicyRemove { name }),
+        "remove" => ("remove a policy", RemovePolicy { name }.into_message()),
         _ => return Err(fields.unknown()),
     };
-    view.change(Role::Admin, (what, command), "/policies").await
+    let message = message.map_err(Problem::from)?;
+    view.change(Role::Admin, (label, message), "/policies").await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replication::Policy;
 
     #[test]
     fn what_the_form_shows_is_what_it_says_when_it_is_posted() {
         let mut policy: Policy = "min=1,target=4,max=6,level=ALL,distinct=site".parse().unwrap();
         policy.exclude.insert("b".parse().unwrap());
         policy.exclude.insert("c".parse().unwrap());
-        let text = PolicyForm::of(&serde_json::to_value(&policy).unwrap()).text();
+        let text = PolicyForm::of(&policy).text();
         assert_eq!(text.parse::<Policy>().unwrap(), policy, "{text}");
         let shown = serde_json::to_value(&policy).unwrap();
         for (name, choices) in [

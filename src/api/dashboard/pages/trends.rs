@@ -13,10 +13,10 @@ use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::limits::HISTORY_POINTS;
-use crate::protocol::operations::status::history::History;
-use crate::protocol::operations::status::report::Status;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pins::PinCommand;
+use crate::protocol::operations::pins::MapPins;
+use crate::protocol::operations::status::history::{GetHistory, History};
+use crate::protocol::operations::status::report::GetStatus;
+use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::types::{Timestamp, grouped};
 
 /// Key, label and length in seconds of each selectable time range.
@@ -83,17 +83,17 @@ fn money(value: f64) -> String {
 }
 
 /// Serves `GET /trends?span=`.
-pub(crate) async fn trends(view: View, Query(asked): Query<TrendParams>) -> Page {
-    let chosen = SPANS.iter().find(|span| span.0 == asked.span).unwrap_or(&SPANS[0]);
+pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Page {
+    let chosen = SPANS.iter().find(|span| span.0 == params.span).unwrap_or(&SPANS[0]);
     let now = Timestamp::from_system(std::time::SystemTime::now()).seconds;
-    let command = Command::History {
+    let request = GetHistory {
         metrics: Vec::new(),
         from: Some(now - chosen.2),
         to: Some(now),
         points: HISTORY_POINTS,
     };
-    let history: History = view.get(command).await?;
-    let status: Status = view.get(Command::Status).await?;
+    let history = view.call(request).await?;
+    let status = view.call(GetStatus {}).await?;
     let body = html! {
         h1 { "Trends" }
         nav.tabs aria-label="Time" {
@@ -131,8 +131,8 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     if fields.one("do") != "map" {
         return Err(fields.unknown());
     }
-    let command = Command::Pin { pin: PinCommand::Map { path: fields.path("path") } };
-    view.change(Role::Operator, ("count files by directory", command), "/trends").await
+    let request = MapPins { path: fields.path("path") };
+    view.change(Role::Operator, ("count files by directory", request), "/trends").await
 }
 
 /// Returns the time axis. It starts at the first sample, so a short history fills the chart.
@@ -181,7 +181,7 @@ fn until(left: f64, less: f64) -> Option<f64> {
 }
 
 /// Renders when each capacity limit will be reached, soonest first.
-fn forecasts(history: &History, status: &Status, span: &str) -> Markup {
+fn forecasts(history: &History, status: &VolumeStatus, span: &str) -> Markup {
     let mut all: Vec<(f64, String)> = Vec::new();
     let mut is_known = false;
     for series in &history.series {

@@ -1,10 +1,12 @@
-//! The response of `cairn events`: a page of the event log.
+//! Requests and responses of `cairn events` and `cairn hooks test`.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::metadata::{EventQuery, Severity};
-use crate::protocol::request::Request;
+use crate::metadata::{EventKind, EventQuery, Severity};
+use crate::protocol::failure::{Failure, failed, usage};
+use crate::protocol::request::{Request, StreamRequest};
+use crate::replication::AlarmKind;
 
 /// Returns a page of events, or streams them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -18,10 +20,57 @@ pub(crate) struct ListEvents {
 
 impl Request for ListEvents {
     const NAME: &'static str = "events";
-    type Response = serde_json::Value;
+    type Response = EventsResponse;
+
+    fn validate(&self) -> Result<(), Failure> {
+        let Some(kind) = self.query.kinds.iter().find(|kind| EventKind::from_name(kind).is_none())
+        else {
+            return Ok(());
+        };
+        let all: Vec<&str> = EventKind::ALL.iter().map(|kind| kind.as_str()).collect();
+        Err(usage(format!("there is no kind of event `{kind}`; there are: {}", all.join(", "))))
+    }
 
     fn is_read_only(&self) -> bool {
         true
+    }
+}
+
+impl StreamRequest for ListEvents {
+    type Item = Event;
+}
+
+impl ListEvents {
+    /// Requests one page of events.
+    pub fn page(query: EventQuery) -> Self {
+        Self { query, follow: false }
+    }
+}
+
+/// The response to [`ListEvents`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum EventsResponse {
+    /// The result of a request without `follow`.
+    Page(EventsPage),
+    /// The daemon ended the stream.
+    Ended {
+        /// The reason.
+        ended: String,
+    },
+    /// The client ended the stream. Encoded as `null`.
+    Disconnected,
+}
+
+impl EventsResponse {
+    /// Returns the page. Fails for the response to a stream.
+    pub fn into_page(self) -> Result<EventsPage, Failure> {
+        match self {
+            Self::Page(page) => Ok(page),
+            Self::Ended { .. } | Self::Disconnected => {
+                Err(failed("the daemon's response is not a page of events"))
+            }
+        }
     }
 }
 
@@ -32,7 +81,7 @@ pub(crate) struct TestHooks {}
 
 impl Request for TestHooks {
     const NAME: &'static str = "hooks_test";
-    type Response = serde_json::Value;
+    type Response = HookTests;
 
     fn is_read_only(&self) -> bool {
         true
@@ -70,4 +119,26 @@ pub struct Event {
     pub count: u64,
     /// Human-readable details.
     pub detail: String,
+}
+
+/// The response to [`TestHooks`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct HookTests {
+    /// One result per hook, in the order of `cairn.toml`.
+    pub hooks: Vec<HookTest>,
+}
+
+/// The result of sending a test alarm to one hook.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct HookTest {
+    /// Name of the hook, without secrets.
+    pub hook: String,
+    /// The alarms that the hook subscribes to.
+    pub on: Vec<AlarmKind>,
+    /// `ok`, `failed` or `timeout`.
+    pub outcome: String,
+    /// The exit code and output, or the HTTP status.
+    pub answer: String,
+    /// Duration of the delivery, in milliseconds.
+    pub took_ms: u64,
 }

@@ -1,8 +1,10 @@
-//! The response of `cairn history`: metrics over time.
+//! Requests and responses of `cairn history` and `cairn stats`.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::metadata::Metric;
+use crate::protocol::failure::{Failure, usage};
 use crate::protocol::request::Request;
 
 /// Returns the volume's metrics over time.
@@ -21,7 +23,16 @@ pub(crate) struct GetHistory {
 
 impl Request for GetHistory {
     const NAME: &'static str = "history";
-    type Response = serde_json::Value;
+    type Response = History;
+
+    fn validate(&self) -> Result<(), Failure> {
+        let Some(name) = self.metrics.iter().find(|name| Metric::from_name(name).is_none()) else {
+            return Ok(());
+        };
+        let all: Vec<&str> = Metric::ALL.iter().map(|metric| metric.as_str()).collect();
+        let name = name.escape_debug();
+        Err(usage(format!("there is no metric `{name}`; there are: {}", all.join(", "))))
+    }
 
     fn is_read_only(&self) -> bool {
         true
@@ -35,7 +46,7 @@ pub(crate) struct GetStats {}
 
 impl Request for GetStats {
     const NAME: &'static str = "stats";
-    type Response = serde_json::Value;
+    type Response = MetricsText;
 
     fn is_read_only(&self) -> bool {
         true
@@ -69,4 +80,11 @@ pub struct Series {
     /// The start of each step, in seconds since the Unix epoch, and its mean value. Steps without
     /// samples are omitted.
     pub points: Vec<(i64, f64)>,
+}
+
+/// The response to [`GetStats`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct MetricsText {
+    /// All metrics in the Prometheus text format.
+    pub text: String,
 }

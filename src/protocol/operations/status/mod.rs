@@ -5,3 +5,4 @@ pub(crate) mod history;
 pub(crate) mod report;
 pub(crate) mod safety;
 pub(crate) mod sql;
+pub(crate) mod volume;

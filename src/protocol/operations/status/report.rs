@@ -1,10 +1,12 @@
-//! The response of `cairn status`.
+//! The requests of `cairn status` and `cairn backend list`, and the released types that describe
+//! their responses.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::volume::{Location, VolumeStatus};
 use crate::protocol::request::Request;
 use crate::replication::BackendState;
 
@@ -15,7 +17,7 @@ pub(crate) struct GetStatus {}
 
 impl Request for GetStatus {
     const NAME: &'static str = "status";
-    type Response = serde_json::Value;
+    type Response = VolumeStatus;
 
     fn is_read_only(&self) -> bool {
         true
@@ -29,7 +31,7 @@ pub(crate) struct ListBackends {}
 
 impl Request for ListBackends {
     const NAME: &'static str = "backend_list";
-    type Response = serde_json::Value;
+    type Response = Vec<Location>;
 
     fn is_read_only(&self) -> bool {
         true
@@ -47,6 +49,17 @@ pub enum VolumeState {
     /// Some files have fewer replicas than their minimum, or a serious [`super::safety::Condition`]
     /// applies.
     AtRisk,
+}
+
+impl VolumeState {
+    /// Returns the name used in JSON.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Degraded => "degraded",
+            Self::AtRisk => "at_risk",
+        }
+    }
 }
 
 /// The volume's status, as shown by `cairn status`. Its cost is independent of the number of files.

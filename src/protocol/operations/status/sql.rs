@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::protocol::operations::files::Found;
 use crate::protocol::request::Request;
 
 /// Runs an SQL query on the metadata tables.
@@ -18,7 +19,7 @@ pub(crate) struct RunQuery {
 
 impl Request for RunQuery {
     const NAME: &'static str = "query";
-    type Response = serde_json::Value;
+    type Response = Found;
 
     fn is_read_only(&self) -> bool {
         true

@@ -1,0 +1,132 @@
+//! `cairn policy explain`: the source of each rule of a path, and the resulting placement.
+
+use crate::admin::error::{Error, failed};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::protocol::operations::policy::{
+    AppliedRule, ContentPolicies, ExplainPolicy, ExplainedCost, ExplainedWait, Part, PathRule,
+    Placement, PolicyExplanation, PolicyReference, Step,
+};
+use crate::replication::{self, Policy, split_rule};
+use crate::types::{FileKind, printable_path};
+use crate::volume::lookup::{resolve, vfs_failure};
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<ExplainPolicy>()];
+
+impl Operation for ExplainPolicy {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PolicyExplanation, Error> {
+        let (ino, path) = resolve(volume, &self.path)?;
+        let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &path))?;
+        let path_rules = volume.vfs.rules_at(ino).map_err(|e| vfs_failure(e, &path))?;
+        let book = volume.replicator.policies();
+        let default = volume.policy.read().clone();
+        let base = default.overridden_by(&volume.policy_override).map_err(failed)?;
+        let texts: Vec<String> = path_rules.iter().map(|(_, rule)| rule.clone()).collect();
+        let resolved = book.resolve(&base, &texts);
+        let volume_rule =
+            |from: &str, text| AppliedRule { from: from.to_owned(), text, on_path: None };
+        let mut steps = vec![(volume_rule("cairn.toml", default.to_string()), default)];
+        if !volume.policy_override.is_empty() {
+            steps
+                .push((volume_rule("options of this mount", volume.policy_override.clone()), base));
+        }
+        let definitions = book.definitions();
+        for ((ancestor, text), (policy, problem)) in path_rules.iter().zip(&resolved.steps) {
+            let from = volume.namespace.path_of(*ancestor).map_err(failed)?.unwrap_or_default();
+            let name = split_rule(text).0;
+            let on_path = Some(PathRule {
+                name: name.map(str::to_owned),
+                definition: name.and_then(|name| definitions.get(name)).map(|d| d.text.clone()),
+                problem: problem.clone(),
+            });
+            steps.push((
+                AppliedRule { from: printable_path(&from), text: text.clone(), on_path },
+                policy.clone(),
+            ));
+        }
+        let plan = volume
+            .replicator
+            .explain(info.content.as_ref().map(|record| (&info.link.cid, record)), &resolved.policy)
+            .map_err(failed)?;
+        let content = info.content.as_ref().map(|record| {
+            let numbers = if record.policies.is_empty() { &[0][..] } else { &record.policies };
+            let reference = |&number| PolicyReference { number, rules: book.expression_of(number) };
+            ContentPolicies {
+                cid: info.link.cid.to_string(),
+                files: record.refs,
+                asked_by: numbers.iter().map(reference).collect(),
+                policy: book.of(&record.policies).to_string(),
+                pin: record.pin,
+            }
+        });
+        Ok(PolicyExplanation {
+            path,
+            kind: info.inode.kind,
+            policy: resolved.policy.to_string(),
+            values: resolved.policy,
+            parts: origins(&steps),
+            rules: steps.into_iter().map(|(rule, _)| rule).collect(),
+            content,
+            empty: info.inode.kind == FileKind::File && info.content.is_none(),
+            places: plan.places.into_iter().map(placement).collect(),
+            unknown: plan.unknown.iter().map(ToString::to_string).collect(),
+            wait: ExplainedWait {
+                copies: plan.wait.copies as u64,
+                have: plan.wait.have.map(|have| have as u64),
+                text: plan.wait.text,
+            },
+            status: plan.status,
+            copies: plan.copies.map(|(good, target)| (good as u64, target as u64)),
+            missing: plan.missing,
+            cost: ExplainedCost {
+                per_month: plan.cost.per_month,
+                once: plan.cost.once,
+                volume_forecast: plan.cost.volume_forecast,
+                ceiling: plan.cost.ceiling,
+                above: plan.cost.above,
+            },
+        })
+    }
+}
+
+fn placement(location: replication::ExplainedPlace) -> Placement {
+    let steps = location
+        .steps
+        .iter()
+        .map(|step| Step { round: step.round as u64, job: step.job.to_owned() });
+    Placement {
+        id: location.id.to_string(),
+        steps: steps.collect(),
+        state: location.state,
+        domain: location.domain,
+        tier: location.tier,
+        preferred: location.preferred,
+        excluded: location.excluded,
+        chosen: location.chosen,
+        why_not: location.why_not,
+        copy: location.copy,
+    }
+}
+
+/// Returns the last rule that set each policy option.
+fn origins(steps: &[(AppliedRule, Policy)]) -> Vec<Part> {
+    let mut parts = Policy::default().parts().map(|(key, value)| Part {
+        part: key.to_owned(),
+        value,
+        from: "built in".to_owned(),
+    });
+    for (rule, policy) in steps {
+        // A named policy sets every option.
+        let is_named = rule.on_path.as_ref().is_some_and(|rule| rule.definition.is_some());
+        for (part, (_, value)) in parts.iter_mut().zip(policy.parts()) {
+            if part.value != value || sets_option(&rule.text, &part.part) || is_named {
+                part.value = value;
+                part.from.clone_from(&rule.from);
+            }
+        }
+    }
+    parts.into()
+}
+
+fn sets_option(text: &str, key: &str) -> bool {
+    text.split(',').filter_map(|part| part.split_once('=')).any(|(name, _)| name.trim() == key)
+}
