@@ -3,13 +3,14 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
-
+use crate::admin::error::{Error, failed};
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::config::{LocalChange, LocalRole};
 use crate::metadata::{DentryRecord, EventKind, InodeRecord, MetadataError, Namespace};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::conflict::{
-    Comparison, ConflictRequest, Difference, DifferingPath,
+    Checkout, CheckoutConflict, CompareConflict, Comparison, Difference, DifferingPath,
+    DiscardConflict, KeptSide, Resolution,
 };
 use crate::replication::{Conflict, Survey, load_head};
 use crate::types::{ByteSize, FileKind, Ino, Name, printable_path};
@@ -28,35 +29,46 @@ const BROWSE: &str = "browse";
 const BROWSE_CACHE: ByteSize = ByteSize(1 << 30);
 const PAGE: usize = 1024;
 
-pub(crate) fn handle(volume: &Volume, request: ConflictRequest) -> Result<Value, Failure> {
-    let conflict = |id: Option<String>| find(&volume.checkpointer.conflicts(), id.as_ref());
-    match request {
-        ConflictRequest::Compare { id, path, limit } => {
-            serde_json::to_value(compare(volume, &conflict(id)?, &path, limit)?).map_err(failed)
-        }
-        ConflictRequest::Checkout { id } => {
-            let conflict = conflict(id)?;
-            Ok(json!({ "id": conflict.id, "volume": checkout(volume, &conflict)? }))
-        }
-        ConflictRequest::Discard { id } => {
-            let conflict = conflict(id)?;
-            if let Some(refusal) = volume.registry.write_refusal() {
-                return Err(Failure::new(ErrorCode::Busy, format!("cannot resolve: {refusal}")));
-            }
-            remove_checkout(&volume.dir, &conflict.id)?;
-            volume.checkpointer.discard(&conflict).map_err(failed)?;
-            let detail = format!("conflict {} resolved; kept this side", conflict.id);
-            record_event(volume, EventKind::Recover, "volume", &detail);
-            Ok(json!({ "id": conflict.id, "kept": "mine" }))
-        }
+pub(crate) const OPERATIONS: &[Registered] =
+    &[register::<CompareConflict>(), register::<CheckoutConflict>(), register::<DiscardConflict>()];
+
+impl Operation for CompareConflict {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Comparison, Error> {
+        compare(volume, &self)
     }
+}
+
+impl Operation for CheckoutConflict {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Checkout, Error> {
+        let conflict = find(&volume.checkpointer.conflicts(), self.id.as_ref())?;
+        Ok(Checkout { volume: checkout(volume, &conflict)?, id: conflict.id })
+    }
+}
+
+impl Operation for DiscardConflict {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Resolution, Error> {
+        keep_mine(volume, self.id.as_ref())
+    }
+}
+
+/// Resolves a conflict by discarding the other side.
+pub(crate) fn keep_mine(volume: &Volume, id: Option<&String>) -> Result<Resolution, Error> {
+    let conflict = find(&volume.checkpointer.conflicts(), id)?;
+    if let Some(refusal) = volume.registry.write_refusal() {
+        return Err(Error::new(ErrorCode::Busy, format!("cannot resolve: {refusal}")));
+    }
+    remove_checkout(&volume.dir, &conflict.id)?;
+    volume.checkpointer.discard(&conflict).map_err(failed)?;
+    let detail = format!("conflict {} resolved; kept this side", conflict.id);
+    record_event(volume, EventKind::Recover, "volume", &detail);
+    Ok(Resolution { id: conflict.id, kept: KeptSide::Mine })
 }
 
 /// Resolves a conflict by replacing the tree of an unmounted volume with the other side.
 ///
 /// # Errors
 /// `Busy` if the volume is mounted, or is owned elsewhere.
-pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Value, Failure> {
+pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution, Error> {
     let mode = VolumeMode::default();
     let volume = Volume::start(dir, &mode, &StartOptions::new(Intent::Own))?;
     let conflict = find(&volume.checkpointer.conflicts(), id);
@@ -68,19 +80,19 @@ pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Value, Fail
     let published = volume.checkpointer.checkpoint(true);
     volume.close()?;
     published.map_err(failed)?;
-    Ok(json!({ "id": id, "kept": "theirs" }))
+    Ok(Resolution { id, kept: KeptSide::Theirs })
 }
 
-fn remove_checkout(volume: &Path, id: &str) -> Result<(), Failure> {
+fn remove_checkout(volume: &Path, id: &str) -> Result<(), Error> {
     let dir = volume.join(BROWSE).join(id);
     if Lock::is_held(&dir) {
         let text = format!("the other side of conflict {id} is mounted; unmount it first");
-        return Err(Failure::new(ErrorCode::Busy, text));
+        return Err(Error::new(ErrorCode::Busy, text));
     }
     if dir.exists() { fs::remove_dir_all(&dir).map_err(failed) } else { Ok(()) }
 }
 
-fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf, Failure> {
+fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf, Error> {
     remove_checkout(&volume.dir, &conflict.id)?;
     let dir = volume.dir.join(BROWSE).join(&conflict.id);
     prepare_folder(&dir)?;
@@ -107,30 +119,31 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf, Failure> {
     Ok(dir)
 }
 
-fn compare(
-    volume: &Volume,
-    conflict: &Conflict,
-    path: &[u8],
-    limit: usize,
-) -> Result<Comparison, Failure> {
+/// Lists the differences between this side and the other side of a conflict.
+pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comparison, Error> {
+    let conflict = find(&volume.checkpointer.conflicts(), request.id.as_ref())?;
     volume.vfs.commit_all().map_err(failed)?;
     let scratch = tempfile::tempdir_in(&conflict.dir).map_err(failed)?;
-    copy_checkpoint(conflict, scratch.path())?;
+    copy_checkpoint(&conflict, scratch.path())?;
     let theirs = new_namespace(scratch.path())?;
     load_head(&conflict.head, (&theirs, scratch.path()), true).map_err(failed)?;
-    let (names, shown) = split_path(path)?;
-    let mut walk =
-        Walk { mine: &volume.namespace, theirs: &theirs, limit, found: Comparison::default() };
+    let (names, display_path) = split_path(&request.path)?;
+    let mut walk = Walk {
+        mine: &volume.namespace,
+        theirs: &theirs,
+        limit: request.limit,
+        found: Comparison::default(),
+    };
     let start = [walk.mine, walk.theirs].map(|tree| resolve(tree, &names));
     let [mine, theirs] = start;
     let (mine, theirs) = (mine.map_err(failed)?, theirs.map_err(failed)?);
     if mine.is_none() && theirs.is_none() {
-        return Err(Failure::new(ErrorCode::NotFound, format!("neither side has {shown}")));
+        return Err(Error::new(ErrorCode::NotFound, format!("neither side has {display_path}")));
     }
     let path: Vec<u8> = names.iter().flat_map(|name| [b"/", name.as_bytes()].concat()).collect();
     walk.run(path, mine, theirs).map_err(failed)?;
     walk.found.differences.sort_by(|a, b| a.path.cmp(&b.path));
-    Ok(Comparison { id: conflict.id.clone(), ..walk.found })
+    Ok(Comparison { id: conflict.id, ..walk.found })
 }
 
 fn child(tree: &Namespace, directory: Ino, name: &Name) -> Result<Option<Ino>, MetadataError> {
@@ -150,7 +163,7 @@ fn resolve(tree: &Namespace, names: &[Name]) -> Result<Option<Ino>, MetadataErro
 struct Walk<'w> {
     mine: &'w Namespace,
     theirs: &'w Namespace,
-    pub(crate) limit: usize,
+    limit: usize,
     found: Comparison,
 }
 

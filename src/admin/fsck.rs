@@ -2,17 +2,20 @@
 
 use std::fs::File;
 
-use serde_json::{Value, json};
-
+use crate::admin::error::{Error, failed};
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::content::{Profile, import_file};
 use crate::metadata::checkpoint::{Manifest, load_checkpoint};
 use crate::metadata::{ContentRecord, MetadataError, check_event_file};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::failure::ErrorCode;
+use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 use crate::replication::repair_event_file;
 use crate::store::IndexChange;
 use crate::volume::Volume;
 use crate::volume::workers::local_gc::Collector;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<Fsck>()];
 
 /// Maximum number of problems listed. Further ones are only counted.
 const MAX_LISTED_PROBLEMS: usize = 1000;
@@ -40,16 +43,22 @@ impl Report {
     }
 }
 
+impl Operation for Fsck {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<FsckReport, Error> {
+        fsck(volume, &self, progress)
+    }
+}
+
 /// Checks the metadata, blocks, pins, checkpoints and event files.
-pub(crate) fn fsck(
+pub(super) fn fsck(
     volume: &Volume,
-    repair: bool,
-    deep: bool,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
+    request: &Fsck,
+    progress: Progress<'_>,
+) -> Result<FsckReport, Error> {
+    let Fsck { repair, deep } = *request;
     if repair && volume.is_served() {
         let text = "unmount the volume first: `cairn fsck --repair` changes what a mount holds";
-        return Err(Failure::new(ErrorCode::Busy, text));
+        return Err(Error::new(ErrorCode::Busy, text));
     }
     let mut report = Report::default();
     let _hold = volume.store.hold();
@@ -58,17 +67,12 @@ pub(crate) fn fsck(
         volume.namespace.check(repair, &mut |problem| report.add(format!("metadata: {problem}")));
     let problems = problems.map_err(failed)?;
     report.repaired += if repair { problems } else { 0 };
-    check_blocks(volume, repair, deep, &mut report, progress)?;
+    check_blocks(volume, request, &mut report, progress)?;
     check_contents(volume, deep, &mut report, progress)?;
     check_checkpoints(volume, repair, &mut report)?;
     check_events(volume, repair, &mut report);
     let remaining = report.found - report.repaired.min(report.found);
-    let answer = json!({
-        "problems": report.found, "repaired": report.repaired, "remaining": remaining,
-        "deep": deep, "details": report.listed,
-        // Null if damage prevents determining which blocks are referenced.
-        "reclaimable_bytes": reclaimable(volume),
-    });
+    let reclaimable_bytes = reclaimable(volume);
     if remaining > 0 {
         let hint = if repair {
             "what is left needs another copy of the data"
@@ -76,9 +80,17 @@ pub(crate) fn fsck(
             "`cairn fsck --repair` repairs from other copies"
         };
         let text = format!("{remaining} problems: {}; {hint}", report.listed.join("; "));
-        return Err(Failure::new(ErrorCode::Damaged, text));
+        return Err(Error::new(ErrorCode::Damaged, text));
     }
-    Ok(answer)
+    Ok(FsckReport {
+        problems: report.found,
+        repaired: report.repaired,
+        remaining,
+        deep,
+        details: report.listed,
+        reclaimable_bytes,
+        rebuilt: None,
+    })
 }
 
 /// Returns the size of the unreferenced local blocks, which a mount's garbage collector reclaims.
@@ -94,11 +106,10 @@ fn reclaimable(volume: &Volume) -> Option<u64> {
 
 fn check_blocks(
     volume: &Volume,
-    repair: bool,
-    deep: bool,
+    &Fsck { repair, deep }: &Fsck,
     report: &mut Report,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<(), Failure> {
+    progress: Progress<'_>,
+) -> Result<(), Error> {
     let mut bad = Vec::new();
     volume
         .store
@@ -135,18 +146,18 @@ fn check_contents(
     volume: &Volume,
     deep: bool,
     report: &mut Report,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<(), Failure> {
+    progress: Progress<'_>,
+) -> Result<(), Error> {
     let (mut after, mut done) = (None, 0);
     loop {
         let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
         let Some((last, _)) = page.last() else { return Ok(()) };
         after = Some(*last);
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
-            let here = volume.store.contains(root).map_err(failed)?;
-            if !here && record.good_copies().all(|copy| copy.backend.is_local()) {
+            let is_local = volume.store.contains(root).map_err(failed)?;
+            if !is_local && record.good_copies().all(|copy| copy.backend.is_local()) {
                 report.add(format!("content {root} is not in the store and has no other copy"));
-            } else if deep && here && !is_cached(volume, record) {
+            } else if deep && is_local && !is_cached(volume, record) {
                 let loaded = crate::content::walk_post_order(
                     root,
                     &mut |_| Ok(true),
@@ -198,7 +209,7 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
 }
 
 /// Checks that the newest local checkpoint matches its CIDs and can be loaded.
-fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Result<(), Failure> {
+fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Result<(), Error> {
     let dir = volume.dir.join("checkpoints");
     let mut manifests: Vec<_> = std::fs::read_dir(&dir)
         .map_err(failed)?

@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::fsck::fsck;
 use crate::content::Profile;
 use crate::metadata::{EventKind, NewNode};
+use crate::protocol::failure::Failure;
+use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 use crate::replication::EventFiles;
 use crate::store::IndexChange;
 use crate::types::{FileKind, Ino, Name, Timestamp};
@@ -121,8 +123,8 @@ fn collector(volume: &Volume) -> Collector {
     Collector::new(volume, volume.shutdown.clone())
 }
 
-fn is_clean(volume: &Volume) -> serde_json::Value {
-    fsck(volume, false, true, &mut |_| {}).unwrap()
+fn is_clean(volume: &Volume) -> FsckReport {
+    fsck(volume, &Fsck { repair: false, deep: true }, &mut |_| {}).unwrap()
 }
 
 #[test]
@@ -144,14 +146,14 @@ fn removed_and_overwritten_files_give_their_bytes_back_and_backends_keep_theirs(
         volume.vfs.unlink(Ino::ROOT, &name(&format!("small-{n}"))).unwrap();
     }
     assert!(volume.drain(None, &mut |_| {}).unwrap());
-    let waiting = is_clean(&volume)["reclaimable_bytes"].as_u64().unwrap();
+    let waiting = is_clean(&volume).reclaimable_bytes.unwrap();
     assert!(waiting > 16 << 20, "{waiting}");
     while collector(&volume).collect().unwrap().unwrap().more {}
     let after = used(&store).0;
     // 8 MiB of `large`, 2 of `changed` (offset by its new data) and 20 of the small files, less the
     // 8 reserved for the open pack.
     assert!(after + (21 << 20) <= before, "{before} to {after}");
-    assert_eq!(is_clean(&volume)["reclaimable_bytes"], 0);
+    assert_eq!(is_clean(&volume).reclaimable_bytes, Some(0));
     // The backend has lost no blocks.
     let now = used(&world.path("b"));
     assert!(now.0 >= backend_bytes && now.1 >= backend_files, "{now:?}");
@@ -339,7 +341,8 @@ fn long_work_holds_a_collection_off() {
 fn a_damaged_event_file_is_found_and_brought_back_from_a_backend() {
     let world = World::new(&["a"], "min=1,target=2");
     let volume = world.open();
-    let check = |repair| fsck(&volume, repair, false, &mut |_| {});
+    let check =
+        |repair| fsck(&volume, &Fsck { repair, deep: false }, &mut |_| {}).map_err(Failure::from);
     volume.events.emit(EventKind::PolicySet, "volume", "target=2");
     volume.events.flush();
     assert!(volume.log.seal().unwrap());
@@ -360,7 +363,7 @@ fn a_damaged_event_file_is_found_and_brought_back_from_a_backend() {
     files.bring(&volume.log);
     harm();
     assert!(check(false).unwrap_err().message.contains("--repair"));
-    assert_eq!(check(true).unwrap()["repaired"], 1);
+    assert_eq!(check(true).unwrap().repaired, 1);
     assert_eq!(std::fs::read(&path).unwrap(), whole);
     check(false).unwrap();
 }

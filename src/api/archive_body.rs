@@ -1,4 +1,4 @@
-//! Streams the CAR archive that a command writes as an HTTP response body.
+//! Streams the CAR archive that a request writes as an HTTP response body.
 
 use std::io::Read;
 use std::os::fd::AsRawFd;
@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
-use crate::protocol::released::command::Command;
+use crate::protocol::request::IntoMessage;
 
 /// Chunk size in bytes, and the number of chunks buffered for a slow client.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -22,58 +22,58 @@ fn failed(error: &dyn std::fmt::Display) -> Problem {
     Problem::new(ProblemCode::Failed, error.to_string())
 }
 
-/// Runs `command` with the write end of a pipe and streams its output.
+/// Runs `request` with the write end of a pipe and streams its output.
 ///
 /// A failure before the first byte is returned as a [`Problem`]. A later failure aborts the
 /// connection, so the client cannot mistake a truncated archive for a complete one.
-pub(crate) async fn archive(
+pub(crate) async fn archive<R: IntoMessage>(
     provider: &Provider,
     name: &str,
-    command: impl FnOnce(i32) -> Command,
+    request: impl FnOnce(i32) -> R,
 ) -> Result<Response, Problem> {
-    let turn = provider.transfers()?;
+    let permit = provider.transfers()?;
     let (mut from, to) = std::io::pipe().map_err(|error| failed(&error))?;
-    let (command, handler) = (command(to.as_raw_fd()), provider.handler());
-    let me = i32::try_from(std::process::id()).map_err(|error| failed(&error))?;
+    let (message, handler) = (request(to.as_raw_fd()).into_message()?, provider.handler());
+    let pid = i32::try_from(std::process::id()).map_err(|error| failed(&error))?;
     let writing = tokio::task::spawn_blocking(move || {
-        // Keep the write end open until the command has reopened it.
+        // Keep the write end open until the request has reopened it.
         let to = to;
-        let written = handler.handle(command, me, &mut |_| {});
+        let written = handler.call(&message, pid, &mut |_| {});
         drop(to);
         written
     });
     let (sender, mut receiver) = mpsc::channel::<std::io::Result<Bytes>>(BUFFERED_CHUNKS);
     tokio::task::spawn_blocking(move || {
         loop {
-            let mut piece = vec![0; CHUNK_BYTES];
-            let piece = match from.read(&mut piece) {
+            let mut chunk = vec![0; CHUNK_BYTES];
+            let chunk = match from.read(&mut chunk) {
                 Ok(0) => return,
                 Ok(len) => {
-                    piece.truncate(len);
-                    Ok(piece.into())
+                    chunk.truncate(len);
+                    Ok(chunk.into())
                 }
                 Err(error) => Err(error),
             };
-            let is_last = piece.is_err();
-            // If the client disconnected, closing the pipe stops the command.
-            if sender.blocking_send(piece).is_err() || is_last {
+            let is_last = chunk.is_err();
+            // If the client disconnected, closing the pipe stops the request.
+            if sender.blocking_send(chunk).is_err() || is_last {
                 return;
             }
         }
     });
     let Some(first) = receiver.recv().await else {
-        let written = writing.await.map_err(|cut| failed(&cut))?;
+        let written = writing.await.map_err(|join_error| failed(&join_error))?;
         return Err(written.err().map_or_else(|| failed(&"nothing was written"), Problem::from));
     };
-    let rest = unfold((receiver, Some((writing, turn))), |(mut receiver, writing)| async move {
-        if let Some(piece) = receiver.recv().await {
-            return Some((piece, (receiver, writing)));
+    let rest = unfold((receiver, Some((writing, permit))), |(mut receiver, writing)| async move {
+        if let Some(chunk) = receiver.recv().await {
+            return Some((chunk, (receiver, writing)));
         }
         let (writing, _permit) = writing?;
         let error = match writing.await {
             Ok(Ok(_)) => return None,
             Ok(Err(failure)) => failure.to_string(),
-            Err(cut) => cut.to_string(),
+            Err(join_error) => join_error.to_string(),
         };
         tracing::warn!(%error, "archive export failed; aborting the HTTP response");
         Some((Err(std::io::Error::other(error)), (receiver, None)))

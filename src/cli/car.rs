@@ -7,13 +7,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use serde_json::json;
+use serde::Serialize;
 
 use super::client::Target;
 use super::output::Output;
 use crate::archive::{Archive, ArchiveError};
 use crate::content::car::CarReader;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::archive::{Export, Import};
 use crate::protocol::released::command::Command;
 use crate::runtime::Worker;
 
@@ -39,22 +40,32 @@ pub(super) fn export(
     output: &Output,
 ) -> Result<(), Failure> {
     let (target, inner) = Target::of_path(path)?;
-    let command = |fd| Command::Export { path: inner, fd, version, metadata };
-    write(&target, file, &["path", "cid", "blocks", "bytes"], command, output)
+    let export = |fd| target.call(&Export { path: inner, fd, version, metadata }, output);
+    write_archive(file, &["path", "cid", "blocks", "bytes"], export, output)
 }
 
-/// Exports to a temporary file next to `file` and renames it on success, so a failed export leaves
-/// no partial archive.
+/// Like [`write_archive`], for a released command.
 pub(super) fn write(
     target: &Target,
     file: &Path,
-    shown: &[&str],
+    fields: &[&str],
     command: impl FnOnce(i32) -> Command,
+    output: &Output,
+) -> Result<(), Failure> {
+    write_archive(file, fields, |fd| target.send(&command(fd), output), output)
+}
+
+/// Exports to a temporary file next to `file` and renames it on success, so a failed export leaves
+/// no partial archive. `export` writes to the descriptor that it receives.
+pub(super) fn write_archive<T: Serialize>(
+    file: &Path,
+    fields: &[&str],
+    export: impl FnOnce(i32) -> Result<T, Failure>,
     output: &Output,
 ) -> Result<(), Failure> {
     if file == Path::new("-") {
         // Standard output carries the archive, so no summary is printed.
-        return to_stdout(target, command, output);
+        return to_stdout(export);
     }
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(".partial");
@@ -66,10 +77,10 @@ pub(super) fn write(
         _ => File::options().write(true).create_new(true).mode(0o600).open(&temporary),
     };
     let out = out.map_err(|e| failure(&temporary, e))?;
-    match target.send(&command(out.as_raw_fd()), output) {
-        Ok(value) => {
+    match export(out.as_raw_fd()) {
+        Ok(summary) => {
             std::fs::rename(&temporary, file).map_err(|e| failure(file, e))?;
-            output.fields(&value, shown);
+            output.fields(&summary, fields);
             Ok(())
         }
         Err(error) => {
@@ -81,11 +92,7 @@ pub(super) fn write(
 
 /// Exports to standard output through a pipe. The daemon reopens the descriptors it is given, which
 /// would lose the file offset of a redirected stream (`>> all.car`).
-fn to_stdout(
-    target: &Target,
-    command: impl FnOnce(i32) -> Command,
-    output: &Output,
-) -> Result<(), Failure> {
+fn to_stdout<T>(export: impl FnOnce(i32) -> Result<T, Failure>) -> Result<(), Failure> {
     if std::io::stdout().is_terminal() {
         let text = "an archive is not for a terminal: name a file with -o, or pipe it";
         return Err(Failure::new(ErrorCode::Usage, text));
@@ -96,26 +103,26 @@ fn to_stdout(
         std::io::copy(&mut from, &mut out).and_then(|_| out.flush())
     });
     let copy = copy.map_err(failed)?;
-    let sent = target.send(&command(to.as_raw_fd()), output);
+    let exported = export(to.as_raw_fd());
     drop(to);
     let copied = copy.join().map_err(|_| failed("the thread that writes standard output ended"))?;
-    sent?;
+    exported?;
     copied.map_err(|e| failed(format!("standard output: {e}")))
 }
 
 pub(super) fn import(file: &Path, dest: &Path, output: &Output) -> Result<(), Failure> {
     let (target, inner) = Target::of_path(dest)?;
-    let value = if file == Path::new("-") {
+    let summary = if file == Path::new("-") {
         let (from, mut to) = std::io::pipe().map_err(failed)?;
         // The thread is not joined: it stops at end of input or when the process exits.
         let copy = move || std::io::copy(&mut std::io::stdin().lock(), &mut to);
         Worker::new("cairn-stdin").spawn(copy).map_err(failed)?;
-        target.send(&Command::Import { path: inner, fd: from.as_raw_fd() }, output)?
+        target.call(&Import { path: inner, fd: from.as_raw_fd() }, output)?
     } else {
         let input = File::open(file).map_err(|e| failure(file, e))?;
-        target.send(&Command::Import { path: inner, fd: input.as_raw_fd() }, output)?
+        target.call(&Import { path: inner, fd: input.as_raw_fd() }, output)?
     };
-    output.fields(&value, &["path", "cid", "nodes", "blocks"]);
+    output.fields(&summary, &["path", "cid", "nodes", "blocks"]);
     Ok(())
 }
 
@@ -124,6 +131,25 @@ fn open(file: &Path) -> Result<Box<dyn Read>, Failure> {
         return Ok(Box::new(std::io::stdin()));
     }
     Ok(Box::new(BufReader::with_capacity(1 << 20, File::open(file).map_err(|e| failure(file, e))?)))
+}
+
+/// A row of `cairn car ls --json`. The fields are sorted, like the keys of all JSON output.
+#[derive(Serialize)]
+struct SectionRow {
+    bytes: usize,
+    cid: String,
+    offset: u64,
+}
+
+/// The output of `cairn car verify`.
+#[derive(Serialize)]
+struct Verification {
+    version: u8,
+    blocks: u64,
+    roots: Vec<String>,
+    duplicates: u64,
+    indexed: bool,
+    extra: Vec<String>,
 }
 
 /// Lists the archive's sections. The listing is spooled to a temporary file because it can exceed
@@ -139,7 +165,7 @@ fn list(file: &Path, output: &Output) -> Result<(), Failure> {
     while let Some(section) = reader.next_section().map_err(|e| archive_failure(file, &e.into()))? {
         let (cid, offset, bytes) = (section.cid.to_string(), section.offset, section.data.len());
         if is_json {
-            let row = json!({ "cid": cid, "offset": offset, "bytes": bytes });
+            let row = serde_json::to_string(&SectionRow { bytes, cid, offset }).map_err(failed)?;
             add(format_args!("{}{row}", std::mem::replace(&mut separator, ",")))?;
         } else {
             add(format_args!("{cid} {offset:>12} {bytes:>9}\n"))?;
@@ -174,14 +200,18 @@ pub(super) fn car(verb: &CarVerb, output: &Output) -> Result<(), Failure> {
             .and_then(|archive| archive.check_limits().map(|()| archive))
             .map_err(|e| archive_failure(file, &e))?;
             bar.clear();
-            let value = json!({
-                "version": archive.header().version, "blocks": archive.blocks(),
-                "roots": archive.roots().iter().map(ToString::to_string).collect::<Vec<_>>(),
-                "duplicates": archive.duplicates, "indexed": archive.indexed,
-                "extra": archive.extra.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            });
-            output
-                .fields(&value, &["version", "blocks", "roots", "duplicates", "extra", "indexed"]);
+            let summary = Verification {
+                version: archive.header().version,
+                blocks: archive.blocks(),
+                roots: archive.roots().iter().map(ToString::to_string).collect(),
+                duplicates: archive.duplicates,
+                indexed: archive.indexed,
+                extra: archive.extra.iter().map(ToString::to_string).collect(),
+            };
+            output.fields(
+                &summary,
+                &["version", "blocks", "roots", "duplicates", "extra", "indexed"],
+            );
         }
     }
     Ok(())

@@ -21,7 +21,6 @@ use crate::protocol::request::{Message, Request, StreamRequest, decode};
 use crate::protocol::socket::{connect, connect_stream, send};
 use crate::runtime::Worker;
 use crate::volume::identity::{Lock, default_volume};
-use crate::volume::rebuild::repair_metadata;
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{Volume, VolumeMode};
 
@@ -175,7 +174,7 @@ impl Target {
     }
 
     /// Opens the volume in this process.
-    fn open(&self, intent: Intent) -> Result<Volume, Failure> {
+    pub fn open(&self, intent: Intent) -> Result<Volume, Failure> {
         if Lock::is_held(&self.volume) {
             // The lock holder has no socket. If it is starting, the lock error identifies it; if it
             // is exiting, the lock is released shortly.
@@ -240,34 +239,6 @@ impl Target {
         });
         handler.close()?;
         failure.map_or_else(|| decode(response.unwrap_or(Ok(Value::Null))?), Err)
-    }
-
-    pub fn conflict(
-        &self,
-        _: &crate::protocol::operations::conflict::ConflictRequest,
-    ) -> Result<Value, Failure> {
-        Err(failed("temporary"))
-    }
-
-    /// Checks the volume. With `repair`, metadata that cannot be opened is rebuilt first.
-    pub fn fsck(&self, repair: bool, mut deep: bool, output: &Output) -> Result<Value, Failure> {
-        let mut rebuilt = None;
-        if repair && !Lock::is_held(&self.volume) {
-            match self.open(Intent::Inspect) {
-                Ok(volume) => volume.close()?,
-                Err(failure) if failure.code == ErrorCode::Damaged => {
-                    let done = repair_metadata(&self.volume)?;
-                    output.note(&done);
-                    (rebuilt, deep) = (Some(done), true);
-                }
-                Err(failure) => return Err(failure),
-            }
-        }
-        let mut answer = self.send(&Command::Fsck { repair, deep }, output)?;
-        if let Some(done) = rebuilt {
-            answer["rebuilt"] = done.into();
-        }
-        Ok(answer)
     }
 
     /// Sends a command to the daemon, or executes it in this process if no daemon is running.

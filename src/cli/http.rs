@@ -4,15 +4,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::Value;
 
 use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
-use crate::protocol::auth::Role;
+use crate::protocol::auth::{CreateToken, ListTokens, RevokeToken, Role, TokenSummary};
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::tokens::TokenCommand;
+use crate::protocol::operations::daemon::OpenDashboard;
+use crate::protocol::request::Request;
 
 /// HTTP options of a mount.
 #[derive(Debug, Default, Args)]
@@ -58,44 +57,44 @@ pub(super) enum TokenVerb {
     },
 }
 
-fn send(target: MountOrVolume, command: &Command, output: &Output) -> Result<Value, Failure> {
-    Target::of_volume_or_path(target.mountpoint, target.volume)?.send(command, output)
+fn call<R: Request>(
+    target: MountOrVolume,
+    request: &R,
+    output: &Output,
+) -> Result<R::Response, Failure> {
+    Target::of_volume_or_path(target.mountpoint, target.volume)?.call(request, output)
+}
+
+fn describe(token: &TokenSummary) -> String {
+    let TokenSummary { name, created, .. } = token;
+    let (role, expires) = (token.role.as_str(), token.expires.as_deref().unwrap_or("never"));
+    let user = token.user.as_ref().map_or(String::new(), |user| format!(", as {user}"));
+    format!("{name:24} {role:8} made {created}, ends {expires}{user}")
 }
 
 pub(super) fn token(verb: TokenVerb, output: &Output) -> Result<(), Failure> {
     match verb {
         TokenVerb::Create { name, target, role, lasts, user } => {
             let lasts_s = lasts.map(|lasts| lasts.as_secs());
-            let token = TokenCommand::Create { name, role, lasts_s, user };
-            let value = send(target, &Command::Token { token }, output)?;
-            output.text(&value, "token");
+            let created = call(target, &CreateToken { name, role, lasts_s, user }, output)?;
+            output.text(&created, "token");
             output.note("this is the only time that it is shown");
         }
         TokenVerb::Ls { target } => {
-            let value = send(target, &Command::Token { token: TokenCommand::List }, output)?;
-            let tokens = value["tokens"].as_array().map_or(&[][..], Vec::as_slice);
-            let text = |token: &Value, key: &str| token[key].as_str().unwrap_or("never").to_owned();
-            let line = |token| {
-                let [name, role] = ["name", "role"].map(|key| text(token, key));
-                let (created, expires) = (text(token, "created"), text(token, "expires"));
-                let user = token["user"].as_str().map_or(String::new(), |u| format!(", as {u}"));
-                format!("{name:24} {role:8} made {created}, ends {expires}{user}")
-            };
-            output.lines(&value, &tokens.iter().map(line).collect::<Vec<_>>());
-            if tokens.is_empty() {
+            let list = call(target, &ListTokens {}, output)?;
+            output.lines(&list, &list.tokens.iter().map(describe).collect::<Vec<_>>());
+            if list.tokens.is_empty() {
                 output.note("there is no token; `cairn token create NAME` makes one");
             }
         }
         TokenVerb::Revoke { name, target } => {
-            let token = TokenCommand::Revoke { name };
-            output.fields(&send(target, &Command::Token { token }, output)?, &["name"]);
+            output.fields(&call(target, &RevokeToken { name }, output)?, &["name"]);
         }
     }
     Ok(())
 }
 
 pub(super) fn open(target: MountOrVolume, output: &Output) -> Result<(), Failure> {
-    let value = send(target, &Command::Open, output)?;
-    output.text(&value, "url");
+    output.text(&call(target, &OpenDashboard {}, output)?, "url");
     Ok(())
 }

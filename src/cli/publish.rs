@@ -6,13 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 
 use super::client::Target;
 use super::output::Output;
 use crate::backends::{BackendError, BackendSpec, Publisher, publisher};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::archive::Export;
+use crate::protocol::operations::status::report::ListBackends;
+use crate::protocol::request::{decode, encode};
 use crate::runtime::{Bridge, Worker};
 use crate::types::Cid;
 use crate::volume::identity::Identity;
@@ -44,16 +46,40 @@ pub(super) struct Publish {
     stop: bool,
 }
 
+/// The output of `cairn publish`.
+#[derive(Serialize)]
+struct Published {
+    path: String,
+    cid: String,
+    ipfs: String,
+    mfs: Option<String>,
+    ipns: Option<String>,
+}
+
+/// The output of `cairn publish --stop`.
+#[derive(Serialize)]
+struct Unpublished {
+    /// Number of pins removed.
+    ended: usize,
+}
+
+/// The part of a listed backend that identifies a Kubo node.
+#[derive(Deserialize)]
+struct BackendUrl {
+    id: String,
+    url: String,
+}
+
 fn kubo_failure(error: &BackendError) -> Failure {
     Failure::new(ErrorCode::Failed, error.to_string())
 }
 
 fn wait<T>(
     bridge: &Bridge,
-    most: Duration,
+    timeout: Duration,
     call: impl Future<Output = Result<T, BackendError>>,
 ) -> Result<T, Failure> {
-    bridge.wait(most, call).map_err(failed)?.map_err(|error| kubo_failure(&error))
+    bridge.wait(timeout, call).map_err(failed)?.map_err(|error| kubo_failure(&error))
 }
 
 /// Resolves `--to`, a URL or backend ID, to a backend specification.
@@ -62,12 +88,13 @@ fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec, 
     if to.contains("://") {
         return BackendSpec::parse(to, &[]).map_err(|error| usage(error.to_string()));
     }
-    let all = target.send(&Command::BackendList, output)?;
-    let one = all.as_array().into_iter().flatten().find(|backend| backend["id"] == to);
-    let url = one.and_then(|backend| backend["url"].as_str()).ok_or_else(|| {
-        let text = format!("there is no backend `{to}`; `cairn backend list` shows them");
-        Failure::new(ErrorCode::NotFound, text)
-    })?;
+    let all: Vec<BackendUrl> = decode(encode(&target.call(&ListBackends {}, output)?)?)?;
+    let url = all.iter().find(|backend| backend.id == to).map(|backend| &backend.url).ok_or_else(
+        || {
+            let text = format!("there is no backend `{to}`; `cairn backend list` shows them");
+            Failure::new(ErrorCode::NotFound, text)
+        },
+    )?;
     BackendSpec::parse(url, &[]).map_err(|error| usage(error.to_string()))
 }
 
@@ -83,7 +110,7 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure>
             wait(&bridge, REQUEST_TIMEOUT, kubo.show_at(path, None))?;
         }
         let ended = wait(&bridge, REQUEST_TIMEOUT, kubo.end_others(None))?;
-        output.fields(&json!({ "ended": ended }), &["ended"]);
+        output.fields(&Unpublished { ended }, &["ended"]);
         return Ok(());
     }
     let root = upload((&target, inner), &kubo, &bridge, output)?;
@@ -95,13 +122,17 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure>
     // Unpin the previous version only after every name points to the new one.
     wait(&bridge, REQUEST_TIMEOUT, kubo.end_others(Some(&root)))?;
     let ipns = ipns.map(|name| format!("/ipns/{name}"));
-    let value = json!({
-        "path": request.path.display().to_string(), "cid": root.to_string(),
-        "ipfs": format!("/ipfs/{root}"), "mfs": request.mfs, "ipns": ipns,
-    });
-    let shown = ["path", "cid", "ipfs", "mfs", "ipns"];
-    let shown: Vec<&str> = shown.into_iter().filter(|name| !value[*name].is_null()).collect();
-    output.fields(&value, &shown);
+    let mut fields = vec!["path", "cid", "ipfs"];
+    fields.extend(request.mfs.is_some().then_some("mfs"));
+    fields.extend(ipns.is_some().then_some("ipns"));
+    let published = Published {
+        path: request.path.display().to_string(),
+        cid: root.to_string(),
+        ipfs: format!("/ipfs/{root}"),
+        mfs: request.mfs.clone(),
+        ipns,
+    };
+    output.fields(&published, &fields);
     Ok(())
 }
 
@@ -114,27 +145,28 @@ fn upload(
     output: &Output,
 ) -> Result<Cid, Failure> {
     let (from, to) = std::io::pipe().map_err(failed)?;
-    let (whole, is_whole) = tokio::sync::oneshot::channel();
+    let (complete, is_complete) = tokio::sync::oneshot::channel();
     let (kubo, bridge) = (Arc::clone(kubo), bridge.clone());
-    let import = move || wait(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(from), is_whole));
-    let taking = Worker::new("cairn-publish").spawn(import).map_err(failed)?;
-    let command = Command::Export { path: inner, fd: to.as_raw_fd(), version: 1, metadata: false };
-    let written = target.send(&command, output);
+    let import =
+        move || wait(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(from), is_complete));
+    let uploader = Worker::new("cairn-publish").spawn(import).map_err(failed)?;
+    let export = Export { path: inner, fd: to.as_raw_fd(), version: 1, metadata: false };
+    let written = target.call(&export, output);
     drop(to);
     if written.is_ok() {
         // If the uploader has already stopped, its result carries the error.
-        if whole.send(()).is_err() {
+        if complete.send(()).is_err() {
             tracing::debug!("upload to Kubo stopped before the end of the archive");
         }
     } else {
-        drop(whole);
+        drop(complete);
     }
-    let taken = taking.join().map_err(|_| failed("the thread that uploads ended"))?;
-    match (taken, written) {
+    let uploaded = uploader.join().map_err(|_| failed("the thread that uploads ended"))?;
+    match (uploaded, written) {
         (Ok(root), Ok(_)) => Ok(root),
         // A broken pipe means that Kubo stopped reading, so report the upload error.
         (Err(error), Ok(_)) => Err(error),
-        (Err(taken), Err(written)) if written.message.contains("Broken pipe") => Err(taken),
+        (Err(uploaded), Err(written)) if written.message.contains("Broken pipe") => Err(uploaded),
         (_, Err(written)) => Err(written),
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use serde_json::{Value, json};
+use serde::Serialize;
 use url::Url;
 
 use super::args::target::MountOrVolume;
@@ -17,7 +17,7 @@ use crate::backends::{BackendError, BackendSpec, ErrorKind, open_in, wrap};
 use crate::daemon::run_serve;
 use crate::node::{Serve, serve};
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::daemon::{DashboardUrl, ServeGateway, ServeHttp, ServerStopped};
 
 /// Timeout for one call to the store.
 const DEADLINE: Duration = Duration::from_mins(1);
@@ -81,6 +81,13 @@ pub(super) struct GatewayArguments {
     all: bool,
 }
 
+/// The output of `cairn serve --store`.
+#[derive(Serialize)]
+struct ServedStore<'s> {
+    url: String,
+    store: &'s str,
+}
+
 fn failed(error: BackendError) -> Failure {
     let code = match error.kind {
         ErrorKind::Invalid | ErrorKind::Unsupported => ErrorCode::Usage,
@@ -118,8 +125,9 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
         (None, false) => Some("only you and root are let in; --tokens FILE lets others in"),
     };
     serve(store, &options, |address| {
-        let said = json!({ "url": format!("{scheme}://{address}"), "store": spec.url });
-        output.fields(&said, &["url", "store"]);
+        let listening =
+            ServedStore { url: format!("{scheme}://{address}"), store: spec.url.as_str() };
+        output.fields(&listening, &["url", "store"]);
         if let Some(note) = note {
             output.note(note);
         }
@@ -132,38 +140,41 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
 fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<(), Failure> {
     super::mount::allocator::reexec_with_settings();
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    let print_stderr = |said: &Value| {
-        output.fields(said, &["url"]);
+    let announce = |listening: &DashboardUrl| {
+        output.fields(listening, &["url"]);
         output.note(
             "`cairn open` gives an address that signs a browser in, `cairn token` lets programs in",
         );
     };
-    let mut serves = false;
-    let followed = target.try_follow(&Command::Http { listen }, &mut |said| {
-        print_stderr(&said);
-        serves = true;
+    let mut started = false;
+    let result = target.subscribe(&ServeHttp { listen }, &mut |listening| {
+        announce(&listening);
+        started = true;
         true
     });
-    match followed {
-        Some(ended) => report_shutdown(ended, serves, &target, output),
-        None => run_serve(target.volume(), listen, |url| print_stderr(&json!({ "url": url }))),
+    match result {
+        Some(ended) => report_shutdown(ended, started, &target, output),
+        None => run_serve(target.volume(), listen, |url| {
+            announce(&DashboardUrl { url: url.to_owned() });
+        }),
     }
 }
 
 /// Reports why the daemon stopped serving.
 fn report_shutdown(
-    ended: Result<Value, Failure>,
-    serves: bool,
+    ended: Result<Option<ServerStopped>, Failure>,
+    started: bool,
     target: &Target,
     output: &Output,
 ) -> Result<(), Failure> {
     match ended {
         // On a clean shutdown the daemon removes its socket first.
-        Err(_) if serves && !target.volume().join("control.sock").exists() => {
+        Err(_) if started && !target.volume().join("control.sock").exists() => {
             output.note("the volume was unmounted");
         }
         Err(failure) => return Err(failure),
-        Ok(ended) => ended["ended"].as_str().into_iter().for_each(|why| output.note(why)),
+        Ok(Some(ServerStopped { ended: Some(reason) })) => output.note(&reason),
+        Ok(_) => {}
     }
     Ok(())
 }
@@ -179,7 +190,7 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
     // Send absolute paths: the daemon has a different working directory.
     let absolute =
         |path: PathBuf| std::path::absolute(path).map_err(crate::protocol::failure::failed);
-    let command = Command::Gateway {
+    let request = ServeGateway {
         listen: arguments.listen.to_string(),
         tokens: tokens.map(absolute).transpose()?,
         tls: match cert.zip(key) {
@@ -191,11 +202,11 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
     };
     let target = arguments.target;
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    let mut serves = false;
-    let ended = target.stream(&command, &mut |said| {
-        output.fields(&said, &["url", "files", "blocks"]);
-        serves = true;
+    let mut started = false;
+    let ended = target.serve(&request, &mut |listening| {
+        output.fields(&listening, &["url", "files", "blocks"]);
+        started = true;
         true
     });
-    report_shutdown(ended, serves, &target, output)
+    report_shutdown(ended, started, &target, output)
 }

@@ -4,14 +4,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use serde_json::Value;
 
 use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::snapshots::SnapshotCommand;
+use crate::protocol::operations::snapshot::{
+    CreateSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, ShowSnapshot, Snapshot,
+};
 use crate::types::ByteSize;
 
 #[derive(Debug, Subcommand)]
@@ -66,53 +66,45 @@ pub(super) enum SnapshotVerb {
     },
 }
 
-fn describe(snapshot: &Value) -> String {
-    let text = |name: &str| snapshot[name].as_str().unwrap_or_default();
-    format!(
-        "{}  {}  {}  {} files, {}",
-        text("created"),
-        text("name"),
-        text("path"),
-        snapshot["files"],
-        ByteSize(snapshot["bytes"].as_u64().unwrap_or(0)),
-    )
+fn describe(snapshot: &Snapshot) -> String {
+    let Snapshot { created, name, path, files, bytes, .. } = snapshot;
+    format!("{created}  {name}  {path}  {files} files, {}", ByteSize(*bytes))
 }
 
 const FIELDS: [&str; 6] = ["name", "created", "path", "files", "directories", "bytes"];
 
 pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<(), Failure> {
-    let send = |target: &Target, snapshot| target.send(&Command::Snapshot { snapshot }, output);
-    let of = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
+    let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         SnapshotVerb::Create { name, path, volume } => {
             let (target, path) = match path {
                 Some(path) => Target::of_path(&path)?,
                 None => (Target::of_volume(volume)?, Vec::new()),
             };
-            let value = send(&target, SnapshotCommand::Create { name, path })?;
-            output.fields(&value, &FIELDS);
+            let response = target.call(&CreateSnapshot { name, path }, output)?;
+            output.fields(&response, &FIELDS);
         }
         SnapshotVerb::Ls { target } => {
-            let value = send(&of(target)?, SnapshotCommand::List)?;
-            let all = value["snapshots"].as_array().map_or(&[][..], Vec::as_slice);
-            output.lines(&value, &all.iter().map(describe).collect::<Vec<_>>());
+            let response = find(target)?.call(&ListSnapshots {}, output)?;
+            let all = &response.snapshots;
+            output.lines(&response, &all.iter().map(describe).collect::<Vec<_>>());
             if all.is_empty() {
                 output.note("there is no snapshot; `cairn snapshot create` makes one");
             }
         }
         SnapshotVerb::Show { name, target } => {
-            let value = send(&of(target)?, SnapshotCommand::Show { name })?;
-            output.fields(&value, &[&FIELDS[..], &["alone_bytes"]].concat());
+            let response = find(target)?.call(&ShowSnapshot { name }, output)?;
+            output.fields(&response, &[&FIELDS[..], &["alone_bytes"]].concat());
         }
         SnapshotVerb::Rm { name, target } => {
-            let value = send(&of(target)?, SnapshotCommand::Remove { name })?;
-            output.fields(&value, &["removed"]);
+            let response = find(target)?.call(&RemoveSnapshot { name }, output)?;
+            output.fields(&response, &["removed"]);
         }
         SnapshotVerb::Restore { name, path, to } => {
             let (target, to) = Target::of_path(&to)?;
             let path = path.unwrap_or_default().as_os_str().as_bytes().to_vec();
-            let value = send(&target, SnapshotCommand::Restore { name, path, to })?;
-            output.fields(&value, &["path", "files", "directories", "bytes"]);
+            let response = target.call(&RestoreSnapshot { name, path, to }, output)?;
+            output.fields(&response, &["path", "files", "directories", "bytes"]);
         }
     }
     Ok(())

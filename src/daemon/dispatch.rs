@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 
 use serde_json::Value;
 
-use super::gateway::GatewayRequest;
 use super::state::DaemonState;
 use super::unmount::{remount, umount};
 use crate::admin::as_user;
@@ -14,16 +13,23 @@ use crate::admin::files::access::may_reach;
 use crate::admin::files::upload::{ArchiveUpload, FileUpload, remove};
 use crate::admin::operation::Context;
 use crate::metadata::EventKind;
-use crate::protocol::auth::Access;
+use crate::protocol::auth::{Access, CreateToken, ListTokens, RevokeToken};
 use crate::protocol::failure::{Failure, failed};
 use crate::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
+use crate::protocol::operations::daemon::{
+    OpenDashboard, Remount, ServeGateway, ServeHttp, Unmount,
+};
+use crate::protocol::operations::pin_requests::{
+    AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, RemovePinRequest,
+};
+use crate::protocol::operations::status::events::ListEvents;
 use crate::protocol::operations::status::report::GetStatus;
-use crate::protocol::released::adapter::to_command;
 use crate::protocol::released::command::Command;
 use crate::protocol::request::{IntoMessage, Message, Request};
 use crate::volume::record_event;
 
 impl DaemonState {
+    /// Runs the operations that need the daemon's state, and passes all others to [`dispatch`].
     fn execute(
         &self,
         message: &Message,
@@ -31,39 +37,44 @@ impl DaemonState {
         progress: Progress<'_>,
     ) -> Result<Value, Failure> {
         let volume = self.volume()?;
-        if let Ok(command) = to_command(message) {
-            match command {
-                Command::Requests { request } => {
-                    return { self.requests.execute(&volume, &self.name_editor, request) };
-                }
-                Command::Gateway { .. } | Command::Http { .. } => {
-                    return { Err(failed("what serves is answered by a stream")) };
-                }
-                Command::Token { token } => return self.token(&volume, token),
-                Command::Open => return self.open(),
-                Command::Remount { read_only, access_times } => {
-                    return { remount(&volume, self.mountpoint.is_some(), read_only, access_times) };
-                }
-                Command::Umount { force, timeout_s } => {
-                    return {
-                        let mountpoint = self.mountpoint.as_deref();
-                        let answer = umount(&volume, mountpoint, force, timeout_s, progress)?;
-                        self.stop_signal.begin();
-                        Ok(answer)
-                    };
-                }
-                _ => {}
+        let (mountpoint, name_editor) = (self.mountpoint.as_deref(), &self.name_editor);
+        let requests = &self.requests;
+        match message.name() {
+            ListPinRequests::NAME => message.serve(|request| requests.list(&volume, &request)),
+            GetPinRequest::NAME => message.serve(|request| requests.get(&volume, &request)),
+            AddPinRequest::NAME => {
+                message.serve(|request| requests.add_one(&volume, name_editor, request))
+            }
+            AddPinRequests::NAME => message.serve(|request| requests.add_all(&volume, request)),
+            RemovePinRequest::NAME => {
+                message.serve(|RemovePinRequest { id }| requests.remove(&volume, name_editor, &id))
+            }
+            ServeGateway::NAME | ServeHttp::NAME => {
+                Err(failed("what serves is answered by a stream"))
+            }
+            CreateToken::NAME => message.serve(|request| self.create_token(&volume, request)),
+            ListTokens::NAME => message.serve(|ListTokens {}| self.list_tokens()),
+            RevokeToken::NAME => message.serve(|request| self.revoke_token(&volume, request)),
+            OpenDashboard::NAME => message.serve(|OpenDashboard {}| self.sign_in_url()),
+            Remount::NAME => {
+                message.serve(|request| remount(&volume, mountpoint.is_some(), &request))
+            }
+            Unmount::NAME => message.serve(|request| {
+                umount(&volume, mountpoint, &request, progress)
+                    .inspect(|_| self.stop_signal.begin())
+            }),
+            _ => {
+                let context = Context {
+                    volume: &volume,
+                    mountpoint,
+                    name_editor,
+                    sql: &self.sql,
+                    client,
+                    progress,
+                };
+                dispatch(message, context)
             }
         }
-        let context = Context {
-            volume: &volume,
-            mountpoint: self.mountpoint.as_deref(),
-            name_editor: &self.name_editor,
-            sql: &self.sql,
-            client,
-            progress,
-        };
-        dispatch(message, context)
     }
 }
 
@@ -105,14 +116,34 @@ impl Handler for DaemonState {
         command: &Command,
         item: &mut dyn FnMut(Option<Value>) -> bool,
     ) -> Option<Result<Value, Failure>> {
-        match command {
-            Command::Events { query, follow: true } => Some(self.follow(query, item)),
-            Command::Http { listen } => Some(self.http(*listen, item)),
-            Command::Gateway { listen, tokens, tls, insecure, all } => {
-                let tls = tls.as_ref().map(|(cert, key)| (cert, key));
-                let (tokens, insecure, all) = (tokens.as_ref(), *insecure, *all);
-                let wanted = GatewayRequest { listen, tokens, tls, insecure, all };
-                Some(self.gateway(&wanted, item))
+        match command.clone().into_message() {
+            Ok(message) => self.call_stream(&message, item),
+            Err(failure) => Some(Err(failure)),
+        }
+    }
+
+    fn call_stream(
+        &self,
+        message: &Message,
+        item: &mut dyn FnMut(Option<Value>) -> bool,
+    ) -> Option<Result<Value, Failure>> {
+        // Streams run with the owner's permissions, so they are closed to a restricted request.
+        if message.user().is_some() {
+            return None;
+        }
+        match message.name() {
+            ListEvents::NAME => {
+                // `call` reports a request that does not decode.
+                let ListEvents { query, follow } = message.decode().ok()?;
+                follow.then(|| self.follow(&query, item))
+            }
+            ServeHttp::NAME => Some(message.serve_stream(item, |ServeHttp { listen }, sink| {
+                self.http(listen, sink).map(Some)
+            })),
+            ServeGateway::NAME => {
+                Some(message.serve_stream(item, |request: ServeGateway, sink| {
+                    self.gateway(&request, sink).map(Some)
+                }))
             }
             _ => None,
         }
@@ -139,10 +170,10 @@ impl Handler for DaemonState {
         remove(&volume, &self.name_editor, (path, access), expected)
     }
 
-    fn audit(&self, who: &str, what: &str, outcome: &str) {
+    fn audit(&self, caller: &str, action: &str, outcome: &str) {
         let volume = self.volume.lock().clone();
         if let Some(volume) = volume {
-            record_event(&volume, EventKind::HttpChange, what, &format!("{who}: {outcome}"));
+            record_event(&volume, EventKind::HttpChange, action, &format!("{caller}: {outcome}"));
         }
     }
 }

@@ -3,7 +3,6 @@
 use std::any::Any;
 use std::cell::RefCell;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -12,7 +11,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use quick_cache::sync::Cache;
 use rustix::io::Errno;
-use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use super::public_cids::PublicCids;
@@ -26,6 +24,8 @@ use crate::node::{
 };
 use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::operations::daemon::{GatewayUrls, ServeGateway, ServerStopped};
+use crate::protocol::request::Sink;
 use crate::replication::{BackendState, ReplicationError};
 use crate::runtime::{Step, Worker};
 use crate::types::{Cid, FileKind, Ino, Name};
@@ -89,11 +89,11 @@ impl Source for BlockSource {
         let permit = permits.acquire_owned().await.map_err(|_| unmounting_error())?;
         let read = move || {
             let _permit = permit;
-            let answer = fetch_block(&*upgrade(&weak)?, &id);
-            if answer.as_ref().is_err_and(|error| error.kind == ErrorKind::NotFound) {
+            let result = fetch_block(&*upgrade(&weak)?, &id);
+            if result.as_ref().is_err_and(|error| error.kind == ErrorKind::NotFound) {
                 unknown.insert(id, Instant::now());
             }
-            answer
+            result
         };
         let read = tokio::task::spawn_blocking(read).await;
         read.unwrap_or_else(|cut| Err(BackendError::new(ErrorKind::Other, cut.to_string())))
@@ -327,29 +327,20 @@ fn public_cids(volume: Weak<Volume>, blocks: Arc<dyn Source>) -> Arc<dyn CidPoli
     Arc::new(PublicCids::new(volume, tree, blocks))
 }
 
-/// The options of `cairn gateway`.
-pub(super) struct GatewayRequest<'r> {
-    pub listen: &'r str,
-    pub tokens: Option<&'r PathBuf>,
-    pub tls: Option<(&'r PathBuf, &'r PathBuf)>,
-    pub insecure: bool,
-    pub all: bool,
-}
-
 impl DaemonState {
-    /// Runs a gateway until the client behind `item` disconnects or the volume is unmounted. Holds
+    /// Runs a gateway until the client behind `sink` disconnects or the volume is unmounted. Holds
     /// the volume only during reads.
     pub(super) fn gateway(
         &self,
-        wanted: &GatewayRequest<'_>,
-        item: &mut dyn FnMut(Option<Value>) -> bool,
-    ) -> Result<Value, Failure> {
-        let listen: SocketAddr = wanted.listen.parse().map_err(|error| {
-            let text = format!("--listen {}: {error}: write ADDRESS:PORT", wanted.listen);
+        request: &ServeGateway,
+        sink: Sink<'_, GatewayUrls>,
+    ) -> Result<ServerStopped, Failure> {
+        let listen: SocketAddr = request.listen.parse().map_err(|error| {
+            let text = format!("--listen {}: {error}: write ADDRESS:PORT", request.listen);
             Failure::new(ErrorCode::Usage, text)
         })?;
         let before = self.gateways.fetch_add(1, Ordering::AcqRel);
-        let _one = super::follow::SlotGuard(&self.gateways);
+        let _slot = super::follow::SlotGuard(&self.gateways);
         if before >= MAX_GATEWAYS {
             let text = format!("{MAX_GATEWAYS} gateways serve already; end one of them");
             return Err(Failure::new(ErrorCode::Busy, text));
@@ -358,27 +349,31 @@ impl DaemonState {
         let Some(volume) = volume else {
             return Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
         };
-        let access = if wanted.all { Access::All } else { Access::Others };
+        let access = if request.all { Access::All } else { Access::Others };
         let gateway = gateway_of(Weak::clone(&volume), access);
-        let policy = (!wanted.all).then(|| public_cids(volume, Arc::clone(&gateway.source)));
+        let policy = (!request.all).then(|| public_cids(volume, Arc::clone(&gateway.source)));
         let options = Serve {
             listen,
-            tls: wanted.tls.map(|(cert, key)| (cert.clone(), key.clone())),
-            tokens: wanted.tokens.cloned(),
-            insecure: wanted.insecure,
+            tls: request.tls.clone(),
+            tokens: request.tokens.clone(),
+            insecure: request.insecure,
         };
-        let scheme = if wanted.tls.is_some() { "https" } else { "http" };
-        let item = RefCell::new(item);
+        let scheme = if request.tls.is_some() { "https" } else { "http" };
+        let sink = RefCell::new(sink);
         let served = serve_gateway_with(
             gateway,
             policy,
             &options,
             |address| {
                 let url = format!("{scheme}://{address}");
-                let urls = json!({ "url": url, "files": format!("{url}/files/"), "blocks": format!("{url}/ipfs/") });
-                item.borrow_mut()(Some(urls));
+                let urls = GatewayUrls {
+                    files: format!("{url}/files/"),
+                    blocks: format!("{url}/ipfs/"),
+                    url,
+                };
+                sink.borrow_mut()(Some(urls));
             },
-            || self.volume.lock().is_some() && item.borrow_mut()(None),
+            || self.volume.lock().is_some() && sink.borrow_mut()(None),
         );
         served.map_err(|error| {
             let code = match error.kind {
@@ -387,7 +382,7 @@ impl DaemonState {
             };
             Failure::new(code, error.message)
         })?;
-        let ended = self.volume.lock().is_none().then_some("the volume was unmounted");
-        Ok(json!({ "ended": ended }))
+        let ended = self.volume.lock().is_none().then(|| "the volume was unmounted".into());
+        Ok(ServerStopped { ended })
     }
 }

@@ -7,8 +7,6 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
-
 use super::gateway::gateway_of;
 use super::pin_requests;
 use super::state::DaemonState;
@@ -16,9 +14,13 @@ use crate::api;
 use crate::api::{Auth, Files, Provider, SIGN_IN, Site, Token};
 use crate::metadata::EventKind;
 use crate::node::{self, Serve, serve_routes};
+use crate::protocol::auth::{
+    CreateToken, CreatedToken, RevokeToken, RevokedToken, TokenSummary, Tokens,
+};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Handler;
-use crate::protocol::released::tokens::TokenCommand;
+use crate::protocol::operations::daemon::{DashboardUrl, ServerStopped, SignInUrl};
+use crate::protocol::request::Sink;
 use crate::runtime::{Shutdown, User, Worker};
 use crate::types::Timestamp;
 use crate::volume::{Volume, record_event};
@@ -149,47 +151,52 @@ fn time(at: Timestamp) -> String {
     humantime::format_rfc3339_seconds(at.to_system()).to_string()
 }
 
-fn token_json(token: &Token) -> Value {
-    json!({
-        "name": token.name, "role": token.role, "created": time(token.created),
-        "expires": token.expires.map(time), "user": token.user,
-    })
+fn summarize(token: &Token) -> TokenSummary {
+    TokenSummary {
+        name: token.name.clone(),
+        role: token.role,
+        created: time(token.created),
+        expires: token.expires.map(time),
+        user: token.user.clone(),
+    }
 }
 
 impl DaemonState {
-    /// Implements `cairn token`.
-    pub(super) fn token(&self, volume: &Volume, command: TokenCommand) -> Result<Value, Failure> {
-        match command {
-            TokenCommand::Create { name, role, lasts_s, user } => {
-                if let Some(user) = &user {
-                    User::find(user).map_err(usage)?;
-                }
-                let lasts = lasts_s.map(Duration::from_secs);
-                let (token, secret) = self.auth.create(&name, role, lasts, user)?;
-                record_event(volume, EventKind::TokenCreated, &name, role.as_str());
-                let mut value = token_json(&token);
-                value["token"] = secret.expose().into();
-                Ok(value)
-            }
-            TokenCommand::List => {
-                let tokens = self.auth.tokens()?;
-                Ok(json!({ "tokens": tokens.iter().map(token_json).collect::<Vec<_>>() }))
-            }
-            TokenCommand::Revoke { name } => {
-                self.auth.revoke(&name)?;
-                record_event(volume, EventKind::TokenRevoked, &name, "");
-                Ok(json!({ "name": name }))
-            }
+    pub(super) fn create_token(
+        &self,
+        volume: &Volume,
+        CreateToken { name, role, lasts_s, user }: CreateToken,
+    ) -> Result<CreatedToken, Failure> {
+        if let Some(user) = &user {
+            User::find(user).map_err(usage)?;
         }
+        let lifetime = lasts_s.map(Duration::from_secs);
+        let (token, secret) = self.auth.create(&name, role, lifetime, user)?;
+        record_event(volume, EventKind::TokenCreated, &name, role.as_str());
+        Ok(CreatedToken { summary: summarize(&token), token: secret.expose().into() })
     }
 
-    /// Implements `cairn serve --http` for a mounted volume. Serves until the client behind `item`
+    pub(super) fn list_tokens(&self) -> Result<Tokens, Failure> {
+        Ok(Tokens { tokens: self.auth.tokens()?.iter().map(summarize).collect() })
+    }
+
+    pub(super) fn revoke_token(
+        &self,
+        volume: &Volume,
+        RevokeToken { name }: RevokeToken,
+    ) -> Result<RevokedToken, Failure> {
+        self.auth.revoke(&name)?;
+        record_event(volume, EventKind::TokenRevoked, &name, "");
+        Ok(RevokedToken { name })
+    }
+
+    /// Implements `cairn serve --http` for a mounted volume. Serves until the client behind `sink`
     /// disconnects or the volume is unmounted.
     pub(super) fn http(
         &self,
         listen: SocketAddr,
-        item: &mut dyn FnMut(Option<Value>) -> bool,
-    ) -> Result<Value, Failure> {
+        sink: Sink<'_, DashboardUrl>,
+    ) -> Result<ServerStopped, Failure> {
         let daemon_state =
             self.weak_self.upgrade().ok_or_else(|| failed("the volume is closed"))?;
         let ended = Shutdown::default();
@@ -200,32 +207,32 @@ impl DaemonState {
                 return Err(Failure::new(ErrorCode::Busy, text));
             }
             let (thread, url) = listen_at(&daemon_state, &volume, listen, &ended)?;
-            item(Some(json!({ "url": url })));
+            sink(Some(DashboardUrl { url: url.clone() }));
             *known = Some(url);
             thread
         };
-        while !thread.is_finished() && item(None) && !ended.wait(POLL_INTERVAL) {}
-        let ended_itself = thread.is_finished();
+        while !thread.is_finished() && sink(None) && !ended.wait(POLL_INTERVAL) {}
+        let stopped_early = thread.is_finished();
         ended.trigger();
         *self.url.lock() = None;
         if thread.join().is_err() {
             tracing::error!("the HTTP server thread panicked");
         }
-        let is_over = self.volume.lock().is_none();
-        if ended_itself && !is_over {
+        let is_closed = self.volume.lock().is_none();
+        if stopped_early && !is_closed {
             return Err(failed("the API has ended by itself; daemon.log in the volume says why"));
         }
-        Ok(json!({ "ended": is_over.then_some("the volume was unmounted") }))
+        Ok(ServerStopped { ended: is_closed.then(|| "the volume was unmounted".into()) })
     }
 
     /// Implements `cairn open`: returns a one-time sign-in URL for the dashboard.
-    pub(super) fn open(&self) -> Result<Value, Failure> {
+    pub(super) fn sign_in_url(&self) -> Result<SignInUrl, Failure> {
         let url = self.url.lock().clone().ok_or_else(|| {
             usage("the volume has no dashboard now: `cairn serve --http 127.0.0.1:7182` serves it, as does a mount with --http or with http.listen in cairn.toml (`cairn config path`)")
         })?;
         let once = self.auth.offer()?;
         let address = format!("{url}/sign-in?once={}", once.expose());
-        Ok(json!({ "url": address, "lasts_s": SIGN_IN.as_secs() }))
+        Ok(SignInUrl { url: address, lasts_s: SIGN_IN.as_secs() })
     }
 }
 

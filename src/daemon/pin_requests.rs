@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use uuid::Uuid;
 
 use super::state::DaemonState;
@@ -27,9 +26,10 @@ use crate::backends::{Retriever, retriever};
 use crate::metadata::MetadataError;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::pin_requests::{
-    NameMatch, PinRequest, PinRequests, RequestFilter, RequestState, WantedPin,
+    AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, NameMatch, PinRequest,
+    PinRequests, RequestFilter, RequestState, WantedPin,
 };
-use crate::protocol::released::pin_requests::RequestCommand;
+use crate::protocol::request::encode;
 use crate::runtime::{Bridge, Worker, replace_file};
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
 use crate::vfs::VfsError;
@@ -306,7 +306,12 @@ impl PinRequestQueue {
         Ok(added)
     }
 
-    fn remove(&self, volume: &Volume, name_editor: &NameEditor, id: &str) -> Result<(), Failure> {
+    pub fn remove(
+        &self,
+        volume: &Volume,
+        name_editor: &NameEditor,
+        id: &str,
+    ) -> Result<(), Failure> {
         let request = self.change(|all| {
             let at =
                 all.iter().position(|request| request.id == id).ok_or_else(|| not_found(id))?;
@@ -319,59 +324,65 @@ impl PinRequestQueue {
         name_editor.remove_all(volume, &entry, kind)
     }
 
-    /// Executes a Pinning Service API command.
-    pub fn execute(
+    /// Lists the matching requests, newest first.
+    pub fn list(
+        &self,
+        volume: &Volume,
+        ListPinRequests { filter }: &ListPinRequests,
+    ) -> Result<PinRequests, Failure> {
+        let mut found = self.with(|all| {
+            let found = all.iter().filter(|request| request.matches(filter)).cloned();
+            found.collect::<Vec<StoredRequest>>()
+        })?;
+        found.sort_by_key(|request| std::cmp::Reverse(request.created));
+        let delegates = if found.is_empty() { Vec::new() } else { self.delegates(volume) };
+        let page = found.iter().take(filter.limit);
+        let results = page.map(|stored| Self::to_response(volume, stored, &delegates)).collect();
+        Ok(PinRequests { count: found.len() as u64, results })
+    }
+
+    pub fn get(
+        &self,
+        volume: &Volume,
+        GetPinRequest { id }: &GetPinRequest,
+    ) -> Result<PinRequest, Failure> {
+        let found = self.with(|all| all.iter().find(|stored| stored.id == *id).cloned())?;
+        let found = found.ok_or_else(|| not_found(id))?;
+        Ok(Self::to_response(volume, &found, &self.delegates(volume)))
+    }
+
+    /// Adds a request, then removes the one that it replaces.
+    pub fn add_one(
         &self,
         volume: &Volume,
         name_editor: &NameEditor,
-        command: RequestCommand,
-    ) -> Result<Value, Failure> {
-        match command {
-            RequestCommand::List { filter } => {
-                let mut found = self.with(|all| {
-                    let found = all.iter().filter(|request| request.matches(&filter)).cloned();
-                    found.collect::<Vec<StoredRequest>>()
-                })?;
-                found.sort_by_key(|request| std::cmp::Reverse(request.created));
-                let delegates = if found.is_empty() { Vec::new() } else { self.delegates(volume) };
-                let count = found.len() as u64;
-                let shown = found.iter().take(filter.limit);
-                let results = shown.map(|one| Self::to_response(volume, one, &delegates)).collect();
-                serde_json::to_value(PinRequests { count, results }).map_err(failed)
-            }
-            RequestCommand::Get { id } => {
-                let found = self.with(|all| all.iter().find(|one| one.id == id).cloned())?;
-                let found = found.ok_or_else(|| not_found(&id))?;
-                let shown = Self::to_response(volume, &found, &self.delegates(volume));
-                serde_json::to_value(shown).map_err(failed)
-            }
-            RequestCommand::Add { pin, replaces } => {
-                if let Some(id) = &replaces
-                    && !self.with(|all| all.iter().any(|one| one.id == *id))?
-                {
-                    return Err(not_found(id));
-                }
-                let added = self.add(volume, vec![pin])?;
-                if let Some(id) = replaces {
-                    // Shared blocks remain available: garbage collection waits for a day.
-                    self.remove(volume, name_editor, &id)?;
-                }
-                let delegates = self.delegates(volume);
-                let shown = added.first().map(|one| Self::to_response(volume, one, &delegates));
-                serde_json::to_value(shown).map_err(failed)
-            }
-            RequestCommand::AddAll { cids } => {
-                let wanted = |cid| WantedPin { cid, name: None, origins: None, meta: None };
-                let added = self.add(volume, cids.into_iter().map(wanted).collect())?;
-                let delegates = self.delegates(volume);
-                let shown = added.iter().map(|one| Self::to_response(volume, one, &delegates));
-                let (count, results) = (added.len() as u64, shown.collect());
-                serde_json::to_value(PinRequests { count, results }).map_err(failed)
-            }
-            RequestCommand::Remove { id } => {
-                self.remove(volume, name_editor, &id).map(|()| Value::Null)
-            }
+        AddPinRequest { pin, replaces }: AddPinRequest,
+    ) -> Result<PinRequest, Failure> {
+        if let Some(id) = &replaces
+            && !self.with(|all| all.iter().any(|stored| stored.id == *id))?
+        {
+            return Err(not_found(id));
         }
+        let added = self.add(volume, vec![pin])?;
+        if let Some(id) = replaces {
+            // Shared blocks remain available: garbage collection waits for a day.
+            self.remove(volume, name_editor, &id)?;
+        }
+        let added = added.first().ok_or_else(|| failed("the pin request was not stored"))?;
+        Ok(Self::to_response(volume, added, &self.delegates(volume)))
+    }
+
+    /// Adds one request per CID.
+    pub fn add_all(
+        &self,
+        volume: &Volume,
+        AddPinRequests { cids }: AddPinRequests,
+    ) -> Result<PinRequests, Failure> {
+        let pin = |cid| WantedPin { cid, name: None, origins: None, meta: None };
+        let added = self.add(volume, cids.into_iter().map(pin).collect())?;
+        let delegates = self.delegates(volume);
+        let results = added.iter().map(|stored| Self::to_response(volume, stored, &delegates));
+        Ok(PinRequests { count: added.len() as u64, results: results.collect() })
     }
 
     /// Marks the oldest queued request as in progress and returns it.
@@ -411,9 +422,12 @@ fn find_if_unchanged(
     path: &str,
 ) -> Result<Option<(EntryPath, FileKind)>, Failure> {
     let Some(found) = find_entry(volume, path)? else { return Ok(None) };
-    let now = info(volume, path.as_bytes())?;
-    let is_it = is_same_cid(now["cid"].as_str().unwrap_or_default(), &request.pin.cid);
-    Ok(is_it.then_some(found))
+    Ok(is_same_cid(&cid_at(volume, path)?, &request.pin.cid).then_some(found))
+}
+
+/// Returns the CID of the entry at `path`, or an empty string if it has none.
+fn cid_at(volume: &Volume, path: &str) -> Result<String, Failure> {
+    Ok(encode(&info(volume, path.as_bytes())?)?["cid"].as_str().unwrap_or_default().to_owned())
 }
 
 /// Returns an unused path for the request, creating `pinned/` if necessary.
@@ -484,7 +498,7 @@ fn fetch_and_import(
     let path = free_path(&volume, request)?;
     daemon_state.requests.set(&request.id, |stored| stored.path = Some(path.clone()))?;
     import(&volume, path.as_bytes(), archive, &mut |_| {})?;
-    let cid = info(&volume, path.as_bytes())?["cid"].as_str().unwrap_or_default().to_owned();
+    let cid = cid_at(&volume, &path)?;
     if !is_same_cid(&cid, &request.pin.cid) {
         if let Some((entry, kind)) = find_entry(&volume, &path)? {
             daemon_state.name_editor.remove_all(&volume, &entry, kind)?;

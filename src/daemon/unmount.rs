@@ -5,11 +5,10 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
-
 use crate::fuse;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
+use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
 use crate::replication::BackendState;
 use crate::types::{AccessTimes, Cid, FileKind, Ino, printable};
 use crate::volume::Volume;
@@ -30,7 +29,7 @@ const SEARCH_DEADLINE: Duration = Duration::from_secs(2);
 struct Pending {
     contents: u64,
     /// Unavailable backends, each with its state and last error.
-    places: Vec<String>,
+    backends: Vec<String>,
     /// Errors of the first queue entries.
     why: Vec<String>,
     /// A sample of the affected paths.
@@ -43,7 +42,7 @@ impl Pending {
         let files = if contents == 0 { Vec::new() } else { pending_paths(volume)? };
         Ok(Self {
             contents,
-            places: unavailable_backends(volume),
+            backends: unavailable_backends(volume),
             why: queue_errors(volume)?,
             files,
         })
@@ -69,13 +68,13 @@ fn queue_errors(volume: &Volume) -> Result<Vec<String>, Failure> {
     Ok(why)
 }
 
-fn reasons(places: &[String], why: &[String]) -> String {
-    if places.is_empty() && !why.is_empty() {
+fn reasons(backends: &[String], why: &[String]) -> String {
+    if backends.is_empty() && !why.is_empty() {
         why.join("; ")
-    } else if places.is_empty() {
+    } else if backends.is_empty() {
         "more places that fail apart (`cairn backend add`)".to_owned()
     } else {
-        places.join("; ")
+        backends.join("; ")
     }
 }
 
@@ -144,10 +143,9 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>, Failure> {
 pub(super) fn umount(
     volume: &Volume,
     mountpoint: Option<&Path>,
-    force: bool,
-    timeout_s: Option<u64>,
+    &Unmount { force, timeout_s }: &Unmount,
     progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
+) -> Result<Unmounted, Failure> {
     let start = volume.replicator.progress().pending;
     let deadline = if force { Some(Duration::ZERO) } else { timeout_s.map(Duration::from_secs) };
     // The stall timer starts at the first report, after open files have been committed.
@@ -183,7 +181,7 @@ pub(super) fn umount(
             let text = format!(
                 "{} contents still wait for copies: {}.{} Everything is durable locally. Unmount with --force: they stay queued, and the next mount goes on with them",
                 pending.contents,
-                reasons(&pending.places, &pending.why),
+                reasons(&pending.backends, &pending.why),
                 pending.files_suffix(),
             );
             return Err(Failure::new(ErrorCode::Degraded, text));
@@ -217,7 +215,7 @@ pub(super) fn umount(
         format!(
             "{} contents stay queued and wait for copies: {}.{} The next mount goes on with them",
             pending.contents,
-            reasons(&pending.places, &pending.why),
+            reasons(&pending.backends, &pending.why),
             pending.files_suffix(),
         )
     });
@@ -225,20 +223,22 @@ pub(super) fn umount(
         (None, note) => note,
         (Some(text), note) => Some(text + &note.unwrap_or_default()),
     };
-    Ok(json!({
-        "mountpoint": mountpoint.map(|at| at.display().to_string()), "pending": pending.contents,
-        "waiting_for": pending.places, "files": pending.files, "note": note,
-        "checkpoint": written.ok().map(|status| status.sequence),
-    }))
+    Ok(Unmounted {
+        mountpoint: mountpoint.map(|path| path.display().to_string()),
+        pending: pending.contents,
+        waiting_for: pending.backends,
+        files: pending.files,
+        note,
+        checkpoint: written.ok().map(|status| status.sequence),
+    })
 }
 
 /// Applies the remount options that the kernel does not enforce itself.
 pub(super) fn remount(
     volume: &Volume,
     mounted: bool,
-    read_only: bool,
-    access_times: AccessTimes,
-) -> Result<Value, Failure> {
+    &Remount { read_only, access_times }: &Remount,
+) -> Result<(), Failure> {
     if !mounted {
         return Err(Failure::new(ErrorCode::Usage, "the volume is not mounted"));
     }
@@ -248,5 +248,5 @@ pub(super) fn remount(
     }
     let access_times = if read_only { AccessTimes::None } else { access_times };
     volume.vfs.set_access_times(access_times);
-    Ok(Value::Null)
+    Ok(())
 }

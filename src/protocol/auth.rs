@@ -21,7 +21,7 @@ pub(crate) struct CreateToken {
 
 impl Request for CreateToken {
     const NAME: &'static str = "token.create";
-    type Response = serde_json::Value;
+    type Response = CreatedToken;
 
     fn is_read_only(&self) -> bool {
         true
@@ -35,7 +35,7 @@ pub(crate) struct ListTokens {}
 
 impl Request for ListTokens {
     const NAME: &'static str = "token.list";
-    type Response = serde_json::Value;
+    type Response = Tokens;
 
     fn is_read_only(&self) -> bool {
         true
@@ -52,11 +52,45 @@ pub(crate) struct RevokeToken {
 
 impl Request for RevokeToken {
     const NAME: &'static str = "token.revoke";
-    type Response = serde_json::Value;
+    type Response = RevokedToken;
 
     fn is_read_only(&self) -> bool {
         true
     }
+}
+
+/// A token without its secret.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct TokenSummary {
+    pub name: String,
+    pub role: Role,
+    /// Creation time (RFC 3339).
+    pub created: String,
+    /// Expiry time (RFC 3339), if the token has one.
+    pub expires: Option<String>,
+    /// The local user whose permissions apply to file access.
+    pub user: Option<String>,
+}
+
+/// The response to [`CreateToken`]. It has no `Debug`, so that the secret cannot be logged.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct CreatedToken {
+    #[serde(flatten)]
+    pub summary: TokenSummary,
+    /// The secret.
+    pub token: String,
+}
+
+/// The response to [`ListTokens`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Tokens {
+    pub tokens: Vec<TokenSummary>,
+}
+
+/// The response to [`RevokeToken`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct RevokedToken {
+    pub name: String,
 }
 
 /// A caller's permission level. Each role includes the permissions of the roles before it.

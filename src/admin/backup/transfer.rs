@@ -5,16 +5,19 @@ use std::io::{BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
-use serde_json::{Value, json};
-
 use super::interruption::Interruption;
+use crate::admin::error::{Error, failed};
+use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::{
     self, Allowance, Archive, ArchiveError, ExportReport, ImportNode, Step, Tree,
 };
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
 use crate::metadata::{Change, NewNode, SetAttributes};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::operations::archive::{
+    Export, ExportBackend, ExportedBackend, ExportedTree, Import, ImportedTree,
+};
 use crate::replication::Wanted;
 use crate::runtime::{Streamed, failpoint, pipeline};
 use crate::store::PackTicket;
@@ -24,6 +27,9 @@ use crate::volume::Volume;
 use crate::volume::lookup::{known_backend, resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
 
+pub(crate) const OPERATIONS: &[Registered] =
+    &[register::<Export>(), register::<ExportBackend>(), register::<Import>()];
+
 /// Size in bytes of each batch of blocks that an import appends to the store.
 const IMPORT_BATCH: usize = 4 << 20;
 /// Number of directory entries between progress reports.
@@ -31,122 +37,132 @@ const PROGRESS_EVERY: u64 = 256;
 /// Number of rows read per page.
 const PAGE: usize = 1024;
 /// Maximum number of pins per directory in a backend export.
-const FOLDER: usize = 10_000;
+const PINS_PER_DIRECTORY: usize = 10_000;
 
 /// The file that an archive is read from or written to.
-pub(crate) struct ArchiveFile {
+struct ArchiveFile {
     file: File,
     /// The client's file descriptor in `/proc`. It disappears when the client exits.
     client: Option<PathBuf>,
 }
 
-impl From<File> for ArchiveFile {
-    fn from(file: File) -> Self {
-        Self { file, client: None }
-    }
-}
-
 /// Opens a file descriptor of the client process through `/proc`. This is permitted because the
 /// control socket admits only the daemon's own user.
-pub(crate) fn client_file(pid: i32, fd: i32, write: bool) -> Result<ArchiveFile, Failure> {
+fn client_file(pid: i32, fd: i32, write: bool) -> Result<ArchiveFile, Error> {
     let path = PathBuf::from(format!("/proc/{pid}/fd/{fd}"));
     // An import that waits for a pipe must still notice an interruption.
     let flags = if write { 0 } else { libc::O_NONBLOCK };
     let opened = File::options().read(!write).write(write).custom_flags(flags).open(&path);
-    let file = opened
-        .map_err(|e| failed(format!("the file of the asking process cannot be opened: {e}")))?;
+    let file = opened.map_err(|e| {
+        failed(format!("the file of the asking process cannot be opened: {e}")).caused_by(e)
+    })?;
     Ok(ArchiveFile { file, client: Some(path) })
 }
 
-fn archive_failure(error: ArchiveError) -> Failure {
+fn archive_error(error: ArchiveError) -> Error {
     let code = if error.is_damage() { ErrorCode::Damaged } else { ErrorCode::Failed };
-    Failure::new(code, error.to_string())
+    Error::from_source(code, error)
 }
 
-/// Exports the tree at `path` as a CAR archive.
-pub(crate) fn export(
-    volume: &Volume,
-    path: &[u8],
-    out: ArchiveFile,
-    version: u8,
-    metadata: bool,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
-    let (ino, what) = resolve(volume, path)?;
-    // Block garbage collection, so that the tree stays readable even if files are removed.
-    let _hold = volume.store.hold();
-    volume.vfs.forget_directory_cids();
-    let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &what))?;
-    let mut roots = vec![link.cid];
-    if metadata {
-        let rows = subtree_rows(volume, ino)?;
-        let spool = Spool::new(&volume.dir).map_err(failed)?;
-        let (root, blocks) =
-            archive::encode_metadata(&rows, spool.path()).map_err(archive_failure)?;
-        volume.store.append(&blocks).map_err(failed)?;
-        roots.push(root);
-    }
-    let report = write(volume, &roots, out.file, version, progress)?;
-    Ok(json!({
-        "path": what, "cid": link.cid.to_string(), "roots": roots.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "blocks": report.blocks, "bytes": report.bytes, "car_version": version,
-    }))
-}
-
-/// Exports every pin with a good replica on a backend as a CAR archive.
-///
-/// The root is a directory of files named by CID, split into subdirectories of [`FOLDER`] entries
-/// if necessary. Each block is read from the fastest location.
-pub(crate) fn export_backend(
-    volume: &Volume,
-    id: &str,
-    out: ArchiveFile,
-    version: u8,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
-    let id = known_backend(volume, id)?;
-    let _hold = volume.store.hold();
-    let (mut folders, mut entries) = (Vec::new(), Vec::new());
-    let (mut after, mut contents) = (None, 0u64);
-    loop {
-        let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
-        let Some((last, _)) = page.last() else { break };
-        after = Some(*last);
-        for (root, record) in page {
-            if record.refs == 0 || record.good_copies().all(|copy| copy.backend != id) {
-                continue;
-            }
-            if entries.len() == FOLDER {
-                let name = format!("{:06}", folders.len());
-                let link = directory(volume, std::mem::take(&mut entries))?;
-                folders.push(DirectoryEntry { name, link });
-            }
-            contents += 1;
-            let link = Link { cid: root, size: record.size, tsize: record.tsize };
-            entries.push(DirectoryEntry { name: root.to_string(), link });
+impl Operation for Export {
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<ExportedTree, Error> {
+        let Self { path, fd, version, metadata } = self;
+        let out = client_file(client, fd, true)?;
+        let (ino, display_path) = resolve(volume, &path)?;
+        // Block garbage collection, so that the tree stays readable even if files are removed.
+        let _hold = volume.store.hold();
+        volume.vfs.forget_directory_cids();
+        let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &display_path))?;
+        let mut roots = vec![link.cid];
+        if metadata {
+            let rows = subtree_rows(volume, ino)?;
+            let spool = Spool::new(&volume.dir).map_err(failed)?;
+            let (root, blocks) =
+                archive::encode_metadata(&rows, spool.path()).map_err(archive_error)?;
+            volume.store.append(&blocks).map_err(failed)?;
+            roots.push(root);
         }
-        progress(ProgressReport { what: "contents found".into(), done: contents, total: None });
+        let report = write(volume, &roots, out.file, version, progress)?;
+        Ok(ExportedTree {
+            path: display_path,
+            cid: link.cid.to_string(),
+            roots: roots.iter().map(ToString::to_string).collect(),
+            blocks: report.blocks,
+            bytes: report.bytes,
+            car_version: version,
+        })
     }
-    if contents == 0 {
-        let text = format!("{id} has no good copy of anything: there is nothing to be written");
-        return Err(Failure::new(ErrorCode::NotFound, text));
+}
+
+/// The root is a directory of files named by CID, split into subdirectories of
+/// [`PINS_PER_DIRECTORY`] entries if necessary. Each block is read from the fastest location.
+impl Operation for ExportBackend {
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<ExportedBackend, Error> {
+        let Self { id, fd, version } = self;
+        let out = client_file(client, fd, true)?;
+        let id = known_backend(volume, &id)?;
+        let _hold = volume.store.hold();
+        let (mut subdirectories, mut entries) = (Vec::new(), Vec::new());
+        let (mut after, mut contents) = (None, 0u64);
+        loop {
+            let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+            let Some((last, _)) = page.last() else { break };
+            after = Some(*last);
+            for (root, record) in page {
+                if record.refs == 0 || record.good_copies().all(|copy| copy.backend != id) {
+                    continue;
+                }
+                if entries.len() == PINS_PER_DIRECTORY {
+                    let name = format!("{:06}", subdirectories.len());
+                    let link = directory(volume, std::mem::take(&mut entries))?;
+                    subdirectories.push(DirectoryEntry { name, link });
+                }
+                contents += 1;
+                let link = Link { cid: root, size: record.size, tsize: record.tsize };
+                entries.push(DirectoryEntry { name: root.to_string(), link });
+            }
+            progress(ProgressReport { what: "contents found".into(), done: contents, total: None });
+        }
+        if contents == 0 {
+            let text = format!("{id} has no good copy of anything: there is nothing to be written");
+            return Err(Error::new(ErrorCode::NotFound, text));
+        }
+        let top = if subdirectories.is_empty() {
+            directory(volume, entries)?
+        } else {
+            let name = format!("{:06}", subdirectories.len());
+            subdirectories.push(DirectoryEntry { name, link: directory(volume, entries)? });
+            directory(volume, subdirectories)?
+        };
+        let report = write(volume, &[top.cid], out.file, version, progress)?;
+        Ok(ExportedBackend {
+            id: id.to_string(),
+            cid: top.cid.to_string(),
+            contents,
+            blocks: report.blocks,
+            bytes: report.bytes,
+            car_version: version,
+        })
     }
-    let top = if folders.is_empty() {
-        directory(volume, entries)?
-    } else {
-        let name = format!("{:06}", folders.len());
-        folders.push(DirectoryEntry { name, link: directory(volume, entries)? });
-        directory(volume, folders)?
-    };
-    let report = write(volume, &[top.cid], out.file, version, progress)?;
-    Ok(json!({
-        "id": id, "cid": top.cid.to_string(), "contents": contents,
-        "blocks": report.blocks, "bytes": report.bytes, "car_version": version,
-    }))
+}
+
+impl Operation for Import {
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<ImportedTree, Error> {
+        import_archive(volume, &self.path, client_file(client, self.fd, false)?, progress)
+    }
 }
 
 /// Builds a directory DAG. Its nodes stay in the local store until garbage collection removes them.
-fn directory(volume: &Volume, entries: Vec<DirectoryEntry>) -> Result<Link, Failure> {
+fn directory(volume: &Volume, entries: Vec<DirectoryEntry>) -> Result<Link, Error> {
     let profile: Profile = volume.identity.profile.parse().map_err(failed)?;
     let mut blocks = Vec::new();
     let link = build_directory(&profile, entries, &mut |cid, data| {
@@ -163,11 +179,11 @@ fn write(
     roots: &[Cid],
     file: File,
     version: u8,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<ExportReport, Failure> {
+    progress: Progress<'_>,
+) -> Result<ExportReport, Error> {
     let mut out = BufWriter::with_capacity(1 << 20, Streamed::new(&file));
     let replicator = &volume.replicator;
-    let mut soon = |id: &Cid, len: Option<u64>| {
+    let mut prefetch = |id: &Cid, len: Option<u64>| {
         // Ignore prefetch errors; the actual read reports them.
         if !replicator.is_here(id).unwrap_or(true) {
             let wanted = Wanted::new(*id);
@@ -179,12 +195,12 @@ fn write(
         &mut out,
         version,
         roots,
-        (&mut |id| replicator.fetch(id).map_err(|e| archive::io_error(&e)), &mut soon),
+        (&mut |id| replicator.fetch(id).map_err(|e| archive::io_error(&e)), &mut prefetch),
         &mut |done, total| {
             progress(ProgressReport { what: "blocks".into(), done, total: Some(total) });
         },
     )
-    .map_err(archive_failure)?;
+    .map_err(archive_error)?;
     out.flush().map_err(failed)?;
     // Sync a regular file, and ignore the `EINVAL` that a pipe returns.
     match file.sync_all() {
@@ -196,7 +212,7 @@ fn write(
 }
 
 /// Returns the metadata rows of the subtree rooted at `top`.
-fn subtree_rows(volume: &Volume, top: Ino) -> Result<Vec<Change>, Failure> {
+fn subtree_rows(volume: &Volume, top: Ino) -> Result<Vec<Change>, Error> {
     let mut rows = Vec::new();
     let mut seen = std::collections::HashSet::new();
     let mut stack = vec![top];
@@ -240,16 +256,17 @@ pub(crate) fn resolve_new_entry(
     volume: &Volume,
     path: &[u8],
 ) -> Result<(Ino, Name, String), Failure> {
-    let (mut names, what) = split_path(path)?;
+    let (mut names, display_path) = split_path(path)?;
     let name = names.pop().ok_or_else(|| {
         Failure::new(ErrorCode::Usage, "it needs a new name, which the root is not")
     })?;
-    let parent = volume.vfs.resolve(&names).map_err(|e| vfs_failure(e, &what))?;
+    let parent = volume.vfs.resolve(&names).map_err(|e| vfs_failure(e, &display_path))?;
     if volume.vfs.lookup(parent, &name).is_ok() {
-        let text = format!("{what} exists already: nothing is replaced, name a path that is new");
+        let text =
+            format!("{display_path} exists already: nothing is replaced, name a path that is new");
         return Err(Failure::new(ErrorCode::Usage, text));
     }
-    Ok((parent, name, what))
+    Ok((parent, name, display_path))
 }
 
 /// Atomically creates a tree at a path that does not exist.
@@ -260,20 +277,20 @@ pub(crate) fn create_atomically<T>(
     volume: &Volume,
     path: &[u8],
     spool: Spool,
-    make: impl FnOnce(&Making, (Ino, &Name)) -> Result<T, Failure>,
-) -> Result<(T, String), Failure> {
-    let (parent, name, what) = resolve_new_entry(volume, path)?;
+    make: impl FnOnce(&Making, (Ino, &Name)) -> Result<T, Error>,
+) -> Result<(T, String), Error> {
+    let (parent, name, display_path) = resolve_new_entry(volume, path)?;
     let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
     spool.record(parent, &hidden).map_err(failed)?;
     failpoint::reach("daemon.import.recorded");
     let hidden = Name::new(hidden).map_err(failed)?;
-    let making = volume.vfs.begin_making(parent, &name);
-    let finished = make(&making, (parent, &hidden)).and_then(|made| {
+    let builder = volume.vfs.begin_making(parent, &name);
+    let finished = make(&builder, (parent, &hidden)).and_then(|made| {
         failpoint::reach("daemon.import.grafted");
         let (from, to) = ((parent, &hidden), (parent, &name));
         let rename = volume.vfs.rename(from, to, crate::metadata::RenameMode::NoReplace);
-        rename.map_err(|e| vfs_failure(e, &what))?;
-        drop(making);
+        rename.map_err(|e| vfs_failure(e, &display_path))?;
+        drop(builder);
         failpoint::reach("daemon.import.named");
         // The tree must survive a power failure once success is reported.
         volume.namespace.engine().persist().map_err(failed)?;
@@ -285,45 +302,52 @@ pub(crate) fn create_atomically<T>(
         tracing::error!(%left, "cannot remove the partially created tree");
         spool.leave();
     }
-    finished.map(|made| (made, what))
+    finished.map(|made| (made, display_path))
 }
 
 /// Imports a CAR archive at a new path. The tree becomes visible only when it is complete.
 pub(crate) fn import(
     volume: &Volume,
     path: &[u8],
-    input: impl Into<ArchiveFile>,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Value, Failure> {
+    file: File,
+    progress: Progress<'_>,
+) -> Result<ImportedTree, Failure> {
+    Ok(import_archive(volume, path, ArchiveFile { file, client: None }, progress)?)
+}
+
+fn import_archive(
+    volume: &Volume,
+    path: &[u8],
+    input: ArchiveFile,
+    progress: Progress<'_>,
+) -> Result<ImportedTree, Error> {
     // Fail early, before reading the whole archive.
     resolve_new_entry(volume, path)?;
-    let ArchiveFile { file, client } = input.into();
+    let ArchiveFile { file, client } = input;
     let interruption = Interruption::new(volume, client);
     let allowance = Allowance::new(volume.memory.budget, move || interruption.check());
     let spool = Spool::new(&volume.dir).map_err(failed)?;
     let read = Archive::read_within(file, spool.path(), &allowance, &mut |done| {
         progress(ProgressReport { what: "blocks checked".into(), done, total: None });
     })
-    .map_err(archive_failure)?;
-    let tree = Tree::of(&read).map_err(archive_failure)?;
+    .map_err(archive_error)?;
+    let tree = Tree::of(&read).map_err(archive_error)?;
     let names = validate_tree(&tree, progress)?;
     // Block garbage collection: the blocks are unreferenced until the tree is grafted.
     let _hold = volume.store.hold();
     store_blocks(volume, &read, progress)?;
     // The closure owns the tree, whose files must be dropped before the spool.
-    let (files, what) = create_atomically(volume, path, spool, move |making, place| {
-        create_tree(volume, place, making, (&tree, names), progress)
-    })?;
+    let (files, display_path) =
+        create_atomically(volume, path, spool, move |builder, destination| {
+            create_tree(volume, destination, builder, (&tree, names), progress)
+        })?;
     let root = read.roots().first().map(ToString::to_string);
-    Ok(json!({ "path": what, "cid": root, "nodes": files, "blocks": read.blocks() }))
+    Ok(ImportedTree { path: display_path, cid: root, nodes: files, blocks: read.blocks() })
 }
 
 /// Walks the tree without creating it, to find invalid entries before anything is stored. Returns
 /// the number of entries.
-fn validate_tree(
-    tree: &Tree<'_>,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<u64, Failure> {
+fn validate_tree(tree: &Tree<'_>, progress: Progress<'_>) -> Result<u64, Error> {
     let mut done = 0u64;
     let walked = tree.walk(None, &mut |step| {
         if !matches!(step, Step::Filled { .. }) {
@@ -334,21 +358,17 @@ fn validate_tree(
         }
         Ok(done)
     });
-    walked.map(|_| done).map_err(archive_failure)
+    walked.map(|_| done).map_err(archive_error)
 }
 
-fn store_blocks(
-    volume: &Volume,
-    read: &Archive,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<(), Failure> {
+fn store_blocks(volume: &Volume, read: &Archive, progress: Progress<'_>) -> Result<(), Error> {
     let (mut ids, mut done, total) = (read.reached(), 0, Some(read.blocks()));
     let load = || {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while bytes < IMPORT_BATCH
             && let Some(cid) = ids.next()
         {
-            let data = read.load(&cid).map_err(archive_failure)?;
+            let data = read.load(&cid).map_err(archive_error)?;
             bytes += size_of::<Block>() + data.len();
             batch.push(Block { cid, data });
         }
@@ -369,10 +389,10 @@ fn store_blocks(
 fn create_tree(
     volume: &Volume,
     (parent, hidden): (Ino, &Name),
-    making: &Making,
+    builder: &Making,
     (tree, names): (&Tree<'_>, u64),
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Result<u64, Failure> {
+    progress: Progress<'_>,
+) -> Result<u64, Error> {
     let now = volume.clock.now();
     let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     let make = |at: Ino, name: &Name, node: ImportNode| {
@@ -401,7 +421,7 @@ fn create_tree(
             blocks: content.blocks,
             profile: content.profile,
         });
-        making.graft(at, name, &new, &times, &node.xattrs, content).map(|ino| ino.0)
+        builder.graft(at, name, &new, &times, &node.xattrs, content).map(|ino| ino.0)
     };
     let (mut done, mut nodes, mut failure) = (0u64, 0, None);
     let walked = tree.walk(None, &mut |step| {
@@ -428,9 +448,9 @@ fn create_tree(
         };
         made.map_err(|error| {
             // This error only stops the walk; `failure` is the one reported.
-            failure = Some(vfs_failure(error, "import"));
+            failure = Some(vfs_failure(error, "import").into());
             ArchiveError::Io(std::io::ErrorKind::Other.into())
         })
     });
-    failure.map_or_else(|| walked.map(|_| nodes).map_err(archive_failure), Err)
+    failure.map_or_else(|| walked.map(|_| nodes).map_err(archive_error), Err)
 }

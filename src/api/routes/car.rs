@@ -14,8 +14,8 @@ use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::receive::{receive, write_all};
+use crate::protocol::operations::archive::Export;
 use crate::protocol::operations::info::Info;
-use crate::protocol::released::command::Command;
 
 pub(super) fn newest() -> u8 {
     2
@@ -54,7 +54,7 @@ pub(super) async fn export(
     caller.need_all_files()?;
     check(version)?;
     let path = path.into_bytes();
-    archive(&provider, "export", |fd| Command::Export { path, fd, version, metadata }).await
+    archive(&provider, "export", |fd| Export { path, fd, version, metadata }).await
 }
 
 /// The destination of an import.

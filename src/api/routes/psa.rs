@@ -9,18 +9,19 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde::de::value::{Error as DecodeError, StrDeserializer};
 use utoipa::IntoParams;
 
-use super::types::{JsonResult, ProviderState};
+use super::types::ProviderState;
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, PathParam, QueryParams, time_of};
+use crate::api::provider::Provider;
 use crate::protocol::operations::pin_requests::{
-    NameMatch, PinRequest, PinRequests, RequestFilter, RequestState, WantedPin,
+    AddPinRequest, GetPinRequest, ListPinRequests, NameMatch, PinRequest, PinRequests,
+    RemovePinRequest, RequestFilter, RequestState, WantedPin,
 };
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pin_requests::RequestCommand;
+use crate::protocol::request::Request;
 
 /// Default and maximum number of pin requests per page.
 const DEFAULT_PAGE_SIZE: usize = 10;
@@ -58,11 +59,11 @@ fn usage(text: impl Into<String>) -> Problem {
     Problem::new(ProblemCode::Usage, text)
 }
 
-/// Parses a comma-separated list. `what` names an element in error messages.
-fn parse_list<T: DeserializeOwned>(text: Option<&str>, what: &str) -> Result<Vec<T>, Problem> {
+/// Parses a comma-separated list. `noun` names an element in error messages.
+fn parse_list<T: DeserializeOwned>(text: Option<&str>, noun: &str) -> Result<Vec<T>, Problem> {
     let word = |word: &str| {
-        serde_json::from_value(Value::from(word.trim()))
-            .map_err(|_| usage(format!("`{}` is no {what}", word.escape_debug())))
+        T::deserialize(StrDeserializer::<DecodeError>::new(word.trim()))
+            .map_err(|_| usage(format!("`{}` is no {noun}", word.escape_debug())))
     };
     text.into_iter().flat_map(|text| text.split(',')).map(word).collect()
 }
@@ -103,9 +104,8 @@ impl Filter {
     }
 }
 
-async fn send(provider: &crate::api::provider::Provider, request: RequestCommand) -> JsonResult {
-    let value = provider.value(Command::Requests { request }).await;
-    value.map(Json).map_err(Problem::for_pins)
+async fn send<R: Request>(provider: &Provider, request: R) -> Result<Json<R::Response>, Problem> {
+    provider.call(request).await.map(Json).map_err(Problem::for_pins)
 }
 
 /// List pin requests, newest first (IPFS Pinning Service API).
@@ -113,20 +113,20 @@ async fn send(provider: &crate::api::provider::Provider, request: RequestCommand
 pub(super) async fn list(
     State(provider): ProviderState,
     filter: Result<QueryParams<Filter>, Problem>,
-) -> JsonResult {
+) -> Result<Json<PinRequests>, Problem> {
     let filter = filter.and_then(|QueryParams(filter)| filter.read()).map_err(Problem::for_pins)?;
-    send(&provider, RequestCommand::List { filter }).await
+    send(&provider, ListPinRequests { filter }).await
 }
 
 async fn add_to(
-    provider: &crate::api::provider::Provider,
+    provider: &Provider,
     caller: &Caller,
     pin: Result<JsonBody<WantedPin>, Problem>,
     replaces: Option<String>,
-) -> Result<(StatusCode, Json<Value>), Problem> {
+) -> Result<(StatusCode, Json<PinRequest>), Problem> {
     caller.need(Role::Admin).map_err(Problem::for_pins)?;
     let JsonBody(pin) = pin.map_err(Problem::for_pins)?;
-    let added = send(provider, RequestCommand::Add { pin, replaces }).await?;
+    let added = send(provider, AddPinRequest { pin, replaces }).await?;
     Ok((StatusCode::ACCEPTED, added))
 }
 
@@ -137,14 +137,17 @@ pub(super) async fn add(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
     pin: Result<JsonBody<WantedPin>, Problem>,
-) -> Result<(StatusCode, Json<Value>), Problem> {
+) -> Result<(StatusCode, Json<PinRequest>), Problem> {
     add_to(&provider, &caller, pin, None).await
 }
 
 /// Get the status of a pin request.
 #[utoipa::path(get, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Pin request ID")), responses((status = 200, body = PinRequest)))]
-pub(super) async fn show(State(provider): ProviderState, PathParam(id): PathParam) -> JsonResult {
-    send(&provider, RequestCommand::Get { id }).await
+pub(super) async fn show(
+    State(provider): ProviderState,
+    PathParam(id): PathParam,
+) -> Result<Json<PinRequest>, Problem> {
+    send(&provider, GetPinRequest { id }).await
 }
 
 /// Replace a pin request and its content with a new one (admin).
@@ -154,7 +157,7 @@ pub(super) async fn replace(
     Extension(caller): Extension<Caller>,
     PathParam(id): PathParam,
     pin: Result<JsonBody<WantedPin>, Problem>,
-) -> Result<(StatusCode, Json<Value>), Problem> {
+) -> Result<(StatusCode, Json<PinRequest>), Problem> {
     add_to(&provider, &caller, pin, Some(id)).await
 }
 
@@ -166,5 +169,5 @@ pub(super) async fn remove(
     PathParam(id): PathParam,
 ) -> Result<StatusCode, Problem> {
     caller.need(Role::Admin).map_err(Problem::for_pins)?;
-    send(&provider, RequestCommand::Remove { id }).await.map(|_| StatusCode::ACCEPTED)
+    send(&provider, RemovePinRequest { id }).await.map(|_| StatusCode::ACCEPTED)
 }

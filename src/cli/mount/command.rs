@@ -11,7 +11,7 @@ use std::process::{Command as Process, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde_json::json;
+use serde::Serialize;
 
 use super::options::Options;
 use crate::admin::backend::membership::add_to_unmounted;
@@ -23,7 +23,9 @@ use crate::config::{Config, LocalChange};
 use crate::daemon::{MountRequest, run_mount_with};
 use crate::fuse::MountOptions;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
+use crate::protocol::request::{Message, decode};
+use crate::protocol::socket::send;
 use crate::runtime::Shutdown;
 use crate::runtime::Worker;
 use crate::telemetry::{LogFormat, init_logging};
@@ -43,6 +45,26 @@ const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
 const NOTICE: &str = "notice";
 /// Encodes a newline within a message in the `ready` pipe.
 const LINE_BREAK: &str = "\u{1f}";
+
+/// The output of `cairn mount`.
+#[derive(Serialize)]
+struct Mounted {
+    mountpoint: String,
+    volume: String,
+}
+
+/// The output of `cairn umount`.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum UnmountOutcome {
+    Unmounted(Unmounted),
+    /// The daemon was dead, so its mount was only detached.
+    Detached {
+        mountpoint: String,
+        pending: u64,
+        checkpoint: Option<u64>,
+    },
+}
 
 fn usage(text: impl Into<String>) -> Failure {
     Failure::new(ErrorCode::Usage, text)
@@ -107,9 +129,12 @@ fn mount_with_options(
     }
     if !request.foreground {
         spawn(&dir, &mountpoint, request, level, format)?;
-        let value = json!({ "mountpoint": mountpoint.display().to_string(), "volume": dir.display().to_string() });
+        let mounted = Mounted {
+            mountpoint: mountpoint.display().to_string(),
+            volume: dir.display().to_string(),
+        };
         if !request.quiet {
-            output.fields(&value, &["mountpoint", "volume"]);
+            output.fields(&mounted, &["mountpoint", "volume"]);
         }
         return Ok(());
     }
@@ -218,22 +243,22 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
         kernel_options: options.kernel.clone(),
         ..MountOptions::default()
     };
-    let tell = || {
+    let notify_daemon = || {
         let dir = mounted_volume(&mountpoint)?;
         let (read_only, access_times) = (kernel.read_only, options.access_times());
-        let command = Command::Remount { read_only, access_times };
+        let message = Message::new(&Remount { read_only, access_times })?;
         let gone = || failed(format!("{}: no daemon answers", mountpoint.display()));
-        crate::protocol::socket::connect(&dir, &command, &mut |_| {}).ok_or_else(gone)?
+        send(&dir, &message, &mut |_| {}, &mut |_| true).ok_or_else(gone)?
     };
     // The daemon may refuse to become writable, so it is asked before the kernel. For a read-only
     // remount it is notified afterwards.
     if !kernel.read_only {
-        tell()?;
+        notify_daemon()?;
     }
     let (start, pause) = (Instant::now(), Shutdown::default());
     loop {
         match crate::fuse::remount(&mountpoint, &kernel) {
-            Ok(()) if kernel.read_only => return tell().map(drop),
+            Ok(()) if kernel.read_only => return notify_daemon().map(drop),
             Ok(()) => return Ok(()),
             // The kernel counts a file as open until the daemon has received its close.
             Err(error)
@@ -442,11 +467,11 @@ pub(crate) fn umount(
     };
     Identity::load(&dir)?;
     let mut bar = output.progress();
-    let command = Command::Umount { force, timeout_s };
-    let answer = crate::protocol::socket::connect(&dir, &command, &mut |report| bar.show(&report));
+    let message = Message::new(&Unmount { force, timeout_s })?;
+    let response = send(&dir, &message, &mut |report| bar.show(&report), &mut |_| true);
     bar.clear();
-    let value = if let Some(answer) = answer {
-        answer?
+    let outcome = if let Some(response) = response {
+        UnmountOutcome::Unmounted(decode(response?)?)
     } else {
         // The daemon is dead: its mount, if any, only needs to be detached.
         let dead = mounts().into_iter().find(|mount| mount.volume == dir);
@@ -457,7 +482,11 @@ pub(crate) fn umount(
             ));
         };
         crate::fuse::unmount(&dead.mountpoint, true).map_err(failed)?;
-        json!({ "mountpoint": dead.mountpoint.display().to_string(), "pending": 0, "checkpoint": null })
+        UnmountOutcome::Detached {
+            mountpoint: dead.mountpoint.display().to_string(),
+            pending: 0,
+            checkpoint: None,
+        }
     };
     let (start, pause) = (Instant::now(), Shutdown::default());
     while Lock::is_held(&dir) {
@@ -468,8 +497,8 @@ pub(crate) fn umount(
             ));
         }
     }
-    output.fields(&value, &["mountpoint", "pending", "checkpoint"]);
-    if let Some(note) = value["note"].as_str() {
+    output.fields(&outcome, &["mountpoint", "pending", "checkpoint"]);
+    if let UnmountOutcome::Unmounted(Unmounted { note: Some(note), .. }) = &outcome {
         output.note(note);
     }
     Ok(())

@@ -4,7 +4,7 @@ use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::maintenance::WriteCheckpoint;
 
 pub(crate) fn checkpoint(
     target: MountOrVolume,
@@ -13,7 +13,7 @@ pub(crate) fn checkpoint(
     output: &Output,
 ) -> Result<(), Failure> {
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    let value = target.send(&Command::Checkpoint { base, now }, output)?;
-    output.fields(&value, &["sequence", "cid", "copies"]);
+    let status = target.call(&WriteCheckpoint { base, now }, output)?;
+    output.fields(&status, &["sequence", "cid", "copies"]);
     Ok(())
 }

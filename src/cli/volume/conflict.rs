@@ -4,15 +4,19 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 use clap::{Subcommand, ValueEnum};
+use serde::Serialize;
 
 use crate::admin::conflict::keep_theirs;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::operations::conflict::{Comparison, ConflictRequest, Difference};
+use crate::protocol::operations::conflict::{
+    CheckoutConflict, CompareConflict, Comparison, Difference, DiscardConflict,
+};
+use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::operations::status::safety::{ConflictSummary, Safety};
-use crate::protocol::released::command::Command;
+use crate::protocol::request::encode;
 use crate::types::{ByteSize, counted, grouped};
 use crate::volume::identity::Lock;
 
@@ -68,34 +72,38 @@ pub(crate) enum Side {
     Theirs,
 }
 
+/// The output of `cairn conflict ls`.
+#[derive(Serialize)]
+struct Conflicts {
+    conflicts: Vec<ConflictSummary>,
+}
+
 pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<(), Failure> {
     let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         ConflictVerb::Ls { target } => {
-            let mut status = find(target)?.send(&Command::Status, output)?;
+            let mut status = encode(&find(target)?.call(&GetStatus {}, output)?)?;
             let safety: Safety = serde_json::from_value(status["safety"].take()).map_err(failed)?;
             let mut lines: Vec<String> = safety.conflicts.iter().map(describe).collect();
             if lines.is_empty() {
                 lines.push("The volume has no conflict.".to_owned());
             }
-            output.lines(&serde_json::json!({ "conflicts": safety.conflicts }), &lines);
+            output.lines(&Conflicts { conflicts: safety.conflicts }, &lines);
         }
         ConflictVerb::Show { target, id, mount: Some(mountpoint), .. } => {
-            let answer = find(target)?.conflict(&ConflictRequest::Checkout { id })?;
-            let volume = serde_json::from_value(answer["volume"].clone()).map_err(failed)?;
+            let volume = find(target)?.call(&CheckoutConflict { id }, output)?.volume;
             crate::cli::mount::command::mount_read_only(volume, mountpoint, output)?;
         }
         ConflictVerb::Show { target, id, path, limit, .. } => {
             let path = path.unwrap_or_default().into_os_string().into_vec();
-            let request = ConflictRequest::Compare { id, path, limit: limit as usize };
-            let answer = find(target)?.conflict(&request)?;
-            let comparison = serde_json::from_value(answer.clone()).map_err(failed)?;
-            output.lines(&answer, &differences(&comparison));
+            let request = CompareConflict { id, path, limit: limit as usize };
+            let comparison = find(target)?.call(&request, output)?;
+            output.lines(&comparison, &differences(&comparison));
         }
         ConflictVerb::Resolve { target, id, keep } => {
             let target = find(target)?;
-            let answer = match keep {
-                Side::Mine => target.conflict(&ConflictRequest::Discard { id })?,
+            let resolution = match keep {
+                Side::Mine => target.call(&DiscardConflict { id }, output)?,
                 Side::Theirs if Lock::is_held(target.volume()) => {
                     let text = format!(
                         "cannot replace the files of a mounted volume\nhint: unmount it, then run \
@@ -106,7 +114,7 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<(), Failur
                 }
                 Side::Theirs => keep_theirs(target.volume(), id.as_ref())?,
             };
-            output.fields(&answer, &["id", "kept"]);
+            output.fields(&resolution, &["id", "kept"]);
         }
     }
     Ok(())

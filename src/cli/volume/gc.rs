@@ -3,13 +3,15 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use serde_json::Value;
 
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::gc::{
+    CollectGarbage, GcPass, ListTrash, RestoreTrash, TrashEntry,
+};
+use crate::replication::Collected;
 use crate::types::{ByteSize, Timestamp};
 
 #[derive(Debug, Args)]
@@ -58,39 +60,61 @@ pub(crate) enum TrashVerb {
     },
 }
 
-fn blocks(place: &Value, what: &str) -> String {
-    let number = |name: String| place[name.as_str()].as_u64().unwrap_or(0);
-    let bytes = ByteSize(number(format!("{what}_bytes")));
-    format!("{} blocks, {bytes}", number(format!("{what}_blocks")))
+fn blocks(count: u64, bytes: u64) -> String {
+    format!("{count} blocks, {}", ByteSize(bytes))
 }
 
-fn describe(place: &Value, run: bool) -> String {
-    let id = place["backend"].as_str().unwrap_or_default();
-    if let Some(error) = place["error"].as_str() {
-        return format!("{id}: {error}");
+fn due_blocks(pass: &GcPass) -> u64 {
+    match pass {
+        GcPass::Failed { .. } => 0,
+        GcPass::Local(local) => local.due_blocks,
+        GcPass::Backend { collected, .. } => collected.due_blocks,
     }
-    let mut parts = vec![format!("{id}: {} are dead", blocks(place, "dead"))];
-    let (verb, what) = if run { ("deleted", "deleted") } else { ("due now", "due") };
-    parts.push(format!("{verb} {}", blocks(place, what)));
-    if run
-        && place["deleted_blocks"].as_u64() < place["due_blocks"].as_u64()
-        && let Some(why) = place["stays"].as_str()
-    {
-        parts.push(why.to_owned());
+}
+
+fn describe(pass: &GcPass, run: bool) -> String {
+    match pass {
+        GcPass::Failed { backend, error } => format!("{backend}: {error}"),
+        GcPass::Backend { backend, collected } => describe_counts(backend, collected, run),
+        GcPass::Local(local) => {
+            let counts = Collected {
+                dead_blocks: local.dead_blocks,
+                dead_bytes: local.dead_bytes,
+                due_blocks: local.due_blocks,
+                due_bytes: local.due_bytes,
+                deleted_blocks: local.deleted_blocks,
+                deleted_bytes: local.deleted_bytes,
+                ..Collected::default()
+            };
+            let text = describe_counts(&local.backend, &counts, run);
+            if run && local.deleted_blocks < local.due_blocks {
+                format!("{text}; {}", local.retention_note)
+            } else {
+                text
+            }
+        }
     }
-    let copies = |name: &str| place[name].as_u64().filter(|count| *count > 0);
-    if let Some(count) = copies("released_copies") {
-        let went = if run { "went" } else { "can go" };
-        parts.push(format!("{count} copies that were given up {went}"));
+}
+
+fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
+    let mut parts =
+        vec![format!("{id}: {} are dead", blocks(counts.dead_blocks, counts.dead_bytes))];
+    parts.push(if run {
+        format!("deleted {}", blocks(counts.deleted_blocks, counts.deleted_bytes))
+    } else {
+        format!("due now {}", blocks(counts.due_blocks, counts.due_bytes))
+    });
+    if let count @ 1.. = counts.released_copies {
+        let verb = if run { "went" } else { "can go" };
+        parts.push(format!("{count} copies that were given up {verb}"));
     }
-    if let Some(count) = copies("waiting_copies") {
-        let why = "stay until others are proven again";
-        parts.push(format!("{count} copies that were given up {why}"));
+    if let count @ 1.. = counts.waiting_copies {
+        parts.push(format!("{count} copies that were given up stay until others are proven again"));
     }
-    if let Some(at) = place["next_due_s"].as_i64() {
-        let at = Timestamp { seconds: at, nanoseconds: 0 };
-        let at = humantime::format_rfc3339_seconds(at.to_system());
-        parts.push(format!("the next are due at {at}"));
+    if let Some(seconds) = counts.next_due_s {
+        let due = Timestamp { seconds, nanoseconds: 0 };
+        let due = humantime::format_rfc3339_seconds(due.to_system());
+        parts.push(format!("the next are due at {due}"));
     }
     parts.join("; ")
 }
@@ -98,12 +122,10 @@ fn describe(place: &Value, run: bool) -> String {
 pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<(), Failure> {
     let GcArguments { target, backend, run, no_grace } = arguments;
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    let value = target.send(&Command::Gc { id: backend, run, no_grace }, output)?;
-    let places = value["places"].as_array().map_or(&[][..], Vec::as_slice);
-    let lines: Vec<String> = places.iter().map(|place| describe(place, run)).collect();
-    output.lines(&value, &lines);
-    let due = |place: &Value| place["due_blocks"].as_u64().unwrap_or(0) > 0;
-    if !run && places.iter().any(due) {
+    let report = target.call(&CollectGarbage { id: backend, run, no_grace }, output)?;
+    let lines: Vec<String> = report.locations.iter().map(|pass| describe(pass, run)).collect();
+    output.lines(&report, &lines);
+    if !run && report.locations.iter().any(|pass| due_blocks(pass) > 0) {
         output.note("nothing was deleted; `cairn gc --run` deletes what is due");
     }
     Ok(())
@@ -113,33 +135,19 @@ pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<(), Failure> {
     match verb {
         TrashVerb::Ls { target, limit, after } => {
             let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-            let command = Command::TrashList { after, limit: limit.into() };
-            let value = target.send(&command, output)?;
-            let contents = value["contents"].as_array().map_or(&[][..], Vec::as_slice);
-            let line = |content: &Value| {
-                let at: Vec<&str> = content["copies"]
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .filter_map(Value::as_str)
-                    .collect();
-                format!(
-                    "{}  {}  {}",
-                    content["cid"].as_str().unwrap_or_default(),
-                    ByteSize(content["size"].as_u64().unwrap_or(0)),
-                    at.join(","),
-                )
+            let page = target.call(&ListTrash { after, limit: limit.into() }, output)?;
+            let line = |entry: &TrashEntry| {
+                format!("{}  {}  {}", entry.cid, ByteSize(entry.size), entry.copies.join(","))
             };
-            let lines: Vec<String> = contents.iter().map(line).collect();
-            output.lines(&value, &lines);
-            if let Some(next) = value["next"].as_str() {
+            output.lines(&page, &page.contents.iter().map(line).collect::<Vec<_>>());
+            if let Some(next) = &page.next {
                 output.note(&format!("there may be more: --after {next}"));
             }
         }
         TrashVerb::Restore { cid, path } => {
             let (target, path) = Target::of_path(&path)?;
-            let value = target.send(&Command::TrashRestore { cid, path }, output)?;
-            output.fields(&value, &["path", "cid", "size", "copies_elsewhere"]);
+            let restored = target.call(&RestoreTrash { cid, path }, output)?;
+            output.fields(&restored, &["path", "cid", "size", "copies_elsewhere"]);
         }
     }
     Ok(())

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::path::PathBuf;
 
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 
 use super::setup::volume_dir;
 use crate::cli::args::local_store::Local;
@@ -13,11 +13,42 @@ use crate::cli::client::Target;
 use crate::cli::output::{Output, print_stderr};
 use crate::config::LocalRole;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::released::command::Command;
-use crate::replication::{NamedFiles, Unsent};
+use crate::protocol::operations::maintenance::{FetchAll, Fetched};
+use crate::replication::{NamedFiles, Unreadable, Unsent};
+use crate::types::VolumeId;
 use crate::types::{BackendId, counted, grouped, printable};
 use crate::volume::RecoverOptions;
 use crate::volume::recovery::{Recovery, existing_volumes};
+
+/// The output of `cairn recover`.
+#[derive(Serialize)]
+struct RecoveryReport<'r, S> {
+    volume: VolumeId,
+    dir: String,
+    checkpoint: u64,
+    cid: String,
+    rows: u64,
+    files: u64,
+    bytes: u64,
+    skipped: &'r [String],
+    #[serde(rename = "earlier")]
+    rolled_back: FileSample<'r>,
+    missing: FileSample<'r>,
+    readable_files: u64,
+    unreadable: &'r Unreadable,
+    unreachable_backends: Vec<&'r BackendId>,
+    settings: &'r S,
+    conflicts: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fetched: Option<Fetched>,
+}
+
+/// A number of files, and the paths of the first ones.
+#[derive(Serialize)]
+struct FileSample<'r> {
+    files: u64,
+    paths: &'r [String],
+}
 
 pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure> {
     let usage = |text: &str| Failure::new(ErrorCode::Usage, text);
@@ -35,26 +66,32 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
     let Recovery { recovered, unreadable, settings, .. } = &recovery;
     let Unsent { earlier, missing } = &recovered.unsent;
     let readable = recovered.manifest.files.saturating_sub(unreadable.files);
-    let unreachable: Vec<_> = recovery.unreachable.iter().map(|spec| &spec.id).collect();
-    let mut value = json!({
-        "volume": recovered.manifest.volume, "dir": dir.display().to_string(),
-        "checkpoint": recovered.manifest.sequence, "cid": recovered.cid.to_string(),
-        "rows": recovered.rows, "files": recovered.manifest.files,
-        "bytes": recovered.manifest.bytes, "skipped": recovered.skipped,
-        "earlier": { "files": earlier.count, "paths": earlier.paths },
-        "missing": { "files": missing.count, "paths": missing.paths },
-        "readable_files": readable, "unreadable": unreadable, "unreachable_backends": unreachable,
-        "settings": settings, "conflicts": recovery.conflicts,
-    });
-    let fetched = request.full.then(|| Target::of_volume(Some(dir))?.send(&Command::Fetch, output));
-    if let Some(Ok(fetched)) = &fetched {
-        value["fetched"] = fetched.clone();
-    }
-    if !matches!(fetched, Some(Err(_))) {
-        output.fields(&value, &["volume", "dir", "checkpoint", "cid", "rows", "files", "bytes"]);
+    let display_dir = dir.display().to_string();
+    let fetched =
+        request.full.then(|| Target::of_volume(Some(dir))?.call(&FetchAll {}, output)).transpose();
+    if let Ok(fetched) = &fetched {
+        let summary = RecoveryReport {
+            volume: recovered.manifest.volume,
+            dir: display_dir,
+            checkpoint: recovered.manifest.sequence,
+            cid: recovered.cid.to_string(),
+            rows: recovered.rows,
+            files: recovered.manifest.files,
+            bytes: recovered.manifest.bytes,
+            skipped: &recovered.skipped,
+            rolled_back: FileSample { files: earlier.count, paths: &earlier.paths },
+            missing: FileSample { files: missing.count, paths: &missing.paths },
+            readable_files: readable,
+            unreadable,
+            unreachable_backends: recovery.unreachable.iter().map(|spec| &spec.id).collect(),
+            settings,
+            conflicts: recovery.conflicts,
+            fetched: fetched.clone(),
+        };
+        output.fields(&summary, &["volume", "dir", "checkpoint", "cid", "rows", "files", "bytes"]);
     }
     report(&recovery, readable);
-    fetched.transpose().map(drop)
+    fetched.map(drop)
 }
 
 /// Reports how the recovered volume differs from the original. The last line is the number of

@@ -12,7 +12,8 @@ use crate::config::{Config, LocalChange};
 use crate::content::Profile;
 use crate::daemon::status_json;
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::protocol::operations::conflict::{Comparison, ConflictRequest, Difference};
+use crate::protocol::operations::conflict::{CompareConflict, Difference};
+use crate::protocol::operations::gc::{CollectGarbage, GcPass};
 use crate::runtime::Shutdown;
 use crate::volume::Volume;
 use crate::volume::backend::connect::parse_backends;
@@ -307,9 +308,14 @@ impl Model {
 
     fn collect(&mut self, folder: usize) -> String {
         self.with_volume(folder, |volume, _, _| {
-            let report = gc::gc(volume, None, (true, true), &mut |_| {}).unwrap();
-            let places = report["places"].as_array().unwrap().iter();
-            let deleted: Vec<_> = places.map(|place| place["deleted_blocks"].as_u64()).collect();
+            let request = CollectGarbage { id: None, run: true, no_grace: true };
+            let report = gc::gc(volume, &request, &mut |_| {}).unwrap();
+            let deleted_blocks = |pass: &GcPass| match pass {
+                GcPass::Failed { .. } => None,
+                GcPass::Local(local) => Some(local.deleted_blocks),
+                GcPass::Backend { collected, .. } => Some(collected.deleted_blocks),
+            };
+            let deleted: Vec<_> = report.locations.iter().map(deleted_blocks).collect();
             format!("gc deletes {deleted:?}")
         })
     }
@@ -452,25 +458,25 @@ impl Model {
             return self.write(folder);
         };
         let id = Some(conflict.id);
-        let compare = ConflictRequest::Compare { id: id.clone(), path: b"/".to_vec(), limit: 1000 };
-        let comparison: Comparison = match conflict::handle(volume, compare) {
-            Ok(answer) => serde_json::from_value(answer).unwrap(),
+        let compare = CompareConflict { id: id.clone(), path: b"/".to_vec(), limit: 1000 };
+        let comparison = match conflict::compare(volume, &compare) {
+            Ok(comparison) => comparison,
             Err(failure) => return format!("cannot compare: {failure}"),
         };
         let (loser, result) = if self.random.bool() {
-            (Difference::OnlyTheirs, conflict::handle(volume, ConflictRequest::Discard { id }))
+            (Difference::OnlyTheirs, conflict::keep_mine(volume, id.as_ref()))
         } else {
             self.unmount(folder);
             self.change_backends();
             (Difference::OnlyMine, conflict::keep_theirs(&self.folders[folder].dir, id.as_ref()))
         };
-        let was_refused = result.as_ref().is_err_and(|failure| failure.code == ErrorCode::Busy);
+        let was_refused = result.as_ref().is_err_and(|error| error.code() == ErrorCode::Busy);
         for lost in comparison.differences.iter().filter(|one| one.difference == loser) {
             if !was_refused {
                 self.ledger.give_up(lost.path.trim_start_matches('/').parse().unwrap());
             }
         }
-        format!("resolved, dropping {loser:?}: {:?}", result.map_err(|failure| failure.message))
+        format!("resolved, dropping {loser:?}: {:?}", result.map_err(|error| error.to_string()))
     }
 }
 

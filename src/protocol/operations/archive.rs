@@ -18,7 +18,7 @@ pub(crate) struct ExportBackend {
 
 impl Request for ExportBackend {
     const NAME: &'static str = "backend_export";
-    type Response = serde_json::Value;
+    type Response = ExportedBackend;
 
     fn is_read_only(&self) -> bool {
         true
@@ -41,7 +41,7 @@ pub(crate) struct Export {
 
 impl Request for Export {
     const NAME: &'static str = "export";
-    type Response = serde_json::Value;
+    type Response = ExportedTree;
 
     fn is_read_only(&self) -> bool {
         true
@@ -60,5 +60,48 @@ pub(crate) struct Import {
 
 impl Request for Import {
     const NAME: &'static str = "import";
-    type Response = serde_json::Value;
+    type Response = ImportedTree;
+}
+
+/// The response to [`ExportBackend`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ExportedBackend {
+    /// Id of the backend.
+    pub id: String,
+    /// CID of the directory that lists the pins.
+    pub cid: String,
+    /// Number of pins exported.
+    pub contents: u64,
+    /// Number of blocks written.
+    pub blocks: u64,
+    /// Bytes written.
+    pub bytes: u64,
+    pub car_version: u8,
+}
+
+/// The response to [`Export`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ExportedTree {
+    pub path: String,
+    /// CID of the file or directory.
+    pub cid: String,
+    /// `cid`, followed by the root of the metadata if it was requested.
+    pub roots: Vec<String>,
+    /// Number of blocks written.
+    pub blocks: u64,
+    /// Bytes written.
+    pub bytes: u64,
+    pub car_version: u8,
+}
+
+/// The response to [`Import`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ImportedTree {
+    pub path: String,
+    /// The archive's first root.
+    pub cid: Option<String>,
+    /// Number of inodes created.
+    pub nodes: u64,
+    /// Number of blocks in the archive.
+    pub blocks: u64,
 }

@@ -1,17 +1,60 @@
 //! Requests and responses of `cairn conflict`.
 
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
 
-/// A request about a conflict. `id` may be omitted if there is only one.
+use crate::protocol::request::Request;
+
+/// Lists the differences between the two sides.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
-pub(crate) enum ConflictRequest {
-    /// Lists the first `limit` differences at or below `path`.
-    Compare { id: Option<String>, path: Vec<u8>, limit: usize },
-    /// Builds a volume folder with the other side, for a read-only mount.
-    Checkout { id: Option<String> },
-    /// Keeps this side.
-    Discard { id: Option<String> },
+#[serde(deny_unknown_fields)]
+pub(crate) struct CompareConflict {
+    /// Id of the conflict. May be omitted if there is only one.
+    pub id: Option<String>,
+    /// Root of the subtree to compare.
+    pub path: Vec<u8>,
+    /// Maximum number of differences listed.
+    pub limit: usize,
+}
+
+impl Request for CompareConflict {
+    const NAME: &'static str = "conflict.compare";
+    type Response = Comparison;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Builds a volume directory with the other side, for a read-only mount.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CheckoutConflict {
+    /// Id of the conflict. May be omitted if there is only one.
+    pub id: Option<String>,
+}
+
+impl Request for CheckoutConflict {
+    const NAME: &'static str = "conflict.checkout";
+    type Response = Checkout;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Resolves a conflict by discarding the other side.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DiscardConflict {
+    /// Id of the conflict. May be omitted if there is only one.
+    pub id: Option<String>,
+}
+
+impl Request for DiscardConflict {
+    const NAME: &'static str = "conflict.discard";
+    type Response = Resolution;
 }
 
 /// How a path differs between the two sides.
@@ -31,10 +74,33 @@ pub(crate) struct DifferingPath {
     pub path: String,
 }
 
-/// The response to [`ConflictRequest::Compare`].
+/// The response to [`CompareConflict`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Comparison {
     pub id: String,
     pub total: u64,
     pub differences: Vec<DifferingPath>,
+}
+
+/// The response to [`CheckoutConflict`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Checkout {
+    pub id: String,
+    /// The volume directory that holds the other side.
+    pub volume: PathBuf,
+}
+
+/// The side that a resolution kept.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum KeptSide {
+    Mine,
+    Theirs,
+}
+
+/// A resolved conflict.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Resolution {
+    pub id: String,
+    pub kept: KeptSide,
 }

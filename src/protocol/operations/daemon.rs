@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, StreamRequest};
 use crate::types::AccessTimes;
 
 /// Serves the API and the dashboard while the client stays connected. The response is a stream.
@@ -18,7 +18,11 @@ pub(crate) struct ServeHttp {
 
 impl Request for ServeHttp {
     const NAME: &'static str = "http";
-    type Response = serde_json::Value;
+    type Response = Option<ServerStopped>;
+}
+
+impl StreamRequest for ServeHttp {
+    type Item = DashboardUrl;
 }
 
 /// Serves files and blocks over HTTP while the client stays connected. The response is a
@@ -40,11 +44,15 @@ pub(crate) struct ServeGateway {
 
 impl Request for ServeGateway {
     const NAME: &'static str = "gateway";
-    type Response = serde_json::Value;
+    type Response = Option<ServerStopped>;
 
     fn is_read_only(&self) -> bool {
         true
     }
+}
+
+impl StreamRequest for ServeGateway {
+    type Item = GatewayUrls;
 }
 
 /// Returns the dashboard's URL with a one-time sign-in code.
@@ -54,7 +62,7 @@ pub(crate) struct OpenDashboard {}
 
 impl Request for OpenDashboard {
     const NAME: &'static str = "open";
-    type Response = serde_json::Value;
+    type Response = SignInUrl;
 
     fn is_read_only(&self) -> bool {
         true
@@ -73,7 +81,7 @@ pub(crate) struct Remount {
 
 impl Request for Remount {
     const NAME: &'static str = "remount";
-    type Response = serde_json::Value;
+    type Response = ();
 }
 
 /// Drains the replication queue and unmounts the volume.
@@ -88,5 +96,55 @@ pub(crate) struct Unmount {
 
 impl Request for Unmount {
     const NAME: &'static str = "umount";
-    type Response = serde_json::Value;
+    type Response = Unmounted;
+}
+
+/// Sent once, when the API and the dashboard accept connections.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct DashboardUrl {
+    pub url: String,
+}
+
+/// Sent once, when a gateway accepts connections.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct GatewayUrls {
+    pub url: String,
+    /// URL prefix for access by path.
+    pub files: String,
+    /// URL prefix for access by CID.
+    pub blocks: String,
+}
+
+/// The last response of a server. A client that ends the stream itself receives `None` instead.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ServerStopped {
+    /// The reason, if the daemon stopped the server.
+    pub ended: Option<String>,
+}
+
+/// The response to [`OpenDashboard`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SignInUrl {
+    pub url: String,
+    /// Seconds until the sign-in code expires.
+    pub lasts_s: u64,
+}
+
+/// The response to [`Unmount`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Unmounted {
+    /// `None` if the daemon served the volume without a mount.
+    pub mountpoint: Option<String>,
+    /// Number of pins that still wait for replication.
+    pub pending: u64,
+    /// Unavailable backends, each with its state and last error.
+    #[serde(default)]
+    pub waiting_for: Vec<String>,
+    /// A sample of the paths that wait for replication.
+    #[serde(default)]
+    pub files: Vec<String>,
+    /// A warning for the user about unfinished work.
+    pub note: Option<String>,
+    /// Sequence number of the final checkpoint, if it was written.
+    pub checkpoint: Option<u64>,
 }

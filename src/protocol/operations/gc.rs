@@ -1,8 +1,10 @@
-//! Requests of `cairn gc` and `cairn trash`.
+//! Requests and responses of `cairn gc` and `cairn trash`.
 
 use serde::{Deserialize, Serialize};
 
+use crate::protocol::failure::{Failure, usage};
 use crate::protocol::request::Request;
+use crate::replication::Collected;
 
 /// Reports or deletes unreferenced blocks in the local store and on the backends.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -18,7 +20,14 @@ pub(crate) struct CollectGarbage {
 
 impl Request for CollectGarbage {
     const NAME: &'static str = "gc";
-    type Response = serde_json::Value;
+    type Response = GcReport;
+
+    fn validate(&self) -> Result<(), Failure> {
+        if self.no_grace && !self.run {
+            return Err(usage("--no-grace says how blocks go: it needs --run, too"));
+        }
+        Ok(())
+    }
 
     fn is_read_only(&self) -> bool {
         !self.run
@@ -37,7 +46,7 @@ pub(crate) struct ListTrash {
 
 impl Request for ListTrash {
     const NAME: &'static str = "trash_list";
-    type Response = serde_json::Value;
+    type Response = TrashPage;
 
     fn is_read_only(&self) -> bool {
         true
@@ -56,5 +65,87 @@ pub(crate) struct RestoreTrash {
 
 impl Request for RestoreTrash {
     const NAME: &'static str = "trash_restore";
-    type Response = serde_json::Value;
+    type Response = RestoredFile;
+}
+
+/// The response to [`CollectGarbage`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct GcReport {
+    pub dry_run: bool,
+    /// The grace period that applied, in seconds.
+    pub grace_s: u64,
+    /// One pass per location.
+    #[serde(rename = "places")]
+    pub locations: Vec<GcPass>,
+}
+
+/// The result of garbage collection in one location.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum GcPass {
+    Failed {
+        backend: String,
+        error: String,
+    },
+    Local(LocalGcPass),
+    Backend {
+        backend: String,
+        #[serde(flatten)]
+        collected: Collected,
+    },
+}
+
+/// The result of garbage collection in the local store, which has no grace period.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct LocalGcPass {
+    /// Always `local`.
+    pub backend: String,
+    /// Bytes evicted from the cache.
+    #[serde(default)]
+    pub evicted_bytes: u64,
+    /// Number of unreferenced blocks.
+    pub dead_blocks: u64,
+    pub dead_bytes: u64,
+    /// Equal to `dead_blocks`.
+    pub due_blocks: u64,
+    pub due_bytes: u64,
+    pub deleted_blocks: u64,
+    pub deleted_bytes: u64,
+    /// Whether there is more garbage than one pass can handle.
+    pub more: bool,
+    /// Explains why some unreferenced blocks may remain.
+    #[serde(rename = "stays")]
+    pub retention_note: String,
+}
+
+/// The response to [`ListTrash`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct TrashPage {
+    /// Unreferenced pins in CID order.
+    pub contents: Vec<TrashEntry>,
+    /// The cursor of the next page, if there may be one.
+    pub next: Option<String>,
+}
+
+/// An unreferenced pin that can be restored.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct TrashEntry {
+    pub cid: String,
+    /// File size in bytes.
+    pub size: u64,
+    /// The locations that hold a good replica.
+    pub copies: Vec<String>,
+    /// Time of the last access, in seconds since the Unix epoch.
+    pub last_used_s: i64,
+}
+
+/// The response to [`RestoreTrash`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct RestoredFile {
+    pub path: String,
+    pub cid: String,
+    /// File size in bytes.
+    pub size: u64,
+    /// Number of verified or claimed replicas.
+    pub copies_elsewhere: usize,
 }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::request::Request;
+use crate::replication::CheckpointStatus;
 
 /// Writes a checkpoint.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -16,7 +17,7 @@ pub(crate) struct WriteCheckpoint {
 
 impl Request for WriteCheckpoint {
     const NAME: &'static str = "checkpoint";
-    type Response = serde_json::Value;
+    type Response = CheckpointStatus;
 }
 
 /// Checks the consistency of the volume.
@@ -31,7 +32,7 @@ pub(crate) struct Fsck {
 
 impl Request for Fsck {
     const NAME: &'static str = "fsck";
-    type Response = serde_json::Value;
+    type Response = FsckReport;
 
     fn is_read_only(&self) -> bool {
         !self.repair
@@ -45,9 +46,35 @@ pub(crate) struct FetchAll {}
 
 impl Request for FetchAll {
     const NAME: &'static str = "fetch";
-    type Response = serde_json::Value;
+    type Response = Fetched;
 
     fn is_read_only(&self) -> bool {
         true
     }
+}
+
+/// The response to [`Fsck`]. If problems remain, the request fails instead.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct FsckReport {
+    pub problems: u64,
+    pub repaired: u64,
+    pub remaining: u64,
+    /// Whether every block was rehashed.
+    pub deep: bool,
+    /// Descriptions of the first problems.
+    pub details: Vec<String>,
+    /// Size of the unreferenced local blocks, or `None` if damage prevents finding them.
+    pub reclaimable_bytes: Option<u64>,
+    /// Describes the metadata rebuild, if the client ran one before the check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rebuilt: Option<String>,
+}
+
+/// The response to [`FetchAll`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Fetched {
+    /// Number of referenced pins.
+    pub contents: u64,
+    /// Number of blocks downloaded.
+    pub blocks: u64,
 }

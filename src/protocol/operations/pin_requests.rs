@@ -18,7 +18,7 @@ pub(crate) struct ListPinRequests {
 
 impl Request for ListPinRequests {
     const NAME: &'static str = "requests.list";
-    type Response = serde_json::Value;
+    type Response = PinRequests;
 }
 
 /// Returns one request.
@@ -31,7 +31,7 @@ pub(crate) struct GetPinRequest {
 
 impl Request for GetPinRequest {
     const NAME: &'static str = "requests.get";
-    type Response = serde_json::Value;
+    type Response = PinRequest;
 }
 
 /// Adds a request.
@@ -46,7 +46,7 @@ pub(crate) struct AddPinRequest {
 
 impl Request for AddPinRequest {
     const NAME: &'static str = "requests.add";
-    type Response = serde_json::Value;
+    type Response = PinRequest;
 }
 
 /// Adds one request per CID, or none if any CID is invalid.
@@ -59,7 +59,7 @@ pub(crate) struct AddPinRequests {
 
 impl Request for AddPinRequests {
     const NAME: &'static str = "requests.add_all";
-    type Response = serde_json::Value;
+    type Response = PinRequests;
 }
 
 /// Removes a request and the data that it imported.
@@ -72,7 +72,7 @@ pub(crate) struct RemovePinRequest {
 
 impl Request for RemovePinRequest {
     const NAME: &'static str = "requests.remove";
-    type Response = serde_json::Value;
+    type Response = ();
 }
 
 /// The data that a client asks to pin.

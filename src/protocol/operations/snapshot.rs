@@ -1,4 +1,4 @@
-//! Requests of `cairn snapshot`.
+//! Requests and responses of `cairn snapshot`.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +16,7 @@ pub(crate) struct CreateSnapshot {
 
 impl Request for CreateSnapshot {
     const NAME: &'static str = "snapshot.create";
-    type Response = serde_json::Value;
+    type Response = Snapshot;
 }
 
 /// Lists all snapshots, oldest first.
@@ -26,7 +26,7 @@ pub(crate) struct ListSnapshots {}
 
 impl Request for ListSnapshots {
     const NAME: &'static str = "snapshot.list";
-    type Response = serde_json::Value;
+    type Response = Snapshots;
 
     fn is_read_only(&self) -> bool {
         true
@@ -43,7 +43,7 @@ pub(crate) struct ShowSnapshot {
 
 impl Request for ShowSnapshot {
     const NAME: &'static str = "snapshot.show";
-    type Response = serde_json::Value;
+    type Response = SnapshotDetails;
 
     fn is_read_only(&self) -> bool {
         true
@@ -60,7 +60,7 @@ pub(crate) struct RemoveSnapshot {
 
 impl Request for RemoveSnapshot {
     const NAME: &'static str = "snapshot.remove";
-    type Response = serde_json::Value;
+    type Response = RemovedSnapshot;
 }
 
 /// Copies files from a snapshot into the live tree.
@@ -77,5 +77,55 @@ pub(crate) struct RestoreSnapshot {
 
 impl Request for RestoreSnapshot {
     const NAME: &'static str = "snapshot.restore";
-    type Response = serde_json::Value;
+    type Response = RestoredTree;
+}
+
+/// A snapshot and the size of its tree.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Snapshot {
+    pub name: String,
+    /// Creation time (RFC 3339).
+    pub created: String,
+    /// Path of the source directory.
+    pub path: String,
+    /// Number of files, symlinks and special nodes.
+    pub files: u64,
+    pub directories: u64,
+    /// Sum of file sizes.
+    pub bytes: u64,
+}
+
+/// The response to [`ListSnapshots`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Snapshots {
+    pub snapshots: Vec<Snapshot>,
+}
+
+/// The response to [`ShowSnapshot`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SnapshotDetails {
+    #[serde(flatten)]
+    pub snapshot: Snapshot,
+    /// A lower bound on the size of the data that only this snapshot references.
+    #[serde(rename = "alone_bytes")]
+    pub exclusive_bytes: u64,
+}
+
+/// The response to [`RemoveSnapshot`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct RemovedSnapshot {
+    /// Name of the snapshot.
+    pub removed: String,
+}
+
+/// The response to [`RestoreSnapshot`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct RestoredTree {
+    /// The destination.
+    pub path: String,
+    /// Number of files, symlinks and special nodes.
+    pub files: u64,
+    pub directories: u64,
+    /// Sum of file sizes.
+    pub bytes: u64,
 }
