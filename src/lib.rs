@@ -34,8 +34,14 @@
 //! | Mount a volume | [`run_mount`], [`MountRequest`], [`MountOptions`] |
 //! | Send a command to a mounted volume | [`connect`], [`Command`] |
 //! | Work with content identifiers | [`Cid`], [`Block`], [`Profile`] |
-//! | Implement a storage backend | [`Backend`], [`Capabilities`], [`BackendError`] |
+//! | Implement a storage backend | [`Backend`], [`Capabilities`], [`BackendError`], [`backends::register`], [`backends::BackendKind`] |
 //! | Handle errors | [`Failure`], [`ErrorCode`], [`VfsError`] |
+//!
+//! # Cargo features
+//!
+//! `azure`, `gcs`, `s3`, `sftp` and `webdav` each enable one backend kind. All are on by default.
+//!
+//! # Modules
 //!
 //! The modules are the layers of the implementation, described in
 //! `src/docs/internals/architecture.md`.

@@ -1,27 +1,15 @@
-//! Which backends make their blocks public, and the warning about them.
+//! The warning about backends that make their blocks public.
 
-use super::kinds::kubo::is_known_private;
-use super::open::{Kind, parse};
+use super::open::parse;
+use super::registry::setting::Setting;
 use super::spec::{BackendSpec, has_flag};
 
-/// The URL setting by which the user accepts that a backend is public.
-pub(super) const PUBLIC: &str = "public";
-
-/// The warning for a backend that may be public without the user's consent. Does no I/O: a Kubo
-/// node counts as public unless this process has opened it and found it private.
+/// The warning for a backend that may be public without the user's consent. Does no I/O.
 pub(crate) fn public_warning(spec: &BackendSpec) -> Option<String> {
-    let cause = match parse(&spec.url).ok()?.kind {
-        _ if has_flag(&spec.url, PUBLIC) => return None,
-        Kind::Kubo(address) if is_known_private(&address.shown()) => return None,
-        Kind::Kubo(_) => "by default Kubo announces and serves every block to the IPFS network",
-        Kind::Cluster(_) => {
-            "by default the Kubo nodes of a cluster announce and serve every block to the IPFS network"
-        }
-        Kind::Pinning(_) | Kind::Pinata(_) => {
-            "a pinning service announces and serves every block to the IPFS network"
-        }
-        _ => return None,
-    };
+    if has_flag(&spec.url, Setting::PUBLIC.key) {
+        return None;
+    }
+    let cause = parse(&spec.url).ok()?.config.exposure()?;
     let id = &spec.id;
     Some(format!(
         "backend \"{id}\" is public: {cause}, so anyone can read the files stored there, whatever \

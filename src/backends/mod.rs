@@ -6,7 +6,13 @@
 //!
 //! The implementations are in `kinds/` and share code in `layout/`, `http/` and `ipfs/`. The
 //! middleware in `wrap/` forwards every method. Each implementation must pass the `conformance`
-//! suite.
+//! suite. A [`BackendKind`] connects an implementation to its URLs; [`register`] adds one from
+//! outside this crate.
+
+#![cfg_attr(
+    not(all(feature = "azure", feature = "gcs", feature = "s3", feature = "sftp", feature = "webdav")),
+    allow(dead_code, reason = "some shared code is used only by the kinds that are disabled")
+)]
 
 mod backend;
 mod capacity;
@@ -23,6 +29,7 @@ mod marker;
 pub(crate) mod open;
 mod operation;
 mod overlap;
+mod registry;
 mod settings;
 mod spec;
 #[cfg(test)]
@@ -47,6 +54,11 @@ pub use self::leaves::{Leaves, Source};
 pub use self::open::{InvalidBackendUrl, kind_of, open, open_in, publisher, retriever};
 pub use self::operation::Operation;
 pub use self::overlap::{overlaps, refuse_overlap};
+pub use self::registry::config::{BackendConfig, OpenContext};
+pub use self::registry::kind::{BackendKind, UrlParser};
+pub use self::registry::setting::Setting;
+pub use self::registry::table::{RegisterError, register};
+pub(crate) use self::registry::table::{all_kinds, kind_named, url_forms};
 pub use self::settings::{Micros, PlaceOptions, PlaceSettings, Price, Scrub};
 pub use self::spec::BackendSpec;
 pub(crate) use self::spec::has_flag;

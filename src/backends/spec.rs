@@ -3,35 +3,21 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::open::{InvalidBackendUrl, Parsed, kind_of, parse};
+use super::open::{InvalidBackendUrl, kind_of, parse};
+use super::registry::setting::{Setting, SettingRole};
+use super::registry::table::kind_for_scheme;
 use super::settings::PlaceSettings;
 use crate::types::BackendId;
 
-/// Settings that control connection and authentication.
-const ACCESS: [&str; 14] = [
-    "anonymous",
-    "auth",
-    "profile",
-    "region",
-    "style",
-    "ca",
-    "conditional",
-    "kubo",
-    "kubo_auth",
-    "gateway",
-    "gateway_auth",
-    "identity",
-    "config",
-    "known_hosts",
-];
-/// The subset of [`ACCESS`] that selects credentials or can run a program.
-const KEYS: [&str; 7] =
+/// Keys that are treated as credential settings in any URL, even if this process does not know its
+/// kind and so has no descriptor to consult.
+const CREDENTIAL_KEYS: [&str; 7] =
     ["auth", "profile", "kubo_auth", "gateway_auth", "identity", "config", "known_hosts"];
 /// Default `gather=` for backends that batch small blocks into a shared object or pin.
 const GATHER: Duration = Duration::from_secs(1);
@@ -49,10 +35,8 @@ pub(crate) fn has_flag(url: &str, key: &str) -> bool {
 pub struct BackendSpec {
     /// The backend's ID, unique within the volume.
     pub id: BackendId,
-    /// One of `file:///path`, `car:///path`, `parquet:///path`, `s3://bucket/prefix`,
-    /// `azblob://container/prefix`, `gcs://bucket/prefix`, `ipfs://host:5001/folder`,
-    /// `ipfs-cluster://host:9094/folder`, `pinning+https://host/root`, `pinata://folder`,
-    /// `sftp://user@host/folder` or `webdavs://host/folder`.
+    /// The URL, such as `file:///path` or `s3://bucket/prefix`. Its scheme selects a built-in or
+    /// [registered](crate::backends::register) kind.
     ///
     /// Query parameters hold the settings: `domain=`, `capacity=`, `read_only=1`, the
     /// [`PlaceSettings`], and those specific to the backend kind.
@@ -81,8 +65,9 @@ impl BackendSpec {
         } else {
             text.into()
         };
-        let Parsed { mut url, kind, id, .. } = parse(&absolute)?;
-        let base = id.as_ref().map_or_else(|| kind.slug(), |id| id.as_str().to_owned());
+        let parsed = parse(&absolute)?;
+        let base = parsed.id.as_ref().map_or_else(|| parsed.default_id(), |id| id.as_str().to_owned());
+        let (mut url, id) = (parsed.url, parsed.id);
         let is_taken = |text: &str| text == "local" || taken.iter().any(|id| id.as_str() == text);
         if id.is_some() && is_taken(&base) {
             let why = if base == "local" { "means the volume's own store" } else { "is taken" };
@@ -134,7 +119,7 @@ impl BackendSpec {
         let mut settings = Url::parse(&self.url)
             .map_or_else(|_| PlaceSettings::default(), |url| PlaceSettings::of(&url))
             .at(self.remote_host());
-        if parse(&self.url).is_ok_and(|parsed| parsed.kind.gathers()) {
+        if parse(&self.url).is_ok_and(|parsed| parsed.config.delays_small_uploads()) {
             settings.gather.get_or_insert(GATHER);
         }
         settings
@@ -142,13 +127,13 @@ impl BackendSpec {
 
     /// Returns the host name, or `None` if the backend is on this machine.
     fn remote_host(&self) -> Option<String> {
-        parse(&self.url).ok()?.kind.remote_host()
+        parse(&self.url).ok()?.config.remote_host()
     }
 
     /// Returns the path if the backend is a local directory.
     #[must_use]
     pub fn path(&self) -> Option<PathBuf> {
-        parse(&self.url).ok()?.kind.path()
+        parse(&self.url).ok()?.config.local_path().map(Path::to_path_buf)
     }
 
     /// Returns whether both specs address the same storage, ignoring settings. Depending on the
@@ -156,7 +141,7 @@ impl BackendSpec {
     #[must_use]
     pub fn is_same_place(&self, other: &Self) -> bool {
         let (Ok(one), Ok(two)) = (parse(&self.url), parse(&other.url)) else { return false };
-        one.kind.is_same_place(&two.kind)
+        one.config.is_same_storage(two.config.as_ref())
     }
 
     /// Whether both URLs name one backend. `as_is=1` makes a separate backend of a location.
@@ -168,7 +153,21 @@ impl BackendSpec {
     /// following them could send local credentials to the manifest's author.
     #[must_use]
     pub fn without_auth(&self) -> Self {
-        self.keeping(|key| !KEYS.contains(&key), &[])
+        self.keeping(|key| self.role_of(key) != SettingRole::Credential, &[])
+    }
+
+    /// Returns the role that this backend's kind gives to the setting `key`.
+    fn role_of(&self, key: &str) -> SettingRole {
+        if CREDENTIAL_KEYS.contains(&key) {
+            return SettingRole::Credential;
+        }
+        let kind = Url::parse(&self.url).ok().and_then(|url| kind_for_scheme(url.scheme()));
+        kind.and_then(|kind| kind.setting(key)).map_or(SettingRole::Ordinary, |found| found.role)
+    }
+
+    /// Returns whether the setting `key` controls connection or authentication.
+    fn is_access_setting(&self, key: &str) -> bool {
+        self.role_of(key) != SettingRole::Ordinary
     }
 
     /// Returns a copy with the connection and authentication settings of `other`, the spec
@@ -178,10 +177,10 @@ impl BackendSpec {
         let Ok(from) = Url::parse(&other.url) else { return self.clone() };
         let taken: Vec<(String, String)> = from
             .query_pairs()
-            .filter(|(key, _)| ACCESS.contains(&key.as_ref()))
+            .filter(|(key, _)| other.is_access_setting(key))
             .map(|(key, value)| (key.into_owned(), value.into_owned()))
             .collect();
-        self.keeping(|key| !ACCESS.contains(&key), &taken)
+        self.keeping(|key| !self.is_access_setting(key) && !other.is_access_setting(key), &taken)
     }
 
     /// Returns this backend with the address and settings of `other`. Settings that `other` omits,
@@ -197,7 +196,7 @@ impl BackendSpec {
         let stays = |key: &str, value: &str| {
             matches!(key, "domain" | "capacity" | "read_only" | "as_is" | "complete")
                 || PlaceSettings::default().set(key, value).is_some()
-                || one_kind && key != "endpoint" && !ACCESS.contains(&key)
+                || one_kind && key != "endpoint" && !self.is_access_setting(key)
         };
         let said = |key: &str| to.query_pairs().any(|(given, _)| given == key);
         let kept: Vec<(String, String)> = from
@@ -227,9 +226,10 @@ impl BackendSpec {
         let given = settings.iter().map(|(key, value)| (key.clone(), value.clone()));
         let given: Vec<(String, String)> = given.filter(|(_, value)| !value.is_empty()).collect();
         let changed = self.keeping(|key| !settings.contains_key(key), &given);
-        let mut kind = parse(&changed.url)?.kind;
-        if let Some(wrong) = settings.keys().find(|key| !kind.has_setting(key)) {
-            return Err(invalid(kind.unknown(wrong)));
+        let kind = parse(&changed.url)?.kind;
+        let is_known = |key: &str| Setting::common(key).or_else(|| kind.setting(key)).is_some();
+        if let Some(unknown) = settings.keys().find(|key| !is_known(key)) {
+            return Err(invalid(kind.unknown_setting_error(unknown)));
         }
         if !changed.is_same_place(self) {
             let reason = "that is another place: `cairn backend replace` moves its copies there";

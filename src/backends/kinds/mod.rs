@@ -1,16 +1,58 @@
-//! The storage kinds, one module each. `object` holds the code shared by S3, Azure, GCS and
-//! `WebDAV`.
+//! The built-in backend kinds, one module each, and their list for the registry.
+//!
+//! A new kind needs a folder with a `descriptor.rs`, and its `mod` line and entry in this file.
+//! `object` holds the code shared by S3, Azure, GCS and `WebDAV`. `memory` has no URL.
 
+#[cfg(feature = "azure")]
 pub(super) mod azure;
 pub(super) mod cluster;
 pub(super) mod dir;
+#[cfg(feature = "gcs")]
 pub(super) mod gcs;
 pub(super) mod kubo;
 pub(super) mod memory;
+#[cfg(any(feature = "azure", feature = "gcs", feature = "s3", feature = "webdav"))]
 pub(super) mod object;
 pub mod peer;
 pub(super) mod pinata;
 pub(super) mod pinning;
+#[cfg(feature = "s3")]
 pub(super) mod s3;
+#[cfg(feature = "sftp")]
 pub(super) mod sftp;
+#[cfg(feature = "webdav")]
 pub(super) mod webdav;
+
+use super::registry::kind::BackendKind;
+
+/// The built-in kinds, in the order in which help and the dashboard list them.
+pub(super) static BUILT_IN: &[&BackendKind] = &[
+    &dir::descriptor::KIND,
+    &dir::descriptor::CAR,
+    &dir::descriptor::PARQUET,
+    #[cfg(feature = "s3")]
+    &s3::descriptor::KIND,
+    #[cfg(feature = "azure")]
+    &azure::descriptor::KIND,
+    #[cfg(feature = "gcs")]
+    &gcs::descriptor::KIND,
+    #[cfg(feature = "sftp")]
+    &sftp::descriptor::KIND,
+    #[cfg(feature = "webdav")]
+    &webdav::descriptor::KIND,
+    &peer::descriptor::KIND,
+    &kubo::descriptor::KIND,
+    &cluster::descriptor::KIND,
+    &pinning::descriptor::KIND,
+    &pinata::descriptor::KIND,
+];
+
+/// The cargo features that enable a kind, each with its URL schemes. A build without the feature
+/// has no descriptor, but must still reserve the schemes and name the feature in errors.
+pub(super) const FEATURES: &[(&str, &[&str])] = &[
+    ("azure", &["azblob"]),
+    ("gcs", &["gcs"]),
+    ("s3", &["s3"]),
+    ("sftp", &["sftp"]),
+    ("webdav", &["webdav", "webdavs"]),
+];

@@ -4,6 +4,8 @@
 //! The URL never contains secrets. Credentials are taken from `auth=`, then from the environment,
 //! and finally, for Azure endpoints only, from the managed or workload identity.
 
+pub(crate) mod descriptor;
+
 use std::collections::BTreeMap;
 
 use opendal::services::Azblob;

@@ -11,6 +11,7 @@
 //! checks and completes.
 
 mod backend;
+pub(crate) mod descriptor;
 mod error;
 mod settings;
 mod status;
@@ -20,4 +21,3 @@ mod tests;
 mod usage;
 
 pub use self::backend::ClusterBackend;
-pub use self::settings::ClusterSettings;

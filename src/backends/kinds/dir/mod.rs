@@ -18,6 +18,7 @@ mod as_is;
 mod backend;
 mod blocking;
 pub(crate) mod blocks;
+pub(crate) mod descriptor;
 mod errno;
 mod names;
 mod packs;
@@ -29,6 +30,4 @@ mod sync;
 mod tests;
 mod usage;
 
-pub(crate) use self::as_is::Folder;
 pub use self::backend::DirBackend;
-pub(crate) use self::settings::DirSettings;

@@ -6,6 +6,8 @@
 //! metadata. Conditional requests use object generations, because etags are not suitable for that
 //! (see "Request preconditions" in the GCS docs).
 
+pub(crate) mod descriptor;
+
 use ::cid::multibase::Base;
 use opendal::services::Gcs;
 use url::Url;

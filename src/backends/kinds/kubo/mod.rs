@@ -14,6 +14,7 @@
 
 mod backend;
 mod block;
+pub(crate) mod descriptor;
 pub(crate) mod error;
 mod inventory;
 mod inventory_index;
@@ -29,7 +30,6 @@ pub(crate) mod tests;
 
 pub use self::backend::KuboBackend;
 pub(crate) use self::backend::{flushes, is_too_old};
-pub(crate) use self::privacy::is_known_private;
 pub use self::publish::Publisher;
 pub use self::retrieve::Retriever;
 pub(crate) use self::scheme::KUBO;

@@ -23,6 +23,7 @@ pub(super) mod error;
 mod keys;
 mod listing;
 mod names;
+pub(super) mod open;
 mod packs;
 pub(super) mod settings;
 mod store;
@@ -30,6 +31,4 @@ mod store;
 mod tests;
 pub(super) mod transport;
 
-pub(crate) use self::as_is::Objects;
-pub(crate) use self::backend::ObjectBackend;
 pub(crate) use self::store::{Description, Store, VersionTags};

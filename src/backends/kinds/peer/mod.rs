@@ -4,6 +4,7 @@
 //! own protocol ([`wire`]). The node verifies each block against its CID before storing it.
 
 mod address;
+pub(crate) mod descriptor;
 pub mod wire;
 
 use std::ops::Range;
@@ -18,7 +19,7 @@ use url::Url;
 use uuid::Uuid;
 
 pub use self::address::PORT;
-pub(crate) use self::address::{AUTH_HELP, Address};
+use self::address::Address;
 use self::wire::{ASKED_MAX, About, BODY_MAX, CAR, FORMAT, Page, RAW, Role, STORE, Said, Stored};
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;

@@ -11,10 +11,8 @@
 
 mod account;
 mod api;
+pub(crate) mod descriptor;
 mod error;
 mod settings;
 mod upload;
 
-pub(crate) use self::account::open;
-pub(crate) use self::settings::AUTH_HELP;
-pub use self::settings::PinataSettings;

@@ -10,6 +10,7 @@
 
 mod api;
 mod backend;
+pub(crate) mod descriptor;
 mod error;
 mod settings;
 mod store;
@@ -17,4 +18,3 @@ mod store;
 mod tests;
 
 pub use self::backend::PinningBackend;
-pub use self::settings::PinningSettings;

@@ -7,6 +7,8 @@
 //! 3. The default chain: the environment and the shared files, and for AWS endpoints also single
 //!    sign-on, web identity, container credentials and the instance role.
 
+pub(crate) mod descriptor;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 

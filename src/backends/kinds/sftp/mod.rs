@@ -11,6 +11,7 @@
 mod backend;
 mod blocks;
 mod connection;
+pub(crate) mod descriptor;
 mod error;
 mod names;
 mod packs;
@@ -19,5 +20,3 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::backend::SftpBackend;
-pub(crate) use self::settings::{AUTH_HELP, SftpSettings};

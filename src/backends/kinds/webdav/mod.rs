@@ -8,6 +8,7 @@
 //! Servers replace an object by deleting it and then moving the new one into place. See
 //! `object::packs` for how the pack head survives a crash between these steps.
 
+pub(crate) mod descriptor;
 mod propfind;
 pub(super) mod service;
 

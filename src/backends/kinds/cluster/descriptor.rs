@@ -1,0 +1,93 @@
+//! The registry entry of the IPFS Cluster kind.
+
+use std::sync::Arc;
+
+use url::Url;
+
+use super::backend::ClusterBackend;
+use super::settings::ClusterSettings;
+use crate::backends::backend::Backend;
+use crate::backends::error::BackendError;
+use crate::backends::http::address::AUTH_HELP;
+use crate::backends::registry::config::{BackendConfig, OpenContext};
+use crate::backends::registry::kind::BackendKind;
+use crate::backends::registry::setting::Setting;
+
+pub(crate) static KIND: BackendKind = BackendKind::new(
+    "cluster",
+    &[("ipfs-cluster", "HTTP"), ("ipfs-cluster+https", "HTTPS")],
+    "ipfs-cluster://HOST:9094",
+    parse,
+)
+.with_title("IPFS Cluster", "A cluster of IPFS nodes, through the REST API of one peer.")
+.with_address("Host, port and folder", "127.0.0.1:9094/cairn")
+.with_settings(SETTINGS)
+.with_auth_help(AUTH_HELP)
+.on_ipfs()
+.with_read_only_probe();
+
+const SETTINGS: &[Setting] = &[
+    Setting::AUTH,
+    Setting::CA.expert(),
+    Setting::DURABLE.expert(),
+    Setting::new("kubo", "Kubo nodes to read from", "ipfs://127.0.0.1:5001")
+        .with_help("Comma-separated. Defaults to the peer's IPFS proxy.")
+        .connection(),
+    Setting::KUBO_AUTH,
+    Setting::new("fetch", "Fetch over the network", "1")
+        .with_help("Set to 1 to fetch missing blocks over the cluster's network.")
+        .expert(),
+    Setting::new("replication_min", "Minimum peers", "2")
+        .with_help("Peers that must pin a block before it counts."),
+    Setting::new("replication_max", "Maximum peers", "3").with_help("Set to -1 for every peer."),
+    Setting::new("allocations", "Preferred peers", "12D3KooWExample")
+        .with_help("Comma-separated peer IDs.")
+        .expert(),
+    Setting::new("peer", "Single peer", "12D3KooWExample")
+        .with_help("The ID of the only peer that receives blocks.")
+        .expert(),
+    Setting::new("metadata", "Pin metadata", "team:photos")
+        .with_help("Comma-separated KEY:VALUE pairs.")
+        .expert(),
+    Setting::new("expire_in", "Pin lifetime", "30d")
+        .with_help("Pins that expire do not count as copies.")
+        .expert(),
+    Setting::PUBLIC,
+];
+
+fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
+    Ok(Box::new(ClusterSettings::of(url)?))
+}
+
+impl BackendConfig for ClusterSettings {
+    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        Self::set(self, key, value)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        Self::check(self)
+    }
+
+    fn default_id(&self) -> String {
+        self.slug().to_owned()
+    }
+
+    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
+        other.downcast_ref::<Self>().is_some_and(|other| self.is_same_place(other))
+    }
+
+    fn remote_host(&self) -> Option<String> {
+        (!self.is_loopback()).then(|| self.host().to_owned())
+    }
+
+    fn exposure(&self) -> Option<&'static str> {
+        Some(
+            "by default the Kubo nodes of a cluster announce and serve every block to the IPFS \
+             network",
+        )
+    }
+
+    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+        Ok(Arc::new(ClusterBackend::open(&self, context.options, context.create)?))
+    }
+}

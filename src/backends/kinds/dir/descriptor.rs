@@ -1,0 +1,154 @@
+//! The registry entries of the directory kinds: plain blocks, CAR archives and Parquet tables.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use url::Url;
+
+use super::as_is::Folder;
+use super::backend::DirBackend;
+use super::settings::DirSettings;
+use crate::backends::backend::Backend;
+use crate::backends::error::BackendError;
+use crate::backends::layout::as_is::AsIsBackend;
+use crate::backends::layout::pack::{self, PackBackend, PackFormat};
+use crate::backends::registry::config::{BackendConfig, OpenContext};
+use crate::backends::registry::kind::BackendKind;
+use crate::backends::registry::setting::Setting;
+use crate::backends::settings::CONTROL_CHARACTER;
+
+pub(crate) static KIND: BackendKind = directory("dir", &[("file", "Plain blocks")], "file:///path")
+    .with_settings(&[Setting::PACKS, Setting::PACK_SIZE, Setting::AS_IS]);
+
+pub(crate) static CAR: BackendKind = directory("car", &[("car", "CAR archives")], "car:///path");
+
+pub(crate) static PARQUET: BackendKind =
+    directory("parquet", &[("parquet", "Parquet tables")], "parquet:///path");
+
+const fn directory(
+    name: &'static str,
+    schemes: &'static [(&'static str, &'static str)],
+    url_form: &'static str,
+) -> BackendKind {
+    BackendKind::new(name, schemes, url_form, parse)
+        .with_title("Directory", "A directory on another disk or on a mounted network share.")
+        .with_address("Directory", "/mnt/disk-b/cairn")
+        .with_settings(&[Setting::PACK_SIZE])
+        .with_auth_help("the credentials of a remote backend (a directory needs none)")
+}
+
+fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
+    let scheme = url.scheme();
+    // Only a `file:` URL can be converted to a path.
+    let path = Url::parse(&format!("file{}", &url.as_str()[scheme.len()..]))
+        .ok()
+        .filter(|_| url.host_str().is_none_or(str::is_empty))
+        .and_then(|url| url.to_file_path().ok())
+        .ok_or_else(|| format!("write {scheme}:///absolute/path"))?;
+    if path.as_os_str().as_bytes().iter().any(u8::is_ascii_control) {
+        return Err(CONTROL_CHARACTER.into());
+    }
+    Ok(match PackFormat::named(scheme) {
+        Some(format) => Box::new(ArchiveSettings { format, path, pack_size: pack::BYTES }),
+        None => Box::new(DirSettings::of(path)),
+    })
+}
+
+fn last_component(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().to_lowercase()
+}
+
+/// Wraps a directory in the pack layout.
+fn with_packs(
+    kind: &'static str,
+    directory: Arc<DirBackend>,
+    limits: pack::Limits,
+    cache_dir: Option<&Path>,
+) -> Result<Arc<dyn Backend>, BackendError> {
+    let (id, pack_store) = (directory.id(), Arc::new(directory.packs()?));
+    Ok(Arc::new(PackBackend::new(kind, (directory, pack_store), id, limits, cache_dir)?))
+}
+
+impl BackendConfig for DirSettings {
+    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        Self::set(self, key, value)
+    }
+
+    fn default_id(&self) -> String {
+        last_component(&self.path)
+    }
+
+    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
+        self.local_path() == other.local_path()
+    }
+
+    fn remote_host(&self) -> Option<String> {
+        None
+    }
+
+    fn local_path(&self) -> Option<&Path> {
+        Some(&self.path)
+    }
+
+    /// Requests to a directory cost no money, and the delay has a price: a file has one replica
+    /// fewer until it is uploaded, and metadata written in the meantime already refers to it.
+    fn delays_small_uploads(&self) -> bool {
+        false
+    }
+
+    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+        let OpenContext { options, create, cache_dir } = context;
+        if options.as_is {
+            let files = Arc::new(Folder::open(self.path)?);
+            return Ok(Arc::new(AsIsBackend::new(files, options, cache_dir)?));
+        }
+        let directory = Arc::new(DirBackend::open(&self.path, options, create)?);
+        let writes_packs = self.packs && !directory.capabilities().read_only;
+        // Existing packs must stay readable even when packing is disabled.
+        if !writes_packs && !directory.has_packs() {
+            return Ok(directory);
+        }
+        with_packs(KIND.name, directory, self.limits(), cache_dir)
+    }
+}
+
+/// The parsed URL of a directory that stores every block in an archive.
+struct ArchiveSettings {
+    format: PackFormat,
+    path: PathBuf,
+    /// Target archive size in bytes.
+    pack_size: usize,
+}
+
+impl BackendConfig for ArchiveSettings {
+    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        (key == pack::PACK_SIZE).then(|| pack::size(value).map(|size| self.pack_size = size))
+    }
+
+    fn default_id(&self) -> String {
+        last_component(&self.path)
+    }
+
+    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
+        self.local_path() == other.local_path()
+    }
+
+    fn remote_host(&self) -> Option<String> {
+        None
+    }
+
+    fn local_path(&self) -> Option<&Path> {
+        Some(&self.path)
+    }
+
+    fn delays_small_uploads(&self) -> bool {
+        true
+    }
+
+    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+        let directory = Arc::new(DirBackend::open(&self.path, context.options, context.create)?);
+        let limits = pack::Limits::archives(self.format, self.pack_size);
+        with_packs(self.format.name(), directory, limits, context.cache_dir)
+    }
+}

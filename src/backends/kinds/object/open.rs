@@ -1,0 +1,33 @@
+//! Opens an object store in the layout that its URL selects.
+
+use std::sync::Arc;
+
+use super::as_is::Objects;
+use super::backend::ObjectBackend;
+use super::store::Store;
+use crate::backends::backend::Backend;
+use crate::backends::error::BackendError;
+use crate::backends::layout::as_is::AsIsBackend;
+use crate::backends::layout::pack::{Limits, PackBackend};
+use crate::backends::registry::config::OpenContext;
+
+/// Opens the store that `make_store` builds. With `packs`, small blocks are combined into objects
+/// of about `pack_size` bytes. With `as_is=1`, the backend reads files written by other tools.
+pub(crate) fn open_store(
+    kind: &'static str,
+    make_store: impl Fn() -> Result<Store, BackendError> + Send + 'static,
+    packs: bool,
+    pack_size: usize,
+    context: OpenContext<'_>,
+) -> Result<Arc<dyn Backend>, BackendError> {
+    let OpenContext { options, create, cache_dir } = context;
+    if options.as_is {
+        let files = Arc::new(Objects::open(make_store)?);
+        return Ok(Arc::new(AsIsBackend::new(files, options, cache_dir)?));
+    }
+    let backend = Arc::new(ObjectBackend::open(make_store, options, create)?);
+    // Existing packs must stay readable even when packing is disabled.
+    let limits = if packs { Limits::small_blocks(pack_size) } else { Limits::none(pack_size) };
+    let (id, pack_store) = (backend.id(), backend.packs());
+    Ok(Arc::new(PackBackend::new(kind, (backend, pack_store), id, limits, cache_dir)?))
+}

@@ -1,0 +1,87 @@
+//! The registry entry of the S3 kind.
+
+use std::sync::Arc;
+
+use url::Url;
+
+use super::{AUTH_HELP, S3Settings};
+use crate::backends::backend::Backend;
+use crate::backends::error::BackendError;
+use crate::backends::kinds::object::open::open_store;
+use crate::backends::registry::config::{BackendConfig, OpenContext};
+use crate::backends::registry::kind::BackendKind;
+use crate::backends::registry::setting::Setting;
+
+pub(crate) static KIND: BackendKind =
+    BackendKind::new("s3", &[("s3", "S3")], "s3://BUCKET/PREFIX", parse)
+        .with_title("S3", "A bucket in Amazon S3 or a compatible store.")
+        .with_address("Bucket and prefix", "bucket/cairn")
+        .with_settings(SETTINGS)
+        .with_auth_help(AUTH_HELP);
+
+const SETTINGS: &[Setting] = &[
+    Setting::ENDPOINT,
+    Setting::new("region", "Region", "eu-central-1")
+        .with_help("Defaults to AWS_REGION, or to us-east-1 with an endpoint.")
+        .connection(),
+    Setting::new("style", "Addressing style", "path")
+        .with_help("Either path or virtual.")
+        .expert()
+        .connection(),
+    Setting::CA,
+    Setting::AUTH,
+    Setting::new("profile", "AWS profile", "backup")
+        .with_help("A profile in ~/.aws, or a section of the credentials source.")
+        .credential(),
+    Setting::new("storage_class", "Storage class", "STANDARD_IA")
+        .with_help("Applies to blocks. Archive classes are rejected.")
+        .expert(),
+    Setting::new("sse", "Server-side encryption", "aws:kms")
+        .with_help("Either AES256 or aws:kms.")
+        .expert(),
+    Setting::new("sse_key", "KMS key", "alias/cairn")
+        .with_help("The ID or ARN of the key for aws:kms.")
+        .expert(),
+    Setting::new("checksum", "Upload checksum", "crc32c")
+        .with_help("One of crc32c, md5 and none.")
+        .expert(),
+    Setting::CONDITIONAL,
+    Setting::PACKS,
+    Setting::PACK_SIZE,
+    Setting::AS_IS,
+];
+
+fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
+    Ok(Box::new(S3Settings::of(url)?))
+}
+
+impl BackendConfig for S3Settings {
+    fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        Self::set(self, key, value)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        Self::check(self)
+    }
+
+    fn default_id(&self) -> String {
+        self.bucket().to_lowercase()
+    }
+
+    fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
+        other.downcast_ref::<Self>().is_some_and(|other| self.identity() == other.identity())
+    }
+
+    fn remote_host(&self) -> Option<String> {
+        (!self.is_loopback()).then(|| self.host())
+    }
+
+    fn delays_small_uploads(&self) -> bool {
+        self.packs()
+    }
+
+    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+        let (keys, packs, pack_size) = (self.keys()?, self.packs(), self.pack_size());
+        open_store(KIND.name, move || self.store(keys.as_ref()), packs, pack_size, context)
+    }
+}

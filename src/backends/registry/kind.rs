@@ -1,0 +1,126 @@
+//! [`BackendKind`]: the descriptor of one kind of backend.
+
+use url::Url;
+
+use super::config::BackendConfig;
+use super::setting::{GENERAL, POLICY, Setting};
+use crate::types::printable;
+
+/// Parses the part of a URL before the query. The error says what to write instead.
+pub type UrlParser = fn(&Url) -> Result<Box<dyn BackendConfig>, String>;
+
+/// Describes a kind of backend: its URLs, its settings and how to open it.
+///
+/// Build one in a `static` and pass it to [`register`](crate::backends::register).
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct BackendKind {
+    pub(crate) name: &'static str,
+    pub(crate) schemes: &'static [(&'static str, &'static str)],
+    pub(crate) url_form: &'static str,
+    pub(crate) parse: UrlParser,
+    pub(crate) title: &'static str,
+    pub(crate) summary: &'static str,
+    pub(crate) address_label: &'static str,
+    pub(crate) address_example: &'static str,
+    pub(crate) settings: &'static [Setting],
+    pub(crate) auth_help: &'static str,
+    /// Whether a public IPFS gateway can serve the stored blocks.
+    pub(crate) is_on_ipfs: bool,
+    /// Whether the probe writes nothing and renews credentials, so that it also runs while the
+    /// volume is idle.
+    pub(crate) has_read_only_probe: bool,
+}
+
+impl BackendKind {
+    /// Creates a descriptor without settings of its own.
+    ///
+    /// - `name` must equal [`Backend::kind`](crate::backends::Backend::kind) of the opened backend.
+    /// - `schemes` pairs each URL scheme, in lower case, with a label. If there are several, the
+    ///   dashboard offers a choice between the labels and preselects the first.
+    /// - `url_form` is shown in help and error messages, for example `s3://BUCKET/PREFIX`.
+    #[must_use]
+    pub const fn new(
+        name: &'static str,
+        schemes: &'static [(&'static str, &'static str)],
+        url_form: &'static str,
+        parse: UrlParser,
+    ) -> Self {
+        Self {
+            name,
+            schemes,
+            url_form,
+            parse,
+            title: name,
+            summary: url_form,
+            address_label: "Address",
+            address_example: "",
+            settings: &[],
+            auth_help: "the credentials",
+            is_on_ipfs: false,
+            has_read_only_probe: false,
+        }
+    }
+
+    /// Sets the title and the one-sentence summary of the dashboard's form. Kinds with the same
+    /// title share one form, which has the settings of the first.
+    #[must_use]
+    pub const fn with_title(self, title: &'static str, summary: &'static str) -> Self {
+        Self { title, summary, ..self }
+    }
+
+    /// Sets the label and an example for the part of the URL between `://` and the query.
+    #[must_use]
+    pub const fn with_address(self, label: &'static str, example: &'static str) -> Self {
+        Self { address_label: label, address_example: example, ..self }
+    }
+
+    /// Declares the kind's query parameters, in addition to those common to all kinds. A URL with
+    /// any other parameter is rejected.
+    #[must_use]
+    pub const fn with_settings(self, settings: &'static [Setting]) -> Self {
+        Self { settings, ..self }
+    }
+
+    /// Describes what `auth=` must supply, for the error about a secret in a URL.
+    #[must_use]
+    pub const fn with_auth_help(self, auth_help: &'static str) -> Self {
+        Self { auth_help, ..self }
+    }
+
+    pub(crate) const fn on_ipfs(self) -> Self {
+        Self { is_on_ipfs: true, ..self }
+    }
+
+    pub(crate) const fn with_read_only_probe(self) -> Self {
+        Self { has_read_only_probe: true, ..self }
+    }
+
+    pub(crate) fn has_scheme(&self, scheme: &str) -> bool {
+        self.schemes.iter().any(|(known, _)| *known == scheme)
+    }
+
+    /// Returns the scheme that forms and messages use by default.
+    pub(crate) fn default_scheme(&self) -> &'static str {
+        self.schemes.first().map_or("", |(scheme, _)| scheme)
+    }
+
+    /// Returns the kind-specific setting with this key.
+    pub(crate) fn setting(&self, key: &str) -> Option<&'static Setting> {
+        self.settings.iter().find(|setting| setting.key == key)
+    }
+
+    /// Returns the error message for an unknown setting, which lists the valid ones.
+    pub(crate) fn unknown_setting_error(&self, key: &str) -> String {
+        let keys = GENERAL.iter().chain(self.settings).chain(POLICY).map(|setting| setting.key);
+        format!("`{}` is not a setting: use {}", printable(key), alternatives(keys))
+    }
+}
+
+/// Joins items as `a, b or c`.
+pub(super) fn alternatives<'a>(items: impl Iterator<Item = &'a str>) -> String {
+    match items.collect::<Vec<_>>().as_slice() {
+        [rest @ .., last] if !rest.is_empty() => format!("{} or {last}", rest.join(", ")),
+        items => items.concat(),
+    }
+}
