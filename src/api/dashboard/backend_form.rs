@@ -7,24 +7,14 @@ use url::Url;
 
 use super::components::button;
 use super::fields::Fields;
+use crate::backends::Setting;
 
-/// Key, label and example value of each setting that all backend kinds share.
-const VALUES: &[(&str, &str, &str)] = &[
-    ("tier", "Tier of policies", "archive"),
-    ("domain", "Fails with (places of one name count once)", "cellar"),
-    ("host", "Machine", "nas"),
-    ("site", "Building or region", "zurich"),
-    ("provider", "Company", "hetzner"),
-    ("priority", "Its turn, the lowest first", "100"),
-    ("capacity", "At most so many bytes", "2TB"),
-    ("alarm", "Alarm at so many bytes", "1500GB"),
-    ("stop", "No new copies from so many bytes on", "1900GB"),
-    ("bandwidth", "Bytes a second that are sent there at most", "10MiB"),
-    ("requests", "Calls a second at most", "50"),
-    ("price_gb_month", "Price of a GB kept for a month", "0.023"),
-    ("price_gb_out", "Price of a GB read", "0.09"),
-    ("price_request", "Price of a call", "0.000005"),
-];
+/// The keys of the settings common to all kinds that the form offers.
+const KEYS: [&str; 14] = ["tier", "domain", "host", "site", "provider", "priority", "capacity", "alarm", "stop", "bandwidth", "requests", "price_gb_month", "price_gb_out", "price_request"];
+
+fn settings() -> impl Iterator<Item = &'static Setting> {
+ KEYS.into_iter().filter_map(Setting::common)
+}
 
 fn url_setting(url: &str, key: &str) -> String {
     let url = Url::parse(url).ok();
@@ -38,22 +28,22 @@ pub(super) fn form(id: &str, url: &str) -> Markup {
         details {
             summary { "Settings" }
             form.grid method="post" action={ "/backends/" (id) } {
-                @for (key, label, example) in VALUES {
+                @for Setting { key, label, example, help, .. } in settings() {
                     div {
                         label for=(key) { (label) }
-                        input id=(key) name=(key) value=(url_setting(url, key)) placeholder=(example) autocomplete="off";
+                        input id=(key) name=(key) value=(url_setting(url, key)) placeholder=(example) title=(help) autocomplete="off";
                     }
                 }
                 p.actions { (button("set", "Apply")) }
             }
-            p.quiet { "They hold at once. An empty one is as if it was never set." }
+            p.quiet { "Changes apply immediately. An empty field restores the default." }
         }
     }
 }
 
 /// Returns the submitted settings that differ from those in `url`.
 pub(super) fn parse_form(url: &str, fields: &Fields) -> BTreeMap<String, String> {
-    let values = VALUES.iter().map(|(key, ..)| ((*key).to_owned(), fields.one(key).to_owned()));
+    let values = settings().map(|setting| setting.key).map(|key| (key.to_owned(), fields.one(key).to_owned()));
     values.filter(|(key, value)| *value != url_setting(url, key)).collect()
 }
 
@@ -72,7 +62,8 @@ mod tests {
         assert_eq!(changes, BTreeMap::from(wanted));
         let changed = spec.with(&changes).unwrap();
         assert_eq!(changed.url, "file:///mnt/b?tier=disk&bandwidth=1MiB");
-        let all = VALUES.iter().map(|(key, _, example)| ((*key).into(), (*example).into()));
+        assert_eq!(settings().count(), KEYS.len());
+let all = settings().map(|setting| (setting.key.into(), setting.example.into()));
         spec.with(&all.collect()).unwrap();
     }
 }
