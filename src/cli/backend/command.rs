@@ -45,7 +45,7 @@ pub(crate) enum BackendVerb {
         after_help = "Examples:\n  cairn backend add /mnt/b/cairn --volume ~/volume\n  cairn backend add 's3://backups/cairn?region=eu-central-1&profile=work' --volume ~/volume\n  cairn backend add 's3://backups/cairn?endpoint=http://nas:9000&auth=file:/home/me/keys'\n  cairn backend add ipfs://127.0.0.1:5001\n  cairn backend add sftp://me@nas/srv/cairn\n\nCredentials never belong in the URL: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, or use profile= or auth=file:PATH (a file with mode 0600 that contains both). The bucket must exist. For all settings, see src/docs/backends.md, kubo.md, cluster.md, pinning.md and pinata.md."
     )]
     Add {
-        /// Backend URL.
+        #[arg(help = format!("Backend path or URL: {}", crate::backends::url_forms()))]
         url: String,
         /// Volume directory or mountpoint.
         #[arg(long)]

@@ -233,13 +233,11 @@ pub(crate) struct Init {
     /// Volume directory (default: $`CAIRN_VOLUME`, else ~/.local/share/cairn/default).
     #[arg(long)]
     pub volume: Option<PathBuf>,
-    /// A backend besides the local store: a path, <file:///path?id=NAME&domain=NAME&capacity=SIZE&read_only=1>,
-    /// <s3://BUCKET/PREFIX?endpoint=URL&region=NAME&auth=file:PATH>, <ipfs://HOST:5001/FOLDER?auth=file:PATH>,
-    /// <ipfs-cluster://HOST:9094/FOLDER?auth=file:PATH>,
-    /// <pinning+https://HOST/ROOT?gateway=URL&auth=file:PATH>, <pinata://FOLDER?gateway=URL&auth=file:PATH>,
-    /// <car:///PATH>, <parquet:///PATH>, <sftp://USER@HOST/PATH>, <webdavs://HOST/PATH?auth=file:PATH&durable=1>,
-    /// <azblob://CONTAINER/PREFIX?account=NAME>, <gcs://BUCKET/PREFIX> or <cairn://HOST:7180?auth=file:PATH>.
-    #[arg(long = "backend", value_name = "URL")]
+    #[arg(
+        long = "backend",
+        value_name = "URL",
+        help = format!("A backend besides the local store, as a path or URL: {}", crate::backends::url_forms())
+    )]
     pub backends: Vec<String>,
     /// Replication policy: any parts of
     /// `min=2,target=3,max=5,level=QUORUM,wait_on=close,on_degraded=queue`.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::status::BackendState;
-use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, wrap};
+use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, kind_named, open_in, wrap};
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::apart;
 use crate::replication::shared::Shared;
@@ -19,8 +19,6 @@ use crate::types::BackendId;
 
 /// The interval between full probes of an idle volume's backends.
 const IDLE_FULL_PROBE: Duration = Duration::from_hours(24);
-/// Backend kinds whose probe writes nothing and also renews credentials.
-const READING_PROBES: [&str; 4] = ["kubo", "cluster", "pinning", "pinata"];
 
 /// Starts the thread that schedules probes. It also propagates shutdown to the other threads.
 pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), ReplicationError> {
@@ -102,7 +100,7 @@ async fn probe(
     let Some(backend) = backend else { return reopen(shared, spec).await };
     // The usage query also checks reachability. If it fails, a full probe classifies the failure.
     if light
-        && !READING_PROBES.contains(&backend.kind())
+        && !kind_named(backend.kind()).is_some_and(|kind| kind.has_read_only_probe)
         && let Ok(usage) = backend.usage().await
     {
         return shared.registry.set_usage(&spec.id, usage);

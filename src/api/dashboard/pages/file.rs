@@ -56,7 +56,6 @@ pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
 
 /// Renders a public gateway link if a gateway is configured and an IPFS backend holds a replica.
 async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<Markup, Problem> {
-    const PUBLIC: [&str; 4] = ["kubo", "cluster", "pinning", "pinata"];
     let gateway = &view.provider.site.gateway;
     let is_stored = |state| matches!(state, CopyStatus::Claimed | CopyStatus::Verified);
     let good = pin.copies.iter().filter(|copy| is_stored(copy.state));
@@ -64,7 +63,7 @@ async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<M
     let all: Vec<Backend> =
         encode(&view.call(ListBackends {}).await?).and_then(decode).map_err(Problem::from)?;
     let is_public =
-        |one: &Backend| PUBLIC.contains(&one.kind.as_str()) && holders.contains(&one.id.as_str());
+        |one: &Backend| crate::backends::kind_named(&one.kind).is_some_and(|kind| kind.is_on_ipfs) && holders.contains(&one.id.as_str());
     if gateway.is_empty() || !all.iter().any(is_public) {
         return Ok(Markup::default());
     }

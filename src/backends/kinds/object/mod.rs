@@ -31,4 +31,6 @@ mod store;
 mod tests;
 pub(super) mod transport;
 
+#[cfg(feature = "webdav")]
+pub(crate) use self::store::Quota;
 pub(crate) use self::store::{Description, Store, VersionTags};

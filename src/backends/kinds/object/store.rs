@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
 use opendal::options::{ReadOptions, WriteOptions};
-use opendal::{Metadata, Operator};
-
-use crate::backends::kinds::webdav::service::Dav;
+use opendal::{Metadata, OperationContext, Operator};
 
 /// Maximum number of concurrent uploads, lookups or downloads within one call.
 pub(crate) const CONCURRENCY: usize = 16;
@@ -35,8 +34,15 @@ pub(crate) struct Store {
     pub tags: VersionTags,
     /// Whether acknowledged writes survive a crash of the store.
     pub durable: bool,
-    /// The `WebDAV` service, if the store is a `WebDAV` server.
-    pub dav: Option<Dav>,
+    /// The quota query, if the store is a `WebDAV` server.
+    pub dav: Option<Box<dyn Quota>>,
+}
+
+/// A store that can report its space usage.
+#[async_trait]
+pub(crate) trait Quota: Send + Sync {
+    /// Returns the used and the available bytes, where known.
+    async fn room(&self, context: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)>;
 }
 
 /// How a store identifies the version of an object in conditional requests.

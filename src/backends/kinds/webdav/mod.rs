@@ -12,13 +12,15 @@ pub(crate) mod descriptor;
 mod propfind;
 pub(super) mod service;
 
+use async_trait::async_trait;
 use http::HeaderValue;
+use opendal::OperationContext;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
 use self::service::Dav;
 use super::object::settings::{CommonSettings, flag};
-use super::object::{Description, Store, VersionTags};
+use super::object::{Description, Quota, Store, VersionTags};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::address::AUTH_HELP;
 use crate::backends::http::client;
@@ -172,8 +174,15 @@ impl WebdavSettings {
             conditional: true,
             tags: VersionTags::None,
             durable: self.durable,
-            dav: Some(dav),
+            dav: Some(Box::new(dav)),
         })
+    }
+}
+
+#[async_trait]
+impl Quota for Dav {
+    async fn room(&self, context: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
+        Dav::room(self, context).await
     }
 }
 
