@@ -216,7 +216,7 @@ pub(super) async fn refuse_beyond_capacity<P: Counted>(
     let at = place.at();
     let Some(used) = counter.known() else {
         let message = format!(
-            "the blocks in {at} could not be counted, so its capacity cannot be kept: see the log"
+            "cannot enforce the capacity of {at}: its blocks could not be counted; see the log"
         );
         return Err(BackendError::new(ErrorKind::Unavailable, message));
     };

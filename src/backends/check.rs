@@ -38,7 +38,7 @@ pub(crate) fn range(
     Err(BackendError::new(
         ErrorKind::Invalid,
         format!(
-            "bytes {} to {} of block {cid} were asked for, and it has {len}",
+            "requested range {} to {} is outside block {cid}, which has {len} bytes",
             range.start, range.end
         ),
     ))
@@ -64,7 +64,8 @@ pub(crate) fn name(name: &str) -> Result<(), BackendError> {
     Err(BackendError::new(
         ErrorKind::Invalid,
         format!(
-            "`{}` is not a name: use 1 to {NAME_MAX} of a-z, 0-9, `-`, `_`, `.`, and `/` between parts",
+            "`{}` is not a valid name: use 1 to {NAME_MAX} of a-z, 0-9, `-`, `_`, `.`, and `/` \
+             between parts",
             name.escape_debug()
         ),
     ))

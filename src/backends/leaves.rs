@@ -60,7 +60,7 @@ impl Leaves {
         if data.len() as u64 == len {
             return Ok(data);
         }
-        let message = format!("{id} has {} bytes here, and should have {len}", data.len());
+        let message = format!("{id} has {} bytes locally, expected {len}", data.len());
         Err(BackendError::new(ErrorKind::Corrupt, message))
     }
 
@@ -91,7 +91,7 @@ pub(super) fn join_read(
     read: Result<Result<Bytes, BackendError>, tokio::task::JoinError>,
 ) -> Result<Bytes, BackendError> {
     read.unwrap_or_else(|cut| {
-        let message = format!("the reading of a block was cut off: {cut}");
+        let message = format!("a block read was interrupted: {cut}");
         Err(BackendError::new(ErrorKind::Other, message))
     })
 }

@@ -67,8 +67,8 @@ impl Marker {
         let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
         if format > u64::from(FORMAT) {
             let message = format!(
-                "{place} has format {format}, and this cairn knows up to {FORMAT}: use a newer \
-                 cairn"
+                "{place} has format {format}, but this version supports up to {FORMAT}: use a \
+                 newer cairn"
             );
             return Err(BackendError::new(ErrorKind::Unsupported, message));
         }

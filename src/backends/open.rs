@@ -93,7 +93,7 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
             .map_err(|e| invalid(format!("not a URL ({e}): write /path or file:///path")))?
     };
     if url.fragment().is_some() {
-        return Err(invalid("a `#` in a path of a URL is written %23".into()));
+        return Err(invalid("write `#` in a URL path as %23".into()));
     }
     let Some(kind) = table::kind_for_scheme(url.scheme()) else {
         return Err(invalid(table::unknown_scheme_error(url.scheme())));
@@ -127,7 +127,7 @@ fn apply_settings(
             }
             "domain" => {
                 if !is_name(&value) {
-                    let reason = "domain= is a name of letters, digits and -_.:/";
+                    let reason = "domain= must consist of letters, digits and -_.:/";
                     return Err(invalid(reason.to_owned()));
                 }
                 options.domain = Some(value.into_owned());
@@ -197,7 +197,7 @@ pub fn publisher(spec: &BackendSpec, name: &str) -> Result<Publisher, BackendErr
     let parsed = parse(&spec.url).map_err(|error| invalid(error.to_string()))?;
     match parsed.config.downcast_ref::<KuboConfig>() {
         Some(kubo) => Publisher::new(&kubo.address, name),
-        None => Err(invalid(format!("{} is no Kubo: name one as ipfs://HOST:5001", spec.id))),
+        None => Err(invalid(format!("{} is not a Kubo node: write ipfs://HOST:5001", spec.id))),
     }
 }
 

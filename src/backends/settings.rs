@@ -97,7 +97,7 @@ impl PlaceOptions {
         if !self.read_only {
             return Ok(());
         }
-        let message = format!("{place} is read-only: it is set so (`read_only=1` in its URL)");
+        let message = format!("{place} is read-only: its URL has `read_only=1`");
         Err(BackendError::new(ErrorKind::ReadOnly, message))
     }
 }
@@ -202,7 +202,7 @@ impl PlaceSettings {
     pub(super) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         let name = |to: &mut Option<String>| {
             if !is_name(value) || value.contains(['/', ':']) && key == "tier" {
-                return Err(format!("{key}= is a name of letters, digits and -_."));
+                return Err(format!("{key}= must consist of letters, digits and -_."));
             }
             *to = Some(value.to_owned());
             Ok(())
@@ -214,7 +214,7 @@ impl PlaceSettings {
         };
         let bytes = || {
             let size = value.parse::<ByteSize>().map_err(|error| error.to_string())?.0;
-            if size == 0 { Err(format!("{key}=0 lets nothing through")) } else { Ok(size) }
+            if size == 0 { Err(format!("{key}=0 would block all requests")) } else { Ok(size) }
         };
         Some(match key {
             "collect" => flag(key, value).map(|yes| self.collect = yes),

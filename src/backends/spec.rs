@@ -60,7 +60,7 @@ impl BackendSpec {
         let absolute: Cow<'_, str> = if is_relative_path {
             let path = std::path::absolute(text).map_err(|error| invalid(error.to_string()))?;
             let path = path.into_os_string().into_string();
-            path.map_err(|_| invalid("a path that is not UTF-8 is written as file:// URL".into()))?
+            path.map_err(|_| invalid("write a non-UTF-8 path as a file:// URL".into()))?
                 .into()
         } else {
             text.into()
@@ -70,7 +70,7 @@ impl BackendSpec {
         let (mut url, id) = (parsed.url, parsed.id);
         let is_taken = |text: &str| text == "local" || taken.iter().any(|id| id.as_str() == text);
         if id.is_some() && is_taken(&base) {
-            let why = if base == "local" { "means the volume's own store" } else { "is taken" };
+            let why = if base == "local" { "is reserved for the volume's local store" } else { "is taken" };
             return Err(invalid(format!("the id `{base}` {why}: choose another one with id=")));
         }
         let mut name = base.clone();
@@ -217,10 +217,11 @@ impl BackendSpec {
     pub fn with(&self, settings: &BTreeMap<String, String>) -> Result<Self, InvalidBackendUrl> {
         let invalid = |reason: String| InvalidBackendUrl::new(&self.url, reason);
         if settings.contains_key("id") {
-            return Err(invalid("a backend keeps its id: add another one, or replace it".into()));
+            return Err(invalid("a backend's id cannot be changed: add another backend, or replace this one".into()));
         }
         if settings.contains_key("as_is") {
-            let reason = "what others put there is a backend of its own: add it with as_is=1";
+            let reason = "as_is cannot be changed on an existing backend: add a separate backend with \
+                 as_is=1";
             return Err(invalid(reason.into()));
         }
         let given = settings.iter().map(|(key, value)| (key.clone(), value.clone()));
@@ -232,7 +233,8 @@ impl BackendSpec {
             return Err(invalid(kind.unknown_setting_error(unknown)));
         }
         if !changed.is_same_place(self) {
-            let reason = "that is another place: `cairn backend replace` moves its copies there";
+            let reason = "that is a different location: use `cairn backend replace` to move the copies \
+                 there";
             return Err(invalid(reason.into()));
         }
         Ok(changed)

@@ -582,7 +582,7 @@ fn a_bad_url_says_what_to_write_on_one_line_and_without_secrets() {
         ("file:///a%00b", ""),
         ("/a\nb", "newline"),
         ("a\0b", "newline"),
-        ("file:///a?id=local", "own store"),
+        ("file:///a?id=local", "local store"),
         ("file:///a?id=UPPER", "is not a backend id"),
         ("file:///a?id=a%0Ab", "is not a backend id"),
         ("file:///a?domain=%0A", "domain="),

@@ -266,7 +266,7 @@ mod tests {
     fn a_backend_in_memory_is_refused() {
         let text = "[[backends]]\nid = \"m\"\nurl = \"memory:m\"\n";
         let error = load(text, None).unwrap_err().to_string();
-        assert!(error.contains("forgets everything"), "{error}");
+        assert!(error.contains("does not persist data"), "{error}");
     }
 
     #[test]

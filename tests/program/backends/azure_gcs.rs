@@ -137,7 +137,7 @@ fn what_a_cloud_refuses_is_told_and_no_secret_is_shown() {
         assert!(!run.stderr.contains(CLOUD_KEY), "{run:?}");
     };
     let url = cloud.url("x", "");
-    says(&url, "`cairn backend add` makes");
+    says(&url, "create a new backend there with `cairn backend add`");
     says(&url.replace("//bucket/", "//other/"), "no such container");
     says(url.split("&auth=").next().unwrap(), "AZURE_STORAGE_ACCOUNT_KEY");
     drop(opened(&url, true));
@@ -145,12 +145,12 @@ fn what_a_cloud_refuses_is_told_and_no_secret_is_shown() {
     assert!(run.stdout.contains("presence"), "{run:?}");
     let wrong = CLOUD_KEY.replace('N', "M");
     fs::write(world.path("cloud-key"), format!("AZURE_STORAGE_ACCOUNT_KEY={wrong}\n")).unwrap();
-    says(&url, "the key is not the account's");
+    says(&url, "the key does not match the account");
     drop(cloud);
-    says(&url, "is the store running");
+    says(&url, "check that the store is running");
     let Some(cloud) = Cloud::start(&world, CloudKind::Google, "azure_gcs::refused") else { return };
     let url = cloud.url("x", "");
-    says(&url, "`cairn backend add` makes");
+    says(&url, "create a new backend there with `cairn backend add`");
     says(&url.replace("&anonymous=1", ""), "anonymous=1");
     fs::write(world.path("cloud-key"), "{}").unwrap();
     let keyed = format!("&auth=file:{}", world.path("cloud-key").display());

@@ -331,7 +331,7 @@ fn peers_of_a_cluster_are_copies_of_their_own() {
     let wrong = two.replace(&peers[1].kubo.port().to_string(), &peers[0].kubo.port().to_string());
     world.cairn(&["backend", "test", &wrong, "--make"]).fails(1, &["kubo=ipfs://HOST:5001"]);
     let none = one.replace(&ids[0], "12D3KooWnone");
-    world.cairn(&["backend", "test", &none, "--make"]).fails(1, &["no peer", &ids[1]]);
+    world.cairn(&["backend", "test", &none, "--make"]).fails(1, &["no online peer", &ids[1]]);
     let volume = world.volume_on(&[one, two], "min=2,target=3,max=3,level=QUORUM");
     volume.probe_often();
     let mount = volume.mount();

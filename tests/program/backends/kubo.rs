@@ -213,7 +213,7 @@ fn a_directory_is_published_under_a_name_that_stays_until_it_is_ended() {
     // An MFS path that Cairn does not own is left alone.
     kubo.ipfs(&["files", "mkdir", "/theirs"]).ok();
     let there = ["publish", &site, "--to", "kubo", "--mfs", "/theirs"];
-    world.cairn(&there).fails(1, &["something else", "files rm"]);
+    world.cairn(&there).fails(1, &["different content", "files rm"]);
     world.cairn(&["publish", &site, "--to", "kubo", "--mfs", "/www/site", "--stop"]).ok();
     assert_ne!(kubo.ipfs(&["files", "stat", "/www/site"]).code, 0);
     kubo.gc();

@@ -224,7 +224,7 @@ fn a_place_that_was_emptied_or_made_anew_says_nothing_of_what_is_absent() {
             let error = open(&BackendSpec::parse(&store.url("q", ""), &[]).unwrap(), true);
             let error = error.err().unwrap();
             assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
-            assert!(error.message.contains("prefix of its own"), "{error}");
+            assert!(error.message.contains("an unused prefix"), "{error}");
             let missing = url.replace("s3://bucket/", "s3://no-such-bucket/");
             let error = open(&BackendSpec::parse(&missing, &[]).unwrap(), true).err().unwrap();
             assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
@@ -292,7 +292,7 @@ fn a_backend_in_a_store_is_tested_by_a_verb_that_says_what_fails_and_shows_no_se
         refused.clone().fails(2, &["auth=file:/path"]);
         assert!(!format!("{} {}", refused.stdout, refused.stderr).contains(SECRET));
         store.kill();
-        world.cairn(&["backend", "test", &url]).fails(1, &["is the store running"]);
+        world.cairn(&["backend", "test", &url]).fails(1, &["check that the store is running"]);
     });
 }
 
@@ -475,7 +475,7 @@ fn a_store_with_a_certificate_of_ones_own_is_trusted_by_its_authority_only() {
     let url = store.url("p", "");
     let error = open(&BackendSpec::parse(&url, &[]).unwrap(), true).err().unwrap();
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
-    assert!(error.message.contains("name its authority with ca="), "{error}");
+    assert!(error.message.contains("set ca= to its certificate authority"), "{error}");
     opened(&store.url("p", &format!("&ca={}", ca.display())), true);
 }
 

@@ -257,7 +257,7 @@ fn who_is_not_let_in_is_told_why() {
     fs::create_dir_all(world.path("full/of")).unwrap();
     let Err(error) = opened(&server.url("full"), true) else { panic!("it is not empty") };
     assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
-    assert!(error.message.contains("not empty (it has `of`)"), "{error}");
+    assert!(error.message.contains("not empty (it contains `of`)"), "{error}");
     drop(backend(&server.url("tried")));
     let run = world.cairn(&["backend", "test", &server.url("tried")]).ok();
     assert!(run.stdout.contains("presence"), "{run:?}");

@@ -134,8 +134,8 @@ fn a_volume_on_a_webdav_server_goes_on_without_it_and_comes_back_from_it_alone()
         let run = world.cairn(&["backend", "test", url]).fails(1, &[hint]);
         assert!(!format!("{run:?}").contains(DAV_SECRET), "{run:?}");
     };
-    says(&url, "`cairn backend add` makes");
-    says(url.split("&auth=").next().unwrap(), "look at what auth= gives");
+    says(&url, "create a new backend there with `cairn backend add`");
+    says(url.split("&auth=").next().unwrap(), "check the auth= credentials");
     let volume = Volume { world: &world, dir: world.path("volume") };
     let text = volume.text();
     let init = |url: &str| {
@@ -152,7 +152,7 @@ fn a_volume_on_a_webdav_server_goes_on_without_it_and_comes_back_from_it_alone()
     wait_until("all are proven", || volume.copies_at("dav") == 8 && volume.is_settled());
     server.kill();
     write_files(&mount.at, 8..12);
-    says(&url, "nobody listens there");
+    says(&url, "nothing is listening");
     server.up();
     volume.cairn(&["backend", "recover", "dav"]).ok();
     wait_until("it catches up", || volume.copies_at("dav") == 12 && volume.is_settled());

@@ -183,7 +183,7 @@ fn backend_without_fsync_or_rename_is_refused() {
     world.make_dir("b");
     let init = ["init", "--volume", "volume", "--backend", &world.backend_url("b")];
     with_faults(&world, &["fsync:error=EINVAL"], &[], &init)
-        .fails(1, &["cannot make a backend", "does not support fsync"]);
+        .fails(1, &["cannot create a backend", "does not support fsync"]);
     with_faults(&world, &["?renameat,renameat2:error=EEXIST"], &["b/tmp"], &init)
         .fails(1, &["cannot replace a file by rename"]);
 }

@@ -140,8 +140,8 @@ fn what_a_backend_is_to_the_volume_is_changed_while_it_is_used() {
     let before = volume.cairn(&["config", "show"]).ok().stdout;
     set(&["tear=disk"]).fails(2, &["`tear` is not a setting"]);
     set(&["tear="]).fails(2, &["`tear` is not a setting"]);
-    set(&["id=x"]).fails(2, &["keeps its id"]);
-    set(&["as_is=1"]).fails(2, &["a backend of its own"]);
+    set(&["id=x"]).fails(2, &["id cannot be changed"]);
+    set(&["as_is=1"]).fails(2, &["add a separate backend"]);
     set(&["bandwidth=fast"]).fails(2, &["is not a size"]);
     set(&["bandwidth"]).fails(2, &["KEY=VALUE"]);
     assert_eq!(volume.cairn(&["config", "show"]).ok().stdout, before);

@@ -51,7 +51,7 @@ impl AzureSettings {
         // See "Naming and referencing containers, blobs, and metadata" in the Azure REST API docs.
         if !is_name(container, 3..=63, "-") || url.port().is_some() {
             return Err(format!(
-                "`{container}` is not a container's name (3 to 63 of a-z, 0-9, -): write \
+                "`{container}` is not a valid container name (3 to 63 of a-z, 0-9, -): write \
                  azblob://CONTAINER/PREFIX?account=NAME"
             ));
         }
@@ -66,7 +66,7 @@ impl AzureSettings {
                 self.account = Some(value.to_owned());
                 Ok(())
             }
-            "account" => Err(format!("account={value}: write its name, of a-z and 0-9")),
+            "account" => Err(format!("account={value}: an account name consists of a-z and 0-9")),
             _ => return self.common.set(key, value, AUTH_HELP),
         })
     }
@@ -74,7 +74,7 @@ impl AzureSettings {
     /// Checks that an account is set and that the settings are consistent.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.account.is_none() {
-            return Err("it says no account: write account=NAME".to_owned());
+            return Err("the account is missing: add account=NAME".to_owned());
         }
         self.common.check()
     }
@@ -145,7 +145,7 @@ impl AzureSettings {
         };
         if let Some(source) = &self.common.auth {
             let found = source.read_named("default");
-            let found = found.map_err(|why| denied(format!("the key of auth=: {why}")))?;
+            let found = found.map_err(|why| denied(format!("cannot load the auth= key: {why}")))?;
             let none = || {
                 denied(format!(
                     "{source} has no AZURE_STORAGE_ACCOUNT_KEY and no AZURE_STORAGE_SAS_TOKEN"
@@ -160,7 +160,7 @@ impl AzureSettings {
         match AzureKey::of(named.collect()) {
             // Never send Azure managed identity credentials to another provider.
             None if !self.common.is_at(&AZURE) => Err(denied(format!(
-                "no credentials: write auth=file:PATH, which gives {AUTH_HELP}"
+                "no credentials: use auth=file:PATH to supply {AUTH_HELP}"
             ))),
             found => Ok(found),
         }

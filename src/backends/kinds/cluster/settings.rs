@@ -108,15 +108,15 @@ impl ClusterSettings {
             || self.replication_max.is_some()
             || !self.allocations.is_empty();
         if self.peer.is_some() && chosen {
-            let text = "peer= names the one peer that has the blocks: leave replication_min=, \
-                        replication_max= and allocations= out";
+            let text = "peer= selects the only peer that stores the blocks: remove replication_min=, \
+                 replication_max= and allocations=";
             return Err(text.into());
         }
         let (min, max) = self.copies();
         if max >= 0 && !(0..=max).contains(&min) {
             return Err(format!(
-                "replication_min={min} and replication_max={max} do not go together: the second is \
-                 not below the first, or -1 (everywhere)"
+                "replication_min={min} conflicts with replication_max={max}: the maximum must be \
+                 at least the minimum, or -1 (all peers)"
             ));
         }
         Ok(())
@@ -195,7 +195,7 @@ impl ClusterSettings {
 }
 
 fn kubos(value: &str) -> Result<Vec<Address>, String> {
-    let usage = || format!("kubo={value}: write ipfs://HOST:5001, several with commas");
+    let usage = || format!("kubo={value}: write ipfs://HOST:5001, or a comma-separated list");
     let one = |text: &str| {
         let url = Url::parse(text).map_err(|_| usage())?;
         if ![KUBO.plain, KUBO.tls].contains(&url.scheme()) || url.query().is_some() {
@@ -206,7 +206,7 @@ fn kubos(value: &str) -> Result<Vec<Address>, String> {
     };
     let all = value.split(',').map(one).collect::<Result<Vec<_>, _>>()?;
     if all.len() > KUBOS_MAX {
-        return Err(format!("kubo= names at most {KUBOS_MAX}"));
+        return Err(format!("kubo= accepts at most {KUBOS_MAX} nodes"));
     }
     Ok(all)
 }
@@ -224,7 +224,7 @@ fn peers(value: &str) -> Result<Vec<String>, String> {
     if value.split(',').all(is_id) {
         return Ok(value.split(',').map(str::to_owned).collect());
     }
-    Err(format!("allocations={value}: write ids of cluster peers, several with commas"))
+    Err(format!("allocations={value}: write a comma-separated list of cluster peer ids"))
 }
 
 fn pairs(value: &str) -> Result<BTreeMap<String, String>, String> {
@@ -236,14 +236,15 @@ fn pairs(value: &str) -> Result<BTreeMap<String, String>, String> {
         (fits && text.len() <= 256).then(|| (key.to_owned(), text.to_owned()))
     };
     value.split(',').map(one).collect::<Option<_>>().ok_or_else(|| {
-        format!("metadata={value}: write KEY:VALUE, several with commas; no key begins with cairn")
+        format!("metadata={value}: write a comma-separated list of KEY:VALUE; keys must not begin \
+             with cairn")
     })
 }
 
 fn expiry(value: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(value).ok();
     time.filter(|time| *time >= Duration::from_mins(1))
-        .ok_or_else(|| format!("expire_in={value}: write a time of at least 1m, as 30d"))
+        .ok_or_else(|| format!("expire_in={value}: write a duration of at least 1m, such as 30d"))
 }
 
 #[cfg(test)]
@@ -291,11 +292,11 @@ mod tests {
         for (bad, hint) in [
             ("replication_min=0", "-1"),
             ("replication_min=x", "number"),
-            ("replication_min=3&replication_max=2", "together"),
-            ("replication_min=-1&replication_max=2", "together"),
-            ("allocations=a,,b", "peers"),
+            ("replication_min=3&replication_max=2", "conflicts with"),
+            ("replication_min=-1&replication_max=2", "conflicts with"),
+            ("allocations=a,,b", "peer ids"),
             ("peer=12D3KooWabc,12D3KooWdef", "one cluster peer"),
-            ("peer=12D3KooWabc&replication_min=2", "leave replication_min="),
+            ("peer=12D3KooWabc&replication_min=2", "remove replication_min="),
             ("metadata=x", "KEY:VALUE"),
             ("metadata=cairn-length:1", "cairn"),
             ("expire_in=1s", "1m"),

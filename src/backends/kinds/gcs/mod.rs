@@ -19,8 +19,7 @@ use crate::backends::http::client;
 use crate::types::Secret;
 
 /// Describes the credentials that `auth=` must supply, for error messages.
-pub(crate) const AUTH_HELP: &str = "the key of a service account, the JSON that \
-    Google made of it";
+pub(crate) const AUTH_HELP: &str = "a service account's JSON key";
 
 /// Storage classes. All of them allow immediate reads.
 const CLASSES: [&str; 4] = ["STANDARD", "NEARLINE", "COLDLINE", "ARCHIVE"];
@@ -46,7 +45,7 @@ impl GoogleSettings {
         let fits = (3..=222).contains(&bucket.len()) && is_plain(bucket, "-_.");
         if !fits || bucket.chars().any(|c| c.is_ascii_uppercase()) || url.port().is_some() {
             return Err(format!(
-                "`{bucket}` is not a bucket's name (a-z, 0-9, -, _ and .): write \
+                "`{bucket}` is not a valid bucket name (a-z, 0-9, -, _ and .): write \
                  gcs://BUCKET/PREFIX"
             ));
         }
@@ -72,7 +71,7 @@ impl GoogleSettings {
     /// Validates combinations of settings.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.anonymous && self.common.auth.is_some() {
-            return Err("anonymous=1 asks without the key of auth=: leave one of them out".into());
+            return Err("anonymous=1 conflicts with auth=: remove one of them".into());
         }
         self.common.check()
     }
@@ -141,7 +140,7 @@ impl GoogleSettings {
         match &self.common.auth {
             Some(source) => {
                 let found = source.read();
-                let found = found.map_err(|why| denied(format!("the key of auth=: {why}")))?;
+                let found = found.map_err(|why| denied(format!("cannot load the auth= key: {why}")))?;
                 let is_json = serde_json::from_str::<serde_json::Value>(found.expose())
                     .is_ok_and(|key| key.get("private_key").is_some());
                 let none = || denied(format!("{source} is not {AUTH_HELP}"));
@@ -150,8 +149,8 @@ impl GoogleSettings {
             // Never send Google instance credentials to another provider.
             None if !self.anonymous && !self.common.is_at(&[".googleapis.com"]) => {
                 Err(denied(format!(
-                    "no credentials: write auth=file:PATH, which gives {AUTH_HELP}, or \
-                     anonymous=1 for a store that asks for none"
+                    "no credentials: use auth=file:PATH to supply {AUTH_HELP}, or set \
+                     anonymous=1 if the store needs none"
                 )))
             }
             None => Ok(None),

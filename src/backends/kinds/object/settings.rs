@@ -27,7 +27,7 @@ pub(crate) fn prefix(url: &Url) -> Result<String, String> {
     if prefix.is_empty() || is_plain(prefix, "-_./=") && parts_fit && prefix.len() <= PREFIX_MAX {
         return Ok(prefix.to_owned());
     }
-    Err(format!("`{prefix}` is not a prefix: use letters, digits, -_.= and single slashes"))
+    Err(format!("`{prefix}` is not a valid prefix: use letters, digits, -_.= and single slashes"))
 }
 
 /// Parses an endpoint URL that has no path. `auth_help` describes what `auth=` expects, and is
@@ -42,7 +42,7 @@ pub(crate) fn endpoint(value: &str, auth_help: &str) -> Result<Url, String> {
 
 /// Like [`endpoint`], but allows a path.
 fn server(value: &str, auth_help: &str) -> Result<Url, String> {
-    let Ok(url) = Url::parse(value) else { return Err(wrong("is no URL")) };
+    let Ok(url) = Url::parse(value) else { return Err(wrong("is not a URL")) };
     if !url.username().is_empty() || url.password().is_some() {
         return Err(client::secret_in_url_error(auth_help));
     }

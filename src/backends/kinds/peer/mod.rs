@@ -57,14 +57,14 @@ impl NodeClient {
         let at = address.shown();
         let invalid = |why: String| BackendError::new(ErrorKind::Invalid, format!("{at}: {why}"));
         let denied = |why: String| {
-            BackendError::new(ErrorKind::Denied, format!("{at}: the token of auth=: {why}"))
+            BackendError::new(ErrorKind::Denied, format!("{at}: cannot load the auth= token: {why}"))
         };
         let mut token = None;
         if let Some(source) = &address.auth {
             let text = source.read().map_err(denied)?;
             let value = HeaderValue::from_str(&format!("Bearer {}", text.expose()));
             let mut value =
-                value.map_err(|_| denied("it has characters that no header may have".into()))?;
+                value.map_err(|_| denied("it contains characters that are not allowed in an HTTP header".into()))?;
             value.set_sensitive(true);
             token = Some(value);
             if address.is_unencrypted() {
@@ -120,7 +120,7 @@ impl NodeClient {
         if status == StatusCode::RANGE_NOT_SATISFIABLE {
             error.kind = ErrorKind::Invalid;
             let has = total.map(|total| format!(": it has {total} bytes")).unwrap_or_default();
-            error.message = format!("{} has no such part of {path}{has}", self.at);
+            error.message = format!("{}: the requested range is outside {path}{has}", self.at);
         }
         Err(error)
     }
@@ -133,18 +133,18 @@ impl NodeClient {
     /// Converts an error response to a [`BackendError`].
     fn refused(&self, status: StatusCode, said: &[u8]) -> BackendError {
         if let Ok(Said { kind, message }) = serde_json::from_slice(said) {
-            let message = format!("{} says: {}", self.at, client::said(&message));
+            let message = format!("{} reported: {}", self.at, client::said(&message));
             return BackendError::new(wire::kind_of(&kind), message);
         }
         let (kind, advice) = match status.as_u16() {
-            401 => (ErrorKind::Denied, "it wants a token: auth=file:/path"),
-            403 => (ErrorKind::Denied, "the token does not allow it"),
-            404 => (ErrorKind::Unsupported, "is it a node of `cairn serve`?"),
-            408 | 429 => (ErrorKind::Throttled, "it is asked again later"),
-            502..=504 => (ErrorKind::Unavailable, "it is tried again"),
-            507 => (ErrorKind::Full, "make room there"),
-            500..=599 => (ErrorKind::Other, "look at its log"),
-            _ => (ErrorKind::Invalid, "is it a node of `cairn serve`?"),
+            401 => (ErrorKind::Denied, "a token is required: set auth=file:/path"),
+            403 => (ErrorKind::Denied, "the token does not permit this request"),
+            404 => (ErrorKind::Unsupported, "check that it is a `cairn serve` node"),
+            408 | 429 => (ErrorKind::Throttled, "retrying later"),
+            502..=504 => (ErrorKind::Unavailable, "retrying"),
+            507 => (ErrorKind::Full, "free space on the node"),
+            500..=599 => (ErrorKind::Other, "check its log"),
+            _ => (ErrorKind::Invalid, "check that it is a `cairn serve` node"),
         };
         BackendError::new(kind, format!("{} answered {status}: {advice}", self.at))
     }
@@ -154,7 +154,7 @@ impl NodeClient {
         let mut data = BytesMut::new();
         while let Some(piece) = answer.chunk().await.map_err(|error| self.cut(error))? {
             if data.len() + piece.len() > most {
-                let message = format!("{} answered more than {most} bytes", self.at);
+                let message = format!("{} sent a response of more than {most} bytes", self.at);
                 return Err(BackendError::new(ErrorKind::Corrupt, message));
             }
             data.extend_from_slice(&piece);
@@ -164,7 +164,7 @@ impl NodeClient {
 
     fn parse<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, BackendError> {
         serde_json::from_slice(body).map_err(|error| {
-            let message = format!("{} answered what no node answers ({error})", self.at);
+            let message = format!("{} sent a response that is not valid for a Cairn node ({error})", self.at);
             BackendError::new(ErrorKind::Other, message)
         })
     }
@@ -174,7 +174,7 @@ impl NodeClient {
         let about: About = self.parse(&self.read(answer, ERROR_BODY_MAX).await?)?;
         if about.format > FORMAT {
             let message = format!(
-                "{} speaks format {}, and this cairn knows up to {FORMAT}: use a newer cairn",
+                "{} uses format {}, but this version supports up to {FORMAT}: use a newer cairn",
                 self.at, about.format
             );
             return Err(BackendError::new(ErrorKind::Unsupported, message));
@@ -256,7 +256,7 @@ impl PeerBackend {
     /// Encodes `blocks` as a CAR archive, preserving their order.
     fn car(&self, blocks: &[Block]) -> Result<Bytes, BackendError> {
         let fail = |error: &dyn std::fmt::Display| {
-            BackendError::new(ErrorKind::Other, format!("{}: no CAR: {error}", self.way.at))
+            BackendError::new(ErrorKind::Other, format!("{}: invalid CAR: {error}", self.way.at))
         };
         let roots: Vec<Cid> = blocks.last().map(|block| block.cid).into_iter().collect();
         let mut car = encode_header(&roots).map_err(|error| fail(&error))?;
@@ -327,7 +327,7 @@ impl Backend for PeerBackend {
             let stored: Stored = self.way.parse(&said)?;
             if stored.blocks != part.len() {
                 let message = format!(
-                    "{} stored {} of {} blocks, and says that all is well",
+                    "{} reported success but stored only {} of {} blocks",
                     self.way.at,
                     stored.blocks,
                     part.len()
@@ -356,7 +356,7 @@ impl Backend for PeerBackend {
         if data.len() as u64 == range.end - range.start {
             return Ok(data);
         }
-        let message = format!("block {cid} came short from {}", self.way.at);
+        let message = format!("block {cid} from {} is truncated", self.way.at);
         Err(BackendError::new(ErrorKind::Corrupt, message))
     }
 
@@ -368,7 +368,7 @@ impl Backend for PeerBackend {
             let before = found.len();
             found.extend(text.lines().map_while(wire::presence_of));
             if found.len() - before != part.len() {
-                let message = format!("{} did not answer what was asked", self.way.at);
+                let message = format!("{} sent a response that does not match the request", self.way.at);
                 return Err(BackendError::new(ErrorKind::Other, message));
             }
         }

@@ -9,7 +9,7 @@ use crate::backends::http::error::ErrorHints;
 use crate::runtime::SecretSource;
 
 /// Describes the secret that `auth=` supplies, for error messages.
-pub(crate) const AUTH_HELP: &str = "the JWT of a key of the account";
+pub(crate) const AUTH_HELP: &str = "the JWT of an API key";
 
 const fn scheme(
     words: &'static ErrorHints,
@@ -30,11 +30,11 @@ const fn scheme(
 
 /// URL scheme of the Files API v3, which lists, inspects, updates and deletes files.
 static API: Scheme =
-    scheme(&API_HINTS, "write api=https://HOST/v3, the address that has `files` below it", None);
+    scheme(&API_HINTS, "write api=https://HOST/v3, the base URL of the `files` endpoint", None);
 /// URL scheme of the upload API.
 static UPLOADS: Scheme = scheme(
     &UPLOAD_HINTS,
-    "write uploads=https://HOST/v3, the address that has `files` below it",
+    "write uploads=https://HOST/v3, the base URL of the `files` endpoint",
     None,
 );
 /// URL scheme of the gateway. The URL is the part before `ipfs/`.
@@ -66,8 +66,7 @@ impl PinataSettings {
             return Err(client::secret_in_url_error(AUTH_HELP));
         }
         if url.port().is_some() || !url.path().trim_matches('/').is_empty() {
-            return Err("write pinata://FOLDER, or pinata:// alone; another address of Pinata's \
-                        API is api="
+            return Err("write pinata://FOLDER, or pinata:// alone; use api= for a different API address"
                 .to_owned());
         }
         let folder = folder(url.host_str().unwrap_or_default())
@@ -87,7 +86,7 @@ impl PinataSettings {
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
-            "gateway_auth" => client::auth(value, "a key of the gateway")
+            "gateway_auth" => client::auth(value, "a gateway key")
                 .map(|source| self.gateway_auth = Some(source))
                 .map_err(|why| format!("gateway_{why}")),
             "gateway" => address(&GATEWAY, key, value).map(|at| self.gateway = Some(at)),
@@ -105,14 +104,13 @@ impl PinataSettings {
     pub fn check(&self) -> Result<(), String> {
         if self.auth.is_none() {
             return Err(format!(
-                "it asks whose account: say where {AUTH_HELP} is with auth=file:/path (of mode 0600), \
-                 auth=env:NAME or auth=command:PROGRAM"
+                "credentials are required: supply {AUTH_HELP} with auth=file:/path (of mode \
+                 0600), auth=env:NAME or auth=command:PROGRAM"
             ));
         }
         if self.gateway.is_none() {
             return Err(
-                "what is stored there is read back by the account's gateway: name it with \
-                        gateway=https://NAME.mypinata.cloud"
+                "reads require the account's gateway: set gateway=https://NAME.mypinata.cloud"
                     .to_owned(),
             );
         }
@@ -233,7 +231,7 @@ mod tests {
             ("pinata://f:99?auth=env:J&gateway=https://g", "api="),
             ("pinata://f/g?auth=env:J&gateway=https://g", "pinata://FOLDER"),
             ("pinata://F%20?auth=env:J&gateway=https://g", "a-z"),
-            ("pinata://f?auth=env:J&gateway=https://g&ca=pem", "/the/whole"),
+            ("pinata://f?auth=env:J&gateway=https://g&ca=pem", "absolute path"),
         ] {
             let said = settings(bad).unwrap_err();
             assert!(said.contains(hint), "{bad}: {said}");

@@ -14,7 +14,7 @@ static SERVICE: Scheme = Scheme {
     tls: "pinning+https",
     port: 9097,
     root: "/",
-    usage: "write pinning+https://HOST/ROOT, the address that has `pins` below it",
+    usage: "write pinning+https://HOST/ROOT, the base URL of the `pins` endpoint",
     id: "pinning",
     words: &HINTS,
     key_header: None,
@@ -26,7 +26,7 @@ static GATEWAY: Scheme = Scheme {
     tls: "https",
     port: 80,
     root: "/",
-    usage: "write gateway=https://HOST, which has /ipfs/ below it",
+    usage: "write gateway=https://HOST, a gateway that serves /ipfs/",
     id: "gateway",
     words: &GATEWAY_HINTS,
     key_header: None,
@@ -85,8 +85,8 @@ impl PinningSettings {
         if self.gateway.is_some() {
             return Ok(());
         }
-        Err("a pinning service gives no bytes: name a gateway of it, by which blocks are read and \
-             proven, with gateway=https://HOST"
+        Err("a pinning service does not serve blocks: set gateway=https://HOST to one of its \
+             gateways, for reads and verification"
             .to_owned())
     }
 
@@ -133,7 +133,7 @@ impl PinningSettings {
 }
 
 fn kubo(value: &str) -> Result<Address, String> {
-    let usage = || format!("kubo={value}: write ipfs://HOST:5001, the RPC of a Kubo of yours");
+    let usage = || format!("kubo={value}: write ipfs://HOST:5001, the RPC address of your Kubo node");
     let url = Url::parse(value).map_err(|_| usage())?;
     if ![KUBO.plain, KUBO.tls].contains(&url.scheme()) || url.query().is_some() {
         return Err(usage());

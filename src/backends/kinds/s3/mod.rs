@@ -108,12 +108,13 @@ impl S3Settings {
         let fits = (3..=63).contains(&bucket.len()) && is_plain(bucket, ".-_");
         if !fits || !bucket.starts_with(|c: char| c.is_ascii_alphanumeric()) {
             return Err(format!(
-                "`{bucket}` is not a bucket's name (3 to 63 letters, digits and .-_): \
-                 write s3://BUCKET/PREFIX"
+                "`{bucket}` is not a valid bucket name (3 to 63 letters, digits and .-_): write \
+                 s3://BUCKET/PREFIX"
             ));
         }
         if bucket.ends_with("--x-s3") {
-            let reason = "a directory bucket (S3 Express) lists in no order: use another bucket";
+            let reason = "directory buckets (S3 Express) are not supported because their listings are \
+                 unordered: use another bucket";
             return Err(reason.to_owned());
         }
         Ok(Self {
@@ -164,8 +165,8 @@ impl S3Settings {
                 Ok(())
             }
             "storage_class" => Err(format!(
-                "storage_class={value}: write one of {}; what lies in an archive class cannot be \
-                 read when a file is",
+                "storage_class={value}: write one of {}; objects in archive classes cannot be \
+                 read on demand",
                 CLASSES.join(", ")
             )),
             "sse" => match value {
@@ -257,7 +258,7 @@ impl S3Settings {
         };
         self.region.clone().or_else(of_environment).or_else(usual).ok_or_else(|| {
             let message = format!(
-                "{} says no region: write region= (such as eu-central-1), or set AWS_REGION",
+                "{} specifies no region: add region= (such as eu-central-1), or set AWS_REGION",
                 self.identity()
             );
             BackendError::new(ErrorKind::Invalid, message)
@@ -365,7 +366,7 @@ impl S3Settings {
     pub(crate) fn keys(&self) -> Result<Option<Keys>, BackendError> {
         let Some(source) = &self.auth else { return Ok(None) };
         let denied = |why: String| {
-            let message = format!("{}: the keys of auth=: {why}", self.location());
+            let message = format!("{}: cannot load the auth= keys: {why}", self.location());
             BackendError::new(ErrorKind::Denied, message)
         };
         let section = self.profile.as_deref().unwrap_or("default");

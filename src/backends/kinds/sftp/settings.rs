@@ -11,8 +11,8 @@ use url::{Host, Url};
 
 use crate::backends::http::client;
 
-const USAGE: &str = "write sftp://USER@HOST/folder, or sftp://HOST/~/folder in the home of who \
-    logs in there";
+const USAGE: &str = "write sftp://USER@HOST/folder, or sftp://HOST/~/folder for a folder in the user's home \
+     directory";
 /// Explains in error messages why a password or `auth=` is not accepted.
 pub(crate) const AUTH_HELP: &str = "nothing: SSH finds keys and agents by itself, or \
     write identity=/path/of/key";
@@ -46,7 +46,7 @@ fn file(key: &str, value: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(value);
     // ssh(1) expands `%` and `~` in some options.
     let fits = path.is_absolute() && !value.contains(['%', '"', '$']);
-    if fits { Ok(path) } else { Err(format!("{key}={value}: write /the/whole/path")) }
+    if fits { Ok(path) } else { Err(format!("{key}={value}: use an absolute path")) }
 }
 
 impl SftpSettings {
@@ -57,29 +57,29 @@ impl SftpSettings {
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if url.password().is_some() {
             return Err(format!(
-                "a URL is no place for a password, as process lists, logs and the volume's \
-                 metadata show it, and SSH takes none without a person: give it {}; change what \
-                 was given away",
+                "passwords are not allowed in a URL, because process lists, logs and the \
+                 volume's metadata expose it, and SSH accepts them only interactively: supply \
+                 {}; change the exposed password",
                 AUTH_HELP.trim_start_matches("nothing: ")
             ));
         }
         let user = Some(url.username()).filter(|user| !user.is_empty());
         if let Some(user) = user.filter(|user| !is_plain(user, "-_.+")) {
-            return Err(format!("`{user}` is not a user's name: {USAGE}"));
+            return Err(format!("`{user}` is not a valid user name: {USAGE}"));
         }
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         if !is_plain(host, "-_.:") {
             return Err(USAGE.to_owned());
         }
         let path = percent_decode_str(url.path()).decode_utf8();
-        let path = path.map_err(|_| "a folder's name is UTF-8".to_owned())?;
+        let path = path.map_err(|_| "the folder name must be valid UTF-8".to_owned())?;
         let path = path.trim_end_matches('/');
         let folder = path.strip_prefix("/~/").unwrap_or(path);
         let parts_fit = folder.split('/').skip(1).all(|part| !matches!(part, "" | "." | ".."));
         let begins = folder.split('/').next().is_some_and(|part| !matches!(part, "." | ".."));
         let is_named = !matches!(folder, "" | "/~");
         if !is_named || !parts_fit || !begins || folder.chars().any(char::is_control) {
-            return Err(format!("name a folder of its own: {USAGE}"));
+            return Err(format!("specify a dedicated folder: {USAGE}"));
         }
         Ok(Self {
             user: user.map(str::to_owned),

@@ -50,11 +50,11 @@ impl WebdavSettings {
         let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
         let endpoint = Url::parse(&format!("{scheme}://{}{port}", host.to_ascii_lowercase()));
         let folder = percent_decode_str(url.path()).decode_utf8();
-        let folder = folder.map_err(|_| "a folder's name is UTF-8".to_owned())?;
+        let folder = folder.map_err(|_| "the folder name must be valid UTF-8".to_owned())?;
         let folder = folder.trim_matches('/');
         let parts_fit = folder.split('/').all(|part| !matches!(part, "" | "." | ".."));
         if !parts_fit || folder.len() > FOLDER_MAX || folder.chars().any(char::is_control) {
-            return Err(format!("name a folder of its own: {USAGE}"));
+            return Err(format!("specify a dedicated folder: {USAGE}"));
         }
         let common = CommonSettings {
             prefix: folder.to_owned(),
@@ -121,9 +121,9 @@ impl WebdavSettings {
             return Ok(());
         }
         let message = format!(
-            "{}: WebDAV has no word for a flush, and its servers leave that to the system, so a \
-             power cut there may take what was acknowledged in its last seconds. Write durable=1 \
-             in the URL if its copies are to count all the same",
+            "{}: WebDAV has no flush operation and servers leave flushing to the operating \
+             system, so a power failure may lose the last seconds of acknowledged writes. Set \
+             durable=1 in the URL to count its copies anyway",
             self.location()
         );
         if create {
@@ -139,7 +139,7 @@ impl WebdavSettings {
         let Some(source) = &self.common.auth else { return Ok(None) };
         let secret = source.read().and_then(|secret| client::authorization(&secret));
         let secret = secret.map_err(|why| {
-            let message = format!("{}: the secret of auth=: {why}", self.location());
+            let message = format!("{}: cannot load the auth= secret: {why}", self.location());
             BackendError::new(ErrorKind::Denied, message)
         })?;
         let is_open = self.common.endpoint.as_ref().is_none_or(|url| url.scheme() == "http");
@@ -213,14 +213,14 @@ mod tests {
         }
         for (url, hint) in [
             ("webdav:///x", "write webdavs://HOST/folder"),
-            ("webdavs://host", "a folder of its own"),
-            ("webdavs://host/a//b", "a folder of its own"),
-            ("webdavs://host/a/%2e%2e%2fb", "a folder of its own"),
+            ("webdavs://host", "a dedicated folder"),
+            ("webdavs://host/a//b", "a dedicated folder"),
+            ("webdavs://host/a/%2e%2e%2fb", "a dedicated folder"),
             ("webdav://host/x?ca=/c.pem", "webdavs://"),
             ("webdavs://host/x?endpoint=http://h", "`endpoint` is not a setting"),
             ("webdavs://host/x?durable=maybe", "write 1 or 0"),
-            ("webdavs://me:hidden@host/x", "write auth=file:/path"),
-            ("webdavs://host/x?password=hidden", "write auth=file:/path"),
+            ("webdavs://me:hidden@host/x", "use auth=file:/path"),
+            ("webdavs://host/x?password=hidden", "use auth=file:/path"),
         ] {
             let message = BackendSpec::parse(url, &[]).unwrap_err().to_string();
             assert!(message.contains(hint), "{url}: {message}");
