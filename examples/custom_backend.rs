@@ -21,10 +21,11 @@ use url::Url;
 use uuid::Uuid;
 
 /// The descriptor, from which Cairn derives URL validation, help and the dashboard's form.
-static KIND: BackendKind = BackendKind::new("logged", &[("logged", "Logged")], "logged:///path", parse)
-    .with_title("Logged directory", "A directory that logs every stored block.")
-    .with_address("Directory", "/mnt/disk-b/cairn")
-    .with_settings(&[Setting::new("verbose", "Log each put", "1")]);
+static KIND: BackendKind =
+    BackendKind::new("logged", &[("logged", "Logged")], "logged:///path", parse)
+        .with_title("Logged directory", "A directory that logs every stored block.")
+        .with_address("Directory", "/mnt/disk-b/cairn")
+        .with_settings(&[Setting::new("verbose", "Log each put", "1")]);
 
 /// A parsed `logged://` URL.
 struct LoggedConfig {
@@ -149,8 +150,10 @@ fn main() -> anyhow::Result<()> {
 
     let url = format!("{}?domain=second&verbose=1", url_of(&dir.join("backend")));
     let original = dir.join("volume");
-    let options =
-        CreateOptions { policy: "min=1,target=2".parse()?, ..CreateOptions::new(vec![url.clone()]) };
+    let options = CreateOptions {
+        policy: "min=1,target=2".parse()?,
+        ..CreateOptions::new(vec![url.clone()])
+    };
     Volume::create(&original, &options)?;
     let volume = Volume::open(&original, &VolumeMode::default())?;
     let text = "stored by a custom backend\n".repeat(1000);

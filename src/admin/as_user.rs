@@ -1,5 +1,5 @@
-//! Executes commands for a token that is bound to a local user. Responses contain only the names
-//! and CIDs that the user could find in the mount. Commands not listed here are refused.
+//! Executes requests for a token that is bound to a local user. Responses contain only the names
+//! and CIDs that the user could find in the mount. Requests not listed here are refused.
 
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
@@ -8,45 +8,54 @@ use super::files::access::{denied, find_as, principal};
 use crate::metadata::Principal;
 use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::files::{FileListing, ListFiles, ListedEntry};
+use crate::protocol::operations::info::GetInfo;
+use crate::protocol::operations::pins::GetPinStatus;
 use crate::protocol::operations::pins::What;
+use crate::protocol::operations::policy::ExplainPolicy;
+use crate::protocol::operations::status::history::GetHistory;
+use crate::protocol::operations::status::report::{GetStatus, ListBackends};
+use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::PinCommand;
+use crate::protocol::request::{Message, Request, decode, encode};
 use crate::types::{FileKind, Ino};
 use crate::volume::Volume;
 use crate::volume::lookup::split_path;
 
 const LIST: u32 = Principal::READ | Principal::SEARCH;
 
-/// Executes a command on behalf of a user. `run` executes it with the owner's permissions.
+/// Executes a request on behalf of `user`. `run` executes it with the owner's permissions.
 pub(crate) fn execute(
     volume: &Volume,
-    as_user: &str,
-    message: &crate::protocol::request::Message,
+    user: &str,
+    message: &Message,
     run: impl FnOnce() -> Result<Value, Failure>,
 ) -> Result<Value, Failure> {
-    let command = crate::protocol::released::adapter::to_command(&message.clone().with_user(None))?;
-    let who = principal(&Access::User(as_user.to_owned()))?;
+    let who = principal(&Access::User(user.to_owned()))?;
     let refusal = || {
         let text = format!(
-            "this request covers all files, and the token stands for the user {as_user}; use a \
+            "this request covers all files, and the token stands for the user {user}; use a \
              token that was created without --user"
         );
         Failure::new(ErrorCode::Denied, text)
     };
-    match &command {
-        Command::BackendList | Command::History { .. } => {}
-        Command::Status => return run().map(redact_status),
-        Command::Info { path } | Command::PolicyExplain { path } => {
-            check_readable(volume, &who, path)?;
+    match message.name() {
+        ListBackends::NAME | GetHistory::NAME => {}
+        GetStatus::NAME => return encode(&redact_status(decode(run()?)?)),
+        GetInfo::NAME => check_readable(volume, &who, &message.decode::<GetInfo>()?.path)?,
+        ExplainPolicy::NAME => {
+            check_readable(volume, &who, &message.decode::<ExplainPolicy>()?.path)?
         }
-        Command::Pin { pin: PinCommand::Status { of } } => {
-            for what in of {
-                let What::Path(path) = what else { return Err(refusal()) };
-                check_readable(volume, &who, path)?;
+        GetPinStatus::NAME => {
+            for selector in message.decode::<GetPinStatus>()?.of {
+                let What::Path(path) = selector else { return Err(refusal()) };
+                check_readable(volume, &who, &path)?;
             }
         }
-        Command::List { path, .. } => {
-            let (names, what) = split_path(path)?;
+        ListFiles::NAME => {
+            let request: ListFiles = message.decode()?;
+            let (names, what) = split_path(&request.path)?;
             let top = find_as(volume, &who, (Ino::ROOT, &names), Principal::SEARCH, &what)?;
             let record = volume.namespace.inode(top).map_err(failed)?;
             if record.kind == FileKind::Directory
@@ -54,14 +63,11 @@ pub(crate) fn execute(
             {
                 return Err(denied(&what));
             }
-            let mut page = run()?;
-            let Value::Array(entries) = page["entries"].take() else { return Err(refusal()) };
-            let mut shown = Vec::new();
-            for entry in entries {
-                shown.extend(filter_entry(volume, &who, (top, names.len()), entry)?);
+            let mut page: FileListing = decode(run()?)?;
+            for entry in std::mem::take(&mut page.entries) {
+                page.entries.extend(filter_entry(volume, &who, (top, names.len()), entry)?);
             }
-            page["entries"] = shown.into();
-            return Ok(page);
+            return encode(&page);
         }
         _ => return Err(refusal()),
     }
@@ -84,9 +90,9 @@ fn filter_entry(
     volume: &Volume,
     who: &Principal,
     (top, depth): (Ino, usize),
-    mut entry: Value,
-) -> Result<Option<Value>, Failure> {
-    let path: Vec<u8> = percent_decode_str(entry["href"].as_str().unwrap_or_default()).collect();
+    mut entry: ListedEntry,
+) -> Result<Option<ListedEntry>, Failure> {
+    let path: Vec<u8> = percent_decode_str(&entry.href).collect();
     let (names, what) = split_path(&path)?;
     let below = names.get(depth..).unwrap_or_default();
     let ino = match find_as(volume, who, (top, below), LIST, &what) {
@@ -95,26 +101,23 @@ fn filter_entry(
         }
         ino => ino?,
     };
-    if !entry["pin"].is_null() && !who.may_read_all(&volume.namespace, ino).map_err(failed)? {
-        entry["pin"] = Value::Null;
+    if entry.pin.is_some() && !who.may_read_all(&volume.namespace, ino).map_err(failed)? {
+        entry.pin = None;
     }
     Ok(Some(entry))
 }
 
 /// Redacts alarm details, which name files, and checkpoint CIDs, which give access to every name.
-fn redact_status(mut status: Value) -> Value {
-    let backends = status["backends"].as_array().into_iter().flatten();
-    let ids: Vec<Value> = backends.map(|backend| backend["id"].clone()).collect();
-    for alarm in status["alarms"].as_array_mut().into_iter().flatten() {
-        if !ids.contains(&alarm["subject"]) {
-            alarm["subject"] = "volume".into();
+fn redact_status(mut status: VolumeStatus) -> VolumeStatus {
+    for alarm in &mut status.alarms {
+        if !status.backends.iter().any(|backend| backend.id == alarm.subject) {
+            alarm.subject = "volume".into();
         }
-        let kind = alarm["alarm"].as_str().unwrap_or_default();
-        alarm["detail"] = format!("{kind} (only the volume's owner sees the details)").into();
+        alarm.detail = format!("{} (only the volume's owner sees the details)", alarm.alarm);
     }
-    status["checkpoint"]["cid"] = Value::Null;
-    for conflict in status["safety"]["conflicts"].as_array_mut().into_iter().flatten() {
-        conflict["cid"] = "".into();
+    status.checkpoint.cid = None;
+    for conflict in status.safety.iter_mut().flat_map(|safety| &mut safety.conflicts) {
+        conflict.cid.clear();
     }
     status
 }
@@ -124,19 +127,23 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::admin::status::report::status_json;
+    use crate::volume::{CreateOptions, VolumeMode};
 
     #[test]
     fn redacted_status_names_no_file() {
-        let status = redact_status(json!({
-            "backends": [{ "id": "b" }],
-            "checkpoint": { "cid": "hidden" },
-            "safety": { "conflicts": [{ "cid": "hidden" }] },
-            "alarms": [
-                { "alarm": "corrupt", "subject": "hidden", "detail": "/hidden: damaged" },
-                { "alarm": "backend_down", "subject": "b", "detail": "hidden" },
-            ],
-        }));
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("volume");
+        Volume::create(&dir, &CreateOptions::new(Vec::new())).unwrap();
+        let mut status = status_json(&Volume::open(&dir, &VolumeMode::default()).unwrap());
+        let alarm = |kind: &str, subject: &str| json!({ "alarm": kind, "subject": subject, "detail": "/hidden", "since": "", "advice": "" });
+        status["alarms"] = json!([alarm("corrupt", "hidden"), alarm("capacity", "local")]);
+        status["checkpoint"]["cid"] = "hidden".into();
+        status["safety"]["conflicts"] = json!([
+            { "id": "1", "cid": "hidden", "written": "", "files": 0, "bytes": 0, "readable": true },
+        ]);
+        let status = encode(&redact_status(decode(status).unwrap())).unwrap();
         assert!(!status.to_string().contains("hidden"), "{status}");
-        assert_eq!(status["alarms"][1]["subject"], "b");
+        assert_eq!(status["alarms"][1]["subject"], "local");
     }
 }

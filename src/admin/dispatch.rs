@@ -3,33 +3,68 @@
 use serde_json::Value;
 
 use super::operation::{Context, Registered};
-use super::{quota, untyped};
+use super::{
+    backend, backup, checkpoint, conflict, files, fsck, gc, pin, policy, quota, settings, snapshot,
+    sql, status,
+};
 use crate::protocol::failure::Failure;
 use crate::protocol::request::Message;
 
 /// The table of each group of operations.
-const GROUPS: &[&[Registered]] = &[quota::OPERATIONS];
+const GROUPS: &[&[Registered]] = &[
+    backend::drain::OPERATIONS,
+    backend::heal::OPERATIONS,
+    backend::loss::OPERATIONS,
+    backend::membership::OPERATIONS,
+    backend::migration::OPERATIONS,
+    backend::self_test::OPERATIONS,
+    backup::transfer::OPERATIONS,
+    checkpoint::OPERATIONS,
+    conflict::OPERATIONS,
+    files::info::OPERATIONS,
+    files::listing::OPERATIONS,
+    fsck::OPERATIONS,
+    gc::OPERATIONS,
+    pin::list::OPERATIONS,
+    pin::map::OPERATIONS,
+    pin::queue::OPERATIONS,
+    pin::replicate::OPERATIONS,
+    pin::status::OPERATIONS,
+    pin::unpin::OPERATIONS,
+    pin::verify::OPERATIONS,
+    policy::explain::OPERATIONS,
+    policy::rules::OPERATIONS,
+    quota::OPERATIONS,
+    settings::OPERATIONS,
+    snapshot::OPERATIONS,
+    sql::OPERATIONS,
+    status::events::OPERATIONS,
+    status::history::OPERATIONS,
+    status::report::OPERATIONS,
+    status::stats::OPERATIONS,
+];
+
+fn operations() -> impl Iterator<Item = &'static Registered> {
+    GROUPS.iter().copied().flatten()
+}
 
 /// Runs a request with the permissions of the volume's owner.
 pub(crate) fn dispatch(message: &Message, context: Context<'_>) -> Result<Value, Failure> {
-    let all = [
-        GROUPS,
-        untyped::status::GROUPS,
-        untyped::pins::GROUPS,
-        untyped::backends::GROUPS,
-        untyped::maintenance::GROUPS,
-    ];
-    match all
-        .into_iter()
-        .flatten()
-        .copied()
-        .flatten()
-        .find(|operation| operation.name == message.name())
-    {
-        Some(operation) => (operation.run)(message, context),
-        None => untyped::status::execute(
-            crate::protocol::released::adapter::to_command(message)?,
-            context,
-        ),
+    let found = operations().find(|operation| operation.name == message.name());
+    (found.ok_or_else(|| message.unknown())?.run)(message, context)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn operation_names_are_unique() {
+        let mut names = BTreeSet::new();
+        for operation in operations() {
+            assert!(names.insert(operation.name), "{} is registered twice", operation.name);
+        }
     }
 }

@@ -24,4 +24,3 @@ pub(crate) mod settings;
 pub(crate) mod snapshot;
 pub(crate) mod sql;
 pub(crate) mod status;
-mod untyped;

@@ -103,7 +103,7 @@ pub struct Provider {
     pub(super) status: ResponseCache,
 }
 
-pub(super) fn typed<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
+fn typed<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
     serde_json::from_value(value).map_err(|error| {
         let text = format!("the answer is not what its type says: {error}");
         Problem::new(ProblemCode::Failed, text)
@@ -146,15 +146,6 @@ impl Provider {
     /// Returns the command's failure, or `timeout` if it takes too long.
     pub async fn value(&self, command: Command) -> Result<Value, Problem> {
         self.run(move |handler| handler.handle(command, 0, &mut |_| {})).await
-    }
-
-    /// Like [`Provider::value`], with the permissions of the user that the caller is bound to.
-    pub(super) async fn value_for(
-        &self,
-        caller: &Caller,
-        command: Command,
-    ) -> Result<Value, Problem> {
-        self.send(command.into_message()?.with_user(caller.user.clone())).await
     }
 
     /// Runs a request with the permissions of the volume's owner.

@@ -10,7 +10,13 @@
 //! outside this crate.
 
 #![cfg_attr(
-    not(all(feature = "azure", feature = "gcs", feature = "s3", feature = "sftp", feature = "webdav")),
+    not(all(
+        feature = "azure",
+        feature = "gcs",
+        feature = "s3",
+        feature = "sftp",
+        feature = "webdav"
+    )),
     allow(dead_code, reason = "some shared code is used only by the kinds that are disabled")
 )]
 

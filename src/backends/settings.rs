@@ -10,7 +10,8 @@ use super::error::{BackendError, ErrorKind};
 use crate::types::ByteSize;
 
 /// The error for a URL or path that contains a control character.
-pub(super) const CONTROL_CHARACTER: &str = "a backend URL or path cannot contain a newline or another control character";
+pub(super) const CONTROL_CHARACTER: &str =
+    "a backend URL or path cannot contain a newline or another control character";
 /// Default for `alarm=`, in bytes.
 const ALARM: u64 = 100_000_000_000;
 /// Default for `priority=`, which orders backends under `strategy=priority`.

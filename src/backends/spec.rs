@@ -60,17 +60,21 @@ impl BackendSpec {
         let absolute: Cow<'_, str> = if is_relative_path {
             let path = std::path::absolute(text).map_err(|error| invalid(error.to_string()))?;
             let path = path.into_os_string().into_string();
-            path.map_err(|_| invalid("write a non-UTF-8 path as a file:// URL".into()))?
-                .into()
+            path.map_err(|_| invalid("write a non-UTF-8 path as a file:// URL".into()))?.into()
         } else {
             text.into()
         };
         let parsed = parse(&absolute)?;
-        let base = parsed.id.as_ref().map_or_else(|| parsed.default_id(), |id| id.as_str().to_owned());
+        let base =
+            parsed.id.as_ref().map_or_else(|| parsed.default_id(), |id| id.as_str().to_owned());
         let (mut url, id) = (parsed.url, parsed.id);
         let is_taken = |text: &str| text == "local" || taken.iter().any(|id| id.as_str() == text);
         if id.is_some() && is_taken(&base) {
-            let why = if base == "local" { "is reserved for the volume's local store" } else { "is taken" };
+            let why = if base == "local" {
+                "is reserved for the volume's local store"
+            } else {
+                "is taken"
+            };
             return Err(invalid(format!("the id `{base}` {why}: choose another one with id=")));
         }
         let mut name = base.clone();
@@ -217,7 +221,9 @@ impl BackendSpec {
     pub fn with(&self, settings: &BTreeMap<String, String>) -> Result<Self, InvalidBackendUrl> {
         let invalid = |reason: String| InvalidBackendUrl::new(&self.url, reason);
         if settings.contains_key("id") {
-            return Err(invalid("a backend's id cannot be changed: add another backend, or replace this one".into()));
+            return Err(invalid(
+                "a backend's id cannot be changed: add another backend, or replace this one".into(),
+            ));
         }
         if settings.contains_key("as_is") {
             let reason = "as_is cannot be changed on an existing backend: add a separate backend with \

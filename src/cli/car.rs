@@ -44,17 +44,6 @@ pub(super) fn export(
     write_archive(file, &["path", "cid", "blocks", "bytes"], export, output)
 }
 
-/// Like [`write_archive`], for a released command.
-pub(super) fn write(
-    target: &Target,
-    file: &Path,
-    fields: &[&str],
-    command: impl FnOnce(i32) -> Command,
-    output: &Output,
-) -> Result<(), Failure> {
-    write_archive(file, fields, |fd| target.send(&command(fd), output), output)
-}
-
 /// Exports to a temporary file next to `file` and renames it on success, so a failed export leaves
 /// no partial archive. `export` writes to the descriptor that it receives.
 pub(super) fn write_archive<T: Serialize>(

@@ -130,49 +130,6 @@ impl Target {
         &self.volume
     }
 
-    /// Sends a streaming command to the daemon. Fails if no daemon is running.
-    pub fn follow(
-        &self,
-        command: &Command,
-        item: &mut dyn FnMut(Value) -> bool,
-    ) -> Result<Value, Failure> {
-        self.try_follow(command, item).unwrap_or_else(|| {
-            let text = format!(
-                "{} is not mounted: `cairn mount` it, or leave --follow out",
-                self.volume.display()
-            );
-            Err(Failure::new(ErrorCode::Usage, text))
-        })
-    }
-
-    /// Sends a streaming command to the daemon. Returns `None` if no daemon is running.
-    pub fn try_follow(
-        &self,
-        command: &Command,
-        item: &mut dyn FnMut(Value) -> bool,
-    ) -> Option<Result<Value, Failure>> {
-        connect_stream(&self.volume, command, item)
-    }
-
-    /// Sends a streaming command to the daemon. If none is running, executes the command in this
-    /// process until it finishes or SIGINT or SIGTERM arrives.
-    pub fn stream(
-        &self,
-        command: &Command,
-        item: &mut dyn FnMut(Value) -> bool,
-    ) -> Result<Value, Failure> {
-        if let Some(answer) = self.try_follow(command, item) {
-            return answer;
-        }
-        let terminated = termination_flag()?;
-        let commands = offline(self.open(intent(command))?);
-        let answer = commands.stream(command, &mut |event| {
-            event.is_none_or(&mut *item) && !terminated.load(Ordering::Acquire)
-        });
-        commands.close()?;
-        answer.unwrap_or(Ok(Value::Null))
-    }
-
     /// Opens the volume in this process.
     pub fn open(&self, intent: Intent) -> Result<Volume, Failure> {
         if Lock::is_held(&self.volume) {
@@ -240,75 +197,10 @@ impl Target {
         handler.close()?;
         failure.map_or_else(|| decode(response.unwrap_or(Ok(Value::Null))?), Err)
     }
-
-    /// Sends a command to the daemon, or executes it in this process if no daemon is running.
-    pub fn send(&self, command: &Command, output: &Output) -> Result<Value, Failure> {
-        let mut bar = output.progress();
-        if let Some(answer) = connect(&self.volume, command, &mut |report| bar.show(&report)) {
-            bar.clear();
-            return answer;
-        }
-        let commands = offline(self.open(intent(command))?);
-        let pid = i32::try_from(std::process::id()).unwrap_or(0);
-        let answer = commands.handle(command.clone(), pid, &mut |report| bar.show(&report));
-        bar.clear();
-        commands.close()?;
-        answer
-    }
 }
 
 fn intent_of(request: &impl Request) -> Intent {
     if request.is_read_only() { Intent::Inspect } else { Intent::Own }
-}
-
-/// Returns the intent with which `command` opens an unmounted volume. A command that only reads or
-/// changes local settings takes no ownership, so it works on a trial restore while the original
-/// volume is running.
-fn intent(command: &Command) -> Intent {
-    let reads = match command {
-        Command::Status
-        | Command::Info { .. }
-        | Command::List { .. }
-        | Command::Cid { .. }
-        | Command::BackendList
-        | Command::BackendSet { .. }
-        | Command::BackendTest { .. }
-        | Command::BackendExport { .. }
-        | Command::Query { .. }
-        | Command::SimulateLoss { .. }
-        | Command::Settings
-        | Command::PolicyShow { .. }
-        | Command::PolicyList
-        | Command::PolicyExplain { .. }
-        | Command::QuotaShow { .. }
-        | Command::QuotaList { .. }
-        | Command::Export { .. }
-        | Command::TrashList { .. }
-        | Command::Events { .. }
-        | Command::History { .. }
-        | Command::Gateway { .. }
-        | Command::HooksTest
-        | Command::Token { .. }
-        | Command::Open
-        | Command::Stats
-        | Command::Fetch
-        | Command::Pin {
-            pin: PinCommand::List { .. } | PinCommand::Map { .. } | PinCommand::Status { .. },
-        }
-        | Command::Queue { queue: QueueCommand::List { .. } }
-        | Command::Snapshot { snapshot: SnapshotCommand::List | SnapshotCommand::Show { .. } } => {
-            true
-        }
-        Command::BackendImport { dry_run, .. }
-        | Command::BackendRebalance { dry_run, .. }
-        | Command::Migrate { dry_run, .. }
-        | Command::PolicySet { dry_run, .. }
-        | Command::Pin { pin: PinCommand::Unpin { dry_run, .. } } => *dry_run,
-        Command::Fsck { repair: writes, .. } | Command::Gc { run: writes, .. } => !writes,
-        Command::Set { policy, .. } => policy.is_empty(),
-        _ => false,
-    };
-    if reads { Intent::Inspect } else { Intent::Own }
 }
 
 /// Returns a flag that is set on SIGINT or SIGTERM. After this call, those signals do not terminate

@@ -222,7 +222,10 @@ fn batches(all: Vec<What>) -> Vec<Vec<What>> {
             bytes = 0;
         }
     }
-    parts.push(part);
+    // An empty selection means all pins, so it is sent only if the user selected nothing.
+    if !part.is_empty() || parts.is_empty() {
+        parts.push(part);
+    }
     parts
 }
 
@@ -530,4 +533,16 @@ fn unpinned_line(row: &UnpinnedPath) -> String {
         "{}: {} contents with {} copies elsewhere, which go when another is proven{shared} (undo: {})",
         row.path, row.contents, row.copies_elsewhere, row.undo
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_last_batch_adds_no_empty_batch() {
+        let selector = What::Path(vec![b'x'; MAX_REQUEST_BYTES]);
+        assert_eq!(batches(vec![selector.clone()]), [vec![selector]]);
+        assert_eq!(batches(Vec::new()), [Vec::new()]);
+    }
 }

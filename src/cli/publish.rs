@@ -63,13 +63,6 @@ struct Unpublished {
     ended: usize,
 }
 
-/// The part of a listed backend that identifies a Kubo node.
-#[derive(Deserialize)]
-struct BackendUrl {
-    id: String,
-    url: String,
-}
-
 fn kubo_failure(error: &BackendError) -> Failure {
     Failure::new(ErrorCode::Failed, error.to_string())
 }
@@ -88,7 +81,7 @@ fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec, 
     if to.contains("://") {
         return BackendSpec::parse(to, &[]).map_err(|error| usage(error.to_string()));
     }
-    let all: Vec<BackendUrl> = decode(encode(&target.call(&ListBackends {}, output)?)?)?;
+    let all = target.call(&ListBackends {}, output)?;
     let url = all.iter().find(|backend| backend.id == to).map(|backend| &backend.url).ok_or_else(
         || {
             let text = format!("there is no backend `{to}`; `cairn backend list` shows them");

@@ -74,7 +74,8 @@ impl HookConfig {
             let secret = value.starts_with("env:") || value.starts_with("file:/");
             if !secret && name.eq_ignore_ascii_case("authorization") {
                 return Err(
-                    "keep the Authorization value out of cairn.toml; use env:NAME or file:/PATH".into(),
+                    "keep the Authorization value out of cairn.toml; use env:NAME or file:/PATH"
+                        .into(),
                 );
             }
         }

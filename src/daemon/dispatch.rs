@@ -50,7 +50,7 @@ impl DaemonState {
                 message.serve(|RemovePinRequest { id }| requests.remove(&volume, name_editor, &id))
             }
             ServeGateway::NAME | ServeHttp::NAME => {
-                Err(failed("what serves is answered by a stream"))
+                Err(failed("this request must be sent as a stream"))
             }
             CreateToken::NAME => message.serve(|request| self.create_token(&volume, request)),
             ListTokens::NAME => message.serve(|ListTokens {}| self.list_tokens()),
@@ -134,8 +134,9 @@ impl Handler for DaemonState {
         match message.name() {
             ListEvents::NAME => {
                 // `call` reports a request that does not decode.
-                let ListEvents { query, follow } = message.decode().ok()?;
-                follow.then(|| self.follow(&query, item))
+                let ListEvents { follow, .. } = message.decode().ok()?;
+                follow
+                    .then(|| message.serve_stream(item, |request, sink| self.follow(request, sink)))
             }
             ServeHttp::NAME => Some(message.serve_stream(item, |ServeHttp { listen }, sink| {
                 self.http(listen, sink).map(Some)

@@ -25,19 +25,9 @@ impl Drop for SlotGuard<'_> {
 }
 
 impl DaemonState {
-    /// Adapts [`DaemonState::follow_events`] to the released `Handler::stream`.
-    pub(crate) fn follow(
-        &self,
-        query: &EventQuery,
-        sink: Sink<'_, Value>,
-    ) -> Result<Value, Failure> {
-        let message = Message::new(&ListEvents { query: query.clone(), follow: true })?;
-        message.serve_stream(sink, |request, sink| self.follow_events(request, sink))
-    }
-
     /// Sends the first page of the query and then each new event, until the client disconnects or
     /// the volume is unmounted. Holds the volume only while reading a page.
-    pub(crate) fn follow_events(
+    pub(crate) fn follow(
         &self,
         request: ListEvents,
         sink: Sink<'_, Event>,

@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use super::state::DaemonState;
 use crate::admin::backup::transfer::import;
-use crate::admin::files::info::{info, sync};
+use crate::admin::files::info::{describe as describe_path, sync};
 use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::files::upload::resolve_entry;
 use crate::backends::{Retriever, retriever};
@@ -425,9 +425,9 @@ fn find_if_unchanged(
     Ok(is_same_cid(&cid_at(volume, path)?, &request.pin.cid).then_some(found))
 }
 
-/// Returns the CID of the entry at `path`, or an empty string if it has none.
+/// Returns the CID of the entry at `path`.
 fn cid_at(volume: &Volume, path: &str) -> Result<String, Failure> {
-    Ok(encode(&info(volume, path.as_bytes())?)?["cid"].as_str().unwrap_or_default().to_owned())
+    Ok(describe_path(volume, path.as_bytes())?.cid)
 }
 
 /// Returns an unused path for the request, creating `pinned/` if necessary.

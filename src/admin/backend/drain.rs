@@ -25,19 +25,8 @@ impl Operation for DrainBackend {
     }
 }
 
-/// Runs [`DrainBackend`] without a request context.
-#[cfg(test)]
-pub(crate) fn drain(
-    volume: &Volume,
-    id: &str,
-    (stop, wait): (bool, bool),
-    progress: Progress<'_>,
-) -> Result<DrainReport, Error> {
-    set_draining(volume, &DrainBackend { id: id.to_owned(), stop, wait }, progress)
-}
-
 /// Starts or stops draining a backend, and optionally waits until it is empty.
-fn set_draining(
+pub(crate) fn set_draining(
     volume: &Volume,
     request: &DrainBackend,
     progress: Progress<'_>,

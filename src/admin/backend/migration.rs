@@ -43,11 +43,6 @@ pub(crate) fn active_moves(volume: &Volume) -> Vec<Move> {
     moves.iter().map(|(_, record, report)| describe(record, report)).collect()
 }
 
-/// Returns [`active_moves`] as JSON.
-pub(crate) fn moves_json(volume: &Volume) -> serde_json::Value {
-    serde_json::json!(active_moves(volume))
-}
-
 fn describe(record: &MoveRecord, report: &MoveReport) -> Move {
     let kind = match record.kind {
         MoveKind::Replace => "replace",

@@ -36,11 +36,6 @@ impl Operation for SyncPath {
     }
 }
 
-/// Returns the JSON form of [`describe`].
-pub(crate) fn info(volume: &Volume, path: &[u8]) -> Result<serde_json::Value, Failure> {
-    encode(&describe(volume, path)?)
-}
-
 /// Returns the details and replicas of a file or directory.
 pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info, Error> {
     let (ino, label) = resolve(volume, path)?;

@@ -120,7 +120,7 @@ fn build_report(volume: &Volume) -> Result<VolumeStatus, Error> {
             refused: checkpoint.refused,
         },
         alarms: alarms.iter().map(describe_alarm).collect(),
-        moves: decode(migration::moves_json(volume))?,
+        moves: migration::active_moves(volume),
         capacity: Capacity {
             used_bytes: volume.namespace.bytes_without_holes(),
             alarm_bytes: upkeep.capacity.alarm_bytes.0,

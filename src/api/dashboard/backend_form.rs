@@ -10,10 +10,25 @@ use super::fields::Fields;
 use crate::backends::Setting;
 
 /// The keys of the settings common to all kinds that the form offers.
-const KEYS: [&str; 14] = ["tier", "domain", "host", "site", "provider", "priority", "capacity", "alarm", "stop", "bandwidth", "requests", "price_gb_month", "price_gb_out", "price_request"];
+const KEYS: [&str; 14] = [
+    "tier",
+    "domain",
+    "host",
+    "site",
+    "provider",
+    "priority",
+    "capacity",
+    "alarm",
+    "stop",
+    "bandwidth",
+    "requests",
+    "price_gb_month",
+    "price_gb_out",
+    "price_request",
+];
 
 fn settings() -> impl Iterator<Item = &'static Setting> {
- KEYS.into_iter().filter_map(Setting::common)
+    KEYS.into_iter().filter_map(Setting::common)
 }
 
 fn url_setting(url: &str, key: &str) -> String {
@@ -43,7 +58,9 @@ pub(super) fn form(id: &str, url: &str) -> Markup {
 
 /// Returns the submitted settings that differ from those in `url`.
 pub(super) fn parse_form(url: &str, fields: &Fields) -> BTreeMap<String, String> {
-    let values = settings().map(|setting| setting.key).map(|key| (key.to_owned(), fields.one(key).to_owned()));
+    let values = settings()
+        .map(|setting| setting.key)
+        .map(|key| (key.to_owned(), fields.one(key).to_owned()));
     values.filter(|(key, value)| *value != url_setting(url, key)).collect()
 }
 
@@ -63,7 +80,7 @@ mod tests {
         let changed = spec.with(&changes).unwrap();
         assert_eq!(changed.url, "file:///mnt/b?tier=disk&bandwidth=1MiB");
         assert_eq!(settings().count(), KEYS.len());
-let all = settings().map(|setting| (setting.key.into(), setting.example.into()));
+        let all = settings().map(|setting| (setting.key.into(), setting.example.into()));
         spec.with(&all.collect()).unwrap();
     }
 }

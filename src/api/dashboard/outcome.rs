@@ -1,10 +1,15 @@
 //! Renders the result of a job on the page that started it.
 
 use maud::{Markup, html};
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::components::{bytes, counted, fact, format_duration, head, progress, words};
 use crate::api::jobs::{Job, JobState};
+use crate::protocol::operations::backend::heal::{LossReport, LossTally};
+use crate::protocol::operations::backend::membership::BackendTestReport;
+use crate::protocol::operations::pins::PinMap;
+use crate::protocol::operations::policy::PolicyPreview;
 use crate::types::{grouped, path_in_url};
 
 /// Renders a job as a notice, which refreshes while the job is running.
@@ -48,15 +53,25 @@ pub(super) fn sentence(text: &str) -> Markup {
     html! { (words(&capital(text))) @if !text.ends_with('.') { "." } }
 }
 
-/// Renders a command's response, choosing the layout from its fields.
-fn describe_result(answer: &Value) -> Markup {
-    match answer {
-        Value::Object(fields) if fields.contains_key("places_left") => loss(answer),
-        Value::Object(fields) if fields.contains_key("copies_to_make") => preview(answer),
-        Value::Object(fields) if fields.contains_key("steps") => steps(answer),
-        Value::Object(fields) if fields.contains_key("columns") => map(answer),
-        Value::Object(fields) => facts(fields),
-        _ => html! {},
+/// The responses that have their own layout. A job stores its response as JSON.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum JobResponse {
+    Loss(Box<LossReport>),
+    Preview(PolicyPreview),
+    Test(BackendTestReport),
+    Map(PinMap),
+    Other(Map<String, Value>),
+}
+
+fn describe_result(response: &Value) -> Markup {
+    match JobResponse::deserialize(response) {
+        Ok(JobResponse::Loss(report)) => loss(&report),
+        Ok(JobResponse::Preview(report)) => preview(&report),
+        Ok(JobResponse::Test(report)) => steps(&report),
+        Ok(JobResponse::Map(report)) => map(&report),
+        Ok(JobResponse::Other(fields)) => facts(&fields),
+        Err(_) => html! {},
     }
 }
 
@@ -84,13 +99,13 @@ fn facts(fields: &Map<String, Value>) -> Markup {
     }
 }
 
-fn steps(answer: &Value) -> Markup {
+fn steps(report: &BackendTestReport) -> Markup {
     html! {
         ul.copies {
-            @for step in answer["steps"].as_array().into_iter().flatten() {
+            @for step in &report.steps {
                 li.badge.good {
-                    (step["step"].as_str().unwrap_or_default()) " "
-                    (format!("{:.1} ms", step["ms"].as_f64().unwrap_or_default()))
+                    (step.step) " "
+                    (format!("{:.1} ms", step.ms))
                 }
             }
         }
@@ -98,7 +113,7 @@ fn steps(answer: &Value) -> Markup {
 }
 
 /// Renders `cairn pin map` as a heat map. A cell's intensity is its share of the row's files.
-fn map(answer: &Value) -> Markup {
+fn map(report: &PinMap) -> Markup {
     const COLUMNS: [(&str, &str); 6] = [
         ("#Too few copies", "bad"),
         ("#Fewer than wanted", "warn"),
@@ -107,31 +122,29 @@ fn map(answer: &Value) -> Markup {
         ("#In a month", "good"),
         ("#Before", "warn"),
     ];
-    let number = |value: &Value| value.as_u64().unwrap_or_default();
     let strength = |part: u64, all: u64| match part * 10 / all.max(1) {
         _ if part == 0 => "",
         0..=2 => "faint",
         3..=7 => "half",
         _ => "full",
     };
-    let path = answer["path"].as_str().unwrap_or_default().trim_end_matches('/');
+    let path = report.path.trim_end_matches('/');
     let head_of: Vec<&str> =
         ["Name", "#Files"].into_iter().chain(COLUMNS.iter().map(|column| column.0)).collect();
     html! {
         table.heat {
             (head(&head_of))
             tbody {
-                @for row in answer["rows"].as_array().into_iter().flatten() {
-                    @let (name, files) = (row["name"].as_str().unwrap_or_default(), number(&row["files"]));
+                @for row in &report.rows {
+                    @let (name, files) = (&row.name, row.files);
                     @let to = path_in_url(format!("{path}/{name}").as_bytes());
                     tr {
                         th scope="row" {
-                            @if row["directory"] == true { a href={ "/files?path=" (to) } { (name) "/" } }
+                            @if row.directory { a href={ "/files?path=" (to) } { (name) "/" } }
                             @else { (name) }
                         }
                         td.number data-column="Files" { div { (grouped(files)) } }
-                        @for (count, (title, class)) in row["counts"].as_array().into_iter().flatten().zip(COLUMNS) {
-                            @let count = number(count);
+                        @for (&count, (title, class)) in row.counts.iter().zip(COLUMNS) {
                             td class={ "number " (class) " " (strength(count, files)) } data-column=(title.trim_start_matches('#')) {
                                 div { (grouped(count)) }
                             }
@@ -143,38 +156,32 @@ fn map(answer: &Value) -> Markup {
     }
 }
 
-fn tally(part: &Value) -> String {
-    let contents = part["contents"].as_u64().unwrap_or_default();
-    let size = part["bytes"].as_u64().unwrap_or_default();
-    format!("{}, {}", counted(contents, "content", "contents"), bytes(size))
+fn tally(part: &LossTally) -> String {
+    format!("{}, {}", counted(part.contents, "content", "contents"), bytes(part.bytes))
 }
 
 /// Renders the result of a loss simulation.
-pub(super) fn loss(answer: &Value) -> Markup {
-    let heal = &answer["heal"];
-    let number = |name: &str| heal[name].as_u64().unwrap_or_default();
-    let time =
-        heal["seconds"].as_u64().map_or_else(|| "not measured yet".to_owned(), format_duration);
-    let ids = answer["gone"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let ids = ids.collect::<Vec<_>>().join(", ");
+pub(super) fn loss(report: &LossReport) -> Markup {
+    let heal = &report.heal;
+    let time = heal.seconds.map_or_else(|| "not measured yet".to_owned(), format_duration);
+    let ids = report.gone.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     html! {
         p { "Without " strong { (ids) } ":" }
         dl.said {
-            (fact("Lost for good", tally(&answer["lost"])))
-            (fact("Below the minimum of copies", tally(&answer["below_min"])))
-            (fact("Fewer than wanted", tally(&answer["below_target"])))
-            (fact("To be sent", format!("{}, {}", counted(number("copies"), "copy", "copies"), bytes(number("bytes")))))
+            (fact("Lost for good", tally(&report.lost)))
+            (fact("Below the minimum of copies", tally(&report.below_min)))
+            (fact("Fewer than wanted", tally(&report.below_target)))
+            (fact("To be sent", format!("{}, {}", counted(heal.copies, "copy", "copies"), bytes(heal.bytes))))
             (fact("Healed after", time))
-            (fact("Without a place for them", counted(number("unplaced_copies"), "copy", "copies")))
-            (fact("Costs once", answer["cost"]["once"].as_str().unwrap_or("0").to_owned()))
+            (fact("Without a place for them", counted(heal.unplaced_copies, "copy", "copies")))
+            (fact("Costs once", report.cost.once.clone()))
         }
-        @if let Some(paths) = answer["paths"].as_array().filter(|paths| !paths.is_empty()) {
+        @if !report.paths.is_empty() {
             details {
                 summary { "Files that are hit first" }
                 ul {
-                    @for path in paths {
-                        li { (path["path"].as_str().unwrap_or_default()) " "
-                            span.quiet { (path["harm"].as_str().unwrap_or_default().replace('_', " ")) } }
+                    @for file in &report.paths {
+                        li { (file.path) " " span.quiet { (file.harm.replace('_', " ")) } }
                     }
                 }
             }
@@ -183,21 +190,17 @@ pub(super) fn loss(answer: &Value) -> Markup {
 }
 
 /// Renders the result of a policy dry run.
-pub(super) fn preview(answer: &Value) -> Markup {
-    let number = |part: &Value| part.as_u64().unwrap_or_default();
-    let change = |state: &str| {
-        let [now, then] = ["before", "after"].map(|when| grouped(number(&answer[when][state])));
-        format!("{then} (now {now})")
-    };
-    let to_make = number(&answer["copies_to_make"]);
+pub(super) fn preview(report: &PolicyPreview) -> Markup {
+    let PolicyPreview { before, after, .. } = report;
+    let change = |before: u64, after: u64| format!("{} (now {})", grouped(after), grouped(before));
     html! {
         dl.said {
-            (fact("Too few copies", change("below_min")))
-            (fact("Fewer than wanted", change("below_target")))
-            (fact("As wanted", change("at_target")))
-            (fact("More than wanted", change("over_max")))
-            (fact("To be sent", format!("{}, {}", counted(to_make, "copy", "copies"), bytes(number(&answer["bytes_to_send"])))))
-            (fact("To be given up", counted(number(&answer["copies_to_give_up"]), "copy", "copies")))
+            (fact("Too few copies", change(before.below_min, after.below_min)))
+            (fact("Fewer than wanted", change(before.below_target, after.below_target)))
+            (fact("As wanted", change(before.at_target, after.at_target)))
+            (fact("More than wanted", change(before.over_max, after.over_max)))
+            (fact("To be sent", format!("{}, {}", counted(report.copies_to_make, "copy", "copies"), bytes(report.bytes_to_send))))
+            (fact("To be given up", counted(report.copies_to_give_up, "copy", "copies")))
         }
     }
 }

@@ -6,6 +6,7 @@ use maud::{Markup, html};
 use super::components::words;
 use super::view::frame;
 use crate::api::error::{Problem, ProblemCode};
+use crate::protocol::failure::Failure;
 
 /// A rendered page or an error page.
 pub(super) type Page = Result<Markup, ErrorPage>;
@@ -19,6 +20,12 @@ pub(super) struct ErrorPage(pub Problem);
 impl From<Problem> for ErrorPage {
     fn from(problem: Problem) -> Self {
         Self(problem)
+    }
+}
+
+impl From<Failure> for ErrorPage {
+    fn from(failure: Failure) -> Self {
+        Self(failure.into())
     }
 }
 

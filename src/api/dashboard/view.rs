@@ -15,7 +15,7 @@ use super::{assets, outcome};
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::Job;
-use crate::api::provider::{Provider, typed};
+use crate::api::provider::Provider;
 use crate::protocol::released::command::Command;
 use crate::protocol::request::{IntoMessage, Request};
 use crate::types::Timestamp;
@@ -58,11 +58,6 @@ impl FromRequestParts<Arc<Provider>> for View {
 }
 
 impl View {
-    /// Runs a read-only command as the caller and deserializes its response.
-    pub async fn get<T: DeserializeOwned>(&self, command: Command) -> Result<T, Problem> {
-        typed(self.provider.value_for(&self.caller, command).await?)
-    }
-
     /// Runs a read-only request with the caller's permissions.
     pub async fn call<R: Request>(&self, request: R) -> Result<R::Response, Problem> {
         self.provider.call_as(&self.caller, request).await

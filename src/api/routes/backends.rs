@@ -15,6 +15,7 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, PathParam, QueryParams};
 use crate::api::jobs::Job;
+use crate::protocol::operations::archive::ExportBackend;
 use crate::protocol::operations::backend::membership::{
     AddBackend, AddedBackend, AdoptionReport, BackendTestReport, ImportBackend, RecoverBackend,
     RecoveredBackend, RemoveBackend, RemovedBackend, SetBackend, SetReadOnly, TestBackend,
@@ -22,6 +23,7 @@ use crate::protocol::operations::backend::membership::{
 use crate::protocol::operations::backend::migration::{DrainBackend, DrainReport};
 use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
 use crate::protocol::operations::status::report::{Backend, ListBackends};
+use crate::protocol::operations::status::volume::Location;
 use crate::protocol::released::command::Command;
 use crate::protocol::request::{IntoMessage, decode, encode};
 
@@ -36,8 +38,8 @@ pub(super) struct BackendUrl {
 
 /// List all backends, starting with the local store.
 #[utoipa::path(get, path = "/api/replication/backends", tag = "backends", responses((status = 200, body = Vec<Backend>)))]
-pub(super) async fn list(State(provider): ProviderState) -> JsonResult {
-    Ok(Json(encode(&provider.call(ListBackends {}).await?)?))
+pub(super) async fn list(State(provider): ProviderState) -> JsonResult<Vec<Location>> {
+    Ok(Json(provider.call(ListBackends {}).await?))
 }
 
 /// Add a backend and replicate missing copies to it (admin).
@@ -75,11 +77,12 @@ pub(super) async fn test_url(
 
 /// Get a backend.
 #[utoipa::path(get, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Backend ID")), responses((status = 200, body = Backend)))]
-pub(super) async fn show(State(provider): ProviderState, PathParam(id): PathParam) -> JsonResult {
-    let mut all = encode(&provider.call(ListBackends {}).await?)?;
-    let found =
-        all.as_array_mut().and_then(|all| all.iter_mut().find(|backend| backend["id"] == id));
-    found.map(|backend| Json(backend.take())).ok_or_else(|| {
+pub(super) async fn show(
+    State(provider): ProviderState,
+    PathParam(id): PathParam,
+) -> JsonResult<Location> {
+    let all = provider.call(ListBackends {}).await?;
+    all.into_iter().find(|location| location.id == id).map(Json).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("there is no backend `{id}`"))
             .hint("GET /api/replication/backends lists them")
     })
@@ -219,7 +222,7 @@ pub(super) async fn export(
 ) -> Result<Response, Problem> {
     caller.need_all_files()?;
     super::car::check(version)?;
-    archive(&provider, "backend", |fd| Command::BackendExport { id, fd, version }).await
+    archive(&provider, "backend", |fd| ExportBackend { id, fd, version }).await
 }
 
 /// Test and time write, read, list and delete operations on a backend (operator).
@@ -234,8 +237,7 @@ pub(super) async fn test(
             "the volume's own store is no backend that can be tested: `cairn fsck` checks it";
         return Err(Problem::new(ProblemCode::Usage, text));
     }
-    let Json(backend) = show(State(provider.clone()), PathParam(id)).await?;
-    let Backend { url, .. } = decode(backend)?;
+    let Json(Location { url, .. }) = show(State(provider.clone()), PathParam(id)).await?;
     let request = TestBackend { url, make: false };
     change.submit(&provider, Role::Operator, ("test a backend", request)).await
 }

@@ -11,4 +11,4 @@ use crate::api::provider::Provider;
 pub(crate) type ProviderState = axum::extract::State<Arc<Provider>>;
 
 /// An operation's response as JSON.
-pub(super) type JsonResult<T = Value> = Result<Json<T>, Problem>;
+pub(super) type JsonResult<T> = Result<Json<T>, Problem>;

@@ -159,7 +159,7 @@ pub(crate) fn unknown_scheme_error(scheme: &str) -> String {
              `{feature}`"
         )
     } else if scheme == "memory" {
-        "`memory:` is for tests and forgets everything: write file:///path or a path".to_owned()
+        "`memory:` is for tests and does not persist data: write file:///path or a path".to_owned()
     } else {
         format!(
             "`{scheme}` is not a kind of backend: write a path (./ before a relative one with a \

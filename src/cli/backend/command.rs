@@ -7,13 +7,14 @@ use clap::Subcommand;
 use serde::Deserialize;
 
 use super::migrate::{MoveOptions, print_move_report, print_rebalance_report};
-use super::table::print_backends;
+use super::table::print_table;
 use crate::cli::args::target::MountOrVolume;
-use crate::cli::car::write;
+use crate::cli::car::write_archive;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::volume::setup;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::archive::ExportBackend;
 use crate::protocol::operations::backend::membership::{
     AddBackend, AddedBackend, ImportBackend, RecoverBackend, RemoveBackend, SetBackend, SetReadOnly,
 };
@@ -220,16 +221,14 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
         }
         BackendVerb::List { target } => {
             let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-            let response = encode(&target.call(&ListBackends {}, output)?)?;
-            print_backends(output, &response);
+            let locations = target.call(&ListBackends {}, output)?;
+            if !output.printed_json(&locations) {
+                print_table(&locations);
+            }
         }
         BackendVerb::Show { id, volume } => {
-            let response = encode(&Target::of_volume(volume)?.call(&ListBackends {}, output)?)?;
-            let found = response
-                .as_array()
-                .into_iter()
-                .flatten()
-                .find(|backend| backend["id"] == id.clone());
+            let locations = Target::of_volume(volume)?.call(&ListBackends {}, output)?;
+            let found = locations.iter().find(|location| location.id == id);
             let found = found.ok_or_else(|| {
                 Failure::new(
                     ErrorCode::NotFound,
@@ -264,8 +263,8 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
         }
         BackendVerb::Export { id, output: file, car_version: version, volume } => {
             let target = Target::of_volume(volume)?;
-            let command = |fd| Command::BackendExport { id: id.clone(), fd, version };
-            write(&target, &file, &["id", "cid", "contents", "blocks", "bytes"], command, output)?;
+            let export = |fd| target.call(&ExportBackend { id, fd, version }, output);
+            write_archive(&file, &["id", "cid", "contents", "blocks", "bytes"], export, output)?;
         }
         BackendVerb::Replace { old, url, wait, stop, volume } => {
             let url = url.map(absolute).transpose()?;
@@ -328,14 +327,8 @@ fn print_added(added: &AddedBackend, output: &Output) {
     }
 }
 
-/// The part of the status that holds the safety warnings. An older daemon omits it.
-#[derive(Deserialize)]
-struct SafetyStatus {
-    safety: Option<Safety>,
-}
-
 fn note_safety_warnings(target: &Target, output: &Output) -> Result<(), Failure> {
-    let status: SafetyStatus = decode(encode(&target.call(&GetStatus {}, output)?)?)?;
+    let status = target.call(&GetStatus {}, output)?;
     for warning in status.safety.iter().flat_map(|safety| &safety.warnings) {
         output.note(&format!("warning: {warning}"));
     }

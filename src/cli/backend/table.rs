@@ -9,17 +9,6 @@ use crate::protocol::request::decode;
 use crate::replication::BackendState;
 use crate::types::{ByteSize, printable};
 
-/// Prints an encoded backend list as a table, or as JSON with `--json`.
-pub(crate) fn print_backends(output: &Output, value: &Value) {
-    if output.printed_json(value) {
-        return;
-    }
-    match decode::<Vec<Location>>(value.clone()) {
-        Ok(locations) => print_table(&locations),
-        Err(failure) => print_stderr(format_args!("cairn: {failure}")),
-    }
-}
-
 /// Returns the text of the `state` column, in which a mode takes precedence over the health.
 fn state_label(backend: &Backend) -> &'static str {
     match backend.state {

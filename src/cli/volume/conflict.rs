@@ -82,8 +82,10 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<(), Failur
     let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         ConflictVerb::Ls { target } => {
-            let mut status = encode(&find(target)?.call(&GetStatus {}, output)?)?;
-            let safety: Safety = serde_json::from_value(status["safety"].take()).map_err(failed)?;
+            let safety = find(target)?.call(&GetStatus {}, output)?.safety;
+            let safety = safety.ok_or_else(|| {
+                failed("the running daemon does not report conflicts; remount the volume")
+            })?;
             let mut lines: Vec<String> = safety.conflicts.iter().map(describe).collect();
             if lines.is_empty() {
                 lines.push("The volume has no conflict.".to_owned());

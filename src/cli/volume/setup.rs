@@ -8,6 +8,7 @@ use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::admin::backend::self_test::self_test;
 use crate::admin::backend::self_test::test_backend;
 use crate::backends::public_warning;
 use crate::cli::args::local_store::Local;
@@ -16,6 +17,7 @@ use crate::cli::output::Output;
 use crate::config::{Config, LocalChange, LocalRole, Origin, Settings};
 use crate::content::Profile;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::backend::membership::BackendTestStep;
 use crate::protocol::operations::settings::SetSettings;
 use crate::protocol::request::{decode, encode};
 use crate::replication::{AlarmKind, Policy};
@@ -58,18 +60,6 @@ struct HookSummary<'h> {
     on: &'h [AlarmKind],
     interval_s: u64,
     deadline_s: u64,
-}
-
-/// The part of a backend test's result that the text output shows.
-#[derive(Deserialize)]
-struct TestTimings {
-    steps: Vec<StepTiming>,
-}
-
-#[derive(Deserialize)]
-struct StepTiming {
-    step: String,
-    ms: f64,
 }
 
 #[derive(Debug, Subcommand)]
@@ -218,10 +208,10 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> 
 }
 
 pub(crate) fn backend_test(url: &str, make: bool, output: &Output) -> Result<(), Failure> {
-    let result = test_backend(url, make)?;
-    let TestTimings { steps } = decode(result.clone())?;
-    let line = |StepTiming { step, ms }: &StepTiming| format!("{step:10} ok  {ms:9.3} ms");
-    output.lines(&result, &steps.iter().map(line).collect::<Vec<_>>());
+    let report = self_test(url, make)?;
+    let line =
+        |BackendTestStep { step, ms, .. }: &BackendTestStep| format!("{step:10} ok  {ms:9.3} ms");
+    output.lines(&report, &report.steps.iter().map(line).collect::<Vec<_>>());
     Ok(())
 }
 

@@ -12,6 +12,7 @@ use crate::config::{Config, LocalChange};
 use crate::content::Profile;
 use crate::daemon::status_json;
 use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::operations::backend::migration::DrainBackend;
 use crate::protocol::operations::conflict::{CompareConflict, Difference};
 use crate::protocol::operations::gc::{CollectGarbage, GcPass};
 use crate::runtime::Shutdown;
@@ -326,7 +327,8 @@ impl Model {
             let draining = statuses.iter().find(|one| one.draining);
             let backend = draining.or(random.choice(&statuses)).unwrap();
             let stop = backend.draining;
-            drain::drain(volume, backend.id.as_str(), (stop, false), &mut |_| {}).unwrap();
+            let request = DrainBackend { id: backend.id.to_string(), stop, wait: false };
+            drain::set_draining(volume, &request, &mut |_| {}).unwrap();
             volume.replicator.look_at_all();
             settle(volume);
             format!("drain {}, stop: {stop}", backend.id)

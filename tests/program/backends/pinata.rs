@@ -141,7 +141,11 @@ fn an_archive_that_is_not_taken_in_or_becomes_something_else_is_no_copy() {
     let place = backend(&fake.url(&world, "r"));
     for (behaviour, kind, hint) in [
         (Behaviour { refuses: true, ..Behaviour::default() }, ErrorKind::Other, "was not imported"),
-        (Behaviour { mangles: true, ..Behaviour::default() }, ErrorKind::Corrupt, "not counted as stored"),
+        (
+            Behaviour { mangles: true, ..Behaviour::default() },
+            ErrorKind::Corrupt,
+            "not counted as stored",
+        ),
     ] {
         fake.set_behaviour(behaviour);
         let error = wait(&bridge, place.put(&block(1, 100))).unwrap_err();

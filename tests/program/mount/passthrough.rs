@@ -57,7 +57,10 @@ fn with_passthrough(test: &str, body: impl FnOnce(SnapshotFixture<'_>)) {
     }
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount_with(&["-o", OPTION]);
-    if fs::read_to_string(volume.dir.join("daemon.log")).unwrap().contains("passthrough is unavailable") {
+    if fs::read_to_string(volume.dir.join("daemon.log"))
+        .unwrap()
+        .contains("passthrough is unavailable")
+    {
         return skip(test, "this kernel has no passthrough");
     }
     let bytes = Random::new(30).bytes(4 * LEAF + 77);
@@ -169,7 +172,11 @@ fn a_disk_that_cannot_pass_through_is_read_by_requests_and_named_once() {
             kept.assert_read_by_requests();
             assert!(fs::read(kept.mount.path("large")).unwrap() == kept.bytes);
             let log = fs::read_to_string(kept.volume.dir.join("daemon.log")).unwrap();
-            assert_eq!(log.matches("reading a file without passthrough").count(), 1, "{disk}: {log}");
+            assert_eq!(
+                log.matches("reading a file without passthrough").count(),
+                1,
+                "{disk}: {log}"
+            );
         });
     }
 }

@@ -283,7 +283,9 @@ fn a_name_that_is_not_defined_any_more_inherits_and_says_so() {
         .cairn(&["policy", "set", "nobody", &mount.text("a")])
         .fails(2, &["archive are defined", "cairn policy define"]);
     volume.cairn(&["policy", "set", "archive"]).fails(2, &["cairn policy set archive PATH"]);
-    volume.cairn(&["policy", "define", "other", "archive,min=1"]).fails(2, &["cannot refer to another policy"]);
+    volume
+        .cairn(&["policy", "define", "other", "archive,min=1"])
+        .fails(2, &["cannot refer to another policy"]);
     mount.umount().ok();
     // Edit the configuration file while the volume is unmounted.
     let path = volume.dir.join("cairn.toml");

@@ -19,8 +19,9 @@ use crate::api::jobs::{Job, JobState};
 use crate::metadata::{EventQuery, Severity};
 use crate::protocol::operations::backend::heal::Heal;
 use crate::protocol::operations::maintenance::WriteCheckpoint;
-use crate::protocol::operations::pins::{QueuePage, QueuedPin};
+use crate::protocol::operations::pins::{ListedPin, Pin};
 use crate::protocol::operations::queue::{ListQueue, PauseQueue, ResumeQueue, RetryQueued};
+use crate::protocol::operations::queue::{QueueItem, QueueListing};
 use crate::protocol::operations::status::events::{Event, ListEvents};
 use crate::protocol::operations::status::report::ListBackends;
 use crate::protocol::operations::status::volume::Location;
@@ -47,7 +48,6 @@ fn tabs(here: &str) -> Markup {
 /// Serves `GET /activity`: the queue and recent jobs.
 pub(crate) async fn activity(view: View) -> Page {
     let queue = view.call(ListQueue { limit: QUEUED, after: None }).await?;
-    let queue: QueuePage = encode(&queue).and_then(decode).map_err(Problem::from)?;
     let jobs = view.provider.jobs.list();
     let body = html! {
         h1 { "Activity" }
@@ -76,7 +76,7 @@ fn tools(is_paused: bool) -> Markup {
     }
 }
 
-fn queue_section(queue: &QueuePage) -> Markup {
+fn queue_section(queue: &QueueListing) -> Markup {
     html! {
         @if queue.paused.all { p.notice.warn { "Nothing is sent: the queue is paused." } }
         @for backend in &queue.paused.backends {
@@ -95,14 +95,15 @@ fn queue_section(queue: &QueuePage) -> Markup {
     }
 }
 
-fn queue_row(item: &QueuedPin) -> Markup {
-    let id = item.pin.cid.as_deref().unwrap_or_default();
-    let row = item.pin.queue.as_ref();
+fn queue_row(item: &QueueItem) -> Markup {
+    let id = item.details.cid.as_str();
+    let pin = Pin::from(ListedPin { path: None, details: item.details.clone() });
+    let row = item.details.queue.as_ref();
     let why = row.map(|row| if row.reason.is_empty() { &row.waits } else { &row.reason });
     html! {
         tr {
             th scope="row" { a href={ "/pins/" (id) } { (cid(id)) } }
-            (number("Copies", have(&item.pin)))
+            (number("Copies", have(&pin)))
             (cell("Now", html! {
                 @for work in &item.work {
                     (badge("plain", &format!("{} {}{}", work.job, work.backend, if work.in_hand { "" } else { ", soon" }))) " "
@@ -155,7 +156,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         }
         _ => return Err(fields.unknown()),
     };
-    let message = message.map_err(Problem::from)?;
+    let message = message?;
     view.change(Role::Operator, (label, message), "/activity").await
 }
 
@@ -213,8 +214,7 @@ impl EventFilter {
 
 /// Serves `GET /events`: the filtered event log.
 pub(crate) async fn events(view: View, Query(filter): Query<EventFilter>) -> Page {
-    let page =
-        view.call(ListEvents::page(filter.query()?)).await?.into_page().map_err(Problem::from)?;
+    let page = view.call(ListEvents::page(filter.query()?)).await?.into_page()?;
     let backends = view.call(ListBackends {}).await?;
     let address = filter.address();
     let oldest = page.events.first().filter(|_| page.more);

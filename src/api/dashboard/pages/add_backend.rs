@@ -15,7 +15,9 @@ use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::JobState;
 use crate::backends::{BackendKind, Setting, all_kinds};
+use crate::protocol::operations::backend::membership::{AddBackend, TestBackend};
 use crate::protocol::released::command::Command;
+use crate::protocol::request::IntoMessage;
 use crate::types::path_in_url;
 
 /// The keys of the settings common to all kinds that the form offers.
@@ -162,8 +164,8 @@ pub(crate) async fn add(view: View, fields: Fields) -> FormResult {
     let form = KindForm::find(fields.one("kind"))?;
     let url = form.url(&fields);
     let what = match fields.one("do") {
-        "test" => ("test", Command::BackendTest { url, make: true }),
-        "add" => ("add a backend", Command::BackendAdd { url }),
+        "test" => ("test", TestBackend { url, make: true }.into_message()?),
+        "add" => ("add a backend", AddBackend { url }.into_message()?),
         _ => return Err(fields.unknown()),
     };
     let is_added = what.0 != "test";
@@ -198,7 +200,8 @@ mod tests {
 
     #[test]
     fn forms_keep_their_names_and_fields() {
-        let names = "file s3 azblob gcs sftp webdavs cairn+https ipfs ipfs-cluster pinning+https pinata";
+        let names =
+            "file s3 azblob gcs sftp webdavs cairn+https ipfs ipfs-cluster pinning+https pinata";
         for name in names.split(' ') {
             assert_eq!(KindForm::find(name).unwrap().name(), name);
         }

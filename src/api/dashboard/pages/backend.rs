@@ -19,11 +19,12 @@ use crate::protocol::operations::backend::membership::{
 use crate::protocol::operations::backend::migration::DrainBackend;
 use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
 use crate::protocol::operations::status::report::{Backend, ListBackends};
+use crate::protocol::operations::status::volume::as_backends;
 use crate::protocol::request::{IntoMessage, decode, encode};
 use crate::types::grouped;
 
 async fn find(view: &View, id: &str) -> Result<Backend, Problem> {
-    let all: Vec<Backend> = decode(encode(&view.call(ListBackends {}).await?)?)?;
+    let all = as_backends(&view.call(ListBackends {}).await?);
     all.into_iter().find(|backend| backend.id == id).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("there is no backend `{id}`"))
             .hint("it may have been removed: /backends lists those that there are")
@@ -107,7 +108,6 @@ pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
     view.caller.need(Role::Admin)?;
     let backend = find(&view, &id).await?;
     let loss = view.call(SimulateLoss { ids: vec![id.clone()] }).await?;
-    let loss = encode(&loss).map_err(Problem::from)?;
     let body = html! {
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } " / " a href={ "/backends/" (id) } { (id) } }
         h1 { "Remove " (id) "?" }
@@ -161,6 +161,6 @@ pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields)
         }
         _ => return Err(fields.unknown()),
     };
-    let request = request.map_err(Problem::from)?;
+    let request = request?;
     view.change(role, (description, request), &format!("/backends{back}")).await
 }

@@ -99,6 +99,6 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         }
         _ => return Err(fields.unknown()),
     };
-    let message = message.map_err(Problem::from)?;
+    let message = message?;
     view.change(role, (label, message), "/backends").await
 }

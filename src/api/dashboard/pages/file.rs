@@ -14,8 +14,9 @@ use crate::api::error::Problem;
 use crate::api::extract::VolumePath;
 use crate::protocol::operations::info::GetInfo;
 use crate::protocol::operations::pins::{GetPinStatus, Pin, ReplicatePins, VerifyPins, What};
-use crate::protocol::operations::policy::{ExplainPolicy, Explanation, SetPolicy};
+use crate::protocol::operations::policy::{ExplainPolicy, PolicyExplanation, SetPolicy};
 use crate::protocol::operations::status::report::{Backend, ListBackends};
+use crate::protocol::operations::status::volume::as_backends;
 use crate::protocol::request::{IntoMessage, decode, encode};
 use crate::replication::CopyStatus;
 use crate::types::path_in_url;
@@ -24,9 +25,7 @@ use crate::types::path_in_url;
 pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
     let path = path.unwrap_or_default();
     let info = view.call(GetInfo { path: path.clone() }).await?;
-    let explained: Explanation = encode(&view.call(ExplainPolicy { path: path.clone() }).await?)
-        .and_then(decode)
-        .map_err(Problem::from)?;
+    let explained = view.call(ExplainPolicy { path: path.clone() }).await?;
     let is_directory = info.kind == "directory";
     let pin = if info.kind == "file" {
         let status = view.call(GetPinStatus { of: vec![What::Path(path.clone())] }).await?;
@@ -60,10 +59,11 @@ async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<M
     let is_stored = |state| matches!(state, CopyStatus::Claimed | CopyStatus::Verified);
     let good = pin.copies.iter().filter(|copy| is_stored(copy.state));
     let holders: Vec<&str> = good.filter_map(|copy| copy.backend.as_deref()).collect();
-    let all: Vec<Backend> =
-        encode(&view.call(ListBackends {}).await?).and_then(decode).map_err(Problem::from)?;
-    let is_public =
-        |one: &Backend| crate::backends::kind_named(&one.kind).is_some_and(|kind| kind.is_on_ipfs) && holders.contains(&one.id.as_str());
+    let all = as_backends(&view.call(ListBackends {}).await?);
+    let is_public = |one: &Backend| {
+        crate::backends::kind_named(&one.kind).is_some_and(|kind| kind.is_on_ipfs)
+            && holders.contains(&one.id.as_str())
+    };
     if gateway.is_empty() || !all.iter().any(is_public) {
         return Ok(Markup::default());
     }
@@ -128,7 +128,7 @@ fn method(method: crate::metadata::VerifyMethod) -> &'static str {
     }
 }
 
-fn policy(view: &View, href: &str, explained: &Explanation) -> Markup {
+fn policy(view: &View, href: &str, explained: &PolicyExplanation) -> Markup {
     let bare = |path: &str| path.trim_matches('/').to_owned();
     let own = explained.rules.last().filter(|rule| bare(&rule.from) == bare(&explained.path));
     html! {
@@ -183,5 +183,5 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         }
         _ => return Err(fields.unknown()),
     };
-    view.change(role, (label, request.map_err(Problem::from)?), &back).await
+    view.change(role, (label, request?), &back).await
 }

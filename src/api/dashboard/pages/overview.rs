@@ -31,7 +31,7 @@ pub(crate) async fn overview(view: View) -> Page {
     };
     // Events contain file names, so they are hidden from tokens bound to a user.
     let events = match view.caller.user {
-        None => Some(view.call(ListEvents::page(query)).await?.into_page().map_err(Problem::from)?),
+        None => Some(view.call(ListEvents::page(query)).await?.into_page()?),
         Some(_) => None,
     };
     let is_empty = status.files == 0 && status.state == VolumeState::Ok;

@@ -22,6 +22,7 @@ use crate::protocol::operations::pins::{
 use crate::protocol::operations::queue::{CancelQueued, RetryQueued};
 use crate::protocol::operations::status::events::{EventsPage, ListEvents};
 use crate::protocol::operations::status::report::{Backend, ListBackends};
+use crate::protocol::operations::status::volume::as_backends;
 use crate::protocol::request::{IntoMessage, decode, encode};
 use crate::types::{Timestamp, grouped, path_in_url};
 
@@ -107,8 +108,7 @@ impl PinFilter {
 pub(crate) async fn pins(view: View, Query(filter): Query<PinFilter>) -> Page {
     let page = view.call(filter.request()).await?;
     let pins: Vec<Pin> = page.pins.into_iter().map(Pin::from).collect();
-    let backends: Vec<Backend> =
-        encode(&view.call(ListBackends {}).await?).and_then(decode).map_err(Problem::from)?;
+    let backends = as_backends(&view.call(ListBackends {}).await?);
     let here = filter.address();
     let next = page.next.as_ref().map(|next| format!("{here}&after={next}"));
     let is_all = filter.state.is_empty() && filter.backend.is_empty() && filter.find.is_empty();
@@ -225,9 +225,7 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
         Problem::new(ProblemCode::NotFound, format!("{id} is no file's content in this volume"))
     })?;
     let query = EventQuery { subject: Some(id.clone()), limit: HISTORY, ..EventQuery::default() };
-    let events: EventsPage = encode(&view.call(ListEvents { query, follow: false }).await?)
-        .and_then(decode)
-        .map_err(Problem::from)?;
+    let events = view.call(ListEvents::page(query)).await?.into_page()?;
     let body = html! {
         nav.way aria-label="Pins" { a href="/pins" { "All pins" } }
         h1.whole { (id) }
@@ -291,5 +289,5 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         }
         _ => return Err(fields.unknown()),
     };
-    view.change(role, (label, request.map_err(Problem::from)?), &back).await
+    view.change(role, (label, request?), &back).await
 }

@@ -260,7 +260,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         "remove" => ("remove a policy", RemovePolicy { name }.into_message()),
         _ => return Err(fields.unknown()),
     };
-    let message = message.map_err(Problem::from)?;
+    let message = message?;
     view.change(Role::Admin, (label, message), "/policies").await
 }
 

@@ -159,9 +159,9 @@ impl AzureSettings {
         });
         match AzureKey::of(named.collect()) {
             // Never send Azure managed identity credentials to another provider.
-            None if !self.common.is_at(&AZURE) => Err(denied(format!(
-                "no credentials: use auth=file:PATH to supply {AUTH_HELP}"
-            ))),
+            None if !self.common.is_at(&AZURE) => {
+                Err(denied(format!("no credentials: use auth=file:PATH to supply {AUTH_HELP}")))
+            }
             found => Ok(found),
         }
     }

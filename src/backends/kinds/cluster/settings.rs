@@ -236,8 +236,10 @@ fn pairs(value: &str) -> Result<BTreeMap<String, String>, String> {
         (fits && text.len() <= 256).then(|| (key.to_owned(), text.to_owned()))
     };
     value.split(',').map(one).collect::<Option<_>>().ok_or_else(|| {
-        format!("metadata={value}: write a comma-separated list of KEY:VALUE; keys must not begin \
-             with cairn")
+        format!(
+            "metadata={value}: write a comma-separated list of KEY:VALUE; keys must not begin \
+             with cairn"
+        )
     })
 }
 

@@ -140,7 +140,8 @@ impl GoogleSettings {
         match &self.common.auth {
             Some(source) => {
                 let found = source.read();
-                let found = found.map_err(|why| denied(format!("cannot load the auth= key: {why}")))?;
+                let found =
+                    found.map_err(|why| denied(format!("cannot load the auth= key: {why}")))?;
                 let is_json = serde_json::from_str::<serde_json::Value>(found.expose())
                     .is_ok_and(|key| key.get("private_key").is_some());
                 let none = || denied(format!("{source} is not {AUTH_HELP}"));

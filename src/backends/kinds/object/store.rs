@@ -42,7 +42,8 @@ pub(crate) struct Store {
 #[async_trait]
 pub(crate) trait Quota: Send + Sync {
     /// Returns the used and the available bytes, where known.
-    async fn room(&self, context: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)>;
+    async fn room(&self, context: &OperationContext)
+    -> opendal::Result<(Option<u64>, Option<u64>)>;
 }
 
 /// How a store identifies the version of an object in conditional requests.

@@ -18,8 +18,8 @@ use serde::de::DeserializeOwned;
 use url::Url;
 use uuid::Uuid;
 
-pub use self::address::PORT;
 use self::address::Address;
+pub use self::address::PORT;
 use self::wire::{ASKED_MAX, About, BODY_MAX, CAR, FORMAT, Page, RAW, Role, STORE, Said, Stored};
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
@@ -57,14 +57,18 @@ impl NodeClient {
         let at = address.shown();
         let invalid = |why: String| BackendError::new(ErrorKind::Invalid, format!("{at}: {why}"));
         let denied = |why: String| {
-            BackendError::new(ErrorKind::Denied, format!("{at}: cannot load the auth= token: {why}"))
+            BackendError::new(
+                ErrorKind::Denied,
+                format!("{at}: cannot load the auth= token: {why}"),
+            )
         };
         let mut token = None;
         if let Some(source) = &address.auth {
             let text = source.read().map_err(denied)?;
             let value = HeaderValue::from_str(&format!("Bearer {}", text.expose()));
-            let mut value =
-                value.map_err(|_| denied("it contains characters that are not allowed in an HTTP header".into()))?;
+            let mut value = value.map_err(|_| {
+                denied("it contains characters that are not allowed in an HTTP header".into())
+            })?;
             value.set_sensitive(true);
             token = Some(value);
             if address.is_unencrypted() {
@@ -164,7 +168,8 @@ impl NodeClient {
 
     fn parse<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, BackendError> {
         serde_json::from_slice(body).map_err(|error| {
-            let message = format!("{} sent a response that is not valid for a Cairn node ({error})", self.at);
+            let message =
+                format!("{} sent a response that is not valid for a Cairn node ({error})", self.at);
             BackendError::new(ErrorKind::Other, message)
         })
     }
@@ -368,7 +373,8 @@ impl Backend for PeerBackend {
             let before = found.len();
             found.extend(text.lines().map_while(wire::presence_of));
             if found.len() - before != part.len() {
-                let message = format!("{} sent a response that does not match the request", self.way.at);
+                let message =
+                    format!("{} sent a response that does not match the request", self.way.at);
                 return Err(BackendError::new(ErrorKind::Other, message));
             }
         }

@@ -15,4 +15,3 @@ pub(crate) mod descriptor;
 mod error;
 mod settings;
 mod upload;
-

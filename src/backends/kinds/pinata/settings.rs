@@ -66,8 +66,10 @@ impl PinataSettings {
             return Err(client::secret_in_url_error(AUTH_HELP));
         }
         if url.port().is_some() || !url.path().trim_matches('/').is_empty() {
-            return Err("write pinata://FOLDER, or pinata:// alone; use api= for a different API address"
-                .to_owned());
+            return Err(
+                "write pinata://FOLDER, or pinata:// alone; use api= for a different API address"
+                    .to_owned(),
+            );
         }
         let folder = folder(url.host_str().unwrap_or_default())
             .map_err(|why| format!("the folder after pinata:// {why}"))?;

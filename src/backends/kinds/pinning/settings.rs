@@ -133,7 +133,8 @@ impl PinningSettings {
 }
 
 fn kubo(value: &str) -> Result<Address, String> {
-    let usage = || format!("kubo={value}: write ipfs://HOST:5001, the RPC address of your Kubo node");
+    let usage =
+        || format!("kubo={value}: write ipfs://HOST:5001, the RPC address of your Kubo node");
     let url = Url::parse(value).map_err(|_| usage())?;
     if ![KUBO.plain, KUBO.tls].contains(&url.scheme()) || url.query().is_some() {
         return Err(usage());

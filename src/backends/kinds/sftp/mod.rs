@@ -19,4 +19,3 @@ mod root;
 mod settings;
 #[cfg(test)]
 mod tests;
-

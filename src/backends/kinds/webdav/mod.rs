@@ -181,7 +181,10 @@ impl WebdavSettings {
 
 #[async_trait]
 impl Quota for Dav {
-    async fn room(&self, context: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
+    async fn room(
+        &self,
+        context: &OperationContext,
+    ) -> opendal::Result<(Option<u64>, Option<u64>)> {
         Dav::room(self, context).await
     }
 }
