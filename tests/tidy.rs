@@ -372,7 +372,7 @@ fn none(found: &[String]) {
 }
 
 #[test]
-fn layers_import_only_what_is_below_them() {
+fn layers_import_only_lower_layers() {
     none(&upward_imports(&repository()));
 }
 
@@ -412,12 +412,12 @@ fn nothing_is_left_unfinished() {
 }
 
 #[test]
-fn the_root_holds_only_what_belongs_there() {
+fn repository_root_has_only_listed_entries() {
     none(&strange_root_entries(&repository()));
 }
 
 #[test]
-fn no_path_of_one_machine_is_in_the_repository() {
+fn repository_has_no_machine_specific_paths() {
     none(&machine_paths(&repository()));
 }
 
@@ -427,12 +427,12 @@ fn unsafe_code_is_only_in_listed_files() {
 }
 
 #[test]
-fn every_module_opens_with_what_it_owns() {
+fn every_module_has_a_header_comment() {
     none(&undocumented_modules(&repository()));
 }
 
 #[test]
-fn every_test_that_a_document_names_is_there() {
+fn tests_named_in_docs_exist() {
     none(&tests_that_are_not_there(&repository()));
     let planted = |text: &str| {
         let code = ("src/a.rs".to_owned(), b"#[test]\nfn it_holds() {}".to_vec());
@@ -444,7 +444,7 @@ fn every_test_that_a_document_names_is_there() {
 }
 
 #[test]
-fn golden_files_stay_as_they_were_written() {
+fn golden_files_are_unchanged() {
     none(&changed_golden_files(&repository()));
 }
 
@@ -492,7 +492,7 @@ mod rules {
     }
 
     #[test]
-    fn a_folder_that_is_no_layer_is_found() {
+    fn non_layer_folder_is_found() {
         let files = [("src/lib.rs", ""), ("src/types/mod.rs", ""), ("src/utils/mod.rs", "")];
         finds(layers_without_a_place, &files, &["utils"]);
     }
@@ -577,7 +577,7 @@ mod rules {
     }
 
     #[test]
-    fn a_hand_made_thread_is_found() {
+    fn direct_thread_spawn_is_found() {
         let spawns = "fn f() { std::thread::spawn(g); }";
         finds(
             hand_made_threads,
@@ -620,13 +620,13 @@ mod rules {
     }
 
     #[test]
-    fn a_strange_root_entry_is_found() {
+    fn unexpected_root_entry_is_found() {
         let files = [(".ci/run", ""), ("Cargo.toml", ""), ("notes.txt", ""), ("vendor/a/b", "")];
         finds(strange_root_entries, &files, &["notes.txt", "vendor"]);
     }
 
     #[test]
-    fn a_path_of_one_machine_is_found() {
+    fn machine_specific_path_is_found() {
         let text = format!("a\nsee {}x\nhttps://host/a{0}\n~{0}", concat!("/wo", "rk/"));
         finds(machine_paths, &[("README.md", &text)], &["README.md:2:", "README.md:4:"]);
     }
@@ -641,13 +641,13 @@ mod rules {
     }
 
     #[test]
-    fn a_module_without_words_is_found() {
+    fn missing_module_header_is_found() {
         let files = [("src/a/mod.rs", "//! Owns a.\n"), ("src/b/mod.rs", "mod c;")];
         finds(undocumented_modules, &files, &["src/b/mod.rs"]);
     }
 
     #[test]
-    fn a_changed_a_removed_and_an_unlisted_golden_file_are_found() {
+    fn golden_file_changes_are_found() {
         let sum = hex(sha256(b"same"));
         let list = format!("{sum}  same\n{sum}  changed\n{sum}  removed\n");
         finds(
@@ -663,7 +663,7 @@ mod rules {
     }
 
     #[test]
-    fn comments_and_literals_are_told_from_code() {
+    fn comments_and_literals_are_distinguished_from_code() {
         for (text, wanted) in [
             ("a // b\nc", "a     \nc"),
             ("a /* b /* c */ d */ e", "a                   e"),

@@ -239,7 +239,7 @@ mod tests {
     use crate::volume::workers::backend_gc::interval_and_grace;
 
     #[test]
-    fn backends_are_collected_by_themselves_unless_the_user_says_otherwise() {
+    fn backend_gc_is_enabled_by_default() {
         let day = Duration::from_hours(24);
         let config = ReplicationConfig::default();
         assert_eq!(interval_and_grace(&config), Some((day, day)));

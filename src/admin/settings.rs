@@ -118,7 +118,7 @@ mod tests {
     use crate::replication::machine::MachineOptions;
 
     #[test]
-    fn by_hand_nothing_is_given_up_read_back_or_sampled() {
+    fn manual_mode_disables_grace_scrub_and_sampling() {
         let (mut upkeep, mut options) = (Upkeep::default(), MachineOptions::default());
         apply_to_machine(&upkeep, &mut options).unwrap();
         assert_eq!(offline_grace(&upkeep.replication), Duration::from_mins(15));

@@ -1,7 +1,7 @@
 //! Response types shared by the `OpenAPI` document and the dashboard.
 //!
 //! Routes forward a command's JSON unchanged, exactly as `cairn --json` prints it. The test
-//! `the_api_answers_as_the_command_line_does` checks each response against its type here.
+//! `api_matches_cli_output` checks each response against its type here.
 
 pub use crate::protocol::operations::files::{Entry, Found, Tree};
 pub use crate::protocol::operations::info::{Info, InfoCopy};

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_follower_serves_all_and_ends_with_the_last() {
+    async fn subscribers_share_one_stream_until_the_last_leaves() {
         let busy = Arc::new(Busy::default());
         let handler = Arc::clone(&busy) as Arc<dyn Handler>;
         let event_watch = Arc::new(EventWatch::default());

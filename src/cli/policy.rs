@@ -329,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_and_path_are_told_apart_in_either_order() {
+    fn accepts_text_and_path_in_either_order() {
         let dir = tempfile::tempdir().unwrap();
         let (there, other) = (dir.path().join("archive"), dir.path().join("data"));
         std::fs::create_dir(&there).unwrap();

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_a_table_with_numbers_to_the_right() {
+    fn table_right_aligns_numbers() {
         let parse = |value| serde_json::from_value::<Found>(value).unwrap();
         let found = parse(json!({
             "columns": ["path", "size", "cid"], "more": false,

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hook_says_what_is_wrong_with_it() {
+    fn invalid_hooks_report_the_cause() {
         check("on = [\"corrupt\"]\ncommand = [\"/bin/true\"]").unwrap();
         check("on = [\"cost\"]\nwebhook = \"https://x/\"\nheaders = { Authorization = \"env:X\" }")
             .unwrap();

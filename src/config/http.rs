@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_say_what_is_wrong_with_them() {
+    fn invalid_http_settings_report_the_cause() {
         let check = |text: &str| toml::from_str::<HttpConfig>(text).unwrap().check();
         for good in
             ["", "listen = \"[::1]:7182\"", "cert = \"a\"\nkey = \"b\"\nhosts = [\"nas.lan\"]"]

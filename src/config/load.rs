@@ -242,12 +242,12 @@ mod tests {
     }
 
     #[test]
-    fn the_template_says_the_defaults() {
+    fn template_matches_defaults() {
         assert_eq!(load(TEMPLATE, None).unwrap().0, Config::default());
     }
 
     #[test]
-    fn the_environment_goes_over_the_file() {
+    fn environment_overrides_file() {
         let env_name = Some(("CAIRN_MOUNT_DIRTY_BYTES", "1MiB"));
         let (config, origins) = load("[mount]\ndirty_bytes = 5\nthreads = 9\n", env_name).unwrap();
         assert_eq!((config.mount.dirty_bytes.0, config.mount.threads), (1 << 20, 9));

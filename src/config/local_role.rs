@@ -79,7 +79,7 @@ mod tests {
     use crate::config::{Config, TEMPLATE};
 
     #[test]
-    fn the_role_is_written_into_the_file_and_a_size_needs_a_cache() {
+    fn role_is_saved_and_size_requires_cache() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(Config::path(dir.path()), TEMPLATE).unwrap();
         let change =

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_are_the_budget_whatever_its_size() {
+    fn parts_sum_to_the_budget() {
         let dirty = Config::default().mount.dirty_bytes.0;
         for mib in [128, 256, 512, 1024, 16_384] {
             let plan = plan(mib << 20, dirty).unwrap();

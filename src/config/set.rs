@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_changed_together_or_not_at_all_and_comments_stay() {
+    fn set_is_atomic_and_keeps_comments() {
         let dir = tempfile::tempdir().unwrap();
         let path = Config::path(dir.path());
         std::fs::write(&path, TEMPLATE.replace("grace_s = 900", "grace_s = 900 # ours")).unwrap();

@@ -77,7 +77,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn a_rebuilt_tree_is_the_imported_tree(
+    fn rebuilt_tree_matches_imported_tree(
         raw: bool,
         old in proptest::collection::vec(0u8..3, 0..200),
         cut in 0usize..200,
@@ -109,7 +109,7 @@ proptest! {
     }
 
     #[test]
-    fn holes_are_the_leaves_of_zeros(
+    fn zero_leaves_are_holes(
         raw: bool,
         parts in proptest::collection::vec((0usize..60, 0u8..2), 0..6),
         offset in 0u64..200,
@@ -154,7 +154,7 @@ proptest! {
 
 /// Models a sparse file: 16 TiB of zeros with one data leaf in the middle.
 #[test]
-fn a_tree_of_16_tib_of_zeros_is_built_read_and_counted_by_its_paths() {
+fn huge_zero_tree_is_built_read_and_counted() {
     let profile = Profile::UNIXFS_V1_2025;
     let (blocks, zeros) = (Blocks::default(), Zeros::new(&profile));
     let leaves = 1u64 << 24;
@@ -237,7 +237,7 @@ fn fresh_chunks(profile: &Profile, rebuilt: &Rebuilt, blocks: &Blocks) -> Vec<Ve
 }
 
 #[test]
-fn appending_to_a_gibibyte_hashes_only_the_nodes_above_the_new_leaf() {
+fn append_rehashes_only_ancestors_of_new_leaf() {
     let profile = Profile::UNIXFS_V1_2025;
     let blocks = Blocks::default();
     let mut builder = FileBuilder::new(profile);

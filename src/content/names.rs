@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_no_escapes_stand_for_themselves() {
+    fn non_escape_names_are_unchanged() {
         // `escape_name` never produces a bare marker, an escaped letter or slash, or lower-case
         // digits.
         for name in ["\u{FFFD}", "a\u{FFFD}41", "\u{FFFD}2F", "\u{FFFD}ff", "\u{FFFD}F"] {
@@ -85,12 +85,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_name_comes_back(name in proptest::collection::vec(any::<u8>(), 0..40)) {
+        fn every_name_round_trips(name in proptest::collection::vec(any::<u8>(), 0..40)) {
             prop_assert_eq!(unescape_name(&escape_name(&name)), name);
         }
 
         #[test]
-        fn marked_names_come_back(name in "[\u{FFFD}0-9A-Fx]{0,12}") {
+        fn marked_names_round_trip(name in "[\u{FFFD}0-9A-Fx]{0,12}") {
             prop_assert_eq!(unescape_name(&escape_name(name.as_bytes())), name.as_bytes());
         }
     }

@@ -58,7 +58,7 @@ fn shard(names: &[&str], bitmap: &[u8], fanout: u64) -> Vec<u8> {
 }
 
 #[test]
-fn dag_pb_that_is_not_exact_is_refused() {
+fn non_canonical_dag_pb_is_rejected() {
     refused(&[], "without data");
     refused(&[0x0a, 0x05, 1], "exceeds the remaining");
     refused(&[0x0a, 0x82, 0x00, 8, 1], "over-long");
@@ -86,7 +86,7 @@ fn links_may_follow_the_data_but_not_surround_it() {
 }
 
 #[test]
-fn unixfs_that_breaks_its_rules_is_refused() {
+fn invalid_unixfs_is_rejected() {
     let wrap = |message: &[u8]| [&[0x0a, message.len() as u8], message].concat();
     refused(&wrap(&[]), "without a type");
     refused(&wrap(&[8, 9]), "type 9");
@@ -111,7 +111,7 @@ fn unixfs_that_breaks_its_rules_is_refused() {
 }
 
 #[test]
-fn shards_that_break_their_rules_are_refused() {
+fn invalid_shards_are_rejected() {
     assert!(parse(&shard(&["03name", "04"], &[0b1_1000], 256)).is_ok());
     assert!(parse(&shard(&["03name"], &[0, 0, 0b1000], 256)).is_ok(), "zeros may stay");
     assert!(parse(&shard(&["003name"], &[0b1000], 1024)).is_ok(), "three digits");
@@ -132,7 +132,7 @@ fn shards_that_break_their_rules_are_refused() {
 }
 
 #[test]
-fn mode_and_mtime_of_unixfs_1_5_are_read_and_encoded_as_others_do() {
+fn unixfs_1_5_mode_and_mtime_are_compatible() {
     let agreed = [
         (Some(0o755), None, "bafybeibafgs3hlupvxflkxt53usw3eanu7odf2t63evgg65oycg33lo3gu"),
         (
@@ -190,14 +190,14 @@ fn a_sharded_directory_reads_back_whole() {
 }
 
 #[test]
-fn a_directory_with_a_name_twice_is_refused() {
+fn duplicate_directory_entry_is_rejected() {
     let twice = [numbered(2), numbered(1)].concat();
     let error = build_directory(&Profile::UNIXFS_V1_2025, twice, &mut |_, _| Ok(())).unwrap_err();
     assert!(matches!(error, ContentError::DuplicateName(name) if name == "name 0 \n"));
 }
 
 #[test]
-fn a_walk_is_pruned_where_it_is_told() {
+fn visitor_can_prune_a_walk() {
     let profile = Profile { chunk_size: 4, max_links: 3, ..Profile::UNIXFS_V1_2025 };
     let blocks = Blocks::default();
     let bytes: Vec<u8> = (0..60).collect();
@@ -257,7 +257,7 @@ fn fan(blocks: &Blocks, child: &Link, width: usize) -> Link {
 }
 
 #[test]
-fn a_small_dag_cannot_ask_for_endless_work() {
+fn small_dag_cannot_cause_unbounded_work() {
     let blocks = Blocks::default();
     let mut node = leaf(&Profile::UNIXFS_V1_2025, b"").0;
     for _ in 0..40 {
@@ -280,7 +280,7 @@ fn a_small_dag_cannot_ask_for_endless_work() {
 }
 
 #[test]
-fn a_measured_file_has_its_blocks_sizes_and_profile() {
+fn measure_reports_blocks_sizes_and_profile() {
     for profile in [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015] {
         let chunk = profile.chunk_size as usize;
         for len in [0, 1, chunk - 1, chunk, chunk + 1, 3 * chunk, 180 * 1024 * 256] {
@@ -299,7 +299,7 @@ fn a_measured_file_has_its_blocks_sizes_and_profile() {
 }
 
 #[test]
-fn a_tree_of_another_shape_has_no_profile_and_is_not_continued() {
+fn foreign_tree_has_no_profile_and_is_not_extended() {
     let profile = Profile::UNIXFS_V1_2025;
     let blocks = Blocks::default();
     let chunk = 1 << 20;
@@ -357,7 +357,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_the_decoder_panic(data in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn decoder_never_panics_on_arbitrary_input(data in proptest::collection::vec(any::<u8>(), 0..200)) {
         // Any result is acceptable, as long as there is no panic.
         drop(parse(&data));
     }

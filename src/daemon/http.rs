@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_address_is_one_that_a_browser_can_open() {
+    fn dashboard_url_uses_a_reachable_host() {
         let mut serve = Serve {
             listen: SocketAddr::from(([0, 0, 0, 0], 7182)),
             tls: None,

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn another_caller_and_reading_ahead_bring_all_threads_back_and_a_close_does_not() {
+    fn new_caller_or_readahead_ends_solo_polling() {
         let is_solo_after = |poll_time, request: fn(&BusyPoll)| {
             let busy_poll = serving(Duration::from_micros(poll_time));
             request(&busy_poll);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_is_held_up_keeps_no_other_from_the_kernel() {
+    fn stalled_thread_does_not_block_others() {
         let busy_poll = serving(Duration::from_micros(2));
         let stalled = busy_poll.enter(7);
         std::thread::scope(|scope| drop(scope.spawn(|| drop(busy_poll.enter(7)))));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn looks_that_find_nothing_become_rare_and_one_that_finds_a_request_brings_them_back() {
+    fn empty_polls_back_off_until_a_hit() {
         let busy_poll = serving(Duration::from_micros(2));
         let (device, mut kernel) = std::io::pipe().unwrap();
         busy_poll.watch(device.into());

@@ -85,7 +85,7 @@ fn block(text: &str) -> Block {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_node_does_what_every_backend_does() {
+async fn node_passes_backend_conformance() {
     for kind in ["file", "car", "parquet"] {
         let kept = parking_lot::Mutex::new(Vec::new());
         conformance::run(|| {
@@ -100,7 +100,7 @@ async fn a_node_does_what_every_backend_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_token_allows_what_its_role_does() {
+async fn token_grants_only_its_role() {
     let served = Served::start("file");
     let (one, two) = (block("one"), block("two"));
     let open = |token: &str| tokio::task::block_in_place(|| served.open(token));
@@ -130,7 +130,7 @@ async fn a_token_allows_what_its_role_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_does_not_match_its_cid_is_not_stored_and_another_store_says_nothing() {
+async fn node_rejects_cid_mismatch_and_wrong_store() {
     let served = Served::start("file");
     let admin = tokio::task::block_in_place(|| served.open(ADMIN)).unwrap();
     let wrong = Block { cid: block("one").cid, data: block("two").data };
@@ -168,7 +168,7 @@ async fn what_does_not_match_its_cid_is_not_stored_and_another_store_says_nothin
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn blocks_parts_and_dags_are_read_as_the_gateway_specification_says() {
+async fn gateway_follows_the_trustless_specification() {
     let served = Served::start("car");
     let admin = tokio::task::block_in_place(|| served.open(ADMIN)).unwrap();
     // Build a directory that contains a file with two leaves.
@@ -272,7 +272,7 @@ async fn blocks_parts_and_dags_are_read_as_the_gateway_specification_says() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_name_in_a_sharded_directory_takes_the_shards_of_its_hash_alone() {
+async fn sharded_lookup_reads_only_shards_on_its_path() {
     use crate::content::{DirectoryEntry, Link, Profile, build_directory};
     let served = Served::start("file");
     let admin = tokio::task::block_in_place(|| served.open(ADMIN)).unwrap();
@@ -327,7 +327,7 @@ async fn a_name_in_a_sharded_directory_takes_the_shards_of_its_hash_alone() {
 }
 
 #[test]
-fn a_store_without_an_id_and_an_open_door_are_refused() {
+fn node_refuses_store_without_id_and_insecure_listener() {
     let memory = Arc::new(MemoryBackend::new("m"));
     let refused = Node::new(memory).err().unwrap();
     assert_eq!(refused.kind, ErrorKind::Unsupported);

@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_is_found_in_a_repository_of_kubo() {
+    fn block_is_found_in_kubo_repository() {
         // The empty directory, which `ipfs init` stores.
         let id: Cid = "QmUNLLsPACCz1vLxQVkXqqLX5R1X345qqfHbsf67hvA3Nn".parse().unwrap();
         let data = [0x0a, 0x02, 0x08, 0x01];

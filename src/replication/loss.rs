@@ -372,7 +372,7 @@ mod tests {
     proptest! {
         /// Compares the counts with a simple set-based model.
         #[test]
-        fn a_loss_is_counted_as_a_plain_model_counts_it(
+        fn loss_counts_match_reference_model(
             domains in prop::collection::vec((0usize..5, any::<bool>()), 1..7),
             rows in prop::collection::vec(prop::collection::btree_map(0usize..7, 0usize..4, 0..6), 0..30),
             gone in prop::collection::btree_set(0usize..7, 0..4),
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_healed_tier_by_tier_as_the_planner_does_it() {
+    fn loss_healing_matches_planner_per_tier() {
         let mut all: Vec<Candidate> = (0..6).map(|n| place(n, n, false)).collect();
         for (n, tier) in [(1, "ssd"), (2, "ssd"), (3, "disk")] {
             all[n].settings.tier = Some(tier.to_owned());
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_says_where_copies_would_go_how_long_that_takes_and_what_it_costs() {
+    fn loss_reports_destinations_duration_and_cost() {
         let mut all: Vec<Candidate> = (0..4).map(|n| place(n, n, false)).collect();
         all[2].settings.price.gb_month = Micros(20_000);
         all[2].settings.price.request = Micros(5);

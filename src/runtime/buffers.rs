@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_as_they_were_filled_whatever_buffer_they_are_in() {
+    fn contents_are_intact_in_any_buffer() {
         let make = |len: usize, byte: u8| {
             let filled = filled(len, |buf| {
                 buf.fill(byte);

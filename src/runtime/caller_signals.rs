@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_that_ends_a_thread_ends_its_wait_and_others_do_not() {
+    fn only_fatal_signals_end_a_wait() {
         let (int, usr1, chld, stop, term) = (bit(2), bit(10), bit(17), bit(19), bit(15));
         let cases = [
             (signals(0, 0, 0, 0), Verdict::Wait),
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn what_proc_says_is_understood() {
+    fn proc_status_is_parsed() {
         let status = "Name:\tcat\nSigPnd:\t0000000000000100\nShdPnd:\t0000000000000002\nSigBlk:\t0000000000000001\nSigIgn:\t0000000000001000\nSigCgt:\t0000000180004002\n";
         let wanted = signals(0x102, 1, 0x1000, 0x1_8000_4002);
         assert_eq!(Signals::parse(status), wanted);
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_whose_caller_was_signalled_is_cancelled_and_others_go_on() {
+    fn only_the_signalled_caller_is_cancelled() {
         let callers = Callers::start().unwrap();
         // Stop a child with default handlers, so that its signal stays pending.
         let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_again_and_again_wakes_the_thread_no_oftener_than_it_looks() {
+    fn repeated_waits_wake_watcher_once_per_poll() {
         let callers = Callers::start().unwrap();
         let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
         let start = Instant::now();

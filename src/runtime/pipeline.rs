@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_come_in_order_until_either_half_fails() {
+    fn items_stay_ordered_until_either_side_fails() {
         let run = |producer_fails_at: u8, consumer_fails_at: u8| {
             let (mut items, mut taken) = (0..4, Vec::new());
             let make =

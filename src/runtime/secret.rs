@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_comes_from_a_variable_a_file_of_ones_own_or_a_program() {
+    fn secret_is_read_from_env_file_or_command() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
         std::fs::write(&path, "hidden\n").unwrap();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_others_can_read_or_that_is_none_is_refused_without_its_values() {
+    fn bad_secret_file_is_rejected_without_leaking() {
         for mode in [0o644, 0o640, 0o604, 0o660] {
             let (_dir, keys) = file("AWS_SECRET_ACCESS_KEY=hidden", mode);
             let error = keys.read_named("default").unwrap_err();
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_secrets_are_known_and_others_are_not_taken_for_them() {
+    fn only_secret_names_are_recognized() {
         for name in ["secret", "SECRET_KEY", "access-key-id", "session_token", "X-Amz-Signature"] {
             assert!(is_secret_name(name), "{name}");
         }

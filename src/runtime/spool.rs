@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_waits_takes_so_much_memory_and_no_more() {
+    fn spool_memory_is_bounded() {
         let dir = tempfile::tempdir().unwrap();
         let spool = Spool::new(dir.path(), 3 << 20);
         let piece = |n: u8| vec![n; 1 << 20];

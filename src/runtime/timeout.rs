@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_in_time_is_given_and_what_is_late_is_left_behind() {
+    fn timeout_returns_result_or_abandons_work() {
         assert_eq!(within(Duration::from_mins(1), || 7).unwrap(), Some(7));
         let (_keep, never) = channel::<()>();
         let stuck = move || never.recv().unwrap_err();

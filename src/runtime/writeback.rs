@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_is_handed_on_once_in_whole_strides_and_scattered_writes_never() {
+    fn only_sequential_strides_are_written_back() {
         let flushed_ranges = |from: u64, spacing: u64, len: u64| -> Vec<Range<u64>> {
             let mut writeback = Writeback::default();
             let starts = (from..3 * STRIDE).step_by(spacing as usize);

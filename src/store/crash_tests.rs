@@ -352,7 +352,7 @@ fn live(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
     #[test]
-    fn a_power_cut_at_any_sync_loses_nothing_that_the_index_names(
+    fn power_cut_loses_no_indexed_block(
         ops in proptest::collection::vec(op(), 1..14),
         seed in any::<u64>(),
     ) {
@@ -364,7 +364,7 @@ proptest! {
 }
 
 #[test]
-fn a_failed_sync_poisons_the_store_until_it_is_opened_again() {
+fn failed_sync_poisons_store_until_reopen() {
     let disk = SimDisk::default();
     let mut world = World::open(disk.clone(), Arc::new(Engine::default()), ALL_OPEN).unwrap();
     world.run(&Op::Append(0, 3)).unwrap();
@@ -386,7 +386,7 @@ fn a_failed_sync_poisons_the_store_until_it_is_opened_again() {
 }
 
 #[test]
-fn a_sync_that_fails_when_a_file_is_closed_for_another_is_told_to_all_who_rely_on_it() {
+fn failed_sync_on_eviction_reaches_all_users() {
     let disk = SimDisk::default();
     let mut world = World::open(disk.clone(), Arc::new(Engine::default()), 1).unwrap();
     world.run(&Op::Append(0, 3)).unwrap();
@@ -414,7 +414,7 @@ fn a_sync_that_fails_when_a_file_is_closed_for_another_is_told_to_all_who_rely_o
 }
 
 #[test]
-fn a_staging_that_could_not_be_indexed_is_as_before_and_seals_later() {
+fn staging_survives_index_failure_and_seals_later() {
     let disk = SimDisk::default();
     let mut world = World::open(disk.clone(), Arc::new(Engine::default()), ALL_OPEN).unwrap();
     world.run(&Op::Stage(1, 20_000, true)).unwrap();

@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_share_few_descriptors_and_each_reads_what_it_wrote() {
+    fn threads_share_a_small_descriptor_pool() {
         let dir = tempfile::tempdir().unwrap();
         let disk = real(4);
         std::thread::scope(|scope| {
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_beside_a_sync_is_synced_before_the_file_is_closed() {
+    fn write_during_sync_is_synced_before_close() {
         let sim = SimDisk::default();
         let disk = PooledDisk::new(Arc::new(sim.clone()), 1);
         let path = Path::new("/pack");
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_whose_sync_fails_when_it_is_closed_is_lost_for_ever() {
+    fn failed_sync_on_close_is_permanent() {
         let sim = SimDisk::default();
         let disk = PooledDisk::new(Arc::new(sim.clone()), 1);
         let file = create(&disk, Path::new("/one"));
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_a_closed_file_is_told_without_opening_it() {
+    fn size_of_closed_file_needs_no_open() {
         let sim = SimDisk::default();
         let disk = PooledDisk::new(Arc::new(sim.clone()), 1);
         let file = create(&disk, Path::new("/one"));

@@ -43,7 +43,7 @@ fn synced_blocks_survive_and_unsynced_tails_vanish() {
 }
 
 #[test]
-fn what_rotted_here_is_written_anew_when_a_file_has_it_again() {
+fn rewriting_content_repairs_corrupt_block() {
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
@@ -68,7 +68,7 @@ fn what_rotted_here_is_written_anew_when_a_file_has_it_again() {
 }
 
 #[test]
-fn both_halves_of_a_large_block_come_from_one_read_of_the_disk() {
+fn large_block_halves_share_one_disk_read() {
     let (dir, index) = (tempfile::tempdir().unwrap(), Arc::new(MemoryIndex::default()));
     let block = Block::raw(Bytes::from(vec![7; 300_000]));
     let store = open(dir.path(), &index);
@@ -152,7 +152,7 @@ fn a_staging_file_becomes_a_segment_without_a_copy() {
 }
 
 #[test]
-fn a_pack_is_the_same_bytes_for_ever() {
+fn pack_format_matches_golden_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
@@ -222,7 +222,7 @@ async fn a_pack_is_a_valid_car_when_full_and_after_a_crash() {
 }
 
 #[test]
-fn a_block_whose_file_is_gone_is_not_taken_for_a_duplicate() {
+fn block_with_missing_file_is_not_deduplicated() {
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
@@ -241,7 +241,7 @@ fn a_block_whose_file_is_gone_is_not_taken_for_a_duplicate() {
 }
 
 #[test]
-fn packs_that_no_index_knows_are_kept() {
+fn unindexed_packs_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), &Arc::default());
     store.sync(store.append(&[block(1), block(2)]).unwrap()).unwrap();
@@ -253,7 +253,7 @@ fn packs_that_no_index_knows_are_kept() {
 }
 
 #[test]
-fn usage_follows_what_is_written() {
+fn usage_tracks_writes() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), &Arc::default());
     let before = store.usage().unwrap();

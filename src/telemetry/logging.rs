@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logging_starts_once_and_says_what_a_level_is() {
+    fn logging_initializes_once_and_rejects_bad_level() {
         // The subscriber is global: any other level would print the logs of later tests.
         init_logging("off", LogFormat::Text).unwrap();
         init_logging("debug,cairnfs::backends=trace", LogFormat::Json).unwrap();

@@ -337,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_has_help_type_labels_and_an_end() {
+    fn exposition_has_help_type_labels_and_eof() {
         let metrics = Metrics::new();
         metrics.backend_call("dir", "put", "ok", Duration::from_millis(3));
         metrics.backend_sent("dir", 7);
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_is_of_the_product_and_of_a_layer() {
+    fn metric_names_have_product_and_layer_prefix() {
         let layers =
             ["daemon", "fuse", "vfs", "metadata", "store", "backends", "replication", "checkpoint"];
         let text = Metrics::new().encode();

@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_has_some_memory_and_had_no_less() {
+    fn resident_memory_is_nonzero_and_at_most_peak() {
         let (now, peak) = resident_bytes();
         assert!(now > 1 << 20 && peak >= now, "{now} {peak}");
     }

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_bytes_are_read_and_written() {
+    fn kernel_acl_format_round_trips() {
         // setfacl -m u:1000:rw, on a file of mode 0640 (getfattr -e hex).
         let hex = "0200000001000600ffffffff02000600e803000004000400ffffffff10000600ffffffff20000000ffffffff";
         let bytes: Vec<u8> = (0..hex.len())
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_is_refused() {
+    fn invalid_acl_is_rejected() {
         let good = Acl::of_users(0o750, &[(1, 7), (2, 5)], 7);
         assert!(Acl::parse(&good.to_bytes()).is_some());
         assert!(Acl::parse(&VERSION.to_le_bytes()).unwrap().is_empty());
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_class_that_somebody_is_in_decides() {
+    fn first_matching_class_decides() {
         let bits = Acl::of_mode(0o640);
         let (ann, bob, eve) = ((1, &[10][..]), (2, &[20, 10][..]), (3, &[30][..]));
         assert!(bits.allows(ann, (1, 10), 6) && bits.allows(bob, (1, 10), 4));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chmod_moves_the_mask_and_a_default_narrows_what_is_made() {
+    fn chmod_sets_mask_and_default_acl_limits_mode() {
         let mut acl = Acl::of_users(0o770, &[(5, 7)], 7);
         acl.set_mode(0o640);
         assert_eq!((acl.mode(), acl.perm(GROUP_OWNER), acl.perm(MASK)), (0o640, Some(7), Some(4)));

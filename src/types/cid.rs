@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_is_that_of_the_library() {
+    fn text_form_matches_cid_crate() {
         let digest = sha256(b"text");
         let inline = Cid::new_v1(RAW, Multihash::wrap(IDENTITY, b"inline").unwrap());
         for id in [of_raw(b"a"), of_dag_pb(b"b"), v1(DAG_CBOR, &digest), v0(&digest), inline] {

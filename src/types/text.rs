@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotes_and_accents_stay_and_what_a_terminal_obeys_does_not() {
+    fn only_terminal_controls_are_escaped() {
         assert_eq!(printable("the kernel's \"log\""), "the kernel's \"log\"");
         assert_eq!(
             printable("Zürich, naïve, cafe\u{301}, 東京"),
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn hexadecimal_digits_stand_in_the_order_of_bytes() {
+    fn hex_preserves_byte_order() {
         assert_eq!(hex(&[0, 0x0f, 0xa0, 0xff]), "000fa0ff");
     }
 }

@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_read_back_and_what_is_cut_or_missing_is_none() {
+    fn import_target_round_trips_unless_incomplete() {
         let dir = tempfile::tempdir().unwrap();
         let spool = Spool::new(dir.path()).unwrap();
         assert_eq!(read_target(spool.path()).unwrap(), None);

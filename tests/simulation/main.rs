@@ -45,7 +45,7 @@ fn number(name: &str, default: u64) -> u64 {
 }
 
 #[test]
-fn no_acknowledged_content_is_lost_and_all_converges_when_faults_stop() {
+fn no_acknowledged_content_is_lost_and_state_converges() {
     each_seed(SEEDS, &World::new);
 }
 
@@ -79,12 +79,12 @@ fn each_seed(count: u64, world: &(dyn Fn(u64) -> World + Sync)) {
 }
 
 #[test]
-fn what_an_administrator_does_loses_nothing_and_ends_when_faults_stop() {
+fn administrator_actions_lose_nothing_and_converge() {
     each_seed(ADMINISTRATOR_SEEDS, &World::with_administrator);
 }
 
 #[test]
-fn a_cache_lets_go_of_nothing_that_is_not_proven_elsewhere() {
+fn a_cache_evicts_only_verified_content() {
     each_seed(CACHE_SEEDS, &World::with_cache);
 }
 

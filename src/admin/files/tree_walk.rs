@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_walk_goes_on_where_it_was_though_what_was_passed_is_gone() {
+    fn walk_resumes_after_visited_entries_are_removed() {
         let tree =
             Namespace::open(Arc::new(MemoryEngine::default()), Timestamp::default()).unwrap();
         let (file, directory) = (FileKind::File, FileKind::Directory);

@@ -292,14 +292,14 @@ mod tests {
     use crate::volume::settings::mount_rule;
 
     #[test]
-    fn of_a_mounts_options_only_those_about_copies_are_a_rule() {
+    fn mount_rule_keeps_only_placement_options() {
         let options = "level=ALL, min=1,wait_on=fsync,prefer=a/b,on_degraded=fail";
         assert_eq!(mount_rule(options), "min=1,prefer=a/b");
         assert_eq!(mount_rule("level=ALL"), "");
     }
 
     #[test]
-    fn a_mark_tells_settings_apart() {
+    fn fingerprint_differs_between_policies() {
         let of = |name: &str, text: &str| {
             policy_fingerprint(&Policy::default(), &[(name.to_owned(), text.to_owned())].into())
         };

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sentence_says_the_worst_that_is_so() {
+    fn summary_reports_the_worst_condition() {
         let healthy =
             SummaryInputs { files: 41_203, target: 3, everywhere: 3, ..SummaryInputs::default() };
         let sentence = |change: &dyn Fn(&mut SummaryInputs)| {

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_form_shows_is_what_it_says_when_it_is_posted() {
+    fn form_values_round_trip() {
         let settings = json!({
             "policy": "", "values": {},
             "replication": {

@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metadata_is_pairs_of_a_name_and_a_value_in_base64() {
+    fn metadata_header_decodes_base64_pairs() {
         let mut headers = HeaderMap::new();
         assert_eq!(metadata(&headers, "path"), None);
         headers.insert("upload-metadata", HeaderValue::from_static("filename YQ==, path ZC//,x"));

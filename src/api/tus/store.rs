@@ -336,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_came_is_gone_on_with_after_a_restart_and_what_is_too_much_refused() {
+    fn upload_resumes_after_restart_and_rejects_excess_data() {
         let dir = tempfile::tempdir().unwrap();
         let uploads = || UploadStore::new(dir.path().join("uploads"));
         let about = UploadInfo::new(b"d/\xff".to_vec(), 10, Expected::Nothing);
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_no_paths_and_what_is_late_or_too_many_goes() {
+    fn upload_store_enforces_ids_expiry_and_count() {
         let dir = tempfile::tempdir().unwrap();
         let uploads = UploadStore::new(dir.path().join("uploads"));
         let about = UploadInfo::new(b"a".to_vec(), 1, Expected::Whatever);
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn what_older_versions_began_is_read() {
+    fn reads_uploads_of_older_versions() {
         let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/upload-1.json");
         let about: UploadInfo = serde_json::from_slice(&fs::read(golden).unwrap()).unwrap();
         let tags = vec!["\"2-17-5\"".to_owned()];

@@ -16,7 +16,7 @@ fn one() -> (Cid, Vec<u8>) {
 }
 
 #[test]
-fn what_is_no_archive_is_said_to_be_none() {
+fn non_archive_input_is_rejected() {
     refused(b"", "not a CAR");
     refused(b"nonsense", "not a CAR");
     refused(&[0; 100], "not a CAR");
@@ -31,7 +31,7 @@ fn what_is_no_archive_is_said_to_be_none() {
 }
 
 #[test]
-fn a_false_length_is_found_before_memory_is_taken() {
+fn bad_length_is_rejected_before_allocation() {
     let (id, car) = one();
     let head = header(&[id], 1);
     refused(&[&head[..], &varint(1 << 40)].concat(), "a section of");
@@ -50,7 +50,7 @@ fn a_false_length_is_found_before_memory_is_taken() {
 }
 
 #[test]
-fn a_file_that_changes_after_it_was_checked_gives_no_wrong_block() {
+fn file_changed_after_check_yields_no_bad_block() {
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"a small file");
     for version in [1, 2] {
@@ -69,7 +69,7 @@ fn a_file_that_changes_after_it_was_checked_gives_no_wrong_block() {
 }
 
 #[test]
-fn a_cut_is_noticed_wherever_it_is() {
+fn truncation_is_detected_at_any_offset() {
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"a small file");
     let root = blocks.directory(&V1, &[("a", file), ("b", blocks.file(&V1, b"another"))]);
@@ -83,7 +83,7 @@ fn a_cut_is_noticed_wherever_it_is() {
 }
 
 #[test]
-fn a_cut_at_a_section_names_the_missing_blocks() {
+fn truncation_at_section_lists_missing_blocks() {
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"a file");
     let root = blocks.directory(&V1, &[("a", file)]);
@@ -133,7 +133,7 @@ fn all_damaged_blocks_are_named_with_their_offsets() {
 }
 
 #[test]
-fn blocks_that_cannot_be_checked_or_read_are_damage() {
+fn unverifiable_blocks_count_as_damaged() {
     let blake = Cid::new_v1(cid::RAW, multihash::Multihash::wrap(0x1e, &[7; 32]).unwrap());
     refused(&car_v1(&[blake], &[(blake, b"x")]), "unknown hash function (0x1e)");
     let pb = cid::of_dag_pb(b"not protobuf");
@@ -149,7 +149,7 @@ fn blocks_that_cannot_be_checked_or_read_are_damage() {
 }
 
 #[test]
-fn harmless_oddities_are_taken_and_reported() {
+fn harmless_anomalies_are_accepted_and_reported() {
     let (id, car) = one();
     let twice = [&car[..], &section(&id, b"hello world")].concat();
     let archive = read(&twice).unwrap();
@@ -193,7 +193,7 @@ fn index(rows: &[(Cid, u64)]) -> Vec<u8> {
 }
 
 #[test]
-fn a_version_2_archive_is_checked_in_all_its_parts() {
+fn every_carv2_section_is_validated() {
     let (id, data) = one();
     let at = header(&[id], 1).len() as u64;
     let good = index(&[(id, at)]);
@@ -231,7 +231,7 @@ fn a_version_2_archive_is_checked_in_all_its_parts() {
 }
 
 #[test]
-fn a_wrong_index_is_found() {
+fn invalid_index_is_detected() {
     let (id, data) = one();
     let other = cid::of_raw(b"other");
     let at = header(&[id], 1).len() as u64;
@@ -275,7 +275,7 @@ fn a_wrong_index_is_found() {
 }
 
 #[test]
-fn the_older_index_and_repeated_rows_are_read() {
+fn legacy_index_and_duplicate_rows_are_read() {
     let (id, mut data) = one();
     let at = header(&[id], 1).len() as u64;
     let whole = index(&[(id, at)]);
@@ -289,7 +289,7 @@ fn the_older_index_and_repeated_rows_are_read() {
 }
 
 #[test]
-fn a_damaged_archive_of_any_size_has_a_short_report() {
+fn damage_report_length_is_bounded() {
     let id = cid::of_raw(b"root");
     let blocks: Vec<Cid> = (0..1500u32).map(|i| cid::of_raw(&i.to_le_bytes())).collect();
     let mut sections: Vec<(Cid, &[u8])> = vec![(id, b"root")];
@@ -315,7 +315,7 @@ proptest! {
 
     /// Any single-byte change is either detected or harmless.
     #[test]
-    fn a_changed_byte_is_found_or_changes_nothing(v2: bool, at in 0usize..2000, flip in 1u8..) {
+    fn flipped_byte_is_detected_or_harmless(v2: bool, at in 0usize..2000, flip in 1u8..) {
         let (blocks, root) = sample();
         let car = blocks.car(if v2 { 2 } else { 1 }, &[root]);
         let whole = read(&car).unwrap();
@@ -333,7 +333,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_the_reader_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn reader_never_panics_on_arbitrary_input(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
         drop(read(&bytes));
         let (id, mut car) = one();
         car.extend_from_slice(&bytes);

@@ -8,7 +8,7 @@ use crate::types::cid;
 const TINY: Profile = Profile { chunk_size: 32, max_links: 4, ..Profile::UNIXFS_V1_2025 };
 
 #[test]
-fn the_blocks_of_a_folder_of_archives_are_found_and_damage_hides_no_other() {
+fn damaged_archive_does_not_hide_other_blocks() {
     let dir = tempfile::tempdir().unwrap();
     let blocks = Blocks::default();
     let roots: Vec<_> = (0..3u8)

@@ -116,7 +116,7 @@ fn a_repeated_shard_is_malformed() {
 }
 
 #[test]
-fn a_withdrawn_allowance_ends_reading_and_planning() {
+fn cancellation_stops_reading_and_planning() {
     let blocks = Blocks::default();
     let car = blocks.car(1, &[tree(&blocks, &V1).cid]);
     let stop = Arc::new(AtomicBool::new(false));

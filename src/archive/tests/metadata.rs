@@ -107,7 +107,7 @@ fn sample() -> Sample {
 }
 
 #[test]
-fn an_archive_with_metadata_of_format_1_reads_as_it_was_written() {
+fn format_1_metadata_is_readable() {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/fixtures/golden/metadata-1.car");
     let sample = sample();
@@ -126,7 +126,7 @@ fn an_archive_with_metadata_of_format_1_reads_as_it_was_written() {
 }
 
 #[test]
-fn attributes_hard_links_and_special_nodes_come_back() {
+fn attributes_links_and_special_files_round_trip() {
     let plan = sample().plan();
     let found = paths(&plan);
     let names = [
@@ -168,7 +168,7 @@ fn attributes_hard_links_and_special_nodes_come_back() {
 }
 
 #[test]
-fn a_file_alone_has_its_attributes() {
+fn single_file_keeps_its_attributes() {
     let blocks = Blocks::default();
     let root = blocks.file(&V1, b"alone").cid;
     let mut sample = Sample { blocks, rows: Vec::new(), root };
@@ -180,7 +180,7 @@ fn a_file_alone_has_its_attributes() {
 }
 
 #[test]
-fn where_tree_and_metadata_disagree_the_tree_is_right() {
+fn tree_wins_over_conflicting_metadata() {
     let mut sample = sample();
     let changed = sample.blocks.file(&V1, b"written meanwhile");
     let entries: Vec<(&str, Link)> = vec![("dir", changed), ("file", changed), ("new", changed)];
@@ -198,7 +198,7 @@ fn where_tree_and_metadata_disagree_the_tree_is_right() {
 }
 
 #[test]
-fn names_of_one_inode_with_two_contents_are_two_files() {
+fn hard_links_with_different_content_are_split() {
     let mut sample = sample();
     let (a, b) = (sample.blocks.file(&V1, b"a"), sample.blocks.file(&V1, b"b"));
     let dir = sample.blocks.directory(&V1, &[("hard", b)]);
@@ -210,7 +210,7 @@ fn names_of_one_inode_with_two_contents_are_two_files() {
 }
 
 #[test]
-fn metadata_with_a_loop_or_without_a_top_does_no_harm() {
+fn cyclic_or_rootless_metadata_is_handled() {
     let mut looped = sample();
     looped.name(3, b"up", 1, FileKind::Directory);
     let plan = looped.plan();

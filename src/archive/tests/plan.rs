@@ -70,7 +70,7 @@ fn a_tree_becomes_nodes_and_names() {
 }
 
 #[test]
-fn a_file_alone_is_a_plan_of_one_node() {
+fn single_file_plans_one_node() {
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"alone");
     let plan = plan(&blocks, file.cid).unwrap();
@@ -79,7 +79,7 @@ fn a_file_alone_is_a_plan_of_one_node() {
 }
 
 #[test]
-fn several_roots_become_a_directory_of_them() {
+fn multiple_roots_become_a_directory() {
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"one").cid;
     let dir = tree(&blocks, &V1).cid;
@@ -90,7 +90,7 @@ fn several_roots_become_a_directory_of_them() {
 }
 
 #[test]
-fn escaped_names_come_back_as_bytes() {
+fn escaped_names_decode_to_bytes() {
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"x");
     let escaped = crate::content::escape_name(b"bad\xff\xfe");
@@ -102,7 +102,7 @@ fn escaped_names_come_back_as_bytes() {
 }
 
 #[test]
-fn names_and_targets_that_no_filesystem_takes_are_refused() {
+fn invalid_names_and_symlink_targets_are_rejected() {
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"x");
     for name in ["", ".", "..", "a/b", "/etc", "nul\0", &"n".repeat(256)] {
@@ -145,7 +145,7 @@ fn mode_and_mtime_of_unixfs_1_5_are_kept() {
 }
 
 #[test]
-fn a_lie_about_a_length_is_found() {
+fn wrong_declared_length_is_detected() {
     let blocks = Blocks::default();
     let part = blocks.file(&V1, b"12345").cid;
     // A file of one link that claims 6 bytes.
@@ -162,7 +162,7 @@ fn a_lie_about_a_length_is_found() {
 }
 
 #[test]
-fn a_small_archive_cannot_stand_for_endless_files() {
+fn archive_expansion_is_bounded() {
     let blocks = Blocks::default();
     let mut dir = blocks.directory(&V1, &[("file", leaf(&V1, b"").0)]);
     blocks.put(leaf(&V1, b"").0.cid, &b""[..]);

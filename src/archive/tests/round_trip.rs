@@ -34,7 +34,7 @@ fn depth_first(blocks: &Blocks, id: Cid, out: &mut Vec<Cid>) {
 }
 
 #[test]
-fn blocks_come_depth_first_each_once_the_root_first() {
+fn blocks_are_written_once_in_preorder() {
     for profile in PROFILES {
         let blocks = Blocks::default();
         let root = tree(&blocks, &profile);
@@ -48,7 +48,7 @@ fn blocks_come_depth_first_each_once_the_root_first() {
 }
 
 #[test]
-fn shards_come_in_the_order_of_their_links() {
+fn shards_are_written_in_link_order() {
     let profile = Profile::UNIXFS_V1_2025;
     let blocks = Blocks::default();
     let link = blocks.file(&profile, b"x");
@@ -80,7 +80,7 @@ fn an_archive_reads_back_as_it_was_written() {
 }
 
 #[test]
-fn the_bytes_of_a_version_1_archive_are_these() {
+fn carv1_matches_golden_bytes() {
     let blocks = Blocks::default();
     let file = blocks.file(&Profile::UNIXFS_V1_2025, b"hello world");
     let expected_car = car_v1(&[file.cid], &[(file.cid, b"hello world")]);
@@ -88,7 +88,7 @@ fn the_bytes_of_a_version_1_archive_are_these() {
 }
 
 #[test]
-fn the_bytes_of_a_version_2_archive_are_those_of_go_car() {
+fn carv2_matches_go_car_bytes() {
     let blocks = Blocks::default();
     let profile = Profile::UNIXFS_V1_2025;
     let (a, b) = (blocks.file(&profile, b"a"), blocks.file(&profile, b"b"));
@@ -192,7 +192,7 @@ fn leaves_of_large_files_are_loaded_once() {
 }
 
 #[test]
-fn what_will_be_loaded_is_told_before_and_not_long_before() {
+fn prefetch_hints_have_bounded_lookahead() {
     let blocks = Blocks::default();
     let root = tree(&blocks, &Profile::UNIXFS_V1_2025);
     for version in [1, 2] {

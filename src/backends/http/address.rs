@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_has_a_host_a_port_and_a_folder() {
+    fn parses_host_port_and_folder() {
         for (text, shown, base) in [
             ("ipfs://localhost", "ipfs://localhost:5001", "http://localhost:5001/api/v0/"),
             ("ipfs://10.0.0.1:5002/", "ipfs://10.0.0.1:5002", "http://10.0.0.1:5002/api/v0/"),
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_in_a_url_is_refused_with_what_to_do() {
+    fn secret_in_url_is_rejected_with_hint() {
         for text in ["ipfs://user:hidden@h", "ipfs://hidden@h"] {
             let message = address(text).unwrap_err();
             assert!(message.contains("auth=file:") && !message.contains("hidden"), "{message}");
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn one_place_has_many_names() {
+    fn equivalent_addresses_are_equal() {
         let one = address("ipfs://localhost:5001/x").unwrap();
         assert!(one.is_same_place(&address("ipfs://127.0.0.1/x").unwrap()));
         assert!(!one.is_same_place(&address("ipfs://127.0.0.1/y").unwrap()));

@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn certificates_that_are_none_are_refused() {
+    fn invalid_ca_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("ca.pem");
         let open = || client(Some(&file), true).err();
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_has_many_names() {
+    fn recognizes_local_host_names() {
         for (url, here) in [
             ("http://localhost:1", true),
             ("http://127.0.0.9", true),
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_that_a_place_wants_is_kept_in_seconds_or_as_a_date() {
+    fn parses_retry_after_seconds_and_date() {
         let waits = |text: &str| {
             let mut headers = HeaderMap::new();
             headers.insert("retry-after", text.parse().unwrap());
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn who_never_answers_is_given_up() {
+    fn unresponsive_server_times_out() {
         let late = block_on_open("p", Duration::from_millis(10), || {
             std::future::pending::<Result<(), BackendError>>()
         });

@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_becomes_a_header() {
+    fn secret_becomes_authorization_header() {
         for (secret, wanted) in [
             ("bearer:abc", "Bearer abc"),
             ("basic:user:pass:word", "Basic dXNlcjpwYXNzOndvcmQ="),

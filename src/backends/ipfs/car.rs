@@ -84,7 +84,7 @@ mod tests {
     use crate::backends::http::multipart::{BOUNDARY, CONTENT_TYPE};
 
     #[tokio::test]
-    async fn the_form_holds_a_car_that_another_reader_takes() {
+    async fn multipart_body_holds_valid_car() {
         let blocks = [b"one".to_vec(), Vec::new(), vec![7; 100_000]];
         let blocks = blocks.map(|data| Block::raw(data.into()));
         let holders = super::super::holder::Holders::new("f");

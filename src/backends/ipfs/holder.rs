@@ -282,7 +282,7 @@ mod tests {
     use crate::content::parse_node;
 
     #[test]
-    fn a_holder_says_which_block_of_which_folder_it_holds() {
+    fn holder_identifies_block_and_folder() {
         let (here, there) = (Holders::new("photos"), Holders::at_cluster("photos"));
         let digest = cid::sha256(b"x");
         for id in [cid::v0(&digest), cid::v1(cid::RAW, &digest), cid::v1(cid::DAG_PB, &digest)] {
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_is_a_node_that_links_to_the_block_alone() {
+    fn holder_links_only_to_its_block() {
         let id = cid::of_dag_pb(b"x");
         let holder = Holders::new("").of(&id, 300).unwrap();
         let bytes = holder.hash().digest();
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_read_back_from_its_pin() {
+    fn name_round_trips_through_pin() {
         let holders = Holders::new("photos");
         let raw = Holders::at_cluster("photos");
         let name = "volumes/x/manifest-00000000000000000012";

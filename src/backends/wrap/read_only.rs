@@ -51,7 +51,7 @@ mod tests {
     use crate::types::Block;
 
     #[tokio::test]
-    async fn what_is_set_read_only_is_read_and_neither_written_nor_deleted() {
+    async fn read_only_wrapper_rejects_writes_and_deletes() {
         let (switch, inner) = (Arc::new(AtomicBool::new(false)), Arc::new(MemoryBackend::new("m")));
         let backend = Wrapped::new(inner, ReadOnly::new(Arc::clone(&switch)));
         let block = Block::raw("kept".into());

@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_how_long_ago_or_rfc_3339() {
+    fn parses_ages_and_rfc_3339_times() {
         let now = Timestamp::from_system(SystemTime::now()).seconds;
         let ago = now - time("since", "2h").unwrap().seconds;
         assert!((7199..=7201).contains(&ago), "{ago}");

@@ -252,27 +252,27 @@ fn local_files(manifest: &Manifest) -> Vec<String> {
 }
 
 #[test]
-fn a_checkpoint_of_format_1_reads_as_it_was_written() {
+fn reads_golden_format_1_checkpoint() {
     reads_as_it_was_written(1);
 }
 
 #[test]
-fn a_checkpoint_with_holes_reads_as_it_was_written() {
+fn reads_golden_checkpoint_with_holes() {
     reads_as_it_was_written(2);
 }
 
 #[test]
-fn a_checkpoint_with_times_of_contents_reads_as_it_was_written() {
+fn reads_golden_checkpoint_with_content_times() {
     reads_as_it_was_written(3);
 }
 
 #[test]
-fn a_checkpoint_with_severities_of_events_reads_as_it_was_written() {
+fn reads_golden_checkpoint_with_event_severities() {
     reads_as_it_was_written(4);
 }
 
 #[test]
-fn a_checkpoint_with_former_contents_reads_as_it_was_written() {
+fn reads_golden_checkpoint_with_former_contents() {
     let dir = golden(5);
     // Golden files are generated once for a new format and never overwritten.
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !dir.exists() {
@@ -309,7 +309,7 @@ fn reads_as_it_was_written(version: u64) {
 }
 
 #[test]
-fn a_base_and_its_deltas_add_up_to_the_last_word_on_each_row() {
+fn deltas_merge_to_latest_row_versions() {
     let dir = golden(4);
     let deltas = DELTAS.map(|sequence| dir.join(format!("delta-{sequence:012}.parquet")));
     let base = dir.join(format!("base-{BASE:012}"));
@@ -339,7 +339,7 @@ fn a_base_and_its_deltas_add_up_to_the_last_word_on_each_row() {
 }
 
 #[test]
-fn the_same_rows_give_the_same_bytes() {
+fn encoding_is_deterministic() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let [first, second] = dirs.each_ref().map(|dir| write(dir.path()));
     assert_eq!(first, second, "the CIDs, too");
@@ -350,7 +350,7 @@ fn the_same_rows_give_the_same_bytes() {
 }
 
 #[test]
-fn a_manifest_with_policies_reads_as_it_was_written() {
+fn reads_golden_manifest_with_policies() {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden/manifest-2");
     let path = folder.join("manifest-000000000044.json");
     let old = fs::read(golden(1).join("manifest-000000000044.json")).unwrap();
@@ -378,7 +378,7 @@ fn a_manifest_with_policies_reads_as_it_was_written() {
 }
 
 #[test]
-fn a_manifest_of_a_newer_format_is_told_from_damage() {
+fn newer_manifest_is_not_reported_as_corrupt() {
     let text = fs::read_to_string(golden(1).join("manifest-000000000044.json")).unwrap();
     let newer = text.replacen("\"format\": 1", "\"format\": 4, \"unknown\": 3", 1);
     assert_ne!(newer, text);
@@ -392,7 +392,7 @@ fn a_manifest_of_a_newer_format_is_told_from_damage() {
 }
 
 #[test]
-fn the_document_names_every_column_of_every_table() {
+fn format_doc_lists_every_column() {
     let text = include_str!("../../docs/format.md");
     for table in Table::ALL {
         let begin = text.find(&format!("**{}** - ", table.name())).unwrap();

@@ -114,7 +114,7 @@ fn apply(rows: &mut Rows, change: &Change) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
     #[test]
-    fn base_and_deltas_give_the_rows_that_went_in(
+    fn base_and_deltas_round_trip(
         base in proptest::collection::vec(change(), 0..30),
         deltas in proptest::collection::vec(proptest::collection::vec(change(), 1..12), 0..4),
     ) {
@@ -146,7 +146,7 @@ proptest! {
 }
 
 #[test]
-fn a_damaged_file_is_named() {
+fn corruption_error_names_the_file() {
     let dir = tempfile::tempdir().unwrap();
     BaseWriter::create(dir.path(), 1).unwrap().finish().unwrap();
     std::fs::write(dir.path().join("inodes.parquet"), b"PAR1 nothing").unwrap();

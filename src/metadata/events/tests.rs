@@ -41,7 +41,7 @@ fn numbers(page: &EventPage) -> Vec<u64> {
 }
 
 #[test]
-fn every_kind_and_severity_has_a_stable_name_of_its_own() {
+fn kind_and_severity_names_are_stable_and_unique() {
     let names: std::collections::BTreeSet<&str> =
         EventKind::ALL.iter().map(|kind| kind.as_str()).collect();
     assert_eq!(names.len(), EventKind::ALL.len());
@@ -56,7 +56,7 @@ fn every_kind_and_severity_has_a_stable_name_of_its_own() {
 }
 
 #[test]
-fn sealed_events_are_read_as_they_were_and_their_rows_are_gone() {
+fn sealing_moves_events_from_rows_to_file() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, log) = log_in(dir.path());
     append(&namespace, 0..100);
@@ -72,7 +72,7 @@ fn sealed_events_are_read_as_they_were_and_their_rows_are_gone() {
 }
 
 #[test]
-fn a_crash_between_a_file_and_its_rows_repeats_nothing_and_no_number_comes_twice() {
+fn crash_while_sealing_duplicates_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Arc::default();
     append(&tree(&engine), 0..50);
@@ -99,7 +99,7 @@ fn a_crash_between_a_file_and_its_rows_repeats_nothing_and_no_number_comes_twice
 }
 
 #[test]
-fn a_file_is_sealed_when_there_are_many_events_or_they_are_a_day_old() {
+fn events_are_sealed_by_count_or_age() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, log) = log_in(dir.path());
     assert!(!log.seal_if_due(at(0)).unwrap());
@@ -117,7 +117,7 @@ fn a_file_is_sealed_when_there_are_many_events_or_they_are_a_day_old() {
 }
 
 #[test]
-fn files_go_by_age_and_by_size_and_the_newest_stays() {
+fn retention_by_age_and_size_keeps_newest_file() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, log) = log_in(dir.path());
     for file in 0..10 {
@@ -140,7 +140,7 @@ fn files_go_by_age_and_by_size_and_the_newest_stays() {
 }
 
 #[test]
-fn a_damaged_file_hides_no_other_and_is_told_by_a_check() {
+fn corrupt_event_file_is_skipped_and_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, log) = log_in(dir.path());
     for file in 0..3 {
@@ -162,7 +162,7 @@ fn a_damaged_file_hides_no_other_and_is_told_by_a_check() {
 }
 
 #[test]
-fn a_kind_and_a_severity_of_a_newer_version_are_shown() {
+fn unknown_kind_and_severity_are_shown() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, log) = log_in(dir.path());
     let unknown_kind = EventRecord { kind: "copy_teleported".into(), ..event(1) };
@@ -217,7 +217,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn pages_are_what_a_scan_of_all_events_would_give(
+    fn paging_matches_full_scan(
         seals in prop::collection::vec(1..60u64, 1..6),
         queries in prop::collection::vec(some_query(), 8),
     ) {
@@ -255,7 +255,7 @@ proptest! {
 }
 
 #[test]
-fn the_first_page_of_a_million_events_reads_one_file() {
+fn first_page_reads_one_file() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, log) = log_in(dir.path());
     for file in 0..128u64 {
@@ -276,7 +276,7 @@ fn the_first_page_of_a_million_events_reads_one_file() {
 }
 
 #[test]
-fn an_event_file_reads_as_it_was_written() {
+fn reads_golden_event_file() {
     let name = "events-00000000000000000001-00000000000000000003.parquet";
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden/events-1");
     let record = |number: u64, kind: &str, severity, backend: &str| NumberedEvent {

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_old_is_there_in_longer_steps_and_a_series_has_a_bound() {
+    fn old_samples_are_downsampled_and_bounded() {
         let dir = tempfile::tempdir().unwrap();
         let history = History::open(dir.path());
         let end = 1000 * DAY;
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_the_same_when_it_was_saved_and_opened_again() {
+    fn history_survives_reopen() {
         let dir = tempfile::tempdir().unwrap();
         let history = History::open(dir.path());
         for second in [0, 30, 61] {
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_back_leaves_the_times_in_order() {
+    fn clock_rollback_keeps_samples_ordered() {
         let dir = tempfile::tempdir().unwrap();
         let history = History::open(dir.path());
         for second in [600, 660, 720, 610] {

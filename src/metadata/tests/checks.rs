@@ -92,12 +92,12 @@ fn dentry_of(parent: Ino, text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_name_without_an_inode_goes() {
+fn dangling_entry_is_removed() {
     repaired("does not exist", |tree, sample| set(tree, &keys::inode(sample.linked), None));
 }
 
 #[test]
-fn wrong_counts_are_set_right() {
+fn wrong_counts_are_repaired() {
     repaired("links", |tree, sample| {
         change(tree, &keys::inode(sample.linked), |row: &mut InodeRecord| row.nlink = 9);
     });
@@ -111,7 +111,7 @@ fn wrong_counts_are_set_right() {
 }
 
 #[test]
-fn an_inode_without_a_name_is_found_again_with_its_content() {
+fn unreferenced_inode_is_relinked_with_content() {
     repaired("has no directory entry", |tree, sample| {
         set(tree, &dentry_of(sample.directory, "plain"), None);
     });
@@ -131,7 +131,7 @@ fn an_inode_without_a_name_is_found_again_with_its_content() {
 }
 
 #[test]
-fn the_order_of_a_directory_is_made_again_from_its_names() {
+fn directory_order_index_is_rebuilt() {
     let order = |parent, cookie: u64| keys::under(keys::ORDER, parent, &cookie.to_be_bytes());
     repaired("missing", |tree, sample| set(tree, &order(sample.directory, 16), None));
     repaired("wrong", |tree, sample| set(tree, &order(sample.directory, 16), Some(b"\x01junk")));
@@ -145,7 +145,7 @@ fn the_order_of_a_directory_is_made_again_from_its_names() {
 }
 
 #[test]
-fn kinds_and_parents_follow_the_inodes_and_names() {
+fn wrong_file_types_and_parents_are_repaired() {
     repaired("wrong file type", |tree, sample| {
         let key = dentry_of(sample.directory, "plain");
         change(tree, &key, |row: &mut DentryRecord| row.kind = FileKind::Fifo);
@@ -166,7 +166,7 @@ fn kinds_and_parents_follow_the_inodes_and_names() {
 }
 
 #[test]
-fn rows_that_belong_to_nothing_go() {
+fn stale_rows_are_removed() {
     repaired("index row O", |tree, sample| {
         set(tree, &keys::number(keys::ORPHAN, sample.plain.0), Some(&[1]));
     });
@@ -185,7 +185,7 @@ fn rows_that_belong_to_nothing_go() {
 }
 
 #[test]
-fn counters_and_the_next_number_are_counted_again() {
+fn counters_and_next_inode_are_recomputed() {
     repaired("counters", |tree, sample| {
         // Bypass the namespace, so that its counters become wrong.
         change(tree, &keys::inode(sample.plain), |row: &mut InodeRecord| row.size = 1000);
@@ -200,7 +200,7 @@ fn counters_and_the_next_number_are_counted_again() {
 }
 
 #[test]
-fn what_cannot_be_repaired_is_told_and_left_alone() {
+fn unrepairable_problems_are_only_reported() {
     on_both(|tree| {
         let sample = sample(tree);
         let content = keys::of_cid(keys::CONTENT, &sample.root);

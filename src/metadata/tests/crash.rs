@@ -51,7 +51,7 @@ fn write(engine: &EmbeddedEngine, number: u32) {
 }
 
 #[test]
-fn every_cut_of_the_log_leaves_a_prefix_with_all_that_was_persisted() {
+fn truncated_wal_keeps_persisted_prefix() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let engine = EmbeddedEngine::open(&live, 1 << 20).unwrap();
@@ -95,7 +95,7 @@ fn every_cut_of_the_log_leaves_a_prefix_with_all_that_was_persisted() {
 }
 
 #[test]
-fn a_tree_that_was_killed_is_sound_and_has_every_commit() {
+fn killed_namespace_keeps_every_commit() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let tree = tree_over(embedded(&live));
@@ -124,7 +124,7 @@ fn a_tree_that_was_killed_is_sound_and_has_every_commit() {
 }
 
 #[test]
-fn a_tree_whose_log_was_cut_anywhere_is_sound_with_exact_counters() {
+fn truncated_wal_leaves_consistent_namespace() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let tree = tree_over(embedded(&live));
@@ -153,7 +153,7 @@ fn a_tree_whose_log_was_cut_anywhere_is_sound_with_exact_counters() {
 }
 
 #[test]
-fn a_torn_last_commit_is_dropped_and_all_before_it_stays() {
+fn torn_last_commit_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let engine = EmbeddedEngine::open(&live, 1 << 20).unwrap();
@@ -200,7 +200,7 @@ fn live_with_persists(live: &Path, random: &mut fastrand::Rng) -> Vec<(u64, usiz
 }
 
 #[test]
-fn damage_of_what_was_persisted_is_told_from_a_torn_tail() {
+fn corruption_is_distinguished_from_torn_tail() {
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
@@ -226,7 +226,7 @@ fn damage_of_what_was_persisted_is_told_from_a_torn_tail() {
 }
 
 #[test]
-fn after_a_clean_end_damage_of_the_last_commit_is_told_too() {
+fn corrupt_last_commit_is_detected_after_clean_close() {
     let dir = tempfile::tempdir().unwrap();
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     write(&engine, 0);
@@ -241,7 +241,7 @@ fn after_a_clean_end_damage_of_the_last_commit_is_told_too() {
 }
 
 #[test]
-fn whatever_reaches_the_disk_of_what_was_not_persisted_the_engine_opens_with_all_that_was() {
+fn partial_unsynced_writes_keep_persisted_data() {
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);

@@ -34,7 +34,7 @@ fn put(engine: &dyn Engine, pairs: &[(&[u8], &[u8])]) {
 }
 
 #[test]
-fn a_transaction_sees_its_own_writes_and_nobody_else_does_before_the_commit() {
+fn uncommitted_writes_are_isolated() {
     engines(|engine| {
         put(engine, &[(b"a", b"1"), (b"c", b"3")]);
         let mut tx = engine.begin().unwrap();
@@ -53,7 +53,7 @@ fn a_transaction_sees_its_own_writes_and_nobody_else_does_before_the_commit() {
 }
 
 #[test]
-fn in_bulk_the_last_word_on_each_key_holds_and_none_before_the_commit() {
+fn bulk_commit_is_atomic_and_last_write_wins() {
     engines(|engine| {
         let (mut random, mut model) = (fastrand::Rng::with_seed(27), BTreeMap::new());
         for count in [0, 1, 20_000, 300, 5000] {
@@ -89,7 +89,7 @@ fn a_dropped_transaction_leaves_nothing() {
 }
 
 #[test]
-fn a_snapshot_stays_as_it_was() {
+fn snapshot_ignores_later_commits() {
     engines(|engine| {
         put(engine, &[(b"a", b"1"), (b"b", b"1")]);
         let before = engine.snapshot().unwrap();
@@ -102,7 +102,7 @@ fn a_snapshot_stays_as_it_was() {
 }
 
 #[test]
-fn a_scan_is_in_byte_order_half_open_and_stops_when_told() {
+fn scan_is_ordered_half_open_and_stoppable() {
     engines(|engine| {
         put(engine, &[(b"a", b""), (b"a\x00", b""), (b"a\xff", b""), (b"b", b""), (b"B", b"")]);
         let keys = |start: &[u8], end: &[u8]| -> Vec<Vec<u8>> {
@@ -124,7 +124,7 @@ fn a_scan_is_in_byte_order_half_open_and_stops_when_told() {
 }
 
 #[test]
-fn an_empty_value_is_a_value() {
+fn empty_value_is_stored() {
     engines(|engine| {
         put(engine, &[(b"a", b"")]);
         assert_eq!(engine.get(b"a").unwrap(), Some(Vec::new()));
@@ -132,7 +132,7 @@ fn an_empty_value_is_a_value() {
 }
 
 #[test]
-fn a_changed_key_that_was_read_is_a_conflict_and_then_nothing_is_written() {
+fn read_conflict_aborts_transaction() {
     engines(|engine| {
         put(engine, &[(b"a", b"1")]);
         for (read, changed, conflict) in
@@ -152,7 +152,7 @@ fn a_changed_key_that_was_read_is_a_conflict_and_then_nothing_is_written() {
 }
 
 #[test]
-fn a_new_or_removed_key_in_a_range_that_was_read_is_a_conflict() {
+fn phantom_in_read_range_conflicts() {
     engines(|engine| {
         put(engine, &[(b"d1", b""), (b"d5", b""), (b"e", b"")]);
         let attempt = |change: &dyn Fn()| {
@@ -185,7 +185,7 @@ fn blind_writes_of_one_key_do_not_conflict() {
 }
 
 #[test]
-fn keys_of_the_block_index_live_beside_the_others() {
+fn block_index_keys_coexist_with_other_keys() {
     engines(|engine| {
         put(engine, &[(b"B1", b"x"), (b"C1", b"y"), (b"P1", b"z"), (b"Q1", b"q")]);
         let snapshot = engine.snapshot().unwrap();
@@ -196,7 +196,7 @@ fn keys_of_the_block_index_live_beside_the_others() {
 }
 
 #[test]
-fn counters_of_many_threads_lose_no_increment() {
+fn concurrent_increments_are_not_lost() {
     const THREADS: u64 = 4;
     const EACH: u64 = 100;
     engines(|engine| {
@@ -254,7 +254,7 @@ fn write_skew_over_ranges_is_impossible() {
 }
 
 #[test]
-fn persists_of_many_threads_all_return() {
+fn concurrent_persists_all_return() {
     engines(|engine| {
         thread::scope(|scope| {
             for me in 0..6u8 {
@@ -271,7 +271,7 @@ fn persists_of_many_threads_all_return() {
 }
 
 #[test]
-fn the_embedded_engine_keeps_rows_when_it_is_opened_again() {
+fn embedded_engine_survives_reopen() {
     let dir = tempfile::tempdir().unwrap();
     for n in 0..3u8 {
         let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();

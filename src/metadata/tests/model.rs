@@ -752,12 +752,12 @@ fn listing(tree: &Namespace, ino: Ino, limit: usize) -> BTreeMap<Name, Ino> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, max_shrink_iters: 4096, ..ProptestConfig::default() })]
     #[test]
-    fn random_operations_in_memory_agree_with_the_model(ops in prop::collection::vec(op(), 0..120)) {
+    fn memory_engine_matches_model(ops in prop::collection::vec(op(), 0..120)) {
         run(&tree_over(Arc::new(MemoryEngine::default())), &ops);
     }
 
     #[test]
-    fn changes_beneath_a_base_in_memory_come_with_it(ops in prop::collection::vec(op(), 0..120)) {
+    fn changes_during_base_are_captured_in_memory(ops in prop::collection::vec(op(), 0..120)) {
         change_beneath_a_base(&tree_over(Arc::new(MemoryEngine::default())), &ops);
     }
 }
@@ -765,13 +765,13 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 256, ..ProptestConfig::default() })]
     #[test]
-    fn random_operations_on_disk_agree_with_the_model(ops in prop::collection::vec(op(), 0..120)) {
+    fn embedded_engine_matches_model(ops in prop::collection::vec(op(), 0..120)) {
         let dir = tempfile::tempdir().unwrap();
         run(&tree_over(embedded(dir.path())), &ops);
     }
 
     #[test]
-    fn changes_beneath_a_base_on_disk_come_with_it(ops in prop::collection::vec(op(), 0..120)) {
+    fn changes_during_base_are_captured_on_disk(ops in prop::collection::vec(op(), 0..120)) {
         let dir = tempfile::tempdir().unwrap();
         change_beneath_a_base(&tree_over(embedded(dir.path())), &ops);
     }

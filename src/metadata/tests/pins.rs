@@ -117,7 +117,7 @@ fn put(tree: &Namespace, key: &[u8], value: &[u8]) {
 }
 
 #[test]
-fn a_tree_of_format_4_gets_its_indexes_when_it_is_opened() {
+fn format_4_upgrade_builds_indexes() {
     let fresh = tree_over(Arc::new(MemoryEngine::default()));
     sample(&fresh);
     // In format 4, a queue row's `since` was the file's mtime.
@@ -143,7 +143,7 @@ fn a_tree_of_format_4_gets_its_indexes_when_it_is_opened() {
 }
 
 #[test]
-fn a_tree_of_format_9_gets_what_it_lacks() {
+fn format_9_upgrade_adds_missing_data() {
     let tree = tree_over(Arc::new(MemoryEngine::default()));
     sample(&tree);
     let (wanted, stats) = (keys_of(&tree, keys::SORTED), tree.stats());
@@ -157,7 +157,7 @@ fn a_tree_of_format_9_gets_what_it_lacks() {
 }
 
 #[test]
-fn an_upgrade_that_was_cut_off_begins_anew() {
+fn interrupted_upgrade_restarts() {
     let engine = of_format_4();
     let wanted = keys_of(&tree_over(of_format_4()), keys::AT_RISK);
     {
@@ -198,7 +198,7 @@ fn listed(
 }
 
 #[test]
-fn lists_come_page_by_page_whatever_the_pages_are() {
+fn listing_is_independent_of_page_size() {
     on_both(|tree| {
         sample(tree);
         let root = |text: &str| cid::of_raw(text.as_bytes());
@@ -263,7 +263,7 @@ fn lists_come_page_by_page_whatever_the_pages_are() {
 }
 
 #[test]
-fn what_waits_is_listed_by_verified_copies_that_count_then_by_age() {
+fn queue_is_ordered_by_verified_copies_then_age() {
     on_both(|tree| {
         use CopyState::{Claimed, Verified};
         let mut roots = Vec::new();
@@ -294,7 +294,7 @@ fn what_waits_is_listed_by_verified_copies_that_count_then_by_age() {
 }
 
 #[test]
-fn copies_are_counted_as_a_look_at_all_contents_counts_them() {
+fn copy_counts_match_full_scan() {
     on_both(|tree| {
         let seed = crate::runtime::test_seed();
         println!("seed {seed}");
@@ -367,7 +367,7 @@ fn copies_are_counted_as_a_look_at_all_contents_counts_them() {
 }
 
 #[test]
-fn a_page_looks_at_no_more_rows_than_it_may_however_few_are_wanted() {
+fn page_respects_scan_limit() {
     on_both(|tree| {
         let good = || record(PinState::AtTarget, vec![copy("local", CopyState::Verified)]);
         for n in 0..300u32 {
@@ -399,7 +399,7 @@ fn a_page_looks_at_no_more_rows_than_it_may_however_few_are_wanted() {
 }
 
 #[test]
-fn rows_of_the_indexes_that_are_wrong_are_found_and_set_right() {
+fn fsck_repairs_pin_indexes() {
     let damages: [fn(&Namespace); 6] = [
         |tree: &Namespace| {
             let mut key = keys_of(tree, keys::SORTED)[0].clone();
@@ -439,7 +439,7 @@ fn rows_of_the_indexes_that_are_wrong_are_found_and_set_right() {
 }
 
 #[test]
-fn loaded_contents_are_each_judged_once_and_none_is_marked() {
+fn loaded_contents_are_evaluated_once_and_stay_clean() {
     const COUNT: u64 = 41_000;
     let dir = tempfile::tempdir().unwrap();
     let tree = tree_over(embedded(dir.path()));

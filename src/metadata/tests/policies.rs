@@ -7,7 +7,7 @@ use crate::metadata::{RenameMode, merge_policies};
 use crate::types::{FileKind, Ino};
 
 #[test]
-fn a_policy_that_is_set_asks_for_its_walk_in_the_same_transaction() {
+fn setting_policy_schedules_walk_atomically() {
     on_both(|tree| {
         let dir = tree.create(Ino::ROOT, &name("d"), &node(FileKind::Directory)).unwrap().ino;
         assert_eq!(tree.walks_due().unwrap(), []);
@@ -32,7 +32,7 @@ fn a_policy_that_is_set_asks_for_its_walk_in_the_same_transaction() {
 }
 
 #[test]
-fn a_rename_between_policies_is_due_after_a_crash_and_another_is_not() {
+fn only_cross_policy_rename_leaves_walk_after_crash() {
     let dir = tempfile::tempdir().unwrap();
     let moved = {
         let engine = embedded(dir.path());
@@ -61,7 +61,7 @@ fn a_rename_between_policies_is_due_after_a_crash_and_another_is_not() {
 }
 
 #[test]
-fn the_volumes_own_policy_has_a_number_only_among_others() {
+fn volume_policy_is_numbered_only_alongside_others() {
     for (a, b, wanted) in [
         (&[][..], &[][..], &[][..]),
         (&[], &[5], &[0, 5]),
@@ -77,7 +77,7 @@ fn the_volumes_own_policy_has_a_number_only_among_others() {
 }
 
 #[test]
-fn settings_that_changed_make_a_checkpoint_due() {
+fn changed_settings_trigger_checkpoint() {
     on_both(|tree| {
         let token = tree.snapshot_rows(false, &mut |_| Ok(())).unwrap();
         tree.clear_marks(&token).unwrap();

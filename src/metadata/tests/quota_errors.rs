@@ -28,7 +28,7 @@ fn delete_row(tree: &Namespace, key: &[u8]) {
 }
 
 #[test]
-fn a_quota_that_could_not_be_counted_is_taken_back_or_counted_when_it_is_set_again() {
+fn failed_quota_count_is_rolled_back_or_retried() {
     for which in 0..4 {
         for permanent in [false, true] {
             let engine = Arc::new(FailingEngine::default());
@@ -67,7 +67,7 @@ fn a_quota_that_could_not_be_counted_is_taken_back_or_counted_when_it_is_set_aga
 }
 
 #[test]
-fn a_count_that_cannot_read_a_directory_fails_and_stores_nothing() {
+fn quota_count_read_error_stores_nothing() {
     let engine = Arc::new(FailingEngine::default());
     let tree = tree_over(engine.clone());
     let (top, inner, _) = small_tree(&tree);
@@ -80,7 +80,7 @@ fn a_count_that_cannot_read_a_directory_fails_and_stores_nothing() {
 }
 
 #[test]
-fn what_hangs_in_a_directory_that_does_not_exist_is_damaged_and_nobody_waits() {
+fn missing_parent_reports_corruption_without_hanging() {
     on_both(|tree| {
         let (top, inner, file) = small_tree(tree);
         tree.set_quota(top, inodes(9), at(1), &mut || Ok(())).unwrap();
@@ -96,7 +96,7 @@ fn what_hangs_in_a_directory_that_does_not_exist_is_damaged_and_nobody_waits() {
 }
 
 #[test]
-fn a_commit_of_one_file_that_is_refused_says_why_and_leaves_nothing() {
+fn rejected_file_commit_reports_cause_and_rolls_back() {
     on_both(|tree| {
         let (top, _, file) = small_tree(tree);
         let bytes = QuotaLimits { bytes: Some(9), inodes: None };
@@ -116,7 +116,7 @@ fn a_commit_of_one_file_that_is_refused_says_why_and_leaves_nothing() {
 }
 
 #[test]
-fn who_waits_for_the_engine_holds_no_lock() {
+fn waiting_for_engine_holds_no_lock() {
     let engine = Arc::new(FailingEngine::default());
     let tree = tree_over(engine.clone());
     let (top, inner, file) = small_tree(&tree);

@@ -29,7 +29,7 @@ pub fn make(tree: &Namespace, parent: Ino, text: &str, kind: FileKind) -> Ino {
 }
 
 #[test]
-fn limits_have_a_text_form_that_reads_back() {
+fn limits_round_trip_through_text() {
     for some in [limits(1, 0), limits(0, 2), limits(u64::MAX, 3), limits(0, 0)] {
         assert_eq!(some.to_string().parse::<QuotaLimits>().unwrap(), some);
     }
@@ -39,7 +39,7 @@ fn limits_have_a_text_form_that_reads_back() {
 }
 
 #[test]
-fn threads_side_by_side_never_exceed_a_quota_and_fill_it() {
+fn concurrent_threads_fill_quota_exactly() {
     on_both(|tree| {
         let top = make(tree, Ino::ROOT, "top", FileKind::Directory);
         let dirs: Vec<Ino> =
@@ -75,7 +75,7 @@ fn threads_side_by_side_never_exceed_a_quota_and_fill_it() {
 }
 
 #[test]
-fn a_quota_set_while_others_create_and_remove_counts_exactly() {
+fn quota_set_during_changes_counts_exactly() {
     on_both(|tree| {
         let top = make(tree, Ino::ROOT, "top", FileKind::Directory);
         let inner = make(tree, top, "inner", FileKind::Directory);
@@ -111,7 +111,7 @@ fn a_quota_set_while_others_create_and_remove_counts_exactly() {
 }
 
 #[test]
-fn a_count_that_a_crash_interrupted_is_made_at_the_next_opening() {
+fn interrupted_quota_count_resumes_at_open() {
     let dir = tempfile::tempdir().unwrap();
     let (top, used_before) = {
         let tree = tree_over(embedded(dir.path()));
@@ -137,7 +137,7 @@ fn a_count_that_a_crash_interrupted_is_made_at_the_next_opening() {
 }
 
 #[test]
-fn what_is_used_is_the_same_after_a_reopening_and_an_orphan_is_freed_by_its_end() {
+fn usage_survives_reopen_and_reaping_frees_it() {
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
     let tree = tree_over(engine.clone());
     let top = make(&tree, Ino::ROOT, "top", FileKind::Directory);
@@ -158,7 +158,7 @@ fn what_is_used_is_the_same_after_a_reopening_and_an_orphan_is_freed_by_its_end(
 }
 
 #[test]
-fn a_wrong_count_is_found_and_counted_again() {
+fn fsck_recounts_wrong_quota_usage() {
     on_both(|tree| {
         let top = make(tree, Ino::ROOT, "top", FileKind::Directory);
         make(tree, top, "file", FileKind::File);
@@ -179,7 +179,7 @@ fn a_wrong_count_is_found_and_counted_again() {
 }
 
 #[test]
-fn a_quota_is_no_attribute_and_ends_with_its_directory() {
+fn quota_is_hidden_and_removed_with_directory() {
     on_both(|tree| {
         let top = make(tree, Ino::ROOT, "top", FileKind::Directory);
         set(tree, top, limits(5, 0));
@@ -199,7 +199,7 @@ fn a_quota_is_no_attribute_and_ends_with_its_directory() {
 }
 
 #[test]
-fn a_quota_that_is_set_again_counts_what_a_file_without_a_name_holds() {
+fn recreated_quota_counts_orphans() {
     on_both(|tree| {
         let top = make(tree, Ino::ROOT, "top", FileKind::Directory);
         set(tree, top, limits(0, 0));
@@ -218,7 +218,7 @@ fn a_quota_that_is_set_again_counts_what_a_file_without_a_name_holds() {
 }
 
 #[test]
-fn a_quota_that_is_set_again_counts_what_was_written_while_there_was_none() {
+fn recreated_quota_counts_interim_writes() {
     on_both(|tree| {
         let top = make(tree, Ino::ROOT, "top", FileKind::Directory);
         set(tree, top, limits(0, 0));

@@ -94,7 +94,7 @@ fn content() -> ContentRecord {
 }
 
 #[test]
-fn every_record_keeps_its_stored_form() {
+fn record_encodings_are_stable() {
     let inode = inode();
     pinned("inode-file", &inode);
     let directory = InodeRecord {
@@ -212,12 +212,12 @@ fn content_before(holes: u64) -> ContentRecord {
 }
 
 #[test]
-fn a_content_of_version_2_is_read_without_policies_and_times() {
+fn reads_version_2_content_record() {
     reads(2, "content", &content_before(7 << 20));
 }
 
 #[test]
-fn rows_of_earlier_versions_are_read_without_what_came_later() {
+fn old_record_versions_default_new_fields() {
     let inode = InodeRecord { former: None, ..inode() };
     reads(2, "inode-file", &inode);
     let inode = InodeRecord { holes: 0, ..inode };
@@ -238,7 +238,7 @@ fn rows_of_earlier_versions_are_read_without_what_came_later() {
 }
 
 #[test]
-fn damage_in_a_row_of_version_1_is_an_error() {
+fn corrupt_version_1_row_is_an_error() {
     let good = std::fs::read(golden(1, "content")).unwrap();
     for cut in 1..good.len() {
         assert!(decode::<ContentRecord>(b"C", &good[..cut]).is_err(), "cut at {cut}");
@@ -249,7 +249,7 @@ fn damage_in_a_row_of_version_1_is_an_error() {
 }
 
 #[test]
-fn a_record_of_a_newer_version_is_told_from_damage() {
+fn newer_record_is_not_reported_as_corrupt() {
     let mut stored = encode(&content());
     stored[0] = 4;
     let error = decode::<ContentRecord>(b"C\x01", &stored).unwrap_err();
@@ -257,7 +257,7 @@ fn a_record_of_a_newer_version_is_told_from_damage() {
 }
 
 #[test]
-fn damage_is_an_error_that_names_the_key() {
+fn corruption_error_names_the_key() {
     let good = encode(&content());
     let mut long = good.clone();
     long.push(0);
@@ -269,7 +269,7 @@ fn damage_is_an_error_that_names_the_key() {
 }
 
 #[test]
-fn no_cut_or_flipped_record_panics() {
+fn corrupt_records_never_panic() {
     let good = encode(&content());
     for index in 0..good.len() {
         assert!(decode::<ContentRecord>(b"C", &good[..index]).is_err(), "cut at {index}");

@@ -72,7 +72,7 @@ fn delta(tree: &Namespace) -> (Vec<Change>, Vec<u64>, super::super::MarkToken) {
 }
 
 #[test]
-fn a_new_root_and_the_request_for_copies_come_in_one_commit() {
+fn content_commit_enqueues_replication_atomically() {
     on_both(|tree| {
         let (a, b) = (file(tree, "a"), file(tree, "b"));
         assert_eq!(tree.commit_contents(&[commit(a, 0, 1), commit(b, 0, 1)]).unwrap(), [true; 2]);
@@ -92,7 +92,7 @@ fn a_new_root_and_the_request_for_copies_come_in_one_commit() {
 }
 
 #[test]
-fn a_lost_local_copy_is_there_again_when_the_content_is_written_again() {
+fn rewriting_content_restores_lost_local_copy() {
     on_both(|tree| {
         let (a, b) = (file(tree, "a"), file(tree, "b"));
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
@@ -110,7 +110,7 @@ fn a_lost_local_copy_is_there_again_when_the_content_is_written_again() {
 }
 
 #[test]
-fn a_raised_policy_reaches_a_content_that_did_not_change() {
+fn raised_policy_applies_to_unchanged_content() {
     on_both(|tree| {
         let a = file(tree, "a");
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
@@ -130,7 +130,7 @@ fn a_raised_policy_reaches_a_content_that_did_not_change() {
 }
 
 #[test]
-fn a_change_of_a_content_cannot_change_its_references() {
+fn content_update_cannot_change_refcount() {
     on_both(|tree| {
         let a = file(tree, "a");
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
@@ -146,7 +146,7 @@ fn staged(pages: &[(u64, u8)]) -> StagedRecord {
 }
 
 #[test]
-fn staged_pages_are_replaced_or_added_and_end_with_the_commit() {
+fn staged_pages_are_updated_and_cleared_on_commit() {
     on_both(|tree| {
         let (a, b) = (file(tree, "a"), file(tree, "b"));
         tree.put_staged(b, &staged(&[(7, 7)])).unwrap();
@@ -166,7 +166,7 @@ fn staged_pages_are_replaced_or_added_and_end_with_the_commit() {
 }
 
 #[test]
-fn a_row_that_changes_while_a_checkpoint_is_written_is_in_the_next_one() {
+fn row_changed_during_checkpoint_is_in_next_one() {
     on_both(|tree| {
         let a = file(tree, "a");
         let (rows, _, token) = delta(tree);
@@ -180,7 +180,7 @@ fn a_row_that_changes_while_a_checkpoint_is_written_is_in_the_next_one() {
 }
 
 #[test]
-fn a_checkpoint_that_failed_leaves_its_rows_to_the_next_each_once() {
+fn failed_checkpoint_carries_rows_over_once() {
     on_both(|tree| {
         let a = file(tree, "a");
         for _ in 0..3 {
@@ -209,7 +209,7 @@ fn a_visitor_that_fails_is_not_called_again() {
 }
 
 #[test]
-fn marks_stay_over_a_restart_whatever_the_clock_says() {
+fn dirty_marks_survive_restart_and_clock_change() {
     let dir = tempfile::tempdir().unwrap();
     let tree = tree_over(embedded(dir.path()));
     file(&tree, "a");
@@ -227,7 +227,7 @@ fn marks_stay_over_a_restart_whatever_the_clock_says() {
 }
 
 #[test]
-fn events_are_taken_once_and_never_get_a_number_again() {
+fn events_are_taken_once_and_numbers_not_reused() {
     let dir = tempfile::tempdir().unwrap();
     let mut seen = Vec::new();
     for session in 0..3 {
@@ -246,7 +246,7 @@ fn events_are_taken_once_and_never_get_a_number_again() {
 }
 
 #[test]
-fn events_that_nobody_takes_are_bounded_and_the_newest_stay() {
+fn untaken_events_are_bounded_keeping_newest() {
     let tree = tree_over(Arc::new(MemoryEngine::default()));
     let batch: Vec<EventRecord> = (0..7000).map(event).collect();
     let dropped: u64 = (0..10).map(|_| tree.append_events(&batch).unwrap()).sum();
@@ -258,7 +258,7 @@ fn events_that_nobody_takes_are_bounded_and_the_newest_stay() {
 }
 
 #[test]
-fn a_busy_tree_cannot_starve_the_clearing_of_marks() {
+fn writes_cannot_starve_mark_clearing() {
     on_both(|tree| {
         let stop = AtomicBool::new(false);
         thread::scope(|scope| {

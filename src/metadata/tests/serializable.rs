@@ -171,7 +171,7 @@ fn interleave(engine: &dyn Engine, seed: u64, exact: bool) -> (usize, usize) {
 }
 
 #[test]
-fn interleaved_transactions_are_as_if_one_by_one_in_the_order_of_their_commits() {
+fn interleaved_transactions_serialize_in_commit_order() {
     for seed in 0..40 {
         let clear = |engine: &dyn Engine| {
             let (commits, conflicts) = interleave(engine, seed, true);
@@ -280,7 +280,7 @@ fn on_cycles(done: &[(u32, Seen)], edges: &[(u32, u32)]) -> usize {
 }
 
 #[test]
-fn transactions_of_many_threads_have_an_order_that_explains_what_each_read() {
+fn concurrent_transactions_are_serializable() {
     for seed in 0..6u64 {
         embedded(|engine| {
             let work = |me: u32| {
@@ -311,7 +311,7 @@ fn transactions_of_many_threads_have_an_order_that_explains_what_each_read() {
 }
 
 #[test]
-fn nobody_sees_half_of_a_commit_while_tables_are_flushed_and_compacted() {
+fn commits_stay_atomic_during_flush_and_compaction() {
     const ROWS: u16 = 4000;
     let dir = tempfile::tempdir().unwrap();
     let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, 1 << 20).unwrap();

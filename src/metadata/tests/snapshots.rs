@@ -46,7 +46,7 @@ fn loaded(rows: Vec<Change>) -> Namespace {
 }
 
 #[test]
-fn a_snapshot_keeps_what_files_had_and_gives_it_back_when_it_goes() {
+fn snapshot_holds_contents_until_removed() {
     on_both(|tree| {
         let (directory, plain) = sample(tree);
         let limits: QuotaLimits = "bytes=100,inodes=50".parse().unwrap();
@@ -97,7 +97,7 @@ fn a_snapshot_keeps_what_files_had_and_gives_it_back_when_it_goes() {
 }
 
 #[test]
-fn a_part_of_a_snapshot_comes_back_beside_what_is_there_and_quotas_count_it() {
+fn partial_snapshot_restore_is_charged_to_quotas() {
     on_both(|tree| {
         let (directory, _) = sample(tree);
         tree.create_snapshot(&name("s"), (directory, "/d"), at(4), &mut { GO_ON }).unwrap();
@@ -120,7 +120,7 @@ fn a_part_of_a_snapshot_comes_back_beside_what_is_there_and_quotas_count_it() {
 }
 
 #[test]
-fn a_recovery_brings_snapshots_back_and_what_a_crash_left_of_one_goes() {
+fn recovery_restores_snapshots_and_drops_partial_ones() {
     let tree = tree_over(Arc::new(MemoryEngine::default()));
     sample(&tree);
     for n in 0..600 {
@@ -150,7 +150,7 @@ fn a_recovery_brings_snapshots_back_and_what_a_crash_left_of_one_goes() {
 }
 
 #[test]
-fn a_content_whose_last_file_goes_while_a_snapshot_is_made_is_kept_and_looked_at() {
+fn content_unlinked_during_snapshot_is_kept() {
     let tree = tree_over(Arc::new(MemoryEngine::default()));
     let make = |text: &str| tree.create(Ino::ROOT, &name(text), &node(FileKind::File)).unwrap().ino;
     for n in 0..600 {
@@ -176,7 +176,7 @@ fn a_content_whose_last_file_goes_while_a_snapshot_is_made_is_kept_and_looked_at
 }
 
 #[test]
-fn what_a_snapshot_says_of_itself_reads_as_it_was_written() {
+fn reads_golden_snapshot_note() {
     let stored = include_str!("../../../tests/fixtures/golden/snapshot-1.json");
     let note = super::super::SnapshotNote::decode(stored.as_bytes()).unwrap();
     assert_eq!((note.path.as_str(), note.files, note.bytes), ("/thesis", 3, 12));

@@ -71,7 +71,7 @@ fn sample(tree: &Namespace) {
 }
 
 #[test]
-fn questions_find_what_the_tree_has() {
+fn queries_return_namespace_rows() {
     on_both(|tree| {
         sample(tree);
         let root = cid::of_raw(b"plain").to_string();
@@ -98,7 +98,7 @@ fn questions_find_what_the_tree_has() {
 }
 
 #[test]
-fn a_question_can_only_read_and_what_is_wrong_with_it_is_said() {
+fn invalid_and_writing_queries_are_rejected() {
     let tree = tree_over(std::sync::Arc::new(super::super::MemoryEngine::default()));
     sample(&tree);
     let before = rows(&tree, "SELECT * FROM inodes");
@@ -132,7 +132,7 @@ fn a_question_can_only_read_and_what_is_wrong_with_it_is_said() {
 }
 
 #[test]
-fn a_question_without_end_is_ended() {
+fn endless_query_times_out() {
     let tree = tree_over(std::sync::Arc::new(super::super::MemoryEngine::default()));
     let endless =
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n";

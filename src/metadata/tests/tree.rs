@@ -17,7 +17,7 @@ fn make(tree: &Namespace, parent: Ino, text: &str, kind: FileKind) -> Ino {
 }
 
 #[test]
-fn a_new_tree_has_a_root_and_nothing_else() {
+fn new_namespace_has_only_root() {
     on_both(|tree| {
         let root = tree.inode(Ino::ROOT).unwrap();
         assert_eq!((root.kind, root.nlink, root.entries), (DIRECTORY, 2, 0));
@@ -27,7 +27,7 @@ fn a_new_tree_has_a_root_and_nothing_else() {
 }
 
 #[test]
-fn a_setgid_directory_gives_its_group_to_all_and_its_bit_to_directories() {
+fn setgid_directory_propagates_group_and_bit() {
     on_both(|tree| {
         let shared = NewNode { mode: 0o2775, gid: 77, ..node(DIRECTORY) };
         let shared = tree.create(Ino::ROOT, &name("shared"), &shared).unwrap().ino;
@@ -54,7 +54,7 @@ fn times_and_counts_of_a_directory_follow_its_entries() {
 }
 
 #[test]
-fn cookies_start_at_16_are_never_reused_and_a_rename_keeps_the_place() {
+fn cookies_are_unique_and_stable_across_rename() {
     on_both(|tree| {
         make(tree, Ino::ROOT, "a", FILE);
         make(tree, Ino::ROOT, "b", FILE);
@@ -85,7 +85,7 @@ fn cookies_start_at_16_are_never_reused_and_a_rename_keeps_the_place() {
 }
 
 #[test]
-fn a_listing_meets_what_stays_once_while_others_come_and_go() {
+fn listing_returns_stable_entries_once() {
     on_both(|tree| {
         for n in 0..20 {
             make(tree, Ino::ROOT, &format!("stays{n}"), FILE);
@@ -127,7 +127,7 @@ fn names_are_bytes() {
 }
 
 #[test]
-fn a_file_has_at_most_65000_links_and_a_directory_as_many_subdirectories() {
+fn links_and_subdirectories_are_limited_to_65000() {
     on_both(|tree| {
         let file = make(tree, Ino::ROOT, "f", FILE);
         let full = make(tree, Ino::ROOT, "full", DIRECTORY);
@@ -164,7 +164,7 @@ fn xattr_flags_are_kept() {
 }
 
 #[test]
-fn sizes_of_files_count_and_attributes_that_are_none_stay() {
+fn file_sizes_are_counted_and_unset_attributes_kept() {
     on_both(|tree| {
         let file = make(tree, Ino::ROOT, "f", FILE);
         let grow = &mut |row: &mut super::super::InodeRecord| {
@@ -185,7 +185,7 @@ fn sizes_of_files_count_and_attributes_that_are_none_stay() {
 }
 
 #[test]
-fn inode_numbers_are_not_reused_by_the_next_life() {
+fn inode_numbers_are_not_reused_after_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let mut last = Ino::ROOT;
     for session in 0..3 {
@@ -220,12 +220,12 @@ fn run_concurrently(tree: &Namespace) {
 }
 
 #[test]
-fn many_threads_in_one_directory_all_succeed_and_the_counters_are_right() {
+fn concurrent_directory_updates_keep_counters_exact() {
     on_both(run_concurrently);
 }
 
 #[test]
-fn directories_that_move_into_each_other_at_once_never_make_a_circle() {
+fn concurrent_renames_never_form_cycle() {
     on_both(|tree| {
         for round in 0..20 {
             let (a, b) = (format!("a{round}"), format!("b{round}"));

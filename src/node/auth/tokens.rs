@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_a_role_and_a_token() {
+    fn token_lines_parse_as_role_and_token() {
         let text = "# who\nread 0123456789abcdef\n\n admin   fedcba9876543210  # me\n";
         let tokens = Tokens::parse(text).unwrap();
         assert_eq!(tokens.role_of("0123456789abcdef"), Some(Role::Read));

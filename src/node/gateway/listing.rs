@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_text_and_a_link_whatever_is_in_it() {
+    fn listing_escapes_names_in_text_and_links() {
         let line = |name: &[u8]| Line {
             name: name.to_vec(),
             is_directory: false,

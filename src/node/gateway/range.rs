@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_what_is_there_of_it() {
+    fn range_is_clamped_to_content_length() {
         for (text, wanted) in [
             ("bytes=0-9", Ok(Some(0..10))),
             ("bytes=90-", Ok(Some(90..100))),
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_asker_has_is_told_by_tag_and_else_by_time() {
+    fn conditional_request_prefers_etag_over_date() {
         let modified = SystemTime::UNIX_EPOCH + Duration::from_millis(1_000_500);
         let known = |headers: &HeaderMap| is_not_modified(headers, "\"a\"", Some(modified));
         for (text, wanted) in [

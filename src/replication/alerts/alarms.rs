@@ -353,14 +353,14 @@ mod tests {
     }
 
     #[test]
-    fn a_ceiling_of_cost_is_an_alarm_like_any_other() {
+    fn cost_ceiling_raises_an_ordinary_alarm() {
         let mut alarms = Alarms::default();
         let fired = alarms.raise(AlarmKind::Cost, "volume", "12.40 of 10.00 a month", at(1));
         assert_eq!(fired.unwrap().alarm.kind.as_str(), "cost");
     }
 
     #[test]
-    fn a_cause_must_hold_for_a_while_and_at_every_look() {
+    fn alarm_needs_a_continuously_held_cause() {
         let mut alarms = Alarms::default();
         let mut look = |cause, now| {
             alarms.observe(AlarmKind::BelowMin, "volume", cause, HOUR, at(now)).map(|f| f.cleared)
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_back_raises_nothing_early() {
+    fn clock_rollback_raises_no_early_alarm() {
         let mut alarms = Alarms::default();
         let mut look = |now| alarms.observe(AlarmKind::BelowMin, "v", Some("x"), HOUR, at(now));
         assert_eq!(look(1_000_000), None);
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn very_many_subjects_are_one_more_alarm() {
+    fn excess_subjects_share_one_alarm() {
         let mut alarms = Alarms::default();
         let raised = (0..1000)
             .filter(|n| alarms.raise(AlarmKind::Corrupt, &n.to_string(), "x", at(0)).is_some());
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn alarms_of_the_last_life_are_not_raised_again() {
+    fn restored_alarms_are_not_raised_again() {
         let mut alarms = Alarms::default();
         alarms.raise(AlarmKind::Corrupt, "bafy", "x", at(7));
         let mut next = Alarms::from_active(alarms.active());
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_last_life_told_is_not_told_again_but_its_end_is() {
+    fn restored_alarm_notifies_only_when_cleared() {
         let mut limit = RateLimit::new(HOUR);
         limit.resume(&fire("b", false).alarm);
         assert!(limit.due(at(9999)).is_empty());
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn one_an_hour_is_told_and_the_next_says_how_many_were_held_back() {
+    fn hourly_notice_counts_suppressed_alarms() {
         let mut limit = RateLimit::new(HOUR);
         let told = |notice: Option<Notice>| notice.map(|n| (n.fire.cleared, n.held_back));
         assert_eq!(told(limit.offer(&fire("b", false), at(0))), Some((false, 0)));
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn what_still_holds_when_the_interval_is_over_is_told_then() {
+    fn active_alarm_is_notified_after_interval() {
         let mut limit = RateLimit::new(HOUR);
         limit.offer(&fire("b", false), at(0));
         limit.offer(&fire("b", true), at(1));
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_told_is_told_again_while_it_holds() {
+    fn failed_notice_is_retried_while_active() {
         let mut limit = RateLimit::new(HOUR);
         limit.offer(&fire("b", false), at(0));
         limit.failed(&fire("b", false));
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_forgets_and_is_bounded() {
+    fn notice_limiter_expires_entries_and_is_bounded() {
         let mut limit = RateLimit::new(HOUR);
         for n in 0..5000 {
             limit.offer(&fire(&n.to_string(), false), at(n));
@@ -482,7 +482,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_more_than_one_an_interval_and_nothing_that_holds_is_forgotten(
+        fn limiter_keeps_interval_and_loses_no_active_alarm(
             steps in prop::collection::vec((0..900i64, any::<bool>()), 1..200),
         ) {
             let mut limit = RateLimit::new(HOUR);

@@ -269,7 +269,7 @@ mod tests {
     use crate::store::{MemoryIndex, StoreOptions};
 
     #[tokio::test]
-    async fn the_local_store_keeps_the_rules_of_a_backend() {
+    async fn local_store_passes_backend_conformance() {
         let home = tempfile::tempdir().unwrap();
         let number = std::sync::atomic::AtomicU64::new(0);
         let result = conformance::run(|| async {

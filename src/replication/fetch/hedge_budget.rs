@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hedges_are_a_tenth_of_the_requests_and_a_few_more_at_first() {
+    fn hedge_budget_is_a_tenth_plus_initial_burst() {
         let hedges = HedgeBudget::default();
         let spent = (0..1000)
             .filter(|_| {

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_form_is_written_and_read_as_ever() {
+    fn condemned_format_1_is_stable() {
         let dir = tempfile::tempdir().unwrap();
         let id: BackendId = "b".parse().unwrap();
         store(dir.path(), &id, &sample(), 1_700_100_000).unwrap();
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_or_changed_is_refused() {
+    fn truncated_or_altered_list_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let id: BackendId = "b".parse().unwrap();
         assert_eq!(load(dir.path(), &id).unwrap(), []);

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_asked_for_or_put_while_a_collection_runs_is_not_deleted() {
+    async fn blocks_used_during_gc_are_not_deleted() {
         let inner = Arc::new(MemoryBackend::new("m"));
         let tracker = Arc::new(Tracker::default());
         let place = tracker.wrap(Arc::clone(&inner) as Arc<dyn Backend>);
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn after_a_deletion_without_an_answer_nothing_of_it_is_taken_for_there() {
+    async fn unconfirmed_delete_makes_blocks_untrusted() {
         let inner = Arc::new(MemoryBackend::new("m"));
         let tracker = Arc::new(Tracker::default());
         let place = tracker.wrap(Arc::clone(&inner) as Arc<dyn Backend>);

@@ -110,7 +110,7 @@ fn of_names(names: &[String], choice: &[usize], places: &Places) -> Vec<usize> {
 
 proptest! {
     #[test]
-    fn a_choice_has_distinct_domains_in_reach_and_reaches_the_target_if_it_can(
+    fn placement_reaches_target_in_distinct_domains(
         backends in prop::collection::vec((0usize..6, states(), 0u64..1000), 0..8),
         target in 1usize..6,
         size in 0u64..500,
@@ -156,7 +156,7 @@ proptest! {
     /// For any replicas and backends, executing the plans converges and never passes through a
     /// state with too few replicas.
     #[test]
-    fn a_plan_that_is_carried_out_ends_and_never_goes_below_what_is_proven(
+    fn plans_terminate_and_keep_verified_copies(
         copies in prop::collection::vec((0usize..8, 0u8..5, 0u64..100_000), 0..8),
         backends in prop::collection::vec((0usize..6, states(), any::<[bool; 3]>()), 8),
         limits in prop::array::uniform3(1u8..5),
@@ -244,7 +244,7 @@ fn contents_spread_in_proportion_to_free_space() {
 }
 
 #[test]
-fn a_backend_with_a_damaged_copy_is_asked_first_and_reasons_are_given() {
+fn placement_prefers_damaged_copy_and_gives_reasons() {
     let places = Places::new(vec![
         local(),
         place("b1", "d1", BackendState::Up, 900),
@@ -260,7 +260,7 @@ fn a_backend_with_a_damaged_copy_is_asked_first_and_reasons_are_given() {
 }
 
 #[test]
-fn what_is_missing_is_sent_and_a_bad_copy_is_repaired_where_it_lies() {
+fn missing_copy_is_sent_and_bad_copy_repaired() {
     let all = || places(&["a", "b", "c"]);
     let verdict = planned(&record(&[("local", Verified)]), &policy(2, 3, 5), all());
     assert_eq!((verdict.pin, verdict.copies, jobs(&verdict).len()), (PinState::BelowMin, 1, 2));
@@ -271,7 +271,7 @@ fn what_is_missing_is_sent_and_a_bad_copy_is_repaired_where_it_lies() {
 }
 
 #[test]
-fn without_a_good_copy_places_are_asked_and_bad_copies_are_looked_at_again() {
+fn no_good_copy_triggers_search_and_recheck() {
     let all = || places(&["a", "b"]);
     // After a recovery, the records are older than the data on the backends.
     let unknown = planned(&record(&[]), &policy(2, 3, 5), all());
@@ -282,7 +282,7 @@ fn without_a_good_copy_places_are_asked_and_bad_copies_are_looked_at_again() {
 }
 
 #[test]
-fn copies_at_a_place_that_is_away_count_until_the_grace_period_is_over() {
+fn offline_copies_count_during_grace_period() {
     let mut all = places(&["a", "b", "c"]);
     all[1].state = BackendState::Down;
     (all[1].readable, all[1].available) = (false, false);
@@ -294,7 +294,7 @@ fn copies_at_a_place_that_is_away_count_until_the_grace_period_is_over() {
 }
 
 #[test]
-fn a_copy_at_a_place_that_returned_counts_when_it_was_proven_again() {
+fn returned_copy_counts_after_verification() {
     let mut all = places(&["a", "b"]);
     all[1].trusted_since = Timestamp { seconds: NOW.seconds + 1, nanoseconds: 0 };
     let held = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
@@ -311,7 +311,7 @@ fn a_copy_at_a_place_that_returned_counts_when_it_was_proven_again() {
 }
 
 #[test]
-fn a_bad_copy_beyond_the_target_is_mended_or_goes_and_never_stays_bad() {
+fn surplus_bad_copy_is_repaired_or_released() {
     let all = places(&["a", "b", "c", "d"]);
     let bad = |max| {
         let held = record(&[("local", Verified), ("a", Verified), ("b", Verified), ("c", Corrupt)]);
@@ -331,7 +331,7 @@ fn a_bad_copy_beyond_the_target_is_mended_or_goes_and_never_stays_bad() {
 }
 
 #[test]
-fn an_audit_keeps_what_a_copy_was_and_lets_no_other_go() {
+fn audit_keeps_state_and_permits_no_release() {
     let mut all = places(&["a", "b", "c"]);
     all[1].trusted_since = Timestamp { seconds: NOW.seconds + 1, nanoseconds: 0 };
     let (root, policy) = (cid::of_raw(b"root"), policy(1, 2, 2));
@@ -362,7 +362,7 @@ fn an_audit_keeps_what_a_copy_was_and_lets_no_other_go() {
 }
 
 #[test]
-fn only_copies_that_nobody_looked_at_for_long_are_aged() {
+fn only_long_unchecked_copies_are_aged() {
     let mut held = record(&[("local", Verified), ("a", Verified), ("b", Claimed), ("c", Lost)]);
     for copy in &mut held.copies {
         copy.at.seconds -= 8 * 24 * 3600;
@@ -382,7 +382,7 @@ fn only_copies_that_nobody_looked_at_for_long_are_aged() {
 }
 
 #[test]
-fn more_than_max_are_trimmed_to_max_the_worst_placed_first() {
+fn trim_to_max_releases_worst_placed_first() {
     let mut all = places(&["a", "b", "c", "d"]);
     let full = record(&[
         ("local", Verified),
@@ -403,7 +403,7 @@ fn more_than_max_are_trimmed_to_max_the_worst_placed_first() {
 }
 
 #[test]
-fn a_copy_goes_only_when_enough_others_are_proven_and_not_long_ago() {
+fn release_needs_enough_fresh_verifications() {
     let all = || places(&["a", "b", "c"]);
     let claimed = record(&[("local", Verified), ("a", Claimed), ("b", Verified), ("c", Verified)]);
     let mut rules = policy(2, 2, 2);
@@ -420,7 +420,7 @@ fn a_copy_goes_only_when_enough_others_are_proven_and_not_long_ago() {
 }
 
 #[test]
-fn a_release_is_refused_when_too_few_places_confirm() {
+fn release_needs_enough_confirmations() {
     let all = places(&["a", "b", "c"]);
     let full = record(&[("local", Verified), ("a", Verified), ("b", Verified), ("c", Verified)]);
     let (root, places, policy) = (cid::of_raw(b"root"), Places::new(all), policy(2, 3, 3));
@@ -439,7 +439,7 @@ fn a_release_is_refused_when_too_few_places_confirm() {
 }
 
 #[test]
-fn a_place_that_is_drained_is_emptied_after_others_have_what_it_held() {
+fn drain_releases_copies_after_replacement() {
     let mut all = places(&["a", "b", "c"]);
     all[1].draining = true;
     let held = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
@@ -457,7 +457,7 @@ fn a_place_that_is_drained_is_emptied_after_others_have_what_it_held() {
 }
 
 #[test]
-fn hosts_sites_and_providers_can_be_what_must_differ() {
+fn domains_can_be_hosts_sites_or_providers() {
     let mut all = places(&["a", "b", "c"]);
     for (n, host) in ["h1", "h1", "h2"].into_iter().enumerate() {
         all[n + 1].domains[1] = host.into();
@@ -570,7 +570,7 @@ fn tiers_follow_one_another_in_order_and_by_age() {
 }
 
 #[test]
-fn what_a_tier_does_not_want_yet_or_any_more_is_not_made_for_the_target() {
+fn target_skips_tiers_outside_their_age_range() {
     for (days, wanted) in [(0, ["Send s", "Send d"]), (40, ["Send d", ""])] {
         let new = ContentRecord {
             created_s: NOW.seconds - days * 86_400,
@@ -591,7 +591,7 @@ fn what_a_tier_does_not_want_yet_or_any_more_is_not_made_for_the_target() {
 }
 
 #[test]
-fn a_tier_whose_place_is_away_does_not_hold_the_next_one_up_and_says_so() {
+fn offline_tier_is_reported_and_skipped() {
     let mut all = tiered();
     all[1].state = BackendState::Down;
     (all[1].readable, all[1].available) = (false, false);
@@ -603,7 +603,7 @@ fn a_tier_whose_place_is_away_does_not_hold_the_next_one_up_and_says_so() {
 }
 
 #[test]
-fn copies_of_tiers_that_max_leaves_no_room_for_are_not_made_to_be_trimmed_again() {
+fn tier_copies_beyond_max_are_not_created() {
     let rules: Policy = "min=2,target=2,max=2,tiers=ssd:1/disk:1".parse().unwrap();
     let new = record(&[("local", Verified)]);
     assert_eq!(jobs(&planned(&new, &rules, tiered())), ["Send s"]);
@@ -640,7 +640,7 @@ fn moving(
 }
 
 #[test]
-fn a_copy_moves_by_a_new_copy_its_proof_and_then_a_release_and_nothing_undoes_it() {
+fn migration_copies_verifies_then_releases() {
     let all = || places(&["a", "b", "c"]);
     let (rules, way) = (policy(2, 3, 5), ("a", "c"));
     let mut held = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
@@ -658,7 +658,7 @@ fn a_copy_moves_by_a_new_copy_its_proof_and_then_a_release_and_nothing_undoes_it
 }
 
 #[test]
-fn a_move_ends_although_max_leaves_no_room_for_a_tier() {
+fn migration_ends_when_max_blocks_a_tier() {
     let mut all = places(&["s", "t", "d"]);
     for (n, tier) in ["ssd", "ssd", "disk"].into_iter().enumerate() {
         all[n + 1].settings.tier = Some(tier.into());
@@ -676,7 +676,7 @@ fn a_move_ends_although_max_leaves_no_room_for_a_tier() {
 }
 
 #[test]
-fn the_policy_stands_above_a_move_and_a_place_that_is_away_is_waited_for() {
+fn migration_obeys_policy_and_waits_for_backend() {
     let held = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
     let stage = |rules: &Policy, change: &dyn Fn(&mut [Candidate])| {
         let mut all = places(&["a", "b", "c"]);
@@ -707,7 +707,7 @@ fn the_policy_stands_above_a_move_and_a_place_that_is_away_is_waited_for() {
 }
 
 #[test]
-fn what_is_missing_goes_to_the_place_that_takes_the_place_of_another() {
+fn missing_copy_goes_to_replacement_backend() {
     let mut all = places(&["a", "b", "c", "d"]);
     all[1].draining = true;
     for policy in
@@ -727,7 +727,7 @@ fn what_is_missing_goes_to_the_place_that_takes_the_place_of_another() {
 }
 
 #[test]
-fn a_place_above_its_stop_takes_nothing_new_and_above_the_ceiling_the_cheaper_comes_first() {
+fn placement_honors_stop_threshold_and_cost_ceiling() {
     let mut all = places(&["a", "b", "c"]);
     all[1].stopped = true;
     let rules =
@@ -767,7 +767,7 @@ fn a_place_above_its_stop_takes_nothing_new_and_above_the_ceiling_the_cheaper_co
 }
 
 #[test]
-fn a_content_that_is_read_stays_where_tiers_by_access_keep_it() {
+fn recently_read_content_stays_in_access_tier() {
     let rules: Policy =
         "min=1,target=1,max=2,tiers=near:1:until=30d:by=access/far:1:after=30d:by=access"
             .parse()

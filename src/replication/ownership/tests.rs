@@ -105,7 +105,7 @@ fn owner_on_this_host_is_checked_without_a_ping() {
 }
 
 #[test]
-fn owner_on_another_host_is_alive_if_it_answers() {
+fn remote_owner_is_alive_if_it_responds() {
     let fixture = Fixture::new();
     let (owner, contender) =
         (fixture.session(Host::default(), "/a"), fixture.session(Host::current(), "/b"));

@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_said_once() {
+    fn shortfall_is_reported_once() {
         let row = |last_error: &str| QueueRecord {
             attempts: 1,
             last_error: last_error.to_owned(),

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn each_status_follows_from_copies_queue_and_lane() {
+    fn status_follows_from_copies_and_queues() {
         use ReplicationStatus as S;
         let (fresh, failed, stuck) = (row(0, ""), row(2, "b: no route"), row(0, "b: down"));
         let good = [CopyState::Verified];

@@ -61,7 +61,7 @@ mod tests {
     use crate::types::cid;
 
     #[test]
-    fn it_is_told_once_an_hour() {
+    fn summary_is_emitted_hourly() {
         let start = Instant::now();
         let (mut scrubbed, id) = (ScrubSummary::new(start), BackendId::local());
         let root = cid::of_raw(b"x");

@@ -63,7 +63,7 @@ mod tests {
     use crate::types::cid;
 
     #[test]
-    fn those_that_cannot_be_settled_hold_up_no_others_and_there_is_a_most() {
+    fn unresolved_suspects_are_bounded_and_block_none() {
         let (suspects, id) = (SuspectReplicas::default(), BackendId::local());
         for n in 0..=MAX_SUSPECTS {
             suspects.add(cid::of_raw(&n.to_le_bytes()), &id);

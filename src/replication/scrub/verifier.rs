@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_content_waits_for_as_long_as_its_share_of_the_time_is() {
+    fn scrub_pause_scales_with_content_size() {
         let start = Instant::now();
         let pacing = LargeReadPacing { since: start, deferred: false };
         let after = |seconds| start + Duration::from_secs(seconds);

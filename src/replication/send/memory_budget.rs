@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_shares_together_are_no_more_than_there_is_and_loans_come_back() {
+    fn shares_stay_within_budget_and_loans_return() {
         let room = MemoryBudget::new(48 << 20);
         let mut shares: Vec<Share<'_>> = (0..12).map(|_| room.share((3, 4), true)).collect();
         let all: usize = shares.iter().map(|share| share.bytes).sum();

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn contents_are_sent_as_fast_as_they_may_be_and_nothing_else_waits() {
+    async fn throttle_limits_only_content_uploads() {
         let (place, fleet, id) = paced("file:///b?bandwidth=1MiB");
         let (one, two) = (mib(1), mib(2));
         let start = Instant::now();
@@ -168,13 +168,13 @@ mod tests {
     }
 
     #[test]
-    fn a_place_with_a_bandwidth_gets_no_long_calls() {
+    fn throttled_backend_gets_short_requests() {
         assert_eq!(paced("file:///b").0.leaves_from(), Some(16));
         assert_eq!(paced("file:///b?bandwidth=1MiB").0.leaves_from(), None);
     }
 
     #[tokio::test]
-    async fn a_put_that_fails_measures_nothing() {
+    async fn failed_put_records_no_throughput() {
         let (place, fleet, _) = paced("file:///b");
         let wrong = Block { data: bytes::Bytes::from(vec![0; 1 << 20]), ..mib(1) };
         let stored = place.put(&wrong).await.is_ok();

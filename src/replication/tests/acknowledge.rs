@@ -8,7 +8,7 @@ use crate::metadata::PinState;
 use crate::replication::{ReplicationError, WriteResult};
 
 #[test]
-fn a_quorum_is_acknowledged_while_the_third_place_hangs_and_others_go_on() {
+fn quorum_is_acknowledged_while_third_backend_hangs() {
     let (mut world, places) = World::without_deadlines(&["a", "b", "slow"]);
     places[2].set_delay(Some(Duration::from_hours(1)));
     let policy = policy("min=2,target=4,max=5,level=QUORUM");
@@ -25,7 +25,7 @@ fn a_quorum_is_acknowledged_while_the_third_place_hangs_and_others_go_on() {
 }
 
 #[test]
-fn with_all_places_down_the_write_is_queued_at_once_and_caught_up_when_they_return() {
+fn total_outage_queues_write_and_catches_up() {
     let (mut world, places) = World::without_deadlines(&["a", "b"]);
     places.iter().for_each(|place| place.fail_all(ErrorKind::Unavailable));
     let policy = policy("");
@@ -44,7 +44,7 @@ fn with_all_places_down_the_write_is_queued_at_once_and_caught_up_when_they_retu
 }
 
 #[test]
-fn what_is_on_its_way_to_a_place_that_goes_down_is_taken_by_another_at_once() {
+fn upload_fails_over_when_backend_goes_down() {
     let (mut world, places) = World::without_deadlines(&["a", "b"]);
     places[0].set_delay(Some(Duration::from_hours(1)));
     let policy = policy("min=2,target=2,max=3,level=QUORUM");
@@ -67,7 +67,7 @@ fn what_is_on_its_way_to_a_place_that_goes_down_is_taken_by_another_at_once() {
 }
 
 #[test]
-fn a_place_that_does_not_survive_counts_for_no_level_and_is_given_nothing() {
+fn non_durable_backend_is_neither_counted_nor_used() {
     let mut world = World::new();
     let (kept, lost) = (world.add_memory("kept"), world.add_memory("lost"));
     lost.set_durable(false);
@@ -88,7 +88,7 @@ fn a_place_that_does_not_survive_counts_for_no_level_and_is_given_nothing() {
 }
 
 #[test]
-fn a_policy_that_fails_when_degraded_says_what_is_missing() {
+fn on_degraded_fail_reports_the_shortfall() {
     let (mut world, places) = World::without_deadlines(&["a"]);
     places[0].fail_all(ErrorKind::Unavailable);
     let policy = policy("on_degraded=fail");
@@ -99,7 +99,7 @@ fn a_policy_that_fails_when_degraded_says_what_is_missing() {
 }
 
 #[test]
-fn each_level_waits_for_its_copies_and_counts_failure_domains_once() {
+fn levels_wait_for_copies_in_distinct_domains() {
     let mut world = World::new();
     let [a, b] = ["a", "b"].map(|name| world.add_memory(name));
     a.set_domain("one-host");
@@ -133,7 +133,7 @@ fn each_level_waits_for_its_copies_and_counts_failure_domains_once() {
 }
 
 #[test]
-fn all_is_not_acknowledged_while_a_configured_place_is_away() {
+fn level_all_is_not_met_while_a_backend_is_offline() {
     let (mut world, places) = World::without_deadlines(&["a", "b"]);
     places[1].fail_all(ErrorKind::Unavailable);
     let policy = policy("level=ALL");
@@ -142,7 +142,7 @@ fn all_is_not_acknowledged_while_a_configured_place_is_away() {
 }
 
 #[test]
-fn the_end_wakes_who_waits() {
+fn shutdown_wakes_waiters() {
     let (mut world, places) = World::without_deadlines(&["a"]);
     places[0].set_delay(Some(Duration::from_hours(1)));
     let policy = policy("");
@@ -156,7 +156,7 @@ fn the_end_wakes_who_waits() {
 }
 
 #[test]
-fn tiered_waits_for_the_first_tier_and_progressive_for_the_first_copy() {
+fn tiered_and_progressive_wait_for_first_stage() {
     let (mut world, places) = World::without_deadlines(&["a"]);
     places[0].set_delay(Some(Duration::from_hours(1)));
     for text in [

@@ -46,7 +46,7 @@ fn leaf(world: &World, root: &Cid) -> Cid {
 }
 
 #[test]
-fn a_content_that_is_written_again_is_audited_before_old_copies_count() {
+fn rewritten_content_is_audited_before_copies_count() {
     let (mut world, places, clock) = world(&[("a", ""), ("b", "")]);
     world.options.level_deadline = Duration::from_secs(2);
     world.start();
@@ -79,7 +79,7 @@ fn a_content_that_is_written_again_is_audited_before_old_copies_count() {
 }
 
 #[test]
-fn where_reading_costs_an_audit_reads_some_leaves_and_finds_what_is_missing() {
+fn metered_audit_samples_leaves_and_finds_loss() {
     let (mut world, places, clock) = world(&[("a", "&scrub=audit")]);
     world.start();
     let root = world.commit(&bytes(2, 8000), &policy(""));
@@ -105,7 +105,7 @@ fn where_reading_costs_an_audit_reads_some_leaves_and_finds_what_is_missing() {
 }
 
 #[test]
-fn each_day_some_contents_chosen_at_random_are_proven_again() {
+fn random_sample_is_reverified_daily() {
     let (mut world, places, clock) = world(&[("a", "")]);
     world.options.machine.sample_contents = 8;
     world.start();
@@ -144,7 +144,7 @@ fn each_day_some_contents_chosen_at_random_are_proven_again() {
 }
 
 #[test]
-fn under_a_node_that_is_there_what_was_lost_is_sent_again() {
+fn lost_blocks_under_existing_node_are_resent() {
     let (mut world, places, _) = world(&[("a", "")]);
     world.start();
     let data = bytes(4, 32 * 16);
@@ -170,7 +170,7 @@ fn under_a_node_that_is_there_what_was_lost_is_sent_again() {
 }
 
 #[test]
-fn an_audit_finds_what_is_missing_or_short_and_in_time_what_is_wrong() {
+fn audit_finds_missing_short_and_corrupt_blocks() {
     let (mut world, places, _) = world(&[("a", "")]);
     world.start();
     let root = world.commit(&bytes(7, 40 * 32), &policy(""));

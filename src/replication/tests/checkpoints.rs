@@ -91,7 +91,7 @@ fn newest_name(world: &World, place: &Arc<MemoryBackend>) -> String {
 }
 
 #[test]
-fn a_base_that_is_written_beside_a_writer_has_all_that_was_there_before() {
+fn base_is_complete_despite_concurrent_writer() {
     let (mut world, places) = World::with(&["a"]);
     world.stop();
     let session = start(&world, VolumeId::random());
@@ -118,7 +118,7 @@ fn a_base_that_is_written_beside_a_writer_has_all_that_was_there_before() {
 }
 
 #[test]
-fn a_damaged_manifest_is_followed_by_a_base_with_a_new_number() {
+fn damaged_manifest_forces_new_base() {
     let (mut world, places) = World::with(&["a"]);
     world.stop();
     let volume = VolumeId::random();
@@ -139,7 +139,7 @@ fn a_damaged_manifest_is_followed_by_a_base_with_a_new_number() {
 }
 
 #[test]
-fn a_damaged_delta_is_never_passed_off_as_whole() {
+fn damaged_delta_is_never_treated_as_complete() {
     let (mut world, _) = World::with(&["a"]);
     world.stop();
     let session = start(&world, VolumeId::random());
@@ -158,7 +158,7 @@ fn a_damaged_delta_is_never_passed_off_as_whole() {
 }
 
 #[test]
-fn a_volume_that_lost_its_checkpoints_goes_on_after_those_of_its_backends() {
+fn sequence_resumes_from_backends_after_local_loss() {
     let (mut world, places) = World::with(&["a"]);
     world.stop();
     let volume = VolumeId::random();
@@ -180,7 +180,7 @@ fn a_volume_that_lost_its_checkpoints_goes_on_after_those_of_its_backends() {
 }
 
 #[test]
-fn a_tree_that_went_back_in_time_buries_no_newer_checkpoint() {
+fn rolled_back_metadata_hides_no_newer_checkpoint() {
     let (mut world, places) = World::with(&["a"]);
     world.stop();
     let volume = VolumeId::random();
@@ -207,7 +207,7 @@ fn a_tree_that_went_back_in_time_buries_no_newer_checkpoint() {
 }
 
 #[test]
-fn a_backend_that_lost_the_checkpoint_gets_all_of_it_again() {
+fn lost_remote_checkpoint_is_uploaded_again() {
     let (mut world, places) = World::with(&["a"]);
     world.stop();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_700_000_000, nanoseconds: 0 }));
@@ -238,7 +238,7 @@ fn a_backend_that_lost_the_checkpoint_gets_all_of_it_again() {
 }
 
 #[test]
-fn a_checkpoint_that_rots_at_a_backend_is_mended_within_a_day() {
+fn corrupt_remote_checkpoint_is_repaired_within_a_day() {
     let (mut world, places) = World::with(&["a"]);
     world.stop();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_700_000_000, nanoseconds: 0 }));
@@ -269,7 +269,7 @@ fn a_checkpoint_that_rots_at_a_backend_is_mended_within_a_day() {
 }
 
 #[test]
-fn a_file_whose_last_content_only_the_lost_disk_had_has_the_one_before() {
+fn recovery_rolls_back_unreplicated_content() {
     // The last checkpoint is either a delta or a base that has no history.
     for base in [false, true] {
         let (mut world, places) = World::with(&["a"]);
@@ -307,7 +307,7 @@ fn a_file_whose_last_content_only_the_lost_disk_had_has_the_one_before() {
 }
 
 #[test]
-fn what_was_emptied_gets_its_bytes_back_unless_it_was_acknowledged_as_empty() {
+fn recovery_undoes_unacknowledged_truncation() {
     let (mut world, places) = World::with(&["a"]);
     let session = start(&world, VolumeId::random());
     let wishes = policy("min=1,target=2,max=2");
@@ -345,7 +345,7 @@ fn what_was_emptied_gets_its_bytes_back_unless_it_was_acknowledged_as_empty() {
 }
 
 #[test]
-fn a_block_that_came_wrong_and_is_good_is_neither_deleted_nor_passed_over() {
+fn block_corrupted_in_transit_is_kept_and_used() {
     let (mut world, places) = World::with(&["a"]);
     world.stop();
     let session = start(&world, VolumeId::random());

@@ -11,7 +11,7 @@ use crate::runtime::{Clock, ManualClock};
 use crate::types::{Block, Timestamp};
 
 #[test]
-fn a_write_reaches_its_target_and_every_copy_is_read_back() {
+fn write_reaches_target_and_is_verified() {
     let (mut world, places) = World::with(&["a", "b"]);
     let policy = policy("");
     let roots = [0, 1, 31, 32, 33, 128, 5000].map(|len| world.commit(&bytes(7, len), &policy));
@@ -30,7 +30,7 @@ fn a_write_reaches_its_target_and_every_copy_is_read_back() {
 }
 
 #[test]
-fn after_a_crash_the_queue_goes_on_without_being_asked() {
+fn queue_resumes_after_crash() {
     let (mut world, places) = World::with(&["a", "b"]);
     places.iter().for_each(|place| place.fail(Operation::PutMany, ErrorKind::Other));
     let roots: Vec<_> = (0..50).map(|n| world.commit(&bytes(n, 100), &policy(""))).collect();
@@ -46,7 +46,7 @@ fn after_a_crash_the_queue_goes_on_without_being_asked() {
 }
 
 #[test]
-fn claims_of_an_earlier_life_are_verified() {
+fn claimed_copies_of_earlier_session_are_verified() {
     let (mut world, places) = World::with(&["a"]);
     places[0].fail(Operation::Get, ErrorKind::Denied);
     let root = world.commit(b"claimed", &policy(""));
@@ -60,7 +60,7 @@ fn claims_of_an_earlier_life_are_verified() {
 }
 
 #[test]
-fn a_corrupt_copy_is_found_by_reading_it_back_and_replaced() {
+fn verification_finds_and_replaces_corrupt_copy() {
     let (mut world, places) = World::with(&["a"]);
     // The backend will skip the put, because it already holds a block of that length.
     let data = bytes(3, 32);
@@ -80,7 +80,7 @@ fn a_corrupt_copy_is_found_by_reading_it_back_and_replaced() {
 }
 
 #[test]
-fn a_copy_that_lost_a_leaf_under_its_root_is_found_and_completed() {
+fn copy_with_missing_leaf_is_completed() {
     let (mut world, places) = World::with(&["a"]);
     let data = bytes(4, 3000);
     let first = world.commit(&data, &policy(""));
@@ -103,7 +103,7 @@ fn a_copy_that_lost_a_leaf_under_its_root_is_found_and_completed() {
 }
 
 #[test]
-fn a_round_that_fails_is_repeated_after_its_pause_and_not_before() {
+fn failed_round_is_retried_after_backoff() {
     let mut world = World::new();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
@@ -135,7 +135,7 @@ fn a_round_that_fails_is_repeated_after_its_pause_and_not_before() {
 }
 
 #[test]
-fn a_failure_at_one_place_holds_up_no_work_at_another() {
+fn failing_backend_does_not_block_others() {
     let mut world = World::new();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
@@ -169,7 +169,7 @@ fn a_failure_at_one_place_holds_up_no_work_at_another() {
 }
 
 #[test]
-fn a_place_that_is_added_gets_what_lacks_copies() {
+fn new_backend_receives_under_replicated_content() {
     let (mut world, _) = World::with(&["a"]);
     let root = world.commit(b"two of three", &policy(""));
     // Every available location has a replica, so the queue empties.
@@ -182,7 +182,7 @@ fn a_place_that_is_added_gets_what_lacks_copies() {
 }
 
 #[test]
-fn a_full_place_takes_no_part_and_the_row_says_so() {
+fn full_backend_is_skipped_and_reported() {
     let (mut world, places) = World::with(&["a"]);
     places[0].set_capacity(Some(100));
     let root = world.commit(&bytes(1, 4000), &policy(""));
@@ -197,7 +197,7 @@ fn a_full_place_takes_no_part_and_the_row_says_so() {
 }
 
 #[test]
-fn what_is_only_elsewhere_is_brought_back() {
+fn remote_only_content_is_downloaded() {
     let (mut world, _) = World::with(&["a", "b"]);
     let root = world.commit(&bytes(9, 3000), &policy(""));
     world.until_verified(&root, "a");
@@ -218,7 +218,7 @@ fn what_is_only_elsewhere_is_brought_back() {
 }
 
 #[test]
-fn draining_ends_when_all_is_sent_and_when_nothing_moves() {
+fn drain_ends_when_done_or_stalled() {
     let (mut world, places) = World::with(&["a"]);
     world.commit(&bytes(1, 1000), &policy(""));
     assert!(world.replicator().drain(None, &mut |_| {}));

@@ -39,7 +39,7 @@ pub(super) fn kinds(tree: &Namespace) -> Vec<String> {
 }
 
 #[test]
-fn many_copies_of_a_second_are_one_event_and_few_are_their_own() {
+fn bursts_of_copy_events_are_coalesced() {
     let tree = tree();
     let events = Events::new(Arc::clone(&tree), clock()).unwrap();
     let b: BackendId = "b".parse().unwrap();
@@ -62,7 +62,7 @@ fn many_copies_of_a_second_are_one_event_and_few_are_their_own() {
 }
 
 #[test]
-fn what_does_not_fit_is_counted_and_no_alarm_is_left_out() {
+fn event_overflow_is_counted_and_keeps_alarms() {
     let tree = tree();
     let events = Events::new(Arc::clone(&tree), clock()).unwrap();
     for n in 0..5000 {
@@ -82,7 +82,7 @@ fn what_does_not_fit_is_counted_and_no_alarm_is_left_out() {
 }
 
 #[test]
-fn a_tree_that_cannot_be_written_loses_no_event() {
+fn metadata_write_failure_loses_no_event() {
     let tree = tree();
     let events = Events::new(Arc::clone(&tree), clock()).unwrap();
     events.emit(EventKind::PolicySet, "volume", "");
@@ -91,7 +91,7 @@ fn a_tree_that_cannot_be_written_loses_no_event() {
 }
 
 #[test]
-fn an_alarm_is_raised_once_and_cleared_once_across_lives_of_the_volume() {
+fn alarm_is_raised_and_cleared_once_across_restarts() {
     let tree = tree();
     let clock = clock();
     let open_events =
@@ -126,7 +126,7 @@ fn an_alarm_is_raised_once_and_cleared_once_across_lives_of_the_volume() {
 }
 
 #[test]
-fn a_copy_is_placed_verified_found_bad_and_repaired_and_each_is_an_event() {
+fn each_copy_transition_emits_an_event() {
     let mut world = World::new();
     world.add_memory("a");
     let events = Events::new(Arc::clone(&world.namespace), Arc::clone(&world.clock)).unwrap();
@@ -144,7 +144,7 @@ fn a_copy_is_placed_verified_found_bad_and_repaired_and_each_is_an_event() {
 }
 
 #[test]
-fn a_content_whose_last_good_copy_is_bad_is_an_alarm_and_each_verdict_an_event() {
+fn losing_last_good_copy_raises_alarm_and_events() {
     let mut world = World::new();
     let events = Events::new(Arc::clone(&world.namespace), Arc::clone(&world.clock)).unwrap();
     world.options.events = events.clone();
@@ -193,7 +193,7 @@ fn manifest(volume: VolumeId) -> Manifest {
 }
 
 #[test]
-fn sealed_events_go_to_backends_and_come_back_with_a_recovery() {
+fn sealed_events_are_uploaded_and_recovered() {
     let world = World::new();
     let places: [Arc<MemoryBackend>; 2] = ["a", "b"].map(|name| world.add_memory(name));
     let dir = world.dir.path();
@@ -245,7 +245,7 @@ fn sealed_events_go_to_backends_and_come_back_with_a_recovery() {
 }
 
 #[test]
-fn events_of_a_recovered_checkpoint_stay_when_new_ones_come() {
+fn recovered_events_survive_new_events() {
     let tree = tree();
     let row = |number| Ok((number, EventRecord::new(Timestamp::default(), EventKind::Mount, "x")));
     tree.load_events(0, &mut (1..=50).map(row)).unwrap();

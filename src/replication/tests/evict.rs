@@ -56,7 +56,7 @@ fn until_proven(world: &World, roots: &[Cid], places: &[&str]) {
 }
 
 #[test]
-fn what_lies_in_a_cache_is_no_copy() {
+fn cached_content_does_not_count_as_a_copy() {
     let (mut world, places) = World::with_cache(64 * MIB, &["a", "b"]);
     places[1].fail_all(ErrorKind::Unavailable);
     let two = policy("min=2,target=2,level=QUORUM,on_degraded=queue");
@@ -84,7 +84,7 @@ fn what_lies_in_a_cache_is_no_copy() {
 }
 
 #[test]
-fn the_levels_of_a_cache_wait_for_backends_alone() {
+fn cache_levels_wait_for_backends_only() {
     let (mut world, _places) = World::with_cache(64 * MIB, &["a", "b", "c"]);
     let root = world.commit(&bytes(1, SIZE), &policy("min=2,target=3"));
     until_proven(&world, &[root], &["a", "b", "c"]);
@@ -101,7 +101,7 @@ fn the_levels_of_a_cache_wait_for_backends_alone() {
 }
 
 #[test]
-fn what_is_proven_elsewhere_goes_the_longest_unused_first_and_comes_back() {
+fn verified_content_is_evicted_lru_and_refetched() {
     let (mut world, places) = World::with_cache(8 * MIB, &["a", "b"]);
     let roots = commit_many(&mut world, 48, "min=2,target=2");
     until_proven(&world, &roots, &["a", "b"]);
@@ -150,7 +150,7 @@ fn whole(world: &World, root: &Cid) -> Vec<u8> {
 }
 
 #[test]
-fn nothing_unproven_goes_however_much_there_is_and_it_goes_when_it_is_proven() {
+fn eviction_waits_for_verification() {
     let (mut world, places) = World::with_cache(4 * MIB, &["a", "b"]);
     places[1].fail_all(ErrorKind::Unavailable);
     let roots = commit_many(&mut world, 32, "min=2,target=2");
@@ -171,7 +171,7 @@ fn nothing_unproven_goes_however_much_there_is_and_it_goes_when_it_is_proven() {
 }
 
 #[test]
-fn proofs_that_are_too_old_are_asked_for_at_once() {
+fn stale_verifications_are_renewed_immediately() {
     let (mut world, _places) = World::with_cache(4 * MIB, &["a"]);
     let roots = commit_many(&mut world, 32, "min=1,target=1");
     until_proven(&world, &roots, &["a"]);
@@ -194,7 +194,7 @@ fn proofs_that_are_too_old_are_asked_for_at_once() {
 }
 
 #[test]
-fn of_a_content_larger_than_the_cache_a_part_goes() {
+fn oversized_content_is_partly_evicted() {
     let (mut world, _places) = World::with_cache(8 * MIB, &["a"]);
     // Only whole pages of a dead block in a pack are reclaimed, so use large blocks.
     world.profile.chunk_size = 256 << 10;
@@ -212,7 +212,7 @@ fn of_a_content_larger_than_the_cache_a_part_goes() {
 }
 
 #[test]
-fn what_is_removed_from_a_cache_is_remembered_from_then_on() {
+fn removal_from_cache_is_remembered() {
     let (mut world, _places) = World::with_cache(16 * MIB, &["a"]);
     let root = world.commit(&bytes(1, SIZE), &policy("min=1,target=1"));
     world.until_verified(&root, "a");
@@ -265,7 +265,7 @@ fn may_delete(
 }
 
 #[test]
-fn a_cache_never_lets_go_of_what_is_not_proven_elsewhere() {
+fn cache_never_evicts_unverified_content() {
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     for round in 0..12 {
@@ -377,7 +377,7 @@ fn one_round(seed: u64) {
 }
 
 #[test]
-fn when_no_copy_is_good_what_the_cache_has_makes_them_good() {
+fn cache_repairs_copies_when_none_is_good() {
     let (mut world, places) = World::with_cache(64 * MIB, &["a", "b"]);
     let root = commit_many(&mut world, 1, "min=2,target=2")[0];
     until_proven(&world, &[root], &["a", "b"]);
@@ -388,7 +388,7 @@ fn when_no_copy_is_good_what_the_cache_has_makes_them_good() {
 }
 
 #[test]
-fn several_bad_copies_make_each_other_good() {
+fn bad_copies_repair_each_other() {
     let (mut world, places) = World::with_cache(64 * MIB, &["a", "b"]);
     let root = world.commit(&bytes(1, 3 << 20), &policy("min=2,target=2"));
     until_proven(&world, &[root], &["a", "b"]);
@@ -402,7 +402,7 @@ fn several_bad_copies_make_each_other_good() {
 }
 
 #[test]
-fn a_block_that_its_place_cannot_bring_is_a_bad_copy() {
+fn unreadable_block_marks_copy_bad() {
     let (mut world, places) = World::with_cache(64 * MIB, &["a", "b"]);
     let root = commit_many(&mut world, 1, "min=2,target=2")[0];
     until_proven(&world, &[root], &["a", "b"]);

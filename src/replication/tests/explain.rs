@@ -45,7 +45,7 @@ fn good(record: &ContentRecord) -> BTreeSet<BackendId> {
 }
 
 #[test]
-fn the_places_that_are_explained_are_those_that_the_engine_then_uses() {
+fn explain_matches_actual_placement() {
     let mut world = world();
     let mut seed = 0;
     // The harness dates contents at the Unix epoch, so they are over 50 years old.

@@ -49,7 +49,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 4, ..ProptestConfig::default() })]
 
     #[test]
-    fn under_faults_parents_follow_children_and_no_copy_is_recorded_that_is_not_whole(
+    fn faulty_uploads_keep_order_and_record_no_partial_copy(
         seed in any::<u64>(),
         sizes in prop::collection::vec((0u64..4, 0usize..3000), 1..12),
         refused in 0u8..8,
@@ -91,7 +91,7 @@ proptest! {
 }
 
 #[test]
-fn a_put_that_was_done_and_reported_as_failed_ends_in_one_copy() {
+fn put_falsely_reported_failed_yields_one_copy() {
     let mut world = World::new();
     let place = Arc::new(MemoryBackend::new("a"));
     place.set_durable(true);
@@ -109,7 +109,7 @@ fn a_put_that_was_done_and_reported_as_failed_ends_in_one_copy() {
 }
 
 #[test]
-fn a_content_that_cannot_be_read_fails_alone_in_its_batch() {
+fn unreadable_content_does_not_fail_its_batch() {
     let (mut world, places) = World::with(&["a"]);
     places[0].fail_all(crate::backends::ErrorKind::Unavailable);
     let mut roots: Vec<Cid> = (0..10).map(|n| world.commit(&bytes(n, 20), &policy(""))).collect();
@@ -136,7 +136,7 @@ fn a_content_that_cannot_be_read_fails_alone_in_its_batch() {
 }
 
 #[test]
-fn a_leaf_that_cannot_be_read_while_it_is_sent_is_no_fault_of_the_place() {
+fn unreadable_source_leaf_is_not_a_backend_fault() {
     let (mut world, places) = World::with(&["ab"]);
     places[0].set_leaves_from(Some(16));
     places[0].fail_all(crate::backends::ErrorKind::Unavailable);

@@ -159,7 +159,7 @@ fn has_all(place: &MemoryBackend, blocks: &[Cid]) -> bool {
 }
 
 #[test]
-fn what_is_dead_goes_at_a_second_mark_after_the_grace_period_and_nothing_else() {
+fn gc_deletes_only_garbage_marked_twice_after_grace() {
     let (mut volume, places) = Volume::new(&["a", "b"]);
     let rules = "min=1,target=3,max=3";
     let shared = bytes(1, 2000);
@@ -195,7 +195,7 @@ fn what_is_dead_goes_at_a_second_mark_after_the_grace_period_and_nothing_else() 
 }
 
 #[test]
-fn a_place_that_was_away_learns_of_deletions_when_it_is_back() {
+fn offline_backend_is_collected_on_return() {
     let (mut volume, places) = Volume::new(&["a"]);
     let gone = volume.write(&bytes(1, 3000), "min=1,target=2,max=2");
     volume.settle();
@@ -212,7 +212,7 @@ fn a_place_that_was_away_learns_of_deletions_when_it_is_back() {
 }
 
 #[test]
-fn what_is_wanted_again_before_it_goes_stays_whole() {
+fn rereferenced_content_survives_gc() {
     let (mut volume, places) = Volume::new(&["a"]);
     let rules = "min=1,target=2,max=2";
     let data = bytes(1, 4000);
@@ -235,7 +235,7 @@ fn what_is_wanted_again_before_it_goes_stays_whole() {
 }
 
 #[test]
-fn an_error_of_a_listing_or_a_node_that_cannot_be_read_ends_a_pass_before_anything_goes() {
+fn listing_or_read_error_aborts_gc_before_deletion() {
     let (mut volume, places) = Volume::new(&["a"]);
     let rules = "min=1,target=2,max=2";
     let live_file = volume.write(&bytes(1, 4000), rules);
@@ -257,7 +257,7 @@ fn an_error_of_a_listing_or_a_node_that_cannot_be_read_ends_a_pass_before_anythi
 }
 
 #[test]
-fn wherever_a_pass_is_cut_off_no_node_is_left_without_what_it_links_to() {
+fn interrupted_gc_leaves_no_dangling_links() {
     let mut cuts_in_all = 0;
     for seed in 0..20 {
         let world = World::new();
@@ -294,7 +294,7 @@ fn wherever_a_pass_is_cut_off_no_node_is_left_without_what_it_links_to() {
 }
 
 #[test]
-fn a_copy_that_was_given_up_goes_when_the_others_are_proven_and_not_before() {
+fn released_copy_is_deleted_after_others_are_verified() {
     let (mut volume, mut places) = Volume::new(&["a", "b"]);
     let file = volume.write(&bytes(1, 3000), "min=1,target=3,max=3");
     volume.settle();
@@ -347,7 +347,7 @@ impl Around for Counts {
 }
 
 #[test]
-fn many_small_copies_that_were_given_up_go_in_a_few_requests() {
+fn released_small_copies_are_deleted_in_batches() {
     let mut world = World::new();
     let clock = Arc::new(ManualClock::at(NOW));
     world.clock = Arc::clone(&clock) as _;
@@ -381,7 +381,7 @@ fn many_small_copies_that_were_given_up_go_in_a_few_requests() {
 }
 
 #[test]
-fn nothing_is_collected_where_another_volume_or_another_life_of_it_writes() {
+fn gc_refuses_backend_with_another_volume_or_session() {
     let (mut volume, places) = Volume::new(&["a"]);
     let gone = volume.write(&bytes(1, 3000), "min=1,target=2,max=2");
     volume.settle();
@@ -402,7 +402,7 @@ fn nothing_is_collected_where_another_volume_or_another_life_of_it_writes() {
 }
 
 #[test]
-fn an_old_listing_takes_nothing_that_lives_and_a_new_one_finds_the_rest() {
+fn stale_listing_deletes_no_live_block() {
     let world = World::new();
     let place = Arc::new(MemoryBackend::new("a"));
     place.set_durable(true);
@@ -440,7 +440,7 @@ fn an_old_listing_takes_nothing_that_lives_and_a_new_one_finds_the_rest() {
 }
 
 #[test]
-fn nothing_is_collected_where_others_put_blocks_too() {
+fn gc_refuses_backend_shared_with_other_writers() {
     let world = World::new();
     let place = Arc::new(MemoryBackend::new("a"));
     place.set_durable(true);
@@ -462,7 +462,7 @@ fn nothing_is_collected_where_others_put_blocks_too() {
 }
 
 #[test]
-fn a_copy_that_is_given_up_takes_no_block_from_a_content_that_may_be_written_again() {
+fn release_keeps_blocks_of_rewritable_content() {
     let (mut volume, mut places) = Volume::new(&["a", "b"]);
     let (shared, rules) = (bytes(1, 2000), "min=1,target=3,max=3");
     let [live_file, gone] =
@@ -487,7 +487,7 @@ fn a_copy_that_is_given_up_takes_no_block_from_a_content_that_may_be_written_aga
 
 /// Each listing silently omits a different third of the blocks.
 #[test]
-fn what_a_listing_leaves_out_costs_no_copy_that_counts_and_no_checkpoint() {
+fn incomplete_listing_loses_no_copy_or_checkpoint() {
     let mut deleted = 0;
     for seed in 0..4 {
         let (mut volume, places) = Volume::new(&["a"]);
@@ -521,7 +521,7 @@ fn what_a_listing_leaves_out_costs_no_copy_that_counts_and_no_checkpoint() {
 }
 
 #[test]
-fn old_checkpoints_are_collected_and_recovery_goes_on() {
+fn recovery_works_after_old_checkpoints_are_collected() {
     let (mut volume, places) = Volume::new(&["a"]);
     for n in 0..30 {
         volume.write(&bytes(n, 100), "min=1,target=2,max=2");
@@ -541,7 +541,7 @@ fn old_checkpoints_are_collected_and_recovery_goes_on() {
 /// Contents are written, deleted and rewritten while two backends are collected continuously with
 /// no grace period. Every replica recorded as good must be complete.
 #[test]
-fn no_copy_that_counts_is_touched_whatever_is_written_beside_a_collection() {
+fn gc_keeps_counted_copies_under_concurrent_writes() {
     let seed = crate::runtime::test_seed();
     eprintln!("seed {seed}");
     let mut world = World::new();

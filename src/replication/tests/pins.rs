@@ -41,7 +41,7 @@ fn pause(world: &World, name: Option<&str>, paused: bool) {
 }
 
 #[test]
-fn a_place_that_is_paused_gets_nothing_and_holds_up_nobody() {
+fn paused_backend_gets_no_work_and_blocks_none() {
     use CopyStatus::{Blocked, Verified};
     let (mut world, places) = World::without_deadlines(&["a", "b"]);
     pause(&world, Some("a"), true);
@@ -64,7 +64,7 @@ fn a_place_that_is_paused_gets_nothing_and_holds_up_nobody() {
 }
 
 #[test]
-fn a_pause_of_all_holds_what_was_in_lanes_too_and_nothing_spins() {
+fn global_pause_holds_queued_work_without_spinning() {
     let (mut world, places) = World::with(&["a", "b"]);
     places.iter().for_each(|place| place.set_delay(Some(Duration::from_millis(50))));
     let policy = policy("");
@@ -86,7 +86,7 @@ fn a_pause_of_all_holds_what_was_in_lanes_too_and_nothing_spins() {
 }
 
 #[test]
-fn what_is_cancelled_is_left_alone_whatever_comes_until_it_is_retried() {
+fn cancelled_work_stays_cancelled_until_retried() {
     use CopyStatus::{Blocked, Verified};
     let (mut world, places) = World::with(&["a"]);
     places[0].fail(Operation::PutMany, ErrorKind::Other);
@@ -124,7 +124,7 @@ fn what_is_cancelled_is_left_alone_whatever_comes_until_it_is_retried() {
 }
 
 #[test]
-fn a_file_that_is_written_asks_anew_for_what_was_cancelled() {
+fn rewrite_requeues_cancelled_work() {
     let (mut world, places) = World::with(&["a"]);
     places[0].fail(Operation::PutMany, ErrorKind::Other);
     let policy = policy("min=1,target=2,max=2");
@@ -139,7 +139,7 @@ fn a_file_that_is_written_asks_anew_for_what_was_cancelled() {
 }
 
 #[test]
-fn a_copy_is_read_back_when_that_is_asked_for_and_repaired() {
+fn requested_verification_repairs_bad_copy() {
     let (mut world, places) = World::with(&["a", "b"]);
     let root = world.commit(&bytes(1, 300), &policy(""));
     world.until_verified(&root, "a");
@@ -194,7 +194,7 @@ fn listed(world: &World, query: &PinQuery) -> Vec<Cid> {
 }
 
 #[test]
-fn pins_are_found_by_their_state_and_by_that_of_their_copies() {
+fn pins_filter_by_pin_and_copy_state() {
     let (mut world, places) = World::with(&["a", "b"]);
     let all = policy("");
     let whole: Vec<Cid> = (0..9).map(|n| world.commit(&bytes(n, 100), &all)).collect();
@@ -246,7 +246,7 @@ fn pins_are_found_by_their_state_and_by_that_of_their_copies() {
 }
 
 #[test]
-fn a_sorted_list_is_the_same_whichever_index_finds_its_pins() {
+fn pin_order_is_independent_of_index() {
     let mut world = World::new();
     for name in ["a", "b"] {
         world.add_memory(name);
@@ -347,7 +347,7 @@ fn the_queue_is_listed_riskiest_first_with_its_work() {
 }
 
 #[test]
-fn every_item_of_the_queue_says_when_or_what_it_waits_for() {
+fn queue_items_report_eta_or_blocker() {
     let mut world = World::new();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
@@ -434,7 +434,7 @@ fn rows(count: u64) -> impl Iterator<Item = Result<Change, crate::metadata::Meta
 
 /// `scripts/soak pins` runs this test with 10,000,000 pins.
 #[test]
-fn a_page_of_very_many_pins_looks_at_few_rows() {
+fn pin_page_examines_few_rows() {
     let count = std::env::var("CAIRN_PINS").ok().and_then(|n| n.parse().ok()).unwrap_or(30_000u64);
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new();
@@ -514,7 +514,7 @@ fn a_page_of_very_many_pins_looks_at_few_rows() {
 }
 
 #[test]
-fn copies_are_queued_sending_draining_and_stale_as_their_work_and_places_are() {
+fn copy_status_reflects_work_and_backend_state() {
     let mut world = World::new();
     let grace = Duration::from_millis(1);
     let registry = Registry::new("device:here".into(), grace, Arc::new(SystemClock));

@@ -84,7 +84,7 @@ fn machine_in(dir: &std::path::Path) -> (Arc<Namespace>, Machine) {
 }
 
 #[test]
-fn more_copies_than_are_remembered_all_get_their_proof_by_one_more_pass() {
+fn verification_overflow_is_covered_by_another_pass() {
     const COUNT: u64 = 40_000;
     let dir = tempfile::tempdir().unwrap();
     let (namespace, machine) = machine_in(dir.path());
@@ -103,7 +103,7 @@ fn more_copies_than_are_remembered_all_get_their_proof_by_one_more_pass() {
 
 #[expect(clippy::cast_precision_loss, reason = "figures for people")]
 #[test]
-fn every_pin_is_planned_and_a_look_at_all_ends_with_what_is_short_in_the_queue() {
+fn full_survey_queues_under_replicated_pins() {
     let count: u64 =
         std::env::var("CAIRN_PLANNED").ok().and_then(|n| n.parse().ok()).unwrap_or(20_000);
     let dir = tempfile::tempdir().unwrap();

@@ -100,14 +100,14 @@ fn policies() -> impl Generator<Value = Policy> {
 
 proptest! {
     #[test]
-    fn a_policy_is_its_text_and_its_json(policy in policies()) {
+    fn policy_round_trips_through_text_and_json(policy in policies()) {
         prop_assert_eq!(policy.to_string().parse::<Policy>(), Ok(policy.clone()));
         let json = serde_json::to_string(&policy).unwrap();
         prop_assert_eq!(serde_json::from_str::<Policy>(&json).unwrap(), policy);
     }
 
     #[test]
-    fn an_override_changes_what_it_names_only(policy in policies(), other in policies()) {
+    fn override_changes_only_named_keys(policy in policies(), other in policies()) {
         let distinct = other.parts()[6].1.clone();
         let changed = policy.overridden_by(&format!("distinct={distinct},wait_on=fsync")).unwrap();
         let wanted =
@@ -120,7 +120,7 @@ proptest! {
     }
 
     #[test]
-    fn a_level_waits_for_no_more_than_target_and_places_allow(policy in policies(), places in 1usize..9) {
+    fn level_is_capped_by_target_and_locations(policy in policies(), places in 1usize..9) {
         let selected = places.min(usize::from(policy.target));
         let wait = policy.copies_to_wait_for(selected, true);
         let tier = policy.tiers.first().map_or(1, |tier| usize::from(tier.copies));
@@ -131,7 +131,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_a_policy_or_is_explained(text in "\\PC{0,40}") {
+    fn any_text_parses_or_yields_an_error(text in "\\PC{0,40}") {
         if let Err(error) = text.parse::<Policy>() {
             prop_assert!(!error.reason.is_empty());
         }
@@ -139,7 +139,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_wrong_is_said_with_what_to_write() {
+fn policy_errors_suggest_a_fix() {
     for (text, hint) in [
         ("min", "key=value"),
         ("minimum=2", "use min, target, max, level, wait_on, on_degraded, distinct, strategy"),
@@ -182,7 +182,7 @@ fn what_is_wrong_is_said_with_what_to_write() {
 }
 
 #[test]
-fn a_text_with_every_part_is_read_and_empty_lists_clear() {
+fn all_keys_parse_and_empty_lists_clear() {
     let text = "min=2,target=3,max=5,level=TIERED,wait_on=close,on_degraded=queue,distinct=site,\
         strategy=custom,weights=a:3/b:1,prefer=a/b,exclude=c,\
         tiers=ssd:1:until=30d/disk:2/archive:1:after=90d:by=access";

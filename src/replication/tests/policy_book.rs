@@ -61,7 +61,7 @@ fn a_name_resets_and_parts_after_it_override() {
 }
 
 #[test]
-fn a_definition_that_changes_changes_what_its_numbers_stand_for() {
+fn redefinition_updates_existing_policy_ids() {
     let (book, mut kept) = (PolicyBook::default(), Vec::new());
     let base = Policy::default();
     book.define(&base, &definitions(&[("archive", "min=3")])).unwrap();
@@ -85,7 +85,7 @@ fn a_definition_that_changes_changes_what_its_numbers_stand_for() {
 }
 
 #[test]
-fn several_policies_merge_to_what_all_of_them_ask_for() {
+fn merged_policy_satisfies_every_input() {
     let (book, mut kept) = (PolicyBook::default(), Vec::new());
     let base: Policy = "min=1,target=3,max=4".parse().unwrap();
     book.define(&base, &definitions(&[])).unwrap();
@@ -112,7 +112,7 @@ fn several_policies_merge_to_what_all_of_them_ask_for() {
 }
 
 #[test]
-fn a_mounts_options_hold_below_names_and_long_expressions_are_cut() {
+fn names_override_mount_options_and_long_rules_are_cut() {
     let book = PolicyBook::default();
     let base = Policy::default();
     book.define(&base, &definitions(&[("archive", "min=3")])).unwrap();

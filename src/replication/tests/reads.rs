@@ -24,7 +24,7 @@ fn elsewhere() -> (World, Vec<Arc<crate::backends::MemoryBackend>>, Cid, Vec<u8>
 }
 
 #[test]
-fn a_block_that_is_missing_here_is_read_elsewhere_and_kept() {
+fn locally_missing_block_is_fetched_and_kept() {
     let (world, places, root, data) = elsewhere();
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
     let gets = places.iter().map(|place| place.calls(Operation::Get)).sum::<u64>();
@@ -34,7 +34,7 @@ fn a_block_that_is_missing_here_is_read_elsewhere_and_kept() {
 }
 
 #[test]
-fn a_local_block_whose_bytes_rotted_is_served_from_elsewhere_and_repaired() {
+fn corrupt_local_block_is_refetched_and_repaired() {
     let (mut world, _) = World::with(&["a"]);
     let data = bytes(6, 32);
     let root = world.commit(&data, &policy(""));
@@ -91,7 +91,7 @@ fn repairs(world: &World) -> Vec<(String, String)> {
 }
 
 #[test]
-fn a_wrong_block_that_no_row_knows_stays_where_this_life_holds_no_claim() {
+fn untracked_corrupt_block_stays_without_ownership() {
     let volume = VolumeId::random();
     for (taken_over, claimed) in [(false, false), (true, true), (false, true)] {
         let (mut world, places, root, data) = elsewhere();
@@ -141,7 +141,7 @@ fn a_wrong_block_that_no_row_knows_stays_where_this_life_holds_no_claim() {
 }
 
 #[test]
-fn wrong_bytes_are_never_served_and_are_replaced_where_they_lie() {
+fn corrupt_blocks_are_replaced_and_never_served() {
     let (world, places, root, data) = elsewhere();
     let fence = Arc::new(Ownership::anonymous(VolumeId::random()));
     let (id, backend) = ("a".parse().unwrap(), Arc::clone(&places[0]) as Arc<dyn Backend>);
@@ -168,7 +168,7 @@ fn wrong_bytes_are_never_served_and_are_replaced_where_they_lie() {
 }
 
 #[test]
-fn a_place_that_is_late_is_overtaken_by_the_next() {
+fn hedged_read_overtakes_slow_backend() {
     let (mut world, places, root, data) = elsewhere();
     world.stop();
     world.disable_deadlines();
@@ -192,7 +192,7 @@ fn readers_of_one_block_share_one_fetch() {
 }
 
 #[test]
-fn a_block_that_nobody_has_names_each_answer() {
+fn unreadable_block_error_lists_each_backend() {
     let (world, places, _, _) = elsewhere();
     places[1].fail(Operation::Get, ErrorKind::Denied);
     let missing = cid::of_raw(b"nobody has this");
@@ -203,7 +203,7 @@ fn a_block_that_nobody_has_names_each_answer() {
 }
 
 #[test]
-fn reads_go_on_from_a_place_that_takes_no_writes() {
+fn reads_continue_from_read_only_backend() {
     let (world, places, root, data) = elsewhere();
     places[0].fail_all(ErrorKind::Unavailable);
     places[1].set_read_only(true);

@@ -92,7 +92,7 @@ fn read_all(world: &World, root: &Cid, all: &[Cid]) {
 }
 
 #[test]
-fn reads_go_to_the_quickest_place_once_they_were_measured() {
+fn reads_prefer_fastest_measured_backend() {
     let (a, b) = (memory("a"), memory("b"));
     let (world, root, all) = elsewhere(&[&a, &b], &[]);
     a.set_delay(Some(Duration::from_millis(40)));
@@ -103,7 +103,7 @@ fn reads_go_to_the_quickest_place_once_they_were_measured() {
 }
 
 #[test]
-fn with_the_strategy_cost_reads_go_to_the_cheapest_place() {
+fn cost_strategy_reads_from_cheapest_backend() {
     let (a, b) = (memory("a"), memory("b"));
     let (world, root, all) = elsewhere(&[&a, &b], &[]);
     b.set_delay(Some(Duration::from_millis(10)));
@@ -122,7 +122,7 @@ fn with_the_strategy_cost_reads_go_to_the_cheapest_place() {
 }
 
 #[test]
-fn a_place_without_the_content_is_not_asked_however_quick_it_is() {
+fn reads_skip_backend_without_the_content() {
     let (a, b) = (memory("a"), memory("b"));
     let (world, root, all) = elsewhere(&[&b], &[]);
     // The backend added now is empty. The one that holds the content is registered as `a`.
@@ -134,7 +134,7 @@ fn a_place_without_the_content_is_not_asked_however_quick_it_is() {
 }
 
 #[test]
-fn a_place_that_gave_wrong_bytes_or_lacked_a_block_is_asked_last_for_a_while() {
+fn corrupt_or_missing_block_demotes_backend() {
     for lost in [false, true] {
         let (a, b) = (memory("a"), memory("b"));
         let (world, root, all) = elsewhere(&[&a, &b], &[]);
@@ -153,7 +153,7 @@ fn a_place_that_gave_wrong_bytes_or_lacked_a_block_is_asked_last_for_a_while() {
 }
 
 #[test]
-fn a_place_that_hangs_is_asked_once_or_twice_and_not_for_each_block() {
+fn hung_backend_is_not_tried_for_every_block() {
     let (a, b) = (memory("a"), memory("b"));
     let (mut world, root, all) = elsewhere(&[&a, &b], &[]);
     world.stop();
@@ -167,7 +167,7 @@ fn a_place_that_hangs_is_asked_once_or_twice_and_not_for_each_block() {
 }
 
 #[test]
-fn one_read_call_survives_every_fault_of_the_place_that_it_asks_first() {
+fn read_survives_any_fault_of_first_backend() {
     type Fail = fn(&MemoryBackend, &Cid);
     let faults: [(&str, Fail); 7] = [
         ("refused", |place, _| place.fail_all(ErrorKind::Unavailable)),
@@ -192,7 +192,7 @@ fn one_read_call_survives_every_fault_of_the_place_that_it_asks_first() {
 }
 
 #[test]
-fn blocks_are_read_right_from_places_that_fail_at_random() {
+fn reads_are_correct_under_random_faults() {
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let plan = FaultPlan { refused: 0, short: 20, wrong: 20, slow: 2, ..FaultPlan::default() };
@@ -218,7 +218,7 @@ fn blocks_are_read_right_from_places_that_fail_at_random() {
 }
 
 #[test]
-fn a_whole_content_is_brought_by_many_reads_at_a_time_and_no_more_than_may_be() {
+fn content_download_is_parallel_and_bounded() {
     let (a, watch) = (memory("a"), Arc::new(Watch::default()));
     let plain = Arc::clone(&a) as Arc<dyn Backend>;
     let wrapped = Arc::new(Wrapped::new(plain, Watched(Arc::clone(&watch)))) as Arc<dyn Backend>;
@@ -234,7 +234,7 @@ fn a_whole_content_is_brought_by_many_reads_at_a_time_and_no_more_than_may_be() 
 }
 
 #[test]
-fn what_nobody_waits_for_leaves_calls_for_who_does_and_never_waits() {
+fn prefetch_yields_to_demand_and_never_blocks() {
     let (a, watch) = (memory("a"), Arc::new(Watch::default()));
     let plain = Arc::clone(&a) as Arc<dyn Backend>;
     let watched = Arc::new(Wrapped::new(plain, Watched(Arc::clone(&watch)))) as Arc<dyn Backend>;
@@ -259,7 +259,7 @@ fn what_nobody_waits_for_leaves_calls_for_who_does_and_never_waits() {
 }
 
 #[test]
-fn what_is_sent_for_ahead_has_a_bound_in_bytes() {
+fn prefetch_is_bounded_in_bytes() {
     let (a, watch) = (memory("a"), Arc::new(Watch::default()));
     let plain = Arc::clone(&a) as Arc<dyn Backend>;
     let watched = Arc::new(Wrapped::new(plain, Watched(Arc::clone(&watch)))) as Arc<dyn Backend>;

@@ -34,7 +34,7 @@ fn chosen(domains: &[&str], policy: &str, bytes: u64) -> Option<String> {
 }
 
 #[test]
-fn only_places_that_get_a_file_whatever_its_cid_is_are_certain() {
+fn only_cid_independent_placements_are_certain() {
     let some = |ids: &str| Some(ids.to_owned());
     assert_eq!(chosen(&["a", "b"], "target=3", 10), some("p0 p1"));
     assert_eq!(chosen(&["a", "here", "b"], "target=3", 10), some("p0 p2"));

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_has_its_bounds() {
+    fn descriptor_share_is_bounded() {
         assert_eq!(descriptor_share(usize::MAX, 100), MIN_SHARE);
         assert_eq!(descriptor_share(1, 20), 20);
     }

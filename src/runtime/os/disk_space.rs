@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_back_for_root_is_no_room_and_is_not_used() {
+    fn root_reserve_is_neither_free_nor_used() {
         let half_kept = Room::of(&disk(100, 90, 40));
         assert_eq!(half_kept, Room { capacity: 50 * 4096, available: 40 * 4096 });
         let plain = Room::of(&disk(100, 90, 90));
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absurd_answer_is_no_panic() {
+    fn absurd_statvfs_values_do_not_panic() {
         let free_exceeds_total = Room::of(&disk(10, 20, u64::MAX));
         assert_eq!(free_exceeds_total.capacity, u64::MAX);
     }

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_is_known_by_name_and_by_number() {
+    fn user_is_found_by_name_or_uid() {
         let root = User::find("root").unwrap();
         assert_eq!((root.uid, root.groups[0]), (0, 0));
         assert_eq!(User::find("0").unwrap(), root);

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_brought_is_kept_within_the_budget_and_passed_by_above_it() {
+    fn downloads_are_cached_only_within_budget() {
         let (dir, index) = (tempfile::tempdir().unwrap(), Arc::new(MemoryIndex::default()));
         let store = open(dir.path(), &index, 16 << 20);
         // Report the evictor as stuck, so that `keep` does not wait.
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_takes_what_was_brought_at_worst_and_bad_blocks_are_repaired() {
+    fn crash_loses_only_cached_data_and_repair_works() {
         let (dir, index) = (tempfile::tempdir().unwrap(), Arc::new(MemoryIndex::default()));
         let store = open(dir.path(), &index, 16 << 20);
         store.sync(store.append(&[block(1, 4096)]).unwrap()).unwrap();
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_last_is_the_youngest_and_after_a_restart_what_came_last() {
+    fn recency_follows_reads_then_arrival_on_restart() {
         let (dir, index) = (tempfile::tempdir().unwrap(), Arc::new(MemoryIndex::default()));
         let store = open(dir.path(), &index, 16 << 20);
         let roots: Vec<Cid> = (0..3).map(|n| block(n, 2 << 20).cid).collect();

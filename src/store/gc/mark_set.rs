@@ -70,7 +70,7 @@ mod tests {
     use crate::types::cid;
 
     #[test]
-    fn what_was_put_in_is_found_and_little_else() {
+    fn no_false_negatives_and_few_false_positives() {
         let set = MarkSet::new(10_000, 1 << 20);
         let name = |n: u32| cid::of_raw(&n.to_le_bytes());
         (0..10_000).for_each(|n| set.insert(&name(n)));
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_stays_bounded_and_a_full_set_says_so() {
+    fn memory_is_bounded_and_saturation_is_reported() {
         let set = MarkSet::new(u64::MAX, 128);
         (0_u32..10_000).for_each(|n| set.insert(&cid::of_raw(&n.to_le_bytes())));
         assert!(set.is_saturated());

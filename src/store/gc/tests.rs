@@ -50,7 +50,7 @@ fn collect(store: &LocalStore, live: &dyn Fn(&Cid) -> bool) -> CollectReport {
 }
 
 #[test]
-fn what_was_written_lately_is_kept_and_the_rest_of_the_dead_goes() {
+fn gc_keeps_recent_blocks_and_removes_garbage() {
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
@@ -85,7 +85,7 @@ fn what_was_written_lately_is_kept_and_the_rest_of_the_dead_goes() {
 }
 
 #[test]
-fn a_duplicate_met_while_the_mark_runs_is_kept() {
+fn block_deduplicated_during_mark_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
@@ -100,7 +100,7 @@ fn a_duplicate_met_while_the_mark_runs_is_kept() {
 }
 
 #[test]
-fn beside_a_hold_nothing_is_collected() {
+fn hold_prevents_collection() {
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
@@ -151,7 +151,7 @@ fn live_blocks_move_out_of_a_pack_that_is_mostly_dead() {
 }
 
 #[test]
-fn a_pack_that_is_still_written_is_left_when_most_of_it_is_dead() {
+fn mostly_dead_open_pack_is_rotated() {
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = LocalStore::open(
@@ -174,7 +174,7 @@ fn a_pack_that_is_still_written_is_left_when_most_of_it_is_dead() {
 }
 
 #[test]
-fn bytes_that_were_sealed_again_elsewhere_are_given_back() {
+fn resealed_bytes_are_reclaimed() {
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
@@ -200,7 +200,7 @@ fn bytes_that_were_sealed_again_elsewhere_are_given_back() {
 }
 
 #[test]
-fn the_file_of_a_staging_whose_commit_failed_stays() {
+fn staging_file_survives_failed_commit() {
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
@@ -219,7 +219,7 @@ fn the_file_of_a_staging_whose_commit_failed_stays() {
 }
 
 #[test]
-fn the_index_is_persisted_before_bytes_go_and_an_error_stops_all() {
+fn gc_persists_index_first_and_stops_on_error() {
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
@@ -234,7 +234,7 @@ fn the_index_is_persisted_before_bytes_go_and_an_error_stops_all() {
 }
 
 #[test]
-fn full_packs_go_when_their_blocks_are_dead_and_the_open_one_stays() {
+fn dead_full_packs_are_removed_but_not_open_pack() {
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
@@ -257,7 +257,7 @@ fn full_packs_go_when_their_blocks_are_dead_and_the_open_one_stays() {
 }
 
 #[test]
-fn readers_beside_a_collection_see_a_block_whole_or_not_at_all() {
+fn reads_during_gc_never_see_partial_blocks() {
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
@@ -300,7 +300,7 @@ fn lend(store: &LocalStore, cids: &[Cid], indexes: &[u64], count: u64) -> Option
 }
 
 #[test]
-fn a_segment_is_lent_only_for_the_very_file_that_it_is() {
+fn passthrough_requires_an_exact_segment_match() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), &Arc::default());
     let (a, b) = (seal(&store, 1, 3), seal(&store, 2, 3));
@@ -318,7 +318,7 @@ fn a_segment_is_lent_only_for_the_very_file_that_it_is() {
 }
 
 #[test]
-fn nothing_is_punched_out_of_a_lent_segment_before_the_next_boot() {
+fn passthrough_segment_is_not_punched_until_reboot() {
     let (dir, index) = (tempfile::tempdir().unwrap(), Arc::default());
     let store = open(dir.path(), &index);
     let cids = seal(&store, 1, 32);

@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_generation_moves_when_its_leaf_is_touched_and_never_goes_back() {
+    fn leaf_generation_increases_on_touch() {
         let mut g = Generations::default();
         g.touch(3, 3);
         let three = g.of(3);

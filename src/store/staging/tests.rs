@@ -140,7 +140,7 @@ proptest! {
 }
 
 #[test]
-fn a_record_finds_its_bytes_after_the_file_became_a_segment() {
+fn record_finds_data_after_sealing() {
     let dir = tempfile::tempdir().unwrap();
     let index = std::sync::Arc::new(MemoryIndex::default());
     let store = LocalStore::open(dir.path(), index, StoreOptions::default()).unwrap();
@@ -170,7 +170,7 @@ fn a_record_finds_its_bytes_after_the_file_became_a_segment() {
 }
 
 #[test]
-fn cutting_into_a_leaf_makes_it_dirty_also_after_a_crash() {
+fn truncated_leaf_stays_dirty_after_crash() {
     let dir = tempfile::tempdir().unwrap();
     let options = StagingOptions { memory_limit: 0, leaf_size: 8192 };
     let base = Slice(vec![1; 30_000]);
@@ -186,7 +186,7 @@ fn cutting_into_a_leaf_makes_it_dirty_also_after_a_crash() {
 }
 
 #[test]
-fn offsets_beyond_the_largest_file_are_refused_and_change_nothing() {
+fn offsets_past_max_file_size_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let options = StagingOptions { memory_limit: 100, leaf_size: 8192 };
     let base = Slice(Vec::new());

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_comes_with_the_second_miss_and_ends_by_time_alone() {
+    fn lease_starts_at_second_miss_and_expires() {
         let (negative_dentries, now) = (NegativeDentries::default(), Instant::now());
         assert_eq!(negative_dentries.miss(Ino::ROOT, b"a", now), None);
         assert_eq!(negative_dentries.left(Ino::ROOT, b"a", now), Duration::ZERO);

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_in_order_gets_one_leaf_ahead_then_twice_as_many_up_to_a_bound() {
+    fn sequential_reads_double_window_up_to_limit() {
         let mut stream = SequentialStream::default();
         let requested = read_on(&mut stream, 0, 128 << 10, SIZE / (128 << 10));
         let sizes: Vec<u64> =
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_elsewhere_and_the_same_read_again_ask_for_nothing() {
+    fn random_and_repeated_reads_prefetch_nothing() {
         let mut stream = SequentialStream::default();
         for n in 0..1000 {
             // Far from the previous read.
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_of_one_reader_that_come_out_of_order_are_no_jump() {
+    fn reordered_reads_count_as_sequential() {
         let mut stream = SequentialStream::default();
         read_on(&mut stream, 0, LEAF / 4, 20);
         let window = stream.window;
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_here_is_not_looked_for() {
+    fn local_file_is_not_prefetched() {
         let mut stream = SequentialStream::default();
         for n in 0..100 {
             assert_eq!(stream.read(&(n * LEAF..(n + 1) * LEAF), SIZE, LEAF, false), None);
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn without_room_it_asks_for_less_and_from_where_it_ended() {
+    fn low_budget_shrinks_window_and_resumes() {
         let mut stream = SequentialStream::default();
         read_on(&mut stream, 0, LEAF, 5);
         let window = stream.window;

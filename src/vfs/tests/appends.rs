@@ -66,7 +66,7 @@ impl Log {
 }
 
 #[test]
-fn a_small_append_is_synced_by_one_flush_and_the_log_holds_64_at_most() {
+fn small_append_needs_one_flush_and_log_is_bounded() {
     let mut log = Log::new();
     for number in 1..=150 {
         log.write(log.bytes.len(), &[number; 100]);
@@ -79,7 +79,7 @@ fn a_small_append_is_synced_by_one_flush_and_the_log_holds_64_at_most() {
 }
 
 #[test]
-fn appends_among_other_changes_are_there_after_a_power_cut_at_any_flush() {
+fn synced_appends_survive_power_cut() {
     for seed in 0..60 {
         let (mut log, mut random) = (Log::new(), fastrand::Rng::with_seed(seed));
         for _ in 0..random.u8(1..20) {

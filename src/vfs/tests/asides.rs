@@ -32,7 +32,7 @@ fn cut(world: &TestVolume, ino: Ino) {
 }
 
 #[test]
-fn a_file_that_is_synced_and_cut_again_and_again_keeps_the_space_of_two() {
+fn repeated_sync_and_truncate_uses_bounded_space() {
     let world = world(Storage::Embedded);
     let (ino, id) = make(&world, "file");
     for byte in 0..20 {
@@ -47,7 +47,7 @@ fn a_file_that_is_synced_and_cut_again_and_again_keeps_the_space_of_two() {
 }
 
 #[test]
-fn a_sync_does_not_wait_until_the_blocks_of_a_large_file_of_another_are_free() {
+fn sync_does_not_wait_for_other_file_deletion() {
     let world = world(Storage::Simulated);
     let (vfs, disk) = (world.vfs(), world.disk().unwrap());
     let (_, id) = make(&world, "large");
@@ -61,7 +61,7 @@ fn a_sync_does_not_wait_until_the_blocks_of_a_large_file_of_another_are_free() {
 }
 
 #[test]
-fn what_a_record_names_outlives_the_syncs_of_others() {
+fn recorded_staging_file_survives_other_syncs() {
     let mut world = world(Storage::Simulated);
     let (ino, id) = make(&world, "file");
     write_synced(&world, id, 7);
@@ -79,7 +79,7 @@ fn what_a_record_names_outlives_the_syncs_of_others() {
 }
 
 #[test]
-fn what_a_record_names_outlives_a_collection() {
+fn recorded_staging_file_survives_gc() {
     let mut world = world(Storage::Simulated);
     let (ino, id) = make(&world, "file");
     write_synced(&world, id, 7);
@@ -97,7 +97,7 @@ fn what_a_record_names_outlives_a_collection() {
 }
 
 #[test]
-fn a_sync_of_a_file_without_a_name_leaves_nothing() {
+fn syncing_unlinked_file_leaves_nothing() {
     let world = world(Storage::Embedded);
     let (_, id) = make(&world, "file");
     world.vfs().unlink(Ino::ROOT, &Name::new("file").unwrap()).unwrap();
@@ -107,7 +107,7 @@ fn a_sync_of_a_file_without_a_name_leaves_nothing() {
 }
 
 #[test]
-fn a_staging_file_that_is_gone_costs_its_file_the_last_writes_and_no_other_anything() {
+fn missing_staging_file_affects_only_its_file() {
     let mut world = world(Storage::Embedded);
     let (ino, id) = make(&world, "file");
     write_synced(&world, id, 7);

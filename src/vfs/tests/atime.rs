@@ -47,7 +47,7 @@ fn assert_at(time: Timestamp, at: Timestamp) {
 }
 
 #[test]
-fn a_read_moves_the_time_when_it_is_not_after_the_changes_or_a_day_old() {
+fn reads_follow_relatime_rules() {
     let world = world();
     let ino = make(&world, "file");
     let made = shown(&world, ino);
@@ -79,7 +79,7 @@ fn a_read_moves_the_time_when_it_is_not_after_the_changes_or_a_day_old() {
 }
 
 #[test]
-fn times_of_access_wait_are_written_unmarked_and_survive_a_clean_end() {
+fn atimes_are_deferred_and_survive_clean_shutdown() {
     let mut world = world();
     let (one, two) = (make(&world, "one"), make(&world, "two"));
     let token = world.namespace().mark_count().unwrap();
@@ -112,7 +112,7 @@ fn times_of_access_wait_are_written_unmarked_and_survive_a_clean_end() {
 }
 
 #[test]
-fn what_waits_is_bounded_and_what_is_gone_is_passed_over() {
+fn pending_atimes_are_bounded_and_skip_deleted_files() {
     let world = world();
     // Exceeding the limit would take too long, so test with a few batches.
     let inos: Vec<Ino> = (0..1500).map(|n| make(&world, &format!("f{n}"))).collect();
@@ -138,7 +138,7 @@ fn row_time(world: &TestVolume, ino: Ino) -> Option<Timestamp> {
 
 /// An inode can have 65,000 links and a directory as many subdirectories, as on ext4.
 #[test]
-fn links_and_subdirectories_end_at_65_000() {
+fn link_limit_is_65000() {
     let world = world();
     let vfs = world.vfs();
     let name = |text: &str| Name::new(text).unwrap();
@@ -167,7 +167,7 @@ fn links_and_subdirectories_end_at_65_000() {
 }
 
 #[test]
-fn what_a_change_has_said_no_later_look_takes_back() {
+fn reported_times_never_go_backwards() {
     const ROUNDS: i64 = 20_000;
     let world = world();
     let ino = make(&world, "file");

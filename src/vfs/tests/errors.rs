@@ -34,7 +34,7 @@ fn contents(world: &TestVolume, ino: Ino) -> Vec<u8> {
 }
 
 #[test]
-fn each_handle_that_was_open_at_a_failure_is_told_of_it_once() {
+fn each_open_handle_reports_failure_once() {
     let world = world("level=QUORUM");
     let (vfs, ino) = (world.vfs(), make(&world));
     let (first, second) = (open(&world, ino), open(&world, ino));
@@ -54,7 +54,7 @@ fn each_handle_that_was_open_at_a_failure_is_told_of_it_once() {
 }
 
 #[test]
-fn a_failure_that_nobody_was_told_of_is_told_to_who_opens_next() {
+fn unreported_failure_goes_to_next_open() {
     let world = world("level=QUORUM,wait_on=fsync");
     let (vfs, ino) = (world.vfs(), make(&world));
     let first = open(&world, ino);
@@ -80,7 +80,7 @@ fn a_failure_that_nobody_was_told_of_is_told_to_who_opens_next() {
 }
 
 #[test]
-fn after_a_failed_sync_no_handle_is_ever_told_of_success() {
+fn failed_sync_is_sticky_for_all_handles() {
     for (level, then) in [
         ("LOCAL_DURABILITY", "LOCAL_DURABILITY"),
         ("QUORUM", "QUORUM"),
@@ -113,7 +113,7 @@ fn after_a_failed_sync_no_handle_is_ever_told_of_success() {
 }
 
 #[test]
-fn what_the_kernel_brings_of_a_mapping_is_kept_and_leaves_a_failure_to_a_call_of_a_program() {
+fn mmap_writeback_is_kept_and_defers_error() {
     let world = world("level=QUORUM");
     let (vfs, ino) = (world.vfs(), make(&world));
     let appends = OpenOptions { append: true, ..WRITE };
@@ -129,7 +129,7 @@ fn what_the_kernel_brings_of_a_mapping_is_kept_and_leaves_a_failure_to_a_call_of
 }
 
 #[test]
-fn a_commit_that_failed_is_tried_again_by_and_by() {
+fn failed_commit_is_retried() {
     let world = world("level=QUORUM,wait_on=fsync");
     let (vfs, ino) = (world.vfs(), make(&world));
     let id = open(&world, ino);
@@ -149,7 +149,7 @@ fn a_commit_that_failed_is_tried_again_by_and_by() {
 }
 
 #[test]
-fn an_end_keeps_what_cannot_be_committed_for_the_next_opening() {
+fn shutdown_keeps_uncommitted_data_for_next_mount() {
     let mut world = world("level=QUORUM,wait_on=fsync");
     let ino = make(&world);
     let id = open(&world, ino);
@@ -165,7 +165,7 @@ fn an_end_keeps_what_cannot_be_committed_for_the_next_opening() {
 }
 
 #[test]
-fn a_change_that_fails_leaves_the_length_that_is_said() {
+fn failed_change_keeps_reported_size() {
     let world = world("level=QUORUM,wait_on=fsync");
     let (vfs, ino) = (world.vfs(), make(&world));
     let id = open(&world, ino);
@@ -220,7 +220,7 @@ fn one_damaged_row_fails_no_other_file() {
 }
 
 #[test]
-fn synced_bytes_outlive_mounts_while_their_row_is_damaged() {
+fn synced_data_survives_remounts_with_corrupt_inode() {
     let mut world = world("level=LOCAL_DURABILITY,wait_on=fsync");
     let ino = make(&world);
     let id = open(&world, ino);

@@ -6,7 +6,7 @@ use crate::runtime::Clock;
 use crate::types::{FileKind, Ino, Name};
 
 #[test]
-fn nothing_of_what_is_being_made_is_kept_by_the_kernel_and_all_of_it_afterwards() {
+fn kernel_caching_is_suspended_during_graft() {
     let world = TestVolume::new(Storage::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
     let vfs = world.vfs();
     let name = |name: &str| Name::new(name).unwrap();
@@ -36,7 +36,7 @@ fn nothing_of_what_is_being_made_is_kept_by_the_kernel_and_all_of_it_afterwards(
 }
 
 #[test]
-fn no_absence_is_leased_across_a_making_in_its_directory() {
+fn no_negative_lease_spans_a_graft() {
     let world = TestVolume::new(Storage::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
     let vfs = world.vfs();
     let is_leased = |seen| (0..3).any(|_| vfs.lease_absence(Ino::ROOT, b"new", seen).is_some());

@@ -40,7 +40,7 @@ fn wait_for_hashes(world: &TestVolume, bytes: u64) {
 }
 
 #[test]
-fn a_long_stream_leaves_the_cache_where_it_is_hashed_unless_a_backend_wants_it() {
+fn hashed_stream_leaves_cache_unless_backend_needs_it() {
     let (leaf, policy) = (u64::from(SMALL.chunk_size), "level=LOCAL_DURABILITY,wait_on=fsync");
     let alone = TestVolume::new(Storage::Simulated, policy, 1024, 64 << 20);
     let copied = TestVolume::with_backend(Arc::new(MemoryBackend::new("place")), policy);
@@ -60,7 +60,7 @@ fn a_long_stream_leaves_the_cache_where_it_is_hashed_unless_a_backend_wants_it()
 }
 
 #[test]
-fn appending_to_a_gibibyte_hashes_the_last_leaf_and_the_nodes_above_it() {
+fn append_rehashes_only_last_leaf_and_ancestors() {
     let world = TestVolume::with_profile(Profile::UNIXFS_V1_2025, "level=QUORUM");
     let vfs = world.vfs();
     let (ino, id) = make(&world, "sparse");
@@ -85,7 +85,7 @@ fn appending_to_a_gibibyte_hashes_the_last_leaf_and_the_nodes_above_it() {
 }
 
 #[test]
-fn a_written_file_is_hashed_once_and_then_only_where_it_changes() {
+fn only_changed_ranges_are_rehashed() {
     let world = TestVolume::with_profile(Profile::UNIXFS_V1_2025, "level=QUORUM");
     let vfs = world.vfs();
     let (ino, id) = make(&world, "written");
@@ -107,7 +107,7 @@ fn a_written_file_is_hashed_once_and_then_only_where_it_changes() {
 }
 
 #[test]
-fn at_level_local_a_sync_of_a_file_that_is_changed_again_and_again_does_not_hash() {
+fn repeated_local_sync_skips_hashing() {
     let world = TestVolume::with_profile(Profile::UNIXFS_V1_2025, "level=LOCAL_DURABILITY");
     let vfs = world.vfs();
     let (large, id) = make(&world, "large");
@@ -149,7 +149,7 @@ fn at_level_local_a_sync_of_a_file_that_is_changed_again_and_again_does_not_hash
 }
 
 #[test]
-fn each_write_is_told_apart_although_nothing_is_committed() {
+fn uncommitted_writes_advance_change_counter() {
     let world = TestVolume::with_profile(Profile::UNIXFS_V1_2025, "level=QUORUM");
     let (_, id) = make(&world, "file");
     for text in [b"one", b"two"] {

@@ -37,7 +37,7 @@ fn pass(world: &TestVolume, minutes: u64) {
 }
 
 #[test]
-fn a_read_moves_the_time_that_tiers_by_access_count_from() {
+fn read_updates_last_read_time() {
     let (mut world, ino) = world(BY_ACCESS);
     let written = recorded(&world, ino);
     pass(&world, 180);
@@ -60,7 +60,7 @@ fn a_read_moves_the_time_that_tiers_by_access_count_from() {
 }
 
 #[test]
-fn where_no_tier_counts_from_reads_none_is_recorded() {
+fn last_read_is_skipped_without_access_tiers() {
     let (mut world, ino) = world("min=1,target=1,level=LOCAL_DURABILITY");
     let written = recorded(&world, ino);
     pass(&world, 180);
@@ -70,7 +70,7 @@ fn where_no_tier_counts_from_reads_none_is_recorded() {
 }
 
 #[test]
-fn very_many_contents_wait_in_bounded_memory() {
+fn pending_reads_use_bounded_memory() {
     let waiting = crate::vfs::cache::pending_reads::PendingReads::default();
     for n in 0..20_000u32 {
         waiting.put(crate::types::cid::of_raw(&n.to_le_bytes()), 1000);

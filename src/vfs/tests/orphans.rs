@@ -4,7 +4,7 @@ use super::support::volume::{Storage, TestVolume};
 use crate::types::{FileKind, Ino, Name};
 
 #[test]
-fn a_reference_outlives_unlink_but_not_an_unannounced_removal_or_an_unmount() {
+fn reference_survives_unlink_not_removal_or_unmount() {
     let world = TestVolume::new(Storage::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20);
     let (vfs, name) = (world.vfs(), Name::new("file").unwrap());
     let referenced = || {

@@ -47,7 +47,7 @@ fn until_walked(vfs: &Vfs) {
 }
 
 #[test]
-fn a_walk_that_a_crash_cut_off_is_taken_up_at_the_next_start() {
+fn interrupted_walk_resumes_at_next_mount() {
     let mut world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
     let vfs = world.vfs();
     let dir = make(vfs, Ino::ROOT, "dir", FileKind::Directory);
@@ -70,7 +70,7 @@ fn a_walk_that_a_crash_cut_off_is_taken_up_at_the_next_start() {
 }
 
 #[test]
-fn a_walk_amid_the_setting_of_a_rule_goes_by_what_is_stored() {
+fn walk_during_rule_change_uses_stored_rules() {
     let world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
     let vfs = world.vfs();
     let dir = make(vfs, Ino::ROOT, "dir", FileKind::Directory);
@@ -93,7 +93,7 @@ fn a_walk_amid_the_setting_of_a_rule_goes_by_what_is_stored() {
 }
 
 #[test]
-fn who_commits_amid_changes_of_policy_has_the_last_one_in_the_end() {
+fn concurrent_commits_get_latest_policy() {
     let world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
     let vfs = world.vfs();
     let dir = make(vfs, Ino::ROOT, "dir", FileKind::Directory);
@@ -135,7 +135,7 @@ fn who_commits_amid_changes_of_policy_has_the_last_one_in_the_end() {
 }
 
 #[test]
-fn a_content_of_several_files_is_lowered_by_a_walk_from_the_root_only() {
+fn only_root_walk_lowers_shared_content_policy() {
     let world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
     let vfs = world.vfs();
     let (a, b) = (

@@ -39,7 +39,7 @@ fn used(vfs: &Vfs, ino: Ino) -> u64 {
 }
 
 #[test]
-fn what_is_written_and_not_committed_counts_at_each_call() {
+fn uncommitted_writes_count_against_quota() {
     let world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
     let vfs = world.vfs();
     let top = make(vfs, Ino::ROOT, "top", FileKind::Directory);
@@ -82,7 +82,7 @@ fn what_is_written_and_not_committed_counts_at_each_call() {
 }
 
 #[test]
-fn a_dirty_file_takes_its_charge_along_and_directories_stay() {
+fn quota_charge_moves_with_dirty_file() {
     let world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
     let vfs = world.vfs();
     let small = make(vfs, Ino::ROOT, "small", FileKind::Directory);
@@ -113,7 +113,7 @@ fn a_dirty_file_takes_its_charge_along_and_directories_stay() {
 }
 
 #[test]
-fn a_quota_counts_what_was_dirty_when_it_was_set_and_a_restart_finds_it_again() {
+fn new_quota_counts_dirty_data_across_restart() {
     let mut world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
     let vfs = world.vfs().clone();
     let top = make(&vfs, Ino::ROOT, "top", FileKind::Directory);
@@ -147,7 +147,7 @@ fn a_quota_counts_what_was_dirty_when_it_was_set_and_a_restart_finds_it_again() 
 }
 
 #[test]
-fn looking_files_up_holds_no_inode_in_memory() {
+fn lookups_hold_no_inodes_in_memory() {
     let world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
     let vfs = world.vfs();
     for n in 0..2_000 {
@@ -167,7 +167,7 @@ fn looking_files_up_holds_no_inode_in_memory() {
 }
 
 #[test]
-fn writers_side_by_side_fill_a_quota_and_never_exceed_it() {
+fn concurrent_writers_fill_quota_exactly() {
     let world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
     let vfs = world.vfs();
     let top = make(vfs, Ino::ROOT, "top", FileKind::Directory);

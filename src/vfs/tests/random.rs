@@ -719,11 +719,11 @@ fn cases(storage: Storage, cases: u64, steps: usize) {
 }
 
 #[test]
-fn a_simulated_machine_loses_nothing_that_was_synced_in_any_history() {
+fn simulated_crashes_lose_no_synced_data() {
     cases(Storage::Simulated, 100, 150);
 }
 
 #[test]
-fn the_embedded_engine_behaves_like_the_model_and_survives_kills() {
+fn embedded_engine_matches_model_across_kills() {
     cases(Storage::Embedded, 16, 150);
 }

@@ -137,7 +137,7 @@ fn lose(world: &TestVolume, root: &Cid) -> (usize, usize) {
 }
 
 #[test]
-fn a_cold_file_read_in_order_comes_by_many_reads_at_a_time() {
+fn sequential_cold_read_fetches_in_parallel() {
     for (profile, by) in [(WIDE, LEAF / 4), (SMALL, LEAF / 2), (WIDE, LEAF * 3)] {
         let cold = Cold::new(profile, 96, Duration::from_millis(10));
         let id = cold.open();
@@ -157,7 +157,7 @@ fn a_cold_file_read_in_order_comes_by_many_reads_at_a_time() {
 }
 
 #[test]
-fn a_small_read_of_a_cold_file_brings_the_nodes_on_its_path_and_one_leaf() {
+fn small_cold_read_fetches_one_path_and_leaf() {
     for (profile, on_path) in [(WIDE, 1), (SMALL, 3)] {
         for at in [0, 30 * LEAF + 7] {
             let cold = Cold::new(profile, 64, Duration::ZERO);
@@ -168,7 +168,7 @@ fn a_small_read_of_a_cold_file_brings_the_nodes_on_its_path_and_one_leaf() {
 }
 
 #[test]
-fn reads_here_and_there_bring_only_what_they_need() {
+fn random_reads_fetch_only_needed_blocks() {
     let cold = Cold::new(WIDE, 96, Duration::ZERO);
     let id = cold.open();
     let leaves: Vec<usize> = (0..24).map(|n| n * 37 % 96).collect();
@@ -179,7 +179,7 @@ fn reads_here_and_there_bring_only_what_they_need() {
 }
 
 #[test]
-fn a_read_that_lacks_several_leaves_waits_for_all_of_them_at_once() {
+fn read_fetches_missing_leaves_concurrently() {
     let cold = Cold::new(WIDE, 32, Duration::from_millis(10));
     let waits = cold.read(cold.open(), 5 * LEAF + 1, 8 * LEAF);
     assert_eq!((cold.gets(), waits), (1 + 9, 2), "the root, then nine leaves");
@@ -187,7 +187,7 @@ fn a_read_that_lacks_several_leaves_waits_for_all_of_them_at_once() {
 }
 
 #[test]
-fn a_jump_and_a_close_end_the_reading_ahead() {
+fn seek_and_close_cancel_readahead() {
     let cold = Cold::new(WIDE, 96, Duration::ZERO);
     let id = cold.open();
     for n in 0..4 {
@@ -211,7 +211,7 @@ fn a_jump_and_a_close_end_the_reading_ahead() {
 }
 
 #[test]
-fn what_cannot_be_brought_ahead_fails_the_read_that_needs_it_and_no_other() {
+fn failed_prefetch_fails_only_dependent_read() {
     let cold = Cold::new(WIDE, 24, Duration::ZERO);
     let id = cold.open();
     cold.read(id, 0, LEAF);

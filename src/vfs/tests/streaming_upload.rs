@@ -115,7 +115,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_stream_goes_to_its_backend_while_it_is_written_and_each_leaf_once() {
+fn stream_uploads_each_leaf_once_while_writing() {
     let fixture = Fixture::new(BOTH);
     let file = fixture.make("stream");
     fixture.stream(file.1, 0, 0..2 * ONE);
@@ -135,7 +135,7 @@ fn a_stream_goes_to_its_backend_while_it_is_written_and_each_leaf_once() {
 }
 
 #[test]
-fn a_leaf_that_changes_before_its_turn_does_not_arrive_under_its_old_cid() {
+fn changed_leaf_is_not_uploaded_under_old_cid() {
     let fixture = Fixture::new(BOTH);
     fixture.backend.around().open.send_replace(false);
     let file = fixture.make("stream");
@@ -151,7 +151,7 @@ fn a_leaf_that_changes_before_its_turn_does_not_arrive_under_its_old_cid() {
 }
 
 #[test]
-fn a_backend_that_is_stuck_or_refuses_holds_up_no_writer_and_gets_all_after_the_close() {
+fn stuck_backend_does_not_block_streaming_writer() {
     let fixture = Fixture::new(BOTH);
     fixture.backend.around().open.send_replace(false);
     fixture.inner_backend.fail_times(Operation::PutMany, ErrorKind::Other, 2);
@@ -167,7 +167,7 @@ fn a_backend_that_is_stuck_or_refuses_holds_up_no_writer_and_gets_all_after_the_
 }
 
 #[test]
-fn what_is_written_again_or_has_no_name_is_not_sent_before_a_close() {
+fn rewritten_and_unlinked_files_are_not_streamed() {
     let fixture = Fixture::new(BOTH);
     let (_, again) = fixture.make("again");
     fixture.stream(again, 0, 0..2 * ONE);
@@ -188,7 +188,7 @@ fn what_is_written_again_or_has_no_name_is_not_sent_before_a_close() {
 }
 
 #[test]
-fn nothing_is_sent_before_a_close_that_waits_for_no_backend() {
+fn no_streaming_unless_close_waits_for_backend() {
     let fixture = Fixture::new("min=2,target=2,level=LOCAL_DURABILITY");
     let (_, id) = fixture.make("stream");
     fixture.stream(id, 0, 0..4 * ONE);

@@ -47,7 +47,7 @@ fn finish(world: &TestVolume, steps: Steps<'_>) {
 }
 
 #[test]
-fn what_is_written_while_a_close_waits_is_for_the_next_close() {
+fn writes_during_close_belong_to_next_close() {
     let world = world();
     let (_, id) = make(&world);
     world.vfs().write(id, 0, b"one").unwrap();
@@ -61,7 +61,7 @@ fn what_is_written_while_a_close_waits_is_for_the_next_close() {
 }
 
 #[test]
-fn a_close_beside_another_of_the_same_descriptor_waits_too() {
+fn concurrent_closes_of_one_descriptor_both_wait() {
     let world = world();
     let (_, id) = make(&world);
     world.vfs().write(id, 0, b"bytes").unwrap();
@@ -76,7 +76,7 @@ fn a_close_beside_another_of_the_same_descriptor_waits_too() {
 }
 
 #[test]
-fn a_file_that_nobody_waits_for_is_committed_and_not_before_a_pause() {
+fn background_commit_waits_for_pause() {
     let world = TestVolume::new(Storage::Simulated, "level=SINGLE,wait_on=fsync", 1024, 64 << 20);
     let (ino, id) = make(&world);
     world.vfs().write(id, 0, b"bytes").unwrap();
@@ -100,7 +100,7 @@ fn a_close_after_ftruncate_waits_as_after_a_write() {
 }
 
 #[test]
-fn a_close_after_an_fsync_that_was_repeated_does_not_speak_of_the_signal() {
+fn close_after_retried_fsync_does_not_report_signal() {
     let world = world();
     let (_, id) = make(&world);
     world.vfs().write(id, 0, b"bytes").unwrap();
@@ -116,7 +116,7 @@ fn libc_eintr() -> i32 {
 }
 
 #[test]
-fn a_file_that_is_being_committed_shows_its_row_and_holds_no_thread() {
+fn stat_does_not_block_during_commit() {
     let world = world();
     let vfs = world.vfs();
     let (ino, id) = make(&world);
@@ -186,7 +186,7 @@ impl Around for SmallOnly {
 }
 
 #[test]
-fn an_fsync_above_local_says_yes_only_when_names_and_contents_have_their_copies() {
+fn replicated_fsync_waits_for_names_and_contents() {
     let below = Arc::new(MemoryBackend::new("b"));
     below.set_durable(true);
     let backend = Arc::new(Wrapped::new(below.clone(), SmallOnly(AtomicBool::new(true))));
@@ -219,7 +219,7 @@ fn an_fsync_above_local_says_yes_only_when_names_and_contents_have_their_copies(
 }
 
 #[test]
-fn a_node_that_somebody_had_in_hand_goes_with_the_next_sweep() {
+fn released_node_is_evicted_by_next_sweep() {
     let world = world();
     let vfs = world.vfs();
     let (ino, id) = make(&world);

@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_committed_at_the_first_pause_soon_after_a_large_one_and_after_a_second_at_last() {
+    fn batch_commits_on_pause_large_file_or_deadline() {
         assert_eq!(due(0, None), Some(50));
         assert_eq!(due(300, None), Some(350));
         assert_eq!(due(5000, Some(200)), Some(250));

@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_is_an_event_when_it_changes_and_at_the_start_when_it_is_bad() {
+    fn state_changes_and_bad_start_emit_events() {
         use BackendState::{Degraded, Down, Full, ReadOnly, Up};
         for (before, now, wanted) in [
             (None, Up, None),
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn the_use_of_a_place_is_known_from_what_is_free_or_else_used() {
+    fn percent_used_prefers_free_space() {
         let usage = |used_bytes, capacity_bytes, available_bytes| Usage {
             used_bytes,
             capacity_bytes,
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_crowded_by_its_disk_its_alarm_or_its_stop_and_not_any_more_with_distance() {
+    fn capacity_alarm_has_thresholds_and_hysteresis() {
         let disk = |available| Usage {
             used_bytes: None,
             capacity_bytes: Some(1000),

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_be_secret_in_a_url_is_not_shown() {
+    fn url_secrets_are_redacted() {
         for (webhook, wanted) in [
             ("https://user:pass@hooks.example.org/T0/B1/x?key=y", "https://hooks.example.org"),
             ("http://127.0.0.1:81/secret", "http://127.0.0.1:81"),

@@ -11,7 +11,7 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use crate::support::{World, difference, make_tree, snapshot};
 
 #[test]
-fn an_export_with_metadata_brings_everything_back() {
+fn export_with_metadata_round_trips() {
     let Some(world) = World::mountable("export_import::with_metadata") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -43,7 +43,7 @@ fn an_export_with_metadata_brings_everything_back() {
 }
 
 #[test]
-fn what_an_import_makes_is_seen_as_it_is_by_who_watched_it_being_made() {
+fn import_is_visible_to_concurrent_observers() {
     let Some(world) = World::mountable("export_import::watched") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -99,7 +99,7 @@ fn look_at_hidden(dir: &Path, seen: &mut BTreeSet<PathBuf>) {
 }
 
 #[test]
-fn a_plain_export_has_the_directories_cid_as_its_only_root() {
+fn plain_export_has_directory_cid_as_only_root() {
     let Some(world) = World::mountable("export_import::plain") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -140,7 +140,7 @@ fn archives_go_through_pipes() {
 }
 
 #[test]
-fn damaged_and_cut_archives_are_told_by_cid_or_offset_and_leave_nothing() {
+fn corrupt_archives_report_location_and_roll_back() {
     let Some(world) = World::mountable("export_import::damaged") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -173,7 +173,7 @@ fn damaged_and_cut_archives_are_told_by_cid_or_offset_and_leave_nothing() {
 }
 
 #[test]
-fn standard_output_and_input_keep_their_place_in_a_file() {
+fn stdin_and_stdout_keep_file_offset() {
     let Some(world) = World::mountable("export_import::keep_their_place") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::support::{World, run, skip};
 
 #[test]
-fn ipfs_car_reads_our_archives_and_we_read_its() {
+fn archives_interoperate_with_ipfs_car() {
     let Some(world) = World::mountable("ipfs_car::both_ways") else { return };
     if Command::new("ipfs-car").arg("--version").output().is_err() {
         skip("ipfs_car::both_ways", "ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");

@@ -58,7 +58,7 @@ fn same(world: &World, a: &str, b: &str) {
 }
 
 #[test]
-fn our_cid_is_what_kubo_adds() {
+fn cid_matches_kubo_add() {
     let world = World::new();
     let Some(kubo) = Kubo::new(&world, "kubo_interop::same_cid") else { return };
     let tree = plant(&world);
@@ -71,7 +71,7 @@ fn our_cid_is_what_kubo_adds() {
 }
 
 #[test]
-fn kubo_reads_our_archives_and_we_read_its() {
+fn archives_interoperate_with_kubo() {
     let Some(world) = World::mountable("kubo_interop::archives") else { return };
     let Some(kubo) = Kubo::new(&world, "kubo_interop::archives") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
@@ -164,7 +164,7 @@ fn plant_random(at: &Path, number: usize, random: &mut Random) {
 }
 
 #[test]
-fn kubo_gives_200_random_trees_the_cids_that_the_mount_shows_and_takes_them_as_they_are() {
+fn random_tree_cids_match_kubo() {
     let Some(world) = World::mountable("kubo_interop::random_trees") else { return };
     let Some(kubo) = Kubo::new(&world, "kubo_interop::random_trees") else { return };
     let seed = crate::support::seed();

@@ -7,8 +7,8 @@ use std::process::Stdio;
 use crate::support::World;
 
 #[test]
-fn exports_come_back_with_and_without_metadata() {
-    let Some(world) = World::mountable("round_trip::exports_come_back_with_and_without_metadata")
+fn exports_round_trip_with_and_without_metadata() {
+    let Some(world) = World::mountable("round_trip::exports_round_trip_with_and_without_metadata")
     else {
         return;
     };

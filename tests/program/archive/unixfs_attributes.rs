@@ -100,7 +100,7 @@ fn two_leaves(builder: &mut Builder, extra: &[u8]) -> Cid {
 }
 
 #[test]
-fn mode_and_time_of_files_directories_shards_and_links_come_in_and_live_on() {
+fn unixfs_mode_and_mtime_are_imported_and_persist() {
     let Some(world) = World::mountable("unixfs_attributes::kept") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -204,7 +204,7 @@ fn a_sharded_directorys_own_mode_is_kept() {
 }
 
 #[test]
-fn a_time_that_is_none_is_refused_and_imports_nothing() {
+fn invalid_mtime_aborts_import() {
     let Some(world) = World::mountable("unixfs_attributes::bad_time") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();

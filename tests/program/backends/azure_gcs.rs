@@ -40,7 +40,7 @@ fn with_each(test: &str, run: impl Fn(&World, Cloud<'_>, &Bridge)) {
 }
 
 #[test]
-fn places_in_other_clouds_do_what_every_backend_does() {
+fn azure_and_gcs_pass_conformance() {
     with_each("azure_gcs::conformance", |_, cloud, bridge| {
         let count = AtomicU32::new(0);
         for more in ["", "&packs=0"] {
@@ -57,7 +57,7 @@ fn places_in_other_clouds_do_what_every_backend_does() {
 }
 
 #[test]
-fn another_cloud_behind_a_bad_network_does_what_every_backend_does() {
+fn cloud_passes_conformance_on_bad_network() {
     with_each("azure_gcs::network", |_, cloud, bridge| {
         let proxy = Proxy::start(cloud.port());
         let count = AtomicU32::new(0);
@@ -76,7 +76,7 @@ fn another_cloud_behind_a_bad_network_does_what_every_backend_does() {
 }
 
 #[test]
-fn more_than_a_page_is_listed_by_several_at_a_time_counted_and_deleted() {
+fn cloud_paginates_concurrent_list_count_and_delete() {
     with_each("azure_gcs::pages", |_, cloud, bridge| {
         let place = opened(&cloud.url("many", "&packs=0&capacity=30kB"), true);
         let blocks: Vec<Block> = (0..500).map(|n| block(n, 40)).collect();
@@ -107,7 +107,7 @@ fn more_than_a_page_is_listed_by_several_at_a_time_counted_and_deleted() {
 }
 
 #[test]
-fn of_two_that_write_one_name_at_a_time_in_a_cloud_one_fails_or_both_are_whole() {
+fn concurrent_cloud_name_writes_are_atomic() {
     with_each("azure_gcs::names", |_, cloud, bridge| {
         let (one, two) =
             (opened(&cloud.url("race", ""), true), opened(&cloud.url("race", ""), true));
@@ -129,7 +129,7 @@ fn of_two_that_write_one_name_at_a_time_in_a_cloud_one_fails_or_both_are_whole()
 }
 
 #[test]
-fn what_a_cloud_refuses_is_told_and_no_secret_is_shown() {
+fn cloud_errors_are_reported_without_secrets() {
     let world = World::new();
     let Some(cloud) = Cloud::start(&world, CloudKind::Azure, "azure_gcs::refused") else { return };
     let says = |url: &str, hint: &str| {
@@ -158,7 +158,7 @@ fn what_a_cloud_refuses_is_told_and_no_secret_is_shown() {
 }
 
 #[test]
-fn a_volume_in_another_cloud_goes_on_without_it_and_comes_back_from_it_alone() {
+fn volume_survives_cloud_outage_and_recovers_from_it() {
     for kind in ALL {
         let test = "azure_gcs::volume";
         let Some(world) = World::mountable(test) else { return };

@@ -64,7 +64,7 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
 }
 
 #[test]
-fn a_store_of_s3_whose_answers_change_serves_no_wrong_byte_and_loses_nothing() {
+fn s3_bit_flips_cause_no_bad_reads_or_loss() {
     for software in S3Implementation::under_test() {
         let Some(world) = World::mountable("bit_flips::s3") else { return };
         let Some(store) = S3Server::start(&world, software, "bit_flips::s3") else { continue };
@@ -75,7 +75,7 @@ fn a_store_of_s3_whose_answers_change_serves_no_wrong_byte_and_loses_nothing() {
 }
 
 #[test]
-fn a_kubo_whose_answers_change_serves_no_wrong_byte_and_loses_nothing() {
+fn kubo_bit_flips_cause_no_bad_reads_or_loss() {
     let Some(world) = World::mountable("bit_flips::kubo") else { return };
     let Some(kubo) = KuboDaemon::start(&world, "bit_flips::kubo") else { return };
     let proxy = Proxy::counting(kubo.port());
@@ -84,7 +84,7 @@ fn a_kubo_whose_answers_change_serves_no_wrong_byte_and_loses_nothing() {
 }
 
 #[test]
-fn a_cluster_whose_answers_change_serves_no_wrong_byte_and_loses_nothing() {
+fn cluster_bit_flips_cause_no_bad_reads_or_loss() {
     let Some(world) = World::mountable("bit_flips::cluster") else { return };
     let Some(peers) = ClusterPeer::start(&world, "bit_flips::cluster", 1) else { return };
     let (rest, kubo) = (Proxy::counting(peers[0].port), Proxy::counting(peers[0].proxy));
@@ -97,7 +97,7 @@ fn a_cluster_whose_answers_change_serves_no_wrong_byte_and_loses_nothing() {
 }
 
 #[test]
-fn a_node_whose_answers_change_serves_no_wrong_byte_and_loses_nothing() {
+fn node_bit_flips_cause_no_bad_reads_or_loss() {
     let Some(world) = World::mountable("bit_flips::node") else { return };
     let node = Node::start(&world, "bits");
     let proxy = Proxy::counting(node.port);

@@ -8,7 +8,7 @@ use crate::support::{
 };
 
 #[test]
-fn other_spellings_of_a_backend_are_the_same_backend() {
+fn url_aliases_identify_same_backend() {
     let Some(world) = World::mountable("identity::spellings") else { return };
     let volume = world.volume(&["b"], "");
     write_files(&volume.mount().at, 0..1);
@@ -23,7 +23,7 @@ fn other_spellings_of_a_backend_are_the_same_backend() {
 }
 
 #[test]
-fn a_bind_mount_is_the_same_backend_and_a_copy_is_another() {
+fn bind_mount_is_same_backend_but_copy_is_not() {
     let Some(world) = World::mountable("identity::bind") else { return };
     let volume = world.volume(&["b"], "");
     write_files(&volume.mount().at, 0..1);
@@ -44,7 +44,7 @@ fn a_bind_mount_is_the_same_backend_and_a_copy_is_another() {
 }
 
 #[test]
-fn the_copies_on_a_restored_or_replaced_backend_are_made_again() {
+fn restored_or_replaced_backend_is_refilled() {
     for replaced in [false, true] {
         let Some(world) = World::mountable("identity::rollback") else { return };
         // Repaired blocks could share a pack otherwise.
@@ -66,7 +66,7 @@ fn the_copies_on_a_restored_or_replaced_backend_are_made_again() {
 }
 
 #[test]
-fn revoked_keys_mean_unreachable_and_the_copies_are_made_elsewhere() {
+fn revoked_keys_trigger_replication_elsewhere() {
     let test = "identity::revoked";
     let Some(world) = World::mountable(test) else { return };
     let Some(store) = S3Server::start(&world, S3Implementation::VersityGw, test) else { return };
@@ -93,7 +93,7 @@ fn revoked_keys_mean_unreachable_and_the_copies_are_made_elsewhere() {
 }
 
 #[test]
-fn backends_on_the_volumes_disk_get_the_files_but_do_not_count() {
+fn same_disk_backends_get_copies_but_do_not_count() {
     let Some(world) = World::mountable("identity::same_disk") else { return };
     let urls = ["a", "b"].map(|name| world.path(name).display().to_string());
     let volume = world.volume_on(&urls, "");

@@ -47,7 +47,7 @@ fn a_real_cluster_passes_the_conformance_suite() {
 }
 
 #[test]
-fn a_cluster_behind_a_bad_network_does_what_every_backend_does() {
+fn cluster_passes_conformance_on_bad_network() {
     let world = World::new();
     let Some(peers) = ClusterPeer::start(&world, "ipfs_cluster::network", 2) else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -68,7 +68,7 @@ fn a_cluster_behind_a_bad_network_does_what_every_backend_does() {
 }
 
 #[test]
-fn a_block_at_another_peer_is_read_from_its_kubo_or_not_at_all_unless_asked() {
+fn remote_peer_block_is_fetched_only_as_configured() {
     let world = World::new();
     let Some(peers) = ClusterPeer::start(&world, "ipfs_cluster::places", 2) else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -122,7 +122,7 @@ fn a_block_at_another_peer_is_read_from_its_kubo_or_not_at_all_unless_asked() {
 }
 
 #[test]
-fn a_put_counts_when_enough_peers_have_it_and_what_failed_is_tried_again() {
+fn put_needs_enough_peers_and_retries_failures() {
     let world = World::new();
     let Some(peers) = ClusterPeer::start(&world, "ipfs_cluster::copies", 2) else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -153,7 +153,7 @@ fn a_put_counts_when_enough_peers_have_it_and_what_failed_is_tried_again() {
 }
 
 #[test]
-fn a_put_is_refused_while_a_peer_that_is_needed_is_away_and_taken_when_it_is_back() {
+fn put_fails_while_required_peer_is_offline() {
     let world = World::new();
     let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::away", 2) else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -186,7 +186,7 @@ fn a_put_is_refused_while_a_peer_that_is_needed_is_away_and_taken_when_it_is_bac
 }
 
 #[test]
-fn what_was_deleted_goes_and_what_is_lost_or_wrong_at_a_kubo_is_seen_and_put_right() {
+fn cluster_deletes_blocks_and_repairs_corruption() {
     let world = World::new();
     let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::rot", 1) else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -239,7 +239,7 @@ fn what_was_deleted_goes_and_what_is_lost_or_wrong_at_a_kubo_is_seen_and_put_rig
 }
 
 #[test]
-fn a_user_or_a_token_of_a_cluster_comes_from_a_file_and_is_shown_nowhere() {
+fn cluster_credentials_come_from_file_and_stay_secret() {
     let world = World::new();
     let test = "ipfs_cluster::token";
     let Some(peer) = ClusterPeer::start_guarded(&world, test, "cairn:hidden") else { return };
@@ -259,7 +259,7 @@ fn a_user_or_a_token_of_a_cluster_comes_from_a_file_and_is_shown_nowhere() {
 }
 
 #[test]
-fn a_volume_on_a_cluster_goes_on_without_it_and_comes_back_from_it_alone() {
+fn volume_survives_cluster_outage_and_recovers_from_it() {
     let Some(world) = World::mountable("ipfs_cluster::mount") else { return };
     let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::mount", 2) else { return };
     let url = peers[0].url("", EVERYWHERE);
@@ -312,7 +312,7 @@ fn a_volume_on_a_cluster_goes_on_without_it_and_comes_back_from_it_alone() {
 }
 
 #[test]
-fn peers_of_a_cluster_are_copies_of_their_own() {
+fn cluster_peers_count_as_separate_copies() {
     let Some(world) = World::mountable("ipfs_cluster::peers") else { return };
     let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::peers", 2) else { return };
     let ids: Vec<String> =

@@ -53,7 +53,7 @@ fn a_real_kubo_passes_the_conformance_suite() {
 }
 
 #[test]
-fn a_kubo_behind_a_bad_network_does_what_every_backend_does() {
+fn kubo_passes_conformance_on_bad_network() {
     let world = World::new();
     let Some(kubo) = KuboDaemon::start(&world, "kubo::network") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -70,7 +70,7 @@ fn a_kubo_behind_a_bad_network_does_what_every_backend_does() {
 }
 
 #[test]
-fn kubos_collection_takes_nothing_that_counts_and_everything_that_was_deleted() {
+fn kubo_gc_removes_only_deleted_blocks() {
     let world = World::new();
     let Some(mut kubo) = KuboDaemon::start(&world, "kubo::gc") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -121,7 +121,7 @@ fn kubos_collection_takes_nothing_that_counts_and_everything_that_was_deleted() 
 }
 
 #[test]
-fn blocks_that_share_a_pin_go_one_by_one_whoever_deletes_them() {
+fn blocks_sharing_a_pin_are_deleted_individually() {
     let world = World::new();
     let Some(mut kubo) = KuboDaemon::start(&world, "kubo::shared_pins") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -177,7 +177,7 @@ fn blocks_that_share_a_pin_go_one_by_one_whoever_deletes_them() {
 }
 
 #[test]
-fn a_directory_is_published_under_a_name_that_stays_until_it_is_ended() {
+fn published_name_is_stable_until_unpublished() {
     let Some(world) = World::mountable("kubo::publish") else { return };
     let Some(kubo) = KuboDaemon::start(&world, "kubo::publish") else { return };
     let volume = volume(&world, &[kubo.url("")], "min=1,target=1,max=2");
@@ -222,7 +222,7 @@ fn a_directory_is_published_under_a_name_that_stays_until_it_is_ended() {
 }
 
 #[test]
-fn pins_of_the_user_and_ours_of_one_content_know_nothing_of_each_other() {
+fn user_pins_and_cairn_pins_are_independent() {
     let world = World::new();
     let Some(kubo) = KuboDaemon::start(&world, "kubo::pins") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -262,7 +262,7 @@ fn pins_of_the_user_and_ours_of_one_content_know_nothing_of_each_other() {
 }
 
 #[test]
-fn what_rots_or_is_lost_in_kubos_repo_is_seen_and_put_right() {
+fn kubo_repo_corruption_is_detected_and_repaired() {
     let world = World::new();
     let Some(kubo) = KuboDaemon::start(&world, "kubo::rot") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -300,7 +300,7 @@ fn what_rots_or_is_lost_in_kubos_repo_is_seen_and_put_right() {
 }
 
 #[test]
-fn a_listing_goes_on_when_kubo_was_started_anew() {
+fn listing_continues_after_kubo_restart() {
     let world = World::new();
     let Some(mut kubo) = KuboDaemon::start(&world, "kubo::list") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -326,7 +326,7 @@ fn a_listing_goes_on_when_kubo_was_started_anew() {
 }
 
 #[test]
-fn a_token_that_kubo_asks_for_comes_from_a_file_and_is_shown_nowhere() {
+fn kubo_token_comes_from_file_and_stays_secret() {
     use std::os::unix::fs::PermissionsExt;
     let world = World::new();
     let Some(mut kubo) = KuboDaemon::start(&world, "kubo::token") else { return };
@@ -375,7 +375,7 @@ fn write(mount: &Mount<'_>, name: &str, len: usize, seed: u8) -> Vec<u8> {
 }
 
 #[test]
-fn a_volume_on_kubo_goes_on_without_it_heals_and_comes_back_from_it_alone() {
+fn volume_survives_kubo_outage_and_recovers_from_it() {
     let Some(world) = World::mountable("kubo::mount") else { return };
     let Some(mut kubo) = KuboDaemon::start(&world, "kubo::mount") else { return };
     let url = kubo.url("");

@@ -74,7 +74,7 @@ fn pins(kubo: &KuboDaemon<'_>) -> usize {
 }
 
 #[test]
-fn a_collection_amid_leaves_takes_none_of_them() {
+fn gc_during_leaf_upload_removes_no_leaves() {
     let world = World::new();
     let Some(kubo) = KuboDaemon::start(&world, "kubo_leaves::collection") else { return };
     let (bridge, place, blocks) = (Bridge::start(2).unwrap(), backend(&kubo.url("")), blocks());
@@ -101,7 +101,7 @@ fn a_collection_amid_leaves_takes_none_of_them() {
 }
 
 #[test]
-fn leaves_that_end_amid_their_way_stop_no_collection_and_go_like_others() {
+fn aborted_leaf_upload_does_not_block_gc() {
     let world = World::new();
     let Some(kubo) = KuboDaemon::start(&world, "kubo_leaves::ends") else { return };
     let (bridge, place, blocks) = (Bridge::start(2).unwrap(), backend(&kubo.url("")), blocks());
@@ -138,7 +138,7 @@ fn leaves_that_end_amid_their_way_stop_no_collection_and_go_like_others() {
 }
 
 #[test]
-fn a_token_that_allows_no_more_than_imports_is_enough() {
+fn import_only_token_is_sufficient() {
     let world = World::new();
     let Some(mut kubo) = KuboDaemon::start(&world, "kubo_leaves::token") else { return };
     kubo.kill();

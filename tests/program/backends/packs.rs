@@ -73,7 +73,7 @@ fn ten_thousand_small_files_cost_a_hundred_puts_at_most() {
 }
 
 #[test]
-fn archives_of_a_directory_open_in_other_tools_and_bring_everything_back() {
+fn car_packs_open_in_other_tools_and_recover_volume() {
     let Some(world) = World::mountable("packs::archives") else { return };
     if Command::new("ipfs-car").arg("--version").output().is_err() {
         skip("packs::archives", "ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
@@ -123,7 +123,7 @@ fn archives_of_a_directory_open_in_other_tools_and_bring_everything_back() {
 }
 
 #[test]
-fn a_volume_comes_back_from_tables_alone_which_take_less_than_it_has() {
+fn volume_recovers_from_compressed_parquet_packs() {
     let Some(world) = World::mountable("packs::tables") else { return };
     let url = world.archives_url("parquet", "tables");
     let volume = world.volume_on(std::slice::from_ref(&url), "min=2,target=2,max=2");
@@ -161,12 +161,12 @@ fn a_volume_comes_back_from_tables_alone_which_take_less_than_it_has() {
 }
 
 #[test]
-fn damage_in_an_archive_is_found_and_mended_from_elsewhere() {
+fn corrupt_car_pack_is_repaired_from_replica() {
     damage_is_mended("car");
 }
 
 #[test]
-fn damage_in_a_table_is_found_and_mended_from_elsewhere() {
+fn corrupt_parquet_pack_is_repaired_from_replica() {
     damage_is_mended("parquet");
 }
 

@@ -28,7 +28,7 @@ fn block(seed: u32, len: usize) -> Block {
 }
 
 #[test]
-fn a_fake_of_pinata_passes_the_conformance_suite() {
+fn fake_pinata_passes_conformance() {
     let world = World::new();
     let Some(fake) = FakePinata::start(&world, "pinata::conformance") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -46,7 +46,7 @@ fn a_fake_of_pinata_passes_the_conformance_suite() {
 }
 
 #[test]
-fn a_fake_of_pinata_behind_a_bad_network_does_what_every_backend_does() {
+fn fake_pinata_passes_conformance_on_bad_network() {
     let world = World::new();
     let Some(fake) = FakePinata::start(&world, "pinata::network") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -65,7 +65,7 @@ fn a_fake_of_pinata_behind_a_bad_network_does_what_every_backend_does() {
 }
 
 #[test]
-fn a_thousand_small_blocks_are_two_files_and_public_by_their_own_cids() {
+fn small_blocks_are_packed_and_public_by_cid() {
     let world = World::new();
     let Some(fake) = FakePinata::start(&world, "pinata::small") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -106,7 +106,7 @@ fn a_thousand_small_blocks_are_two_files_and_public_by_their_own_cids() {
 }
 
 #[test]
-fn a_long_archive_goes_in_pieces_and_goes_on_where_it_stopped() {
+fn large_archive_upload_is_chunked_and_resumable() {
     let world = World::new();
     let Some(fake) = FakePinata::start(&world, "pinata::pieces") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -134,7 +134,7 @@ fn a_long_archive_goes_in_pieces_and_goes_on_where_it_stopped() {
 }
 
 #[test]
-fn an_archive_that_is_not_taken_in_or_becomes_something_else_is_no_copy() {
+fn rejected_or_altered_archive_is_not_a_copy() {
     let world = World::new();
     let Some(fake) = FakePinata::start(&world, "pinata::refused") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -159,7 +159,7 @@ fn an_archive_that_is_not_taken_in_or_becomes_something_else_is_no_copy() {
 }
 
 #[test]
-fn the_keys_of_an_account_come_from_files_and_are_shown_nowhere() {
+fn pinata_keys_come_from_files_and_stay_secret() {
     let world = World::new();
     let Some(fake) = FakePinata::start(&world, "pinata::keys") else { return };
     let bare = FakePinata::bare(fake.port(), "k");
@@ -181,7 +181,7 @@ fn the_keys_of_an_account_come_from_files_and_are_shown_nowhere() {
 }
 
 #[test]
-fn a_volume_on_a_fake_of_pinata_comes_back_from_it_alone() {
+fn volume_recovers_from_fake_pinata() {
     let test = "pinata::mount";
     let Some(world) = World::mountable(test) else { return };
     let Some(fake) = FakePinata::start(&world, test) else { return };

@@ -70,7 +70,7 @@ fn a_real_pinning_service_passes_the_conformance_suite() {
 }
 
 #[test]
-fn a_pinning_service_behind_a_bad_network_does_what_every_backend_does() {
+fn pinning_service_passes_conformance_on_bad_network() {
     let world = World::new();
     let Some(service) = Service::start(&world, "pinning_service::network") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -86,7 +86,7 @@ fn a_pinning_service_behind_a_bad_network_does_what_every_backend_does() {
 }
 
 #[test]
-fn what_a_service_has_is_asked_of_its_gateway_and_never_of_our_kubo() {
+fn service_is_probed_through_its_gateway_not_kubo() {
     let world = World::new();
     let Some(mut service) = Service::start(&world, "pinning_service::gateway") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -129,7 +129,7 @@ fn what_a_service_has_is_asked_of_its_gateway_and_never_of_our_kubo() {
 }
 
 #[test]
-fn a_token_of_a_service_comes_from_a_file_and_is_shown_nowhere() {
+fn service_token_comes_from_file_and_stays_secret() {
     let world = World::new();
     let test = "pinning_service::token";
     let Some(peer) = ClusterPeer::start_guarded(&world, test, "cairn:hidden") else { return };
@@ -149,7 +149,7 @@ fn a_token_of_a_service_comes_from_a_file_and_is_shown_nowhere() {
 }
 
 #[test]
-fn a_volume_on_a_pinning_service_comes_back_from_it_alone() {
+fn volume_recovers_from_pinning_service() {
     let test = "pinning_service::mount";
     let Some(world) = World::mountable(test) else { return };
     let Some(mut service) = Service::start(&world, test) else { return };

@@ -48,7 +48,7 @@ fn with_each(test: &str, run: impl Fn(&World, S3Server)) {
 }
 
 #[test]
-fn places_in_s3_stores_do_what_every_backend_does() {
+fn s3_stores_pass_conformance() {
     with_each("s3::conformance", |_, store| {
         let count = AtomicU32::new(0);
         for more in ["", "&packs=0", "&checksum=md5", "&conditional=0&checksum=none"] {
@@ -70,7 +70,7 @@ fn places_in_s3_stores_do_what_every_backend_does() {
 }
 
 #[test]
-fn a_store_behind_a_bad_network_does_what_every_backend_does() {
+fn s3_passes_conformance_on_bad_network() {
     with_each("s3::network", |_, store| {
         let proxy = Proxy::start(store.port());
         let count = AtomicU32::new(0);
@@ -91,7 +91,7 @@ fn a_store_behind_a_bad_network_does_what_every_backend_does() {
 }
 
 #[test]
-fn more_than_a_page_is_listed_counted_and_deleted() {
+fn s3_paginates_list_count_and_delete() {
     with_each("s3::pages", |_, store| {
         wait(async {
             let place = opened(&store.url("many", "&packs=0&capacity=100kB"), true);
@@ -125,7 +125,7 @@ fn more_than_a_page_is_listed_counted_and_deleted() {
 }
 
 #[test]
-fn full_packs_are_repacked_and_what_lives_in_them_is_read() {
+fn repacking_keeps_live_blocks_readable() {
     with_each("s3::repacked", |_, store| {
         wait(async {
             let place = opened(&store.url("packs", ""), true);
@@ -159,7 +159,7 @@ fn full_packs_are_repacked_and_what_lives_in_them_is_read() {
 }
 
 #[test]
-fn a_wrong_copy_is_written_over_and_two_writers_of_a_name_do_not_pass_each_other_by() {
+fn bad_copy_is_overwritten_and_name_races_are_detected() {
     with_each("s3::copies", |_, store| {
         wait(async {
             let url = store.url("p", "&packs=0");
@@ -191,7 +191,7 @@ fn a_wrong_copy_is_written_over_and_two_writers_of_a_name_do_not_pass_each_other
 }
 
 #[test]
-fn a_place_that_was_emptied_or_made_anew_says_nothing_of_what_is_absent() {
+fn wiped_bucket_is_not_trusted_for_absence() {
     with_each("s3::place", |_, store| {
         wait(async {
             let url = store.url("p", "");
@@ -233,7 +233,7 @@ fn a_place_that_was_emptied_or_made_anew_says_nothing_of_what_is_absent() {
 }
 
 #[test]
-fn a_backend_in_a_store_is_tested_by_a_verb_that_says_what_fails_and_shows_no_secret() {
+fn backend_test_reports_failures_without_secrets() {
     with_each("s3::verb", |world, mut store| {
         let url = store.url("t", "");
         opened(&url, true);
@@ -309,7 +309,7 @@ fn has_secret(dir: &Path) -> Option<PathBuf> {
 }
 
 #[test]
-fn a_volume_goes_on_while_its_store_is_away_heals_and_is_got_back_from_the_store_alone() {
+fn volume_survives_s3_outage_and_recovers_from_it() {
     for software in S3Implementation::under_test() {
         let Some(world) = World::mountable("s3::volume") else { return };
         let Some(mut store) = S3Server::start(&world, software, "s3::volume") else { continue };
@@ -355,7 +355,7 @@ fn a_volume_goes_on_while_its_store_is_away_heals_and_is_got_back_from_the_store
 }
 
 #[test]
-fn a_store_that_lists_what_was_there_before_costs_no_file_and_makes_no_false_copy() {
+fn stale_listing_causes_no_loss_or_false_copy() {
     for software in S3Implementation::under_test() {
         let Some(world) = World::mountable("s3::old_listings") else { return };
         let Some(store) = S3Server::start(&world, software, "s3::old_listings") else { continue };
@@ -399,7 +399,7 @@ fn a_store_that_lists_what_was_there_before_costs_no_file_and_makes_no_false_cop
 }
 
 #[test]
-fn what_lies_in_a_bucket_is_a_directory_backend_when_it_is_copied_into_a_folder() {
+fn copied_bucket_works_as_directory_backend() {
     with_each("s3::copied", |world, store| {
         wait(async {
             let place = opened(&store.url("p", ""), true);
@@ -462,7 +462,7 @@ pub fn certificates(dir: &Path) -> Option<(PathBuf, PathBuf, PathBuf)> {
 }
 
 #[test]
-fn a_store_with_a_certificate_of_ones_own_is_trusted_by_its_authority_only() {
+fn private_certificate_requires_its_ca() {
     let world = World::new();
     let Some((cert, key, ca)) = certificates(&world.make_dir("tls")) else {
         return skip("s3::tls", "openssl cannot be run");
@@ -480,7 +480,7 @@ fn a_store_with_a_certificate_of_ones_own_is_trusted_by_its_authority_only() {
 }
 
 #[test]
-fn a_bucket_of_others_is_adopted_where_it_lies() {
+fn foreign_bucket_is_adopted_in_place() {
     for software in S3Implementation::under_test() {
         let Some(world) = World::mountable("s3::as_is") else { return };
         let Some(store) = S3Server::start(&world, software, "s3::as_is") else { continue };

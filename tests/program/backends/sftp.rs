@@ -144,7 +144,7 @@ fn a_folder_behind_openssh_passes_the_conformance_suite() {
 }
 
 #[test]
-fn a_folder_behind_a_bad_network_does_what_every_backend_does() {
+fn sftp_passes_conformance_on_bad_network() {
     let world = World::new();
     let Some(server) = Sshd::start(&world, "sftp::network") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -163,7 +163,7 @@ fn a_folder_behind_a_bad_network_does_what_every_backend_does() {
 }
 
 #[test]
-fn it_is_a_directory_to_the_machine_that_has_it() {
+fn sftp_layout_matches_directory_backend() {
     let world = World::new();
     let Some(server) = Sshd::start(&world, "sftp::directory") else { return };
     let bridge = Bridge::start(2).unwrap();
@@ -237,7 +237,7 @@ fn it_is_a_directory_to_the_machine_that_has_it() {
 }
 
 #[test]
-fn who_is_not_let_in_is_told_why() {
+fn login_failure_reports_cause() {
     let world = World::new();
     let test = "sftp::refused";
     let Some(server) = Sshd::start(&world, test) else { return };
@@ -286,7 +286,7 @@ impl Drop for Disk {
 }
 
 #[test]
-fn a_disk_that_is_full_there_or_read_only_is_told_apart() {
+fn full_and_read_only_remote_disks_are_distinguished() {
     let world = World::new();
     let test = "sftp::full";
     let Some(server) = Sshd::start(&world, test) else { return };
@@ -312,7 +312,7 @@ fn a_disk_that_is_full_there_or_read_only_is_told_apart() {
 }
 
 #[test]
-fn a_volume_goes_on_while_the_server_is_away_and_comes_back_from_it_alone() {
+fn volume_survives_sftp_outage_and_recovers_from_it() {
     let test = "sftp::volume";
     let Some(world) = World::mountable(test) else { return };
     let Some(mut server) = Sshd::start(&world, test) else { return };

@@ -110,7 +110,7 @@ impl Drop for Node<'_> {
 }
 
 #[test]
-fn three_nodes_are_a_replicated_store_that_a_dead_one_comes_back_to() {
+fn three_nodes_replicate_and_dead_node_rejoins() {
     let Some(world) = World::mountable("storage_nodes::three") else { return };
     let mut nodes = ["n1", "n2", "n3"].map(|name| Node::start(&world, name));
     let urls = [nodes[0].url(), nodes[1].url(), nodes[2].url()];
@@ -152,7 +152,7 @@ fn three_nodes_are_a_replicated_store_that_a_dead_one_comes_back_to() {
 }
 
 #[test]
-fn a_node_behind_a_bad_network_does_what_every_backend_does() {
+fn node_passes_conformance_on_bad_network() {
     let world = World::new();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let mut harmed = 0;
@@ -177,7 +177,7 @@ fn a_node_behind_a_bad_network_does_what_every_backend_does() {
 }
 
 #[test]
-fn a_node_is_spoken_to_by_tls_and_refuses_strangers() {
+fn node_uses_tls_and_rejects_unknown_clients() {
     let world = World::new();
     let Some(tls) = certificates(&world.make_dir("tls")) else {
         skip("storage_nodes::tls", "openssl is not installed");
@@ -208,7 +208,7 @@ fn a_node_is_spoken_to_by_tls_and_refuses_strangers() {
 }
 
 #[test]
-fn what_a_node_gives_as_a_car_is_unpacked_by_others() {
+fn node_car_opens_in_other_tools() {
     let Some(world) = World::mountable("storage_nodes::car") else { return };
     if Command::new("ipfs-car").arg("--version").output().is_err() {
         skip("storage_nodes::car", "ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
@@ -239,7 +239,7 @@ fn what_a_node_gives_as_a_car_is_unpacked_by_others() {
 }
 
 #[test]
-fn nodes_are_listed_asked_and_recovered_over_http() {
+fn nodes_are_listed_queried_and_recovered_over_http() {
     let Some(world) = World::mountable("storage_nodes::http") else { return };
     let mut node = Node::start(&world, "n1");
     let volume = world.volume(&["b"], "min=1,target=2");

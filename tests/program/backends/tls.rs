@@ -36,7 +36,7 @@ fn is_trusted_by_its_authority_only(url: &str, ca: &Path, other: &Path) {
 }
 
 #[test]
-fn kubo_and_a_cluster_behind_tls_are_trusted_by_their_authority_only() {
+fn kubo_and_cluster_tls_require_their_ca() {
     let (world, test) = (World::new(), "tls::kubo");
     let made = [certificates(&world.make_dir("one")), certificates(&world.make_dir("two"))];
     let [Some((cert, key, ca)), Some((_, _, other))] = made else {

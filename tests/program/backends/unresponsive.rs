@@ -123,7 +123,7 @@ fn has_len(path: &Path, len: u64) -> bool {
 }
 
 #[test]
-fn a_signal_ends_what_waits_for_a_stuck_backend_and_the_bytes_are_kept() {
+fn signal_interrupts_stuck_wait_and_keeps_data() {
     let test = "unresponsive::a_signal_ends_what_waits";
     let Some(world) = World::mountable(test) else { return };
     let Some(hanging) = HangingDirectory::new(&world, test) else { return };
@@ -210,7 +210,7 @@ fn a_signal_ends_what_waits_for_a_stuck_backend_and_the_bytes_are_kept() {
 }
 
 #[test]
-fn waiting_closes_hold_up_nothing_else_however_many_they_are() {
+fn blocked_closes_do_not_stall_other_calls() {
     const CLOSES: usize = 300;
     let test = "unresponsive::waiting_closes_hold_up_nothing";
     let Some(world) = World::mountable(test) else { return };
@@ -250,7 +250,7 @@ fn waiting_closes_hold_up_nothing_else_however_many_they_are() {
 }
 
 #[test]
-fn a_read_that_waits_for_a_stuck_backend_ends_by_a_signal_and_blocks_no_other() {
+fn stuck_read_is_interruptible_and_blocks_no_others() {
     let test = "unresponsive::a_read_that_waits";
     let Some(world) = World::mountable(test) else { return };
     let Some(hanging) = HangingDirectory::new(&world, test) else { return };
@@ -301,7 +301,7 @@ fn a_read_that_waits_for_a_stuck_backend_ends_by_a_signal_and_blocks_no_other() 
 }
 
 #[test]
-fn cids_of_directories_that_wait_for_a_stuck_backend_hold_up_nothing_and_end_by_a_signal() {
+fn stuck_directory_cid_is_interruptible_and_isolated() {
     let test = "unresponsive::cids_of_directories_that_wait";
     let Some(world) = World::mountable(test) else { return };
     let Some(hanging) = HangingDirectory::new(&world, test) else { return };
@@ -375,7 +375,7 @@ fn cids_of_directories_that_wait_for_a_stuck_backend_hold_up_nothing_and_end_by_
 }
 
 #[test]
-fn writes_that_wait_for_a_stuck_backend_keep_to_the_budget_however_many_they_are() {
+fn blocked_writes_stay_within_memory_budget() {
     const WRITES: usize = 300;
     const BUDGET: u64 = 128 << 20;
     let test = "unresponsive::writes_that_wait";
@@ -444,7 +444,7 @@ fn writes_that_wait_for_a_stuck_backend_keep_to_the_budget_however_many_they_are
 }
 
 #[test]
-fn a_volume_with_a_stuck_backend_mounts_works_says_so_and_ends() {
+fn volume_works_with_stuck_backend_and_reports_it() {
     let test = "unresponsive::a_volume_with_a_stuck_backend";
     let Some(world) = World::mountable(test) else { return };
     let Some(hanging) = HangingDirectory::new(&world, test) else { return };
@@ -491,7 +491,7 @@ fn a_volume_with_a_stuck_backend_mounts_works_says_so_and_ends() {
 }
 
 #[test]
-fn a_volume_is_recovered_and_mounted_beside_a_place_whose_mount_is_dead() {
+fn recovery_and_mount_tolerate_dead_backend_mount() {
     let test = "unresponsive::a_volume_is_recovered";
     let Some(world) = World::mountable(test) else { return };
     let Some(hanging) = HangingDirectory::new(&world, test) else { return };
@@ -521,7 +521,7 @@ fn a_volume_is_recovered_and_mounted_beside_a_place_whose_mount_is_dead() {
 }
 
 #[test]
-fn readahead_that_waits_for_a_backend_does_not_block_local_reads() {
+fn stuck_readahead_does_not_block_local_reads() {
     let test = "unresponsive::readahead";
     let Some(world) = World::mountable(test) else { return };
     let Some(hanging) = HangingDirectory::new(&world, test) else { return };

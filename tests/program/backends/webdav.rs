@@ -39,7 +39,7 @@ fn with_each(test: &str, run: impl Fn(&World, DavServer<'_>, &Bridge)) {
 }
 
 #[test]
-fn folders_on_webdav_servers_do_what_every_backend_does() {
+fn webdav_servers_pass_conformance() {
     with_each("webdav::conformance", |_, server, bridge| {
         let count = AtomicU32::new(0);
         for more in ["", "&packs=0"] {
@@ -57,7 +57,7 @@ fn folders_on_webdav_servers_do_what_every_backend_does() {
 }
 
 #[test]
-fn a_webdav_server_behind_a_bad_network_does_what_every_backend_does() {
+fn webdav_passes_conformance_on_bad_network() {
     let world = World::new();
     let Some(server) = DavServer::start(&world, DavKind::Rclone, "webdav::network") else { return };
     let (bridge, proxy) = (Bridge::start(2).unwrap(), Proxy::start(server.port()));
@@ -76,7 +76,7 @@ fn a_webdav_server_behind_a_bad_network_does_what_every_backend_does() {
 }
 
 #[test]
-fn what_was_deleted_at_a_webdav_server_stays_so_when_it_dies_between_two_steps() {
+fn webdav_delete_survives_server_crash() {
     with_each("webdav::head", |_, server, bridge| {
         let url = server.url("p", "");
         let place = opened(&url, true);
@@ -101,7 +101,7 @@ fn what_was_deleted_at_a_webdav_server_stays_so_when_it_dies_between_two_steps()
 }
 
 #[test]
-fn a_name_at_a_webdav_server_is_its_first_writers_and_room_is_what_the_server_says() {
+fn webdav_first_writer_wins_and_space_is_reported() {
     with_each("webdav::names", |_, server, bridge| {
         let (one, two) = (opened(&server.url("n", ""), true), opened(&server.url("n", ""), true));
         assert_eq!(one.id(), two.id());
@@ -125,7 +125,7 @@ fn a_name_at_a_webdav_server_is_its_first_writers_and_room_is_what_the_server_sa
 }
 
 #[test]
-fn a_volume_on_a_webdav_server_goes_on_without_it_and_comes_back_from_it_alone() {
+fn volume_survives_webdav_outage_and_recovers_from_it() {
     let test = "webdav::volume";
     let Some(world) = World::mountable(test) else { return };
     let Some(mut server) = DavServer::start(&world, DavKind::Rclone, test) else { return };

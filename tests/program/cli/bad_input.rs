@@ -5,7 +5,7 @@ use std::fs;
 use crate::support::World;
 
 #[test]
-fn a_folder_that_is_no_volume_is_named() {
+fn non_volume_folder_is_named_in_error() {
     let world = World::new();
     let message = world.cairn_fails(3, &["status", "--volume", &world.text("nothing")]);
     assert!(message.contains("is not a cairn volume; `cairn init"), "{message}");
@@ -23,7 +23,7 @@ fn a_newer_volume_is_refused() {
 }
 
 #[test]
-fn unknown_schemes_policies_and_keys_say_what_is_known() {
+fn unknown_values_list_valid_choices() {
     let world = World::new();
     let volume = world.text("v");
     let message = world.cairn_fails(2, &["init", "--volume", &volume, "--backend", "gopher://x"]);
@@ -60,8 +60,8 @@ fn a_second_mount_is_refused_with_the_holders_pid() {
 }
 
 #[test]
-fn places_that_lie_inside_each_other_are_refused() {
-    let Some(world) = World::mountable("bad_input::places_that_lie_inside_each_other_are_refused")
+fn nested_locations_are_refused() {
+    let Some(world) = World::mountable("bad_input::nested_locations_are_refused")
     else {
         return;
     };
@@ -79,9 +79,9 @@ fn places_that_lie_inside_each_other_are_refused() {
 }
 
 #[test]
-fn a_read_only_backend_is_reported_and_the_rest_goes_on() {
+fn read_only_backend_is_reported_and_others_continue() {
     let Some(world) =
-        World::mountable("bad_input::a_read_only_backend_is_reported_and_the_rest_goes_on")
+        World::mountable("bad_input::read_only_backend_is_reported_and_others_continue")
     else {
         return;
     };
@@ -102,9 +102,9 @@ fn a_read_only_backend_is_reported_and_the_rest_goes_on() {
 }
 
 #[test]
-fn on_degraded_fail_tells_the_writer_and_loses_nothing() {
+fn on_degraded_fail_returns_error_and_keeps_data() {
     let Some(world) =
-        World::mountable("bad_input::on_degraded_fail_tells_the_writer_and_loses_nothing")
+        World::mountable("bad_input::on_degraded_fail_returns_error_and_keeps_data")
     else {
         return;
     };

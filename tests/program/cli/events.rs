@@ -24,7 +24,7 @@ fn kinds(events: &[Value]) -> Vec<&str> {
 }
 
 #[test]
-fn what_was_decided_is_listed_filtered_and_paged() {
+fn events_are_listed_filtered_and_paged() {
     let world = World::new();
     let volume = world.volume(&["b"], "min=1,target=2");
     volume.cairn(&["policy", "set", "min=1,target=3"]).ok();
@@ -57,8 +57,8 @@ fn what_was_decided_is_listed_filtered_and_paged() {
 }
 
 #[test]
-fn copies_are_events_and_many_of_a_second_are_one() {
-    let Some(world) = World::mountable("copies_are_events_and_many_of_a_second_are_one") else {
+fn copy_events_are_coalesced_per_second() {
+    let Some(world) = World::mountable("copy_events_are_coalesced_per_second") else {
         return;
     };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
@@ -84,8 +84,8 @@ fn copies_are_events_and_many_of_a_second_are_one() {
 }
 
 #[test]
-fn events_survive_a_killed_daemon_and_the_loss_of_the_disk() {
-    let Some(world) = World::mountable("events_survive_a_killed_daemon_and_the_loss_of_the_disk")
+fn events_survive_kill_and_disk_loss() {
+    let Some(world) = World::mountable("events_survive_kill_and_disk_loss")
     else {
         return;
     };
@@ -110,8 +110,8 @@ fn events_survive_a_killed_daemon_and_the_loss_of_the_disk() {
 }
 
 #[test]
-fn a_follower_sees_what_happens_and_ends_with_the_mount() {
-    let Some(world) = World::mountable("a_follower_sees_what_happens_and_ends_with_the_mount")
+fn follow_streams_events_until_unmount() {
+    let Some(world) = World::mountable("follow_streams_events_until_unmount")
     else {
         return;
     };
@@ -150,9 +150,9 @@ fn switch(world: &World, name: &str, on: bool) {
 }
 
 #[test]
-fn a_backend_that_is_away_is_an_alarm_told_once_to_a_command_and_cleared_when_it_is_back() {
+fn offline_backend_alarm_notifies_once_and_clears() {
     let name =
-        "a_backend_that_is_away_is_an_alarm_told_once_to_a_command_and_cleared_when_it_is_back";
+        "offline_backend_alarm_notifies_once_and_clears";
     let Some(world) = World::mountable(name) else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let (script, told) = (world.path("tell"), world.path("told"));
@@ -221,7 +221,7 @@ fn make_executable(path: &std::path::Path) {
 }
 
 #[test]
-fn hooks_are_tried_and_say_what_came_back() {
+fn hook_test_reports_responses() {
     let world = World::new();
     let volume = world.volume(&[], "min=1,target=1");
     let none = volume.cairn(&["hooks", "test"]).ok();
@@ -279,8 +279,8 @@ fn hooks_are_tried_and_say_what_came_back() {
 }
 
 #[test]
-fn a_webhook_is_told_of_an_alarm_of_a_mount_and_a_failure_is_an_event() {
-    let name = "a_webhook_is_told_of_an_alarm_of_a_mount_and_a_failure_is_an_event";
+fn webhook_receives_alarm_and_failure_is_logged() {
+    let name = "webhook_receives_alarm_and_failure_is_logged";
     let Some(world) = World::mountable(name) else { return };
     let volume = world.volume(&["b"], "min=2,target=2,max=2");
     let server = Server::start(&["HTTP/1.1 200 OK\r\n", "HTTP/1.1 403 No\r\n"]);

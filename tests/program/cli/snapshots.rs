@@ -16,7 +16,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_snapshot_outlives_removal_collection_and_the_loss_of_the_disk() {
+fn snapshot_survives_removal_gc_and_disk_loss() {
     let Some(world) = World::mountable("snapshots::outlives") else { return };
     make_tree(&world.path("source"));
     fs::write(world.path("source/letter"), b"as it was").unwrap();

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use crate::support::World;
 
 #[test]
-fn help_has_examples_and_exit_codes_and_every_verb_of_the_manual() {
+fn help_lists_examples_exit_codes_and_all_commands() {
     let world = World::new();
     let help = world.cairn(&["--help"]).ok().stdout;
     let verbs = [
@@ -57,7 +57,7 @@ fn completions_and_man_pages_are_generated() {
 }
 
 #[test]
-fn a_path_that_is_no_volume_is_said_to_be_none() {
+fn non_volume_path_is_reported() {
     let world = World::new();
     let dir = world.make_dir("plain");
     for verb in
@@ -72,7 +72,7 @@ fn a_path_that_is_no_volume_is_said_to_be_none() {
 }
 
 #[test]
-fn init_refuses_a_volume_and_a_folder_with_other_things_in_it() {
+fn init_refuses_existing_volume_and_nonempty_folder() {
     let world = World::new();
     let volume = world.volume(&[], "");
     volume.cairn(&["init"]).fails(2, &["is already a cairn volume"]);
@@ -96,7 +96,7 @@ fn a_volume_of_a_newer_format_is_refused_untouched() {
 }
 
 #[test]
-fn a_volume_of_the_first_format_is_opened_and_closed_to_versions_that_know_no_other() {
+fn format_1_volume_is_upgraded_and_locks_out_old_versions() {
     let world = World::new();
     let volume = world.volume(&[], "");
     let path = volume.dir.join("volume.json");
@@ -109,7 +109,7 @@ fn a_volume_of_the_first_format_is_opened_and_closed_to_versions_that_know_no_ot
 }
 
 #[test]
-fn bad_urls_and_policies_are_refused_with_what_to_write() {
+fn bad_urls_and_policies_are_refused_with_hint() {
     let world = World::new();
     let init = |words: &[&str]| {
         let mut all = vec!["init", "--volume", "v"];
@@ -125,7 +125,7 @@ fn bad_urls_and_policies_are_refused_with_what_to_write() {
 }
 
 #[test]
-fn an_error_that_nobody_reads_is_no_panic() {
+fn closed_error_output_does_not_panic() {
     let world = World::new();
     for (words, code) in [(&["status", "--volume", "none"][..], 3), (&["--wrong"][..], 2)] {
         let (reader, writer) = std::io::pipe().unwrap();
@@ -137,7 +137,7 @@ fn an_error_that_nobody_reads_is_no_panic() {
 }
 
 #[test]
-fn a_read_only_directory_is_no_new_backend_and_is_named() {
+fn read_only_directory_is_refused_as_backend() {
     if rustix::process::geteuid().is_root() {
         // Root ignores permissions, so block the path with a file instead.
         let world = World::new();
@@ -190,7 +190,7 @@ fn a_backend_inside_the_volume_is_refused() {
 }
 
 #[test]
-fn settings_show_where_each_comes_from_and_unknown_keys_get_a_hint() {
+fn settings_show_source_and_unknown_keys_get_hint() {
     let world = World::new();
     let volume = world.volume(&[], "");
     let path = volume.cairn(&["config", "path"]).ok().stdout;
@@ -239,7 +239,7 @@ fn the_policy_is_shown_and_set() {
 }
 
 #[test]
-fn cids_are_those_that_ipfs_add_gives() {
+fn cids_match_ipfs_add() {
     let world = World::new();
     fs::write(world.path("hello"), b"hello world\n").unwrap();
     fs::write(world.path("empty"), b"").unwrap();
@@ -270,7 +270,7 @@ fn cids_are_those_that_ipfs_add_gives() {
 }
 
 #[test]
-fn a_new_volume_is_clean_and_says_so() {
+fn new_volume_is_reported_clean() {
     let world = World::new();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     volume.cairn(&["fsck", "--deep"]).ok();
@@ -281,7 +281,7 @@ fn a_new_volume_is_clean_and_says_so() {
 }
 
 #[test]
-fn the_default_volume_is_in_the_data_folder_or_where_the_variable_says() {
+fn default_volume_follows_data_dir_or_environment() {
     let world = World::new();
     world.cairn(&["init"]).ok();
     assert!(world.path(".local/share/cairn/default/volume.json").exists());
@@ -292,14 +292,14 @@ fn the_default_volume_is_in_the_data_folder_or_where_the_variable_says() {
 }
 
 #[test]
-fn a_volumes_folder_is_for_its_owner_only() {
+fn volume_folder_is_owner_only() {
     let world = World::new();
     let volume = world.volume(&[], "");
     assert_eq!(fs::metadata(&volume.dir).unwrap().permissions().mode() & 0o777, 0o700);
 }
 
 #[test]
-fn a_backend_on_the_same_device_is_told_to_count_no_further() {
+fn same_device_backend_is_reported_as_not_counting() {
     let world = World::new();
     let volume = world.volume(&[], "");
     let added = volume.cairn(&["backend", "add", world.path("b").to_str().unwrap()]).ok();

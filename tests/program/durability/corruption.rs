@@ -80,7 +80,7 @@ fn recoverable(world: &World, backend: &str, original: &Tree) {
 }
 
 #[test]
-fn damaged_cut_and_missing_packs_are_read_elsewhere_and_repaired() {
+fn corrupt_packs_are_read_from_replica_and_repaired() {
     let Some(world) = World::mountable("corruption::packs") else { return };
     let (volume, original) = filled(&world);
     let harms: [(&str, fn(&Path)); 3] =
@@ -95,7 +95,7 @@ fn damaged_cut_and_missing_packs_are_read_elsewhere_and_repaired() {
 }
 
 #[test]
-fn cut_and_missing_segments_are_read_elsewhere_and_repaired() {
+fn lost_segments_are_read_from_replica_and_repaired() {
     let Some(world) = World::mountable("corruption::segments") else { return };
     let (volume, original) = filled(&world);
     let harms: [(&str, fn(&Path)); 2] =
@@ -113,7 +113,7 @@ fn cut_and_missing_segments_are_read_elsewhere_and_repaired() {
 }
 
 #[test]
-fn a_store_that_is_gone_is_filled_again_from_the_backends() {
+fn missing_store_is_refilled_from_backends() {
     let Some(world) = World::mountable("corruption::store") else { return };
     let (volume, original) = filled(&world);
     fs::remove_dir_all(volume.dir.join("store")).unwrap();
@@ -121,7 +121,7 @@ fn a_store_that_is_gone_is_filled_again_from_the_backends() {
 }
 
 #[test]
-fn without_a_second_copy_damage_is_an_error_that_names_the_block_and_hides_nothing() {
+fn unrepairable_corruption_names_the_block() {
     let Some(world) = World::mountable("corruption::single") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -144,7 +144,7 @@ fn without_a_second_copy_damage_is_an_error_that_names_the_block_and_hides_nothi
 }
 
 #[test]
-fn damaged_checkpoint_files_are_found_rewritten_and_never_sent_as_whole() {
+fn corrupt_checkpoints_are_rewritten_not_uploaded() {
     let Some(world) = World::mountable("corruption::checkpoints") else { return };
     let (volume, original) = filled(&world);
     let checkpoints = volume.dir.join("checkpoints");
@@ -190,7 +190,7 @@ fn damaged_checkpoint_files_are_found_rewritten_and_never_sent_as_whole() {
 }
 
 #[test]
-fn metadata_that_is_gone_or_old_is_refused_and_its_checkpoints_are_not_buried() {
+fn missing_or_stale_metadata_is_refused_safely() {
     let Some(world) = World::mountable("corruption::old_metadata") else { return };
     let (volume, original) = filled(&world);
     let (meta, old) = (volume.dir.join("meta"), world.path("old meta"));
@@ -228,7 +228,7 @@ fn metadata_that_is_gone_or_old_is_refused_and_its_checkpoints_are_not_buried() 
 }
 
 #[test]
-fn every_damaged_file_of_the_metadata_is_an_error_with_advice_or_does_no_harm() {
+fn corrupt_metadata_file_is_reported_or_harmless() {
     let Some(world) = World::mountable("corruption::metadata") else { return };
     let (volume, original) = filled(&world);
     let meta = volume.dir.join("meta");
@@ -284,7 +284,7 @@ fn every_damaged_file_of_the_metadata_is_an_error_with_advice_or_does_no_harm() 
 }
 
 #[test]
-fn swapped_cut_and_missing_blocks_of_a_backend_are_never_served_and_are_replaced() {
+fn bad_backend_blocks_are_replaced_never_served() {
     let Some(world) = World::mountable("corruption::backend_blocks") else { return };
     let (volume, original) = filled(&world);
     let blocks = files(&world.path("b/blocks"));
@@ -307,7 +307,7 @@ fn swapped_cut_and_missing_blocks_of_a_backend_are_never_served_and_are_replaced
 }
 
 #[test]
-fn recovery_takes_the_newest_checkpoint_that_is_whole_and_says_what_it_passed_over() {
+fn recovery_uses_newest_intact_checkpoint() {
     let Some(world) = World::mountable("corruption::recovery") else { return };
     let (volume, original) = filled(&world);
     let names = || {
@@ -355,7 +355,7 @@ fn recovery_takes_the_newest_checkpoint_that_is_whole_and_says_what_it_passed_ov
 }
 
 #[test]
-fn a_damaged_identity_is_told_and_changes_nothing() {
+fn corrupt_identity_is_reported_and_changes_nothing() {
     let world = World::new();
     let volume = world.volume(&["b"], "");
     let path = volume.dir.join("volume.json");
@@ -414,7 +414,7 @@ impl Drop for Unmount {
 }
 
 #[test]
-fn metadata_that_rots_at_a_backend_is_found_and_brought_again() {
+fn corrupt_backend_metadata_is_uploaded_again() {
     let Some(world) = World::mountable("corruption::metadata_rots") else { return };
     let (volume, original) = filled(&world);
     let base = files(&volume.dir.join("checkpoints"));

@@ -20,7 +20,7 @@ fn bytes_of(round: u64, number: u64) -> Vec<u8> {
 }
 
 #[test]
-fn after_each_kill_the_mount_works_what_was_synced_is_there_and_fsck_is_clean() {
+fn kills_keep_synced_data_and_clean_fsck() {
     let Some(world) = World::mountable("crash::after_each_kill") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2,level=LOCAL_DURABILITY,wait_on=fsync");
     let mut acknowledged: Vec<(u64, u64)> = Vec::new();
@@ -74,7 +74,7 @@ fn after_each_kill_the_mount_works_what_was_synced_is_there_and_fsck_is_clean() 
 }
 
 #[test]
-fn a_kill_beside_collections_loses_nothing_that_was_synced() {
+fn kill_during_gc_keeps_synced_data() {
     let Some(world) = World::mountable("crash::a_kill_beside_collections") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let settings = volume.dir.join("cairn.toml");
@@ -145,7 +145,7 @@ fn errno(result: std::io::Result<()>) -> i32 {
 const ENOTCONN: i32 = 107;
 
 #[test]
-fn a_handle_of_a_dead_mount_never_says_that_lost_bytes_are_there() {
+fn dead_mount_handle_never_acknowledges_lost_data() {
     let Some(world) = World::mountable("crash::a_handle_of_a_dead_mount") else { return };
     for policy in ["level=QUORUM,wait_on=fsync", "level=LOCAL_DURABILITY,wait_on=fsync"] {
         let volume = world.volume(&[], &format!("min=1,target=1,max=1,{policy}"));
@@ -176,7 +176,7 @@ fn a_handle_of_a_dead_mount_never_says_that_lost_bytes_are_there() {
 }
 
 #[test]
-fn a_mapping_of_a_dead_mount_never_says_that_lost_bytes_are_there() {
+fn dead_mount_mapping_never_acknowledges_lost_data() {
     let Some(world) = World::mountable("crash::a_mapping_of_a_dead_mount") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -217,7 +217,7 @@ for n in range(2):
 }
 
 #[test]
-fn a_mount_that_was_detached_lazily_keeps_its_promises_to_open_files() {
+fn lazy_unmount_keeps_open_files_durable() {
     let Some(world) = World::mountable("crash::a_mount_that_was_detached") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();

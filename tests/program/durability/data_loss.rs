@@ -5,8 +5,8 @@ use std::fs;
 use crate::support::World;
 
 #[test]
-fn everything_comes_back_from_one_backend() {
-    let Some(world) = World::mountable("data_loss::everything_comes_back_from_one_backend") else {
+fn full_recovery_from_one_backend() {
+    let Some(world) = World::mountable("data_loss::full_recovery_from_one_backend") else {
         return;
     };
     world.make_sample_tree(&world.path("tree"));
@@ -44,9 +44,9 @@ fn everything_comes_back_from_one_backend() {
 }
 
 #[test]
-fn an_fsynced_file_survives_the_loss_of_the_disk_at_once() {
+fn fsynced_file_survives_immediate_disk_loss() {
     let Some(world) =
-        World::mountable("data_loss::an_fsynced_file_survives_the_loss_of_the_disk_at_once")
+        World::mountable("data_loss::fsynced_file_survives_immediate_disk_loss")
     else {
         return;
     };
@@ -72,9 +72,9 @@ fn an_fsynced_file_survives_the_loss_of_the_disk_at_once() {
 }
 
 #[test]
-fn a_backend_that_is_away_stops_nothing_and_catches_up() {
+fn offline_backend_blocks_nothing_and_catches_up() {
     let Some(world) =
-        World::mountable("data_loss::a_backend_that_is_away_stops_nothing_and_catches_up")
+        World::mountable("data_loss::offline_backend_blocks_nothing_and_catches_up")
     else {
         return;
     };
@@ -99,9 +99,9 @@ fn a_backend_that_is_away_stops_nothing_and_catches_up() {
 }
 
 #[test]
-fn a_corrupt_local_block_is_served_from_a_backend_and_repaired() {
+fn corrupt_local_block_is_fetched_and_repaired() {
     let Some(world) =
-        World::mountable("data_loss::a_corrupt_local_block_is_served_from_a_backend_and_repaired")
+        World::mountable("data_loss::corrupt_local_block_is_fetched_and_repaired")
     else {
         return;
     };

@@ -628,7 +628,7 @@ impl Case<'_> {
 }
 
 #[test]
-fn a_death_at_any_named_point_loses_nothing_that_was_acknowledged() {
+fn crash_at_any_failpoint_keeps_acknowledged_data() {
     if World::mountable("failpoints::a_death_at_any_named_point").is_none() {
         return;
     }
@@ -666,7 +666,7 @@ fn a_death_at_any_named_point_loses_nothing_that_was_acknowledged() {
 
 /// Each recovery builds on the previous one. `CAIRN_TEST_LOSSES` sets their number.
 #[test]
-fn one_loss_of_the_disk_after_another_leaves_what_was_acknowledged() {
+fn repeated_disk_loss_keeps_acknowledged_data() {
     if World::mountable("failpoints::one_loss_of_the_disk_after_another").is_none() {
         return;
     }
@@ -691,7 +691,7 @@ fn one_loss_of_the_disk_after_another_leaves_what_was_acknowledged() {
 }
 
 #[test]
-fn the_list_of_points_is_the_points_of_the_code() {
+fn failpoint_list_matches_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
     walk(&root, &mut files);

@@ -82,7 +82,7 @@ fn assert_fenced(volume: &Volume<'_>) {
 }
 
 #[test]
-fn a_fenced_writer_acknowledges_nothing_and_keeps_its_unsent_data() {
+fn fenced_writer_fails_sync_and_keeps_unsent_data() {
     let Some(world) = World::mountable("ownership::fenced") else { return };
     let volume = world.volume(&["b", "c"], "on_degraded=queue");
     let mount = volume.mount();
@@ -110,7 +110,7 @@ fn a_fenced_writer_acknowledges_nothing_and_keeps_its_unsent_data() {
 }
 
 #[test]
-fn the_mount_helper_creates_a_volume_only_if_asked_to() {
+fn mount_helper_creates_volume_only_on_request() {
     let Some(world) = World::mountable("ownership::helper") else { return };
     let (volume, helper) = (world.folder("missing"), world.path("mount.cairn"));
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_cairn"), &helper).unwrap();
@@ -127,7 +127,7 @@ fn the_mount_helper_creates_a_volume_only_if_asked_to() {
 }
 
 #[test]
-fn a_new_volume_over_the_backends_of_another_one_comes_with_a_warning() {
+fn reusing_backends_of_another_volume_warns() {
     let Some(world) = World::mountable("ownership::accidental") else { return };
     let volume = world.volume(&["b"], "");
     write_files(&volume.mount().at, 0..2);

@@ -13,7 +13,7 @@ fn copy(from: &std::path::Path, to: &std::path::Path) {
 }
 
 #[test]
-fn a_tree_with_everything_in_it_survives_a_remount_and_the_loss_of_the_disk() {
+fn all_file_types_survive_remount_and_disk_loss() {
     let Some(world) = World::mountable("recovery::a_tree") else { return };
     make_tree(&world.path("source"));
     let original = snapshot(&world.path("source"));
@@ -46,7 +46,7 @@ fn a_tree_with_everything_in_it_survives_a_remount_and_the_loss_of_the_disk() {
 }
 
 #[test]
-fn what_fsync_acknowledged_is_on_the_backend_without_an_unmount() {
+fn fsynced_data_reaches_backend_without_unmount() {
     let Some(world) = World::mountable("recovery::fsync") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
@@ -62,7 +62,7 @@ fn what_fsync_acknowledged_is_on_the_backend_without_an_unmount() {
 }
 
 #[test]
-fn a_recovered_volume_can_be_lost_again_at_once_and_its_mount_writes_a_base_of_its_own() {
+fn recovered_volume_is_recoverable_and_writes_new_base() {
     let Some(world) = World::mountable("recovery::again") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
@@ -88,7 +88,7 @@ fn a_recovered_volume_can_be_lost_again_at_once_and_its_mount_writes_a_base_of_i
 }
 
 #[test]
-fn recovery_refuses_a_full_folder_an_empty_backend_and_a_missing_one() {
+fn recovery_refuses_bad_target_or_backend() {
     let world = World::new();
     let volume = world.volume(&["b"], "");
     volume.cairn(&["recover", "--from", &world.backend_url("b")]).fails(2, &["already"]);
@@ -104,7 +104,7 @@ fn recovery_refuses_a_full_folder_an_empty_backend_and_a_missing_one() {
 }
 
 #[test]
-fn a_place_that_has_moved_is_the_same_one_when_its_id_says_so() {
+fn moved_backend_is_recognized_by_id() {
     let Some(world) = World::mountable("recovery::moved") else { return };
     let before = format!("{}&tier=disk", world.backend_url("b"));
     let volume = world.volume_on(&[before, world.backend_url("c")], "min=2,target=3,max=3");
@@ -165,7 +165,7 @@ fn a_damaged_local_block_is_read_from_a_backend_and_repaired() {
 }
 
 #[test]
-fn the_parquet_tables_are_there_for_other_programs() {
+fn other_programs_can_read_parquet_tables() {
     let Some(world) = World::mountable("recovery::parquet") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();

@@ -44,7 +44,7 @@ fn diverged(world: &World) -> (Volume<'_>, Mount<'_>) {
 }
 
 #[test]
-fn an_old_copy_of_the_folder_fast_forwards_and_collects_nothing_newer() {
+fn stale_copy_fast_forwards_and_keeps_newer_data() {
     let Some(world) = World::mountable("stale_volumes::old_copy") else { return };
     let volume = behind(&world);
     let (mount, run) = volume.mount_apart(&[]);
@@ -70,7 +70,7 @@ fn a_laptop_and_a_desktop_take_turns() {
 }
 
 #[test]
-fn both_sides_of_a_conflict_are_kept_until_the_user_chooses() {
+fn conflict_keeps_both_sides_until_resolved() {
     let Some(world) = World::mountable("stale_volumes::keep_mine") else { return };
     let (volume, mount) = diverged(&world);
     volume.cairn(&["status", "--check"]).fails(6, &["diverged"]);
@@ -135,7 +135,7 @@ fn a_crash_during_a_fast_forward_loses_nothing() {
 }
 
 #[test]
-fn damaged_names_and_foreign_files_block_neither_checkpoints_nor_recovery() {
+fn bad_backend_files_do_not_block_checkpoint_or_recovery() {
     let Some(world) = World::mountable("stale_volumes::foreign_files") else { return };
     let urls = [world.backend_url("b"), world.archives_url("car", "c")];
     let volume = world.volume_on(&urls, "min=3,target=3,on_degraded=fail");
@@ -172,7 +172,7 @@ fn damaged_names_and_foreign_files_block_neither_checkpoints_nor_recovery() {
 }
 
 #[test]
-fn a_damaged_log_is_repaired_from_the_local_checkpoints_and_store() {
+fn corrupt_wal_is_repaired_from_local_checkpoints() {
     let Some(world) = World::mountable("stale_volumes::log") else { return };
     let volume = world.volume(&["b", "c"], "");
     set_reachable(&world, false);
@@ -231,7 +231,7 @@ fn recovery_restores_settings_and_lists_hooks() {
 /// The archive has a volume that was killed while mounted. It has files 0 to 2 on the backends `b`
 /// and `c`, and lists `b` a second time with a trailing slash.
 #[test]
-fn a_volume_of_the_first_release_opens_and_its_duplicate_backend_is_merged() {
+fn first_release_volume_merges_duplicate_backend() {
     let Some(world) = World::mountable("stale_volumes::released") else { return };
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/released-volume.tar.gz");
     let mut tar = world.command("tar");

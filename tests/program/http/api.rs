@@ -86,7 +86,7 @@ fn settled(mut value: Value) -> Value {
 }
 
 #[test]
-fn the_api_answers_as_the_command_line_does() {
+fn api_matches_cli_output() {
     let Some(world) = World::mountable("api::answers") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3");
     let site = HttpMount::new(&volume);
@@ -145,7 +145,7 @@ fn the_api_answers_as_the_command_line_does() {
 }
 
 #[test]
-fn every_route_of_the_document_answers_and_asks_who_comes() {
+fn every_documented_route_responds_and_requires_auth() {
     let Some(world) = World::mountable("api::document") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -185,7 +185,7 @@ fn every_route_of_the_document_answers_and_asks_who_comes() {
 }
 
 #[test]
-fn a_token_is_refused_when_it_was_revoked_and_bad_questions_say_what_to_write() {
+fn revoked_token_and_bad_requests_are_rejected() {
     let Some(world) = World::mountable("api::tokens") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -228,7 +228,7 @@ fn a_token_is_refused_when_it_was_revoked_and_bad_questions_say_what_to_write() 
 }
 
 #[test]
-fn a_browser_signs_in_once_and_only_our_own_pages_change_anything() {
+fn browser_sign_in_is_single_use_and_csrf_protected() {
     let Some(world) = World::mountable("api::browser") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -274,7 +274,7 @@ fn a_browser_signs_in_once_and_only_our_own_pages_change_anything() {
 }
 
 #[test]
-fn it_listens_for_strangers_only_with_a_token_and_certificates_and_ends_with_the_mount() {
+fn remote_listener_needs_token_and_tls() {
     let Some(world) = World::mountable("api::strangers") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let at = world.make_dir("mnt");
@@ -324,7 +324,7 @@ pub fn changed(
 }
 
 #[test]
-fn a_volume_is_operated_over_http_and_the_audit_names_who_did_it() {
+fn http_operations_are_audited() {
     let Some(world) = World::mountable("api::operations") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -411,7 +411,7 @@ fn a_volume_is_operated_over_http_and_the_audit_names_who_did_it() {
 }
 
 #[test]
-fn a_change_with_a_key_is_made_once_over_http() {
+fn idempotency_key_applies_change_once() {
     let Some(world) = World::mountable("api::key") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -434,7 +434,7 @@ fn a_change_with_a_key_is_made_once_over_http() {
 }
 
 #[test]
-fn files_are_sent_whole_or_not_at_all_and_read_in_parts() {
+fn uploads_are_atomic_and_reads_support_ranges() {
     let Some(world) = World::mountable("api::files") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -480,7 +480,7 @@ fn files_are_sent_whole_or_not_at_all_and_read_in_parts() {
 }
 
 #[test]
-fn a_file_is_replaced_or_removed_over_http_only_as_the_caller_knows_it() {
+fn replace_and_delete_honor_preconditions() {
     let Some(world) = World::mountable("api::replace") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -538,7 +538,7 @@ fn a_file_is_replaced_or_removed_over_http_only_as_the_caller_knows_it() {
 }
 
 #[test]
-fn a_file_is_sent_in_pieces_and_gone_on_with_after_a_crash() {
+fn chunked_upload_resumes_after_crash() {
     let Some(world) = World::mountable("api::pieces") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -606,7 +606,7 @@ fn a_file_is_sent_in_pieces_and_gone_on_with_after_a_crash() {
 }
 
 #[test]
-fn a_tree_leaves_and_comes_back_as_an_archive_over_http() {
+fn tree_export_and_import_over_http() {
     let Some(world) = World::mountable("api::archive") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -677,7 +677,7 @@ fn a_renewed_certificate_is_used_by_the_running_mount() {
 }
 
 #[test]
-fn events_come_as_they_happen_and_go_on_where_a_client_was() {
+fn event_stream_is_live_and_resumable() {
     let Some(world) = World::mountable("api::stream") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -710,7 +710,7 @@ fn events_come_as_they_happen_and_go_on_where_a_client_was() {
 }
 
 #[test]
-fn the_commands_of_the_page_about_the_api_work() {
+fn api_doc_commands_work() {
     let Some(world) = World::mountable("api::page") else { return };
     let page = include_str!("../../../src/docs/api.md");
     let block = page.split("<!-- tested -->\n```sh\n").nth(1).unwrap();

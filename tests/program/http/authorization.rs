@@ -16,7 +16,7 @@ fn token_of(volume: &Volume<'_>, name: &str, role: &str, user: &str) -> String {
 }
 
 #[test]
-fn a_token_of_a_user_reads_and_writes_as_that_user_does() {
+fn user_token_has_that_users_permissions() {
     let Some(world) = World::mountable("authorization::user") else { return };
     if !rustix::process::geteuid().is_root() {
         return skip("authorization::user", "only root gives files to others");
@@ -87,7 +87,7 @@ fn run_in(world: &World, of: &Command) -> i32 {
 }
 
 #[test]
-fn archives_of_trees_and_backends_leave_and_come_back() {
+fn tree_and_backend_archives_round_trip() {
     let Some(world) = World::mountable("authorization::archives") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);

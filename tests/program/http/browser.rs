@@ -29,7 +29,7 @@ fn rules(test: &str) -> Option<String> {
 }
 
 #[test]
-fn every_page_is_for_everybody_on_a_desk_at_night_and_on_a_phone() {
+fn pages_are_accessible_on_desktop_dark_and_mobile() {
     const TEST: &str = "browser::looks";
     let Some(world) = World::mountable(TEST) else { return };
     let Some(rules) = rules(TEST) else { return };
@@ -96,7 +96,7 @@ fn every_page_is_for_everybody_on_a_desk_at_night_and_on_a_phone() {
 }
 
 #[test]
-fn a_person_sends_a_file_places_a_copy_and_sees_a_backend_die_and_come_back() {
+fn browser_uploads_replicates_and_shows_outage() {
     const TEST: &str = "browser::visit";
     let Some(world) = World::mountable(TEST) else { return };
     let Some(browser) = Chromium::start(&world, TEST) else { return };
@@ -158,7 +158,7 @@ fn a_person_sends_a_file_places_a_copy_and_sees_a_backend_die_and_come_back() {
 }
 
 #[test]
-fn a_person_changes_settings_copies_in_bulk_and_empties_a_backend() {
+fn browser_edits_settings_bulk_copies_and_drains() {
     const TEST: &str = "browser::upkeep";
     let Some(world) = World::mountable(TEST) else { return };
     let Some(browser) = Chromium::start(&world, TEST) else { return };
@@ -195,7 +195,7 @@ fn a_person_changes_settings_copies_in_bulk_and_empties_a_backend() {
 }
 
 #[test]
-fn all_is_reached_by_keys_alone_and_forms_work_without_scripts() {
+fn ui_works_by_keyboard_and_without_scripts() {
     const TEST: &str = "browser::keys";
     let Some(world) = World::mountable(TEST) else { return };
     let Some(browser) = Chromium::start(&world, TEST) else { return };

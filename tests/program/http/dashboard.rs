@@ -43,7 +43,7 @@ impl Browser<'_> {
 }
 
 #[test]
-fn every_page_is_whole_without_scripts_and_offers_what_its_reader_may_do() {
+fn pages_render_without_scripts_and_respect_roles() {
     let Some(world) = World::mountable("dashboard::pages") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -104,7 +104,7 @@ fn every_page_is_whole_without_scripts_and_offers_what_its_reader_may_do() {
 }
 
 #[test]
-fn forms_change_what_the_verbs_change_and_say_what_came_of_it() {
+fn forms_match_cli_and_report_outcome() {
     let Some(world) = World::mountable("dashboard::forms") else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=2");
     let site = HttpMount::new(&volume);

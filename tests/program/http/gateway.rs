@@ -109,7 +109,7 @@ fn fill(at: &std::path::Path) {
 }
 
 #[test]
-fn files_are_read_by_path_as_they_are_now_and_private_ones_are_not() {
+fn gateway_serves_current_public_files_by_path() {
     let Some(world) = World::mountable("gateway::files") else { return };
     let volume = world.volume(&["a"], "min=2,target=2,max=2");
     let mount = volume.mount();
@@ -179,7 +179,7 @@ fn files_are_read_by_path_as_they_are_now_and_private_ones_are_not() {
 }
 
 #[test]
-fn contents_are_read_by_cid_from_wherever_they_are() {
+fn gateway_serves_cids_from_any_location() {
     let Some(world) = World::mountable("gateway::cid") else { return };
     let volume = world.volume(&["a"], "min=2,target=2,max=2");
     let mount = volume.mount();
@@ -238,7 +238,7 @@ fn contents_are_read_by_cid_from_wherever_they_are() {
 }
 
 #[test]
-fn beyond_this_machine_a_gateway_wants_tokens_and_certificates() {
+fn remote_gateway_needs_tokens_and_tls() {
     let Some(world) = World::mountable("gateway::door") else { return };
     let volume = world.volume(&["a"], "min=2,target=2,max=2");
     let mount = volume.mount();

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::support::{HttpMount, KuboDaemon, World, token, wait_until};
 
 #[test]
-fn a_kubo_pins_into_the_volume_and_lets_go_of_it_again() {
+fn kubo_pins_and_unpins_through_volume() {
     let Some(world) = World::mountable("pin_requests::kubo") else { return };
     let Some(ours) = KuboDaemon::start_as(&world, "pin_requests::kubo", "ours", true) else {
         return;

@@ -322,7 +322,7 @@ fn directory_cid_needs_read_access_to_the_whole_tree() {
 }
 
 #[test]
-fn snapshot_keeps_out_whom_the_ancestors_kept_out() {
+fn snapshot_keeps_ancestor_access_restrictions() {
     let Some(world) = shared_world("privacy::snapshots") else { return };
     let volume = world.volume(&["a"], POLICY);
     let mount = volume.mount();
@@ -413,7 +413,7 @@ fn public_backend_warns_until_accepted() {
 }
 
 #[test]
-fn kubo_is_private_while_it_serves_nobody() {
+fn kubo_is_private_unless_it_serves_blocks() {
     let Some(world) = World::mountable("privacy::private_kubo") else { return };
     let Some(offline) = KuboDaemon::start(&world, "privacy::private_kubo") else { return };
     let Some(mut online) = KuboDaemon::start_as(&world, "privacy", "online", true) else { return };

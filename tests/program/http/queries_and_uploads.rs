@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::support::{HttpMount, World, token, wait_until};
 
 #[test]
-fn the_metadata_is_asked_in_sql_by_the_verb_and_over_http() {
+fn sql_works_from_cli_and_http() {
     let Some(world) = World::mountable("api::sql") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -40,7 +40,7 @@ fn the_metadata_is_asked_in_sql_by_the_verb_and_over_http() {
 }
 
 #[test]
-fn a_question_ends_with_who_asked_it() {
+fn query_stops_when_client_disconnects() {
     let Some(world) = World::mountable("query::ends") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let mount = volume.mount();
@@ -65,7 +65,7 @@ fn a_question_ends_with_who_asked_it() {
 }
 
 #[test]
-fn files_of_a_form_are_added_to_a_directory() {
+fn form_upload_adds_files_to_directory() {
     let Some(world) = World::mountable("api::form") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -153,7 +153,7 @@ fn pins_are_sorted_and_found_by_their_age() {
 }
 
 #[test]
-fn a_status_over_http_has_what_was_done_before_it_was_asked_for() {
+fn http_status_includes_prior_changes() {
     let Some(world) = World::mountable("api::fresh") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);

@@ -7,7 +7,7 @@ use reqwest::Method;
 use crate::support::{HttpMount, World, token};
 
 #[test]
-fn who_is_refused_while_still_sending_reads_why() {
+fn client_rejected_mid_upload_receives_error() {
     let Some(world) = World::mountable("rejected_requests::sending") else { return };
     let volume = world.volume(&[], "min=1,target=1");
     let site = HttpMount::new(&volume);

@@ -13,7 +13,7 @@ fn is_mounted(at: &Path) -> bool {
 }
 
 #[test]
-fn a_mount_makes_its_volume_and_answers_when_the_verb_returns() {
+fn mount_creates_volume_and_is_ready_on_return() {
     let Some(world) = World::mountable("lifecycle::a_mount_makes_its_volume") else { return };
     let at = world.make_dir("mnt");
     let (volume, backend) = (world.path("v"), world.backend_url("b"));
@@ -64,7 +64,7 @@ fn status_has_every_field_that_programs_read() {
 }
 
 #[test]
-fn a_second_mount_of_a_volume_is_refused_with_the_holders_pid() {
+fn second_mount_reports_holder_pid() {
     let Some(world) = World::mountable("lifecycle::a_second_mount") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -75,7 +75,7 @@ fn a_second_mount_of_a_volume_is_refused_with_the_holders_pid() {
 }
 
 #[test]
-fn the_volume_and_the_mountpoint_must_not_lie_inside_each_other() {
+fn nested_volume_and_mountpoint_are_refused() {
     let Some(world) = World::mountable("lifecycle::inside_each_other") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let inside = volume.dir.join("mnt");
@@ -92,7 +92,7 @@ fn the_volume_and_the_mountpoint_must_not_lie_inside_each_other() {
 }
 
 #[test]
-fn a_missing_mountpoint_and_a_file_are_refused_with_advice() {
+fn invalid_mountpoint_is_refused_with_hint() {
     let Some(world) = World::mountable("lifecycle::a_missing_mountpoint") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let run = volume.cairn(&["mount", world.path("nowhere").to_str().unwrap()]);
@@ -135,7 +135,7 @@ fn options_of_a_mount_override_the_policy_for_this_mount() {
 }
 
 #[test]
-fn mount_8_reaches_the_program_as_mount_cairn() {
+fn mount_8_invokes_mount_cairn() {
     let Some(world) = World::mountable("lifecycle::mount_cairn") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let (at, helper) = (world.make_dir("mnt"), world.path("mount.cairn"));
@@ -159,7 +159,7 @@ fn mount_8_reaches_the_program_as_mount_cairn() {
 }
 
 #[test]
-fn root_mounts_have_a_type_of_their_own_and_can_be_remounted() {
+fn root_mount_has_own_fstype_and_can_remount() {
     let Some(world) = World::mountable("lifecycle::remount") else { return };
     if !rustix::process::geteuid().is_root() {
         return crate::support::skip("lifecycle::remount", "only root remounts");
@@ -187,7 +187,7 @@ fn root_mounts_have_a_type_of_their_own_and_can_be_remounted() {
 }
 
 #[test]
-fn a_program_that_runs_is_not_truncated_under_its_feet() {
+fn running_executable_cannot_be_truncated() {
     let Some(world) = World::mountable("lifecycle::running") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -204,7 +204,7 @@ fn a_program_that_runs_is_not_truncated_under_its_feet() {
 }
 
 #[test]
-fn the_kernels_own_unmount_and_signals_end_the_daemon_cleanly() {
+fn kernel_unmount_and_signals_stop_daemon_cleanly() {
     let Some(world) = World::mountable("lifecycle::other_ends") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
@@ -230,7 +230,7 @@ fn the_kernels_own_unmount_and_signals_end_the_daemon_cleanly() {
 }
 
 #[test]
-fn a_busy_mount_is_not_unmounted_and_stays_whole() {
+fn busy_mount_refuses_unmount() {
     let Some(world) = World::mountable("lifecycle::busy") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -242,7 +242,7 @@ fn a_busy_mount_is_not_unmounted_and_stays_whole() {
 }
 
 #[test]
-fn pending_copies_keep_the_mount_and_force_leaves_them_for_the_next() {
+fn pending_copies_block_unmount_unless_forced() {
     let Some(world) = World::mountable("lifecycle::pending") else { return };
     let volume = world.volume(&["b"], "min=2,target=2,max=2");
     let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
@@ -264,7 +264,7 @@ fn pending_copies_keep_the_mount_and_force_leaves_them_for_the_next() {
 }
 
 #[test]
-fn a_backend_that_is_away_at_mount_does_not_stop_it() {
+fn mount_succeeds_with_offline_backend() {
     let Some(world) = World::mountable("lifecycle::away") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
@@ -284,7 +284,7 @@ fn copies(world: &World, path: &str) -> usize {
 }
 
 #[test]
-fn a_change_of_policy_reaches_what_is_stored_already_and_keeps_overrides() {
+fn policy_change_applies_to_existing_files() {
     let Some(world) = World::mountable("lifecycle::change_of_policy") else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=1,max=3");
     let mount = volume.mount();
@@ -318,7 +318,7 @@ fn a_change_of_policy_reaches_what_is_stored_already_and_keeps_overrides() {
 }
 
 #[test]
-fn the_cid_of_a_mounted_file_can_be_had_under_another_profile() {
+fn cid_is_available_under_another_profile() {
     let Some(world) = World::mountable("lifecycle::another_profile") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();

@@ -74,7 +74,7 @@ fn with_passthrough(test: &str, body: impl FnOnce(SnapshotFixture<'_>)) {
 }
 
 #[test]
-fn large_files_of_snapshots_and_of_read_only_mounts_are_read_without_a_request() {
+fn large_read_only_files_use_passthrough() {
     with_passthrough("passthrough::requests", |mut kept| {
         // Race opens and releases of the same inode.
         std::thread::scope(|scope| {
@@ -92,7 +92,7 @@ fn large_files_of_snapshots_and_of_read_only_mounts_are_read_without_a_request()
 }
 
 #[test]
-fn with_passthrough_living_files_take_writers_and_changed_ones_are_read_as_they_are() {
+fn passthrough_allows_writers_and_shows_changes() {
     with_passthrough("passthrough::living", |kept| {
         let mut reader = File::open(kept.mount.path("large")).unwrap();
         let mut bytes = kept.bytes.clone();
@@ -107,7 +107,7 @@ fn with_passthrough_living_files_take_writers_and_changed_ones_are_read_as_they_
 }
 
 #[test]
-fn a_mapping_keeps_its_bytes_when_daemon_snapshot_and_leaves_are_gone() {
+fn mapping_survives_daemon_snapshot_and_leaf_removal() {
     const MAP: &str = "import mmap, sys
 mapped = mmap.mmap((file := open(sys.argv[1])).fileno(), 0, prot=mmap.PROT_READ)
 print(flush=True); sys.stdin.read(); sys.stdout.buffer.write(mapped)";
@@ -135,7 +135,7 @@ print(flush=True); sys.stdin.read(); sys.stdout.buffer.write(mapped)";
 }
 
 #[test]
-fn a_rotten_byte_passes_through_until_the_copy_is_read_back() {
+fn passthrough_serves_corruption_until_verified() {
     with_passthrough("passthrough::rot", |kept| {
         File::options().write(true).open(kept.segment()).unwrap().write_all_at(b"rot", 0).unwrap();
         assert_eq!(&fs::read(&kept.frozen).unwrap()[..3], b"rot");
@@ -156,7 +156,7 @@ impl Drop for DetachOnDrop {
 }
 
 #[test]
-fn a_disk_that_cannot_pass_through_is_read_by_requests_and_named_once() {
+fn unsupported_disk_falls_back_and_warns_once() {
     // The kernel rejects backing files on overlayfs, and ramfs has no extended attributes.
     for disk in [
         "mkdir up work && mount -t overlay -o lowerdir=old,upperdir=up,workdir=work none $0",
@@ -182,7 +182,7 @@ fn a_disk_that_cannot_pass_through_is_read_by_requests_and_named_once() {
 }
 
 #[test]
-fn a_cache_lends_nothing_as_it_must_be_able_to_make_room() {
+fn cache_role_disables_passthrough() {
     with_passthrough("passthrough::cache", |mut kept| {
         kept.mount.umount().ok();
         let path = kept.volume.dir.join("cairn.toml");
@@ -194,7 +194,7 @@ fn a_cache_lends_nothing_as_it_must_be_able_to_make_room() {
 }
 
 #[test]
-fn passthrough_is_refused_to_who_does_not_name_its_price() {
+fn passthrough_requires_explicit_opt_in() {
     let refused = World::new().cairn(&["mount", "anywhere", "-o", "passthrough"]);
     assert!(refused.code == 2 && refused.stderr.contains(OPTION), "{refused:?}");
 }

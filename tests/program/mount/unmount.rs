@@ -6,7 +6,7 @@ use std::io::Write;
 use crate::support::{World, run, wait_until};
 
 #[test]
-fn an_unmount_says_what_waits_and_where_and_force_leaves_it_queued() {
+fn unmount_reports_pending_and_force_keeps_queue() {
     let Some(world) = World::mountable("unmount::an_unmount_says") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
@@ -34,7 +34,7 @@ fn an_unmount_says_what_waits_and_where_and_force_leaves_it_queued() {
 }
 
 #[test]
-fn a_daemon_that_is_told_to_stop_ends_although_a_file_is_open() {
+fn daemon_stops_despite_open_file() {
     let Some(world) = World::mountable("unmount::a_daemon_that_is_told") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -52,7 +52,7 @@ fn a_daemon_that_is_told_to_stop_ends_although_a_file_is_open() {
 }
 
 #[test]
-fn a_checkpoint_without_now_is_the_next_of_the_interval() {
+fn checkpoint_without_now_waits_for_interval() {
     let Some(world) = World::mountable("unmount::a_checkpoint_without_now") else { return };
     let volume = world.volume(&["b"], "min=1,target=1,max=1");
     let text = fs::read_to_string(volume.dir.join("cairn.toml")).unwrap();
@@ -79,7 +79,7 @@ fn a_checkpoint_without_now_is_the_next_of_the_interval() {
 }
 
 #[test]
-fn a_mount_or_a_verb_right_after_umount_waits_for_the_last_daemon_to_end() {
+fn commands_after_umount_wait_for_daemon_exit() {
     let Some(world) = World::mountable("unmount::right_after_umount") else { return };
     let volume = world.volume(&["b"], "level=LOCAL_DURABILITY,min=1,target=2,max=2");
     for round in 0..5u32 {
@@ -105,7 +105,7 @@ fn a_mount_or_a_verb_right_after_umount_waits_for_the_last_daemon_to_end() {
 }
 
 #[test]
-fn stats_say_what_an_operator_wants_to_know() {
+fn stats_report_operator_metrics() {
     let Some(world) = World::mountable("unmount::stats_say") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
@@ -201,7 +201,7 @@ enum UnmountMethod {
 }
 
 #[test]
-fn however_a_mount_ends_amid_writes_the_volume_mounts_again_whole() {
+fn volume_remounts_after_any_shutdown_during_writes() {
     use UnmountMethod::{Abort, Force, Helper, Kill, Lazy, Suspend, Term, Umount};
     let Some(world) = World::mountable("unmount::however_a_mount_ends") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
@@ -289,7 +289,7 @@ fn however_a_mount_ends_amid_writes_the_volume_mounts_again_whole() {
 }
 
 #[test]
-fn sync_and_syncfs_return_at_once_and_promise_nothing() {
+fn sync_and_syncfs_return_immediately() {
     let Some(world) = World::mountable("unmount::sync_and_syncfs") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();

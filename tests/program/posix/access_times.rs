@@ -107,7 +107,7 @@ fn history(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn reading_moves_the_time_of_access_as_relatime_does_on_the_disk() {
+fn relatime_matches_local_disk() {
     let Some(world) = World::mountable("access_times::history") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -121,7 +121,7 @@ fn reading_moves_the_time_of_access_as_relatime_does_on_the_disk() {
 }
 
 #[test]
-fn times_of_access_are_kept_to_the_nanosecond_over_a_remount_and_cause_no_checkpoint() {
+fn atime_survives_remount_and_causes_no_checkpoint() {
     let Some(world) = World::mountable("access_times::kept") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -166,7 +166,7 @@ fn prepare(mount: &Mount<'_>) -> [PathBuf; 3] {
 }
 
 #[test]
-fn neither_noatime_nor_a_read_only_mount_moves_the_time_of_access() {
+fn noatime_and_read_only_mounts_keep_atime() {
     let Some(world) = World::mountable("access_times::none") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -198,7 +198,7 @@ fn remount(world: &World, mount: &Mount<'_>, options: &str) -> crate::support::R
 }
 
 #[test]
-fn a_remount_says_anew_whether_reading_moves_the_time_of_access() {
+fn remount_changes_atime_mode() {
     let Some(world) = World::mountable("access_times::remount") else { return };
     if !rustix::process::geteuid().is_root() {
         return crate::support::skip("access_times::remount", "only root remounts");
@@ -240,7 +240,7 @@ fn a_remount_says_anew_whether_reading_moves_the_time_of_access() {
 }
 
 #[test]
-fn a_file_that_is_still_in_the_kernels_pages_is_read_when_it_is_opened() {
+fn opening_page_cached_file_counts_as_read() {
     let Some(world) = World::mountable("access_times::cached") else { return };
     let volume = single(&world);
     let mount = volume.mount();

@@ -49,7 +49,7 @@ fn story(world: &World, at: &Path) -> String {
 }
 
 #[test]
-fn acls_are_kept_masked_inherited_and_follow_chmod_as_on_the_disk() {
+fn acls_match_local_disk() {
     let Some(world) = setup("acl::as_on_the_disk") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
@@ -71,7 +71,7 @@ fn acls_are_kept_masked_inherited_and_follow_chmod_as_on_the_disk() {
 }
 
 #[test]
-fn the_kernel_grants_what_a_list_grants_and_no_more() {
+fn kernel_enforces_acls() {
     let Some(world) = setup("acl::enforced") else { return };
     fs::set_permissions(world.path("."), fs::Permissions::from_mode(0o755)).unwrap();
     let volume = world.volume(&[], "min=1,target=1,max=1");

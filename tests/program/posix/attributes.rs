@@ -40,7 +40,7 @@ fn modes_owners_and_times_are_kept_over_a_remount() {
 }
 
 #[test]
-fn a_write_moves_the_times_that_posix_names() {
+fn write_updates_posix_timestamps() {
     let Some(world) = World::mountable("attributes::times") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -88,7 +88,7 @@ fn extended_attributes_are_set_listed_changed_and_removed() {
 }
 
 #[test]
-fn virtual_attributes_tell_cid_copies_policy_and_state() {
+fn virtual_xattrs_report_cid_copies_policy_and_state() {
     let Some(world) = World::mountable("attributes::virtual") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=2");
     let mount = volume.mount();
@@ -141,7 +141,7 @@ fn pipes_sockets_and_devices_are_nodes() {
 }
 
 #[test]
-fn df_shows_the_disk_below() {
+fn df_reports_underlying_disk() {
     let Some(world) = World::mountable("attributes::df") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();

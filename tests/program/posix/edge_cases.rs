@@ -26,7 +26,7 @@ fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> Errno {
 }
 
 #[test]
-fn names_that_differ_in_case_or_composition_are_different_names() {
+fn names_are_case_and_normalization_sensitive() {
     let Some(world) = World::mountable("edge_cases::case") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -42,7 +42,7 @@ fn names_that_differ_in_case_or_composition_are_different_names() {
 }
 
 #[test]
-fn a_directory_does_not_go_into_itself_and_nothing_goes_to_another_filesystem() {
+fn rename_into_self_or_across_filesystems_fails() {
     let Some(world) = World::mountable("edge_cases::into_itself") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -62,7 +62,7 @@ fn a_directory_does_not_go_into_itself_and_nothing_goes_to_another_filesystem() 
 }
 
 #[test]
-fn paths_end_at_4095_bytes_and_links_after_40() {
+fn path_length_and_symlink_depth_are_limited() {
     let Some(world) = World::mountable("edge_cases::paths") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -95,7 +95,7 @@ fn paths_end_at_4095_bytes_and_links_after_40() {
 }
 
 #[test]
-fn a_directory_lists_in_order_of_creation_and_counts_what_is_in_it() {
+fn directory_lists_in_creation_order_and_counts_entries() {
     let Some(world) = World::mountable("edge_cases::order") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -148,7 +148,7 @@ fn numbers(mount: &Mount<'_>) -> BTreeMap<String, u64> {
 }
 
 #[test]
-fn inode_numbers_stay_over_a_remount_and_a_recovery_and_are_never_used_again() {
+fn inode_numbers_are_stable_and_never_reused() {
     let Some(world) = World::mountable("edge_cases::numbers") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
@@ -181,7 +181,7 @@ fn inode_numbers_stay_over_a_remount_and_a_recovery_and_are_never_used_again() {
 }
 
 #[test]
-fn a_write_takes_capabilities_away() {
+fn write_clears_file_capabilities() {
     let Some(world) = World::mountable("edge_cases::capability") else { return };
     if !rustix::process::geteuid().is_root() {
         return skip("edge_cases::capability", "needs root to give capabilities");
@@ -283,7 +283,7 @@ fn appending_processes_lose_no_line() {
 }
 
 #[test]
-fn directories_renamed_into_each_other_by_many_threads_make_no_loop() {
+fn concurrent_directory_renames_form_no_loop() {
     let Some(world) = World::mountable("edge_cases::loops") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -342,7 +342,7 @@ fn directories_renamed_into_each_other_by_many_threads_make_no_loop() {
 }
 
 #[test]
-fn an_fsync_of_a_directory_alone_keeps_its_names() {
+fn directory_fsync_persists_entries() {
     let Some(world) = World::mountable("edge_cases::fsyncdir") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();

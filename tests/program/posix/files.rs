@@ -13,7 +13,7 @@ fn pattern(len: usize, seed: u8) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_written_is_read_at_once_after_reopening_and_after_a_remount() {
+fn writes_are_readable_after_reopen_and_remount() {
     let Some(world) = World::mountable("files::what_is_written") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -41,7 +41,7 @@ fn what_is_written_is_read_at_once_after_reopening_and_after_a_remount() {
 }
 
 #[test]
-fn a_change_in_the_middle_of_a_committed_file_keeps_the_rest() {
+fn partial_overwrite_keeps_rest_of_file() {
     let Some(world) = World::mountable("files::a_change_in_the_middle") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -99,7 +99,7 @@ fn appends_of_two_handles_are_all_kept() {
 }
 
 #[test]
-fn exclusive_creation_fails_on_a_name_that_is_there() {
+fn exclusive_create_fails_on_existing_name() {
     let Some(world) = World::mountable("files::exclusive_creation") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -109,7 +109,7 @@ fn exclusive_creation_fails_on_a_name_that_is_there() {
 }
 
 #[test]
-fn an_open_file_lives_on_after_its_last_name_is_gone() {
+fn open_file_survives_unlink() {
     let Some(world) = World::mountable("files::an_open_file_lives_on") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -126,7 +126,7 @@ fn an_open_file_lives_on_after_its_last_name_is_gone() {
 }
 
 #[test]
-fn what_is_removed_answers_fstat_while_a_program_holds_it() {
+fn fstat_works_on_removed_open_inode() {
     let Some(world) = World::mountable("files::what_is_removed") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -226,7 +226,7 @@ fn copy_file_range_copies_between_and_within_files() {
 }
 
 #[test]
-fn a_long_copy_of_a_part_is_made_in_parts_and_one_of_a_whole_file_at_once() {
+fn partial_copy_is_chunked_and_whole_copy_is_not() {
     const LEN: usize = 70_000_000;
     let Some(world) = World::mountable("files::a_long_copy") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
@@ -287,7 +287,7 @@ with open(path, "rb") as f:
 }
 
 #[test]
-fn direct_and_synchronous_writes_arrive() {
+fn direct_and_synchronous_writes_persist() {
     let Some(world) = World::mountable("files::synchronous") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
@@ -305,7 +305,7 @@ fn direct_and_synchronous_writes_arrive() {
 }
 
 #[test]
-fn eight_writers_at_once_get_what_they_wrote() {
+fn concurrent_writers_read_back_their_data() {
     let Some(world) = World::mountable("files::eight_writers") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();

@@ -145,7 +145,7 @@ fn race_every_change(root: &Path) {
 }
 
 #[test]
-fn lookups_that_race_with_namespace_changes_see_what_a_local_disk_shows() {
+fn racing_lookups_match_local_disk() {
     let Some(world) = World::mountable("inode_lifetime::races") else { return };
     race_every_change(&world.make_dir("disk"));
     let volume = single(&world);

@@ -11,7 +11,7 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use crate::support::{HttpMount, Volume, World, run, skip, token};
 
 #[test]
-fn inotify_tells_of_each_change_through_the_mount() {
+fn inotify_reports_each_change() {
     let Some(world) = World::mountable("kernel::inotify") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -51,7 +51,7 @@ fn inotify_tells_of_each_change_through_the_mount() {
 /// Blocking locks wait and are handed over, a deadlock returns EDEADLK, and a lock is released when
 /// its owner exits.
 #[test]
-fn record_locks_block_are_handed_on_and_a_deadlock_is_told() {
+fn record_locks_block_hand_over_and_detect_deadlock() {
     let Some(world) = World::mountable("kernel::record_locks") else { return };
     if Command::new("python3").arg("--version").output().is_err() {
         return skip("kernel::record_locks", "python3 is not installed");
@@ -119,7 +119,7 @@ print("ok")
 
 /// `FS_IOC_FIEMAP` reports physical extents, which a FUSE filesystem does not have.
 #[test]
-fn the_map_of_extents_is_refused() {
+fn fiemap_is_refused() {
     let Some(world) = World::mountable("kernel::fiemap") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -148,7 +148,7 @@ pub fn counted(volume: &Volume<'_>) -> BTreeMap<String, u64> {
 }
 
 #[test]
-fn a_long_walk_gets_all_names_and_attributes_only_if_it_looks_at_them() {
+fn long_walk_gets_attributes_only_when_used() {
     const DIRECTORIES: usize = 400;
     // Few enough that the entries and their attributes fit in one page.
     const FILES: usize = 20;
@@ -181,7 +181,7 @@ fn a_long_walk_gets_all_names_and_attributes_only_if_it_looks_at_them() {
 
 /// Requests dominate the cost of small files, since each takes two context switches.
 #[test]
-fn a_close_that_waits_for_nothing_and_a_second_write_cost_no_request() {
+fn nonblocking_close_and_second_write_skip_requests() {
     let Some(world) = World::mountable("kernel::requests") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
@@ -201,7 +201,7 @@ fn a_close_that_waits_for_nothing_and_a_second_write_cost_no_request() {
 }
 
 #[test]
-fn a_name_that_is_missed_again_and_again_costs_few_requests() {
+fn repeated_misses_are_cached() {
     let Some(world) = World::mountable("kernel::missed") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -210,7 +210,7 @@ fn a_name_that_is_missed_again_and_again_costs_few_requests() {
 }
 
 #[test]
-fn a_name_that_was_just_missed_is_there_as_soon_as_anything_has_made_it() {
+fn creation_invalidates_negative_lookup() {
     let Some(world) = World::mountable("kernel::made") else { return };
     let volume = world.volume(&["b"], "min=2,target=2");
     let (site, admin) = (HttpMount::new(&volume), token(&volume, "writer", "admin"));

@@ -41,7 +41,7 @@ fn rename_replaces_a_file_and_an_empty_directory_only() {
 }
 
 #[test]
-fn rename_without_replacing_and_by_exchange() {
+fn rename_noreplace_and_exchange() {
     let Some(world) = World::mountable("names::rename_flags") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -56,7 +56,7 @@ fn rename_without_replacing_and_by_exchange() {
 }
 
 #[test]
-fn a_rename_that_leaves_a_whiteout_lets_an_overlay_write_on_a_mount() {
+fn rename_whiteout_supports_overlayfs() {
     let test = "names::whiteout";
     let Some(world) = World::mountable(test) else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
@@ -113,7 +113,7 @@ fn a_rename_that_leaves_a_whiteout_lets_an_overlay_write_on_a_mount() {
 }
 
 #[test]
-fn directories_move_with_all_that_is_in_them() {
+fn directories_move_with_their_contents() {
     let Some(world) = World::mountable("names::directories_move") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -198,7 +198,7 @@ fn names_are_any_bytes_up_to_255() {
 }
 
 #[test]
-fn a_directory_is_read_whole_while_entries_go() {
+fn readdir_is_complete_during_removals() {
     let Some(world) = World::mountable("names::a_directory_is_read_whole") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -219,7 +219,7 @@ fn a_directory_is_read_whole_while_entries_go() {
 }
 
 #[test]
-fn a_loop_that_renames_what_it_reads_ends_and_meets_each_file_once() {
+fn rename_during_readdir_visits_each_file_once() {
     let Some(world) = World::mountable("names::a_loop_that_renames") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -238,7 +238,7 @@ fn a_loop_that_renames_what_it_reads_ends_and_meets_each_file_once() {
 }
 
 #[test]
-fn removing_what_is_not_empty_is_refused() {
+fn removing_nonempty_directory_fails() {
     let Some(world) = World::mountable("names::not_empty") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();

@@ -40,7 +40,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn what_is_not_offered_is_refused_by_its_errno() {
+fn unsupported_operations_return_expected_errno() {
     let Some(world) = World::mountable("semantics::refused") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -76,7 +76,7 @@ fn what_is_not_offered_is_refused_by_its_errno() {
 }
 
 #[test]
-fn names_targets_and_sizes_end_where_linux_ends_them() {
+fn name_target_and_size_limits_match_linux() {
     let Some(world) = World::mountable("semantics::limits") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -124,7 +124,7 @@ fn modes_sticky_bits_and_owners_are_checked_for_every_user() {
 }
 
 #[test]
-fn setuid_and_setgid_go_when_an_ordinary_user_changes_a_file() {
+fn unprivileged_write_clears_setuid_and_setgid() {
     let Some(world) = World::mountable("semantics::setuid") else { return };
     let Some(mount) = open_to_users("semantics::setuid", &world) else { return };
     let path = mount.path("file");
@@ -189,7 +189,7 @@ fn moved(path: &Path, operation: impl FnOnce()) -> String {
 }
 
 #[test]
-fn each_operation_moves_its_times() {
+fn each_operation_updates_its_timestamps() {
     let Some(world) = World::mountable("semantics::times") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -286,7 +286,7 @@ assert os.fstat(f).st_mtime_ns > before, 'msync moves mtime'
 }
 
 #[test]
-fn a_mapping_of_a_handle_that_appends_changes_the_file_where_it_is_mapped() {
+fn mapping_of_append_handle_writes_in_place() {
     let Some(world) = World::mountable("semantics::appending_mapping") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -314,7 +314,7 @@ assert os.fstat(f).st_size == 10003
 }
 
 #[test]
-fn a_program_on_the_mount_runs_and_is_not_written_meanwhile() {
+fn running_executable_is_write_protected() {
     let Some(world) = World::mountable("semantics::programs") else { return };
     let volume = single(&world);
     let mount = volume.mount();

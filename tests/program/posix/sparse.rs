@@ -81,7 +81,7 @@ fn program(mount: &Mount<'_>, name: &str, words: &[&str]) -> String {
 }
 
 #[test]
-fn holes_are_found_after_the_commit_a_remount_and_a_recovery() {
+fn holes_survive_commit_remount_and_recovery() {
     let Some(world) = World::mountable("sparse::holes") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
@@ -146,7 +146,7 @@ fn holes_are_found_after_the_commit_a_remount_and_a_recovery() {
 }
 
 #[test]
-fn programs_that_know_holes_copy_a_sparse_file_by_its_data() {
+fn sparse_aware_tools_copy_only_data() {
     let Some(world) = World::mountable("sparse::programs") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
@@ -179,7 +179,7 @@ fn programs_that_know_holes_copy_a_sparse_file_by_its_data() {
 }
 
 #[test]
-fn a_file_of_terabytes_is_made_changed_cut_and_removed_in_bounded_time_and_memory() {
+fn terabyte_sparse_file_uses_bounded_time_and_memory() {
     let Some(world) = World::mountable("sparse::large") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3,level=ALL");
     let mount = volume.mount();
@@ -240,7 +240,7 @@ fn a_file_of_terabytes_is_made_changed_cut_and_removed_in_bounded_time_and_memor
 }
 
 #[test]
-fn beyond_what_the_disk_below_allows_a_file_does_not_grow() {
+fn file_size_is_limited_by_underlying_disk() {
     let Some(world) = World::mountable("sparse::largest") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -265,7 +265,7 @@ fn beyond_what_the_disk_below_allows_a_file_does_not_grow() {
 }
 
 #[test]
-fn reserved_space_is_given_back_when_a_file_is_committed() {
+fn commit_releases_reserved_space() {
     let Some(world) = World::mountable("sparse::reserved") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();

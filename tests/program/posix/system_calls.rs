@@ -95,9 +95,9 @@ fn files_names_and_attributes_behave_like_posix() {
 }
 
 #[test]
-fn a_tree_comes_back_after_unmounting_and_programs_run_on_it() {
+fn tree_survives_remount_and_runs_programs() {
     let Some(world) =
-        World::mountable("system_calls::a_tree_comes_back_after_unmounting_and_programs_run_on_it")
+        World::mountable("system_calls::tree_survives_remount_and_runs_programs")
     else {
         return;
     };
@@ -135,9 +135,9 @@ fn a_tree_comes_back_after_unmounting_and_programs_run_on_it() {
 }
 
 #[test]
-fn a_directory_is_listed_whole_while_it_is_emptied() {
+fn listing_is_complete_while_directory_is_emptied() {
     let Some(world) =
-        World::mountable("system_calls::a_directory_is_listed_whole_while_it_is_emptied")
+        World::mountable("system_calls::listing_is_complete_while_directory_is_emptied")
     else {
         return;
     };

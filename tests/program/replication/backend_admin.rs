@@ -62,7 +62,7 @@ fn tree(dir: &Path) -> BTreeSet<String> {
 }
 
 #[test]
-fn at_a_backend_that_is_set_read_only_nothing_changes_over_remounts_and_its_copies_count() {
+fn read_only_backend_is_untouched_and_copies_count() {
     let Some(world) = World::mountable("backend_admin::read_only") else { return };
     let volume = world.volume(&["b", "c", "d"], "min=2,target=3,max=3");
     let mount = volume.mount();
@@ -98,7 +98,7 @@ fn at_a_backend_that_is_set_read_only_nothing_changes_over_remounts_and_its_copi
 }
 
 #[test]
-fn a_backend_that_is_recovered_by_hand_is_back_at_once_and_its_copies_are_proven() {
+fn manual_backend_recovery_verifies_copies() {
     let Some(world) = World::mountable("backend_admin::recover") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     set(&volume, "grace_s = 900", "grace_s = 1");
@@ -129,7 +129,7 @@ fn a_backend_that_is_recovered_by_hand_is_back_at_once_and_its_copies_are_proven
 }
 
 #[test]
-fn heal_makes_what_is_missing_now_and_says_what_cannot_be_made() {
+fn heal_creates_missing_copies_and_reports_failures() {
     let Some(world) = World::mountable("backend_admin::heal") else { return };
     let volume = world.volume(&["b", "c"], "min=3,target=3,max=3,level=LOCAL_DURABILITY");
     set(&volume, "retry_interval_s = 5", "retry_interval_s = 3600");
@@ -160,7 +160,7 @@ fn heal_makes_what_is_missing_now_and_says_what_cannot_be_made() {
 }
 
 #[test]
-fn a_simulated_loss_names_what_would_be_gone_and_changes_nothing() {
+fn simulated_loss_reports_impact_and_changes_nothing() {
     let Some(world) = World::mountable("backend_admin::loss") else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=2,max=2,prefer=b");
     let mount = volume.mount();
@@ -240,7 +240,7 @@ fn copies_migrate_from_one_backend_to_another_and_stay_there() {
 }
 
 #[test]
-fn a_replacement_goes_on_after_the_daemon_was_killed_and_ends_with_the_old_one_gone() {
+fn replacement_resumes_after_kill() {
     let Some(world) = World::mountable("backend_admin::replace") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
@@ -289,7 +289,7 @@ fn a_replacement_goes_on_after_the_daemon_was_killed_and_ends_with_the_old_one_g
 }
 
 #[test]
-fn a_backend_that_died_is_replaced_and_a_replacement_can_be_ended() {
+fn dead_backend_is_replaced_and_replacement_cancellable() {
     let Some(world) = World::mountable("backend_admin::dead") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     set(&volume, "grace_s = 900", "grace_s = 1");
@@ -313,7 +313,7 @@ fn a_backend_that_died_is_replaced_and_a_replacement_can_be_ended() {
 }
 
 #[test]
-fn copies_are_spread_evenly_when_that_is_asked_for() {
+fn rebalance_spreads_copies_evenly() {
     let Some(world) = World::mountable("backend_admin::rebalance") else { return };
     let volume = world.volume(&[], "min=1,target=2,max=3");
     let place = |name: &str| format!("{}&capacity=10MB", world.backend_url(name));
@@ -347,7 +347,7 @@ fn inodes(dir: &Path) -> BTreeSet<(String, u64)> {
 }
 
 #[test]
-fn what_lies_at_a_backend_already_is_adopted_without_being_sent() {
+fn existing_blocks_are_adopted_without_upload() {
     let Some(world) = World::mountable("backend_admin::import") else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=2,max=3,prefer=b");
     let mount = volume.mount();
@@ -392,7 +392,7 @@ fn what_lies_at_a_backend_already_is_adopted_without_being_sent() {
 }
 
 #[test]
-fn blocks_of_a_folder_become_copies_and_wrong_ones_do_not() {
+fn adoption_accepts_only_valid_blocks() {
     let Some(world) = World::mountable("backend_admin::folder") else { return };
     let volume = world.volume(&["b"], "min=1,target=1,max=3");
     let mount = volume.mount();
@@ -428,7 +428,7 @@ fn alarms(volume: &Volume<'_>) -> String {
 }
 
 #[test]
-fn a_backend_at_its_stop_takes_no_more_and_says_so_and_soft_alarms_stop_nothing() {
+fn hard_limit_stops_uploads_but_soft_alarm_does_not() {
     let Some(world) = World::mountable("backend_admin::stop") else { return };
     let volume = world.volume(&["c"], "min=1,target=2,max=3,prefer=b");
     let b = format!("{}&stop=250kB&alarm=150kB", world.backend_url("b"));
@@ -470,7 +470,7 @@ fn a_backend_at_its_stop_takes_no_more_and_says_so_and_soft_alarms_stop_nothing(
 }
 
 #[test]
-fn reads_and_requests_of_the_month_are_costs_and_outlive_the_mount() {
+fn monthly_usage_costs_survive_remount() {
     let Some(world) = World::mountable("backend_admin::spending") else { return };
     let volume = world.volume(&[], "min=1,target=2,max=3");
     let url = format!("{}&price_gb_out=1000&price_request=0.001", world.backend_url("b"));
@@ -506,7 +506,7 @@ fn reads_and_requests_of_the_month_are_costs_and_outlive_the_mount() {
 }
 
 #[test]
-fn above_the_ceiling_of_costs_cheaper_backends_come_first_and_an_alarm_says_so() {
+fn cost_ceiling_prefers_cheaper_backends_and_alarms() {
     let Some(world) = World::mountable("backend_admin::cost") else { return };
     let volume = world.volume(&[], "min=1,target=2,max=3,prefer=b");
     for (name, price) in [("b", "1000"), ("c", "1")] {

@@ -82,7 +82,7 @@ fn until_settled(volume: &Volume<'_>) {
 }
 
 #[test]
-fn a_cache_holds_a_quarter_and_serves_all_within_its_budget() {
+fn small_cache_serves_all_files_within_budget() {
     let Some(world) = World::mountable("cache::quarter") else { return };
     let volume = cache(&world, &["b", "c"], "min=2,target=2,max=2", "64MiB");
     let mount = volume.mount();
@@ -161,7 +161,7 @@ fn a_cache_holds_a_quarter_and_serves_all_within_its_budget() {
 }
 
 #[test]
-fn while_the_backend_is_away_writes_go_on_and_nothing_unproven_goes() {
+fn outage_allows_writes_and_keeps_unverified_data() {
     let Some(world) = World::mountable("cache::away") else { return };
     let policy = "min=1,target=1,max=1,level=SINGLE,wait_on=fsync,on_degraded=queue";
     let volume = cache(&world, &["b"], policy, "16MiB");
@@ -259,7 +259,7 @@ fn the_role_is_changed_both_ways_and_the_engine_follows() {
 }
 
 #[test]
-fn a_crash_amid_an_eviction_loses_nothing() {
+fn crash_during_eviction_loses_nothing() {
     let Some(world) = World::mountable("cache::crash") else { return };
     let volume = cache(&world, &["b"], "min=1,target=1,max=1", "16MiB");
     let source = world.path("source");
@@ -329,7 +329,7 @@ fn a_crash_amid_an_eviction_loses_nothing() {
 }
 
 #[test]
-fn a_backend_with_the_last_copies_that_can_be_read_is_removed_by_force_alone() {
+fn removing_last_readable_copies_requires_force() {
     let Some(world) = World::mountable("cache::last") else { return };
     let volume = cache(&world, &["b", "c"], "min=1,target=2,max=2", "16MiB");
     volume.probe_often();
@@ -353,7 +353,7 @@ fn a_backend_with_the_last_copies_that_can_be_read_is_removed_by_force_alone() {
 }
 
 #[test]
-fn a_copy_that_a_reader_finds_bad_is_read_back_recorded_and_mended() {
+fn bad_copy_found_by_read_is_verified_and_repaired() {
     let Some(world) = World::mountable("cache::reader") else { return };
     let volume = Volume { world: &world, dir: world.path("volume") };
     // Give c an egress price, so that reads try b first.
@@ -401,7 +401,7 @@ fn a_copy_that_a_reader_finds_bad_is_read_back_recorded_and_mended() {
 }
 
 #[test]
-fn a_cache_without_backends_or_size_is_refused_with_what_to_do() {
+fn cache_without_backends_or_size_is_refused() {
     let world = World::new();
     let init = |words: &[&str]| {
         let mut all = vec!["init", "--volume", "volume"];

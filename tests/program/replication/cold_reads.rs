@@ -18,7 +18,7 @@ fn counter(volume: &Volume<'_>, name: &str) -> u64 {
 }
 
 #[test]
-fn a_small_read_of_a_file_that_is_only_on_a_backend_moves_one_leaf() {
+fn small_cold_read_fetches_one_leaf() {
     let Some(world) = World::mountable("cold_reads::one_leaf") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();

@@ -36,7 +36,7 @@ fn until_state(volume: &Volume<'_>, wanted: &str) {
 }
 
 #[test]
-fn what_is_degraded_has_one_answer_wherever_it_is_asked() {
+fn degraded_state_is_consistent_across_interfaces() {
     let Some(world) = World::mountable("degraded::one_answer") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3,on_degraded=queue");
     volume.probe_often();

@@ -39,7 +39,7 @@ fn settled(volume: &Volume<'_>) {
 }
 
 #[test]
-fn removed_files_leave_the_backends_after_the_grace_period_and_come_back_until_then() {
+fn removed_files_are_restorable_until_grace_period_ends() {
     let Some(world) = World::mountable("gc::removed_files") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
@@ -117,7 +117,7 @@ fn removed_files_leave_the_backends_after_the_grace_period_and_come_back_until_t
 }
 
 #[test]
-fn a_stream_is_at_its_directories_before_its_close_and_what_a_crash_leaves_of_one_is_collected() {
+fn stream_uploads_early_and_crash_leftovers_are_collected() {
     let Some(world) = World::mountable("gc::stream") else { return };
     let shared = format!("{}&collect=0", world.backend_url("shared"));
     let volume = world.volume_on(&[world.backend_url("b"), shared], "min=3,target=3,level=ALL");
@@ -155,7 +155,7 @@ fn a_stream_is_at_its_directories_before_its_close_and_what_a_crash_leaves_of_on
 }
 
 #[test]
-fn a_mount_collects_by_itself_and_a_shared_folder_is_left_alone() {
+fn automatic_gc_skips_shared_folder() {
     let Some(world) = World::mountable("gc::by_itself") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let settings = volume.dir.join("cairn.toml");

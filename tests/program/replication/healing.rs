@@ -41,7 +41,7 @@ fn copies_at(volume: &Volume<'_>, id: &str) -> u64 {
 }
 
 #[test]
-fn a_backend_that_is_drained_is_emptied_after_others_have_all_and_the_last_ones_stay() {
+fn drain_replicates_first_and_keeps_last_copies() {
     let Some(world) = World::mountable("healing::drained") else { return };
     let volume = world.volume(&["b", "c", "d"], "min=2,target=3,max=3");
     let mount = volume.mount();
@@ -83,7 +83,7 @@ fn a_backend_that_is_drained_is_emptied_after_others_have_all_and_the_last_ones_
 }
 
 #[test]
-fn what_a_missing_backend_held_is_made_elsewhere_and_is_trimmed_when_it_returns() {
+fn missing_backend_is_healed_and_trimmed_on_return() {
     let Some(world) = World::mountable("healing::missing") else { return };
     let volume = world.volume(&["b", "c", "d"], "min=2,target=3,max=3");
     volume.probe_often();

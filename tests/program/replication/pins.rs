@@ -191,7 +191,7 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
 }
 
 #[test]
-fn copies_are_read_back_repaired_and_what_cannot_be_is_told() {
+fn verify_repairs_copies_and_reports_failures() {
     let Some(world) = World::mountable("pins::verify") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     volume.probe_often();
@@ -262,7 +262,7 @@ fn copies_are_read_back_repaired_and_what_cannot_be_is_told() {
 }
 
 #[test]
-fn missing_copies_are_made_at_once_or_the_reason_is_told() {
+fn missing_copies_are_created_or_reason_is_reported() {
     let Some(world) = World::mountable("pins::replicate") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     volume.probe_often();
@@ -307,7 +307,7 @@ fn missing_copies_are_made_at_once_or_the_reason_is_told() {
 }
 
 #[test]
-fn what_is_unpinned_keeps_one_copy_and_what_others_ask_for() {
+fn unpin_keeps_one_copy_and_other_references() {
     let Some(world) = World::mountable("pins::unpin") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     volume.probe_often();
@@ -344,7 +344,7 @@ fn what_is_unpinned_keeps_one_copy_and_what_others_ask_for() {
 }
 
 #[test]
-fn a_cid_is_unpinned_by_all_files_that_have_it_or_refused_with_their_paths() {
+fn unpin_by_cid_covers_all_files_or_lists_them() {
     let Some(world) = World::mountable("pins::unpin_cid") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     volume.probe_often();
@@ -402,7 +402,7 @@ fn a_cid_is_unpinned_by_all_files_that_have_it_or_refused_with_their_paths() {
 }
 
 #[test]
-fn a_pause_and_what_was_cancelled_outlive_a_killed_daemon() {
+fn pause_and_cancel_survive_kill() {
     let Some(world) = World::mountable("pins::queue") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     volume.probe_often();

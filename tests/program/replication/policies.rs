@@ -49,7 +49,7 @@ fn two_places_more(world: &World) -> Volume<'_> {
 }
 
 #[test]
-fn a_named_policy_is_set_inherited_overridden_and_changed_and_copies_follow() {
+fn copies_follow_named_policy_changes() {
     let Some(world) = World::mountable("policies::named") else { return };
     let volume = two_places_more(&world);
     let mount = volume.mount();
@@ -101,7 +101,7 @@ fn a_named_policy_is_set_inherited_overridden_and_changed_and_copies_follow() {
 }
 
 #[test]
-fn recovery_brings_named_policies_back_and_finds_who_uses_them() {
+fn recovery_restores_named_policies_and_their_users() {
     let Some(world) = World::mountable("policies::recovery") else { return };
     let volume = two_places_more(&world);
     volume.cairn(&["policy", "define", "archive", "target=2"]).ok();
@@ -123,7 +123,7 @@ fn recovery_brings_named_policies_back_and_finds_who_uses_them() {
 }
 
 #[test]
-fn what_moves_between_policies_follows() {
+fn moved_files_follow_new_policy() {
     let Some(world) = World::mountable("policies::rename") else { return };
     let volume = two_places_more(&world);
     let mount = volume.mount();
@@ -158,7 +158,7 @@ fn what_moves_between_policies_follows() {
 }
 
 #[test]
-fn explain_says_which_rule_comes_from_where_and_what_is_missing() {
+fn explain_shows_rule_sources_and_shortfalls() {
     let Some(world) = World::mountable("policies::explain") else { return };
     let volume = two_places_more(&world);
     volume.probe_often();
@@ -225,7 +225,7 @@ fn explain_says_which_rule_comes_from_where_and_what_is_missing() {
 }
 
 #[test]
-fn explain_names_the_places_of_the_tiers_before_the_copies_are_made() {
+fn explain_lists_tier_backends_before_replication() {
     let Some(world) = World::mountable("policies::explain_tiers") else { return };
     let volume = world.volume(&[], "min=1,target=3,max=4,level=PROGRESSIVE");
     for (name, tier) in [("fast", "ssd"), ("slow", "disk"), ("deep", "archive"), ("other", "")] {
@@ -269,7 +269,7 @@ fn explain_names_the_places_of_the_tiers_before_the_copies_are_made() {
 }
 
 #[test]
-fn a_name_that_is_not_defined_any_more_inherits_and_says_so() {
+fn undefined_policy_inherits_and_is_reported() {
     let Some(world) = World::mountable("policies::undefined") else { return };
     let volume = two_places_more(&world);
     volume.cairn(&["policy", "define", "archive", "target=3"]).ok();

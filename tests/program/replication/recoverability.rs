@@ -13,7 +13,7 @@ fn coverage(volume: &Volume<'_>, id: &str) -> Value {
 }
 
 #[test]
-fn status_and_recovery_say_what_one_backend_has() {
+fn status_and_recovery_report_backend_contents() {
     let Some(world) = World::mountable("recoverability::one_backend") else { return };
     let mut urls = ["b", "c", "d"].map(|name| world.backend_url(name)).to_vec();
     urls.push(format!("{}&complete=1", world.backend_url("all")));

@@ -9,7 +9,7 @@ use crate::http::api::changed;
 use crate::support::{HttpMount, World, token, wait_until};
 
 #[test]
-fn settings_hold_at_once_and_are_kept() {
+fn settings_apply_immediately_and_persist() {
     let Some(world) = World::mountable("settings::set") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
@@ -51,7 +51,7 @@ fn settings_hold_at_once_and_are_kept() {
 }
 
 #[test]
-fn by_hand_nothing_is_healed_until_it_is_asked_for() {
+fn manual_mode_heals_only_on_request() {
     let Some(world) = World::mountable("settings::by_hand") else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=2,prefer=b");
     let mount = volume.mount();
@@ -89,7 +89,7 @@ fn by_hand_nothing_is_healed_until_it_is_asked_for() {
 }
 
 #[test]
-fn what_is_more_than_max_is_trimmed_when_it_is_asked_for() {
+fn excess_copies_are_trimmed_on_request() {
     let Some(world) = World::mountable("settings::trim") else { return };
     let volume = world.volume(&["b", "c", "d"], "min=1,target=4,max=4");
     let site = HttpMount::new(&volume);
@@ -108,7 +108,7 @@ fn what_is_more_than_max_is_trimmed_when_it_is_asked_for() {
 }
 
 #[test]
-fn what_a_backend_is_to_the_volume_is_changed_while_it_is_used() {
+fn backend_settings_change_while_in_use() {
     let Some(world) = World::mountable("settings::backend") else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=2,prefer=b");
     let site = HttpMount::new(&volume);

@@ -24,7 +24,7 @@ fn bytes_of(number: usize) -> Vec<u8> {
 
 #[test]
 #[ignore = "long; run by `scripts/soak long`"]
-fn thousands_of_files_are_written_at_once_by_a_daemon_with_1024_descriptors() {
+fn thousands_of_open_files_fit_in_1024_descriptors() {
     let test = "descriptors::twenty_thousand";
     let Some(world) = World::mountable(test) else { return };
     // This process needs one descriptor per file, but the daemon must not.

@@ -73,7 +73,7 @@ fn volume_at<'w>(world: &'w World, dir: PathBuf, words: &[&str]) -> Volume<'w> {
 }
 
 #[test]
-fn a_full_disk_is_enospc_to_the_writer_and_all_goes_on_when_there_is_room() {
+fn full_disk_returns_enospc_and_recovers() {
     let test = "full_disk::a_full_disk_is_enospc";
     let Some(world) = World::mountable(test) else { return };
     let Some(disk) = Disk::new(test, &world, "disk", 256) else { return };
@@ -136,7 +136,7 @@ fn a_full_disk_is_enospc_to_the_writer_and_all_goes_on_when_there_is_room() {
 }
 
 #[test]
-fn what_df_says_can_be_written_and_a_full_disk_is_told_at_the_write_not_at_the_close() {
+fn df_space_is_writable_and_enospc_comes_at_write() {
     let test = "full_disk::what_df_says";
     let Some(world) = World::mountable(test) else { return };
     let Some(disk) = Disk::new(test, &world, "disk", 224) else { return };
@@ -194,7 +194,7 @@ fn what_df_says_can_be_written_and_a_full_disk_is_told_at_the_write_not_at_the_c
 }
 
 #[test]
-fn a_volume_on_a_disk_that_is_full_at_its_mount_opens_and_lets_files_be_removed() {
+fn full_disk_allows_mount_and_delete() {
     let test = "full_disk::a_volume_on_a_disk_that_is_full";
     let Some(world) = World::mountable(test) else { return };
     let Some(disk) = Disk::new(test, &world, "disk", 192) else { return };
@@ -222,7 +222,7 @@ fn a_volume_on_a_disk_that_is_full_at_its_mount_opens_and_lets_files_be_removed(
 }
 
 #[test]
-fn a_full_backend_is_named_its_queue_waits_and_catches_up() {
+fn full_backend_is_reported_and_catches_up() {
     let test = "full_disk::a_full_backend";
     let Some(world) = World::mountable(test) else { return };
     let Some(disk) = Disk::new(test, &world, "small", 96) else { return };

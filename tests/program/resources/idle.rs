@@ -90,7 +90,7 @@ fn idle_mount_writes_nothing_and_rarely_wakes() {
 }
 
 #[test]
-fn status_of_an_idle_owner_checks_its_claim() {
+fn idle_owner_status_checks_ownership() {
     let Some(world) = World::mountable("idle::takeover") else { return };
     let volume = world.volume(&["b"], POLICY);
     let mount = idle_mount(&volume);

@@ -54,7 +54,7 @@ fn walk(at: &Path) -> usize {
 }
 
 #[test]
-fn thousands_of_files_are_made_copied_and_walked_within_the_budget() {
+fn many_files_stay_within_memory_budget() {
     let Some(world) = World::mountable("memory::files") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2,wait_on=fsync");
     with_budget(&volume);
@@ -88,7 +88,7 @@ fn thousands_of_files_are_made_copied_and_walked_within_the_budget() {
 }
 
 #[test]
-fn large_files_pass_through_the_budget_whatever_the_profile() {
+fn large_files_stay_within_budget_for_all_profiles() {
     let Some(world) = World::mountable("memory::large") else { return };
     for profile in ["unixfs-v1-2025", "unixfs-v0-2015"] {
         let dir = world.path(profile);

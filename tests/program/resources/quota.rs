@@ -30,7 +30,7 @@ fn fill(path: &Path, bytes: u64) -> std::io::Result<()> {
 }
 
 #[test]
-fn a_directory_quota_is_edquot_at_the_call_that_would_exceed_it() {
+fn exceeding_directory_quota_returns_edquot() {
     let Some(world) = World::mountable("quota::directory") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -90,7 +90,7 @@ fn a_directory_quota_is_edquot_at_the_call_that_would_exceed_it() {
 }
 
 #[test]
-fn a_quota_of_the_root_is_a_volume_of_that_size() {
+fn root_quota_sets_volume_size() {
     let Some(world) = World::mountable("quota::volume") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     // A quota can be set on an unmounted volume.
@@ -160,7 +160,7 @@ fn an_import_that_exceeds_a_quota_leaves_nothing() {
 }
 
 #[test]
-fn a_quota_survives_kill_9_and_comes_back_with_a_recovery() {
+fn quota_survives_kill_and_recovery() {
     let Some(world) = World::mountable("quota::recovery") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();

@@ -152,7 +152,7 @@ fn database<'w>(world: &'w World, mount: &Path) -> Option<Database<'w>> {
 
 #[test]
 #[ignore = "long; run by `scripts/soak long`"]
-fn postgresql_loses_no_acknowledged_transaction_when_the_daemon_is_killed() {
+fn postgresql_keeps_commits_after_daemon_kill() {
     let Some(world) = World::mountable("postgres") else { return };
     let volume = world.volume(&["b"], "level=LOCAL_DURABILITY,min=1,target=2,max=2");
     let mut mount = volume.mount();

@@ -87,7 +87,7 @@ for file in $(git ls-files | head -200); do cmp "$file" "../archive/$file"; done
 }
 
 #[test]
-fn sqlite_keeps_its_promises_in_both_journal_modes_with_two_writers() {
+fn sqlite_handles_two_writers_in_both_journal_modes() {
     let Some(world) = with("programs::sqlite", &["sqlite3"]) else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -160,7 +160,7 @@ fn sqlite_loses_no_committed_row_when_the_daemon_is_killed() {
 }
 
 #[test]
-fn tar_and_rsync_carry_everything_and_find_no_difference_the_second_time() {
+fn tar_and_rsync_preserve_everything() {
     let Some(world) = with("programs::tar", &["tar", "rsync"]) else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -246,7 +246,7 @@ cargo run -q; touch src/lib.rs; cargo run -q; cargo clean -q; [ ! -e target/debu
 }
 
 #[test]
-fn an_ordinary_program_sees_one_file_through_maps_and_writes() {
+fn mmap_and_write_are_coherent() {
     let Some(world) = with("programs::maps", &["python3"]) else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
@@ -290,7 +290,7 @@ PY
 
 /// File servers refer to files by handles, which must survive a remount. Requires root.
 #[test]
-fn handles_of_files_and_directories_open_them_after_a_remount_and_a_rename() {
+fn file_handles_survive_remount_and_rename() {
     let Some(world) = with("programs::handles", &["python3"]) else { return };
     if !rustix::process::geteuid().is_root() {
         return skip("programs::handles", "open_by_handle_at is for root");

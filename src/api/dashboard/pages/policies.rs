@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_form_shows_is_what_it_says_when_it_is_posted() {
+    fn form_values_round_trip() {
         let mut policy: Policy = "min=1,target=4,max=6,level=ALL,distinct=site".parse().unwrap();
         policy.exclude.insert("b".parse().unwrap());
         policy.exclude.insert("c".parse().unwrap());

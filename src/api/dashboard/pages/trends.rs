@@ -225,7 +225,7 @@ mod tests {
     use crate::protocol::operations::status::history::Series;
 
     #[test]
-    fn what_is_stored_for_a_byte_is_told_once_there_are_enough() {
+    fn storage_ratio_needs_enough_data() {
         let series = |metric: &str, newest: f64, points: &[(i64, f64)]| Series {
             metric: metric.to_owned(),
             unit: "bytes".to_owned(),

@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_machine_of_azure_is_given_goes_to_azure_alone() {
+    fn azure_instance_credentials_go_only_to_azure() {
         let is_azure = |endpoint: &str| {
             let mut settings = AzureSettings::of(&"azblob://box".parse().unwrap()).unwrap();
             settings.common.endpoint = Url::parse(endpoint).ok();

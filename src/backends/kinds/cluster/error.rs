@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cluster_says_is_told_apart() {
+    fn classifies_cluster_error_messages() {
         for (text, kind) in [
             ("pin is not part of the pinset", ErrorKind::NotFound),
             ("not enough peers to allocate CID. Needed at least: 2.", ErrorKind::Unavailable),
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn each_status_of_cluster_says_what_to_do() {
+    fn cluster_status_maps_to_hint() {
         for (status, kind, hint) in [
             (301, ErrorKind::Invalid, "ipfs-cluster+https://"),
             (400, ErrorKind::Invalid, "something"),

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_url_asks_of_each_pin_is_sent_as_cluster_calls_it() {
+    fn url_pin_options_use_cluster_names() {
         assert_eq!(asked("ipfs-cluster://h"), "");
         assert_eq!(
             asked(
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_of_a_cluster_that_cannot_be_say_what_to_write() {
+    fn invalid_cluster_settings_give_hint() {
         for (bad, hint) in [
             ("replication_min=0", "-1"),
             ("replication_min=x", "number"),
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_read_through_the_proxy_beside_unless_kubos_are_named() {
+    fn reads_use_proxy_unless_kubos_are_listed() {
         let shown = |text: &str| {
             let kubos = settings(text).unwrap().kubos();
             kubos.iter().map(Address::shown).collect::<Vec<_>>()

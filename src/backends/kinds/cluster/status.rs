@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_counts_when_enough_of_the_peers_that_were_chosen_have_it() {
+    fn block_counts_when_enough_allocated_peers_pin_it() {
         for (states, min, enough) in [
             (&["pinned"][..], 0, true),
             (&["pinned", "pinning"], 0, false),
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_get_better_by_waiting_is_told_at_once() {
+    fn permanent_failures_are_reported_immediately() {
         let failure = |states: &[&str], needed| seen(states).failure("h", needed);
         assert!(failure(&["pinned", "pinning"], 2).is_none());
         assert!(failure(&["pinned", "pin_error", "pinning"], 2).is_none());

@@ -86,7 +86,7 @@ fn fails<T>(
 }
 
 #[test]
-fn an_answer_of_a_cluster_that_ends_late_in_an_error_or_too_soon_is_none() {
+fn failed_or_truncated_response_is_an_error() {
     let list = async |backend: Arc<dyn Backend>| backend.list(None, 100).await;
     let names = async |backend: Arc<dyn Backend>| backend.names("").await;
     let check_block = async |backend: Arc<dyn Backend>| backend.presence(&[block().cid]).await;
@@ -128,7 +128,7 @@ fn mock_server(statuses: Vec<Vec<&'static str>>, add: Vec<u8>) -> Canned {
 }
 
 #[test]
-fn a_put_counts_only_when_enough_peers_say_that_they_have_it() {
+fn put_requires_enough_peer_confirmations() {
     let none = vec!["unpinned", "unpinned"];
     let (some, all) = (vec!["pinned", "pinning"], vec!["pinned", "pinned"]);
     let slow = mock_server(vec![none.clone(), some.clone(), some, all], added());
@@ -173,7 +173,7 @@ fn a_put_counts_only_when_enough_peers_say_that_they_have_it() {
 }
 
 #[test]
-fn presence_at_a_cluster_is_what_its_peers_and_their_kubos_say() {
+fn presence_combines_peer_and_kubo_status() {
     let statuses = |states: &[&'static str], stat: &'static str| {
         let line = chunked(&pin(states), END);
         let canned = Canned::new(move |path| match path {
@@ -196,7 +196,7 @@ fn presence_at_a_cluster_is_what_its_peers_and_their_kubos_say() {
 }
 
 #[test]
-fn a_cluster_that_is_away_too_old_or_that_loses_blocks_is_not_opened() {
+fn open_rejects_offline_old_or_lossy_cluster() {
     let refused = |canned: &Canned, more: &str| {
         let spec = BackendSpec::parse(&format!("{}{more}", url(canned)), &[]).unwrap();
         open(&spec, true).err().unwrap()

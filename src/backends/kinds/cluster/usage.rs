@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_what_fits_as_often_as_there_are_copies() {
+    fn free_space_accounts_for_replication() {
         for (free, copies, wanted) in [
             (&[100, 50, 10][..], 1, 160),
             (&[100, 50, 10], 2, 60),

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_that_the_disk_does_not_bring_is_a_bad_copy_unless_the_whole_disk_is_dead() {
+    fn read_error_is_corruption_unless_disk_failed() {
         let path = Path::new("/disk");
         for errno in [Errno::IO, Errno::BADMSG, Errno::UCLEAN] {
             let read = || explain(path, "read a block in", errno);

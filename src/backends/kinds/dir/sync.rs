@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_cannot_be_synced_is_no_failure() {
+    fn unsupported_directory_sync_is_tolerated() {
         let syncer = Syncer::new(tempfile::tempfile().unwrap());
         // `fsync` on a pipe returns EINVAL, as it does on directories of some filesystems.
         let (reader, _writer) = rustix::pipe::pipe().unwrap();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn one_file_or_many_are_synced_and_the_cheaper_way_is_found() {
+    fn sync_picks_the_cheaper_method() {
         let files: Vec<_> = (0..100).map(|_| tempfile::tempfile().unwrap()).collect();
         for mut file in &files {
             file.write_all(b"bytes").unwrap();

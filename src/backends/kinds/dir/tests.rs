@@ -47,7 +47,7 @@ fn kind<T>(result: Result<T, BackendError>) -> ErrorKind {
 }
 
 #[tokio::test]
-async fn what_was_put_is_there_when_the_place_is_opened_again() {
+async fn blocks_persist_across_reopen() {
     let scene = Scene::new();
     let (backend, block) = (scene.open(true).unwrap(), block("kept"));
     backend.put(&block).await.unwrap();
@@ -65,7 +65,7 @@ async fn what_was_put_is_there_when_the_place_is_opened_again() {
 }
 
 #[tokio::test]
-async fn a_place_of_format_1_is_read() {
+async fn reads_format_1_directory() {
     // Work on a copy of the fixture, because opening it may create missing directories.
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden/dir-1");
     let scene = Scene::new();
@@ -96,7 +96,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn blocks_lie_where_the_documentation_says() {
+async fn block_paths_match_documented_layout() {
     let scene = Scene::new();
     let backend = scene.open(true).unwrap();
     backend.put(&Block::raw(Bytes::from_static(b"cairn"))).await.unwrap();
@@ -110,7 +110,7 @@ async fn blocks_lie_where_the_documentation_says() {
 }
 
 #[tokio::test]
-async fn a_missing_place_is_unavailable_and_not_made() {
+async fn missing_directory_is_unavailable_and_not_created() {
     let scene = Scene::new();
     assert_eq!(kind(scene.open(false)), ErrorKind::Unavailable);
     assert!(!scene.root().exists());
@@ -121,7 +121,7 @@ async fn a_missing_place_is_unavailable_and_not_made() {
 }
 
 #[tokio::test]
-async fn a_directory_with_other_things_in_it_is_not_taken() {
+async fn non_empty_directory_is_rejected() {
     let scene = Scene::new();
     fs::create_dir(scene.root()).unwrap();
     fs::write(scene.root().join("thesis.txt"), "mine").unwrap();
@@ -132,7 +132,7 @@ async fn a_directory_with_other_things_in_it_is_not_taken() {
 }
 
 #[tokio::test]
-async fn a_creation_that_was_cut_short_is_finished() {
+async fn interrupted_creation_is_completed() {
     let scene = Scene::new();
     fs::create_dir_all(scene.root().join("blocks")).unwrap();
     fs::create_dir_all(scene.root().join("lost+found")).unwrap();
@@ -141,7 +141,7 @@ async fn a_creation_that_was_cut_short_is_finished() {
 }
 
 #[tokio::test]
-async fn empty_folders_that_a_copy_left_out_are_made_again() {
+async fn missing_empty_folders_are_recreated() {
     let scene = Scene::new();
     drop(scene.open(true).unwrap());
     for folder in ["tmp", "names", "blocks"] {
@@ -151,7 +151,7 @@ async fn empty_folders_that_a_copy_left_out_are_made_again() {
 }
 
 #[tokio::test]
-async fn a_newer_format_is_refused_and_a_damaged_marker_named() {
+async fn newer_format_and_damaged_marker_are_rejected() {
     let scene = Scene::new();
     drop(scene.open(true).unwrap());
     let marker = scene.root().join("cairn-backend.json");
@@ -162,7 +162,7 @@ async fn a_newer_format_is_refused_and_a_damaged_marker_named() {
 }
 
 #[tokio::test]
-async fn a_replaced_directory_is_neither_written_nor_believed() {
+async fn replaced_directory_is_not_written_or_trusted() {
     let scene = Scene::new();
     let (backend, kept) = (scene.open(true).unwrap(), block("kept"));
     backend.put(&kept).await.unwrap();
@@ -188,7 +188,7 @@ async fn a_replaced_directory_is_neither_written_nor_believed() {
 }
 
 #[tokio::test]
-async fn a_file_of_the_wrong_length_is_replaced_and_counted_once() {
+async fn wrong_length_file_is_replaced_and_counted_once() {
     let scene = Scene::new();
     let (backend, block) = (scene.open(true).unwrap(), block("whole"));
     backend.put(&block).await.unwrap();
@@ -199,7 +199,7 @@ async fn a_file_of_the_wrong_length_is_replaced_and_counted_once() {
 }
 
 #[tokio::test]
-async fn what_is_no_block_is_neither_listed_nor_read() {
+async fn non_block_files_are_ignored() {
     let scene = Scene::new();
     let (backend, good, bad) = (scene.open(true).unwrap(), block("good"), block("bad"));
     backend.put_many(&[good.clone(), bad.clone()]).await.unwrap();
@@ -222,7 +222,7 @@ async fn what_is_no_block_is_neither_listed_nor_read() {
 }
 
 #[tokio::test]
-async fn files_that_a_crash_left_go_and_those_in_use_stay() {
+async fn cleanup_removes_only_stale_temporary_files() {
     let scene = Scene::new();
     let backend = scene.open(true).unwrap();
     fs::write(scene.root().join("tmp/stale"), "half").unwrap();
@@ -235,7 +235,7 @@ async fn files_that_a_crash_left_go_and_those_in_use_stay() {
 }
 
 #[tokio::test]
-async fn two_openings_of_one_place_do_not_disturb_each_other() {
+async fn concurrent_opens_do_not_interfere() {
     let scene = Scene::new();
     let (one, two) = (scene.open(true).unwrap(), scene.open(false).unwrap());
     for i in 0..20 {
@@ -249,7 +249,7 @@ async fn two_openings_of_one_place_do_not_disturb_each_other() {
 }
 
 #[tokio::test]
-async fn capacity_is_kept_over_openings_and_deletes() {
+async fn capacity_holds_across_reopens_and_deletes() {
     let scene = Scene::new();
     let options = || PlaceOptions { capacity: Some(10), ..PlaceOptions::default() };
     let backend = DirBackend::open(&scene.root(), options(), true).unwrap();
@@ -267,7 +267,7 @@ async fn capacity_is_kept_over_openings_and_deletes() {
 }
 
 #[tokio::test]
-async fn a_read_only_place_is_read_and_not_written() {
+async fn read_only_directory_rejects_writes() {
     let scene = Scene::new();
     let kept = block("kept");
     scene.open(true).unwrap().put(&kept).await.unwrap();
@@ -296,7 +296,7 @@ async fn a_read_only_place_is_read_and_not_written() {
 }
 
 #[tokio::test]
-async fn a_damaged_name_is_listed_with_the_empty_cid() {
+async fn damaged_name_lists_as_empty_cid() {
     let scene = Scene::new();
     let backend = scene.open(true).unwrap();
     backend.put_name("volumes/v/1", &block("1").cid).await.unwrap();
@@ -309,7 +309,7 @@ async fn a_damaged_name_is_listed_with_the_empty_cid() {
 }
 
 #[tokio::test]
-async fn two_directories_of_one_disk_share_a_failure_domain_unless_told() {
+async fn same_disk_shares_failure_domain_by_default() {
     let scene = Scene::new();
     let one = scene.open(true).unwrap().capabilities().failure_domain;
     let second = scene.dir.path().join("second");
@@ -322,7 +322,7 @@ async fn two_directories_of_one_disk_share_a_failure_domain_unless_told() {
 }
 
 #[test]
-fn an_errno_becomes_the_kind_that_retry_and_health_act_on() {
+fn errno_maps_to_error_kind() {
     use rustix::io::Errno;
     for (errno, kind, temporary) in [
         (Errno::NOENT, ErrorKind::Unavailable, true),
@@ -341,7 +341,7 @@ fn an_errno_becomes_the_kind_that_retry_and_health_act_on() {
 }
 
 #[test]
-fn a_directory_that_may_not_be_entered_is_denied() {
+fn inaccessible_directory_is_denied() {
     use std::os::unix::fs::PermissionsExt;
 
     use rustix::thread::{CapabilitySet, CapabilitySets};

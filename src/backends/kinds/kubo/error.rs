@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_kubo_says_is_told_apart() {
+    fn classifies_kubo_error_messages() {
         for (text, kind) in [
             (
                 "block was not found locally (offline): ipld: could not find bafy",
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn each_status_says_what_to_do() {
+    fn http_status_maps_to_hint() {
         for (status, kind, hint) in [
             (301, ErrorKind::Invalid, "ipfs+https://"),
             (400, ErrorKind::Invalid, "request"),

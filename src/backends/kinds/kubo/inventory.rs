@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn an_inventory_lists_blocks_under_their_own_cids_and_links_to_them_as_raw() {
+    fn inventory_lists_cids_and_links_as_raw() {
         let block = encode(Uuid::from_u128(7), &rows()).unwrap();
         assert_eq!(decode(&block.cid, &block.data).unwrap(), rows());
         // The encoding of this format version must never change.
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_or_newer_lists_nothing() {
+    fn damaged_or_newer_inventory_is_rejected() {
         let block = encode(Uuid::nil(), &rows()).unwrap();
         for at in 0..block.data.len() {
             let mut bytes = block.data.to_vec();

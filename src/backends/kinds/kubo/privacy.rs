@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silent_node_neither_serves_nor_announces() {
+    fn private_node_neither_serves_nor_announces() {
         let (bitswap, provide) = (json!({ "ServerEnabled": false }), json!({ "Enabled": false }));
         assert!(is_silent(&json!({ "Bitswap": bitswap, "Provide": provide })));
         assert!(!is_silent(&json!({})));
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_for_other_machines_is_not_local() {
+    fn externally_bound_gateway_is_not_local() {
         let local = |gateway| has_local_gateway(&json!({ "Addresses": { "Gateway": gateway } }));
         assert!(local(json!("/ip4/127.0.0.1/tcp/8080")) && local(json!([])));
         assert!(!local(json!(["/ip6/::1/tcp/8080", "/ip4/0.0.0.0/tcp/8080"])));

@@ -281,7 +281,7 @@ mod tests {
     use crate::content::{Profile, import_file};
 
     #[test]
-    fn nodes_come_in_generations_after_what_they_link_to() {
+    fn nodes_are_ordered_after_their_children() {
         let mut blocks = Vec::new();
         let profile = Profile::UNIXFS_V1_2025;
         for seed in 0..3u8 {

@@ -127,7 +127,7 @@ fn fails<T>(
 }
 
 #[test]
-fn an_answer_that_ends_in_an_error_or_too_soon_is_no_listing() {
+fn failed_or_truncated_listing_is_an_error() {
     let holder = Holders::new("").of(&Block::raw("x".into()).cid, 1).unwrap();
     let line = format!("{{\"Cid\":\"{holder}\",\"Type\":\"recursive\"}}\n");
     let list = async |backend: Arc<dyn Backend>| backend.list(None, 100).await;
@@ -151,7 +151,7 @@ fn an_answer_that_ends_in_an_error_or_too_soon_is_no_listing() {
 }
 
 #[test]
-fn a_put_counts_only_when_kubo_said_that_each_block_is_pinned() {
+fn put_requires_pin_confirmation_for_each_block() {
     let block = Block::raw("x".into());
     let holder = Holders::new("").of(&block.cid, 1).unwrap();
     let put = async |backend: Arc<dyn Backend>| backend.put(&Block::raw("x".into())).await;
@@ -190,7 +190,7 @@ fn a_put_counts_only_when_kubo_said_that_each_block_is_pinned() {
 }
 
 #[test]
-fn a_block_that_is_cut_short_or_too_long_is_never_given() {
+fn wrong_length_block_is_never_returned() {
     let id = Block::raw("x".into()).cid;
     let get = async move |backend: Arc<dyn Backend>| backend.get(&id, None).await;
     let cut = b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf".to_vec();
@@ -215,7 +215,7 @@ fn a_block_that_is_cut_short_or_too_long_is_never_given() {
 }
 
 #[test]
-fn who_does_not_answer_or_is_too_old_is_not_opened() {
+fn open_rejects_unresponsive_or_old_kubo() {
     let opened = |url: &str| open(&BackendSpec::parse(url, &[]).unwrap(), true).err().unwrap();
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let refused = opened(&format!("ipfs://127.0.0.1:{free}"));
@@ -261,7 +261,7 @@ fn write_secret(path: &Path, text: &str) {
 }
 
 #[test]
-fn a_secret_is_sent_as_a_header_never_shown_and_read_again_when_it_is_refused() {
+fn secret_is_sent_redacted_and_reloaded_on_denial() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("token");
     let wanted: Arc<Mutex<String>> = Arc::new(Mutex::new("first-hidden".into()));

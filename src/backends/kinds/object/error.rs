@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upload_that_a_store_has_given_up_is_begun_anew() {
+    fn aborted_upload_is_retryable() {
         let failed = |kind| of_write(BackendError::new(kind, "HTTP 404"));
         assert!(!failed(ErrorKind::Denied).is_temporary());
         let given_up = failed(ErrorKind::NotFound);
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn each_answer_has_its_kind_and_says_what_to_do() {
+    fn http_status_maps_to_kind_and_hint() {
         use ErrorKind::{
             Corrupt, Denied, Full, Invalid, NotFound, Other, Throttled, Timeout, Unavailable,
             Unsupported,
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn what_breaks_on_the_way_has_its_kind_and_says_what_to_do() {
+    fn transport_failure_maps_to_kind_and_hint() {
         use ErrorKind::{Corrupt, Invalid, Other, Timeout, Unavailable};
         for (what, kind, hint) in [
             (Cause::NoAnswer(TransportFailure::Refused), Unavailable, "running"),
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_the_library_itself_have_their_kind_too() {
+    fn opendal_errors_map_to_kinds() {
         use opendal::ErrorKind as Kind;
         let of = |kind, text: &str| explain("p", "reach", opendal::Error::new(kind, text));
         let signing = of(Kind::Unexpected, "signing http request");

@@ -7,7 +7,7 @@ fn spec(url: &str) -> BackendSpec {
 }
 
 #[test]
-fn an_s3_url_says_bucket_prefix_and_settings() {
+fn parses_s3_url() {
     for (text, id, url, backend) in [
         (
             "s3://backups/cairn?endpoint=http://127.0.0.1:9000&region=eu-1",
@@ -42,7 +42,7 @@ fn an_s3_url_says_bucket_prefix_and_settings() {
 }
 
 #[test]
-fn a_wrong_s3_url_says_what_to_write() {
+fn invalid_s3_url_gives_hint() {
     for (url, hint) in [
         ("s3:///prefix", "write s3://BUCKET/PREFIX"),
         ("s3://ab", "3 to 63 letters"),
@@ -80,7 +80,7 @@ fn a_wrong_s3_url_says_what_to_write() {
 }
 
 #[test]
-fn urls_of_other_clouds_say_where_and_how() {
+fn parses_azure_and_gcs_urls() {
     for (text, id, backend) in [
         ("azblob://box/a/b?account=mine&tier=cloud", "box", "azblob://box/a/b/?account=mine"),
         (
@@ -123,7 +123,7 @@ fn urls_of_other_clouds_say_where_and_how() {
 }
 
 #[test]
-fn a_url_with_a_secret_is_refused_with_advice_and_not_shown() {
+fn url_secret_is_rejected_and_redacted() {
     for url in [
         "s3://AKIA:hidden@bucket/x",
         "s3://hidden@bucket/x",
@@ -148,7 +148,7 @@ fn a_url_with_a_secret_is_refused_with_advice_and_not_shown() {
 }
 
 #[test]
-fn a_store_elsewhere_is_neither_this_host_nor_this_site() {
+fn remote_store_is_not_local_host_or_site() {
     let near = spec("s3://bucket?endpoint=http://localhost:9000").settings();
     assert_eq!((near.host, near.site, near.provider), (None, None, None));
     let far = spec("s3://bucket?endpoint=https://s3.example.org:8443&site=zurich").settings();
@@ -158,7 +158,7 @@ fn a_store_elsewhere_is_neither_this_host_nor_this_site() {
 }
 
 #[test]
-fn a_recovered_place_takes_its_keys_from_this_machine_and_keeps_what_it_is() {
+fn recovered_backend_uses_local_credentials() {
     let known =
         spec("s3://b00/p?endpoint=http://h&auth=file:/old&region=a&tier=cloud&domain=x&id=k");
     let now = spec("s3://b00/p?endpoint=http://h&auth=file:/new&style=path&domain=y");
@@ -176,7 +176,7 @@ fn a_recovered_place_takes_its_keys_from_this_machine_and_keeps_what_it_is() {
 }
 
 #[test]
-fn keys_that_are_missing_or_open_to_others_are_told_before_anything_is_sent() {
+fn missing_or_exposed_keys_fail_before_any_request() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("keys");

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_come_whole_or_say_how_they_did_not() {
+    async fn incomplete_responses_are_reported() {
         let whole = once(b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nwhole", false).await;
         assert_eq!(ask(&whole).await.unwrap(), "whole");
         let chunks = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nch\r\n4\r\nunks\r\n0\r\n\r\n";
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_that_nobody_heard_is_sent_once_more() {
+    async fn unanswered_request_is_resent_once() {
         let whole = b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nwhole".as_slice();
         assert_eq!(ask(&each(vec![b"", whole], false).await).await.unwrap(), "whole");
         let never = each(vec![b"", b"", whole], false).await;
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_has_its_status_its_word_and_its_time() {
+    async fn error_response_keeps_status_code_and_retry_after() {
         let message = b"HTTP/1.1 503 no\r\nretry-after: 2\r\ncontent-length: 79\r\n\r\n\
             <Error><Code>SlowDown</Code><Message>Reduce your request rate</Message></Error>";
         let failure = ask(&once(message, false).await).await.unwrap_err();
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_does_not_come_about_says_why() {
+    async fn connection_failure_reports_cause() {
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let nobody = free.local_addr().unwrap();
         drop(free);

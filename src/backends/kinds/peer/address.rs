@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_a_host_and_a_port() {
+    fn parses_node_host_and_port() {
         for (text, shown, base) in [
             ("cairn://localhost", "cairn://localhost:7180", "http://localhost:7180/"),
             ("cairn://10.0.0.1:9/", "cairn://10.0.0.1:9", "http://10.0.0.1:9/"),

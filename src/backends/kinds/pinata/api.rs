@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_says_what_it_is() {
+    fn parses_file_metadata() {
         let root = crate::types::cid::of_raw(b"x");
         let text = format!(
             r#"{{"data":{{"id":"0191-a","cid":"{root}","size":3,"name":"n","is_duplicate":true,

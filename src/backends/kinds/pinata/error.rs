@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_status_says_what_to_do() {
+    fn http_status_maps_to_hint() {
         for (status, body, kind, hint) in [
             (301, "", ErrorKind::Invalid, "api="),
             (400, r#"{"error":{"code":400,"message":"bad car"}}"#, ErrorKind::Invalid, "bad car"),

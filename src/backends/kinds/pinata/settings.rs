@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_names_a_folder_a_key_and_a_gateway() {
+    fn parses_folder_key_and_gateway() {
         let one = settings(
             "pinata://photos?auth=env:JWT&gateway=https://a.mypinata.cloud&gateway_auth=file:/k\
              &ca=/ca.pem",
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_of_an_account_that_cannot_be_say_what_to_write() {
+    fn invalid_account_settings_give_hint() {
         for (bad, hint) in [
             ("pinata://f", "auth=file:"),
             ("pinata://f?gateway=https://g", "auth=file:"),

@@ -337,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_of_pieces_is_the_bytes_of_its_range() {
+    fn part_returns_bytes_of_its_range() {
         let pieces: VecDeque<Bytes> =
             ["abc", "", "defg", "h"].map(|text| Bytes::from_static(text.as_bytes())).into();
         let all = b"abcdefgh";
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_of_an_upload_are_pairs_in_base64() {
+    fn upload_metadata_is_base64_pairs() {
         let upload = Upload {
             kind: FileKind::Blocks,
             name: "n",

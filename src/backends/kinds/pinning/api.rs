@@ -329,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_of_any_offset_are_read() {
+    fn parses_timestamps_with_any_offset() {
         let zero = 1_595_871_148_000_000_000;
         for (text, nanos) in [
             ("2020-07-27T17:32:28Z", zero),
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_read_as_the_specification_writes_it() {
+    fn parses_pin_status_per_specification() {
         let text = r#"{"requestid":"a b/c","status":"queued","created":"2020-07-27T17:32:28Z",
             "pin":{"cid":"bafkqaaa","name":"x","origins":[],"meta":{"cairn-length":"7"}},
             "delegates":["/ip4/1.2.3.4/tcp/4001/p2p/x"],"info":{"status_details":"waits"}}"#;

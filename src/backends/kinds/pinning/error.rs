@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_status_of_a_service_says_what_to_do() {
+    fn service_status_maps_to_hint() {
         for (status, kind, hint) in [
             (301, ErrorKind::Invalid, "pinning+https://"),
             (400, ErrorKind::Invalid, "request"),
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_service_says_is_told_on() {
+    fn service_error_details_are_reported() {
         for (status, reason, kind, hint) in [
             (400, "BAD_REQUEST", ErrorKind::Invalid, "more"),
             (401, "UNAUTHORIZED", ErrorKind::Denied, "auth=file:"),

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_names_a_service_a_kubo_and_a_gateway() {
+    fn parses_service_kubo_and_gateway() {
         let one = settings(
             "pinning+https://api.example.org/psa/v1?gateway=https://gw.example.org&folder=photos\
              &kubo=ipfs%2Bhttps://kubo.lan:7&kubo_auth=env:K&auth=file:/t&keep=1&ca=/ca.pem",
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_of_a_service_that_cannot_be_say_what_to_write() {
+    fn invalid_service_settings_give_hint() {
         for (bad, hint) in [
             ("", "gateway=https://HOST"),
             ("gateway=h", "/ipfs/"),

@@ -92,7 +92,7 @@ fn requested(canned: &Canned) -> Vec<String> {
 }
 
 #[test]
-fn a_pin_is_followed_to_its_end_and_asked_for_once() {
+fn pin_is_requested_once_and_polled_to_completion() {
     let parsed = request("r 1", "queued", &holder(), "2026-01-02T03:04:05Z");
     for (statuses, wanted) in [
         (&["", "queued", "pinning", "pinned"][..], &["POST /pins"][..]),
@@ -110,7 +110,7 @@ fn a_pin_is_followed_to_its_end_and_asked_for_once() {
 }
 
 #[test]
-fn a_pin_that_fails_again_says_why_and_another_cid_is_refused() {
+fn repeated_pin_failure_and_wrong_cid_are_errors() {
     let parsed = request("r 1", "queued", &holder(), "2026-01-02T03:04:05Z");
     let failed = wait(opened(&mock_server(&["", "failed"], &parsed)).put(&block())).unwrap_err();
     assert_eq!(failed.kind, ErrorKind::Other);
@@ -122,7 +122,7 @@ fn a_pin_that_fails_again_says_why_and_another_cid_is_refused() {
 }
 
 #[test]
-fn what_is_only_asked_for_or_failed_is_not_there() {
+fn queued_or_failed_pin_is_absent() {
     for (status, presence) in [
         ("pinned", Presence::Present(1)),
         ("queued", Presence::Unknown),
@@ -180,7 +180,7 @@ fn listing(backend: &dyn Backend, limit: usize) -> Vec<Cid> {
 }
 
 #[test]
-fn pins_are_listed_by_their_times_each_once() {
+fn listing_by_time_returns_each_pin_once() {
     // In the last case, most of each second's pins already appeared on an earlier page.
     for (total, seconds, limits) in [(700, 600, &[1000, 150][..]), (300, 2, &[7, 100])] {
         let service = many(total, seconds);

@@ -398,7 +398,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_machine_of_aws_is_given_goes_to_aws_alone() {
+    fn aws_instance_credentials_go_only_to_aws() {
         let is_aws = |endpoint: &str| {
             let mut settings = S3Settings::of(&"s3://bucket".parse().unwrap()).unwrap();
             settings.endpoint = Url::parse(endpoint).ok();

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_way_to_fail_has_its_kind_and_says_what_to_do() {
+    fn failure_maps_to_kind_and_hint() {
         use ErrorKind::{Corrupt, Denied, Invalid, Other, Timeout, Unavailable, Unsupported};
         let broken = |text: &str| Failure::Broken(text.to_owned());
         let status = |code: StatusCode| Failure::Status(code, code.to_string());

@@ -7,7 +7,7 @@ fn spec(url: &str) -> BackendSpec {
 }
 
 #[test]
-fn an_sftp_url_says_user_host_port_folder_and_settings() {
+fn parses_sftp_url() {
     for (text, id, backend) in [
         ("sftp://me@nas/srv/cairn", "cairn", "sftp://nas:22/srv/cairn/?tier=x"),
         ("sftp://me@nas:2222/~/Copies?identity=/k&id=x", "x", "sftp://me@NAS:2222/~/Copies"),
@@ -30,7 +30,7 @@ fn an_sftp_url_says_user_host_port_folder_and_settings() {
 }
 
 #[test]
-fn a_wrong_sftp_url_says_what_to_write() {
+fn invalid_sftp_url_gives_hint() {
     for (url, hint) in [
         ("sftp:///x", "write sftp://USER@HOST/folder"),
         ("sftp://nas", "a dedicated folder"),
@@ -55,7 +55,7 @@ fn a_wrong_sftp_url_says_what_to_write() {
 }
 
 #[test]
-fn who_is_not_there_says_so() {
+fn refused_connection_gives_hint() {
     // Find a local port that has no listener.
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = free.local_addr().unwrap().port();

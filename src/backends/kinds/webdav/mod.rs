@@ -195,7 +195,7 @@ mod tests {
     use crate::backends::spec::BackendSpec;
 
     #[test]
-    fn a_webdav_url_says_server_folder_and_settings() {
+    fn parses_webdav_url() {
         let spec = |url: &str| BackendSpec::parse(url, &[]).unwrap();
         for (text, id, place) in [
             (

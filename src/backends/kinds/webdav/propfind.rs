@@ -121,7 +121,7 @@ mod tests {
 "#;
 
     #[test]
-    fn an_answer_has_what_is_in_a_folder_or_is_none() {
+    fn parses_folder_listing_or_rejects_it() {
         let found = resources(APACHE).unwrap();
         assert_eq!((found.len(), found[0].is_folder, found[0].len), (2, true, None));
         assert!(found[0].changed.is_some());
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_leads_out_of_a_folder_is_no_answer() {
+    fn path_outside_folder_is_rejected() {
         for path in ["/a/../etc", "/a/b/c", "/b", "/a/.."] {
             let one = |path: &str| Resource { path: path.to_owned(), ..Resource::default() };
             assert_eq!(inside("/a", vec![one("/a"), one(path)]), None, "{path}");
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn room_is_a_number_or_not_known() {
+    fn quota_is_a_number_or_unknown() {
         let response = |available: &str| {
             let xml = format!(
                 "<d:multistatus xmlns:d=\"DAV:\"><d:response><d:href>/</d:href><d:quota-used-bytes>5\

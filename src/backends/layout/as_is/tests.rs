@@ -53,7 +53,7 @@ async fn listed(store: &dyn Backend) -> Vec<(Cid, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blocks_in_the_files_and_archives_of_others_are_read_where_they_lie() {
+async fn reads_blocks_from_existing_files_and_archives() {
     let dir = tempfile::tempdir().unwrap();
     let (folder, index) = (dir.path().join("theirs"), dir.path().join("index"));
     fs::create_dir_all(folder.join("deep/er")).unwrap();
@@ -126,7 +126,7 @@ fn tree(folder: &Path) -> Vec<(std::path::PathBuf, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_others_change_is_found_anew_and_an_empty_place_says_nothing() {
+async fn rescan_finds_changes_and_distrusts_empty_backend() {
     let dir = tempfile::tempdir().unwrap();
     let (folder, index) = (dir.path().join("theirs"), dir.path().join("index"));
     fs::create_dir(&folder).unwrap();

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_bundle_is_a_directory_in_which_each_block_is_a_file_called_by_its_cid() {
+    async fn bundle_is_directory_of_blocks_named_by_cid() {
         let node = Bytes::from_static(&[0x0a, 0x02, 0x08, 0x01]);
         let blocks = [
             block(1, 10),
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_blocks_are_the_same_bundle_unless_it_has_a_number() {
+    fn bundle_is_deterministic_unless_numbered() {
         let blocks = [block(1, 10), block(2, 10)];
         let of = |folder, number| Bundle::of(folder_id(folder), number, &blocks).unwrap().root;
         assert_eq!(of("f", 0), of("f", 0));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_dead_is_a_short_text() {
+    fn dead_list_encoding_is_compact() {
         for dead in [vec![], vec![0], vec![7, 8, 500], (0..512).collect()] {
             let dead = Dead(dead.into_iter().collect());
             assert!(dead.text().len() <= 86);
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_parted_by_count_and_bytes() {
+    fn blocks_are_split_by_count_and_bytes() {
         let sizes = |blocks: Vec<Block>| parts(blocks).iter().map(Vec::len).collect::<Vec<_>>();
         assert_eq!(sizes(vec![]), [0usize; 0]);
         assert_eq!(sizes(vec![block(0, 1); 1025]), [512, 512, 1]);

@@ -174,7 +174,7 @@ fn cids(blocks: &[Block]) -> Vec<Cid> {
 }
 
 #[tokio::test]
-async fn an_account_of_bundles_passes_the_conformance_suite() {
+async fn bundle_backend_passes_conformance() {
     for page in [1, 3, 1000] {
         let empty = || async move { Arc::new(memory(page).backend()) as Arc<dyn Backend> };
         conformance::run(empty).await.unwrap();
@@ -182,7 +182,7 @@ async fn an_account_of_bundles_passes_the_conformance_suite() {
 }
 
 #[tokio::test]
-async fn many_blocks_are_one_bundle_and_their_deletion_is_one_text() {
+async fn batch_makes_one_bundle_and_one_dead_list() {
     let account = memory(1000);
     let opened = account.backend();
     let all = blocks(0..600);
@@ -206,7 +206,7 @@ async fn many_blocks_are_one_bundle_and_their_deletion_is_one_text() {
 }
 
 #[tokio::test]
-async fn what_lives_in_a_bundle_that_is_half_dead_is_written_anew() {
+async fn half_dead_bundle_is_rewritten() {
     let account = memory(1000);
     let opened = account.backend();
     let all = blocks(0..100);
@@ -228,7 +228,7 @@ async fn what_lives_in_a_bundle_that_is_half_dead_is_written_anew() {
 }
 
 #[tokio::test]
-async fn the_same_blocks_put_again_are_the_bundle_that_is_there_unless_some_of_it_died() {
+async fn repeated_put_reuses_bundle_without_dead_blocks() {
     let account = memory(1000);
     let opened = account.backend();
     let all = blocks(0..4);
@@ -258,7 +258,7 @@ async fn the_same_blocks_put_again_are_the_bundle_that_is_there_unless_some_of_i
 }
 
 #[tokio::test]
-async fn two_openings_see_what_the_other_one_does() {
+async fn two_instances_see_each_others_changes() {
     let account = memory(2);
     let (one, two) = (account.backend(), account.backend());
     let all = blocks(0..6);
@@ -282,7 +282,7 @@ async fn two_openings_see_what_the_other_one_does() {
 }
 
 #[tokio::test]
-async fn what_was_learnt_of_bundles_is_kept_and_not_read_again() {
+async fn bundle_index_persists_across_opens() {
     let dir = tempfile::tempdir().unwrap();
     let account = memory(1000);
     let all = blocks(0..1000);
@@ -300,7 +300,7 @@ async fn what_was_learnt_of_bundles_is_kept_and_not_read_again() {
 }
 
 #[tokio::test]
-async fn a_bundle_of_which_something_is_wrong_hides_no_other() {
+async fn corrupt_bundle_does_not_hide_others() {
     let account = memory(1000);
     let opened = account.backend();
     opened.put_many(&blocks(0..2)).await.unwrap();

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pack_says_what_is_in_it_and_where_and_any_reader_takes_it() {
+    fn car_pack_lists_its_blocks_and_is_valid_car() {
         let backend = Uuid::new_v4();
         for count in [1, 2, 9, 300, 5000] {
             let blocks = blocks(count);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pack_without_a_label_is_read_through() {
+    fn unlabelled_pack_is_scanned() {
         let backend = Uuid::new_v4();
         let blocks = blocks(9);
         let pack = seal(backend, &blocks).unwrap();
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_beginning_that_was_changed_is_no_label() {
+    fn modified_header_is_rejected() {
         let pack = seal(Uuid::nil(), &blocks(9)).unwrap();
         let Read::Whole(label) = read_label(&pack.bytes[..HEAD as usize]).unwrap() else {
             panic!("it is small");

@@ -39,7 +39,7 @@ fn blocks() -> [Block; 3] {
 }
 
 #[test]
-fn packs_of_parquet_are_read_as_ever() {
+fn parquet_packs_match_golden_files() {
     let backend: Uuid = "0a1b2c3d-4e5f-4a6b-9c7d-8e9fa0b1c2d3".parse().unwrap();
     let id: Uuid = "f0e1d2c3-b4a5-4968-8776-655443322110".parse().unwrap();
     let blocks = blocks();
@@ -67,7 +67,7 @@ fn packs_of_parquet_are_read_as_ever() {
 }
 
 #[test]
-fn packs_heads_and_lists_are_read_and_written_as_ever() {
+fn packs_heads_and_dead_lists_match_golden_files() {
     let backend: Uuid = "0a1b2c3d-4e5f-4a6b-9c7d-8e9fa0b1c2d3".parse().unwrap();
     let id: Uuid = "f0e1d2c3-b4a5-4968-8776-655443322110".parse().unwrap();
     let blocks = blocks();

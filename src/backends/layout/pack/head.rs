@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_the_dead_is_text_and_is_read_back() {
+    fn dead_list_round_trips_as_text() {
         let dead = positions(&[("a.car", &[3, 17, 18, 19, 20, 22]), ("b.car", &[0])]);
         let text = encode_dead(&dead);
         assert_eq!(text, "cairn dead 1\na.car 3,17-20,22\nb.car 0\nend\n");
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_is_read_back_and_a_newer_one_is_refused() {
+    fn head_round_trips_and_rejects_newer_format() {
         let mut head = Head::new();
         (head.generation, head.dead) = (7, vec!["dead-x.txt".into()]);
         head.retired.insert("p.car".into(), 8);

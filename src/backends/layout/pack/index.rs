@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn living_blocks_are_found_where_they_are_newest_in_this_life_and_the_next() {
+    fn index_finds_newest_live_block_across_reopens() {
         let dir = tempfile::tempdir().unwrap();
         let index = Index::open(Some(dir.path()), Uuid::nil()).unwrap();
         // Use enough rows to cover memory, runs and merged runs.

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_says_what_is_in_it_and_gives_each_block_alone() {
+    fn parquet_pack_lists_and_serves_each_block() {
         for count in [1, 2, 9, 300, 5000, BLOCKS_MAX] {
             let (blocks, sealed) = made(count);
             let Sealed { bytes, label } = sealed;
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn other_readers_find_a_table_with_a_page_a_block() {
+    fn parquet_readers_see_one_page_per_block() {
         let (blocks, sealed) = made(300);
         let options = ArrowReaderOptions::new().with_page_index_policy(PageIndexPolicy::Required);
         let reader =
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_was_changed_or_cut_off_is_no_label() {
+    fn modified_or_truncated_footer_is_rejected() {
         let (_, Sealed { bytes, label }) = made(9);
         let len = bytes.len();
         let end = label.end as usize;
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_byte_in_a_page_makes_no_other_block() {
+    fn modified_page_never_yields_a_different_block() {
         let (blocks, Sealed { bytes, label }) = made(4);
         let last = &label.rows[3];
         for at in label.rows[2].offset as usize..label.end as usize {
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn random_bytes_are_no_page() {
+    fn random_bytes_are_not_a_page() {
         let seed = crate::runtime::test_seed();
         println!("seed {seed}");
         let mut random = fastrand::Rng::with_seed(seed);

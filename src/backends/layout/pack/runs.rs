@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_found_again_in_files_and_over_several_of_them() {
+    fn rows_are_found_across_run_files() {
         let dir = tempfile::tempdir().unwrap();
         for count in [0u64, 1, 85, 86, 87, 1000] {
             // Every tenth block is in two packs.
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_anywhere_in_a_file_is_noticed() {
+    fn any_flipped_bit_in_a_run_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run");
         let mut rows: Vec<Entry> = (0..100).map(|n| entry(n, 1)).collect();

@@ -201,7 +201,7 @@ fn block(n: u64, len: usize) -> Block {
 }
 
 #[tokio::test]
-async fn packs_over_a_place_do_what_every_backend_does() {
+async fn pack_backend_passes_conformance() {
     for form in FORMS {
         for least in [1, 8] {
             let fixture = || Fixture { least, ..Fixture::of(form) };
@@ -212,7 +212,7 @@ async fn packs_over_a_place_do_what_every_backend_does() {
 }
 
 #[tokio::test]
-async fn a_few_small_blocks_that_come_alone_stay_files_and_more_share_one() {
+async fn small_blocks_are_packed_only_above_threshold() {
     let fixture = Fixture { least: 8, ..Fixture::new() };
     let (pack_store, backend) = fixture.open();
     let puts = || pack_store.puts.load(Ordering::SeqCst);
@@ -235,7 +235,7 @@ async fn a_few_small_blocks_that_come_alone_stay_files_and_more_share_one() {
 }
 
 #[tokio::test]
-async fn a_node_comes_when_the_large_blocks_before_it_are_there() {
+async fn node_is_written_after_preceding_large_blocks() {
     let fixture = Fixture::new();
     let (_, backend) = fixture.open();
     let node = |n: u8| {
@@ -253,7 +253,7 @@ async fn a_node_comes_when_the_large_blocks_before_it_are_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn small_blocks_that_come_together_share_a_request() {
+async fn concurrent_small_blocks_share_a_request() {
     let fixture = Fixture::new();
     let (pack_store, backend) = fixture.open_with(Duration::from_millis(20));
     let blocks: Vec<Block> = (0..1000).map(|n| block(n, 100)).collect();
@@ -282,7 +282,7 @@ async fn small_blocks_that_come_together_share_a_request() {
 }
 
 #[tokio::test]
-async fn what_is_dead_stays_dead_and_what_is_put_again_lives() {
+async fn deleted_blocks_stay_dead_until_put_again() {
     let fixture = Fixture::new();
     let (_, backend) = fixture.open();
     let blocks: Vec<Block> = (0..300).map(|n| block(n, 100)).collect();
@@ -331,7 +331,7 @@ async fn presence_flags(fixture: &Fixture, blocks: &[Block]) -> Vec<bool> {
 }
 
 #[tokio::test]
-async fn repacking_keeps_what_lives_and_gives_back_what_is_dead() {
+async fn repacking_keeps_live_blocks_and_frees_dead_ones() {
     for form in FORMS {
         repacks(form).await;
     }
@@ -360,7 +360,7 @@ async fn repacks(form: PackFormat) {
 }
 
 #[tokio::test]
-async fn a_cut_at_any_request_loses_nothing_and_brings_nothing_back() {
+async fn interruption_neither_loses_nor_resurrects_blocks() {
     for form in FORMS {
         is_cut(form).await;
     }
@@ -424,7 +424,7 @@ async fn is_cut(form: PackFormat) {
 }
 
 #[tokio::test]
-async fn two_that_delete_repack_and_put_at_once_agree_with_a_model() {
+async fn concurrent_delete_repack_and_put_match_model() {
     for form in FORMS {
         agrees(form).await;
     }
@@ -466,7 +466,7 @@ async fn agrees(form: PackFormat) {
 }
 
 #[tokio::test]
-async fn a_pack_that_is_gone_or_damaged_is_not_believed() {
+async fn missing_or_damaged_pack_is_not_trusted() {
     let fixture = Fixture::new();
     let (_, backend) = fixture.open();
     let (one, two) = (block(1, 100), block(2, 100));
@@ -500,7 +500,7 @@ async fn a_pack_that_is_gone_or_damaged_is_not_believed() {
 }
 
 #[tokio::test]
-async fn a_head_that_is_damaged_says_nothing_and_is_read_again() {
+async fn damaged_head_is_not_trusted_and_is_reread() {
     let fixture = Fixture::new();
     let (_, backend) = fixture.open();
     let (one, two) = (block(1, 100), block(2, 100));
@@ -538,7 +538,7 @@ async fn a_head_that_is_damaged_says_nothing_and_is_read_again() {
 }
 
 #[tokio::test]
-async fn what_another_one_gave_up_is_absent_and_comes_when_it_is_put() {
+async fn block_deleted_elsewhere_is_absent_until_put() {
     let fixture = Fixture::new();
     let ((_, one), (pack_store, two)) = (fixture.open(), fixture.open());
     let blocks: Vec<Block> = (0..5).map(|n| block(n, 100)).collect();
@@ -556,7 +556,7 @@ async fn what_another_one_gave_up_is_absent_and_comes_when_it_is_put() {
 }
 
 #[tokio::test]
-async fn what_is_put_again_at_once_lives() {
+async fn immediate_put_after_delete_survives() {
     for form in FORMS {
         puts_again(form).await;
     }
@@ -576,7 +576,7 @@ async fn puts_again(form: PackFormat) {
 }
 
 #[tokio::test]
-async fn reads_in_a_row_are_few_and_a_single_one_moves_nothing_else() {
+async fn sequential_reads_coalesce_and_single_read_is_exact() {
     let fixture = Fixture::new();
     let (pack_store, backend) = fixture.open();
     let blocks: Vec<Block> = (0..160).map(|n| block(n, 100)).collect();
@@ -617,7 +617,7 @@ async fn reads_in_a_row_are_few_and_a_single_one_moves_nothing_else() {
 }
 
 #[tokio::test]
-async fn reads_in_a_row_of_a_table_are_few_and_none_goes_beyond_its_end() {
+async fn sequential_parquet_reads_coalesce_within_bounds() {
     let fixture = Fixture::of(PackFormat::Parquet);
     let (pack_store, backend) = fixture.open();
     // Some blocks are much larger than their compressed pages.
@@ -647,7 +647,7 @@ async fn reads_in_a_row_of_a_table_are_few_and_none_goes_beyond_its_end() {
 }
 
 #[tokio::test]
-async fn packs_count_as_used_and_are_refused_where_there_is_no_room() {
+async fn packs_count_toward_capacity() {
     let fixture = Fixture::new();
     fixture.inner.set_capacity(Some(10_000));
     let (_, backend) = fixture.open();
@@ -679,7 +679,7 @@ fn text(n: u64) -> Block {
 }
 
 #[tokio::test]
-async fn a_damaged_table_is_not_believed_and_what_is_well_in_it_is_found() {
+async fn damaged_parquet_pack_serves_only_intact_blocks() {
     let fixture = Fixture::of(PackFormat::Parquet);
     let (_, backend) = fixture.open();
     let blocks: Vec<Block> = (0..20).map(|n| block(n, 500)).collect();
@@ -729,7 +729,7 @@ async fn a_damaged_table_is_not_believed_and_what_is_well_in_it_is_found() {
 }
 
 #[tokio::test]
-async fn packs_of_both_forms_are_one_place_and_become_one_form() {
+async fn mixed_pack_formats_coexist_and_converge() {
     let mut fixture = Fixture::of(PackFormat::Car);
     let blocks: Vec<Block> = (0..300).map(|n| block(n, 100)).collect();
     for (part, form) in blocks.chunks(5).zip(FORMS.iter().cycle()) {
@@ -756,7 +756,7 @@ async fn packs_of_both_forms_are_one_place_and_become_one_form() {
 }
 
 #[tokio::test]
-async fn full_packs_that_compressed_well_are_left_as_they_are() {
+async fn well_compressed_full_packs_are_not_repacked() {
     let fixture = Fixture::of(PackFormat::Parquet);
     let (_, backend) = fixture.open();
     // Each pack compresses to a tenth of its contents.

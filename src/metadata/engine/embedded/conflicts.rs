@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_read_and_changed_since_is_a_conflict() {
+    fn only_changed_reads_conflict() {
         let conflicts = ConflictDetector::default();
         let (one, two, three) =
             (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_conflicts_with_a_key_inside_only() {
+    fn range_conflicts_only_with_keys_inside() {
         let conflicts = ConflictDetector::default();
         let reads = ReadSet { keys: rows(&[]), ranges: vec![("b".into(), "d".into())] };
         for (written, overlaps) in [("a", false), ("b", true), ("cc", true), ("d", false)] {
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_once_no_transaction_is_older() {
+    fn history_is_pruned_after_oldest_transaction() {
         let conflicts = ConflictDetector::default();
         for _ in 0..100 {
             let (one, two) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_fails_or_panics_may_have_written_a_part() {
+    fn failed_write_counts_as_partial_write() {
         let conflicts = ConflictDetector::default();
         let [one, two, three] = std::array::from_fn(|_| conflicts.begin(|| ()).0);
         assert!(one.commit(&ReadSet::default(), rows(&["a"]), |_| Err(())).is_err());
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_older_than_what_is_kept_is_a_conflict() {
+    fn transaction_older_than_history_conflicts() {
         let conflicts = ConflictDetector::default();
         let (old, idle) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
         let long = "n".repeat(1 << 20);

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_that_the_disk_changed_are_an_error() {
+    fn corrupt_spilled_rows_are_detected() {
         let mut sorter = ExternalSorter::new(&std::env::temp_dir()).unwrap();
         sorter.push((b"key", Some(&[1; RUN_BYTES]))).unwrap();
         sorter.file.write_all_at(&[0], 100).unwrap();

@@ -19,7 +19,7 @@ fn put(engine: &EmbeddedEngine, key: &[u8]) -> Result<Commit, MetadataError> {
 }
 
 #[test]
-fn a_full_disk_refuses_what_adds_lets_remove_and_recovers_when_there_is_room() {
+fn full_disk_allows_deletes_and_recovers() {
     let dir = tempfile::tempdir().unwrap();
     let free = Arc::new(AtomicU64::new(u64::MAX));
     let probe = Arc::clone(&free);
@@ -83,7 +83,7 @@ fn firsts(reader: &dyn Reader, table: u8) -> Vec<u8> {
 }
 
 #[test]
-fn a_long_log_is_written_as_tables_at_the_end_and_later_commits_still_win() {
+fn close_flushes_long_log_and_later_commits_win() {
     let dir = tempfile::tempdir().unwrap();
     let mut before = Vec::new();
     for (session, len) in [(1, 2000), (2, 1), (3, 2000), (4, 2000), (5, 1), (6, 1)] {
@@ -101,7 +101,7 @@ fn a_long_log_is_written_as_tables_at_the_end_and_later_commits_still_win() {
 }
 
 #[test]
-fn a_commit_that_is_written_as_a_table_has_its_place_among_the_others() {
+fn bulk_commit_keeps_commit_order() {
     let (dir, many) = (tempfile::tempdir().unwrap(), MANY);
     let open = || EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     let now = |engine: &EmbeddedEngine| firsts(engine.snapshot().unwrap().as_ref(), b'k');
@@ -123,7 +123,7 @@ fn a_commit_that_is_written_as_a_table_has_its_place_among_the_others() {
 }
 
 #[test]
-fn a_compaction_that_is_ended_loses_nothing_and_the_next_opening_makes_it() {
+fn aborted_compaction_resumes_at_next_open() {
     let dir = tempfile::tempdir().unwrap();
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     set(&engine, b'k', 0..MANY + 2, Some(&[1]));
@@ -138,7 +138,7 @@ fn a_compaction_that_is_ended_loses_nothing_and_the_next_opening_makes_it() {
 }
 
 #[test]
-fn what_has_expired_goes_with_a_compaction_and_nothing_beside_it() {
+fn compaction_drops_only_expired_rows() {
     let dir = tempfile::tempdir().unwrap();
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     for number in 0..6 {
@@ -151,7 +151,7 @@ fn what_has_expired_goes_with_a_compaction_and_nothing_beside_it() {
 }
 
 #[test]
-fn a_second_opening_says_that_the_metadata_is_in_use() {
+fn second_open_reports_metadata_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let _first = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     let second = EmbeddedEngine::open(dir.path(), 1 << 20).err().unwrap();
@@ -159,7 +159,7 @@ fn a_second_opening_says_that_the_metadata_is_in_use() {
 }
 
 #[test]
-fn memtables_stay_within_their_bound_however_fast_rows_come() {
+fn memtables_stay_bounded_under_load() {
     const MEMTABLE: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, MEMTABLE).unwrap();
@@ -188,7 +188,7 @@ fn memtables_stay_within_their_bound_however_fast_rows_come() {
 
 /// A flushed memtable stays in memory as long as a snapshot can read it.
 #[test]
-fn a_base_holds_no_memtables_that_are_filled_meanwhile() {
+fn base_checkpoint_does_not_pin_new_memtables() {
     const ROW: usize = 1000;
     let dir = tempfile::tempdir().unwrap();
     let engine = Arc::new(EmbeddedEngine::open_sized(dir.path(), 1 << 20, 1 << 20).unwrap());

@@ -29,7 +29,7 @@ fn fail(registry: &Registry, id: &BackendId, kind: ErrorKind) -> BackendState {
 }
 
 #[test]
-fn the_breaker_opens_after_failures_in_a_row_and_closes_at_an_answer() {
+fn breaker_opens_on_failures_and_closes_on_success() {
     let (registry, id, _) = with_one();
     for _ in 0..4 {
         assert_eq!(fail(&registry, &id, ErrorKind::Other), BackendState::Degraded);
@@ -49,7 +49,7 @@ fn the_breaker_opens_after_failures_in_a_row_and_closes_at_an_answer() {
 }
 
 #[test]
-fn a_place_that_was_down_is_used_at_once_when_other_settings_open_it() {
+fn reconfigured_backend_is_usable_immediately() {
     let (registry, id, place) = with_one();
     fail(&registry, &id, ErrorKind::Timeout);
     assert_eq!(fail(&registry, &id, ErrorKind::Timeout), BackendState::Down);
@@ -65,7 +65,7 @@ fn a_place_that_was_down_is_used_at_once_when_other_settings_open_it() {
 }
 
 #[test]
-fn hanging_opens_the_breaker_sooner_and_a_missing_block_never() {
+fn breaker_opens_early_on_timeouts_never_on_not_found() {
     let (registry, id, _) = with_one();
     assert_eq!(fail(&registry, &id, ErrorKind::Timeout), BackendState::Degraded);
     assert_eq!(fail(&registry, &id, ErrorKind::Timeout), BackendState::Down);
@@ -76,7 +76,7 @@ fn hanging_opens_the_breaker_sooner_and_a_missing_block_never() {
 }
 
 #[test]
-fn a_place_that_takes_no_writes_is_still_read() {
+fn read_only_backend_is_still_read() {
     let (registry, id, place) = with_one();
     place.set_read_only(true);
     assert_eq!(fail(&registry, &id, ErrorKind::ReadOnly), BackendState::ReadOnly);
@@ -87,7 +87,7 @@ fn a_place_that_takes_no_writes_is_still_read() {
 }
 
 #[test]
-fn a_full_place_returns_when_it_has_room() {
+fn full_backend_recovers_when_space_is_freed() {
     let (registry, id, _) = with_one();
     assert_eq!(fail(&registry, &id, ErrorKind::Full), BackendState::Full);
     let space = |free| Usage {
@@ -102,7 +102,7 @@ fn a_full_place_returns_when_it_has_room() {
 }
 
 #[test]
-fn space_that_grows_by_and_by_makes_what_had_no_room_due() {
+fn gradual_space_growth_retries_blocked_work() {
     let (registry, id, _) = with_one();
     let space = |free| Usage {
         used_bytes: None,
@@ -121,7 +121,7 @@ fn space_that_grows_by_and_by_makes_what_had_no_room_due() {
 }
 
 #[test]
-fn a_backend_that_never_opened_counts_as_a_place_to_come() {
+fn unopened_backend_counts_as_expected_location() {
     let registry = registry();
     let spec = BackendSpec { id: "x".parse().unwrap(), url: "file:///x".into() };
     let error = BackendError::new(ErrorKind::Unavailable, "not mounted");

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_stop_counting_after_the_grace_period_and_not_before() {
+    fn copies_stop_counting_after_grace_period() {
         let mut health = up();
         assert_eq!(fail(&mut health, ErrorKind::Unavailable, 10), Some(HealthChange::Lost));
         assert_eq!(health.due(GRACE), Some(at(910)));
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_returns_in_time_keeps_its_copies() {
+    fn backend_returning_in_time_keeps_its_copies() {
         let mut health = up();
         let trusted = health.trusted_since;
         fail(&mut health, ErrorKind::Unavailable, 10);
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_and_sends_measure_a_place_that_nobody_reads_from() {
+    fn probes_and_uploads_measure_unread_backend() {
         let mut health = up();
         health.probed(Duration::from_millis(8));
         health.sent(1000, Duration::from_secs(1));
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_answers_probes_and_gives_nothing_back_is_given_up() {
+    fn unreadable_backend_expires_despite_probes() {
         let mut health = up();
         let back = |health: &mut Health, seconds| {
             for answer in 1..=u64::from(MOST_ANSWERS) {
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_comes_and_goes_is_not_given_up_for_what_nobody_read() {
+    fn flapping_backend_does_not_expire_without_reads() {
         let mut health = up();
         for seconds in (0..9000).step_by(300) {
             fail(&mut health, ErrorKind::Unavailable, seconds);
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn the_grace_period_goes_on_over_a_restart_and_begins_anew_when_the_clock_goes_back() {
+    fn grace_period_handles_restart_and_clock_rollback() {
         let mut record = BackendRecord { away_since: Some(at(0)), ..BackendRecord::default() };
         let mut health = Health::unknown(&record, at(800));
         assert_eq!(health.tick(GRACE, at(900)), Some(HealthChange::GivenUp));
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_flaps_has_to_answer_more_often() {
+    fn flapping_backend_needs_more_successes() {
         let mut health = up();
         for (round, wanted) in [1, 2, 4, 4, 4].into_iter().enumerate() {
             let now = 100 * round as u64;
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_the_user_recovers_has_no_past_and_has_to_prove_its_copies() {
+    fn manual_recovery_resets_health_and_distrusts_copies() {
         let mut health = up();
         for now in [10, 20, 30] {
             fail(&mut health, ErrorKind::Unavailable, now);
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_forgives_errors_and_errors_in_a_row_do_not() {
+    fn success_resets_consecutive_errors() {
         let mut health = up();
         for _ in 0..4 {
             assert_eq!(fail(&mut health, ErrorKind::Other, 1), None);

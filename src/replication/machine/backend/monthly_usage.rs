@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn months_are_those_of_the_calendar() {
+    fn months_follow_the_calendar() {
         for year in 1970..2200i64 {
             for month in 1..=12i64 {
                 let first = at(&format!("{year}-{month:02}-01T00:00:00Z"));
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_month_begins_at_zero_and_its_end_is_guessed_by_what_went_before() {
+    fn monthly_usage_resets_and_is_extrapolated() {
         let price = Price { gb_out: Micros(90_000), request: Micros(5), ..Price::default() };
         let mut spent = Spent::default();
         let middle = at("2026-11-16T00:00:00Z");

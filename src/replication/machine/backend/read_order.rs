@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_quickest_comes_first_and_of_equal_ones_the_cheapest_then_the_idlest() {
+    fn read_order_is_by_speed_then_cost_then_load() {
         assert_eq!(first(|a, _| takes(a, 40), false), "b");
         assert_eq!(first(|a, _| a.price.gb_out = Micros(1), false), "b");
         assert_eq!(first(|a, _| a.price.request = Micros(1), false), "b");
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn who_misled_comes_after_who_did_not_and_who_has_no_copy_after_all() {
+    fn penalized_and_copyless_backends_are_read_last() {
         let slow_and_dear = |b: &mut Source<'_>| {
             takes(b, 5000);
             b.price.gb_out = Micros(1_000_000);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_was_read_back_comes_before_a_claim_unless_it_is_much_slower() {
+    fn verified_copy_is_preferred_unless_much_slower() {
         assert_eq!(first(|a, _| a.holds = Holds::Claimed, false), "b");
         let slower = |a: &mut Source<'_>, b: &mut Source<'_>| {
             a.holds = Holds::Claimed;
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_measured_is_tried_by_one_read_at_a_time() {
+    fn unmeasured_backend_gets_one_read_at_a_time() {
         let unknown = |place: &mut Source<'_>| (place.expected, place.expected_now) = (None, None);
         assert_eq!(first(|_, b| unknown(b), false), "b");
         let tried = |_: &mut Source<'_>, b: &mut Source<'_>| {
@@ -203,7 +203,7 @@ mod tests {
         /// For any input, the order is deterministic and lists each backend once. A distrusted
         /// holder never precedes a trusted one, nor a slower and costlier backend a better one.
         #[test]
-        fn the_order_is_one_and_nothing_worse_in_all_comes_first(
+        fn read_order_is_total_and_respects_dominance(
             places in ["a", "b", "c", "d", "e"].map(|id| any_source(id.parse().unwrap())),
             bytes in 0u64..(2 << 20),
             by_cost: bool,

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_measured_by_small_and_by_large_blocks() {
+    fn read_stats_measure_small_and_large_blocks() {
         let mut speed = Speed::default();
         assert_eq!((speed.expected(MIB), speed.hedge_after(MIB)), (None, HEDGE_UNKNOWN));
         for _ in 0..40 {
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_is_asked_sooner_where_answers_are_quick_and_even() {
+    fn hedge_delay_is_shorter_for_fast_steady_backends() {
         let (mut even, mut uneven, mut slow) =
             (Speed::default(), Speed::default(), Speed::default());
         for n in 0..100 {
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_overtaken_counts_as_slow_until_that_is_long_ago() {
+    fn overtaken_backend_is_temporarily_slow() {
         let mut speed = Speed::default();
         speed.answered(MIB, MS(2), at(0));
         speed.late(MIB, Duration::from_secs(1), at(0));
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_place_did_is_forgiven_after_a_while_and_small_things_are_never_the_worst() {
+    fn penalties_decay_and_minor_faults_are_capped() {
         let mut doubt = Doubt::default();
         assert_eq!(doubt.trust(at(0)), Trust::Good);
         for _ in 0..1000 {

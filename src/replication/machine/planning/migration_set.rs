@@ -96,7 +96,7 @@ mod tests {
     use crate::types::cid;
 
     #[test]
-    fn contents_under_way_are_bounded_and_each_has_one_way() {
+    fn active_migrations_are_bounded_and_unique() {
         let [a, b, c] = ["a", "b", "c"].map(|id| id.parse::<BackendId>().unwrap());
         let mut moves = Moves::of_pairs(vec![(a.clone(), b.clone())]);
         assert!(moves.is_retiring(&a) && !moves.is_retiring(&b));

@@ -573,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn the_content_with_fewest_verified_copies_goes_first_then_the_oldest() {
+    fn queue_orders_by_verified_copies_then_age() {
         let (mut lanes, id) = (Lanes::default(), BackendId::local());
         // A complete content is last. An older one is first, even if it was enqueued later.
         let risks = [(1, 2, false, 5), (2, 1, true, 1), (3, 1, false, 7), (4, 1, false, 6)];
@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_lane_leaves_the_least_urgent_to_a_scan() {
+    fn full_queue_defers_least_urgent_to_scan() {
         let (mut lanes, id) = (Lanes::default(), BackendId::local());
         for n in 0..MAX_QUEUE_LEN {
             let since = i64::try_from(n).unwrap();
@@ -607,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_lane_holds_no_other_up_and_asks_for_a_scan_when_it_has_room() {
+    fn full_queue_blocks_no_other_and_requests_scan() {
         let mut lanes = Lanes::default();
         let [slow, fast] = ["slow", "fast"].map(|id| id.parse::<BackendId>().unwrap());
         for n in 0..MAX_QUEUE_LEN + 10 {
@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn submitted_roots_are_bounded_and_the_rest_is_left_to_a_scan() {
+    fn submitted_roots_overflow_to_a_scan() {
         let mut lanes = Lanes::default();
         let roots: Vec<Cid> = (0..=MAX_INCOMING).map(|n| task(n, 0).root).collect();
         lanes.submit(&roots);
@@ -641,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn a_content_submitted_while_busy_is_planned_again_after_that() {
+    fn content_submitted_while_busy_is_replanned() {
         let (mut lanes, id) = (Lanes::default(), BackendId::local());
         lanes.assign(risk(1), &[(id.clone(), task(1, 1))]);
         let root = take(&mut lanes, &id, 0)[0].root;
@@ -654,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_comes_into_a_lane_that_is_held() {
+    fn held_queue_accepts_no_tasks() {
         let (mut lanes, id) = (Lanes::default(), BackendId::local());
         lanes.assign(risk(1), &[(id.clone(), task(1, 1))]);
         lanes.pause(&id, true);
@@ -668,7 +668,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_a_place_that_was_removed_is_planned_again() {
+    fn tasks_of_removed_backend_are_replanned() {
         let (mut lanes, here, gone) =
             (Lanes::default(), BackendId::local(), "gone".parse::<BackendId>().unwrap());
         let settings = PlaceSettings { bandwidth: Some(1), ..PlaceSettings::default() };
@@ -698,7 +698,7 @@ mod tests {
     }
 
     #[test]
-    fn an_eta_is_what_comes_before_over_what_the_lane_moves() {
+    fn eta_is_backlog_over_throughput() {
         let (mut lanes, id) = (Lanes::default(), BackendId::local());
         let large = |n: i64| task(usize::try_from(n).unwrap(), BATCH_BYTES + 1);
         let roots: Vec<Cid> = (1..=3).map(|n| large(n).root).collect();
@@ -741,7 +741,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limited_lane_says_when_it_goes_on_and_a_paused_one_gives_nothing() {
+    fn queue_honors_rate_limit_and_pause() {
         let (mut lanes, id) = (Lanes::default(), BackendId::local());
         let settings = PlaceSettings { bandwidth: Some(1000), ..PlaceSettings::default() };
         lanes.limit(&id, &settings, NOW);

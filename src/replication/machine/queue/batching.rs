@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn few_small_ones_wait_for_others_and_for_nobody_who_waits() {
+    fn small_tasks_batch_unless_a_writer_waits() {
         let second = Duration::from_secs(1);
         let mut gather = Batcher { most: second, since: None };
         let mut waited_for = AwaitedContents::default();

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn over_time_no_more_than_the_rate_gets_through_whatever_the_sizes() {
+    fn rate_limit_holds_for_any_sizes() {
         for seed in 0..50 {
             let mut random = fastrand::Rng::with_seed(seed);
             let rate = random.u64(1..1_000_000);

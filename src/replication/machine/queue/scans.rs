@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_rests_for_what_it_looked_at_in_vain_and_not_for_what_it_brought() {
+    fn scan_backoff_counts_only_unproductive_rows() {
         let begins = |looked, taken| {
             let mut scans = Scans::default();
             scans.request(true);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lane_that_runs_dry_is_refilled_while_whole_scans_rest() {
+    fn empty_queue_refills_during_scan_backoff() {
         let mut scans = Scans::default();
         scans.request(false);
         assert_eq!(scans.begin(NOW), Some(WHOLE));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_end_when_they_should_and_failures_are_tried_again() {
+    fn backoff_expires_and_failures_are_retried() {
         let mut scans = Scans::default();
         scans.due_at(after(5000));
         scans.due_at(after(3000));

@@ -36,7 +36,7 @@ fn assert_same(reader: &dyn Reader, model: &Model, random: &mut fastrand::Rng) {
 }
 
 #[test]
-fn snapshots_of_any_age_see_their_moment_through_memtables_tables_and_openings() {
+fn snapshots_are_stable_across_flushes_and_reopens() {
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let random = &mut fastrand::Rng::with_seed(seed);

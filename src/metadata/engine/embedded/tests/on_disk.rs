@@ -50,7 +50,7 @@ fn cut(path: &Path, by: u64) {
 }
 
 #[test]
-fn the_log_has_the_bytes_of_its_first_version_and_they_are_read() {
+fn wal_matches_golden_format() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     set(&engine, b'k', 0..3, Some(b"one"));
@@ -62,7 +62,7 @@ fn the_log_has_the_bytes_of_its_first_version_and_they_are_read() {
 }
 
 #[test]
-fn small_syncs_leave_the_length_of_the_log_alone_and_the_end_takes_the_zeros_away() {
+fn wal_is_preallocated_and_trimmed_on_close() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     let lengths = [(); 20].map(|()| {
@@ -76,7 +76,7 @@ fn small_syncs_leave_the_length_of_the_log_alone_and_the_end_takes_the_zeros_awa
 }
 
 #[test]
-fn files_behind_one_that_is_torn_count_for_nothing_and_never_come_back() {
+fn wal_files_after_torn_file_are_discarded() {
     for (torn, last) in [(0, 5), (1, 11), (2, 13)] {
         let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         cut(&three_files(live.path(), crashed.path(), 2)[torn], 1);
@@ -88,7 +88,7 @@ fn files_behind_one_that_is_torn_count_for_nothing_and_never_come_back() {
 }
 
 #[test]
-fn a_file_that_was_durable_and_is_short_or_gone_is_damage() {
+fn truncated_or_missing_synced_wal_is_corruption() {
     let corruptions: [fn(&Path); 2] = [|path| cut(path, 1), |path| fs::remove_file(path).unwrap()];
     for (corrupted_file, corrupt) in
         [0, 1].into_iter().flat_map(|file| corruptions.map(|corrupt| (file, corrupt)))
@@ -102,7 +102,7 @@ fn a_file_that_was_durable_and_is_short_or_gone_is_damage() {
 }
 
 #[test]
-fn a_crash_at_each_step_from_a_file_to_its_tables_loses_nothing() {
+fn crash_during_flush_loses_nothing() {
     let [live, before, after] = [(); 3].map(|()| tempfile::tempdir().unwrap());
     three_files(live.path(), before.path(), 14);
     copy_folder(before.path(), after.path());
@@ -123,7 +123,7 @@ fn a_crash_at_each_step_from_a_file_to_its_tables_loses_nothing() {
 }
 
 #[test]
-fn a_table_that_cannot_be_written_ends_all_commits_and_the_log_has_those_before() {
+fn failed_flush_blocks_commits_and_keeps_wal() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     commit(&engine, 1);
@@ -138,7 +138,7 @@ fn a_table_that_cannot_be_written_ends_all_commits_and_the_log_has_those_before(
 }
 
 #[test]
-fn a_commit_that_the_log_refuses_is_not_seen_and_what_it_left_hides_no_later_one() {
+fn failed_wal_append_is_invisible_and_hides_nothing() {
     let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let engine = open(live.path()).unwrap();
     commit(&engine, 1);
@@ -160,7 +160,7 @@ fn a_commit_that_the_log_refuses_is_not_seen_and_what_it_left_hides_no_later_one
 }
 
 #[test]
-fn after_a_sync_of_the_log_that_failed_none_succeeds_and_what_was_synced_before_is_there() {
+fn failed_wal_sync_is_sticky_and_keeps_synced_data() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     commit(&engine, 1);
@@ -180,7 +180,7 @@ fn after_a_sync_of_the_log_that_failed_none_succeeds_and_what_was_synced_before_
 }
 
 #[test]
-fn the_journal_of_an_earlier_version_is_taken_over_once_also_with_a_torn_tail() {
+fn legacy_journal_migrates_once_despite_torn_tail() {
     let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let database = Database::builder(live.path()).open().unwrap();
     let [rows, blocks] =

@@ -4,7 +4,7 @@ use super::*;
 use crate::backends::ErrorKind;
 
 #[test]
-fn what_is_read_and_asked_counts_for_the_ceiling_over_restarts_until_the_month_ends() {
+fn monthly_usage_survives_restart_until_month_end() {
     let at = |seconds| Timestamp { seconds, nanoseconds: 0 };
     // 2026-11-16 and 2026-12-01.
     let (middle, next) = (at(1_794_787_200), at(1_796_083_200));
@@ -40,7 +40,7 @@ fn what_is_read_and_asked_counts_for_the_ceiling_over_restarts_until_the_month_e
 }
 
 #[test]
-fn a_place_that_is_away_at_the_start_shares_the_domain_that_it_had() {
+fn backend_offline_at_start_keeps_its_domain() {
     let facts = |domain: &str| Facts {
         kind: "dir".into(),
         domain: domain.into(),
@@ -72,7 +72,7 @@ fn a_place_that_is_away_at_the_start_shares_the_domain_that_it_had() {
 }
 
 #[test]
-fn the_places_are_always_as_the_fleet_is() {
+fn locations_track_the_backend_table() {
     let mut random = fastrand::Rng::with_seed(7);
     let ids: Vec<BackendId> = (0..4).map(|n| format!("b{n}").parse().unwrap()).collect();
     let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
@@ -128,7 +128,7 @@ fn the_places_are_always_as_the_fleet_is() {
 }
 
 #[test]
-fn what_is_used_is_what_the_place_said_and_what_came_since() {
+fn used_space_is_last_report_plus_uploads() {
     let mut fleet = Fleet::new("here".into(), Duration::from_mins(1));
     let id: BackendId = "a".parse().unwrap();
     let mut settings = PlaceSettings { stop_bytes: Some(1000), ..PlaceSettings::default() };
@@ -157,7 +157,7 @@ fn what_is_used_is_what_the_place_said_and_what_came_since() {
 }
 
 #[test]
-fn proofs_of_an_earlier_life_do_not_count_for_a_clock_that_was_set_back_before_this_one() {
+fn clock_rollback_invalidates_earlier_verifications() {
     let at = |seconds| Timestamp { seconds, nanoseconds: 0 };
     let a: BackendId = "a".parse().unwrap();
     let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
