@@ -16,8 +16,6 @@ use crate::protocol::operations::policy::ExplainPolicy;
 use crate::protocol::operations::status::history::GetHistory;
 use crate::protocol::operations::status::report::{GetStatus, ListBackends};
 use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pins::PinCommand;
 use crate::protocol::request::{Message, Request, decode, encode};
 use crate::types::{FileKind, Ino};
 use crate::volume::Volume;
@@ -45,7 +43,7 @@ pub(crate) fn execute(
         GetStatus::NAME => return encode(&redact_status(decode(run()?)?)),
         GetInfo::NAME => check_readable(volume, &who, &message.decode::<GetInfo>()?.path)?,
         ExplainPolicy::NAME => {
-            check_readable(volume, &who, &message.decode::<ExplainPolicy>()?.path)?
+            check_readable(volume, &who, &message.decode::<ExplainPolicy>()?.path)?;
         }
         GetPinStatus::NAME => {
             for selector in message.decode::<GetPinStatus>()?.of {

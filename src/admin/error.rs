@@ -31,10 +31,6 @@ impl Error {
     pub fn caused_by(self, source: impl Into<Source>) -> Self {
         Self { source: Some(source.into()), ..self }
     }
-
-    pub fn code(&self) -> ErrorCode {
-        self.failure.code
-    }
 }
 
 impl From<Failure> for Error {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use super::error::Error;
-use super::files::names::NameEditor;
 use super::sql::SqlRunner;
 use crate::protocol::failure::Failure;
 use crate::protocol::handler::Progress;
@@ -19,8 +18,6 @@ pub(crate) struct Context<'c> {
     pub volume: &'c Arc<Volume>,
     /// `None` if the volume is not mounted.
     pub mountpoint: Option<&'c Path>,
-    /// Changes directory entries that the kernel may have cached.
-    pub name_editor: &'c Arc<NameEditor>,
     pub sql: &'c SqlRunner,
     /// The pid of the requesting process, or 0 for an HTTP client.
     pub client: i32,

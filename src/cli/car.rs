@@ -15,7 +15,6 @@ use crate::archive::{Archive, ArchiveError};
 use crate::content::car::CarReader;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::archive::{Export, Import};
-use crate::protocol::released::command::Command;
 use crate::runtime::Worker;
 
 /// Size in bytes above which a listing spills to a temporary file.

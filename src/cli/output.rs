@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::protocol::handler::ProgressReport;
-use crate::types::{ByteSize, printable};
+use crate::types::printable;
 
 /// Prints responses as text or JSON.
 pub(super) struct Output {
@@ -76,16 +76,12 @@ pub(super) fn or_dash(value: Option<impl Display>) -> String {
     value.map_or_else(|| "-".into(), |value| printable(&value.to_string()))
 }
 
-pub(super) fn plain(value: &Value) -> String {
+fn plain(value: &Value) -> String {
     match value {
         Value::Null => "-".into(),
         Value::String(text) => printable(text),
         other => other.to_string(),
     }
-}
-
-pub(super) fn size(value: &Value) -> String {
-    value.as_u64().map_or_else(|| "-".into(), |bytes| ByteSize(bytes).to_string())
 }
 
 impl Output {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::client::Target;
 use super::output::Output;
@@ -14,7 +14,6 @@ use crate::backends::{BackendError, BackendSpec, Publisher, publisher};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::archive::Export;
 use crate::protocol::operations::status::report::ListBackends;
-use crate::protocol::request::{decode, encode};
 use crate::runtime::{Bridge, Worker};
 use crate::types::Cid;
 use crate::volume::identity::Identity;

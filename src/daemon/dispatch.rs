@@ -64,14 +64,8 @@ impl DaemonState {
                     .inspect(|_| self.stop_signal.begin())
             }),
             _ => {
-                let context = Context {
-                    volume: &volume,
-                    mountpoint,
-                    name_editor,
-                    sql: &self.sql,
-                    client,
-                    progress,
-                };
+                let context =
+                    Context { volume: &volume, mountpoint, sql: &self.sql, client, progress };
                 dispatch(message, context)
             }
         }

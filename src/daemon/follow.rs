@@ -3,14 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use serde_json::Value;
-
 use super::state::DaemonState;
 use crate::admin::status::events::{FOLLOW_POLL_INTERVAL, PAGE, read_page};
-use crate::metadata::EventQuery;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::status::events::{Event, EventsResponse, ListEvents};
-use crate::protocol::request::{Message, Sink};
+use crate::protocol::request::Sink;
 
 /// Maximum number of concurrent followers. Each occupies a thread.
 const MAX_FOLLOWERS: usize = 8;

@@ -29,7 +29,6 @@ use crate::protocol::operations::pin_requests::{
     AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, NameMatch, PinRequest,
     PinRequests, RequestFilter, RequestState, WantedPin,
 };
-use crate::protocol::request::encode;
 use crate::runtime::{Bridge, Worker, replace_file};
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
 use crate::vfs::VfsError;

@@ -74,7 +74,7 @@ impl Passthrough {
                     %ino, %error,
                     "reading a file without passthrough, which needs root and a volume on a \
                      non-overlay filesystem with extended attributes; this is logged only once"
-                )
+                );
             });
             None
         })

@@ -3,11 +3,9 @@
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::format::rfc3339;
-use crate::protocol::failure::Failure;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::files::{GetCid, PathCid, SyncPath, SyncedPath};
 use crate::protocol::operations::info::{GetInfo, Info, InfoCopy};
-use crate::protocol::request::encode;
 use crate::replication::WriteResult;
 use crate::types::FileKind;
 use crate::volume::Volume;

@@ -17,7 +17,7 @@ use crate::protocol::operations::status::report::{
 use crate::protocol::operations::status::volume::{
     BackendDetails, Location, LocationDetails, VolumeStatus,
 };
-use crate::protocol::request::{decode, encode};
+use crate::protocol::request::encode;
 use crate::replication::{BackendState, BackendStatus};
 use crate::types::BackendId;
 use crate::volume::safety::{Assessor, advice, open_folder_warning};
@@ -28,26 +28,26 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStatus>(), register
 
 impl Operation for GetStatus {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<VolumeStatus, Error> {
-        build_report(volume)
+        Ok(build_report(volume))
     }
 }
 
 impl Operation for ListBackends {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<Location>, Error> {
-        Ok(build_report(volume)?.backends)
+        Ok(build_report(volume).backends)
     }
 }
 
 /// Returns the response of `cairn status`. Its cost is independent of the number of files.
 #[must_use]
 pub fn status_json(volume: &Volume) -> Value {
-    build_report(volume).and_then(|status| Ok(encode(&status)?)).unwrap_or_else(|error| {
+    encode(&build_report(volume)).unwrap_or_else(|error| {
         tracing::error!(%error, "cannot encode the status");
         Value::Null
     })
 }
 
-fn build_report(volume: &Volume) -> Result<VolumeStatus, Error> {
+fn build_report(volume: &Volume) -> VolumeStatus {
     // A backend that has just come back is usually checked within this time.
     volume.checkpointer.await_reconciled(Duration::from_millis(200));
     let mut safety = Assessor::new(volume).assess();
@@ -84,7 +84,7 @@ fn build_report(volume: &Volume) -> Result<VolumeStatus, Error> {
     };
     let policy = volume.policy.read().clone();
     let paused = volume.registry.fleet().read().is_paused();
-    Ok(VolumeStatus {
+    VolumeStatus {
         volume: volume.identity.id.to_string(),
         state,
         summary,
@@ -130,7 +130,7 @@ fn build_report(volume: &Volume) -> Result<VolumeStatus, Error> {
             cost_ceiling: ceiling.map(|ceiling| ceiling.to_string()),
         },
         memory: memory::report(volume),
-    })
+    }
 }
 
 fn replica_count(stats: &Stats, id: &BackendId) -> u64 {

@@ -8,7 +8,6 @@ use axum::http::header::LOCATION;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
-use serde::de::DeserializeOwned;
 
 use super::response::{ErrorPage, FormResult};
 use super::{assets, outcome};
@@ -16,7 +15,6 @@ use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
-use crate::protocol::released::command::Command;
 use crate::protocol::request::{IntoMessage, Request};
 use crate::types::Timestamp;
 

@@ -24,8 +24,7 @@ use crate::protocol::operations::backend::migration::{DrainBackend, DrainReport}
 use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
 use crate::protocol::operations::status::report::{Backend, ListBackends};
 use crate::protocol::operations::status::volume::Location;
-use crate::protocol::released::command::Command;
-use crate::protocol::request::{IntoMessage, decode, encode};
+use crate::protocol::request::IntoMessage;
 
 /// The backend to add.
 #[derive(Debug, Deserialize, ToSchema)]

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::Json;
-use serde_json::Value;
 
 use crate::api::error::Problem;
 use crate::api::provider::Provider;

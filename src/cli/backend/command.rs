@@ -4,7 +4,6 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use serde::Deserialize;
 
 use super::migrate::{MoveOptions, print_move_report, print_rebalance_report};
 use super::table::print_table;
@@ -20,9 +19,6 @@ use crate::protocol::operations::backend::membership::{
 };
 use crate::protocol::operations::backend::migration::{DrainBackend, Rebalance, ReplaceBackend};
 use crate::protocol::operations::status::report::{GetStatus, ListBackends};
-use crate::protocol::operations::status::safety::Safety;
-use crate::protocol::released::command::Command;
-use crate::protocol::request::{decode, encode};
 
 const SHOWN_FIELDS: [&str; 12] = [
     "id",

@@ -1,11 +1,8 @@
 //! The backend table of `cairn backend list` and `cairn status`.
 
-use serde_json::Value;
-
-use crate::cli::output::{Output, line, or_dash, print_stderr};
+use crate::cli::output::{line, or_dash};
 use crate::protocol::operations::status::report::Backend;
 use crate::protocol::operations::status::volume::{Location, as_backends};
-use crate::protocol::request::decode;
 use crate::replication::BackendState;
 use crate::types::{ByteSize, printable};
 

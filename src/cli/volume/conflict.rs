@@ -15,8 +15,7 @@ use crate::protocol::operations::conflict::{
     CheckoutConflict, CompareConflict, Comparison, Difference, DiscardConflict,
 };
 use crate::protocol::operations::status::report::GetStatus;
-use crate::protocol::operations::status::safety::{ConflictSummary, Safety};
-use crate::protocol::request::encode;
+use crate::protocol::operations::status::safety::ConflictSummary;
 use crate::types::{ByteSize, counted, grouped};
 use crate::volume::identity::Lock;
 

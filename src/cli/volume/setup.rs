@@ -5,11 +5,10 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::Subcommand;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::Value;
 
 use crate::admin::backend::self_test::self_test;
-use crate::admin::backend::self_test::test_backend;
 use crate::backends::public_warning;
 use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
@@ -19,7 +18,7 @@ use crate::content::Profile;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::backend::membership::BackendTestStep;
 use crate::protocol::operations::settings::SetSettings;
-use crate::protocol::request::{decode, encode};
+use crate::protocol::request::encode;
 use crate::replication::{AlarmKind, Policy};
 use crate::types::VolumeId;
 use crate::volume::identity::{Identity, default_volume};

@@ -61,8 +61,7 @@ fn a_second_mount_is_refused_with_the_holders_pid() {
 
 #[test]
 fn nested_locations_are_refused() {
-    let Some(world) = World::mountable("bad_input::nested_locations_are_refused")
-    else {
+    let Some(world) = World::mountable("bad_input::nested_locations_are_refused") else {
         return;
     };
     fs::create_dir(world.path("mnt")).unwrap();
@@ -103,8 +102,7 @@ fn read_only_backend_is_reported_and_others_continue() {
 
 #[test]
 fn on_degraded_fail_returns_error_and_keeps_data() {
-    let Some(world) =
-        World::mountable("bad_input::on_degraded_fail_returns_error_and_keeps_data")
+    let Some(world) = World::mountable("bad_input::on_degraded_fail_returns_error_and_keeps_data")
     else {
         return;
     };

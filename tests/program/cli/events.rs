@@ -85,8 +85,7 @@ fn copy_events_are_coalesced_per_second() {
 
 #[test]
 fn events_survive_kill_and_disk_loss() {
-    let Some(world) = World::mountable("events_survive_kill_and_disk_loss")
-    else {
+    let Some(world) = World::mountable("events_survive_kill_and_disk_loss") else {
         return;
     };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
@@ -111,8 +110,7 @@ fn events_survive_kill_and_disk_loss() {
 
 #[test]
 fn follow_streams_events_until_unmount() {
-    let Some(world) = World::mountable("follow_streams_events_until_unmount")
-    else {
+    let Some(world) = World::mountable("follow_streams_events_until_unmount") else {
         return;
     };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
@@ -151,8 +149,7 @@ fn switch(world: &World, name: &str, on: bool) {
 
 #[test]
 fn offline_backend_alarm_notifies_once_and_clears() {
-    let name =
-        "offline_backend_alarm_notifies_once_and_clears";
+    let name = "offline_backend_alarm_notifies_once_and_clears";
     let Some(world) = World::mountable(name) else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let (script, told) = (world.path("tell"), world.path("told"));

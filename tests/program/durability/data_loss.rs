@@ -45,8 +45,7 @@ fn full_recovery_from_one_backend() {
 
 #[test]
 fn fsynced_file_survives_immediate_disk_loss() {
-    let Some(world) =
-        World::mountable("data_loss::fsynced_file_survives_immediate_disk_loss")
+    let Some(world) = World::mountable("data_loss::fsynced_file_survives_immediate_disk_loss")
     else {
         return;
     };
@@ -73,8 +72,7 @@ fn fsynced_file_survives_immediate_disk_loss() {
 
 #[test]
 fn offline_backend_blocks_nothing_and_catches_up() {
-    let Some(world) =
-        World::mountable("data_loss::offline_backend_blocks_nothing_and_catches_up")
+    let Some(world) = World::mountable("data_loss::offline_backend_blocks_nothing_and_catches_up")
     else {
         return;
     };
@@ -100,8 +98,7 @@ fn offline_backend_blocks_nothing_and_catches_up() {
 
 #[test]
 fn corrupt_local_block_is_fetched_and_repaired() {
-    let Some(world) =
-        World::mountable("data_loss::corrupt_local_block_is_fetched_and_repaired")
+    let Some(world) = World::mountable("data_loss::corrupt_local_block_is_fetched_and_repaired")
     else {
         return;
     };

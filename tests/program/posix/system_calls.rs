@@ -96,8 +96,7 @@ fn files_names_and_attributes_behave_like_posix() {
 
 #[test]
 fn tree_survives_remount_and_runs_programs() {
-    let Some(world) =
-        World::mountable("system_calls::tree_survives_remount_and_runs_programs")
+    let Some(world) = World::mountable("system_calls::tree_survives_remount_and_runs_programs")
     else {
         return;
     };

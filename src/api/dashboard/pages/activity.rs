@@ -25,7 +25,7 @@ use crate::protocol::operations::queue::{QueueItem, QueueListing};
 use crate::protocol::operations::status::events::{Event, ListEvents};
 use crate::protocol::operations::status::report::ListBackends;
 use crate::protocol::operations::status::volume::Location;
-use crate::protocol::request::{IntoMessage, decode, encode};
+use crate::protocol::request::IntoMessage;
 use crate::types::path_in_url;
 
 /// Number of queue entries shown, highest risk first.

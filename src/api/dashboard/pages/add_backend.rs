@@ -16,7 +16,6 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::JobState;
 use crate::backends::{BackendKind, Setting, all_kinds};
 use crate::protocol::operations::backend::membership::{AddBackend, TestBackend};
-use crate::protocol::released::command::Command;
 use crate::protocol::request::IntoMessage;
 use crate::types::path_in_url;
 

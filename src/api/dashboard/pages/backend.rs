@@ -20,7 +20,7 @@ use crate::protocol::operations::backend::migration::DrainBackend;
 use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
 use crate::protocol::operations::status::report::{Backend, ListBackends};
 use crate::protocol::operations::status::volume::as_backends;
-use crate::protocol::request::{IntoMessage, decode, encode};
+use crate::protocol::request::IntoMessage;
 use crate::types::grouped;
 
 async fn find(view: &View, id: &str) -> Result<Backend, Problem> {

@@ -17,7 +17,7 @@ use crate::protocol::operations::pins::{GetPinStatus, Pin, ReplicatePins, Verify
 use crate::protocol::operations::policy::{ExplainPolicy, PolicyExplanation, SetPolicy};
 use crate::protocol::operations::status::report::{Backend, ListBackends};
 use crate::protocol::operations::status::volume::as_backends;
-use crate::protocol::request::{IntoMessage, decode, encode};
+use crate::protocol::request::IntoMessage;
 use crate::replication::CopyStatus;
 use crate::types::path_in_url;
 

@@ -9,7 +9,6 @@ use crate::api::dashboard::components::{
 use crate::api::dashboard::outcome;
 use crate::api::dashboard::response::Page;
 use crate::api::dashboard::view::View;
-use crate::api::error::Problem;
 use crate::metadata::{EventQuery, Severity};
 use crate::protocol::operations::status::events::{Event, ListEvents};
 use crate::protocol::operations::status::report::{Alarm, Backend, GetStatus, Move, VolumeState};

@@ -20,10 +20,10 @@ use crate::protocol::operations::pins::{
     GetPinStatus, ListPins, Pin, ReplicatePins, Unpin, VerifyPins, What,
 };
 use crate::protocol::operations::queue::{CancelQueued, RetryQueued};
-use crate::protocol::operations::status::events::{EventsPage, ListEvents};
+use crate::protocol::operations::status::events::ListEvents;
 use crate::protocol::operations::status::report::{Backend, ListBackends};
 use crate::protocol::operations::status::volume::as_backends;
-use crate::protocol::request::{IntoMessage, decode, encode};
+use crate::protocol::request::IntoMessage;
 use crate::types::{Timestamp, grouped, path_in_url};
 
 /// Number of pins per page.
