@@ -31,6 +31,11 @@ impl Error {
     pub fn caused_by(self, source: impl Into<Source>) -> Self {
         Self { source: Some(source.into()), ..self }
     }
+
+    #[cfg(test)]
+    pub fn code(&self) -> ErrorCode {
+        self.failure.code
+    }
 }
 
 impl From<Failure> for Error {
