@@ -142,7 +142,7 @@ async fn archives_conform(form: &str) {
     assert_eq!((archives.kind(), archives.capabilities().layout), (form, Layout::Packs));
     archives.put_many(&all).await.unwrap();
     let files = || std::fs::read_dir(dir.path().join("last/packs")).unwrap().count();
-    assert_eq!(files(), 3, "an archive, the head and its lock");
+    assert_eq!(files(), 3, "one archive, the head and its lock file");
     drop(archives);
     // Opened as a plain directory, the backend reads the archives but adds none.
     let plain = open(&spec("file", "last"), false).unwrap();
@@ -151,7 +151,7 @@ async fn archives_conform(form: &str) {
     }
     plain.put(&block(4)).await.unwrap();
     plain.delete(&all[0].cid).await.unwrap();
-    assert_eq!(files(), 4, "a list of the dead");
+    assert_eq!(files(), 4, "deletion adds a dead list");
     let archives = open(&spec(form, "last"), false).unwrap();
     let cids = [all[0].cid, all[1].cid, block(4).cid];
     let found = archives.presence(&cids).await.unwrap();
@@ -173,7 +173,7 @@ async fn archives_that_another_folder_replaced_say_nothing_of_what_is_absent() {
     let put = archives.put(&block(2)).await.unwrap_err();
     assert_eq!(put.kind, ErrorKind::Unavailable);
     assert!(put.message.contains("was it replaced?"), "{put}");
-    assert_eq!(std::fs::read_dir(&packs).unwrap().count(), 0, "nothing is written there");
+    assert_eq!(std::fs::read_dir(&packs).unwrap().count(), 0, "the replacement folder stays empty");
     std::fs::remove_dir(&packs).unwrap();
     std::fs::rename(root.join("away"), &packs).unwrap();
     assert_eq!(archives.presence(&[block(1).cid]).await.unwrap(), [Presence::Present(10)]);
@@ -474,7 +474,7 @@ async fn limits_bound_calls_requests_and_bytes() {
     let start = Instant::now();
     backend.put(&block(1)).await.unwrap();
     let cut = tokio::time::timeout(Duration::from_secs(1), backend.put(&block(2))).await;
-    assert!(cut.is_err(), "it waits for nine seconds more");
+    assert!(cut.is_err(), "the rate limit delays the call by nine seconds");
     backend.put(&block(3)).await.unwrap();
     assert!((10_000..10_050).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
     let backend = Wrapped::new(memory(), Limit::new(1).bytes_per_second(10));
@@ -615,7 +615,7 @@ async fn a_spec_opens_what_it_names_with_its_settings() {
     assert_eq!(backend.capabilities().failure_domain, "domain:rack-1");
     assert_eq!(backend.put(&block(1)).await.unwrap_err().kind, ErrorKind::Full);
     let mode = std::fs::metadata(dir.path().join("b")).unwrap().permissions().mode();
-    assert_eq!(mode & 0o7777, 0o700, "blocks are every file's bytes, whatever its mode");
+    assert_eq!(mode & 0o7777, 0o700, "the directory is private to its owner");
     // An existing directory keeps its permissions.
     std::fs::create_dir(dir.path().join("c")).unwrap();
     std::fs::set_permissions(dir.path().join("c"), Permissions::from_mode(0o755)).unwrap();

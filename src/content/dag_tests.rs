@@ -209,7 +209,7 @@ fn huge_zero_tree_is_built_read_and_counted() {
     .unwrap();
     let load = &mut |id: &Cid| match zeros.full(2) {
         Some(full) if full.cid != *id => Ok(blocks.borrow()[id].clone()),
-        _ => panic!("a tree of zeros was loaded"),
+        _ => panic!("an all-zero subtree was loaded"),
     };
     assert_eq!(smaller.nodes_hashed, 1);
     assert_eq!(holes(&smaller.root, from_ref(&(0..size)), &zeros, load).unwrap(), size);

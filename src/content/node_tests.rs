@@ -35,7 +35,7 @@ fn parse(data: &[u8]) -> Result<Node, ContentError> {
 
 fn refused(data: &[u8], word: &str) {
     let error = parse(data).expect_err(word).to_string();
-    assert!(error.contains(word), "{error} should say {word}");
+    assert!(error.contains(word), "{error} should contain {word}");
 }
 
 fn link(name: &[u8], tsize: u64) -> PbLink {
@@ -113,8 +113,14 @@ fn invalid_unixfs_is_rejected() {
 #[test]
 fn invalid_shards_are_rejected() {
     assert!(parse(&shard(&["03name", "04"], &[0b1_1000], 256)).is_ok());
-    assert!(parse(&shard(&["03name"], &[0, 0, 0b1000], 256)).is_ok(), "zeros may stay");
-    assert!(parse(&shard(&["003name"], &[0b1000], 1024)).is_ok(), "three digits");
+    assert!(
+        parse(&shard(&["03name"], &[0, 0, 0b1000], 256)).is_ok(),
+        "leading zero bytes are accepted"
+    );
+    assert!(
+        parse(&shard(&["003name"], &[0b1000], 1024)).is_ok(),
+        "three-digit prefixes are accepted"
+    );
     refused(&shard(&["03name"], &[0b1000], 2048), "fanout of 2048");
     refused(&shard(&["03name"], &[0b1000], 100), "fanout of 100");
     refused(&shard(&["03name"], &[0b1000], 0), "fanout of 0");
@@ -210,7 +216,7 @@ fn visitor_can_prune_a_walk() {
     })
     .unwrap();
     assert!(!visited.contains(&top[0]));
-    assert!(visited.len() < blocks.borrow().len() - 9, "what is below the pruned node is left out");
+    assert!(visited.len() < blocks.borrow().len() - 9, "the pruned subtree is skipped");
     assert_eq!(visited.last(), Some(&root.cid));
 }
 

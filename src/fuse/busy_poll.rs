@@ -162,7 +162,7 @@ mod tests {
         assert!(is_solo_after(2, |busy_poll| drop(busy_poll.enter(0))));
         assert!(!is_solo_after(2, |busy_poll| drop(busy_poll.enter(8))));
         assert!(!is_solo_after(2, |busy_poll| busy_poll.enter(7).wake_all()));
-        assert!(!is_solo_after(0, |busy_poll| drop(busy_poll.enter(7))), "it is turned off");
+        assert!(!is_solo_after(0, |busy_poll| drop(busy_poll.enter(7))), "polling is disabled");
     }
 
     #[test]
@@ -171,7 +171,7 @@ mod tests {
         let stalled = busy_poll.enter(7);
         std::thread::scope(|scope| drop(scope.spawn(|| drop(busy_poll.enter(7)))));
         assert_eq!(busy_poll.state.lock().serving, None);
-        assert!(stalled.try_flush_permit().is_none(), "nobody is there to take over");
+        assert!(stalled.try_flush_permit().is_none(), "no other thread can take over");
     }
 
     #[test]

@@ -336,9 +336,12 @@ fn node_refuses_store_without_id_and_insecure_listener() {
     let store = open(&spec, true).unwrap();
     let options =
         Serve { listen: "0.0.0.0:0".parse().unwrap(), tls: None, tokens: None, insecure: false };
-    let error = serve(Arc::clone(&store), &options, |_| panic!("it listens")).unwrap_err();
+    let error = serve(Arc::clone(&store), &options, |_| panic!("the node should refuse to start"))
+        .unwrap_err();
     assert!(error.message.contains("--tokens"), "{error}");
     let tokens = Some(dir.path().join("tokens"));
-    let error = serve(store, &Serve { tokens, ..options }, |_| panic!("it listens")).unwrap_err();
+    let error =
+        serve(store, &Serve { tokens, ..options }, |_| panic!("the node should refuse to start"))
+            .unwrap_err();
     assert!(error.message.contains("--cert"), "{error}");
 }

@@ -417,7 +417,7 @@ mod tests {
             let copied: u64 = loss.healed.values().map(|healed| healed.copies).sum();
             prop_assert!(lacking == 0 || copied + loss.unplaced.copies > 0);
             for id in loss.healed.keys() {
-                prop_assert!(id.is_local() || !ids.contains(id), "a copy at a place that is gone");
+                prop_assert!(id.is_local() || !ids.contains(id), "replica on a lost backend");
             }
             let bytes: u64 = loss.healed.values().map(|healed| healed.bytes).sum();
             prop_assert_eq!(bytes, copied * 10);

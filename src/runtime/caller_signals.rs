@@ -376,6 +376,6 @@ mod tests {
         }
         let polls = start.elapsed().as_millis() / POLL_INTERVAL.as_millis();
         let wakes = callers.shared.state.lock().wakes;
-        assert!(u128::from(wakes) <= polls + 2, "{wakes} for {polls} looks");
+        assert!(u128::from(wakes) <= polls + 2, "{wakes} wakeups for {polls} polls");
     }
 }

@@ -172,7 +172,7 @@ mod tests {
         };
         let mut held: Vec<Held> = (0..20).map(hold).collect();
         assert_eq!(spool.held(), (3 << 20, 17));
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "it has no name");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the spool file is unlinked");
         for (n, held) in held.iter().enumerate() {
             assert!(held.bytes().unwrap() == piece(u8::try_from(n).unwrap()));
         }

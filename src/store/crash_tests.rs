@@ -146,7 +146,7 @@ fn options() -> StoreOptions {
 struct NoBase;
 impl BaseReader for NoBase {
     fn read_at(&self, _: u64, _: &mut [u8]) -> Result<(), StoreError> {
-        panic!("nothing is below")
+        panic!("unexpected read of the base content")
     }
 }
 
@@ -187,7 +187,7 @@ impl World {
             Op::Sync => {
                 self.store.sync(self.ticket)?;
                 for cid in self.waiting.drain(..) {
-                    assert!(self.engine.get(&cid)?.is_some(), "synced and not indexed");
+                    assert!(self.engine.get(&cid)?.is_some(), "a synced block is not indexed");
                 }
             }
             Op::Stage(ino, len, sync) => {
@@ -222,7 +222,10 @@ impl World {
                 for (_, leaves) in &batch {
                     for leaf in leaves {
                         assert!(self.store.get(&leaf.cid)?.is_some());
-                        assert!(self.engine.get(&leaf.cid)?.is_some(), "sealed and not indexed");
+                        assert!(
+                            self.engine.get(&leaf.cid)?.is_some(),
+                            "a sealed block is not indexed"
+                        );
                     }
                 }
                 for (ino, staging) in self.staged.drain() {
@@ -283,7 +286,9 @@ impl World {
     fn check(&self) {
         for (cid, _) in self.engine.page(None, 10_000).unwrap() {
             let data = self.store.get(&cid).unwrap_or_else(|e| panic!("{e}"));
-            assert!(Block { cid, data: data.expect("indexed and not here") }.is_intact());
+            assert!(
+                Block { cid, data: data.expect("an indexed block should be readable") }.is_intact()
+            );
         }
         let problem = &mut |problem: VerifyProblem| panic!("{}", problem.error);
         self.store.verify(true, problem, &mut |_, _| {}).unwrap();
@@ -322,7 +327,7 @@ fn live(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
     });
     let syncs = disk.syncs();
     if let Err(error) = &result {
-        assert!(disk.is_off(), "without a cut: {error}");
+        assert!(disk.is_off(), "failed without a power cut: {error}");
     }
     // A second cut during the recovery from the first.
     for again in [true, false] {
@@ -396,7 +401,10 @@ fn failed_sync_on_eviction_reaches_all_users() {
     world.run(&Op::Stage(2, 10_000, false)).unwrap();
     disk.fail_syncs(false);
     let lost = world.staged.get_mut(&1).unwrap();
-    assert!(matches!(lost.check_poison(), Err(StoreError::Poisoned)), "before it is hashed");
+    assert!(
+        matches!(lost.check_poison(), Err(StoreError::Poisoned)),
+        "the store is poisoned before hashing"
+    );
     assert!(matches!(lost.sync(), Err(StoreError::Poisoned)));
     let leaf = |n: u64| {
         let bytes = Bytes::copy_from_slice(&file_bytes(n, 10_000)[..LEAF as usize]);

@@ -310,7 +310,7 @@ mod tests {
     /// Evicts `file` from a pool of size 1 by creating another file.
     fn evict(disk: &PooledDisk, file: &PooledFile) -> PooledFile {
         let other = create(disk, &PathBuf::from(format!("/other{}", fastrand::u64(..))));
-        assert!(!is_open(file), "closed for the other");
+        assert!(!is_open(file), "the file is evicted from the pool");
         other
     }
 
@@ -374,7 +374,7 @@ mod tests {
         disk.rename(&one, &two).unwrap();
         file.renamed(&two);
         let other = create(&disk, &one);
-        assert!(!is_open(&file), "closed for the other");
+        assert!(!is_open(&file), "the file is evicted from the pool");
         file.sync_data().unwrap();
         let mut bytes = [0; 5];
         file.read_at(0, &mut bytes).unwrap();
@@ -436,7 +436,7 @@ mod tests {
             assert_eq!((file.stat().unwrap().len, file.stat().unwrap().allocated), (5000, 5000));
         }
         assert!(is_open(&other) && !is_open(&file));
-        assert_eq!(sim.syncs(), syncs, "nobody was closed for it");
+        assert_eq!(sim.syncs(), syncs, "no other file is evicted");
         file.set_len(6000).unwrap();
         assert_eq!(file.stat().unwrap().len, 6000);
         drop(other);

@@ -59,7 +59,11 @@ fn rewriting_content_repairs_corrupt_block() {
     let ticket = store.append(&[block(1), block(2), block(3)]).unwrap();
     store.sync(ticket).unwrap();
     assert_ne!(index.get(&block(1).cid).unwrap().unwrap(), bad);
-    assert_eq!(index.get(&block(2).cid).unwrap().unwrap(), good, "it is not written twice");
+    assert_eq!(
+        index.get(&block(2).cid).unwrap().unwrap(),
+        good,
+        "an intact block is not rewritten"
+    );
     drop(store);
     let store = open(dir.path(), &index);
     for n in 1..=3 {
@@ -82,7 +86,7 @@ fn large_block_halves_share_one_disk_read() {
         assert_eq!(half, vec![7; 150_000]);
         std::fs::write(&path, "").unwrap();
     }
-    store.reread(&block.cid).expect_err("a proof asks the disk");
+    store.reread(&block.cid).expect_err("verification should read from disk");
 }
 
 #[test]
@@ -217,7 +221,11 @@ async fn a_pack_is_a_valid_car_when_full_and_after_a_crash() {
     assert!(blocks.iter().all(|block| found.contains(&block.cid)));
     for mark in index.marks().unwrap() {
         let path = dir.path().join("packs").join(format!("{}.car", mark.segment));
-        assert_eq!(std::fs::metadata(path).unwrap().len(), mark.len, "an unindexed tail");
+        assert_eq!(
+            std::fs::metadata(path).unwrap().len(),
+            mark.len,
+            "the unindexed tail is truncated"
+        );
     }
 }
 

@@ -212,9 +212,9 @@ mod tests {
         assert_eq!(broken(&|e| e.swap(1, 2)), None, "unsorted");
         assert_eq!(broken(&|e| e.retain(|entry| entry.tag != MASK)), None, "users without a mask");
         assert_eq!(broken(&|e| e.retain(|entry| entry.tag != USER_OWNER)), None, "no owner");
-        assert_eq!(broken(&|e| e[1].perm = 8), None, "a permission that is none");
-        assert_eq!(broken(&|e| e[1].id = e[2].id), None, "a user twice");
-        assert_eq!(broken(&|e| e[1].tag = 3), None, "a tag that is none");
+        assert_eq!(broken(&|e| e[1].perm = 8), None, "invalid permission bits");
+        assert_eq!(broken(&|e| e[1].id = e[2].id), None, "duplicate user");
+        assert_eq!(broken(&|e| e[1].tag = 3), None, "unknown tag");
         for value in [&b""[..], b"\x02\0\0", b"\x01\0\0\0", b"\x02\0\0\0\x01"] {
             assert_eq!(Acl::parse(value), None);
         }
@@ -230,14 +230,14 @@ mod tests {
         assert!(!Acl::of_mode(0o007).allows(ann, (1, 10), 4));
         assert!(!Acl::of_mode(0o707).allows(bob, (1, 10), 4));
         let list = Acl::of_users(0o600, &[(3, 6)], 4);
-        assert!(list.allows(eve, (1, 10), 4), "named");
-        assert!(!list.allows(eve, (1, 10), 2), "the mask takes it");
+        assert!(list.allows(eve, (1, 10), 4), "the named user entry applies");
+        assert!(!list.allows(eve, (1, 10), 2), "the mask denies write");
         let mut two = Acl::of_users(0o600, &[(9, 0)], 7);
         let group = |id, perm| Entry { tag: GROUP, perm, id };
         two.0.splice(3..3, [group(10, 4), group(20, 2)]);
         assert!(two.is_valid());
         assert!(two.allows(bob, (1, 40), 4) && two.allows(bob, (1, 40), 2));
-        assert!(!two.allows(bob, (1, 40), 6), "rights of two groups do not add up");
+        assert!(!two.allows(bob, (1, 40), 6), "group permissions are not combined");
     }
 
     #[test]

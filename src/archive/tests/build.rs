@@ -163,7 +163,7 @@ pub fn read(car: &[u8]) -> Result<Archive, ArchiveError> {
     let spool = tempfile::tempdir().unwrap();
     let archive = Archive::read(&mut &car[..], spool.path(), &mut |_| {});
     let left = std::fs::read_dir(spool.path()).unwrap().count();
-    assert_eq!(left, 0, "the spool has no name");
+    assert_eq!(left, 0, "the spool file is unlinked");
     archive
 }
 
@@ -181,10 +181,10 @@ pub fn report(car: &[u8]) -> Report {
 #[track_caller]
 pub fn refused(car: &[u8], word: &str) -> ArchiveError {
     match read(car) {
-        Ok(_) => panic!("taken, where `{word}` should be said"),
+        Ok(_) => panic!("accepted; expected an error containing `{word}`"),
         Err(error) => {
             let text = error.to_string();
-            assert!(text.contains(word), "`{text}` should say `{word}`");
+            assert!(text.contains(word), "`{text}` should contain `{word}`");
             error
         }
     }

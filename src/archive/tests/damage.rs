@@ -46,7 +46,7 @@ fn bad_length_is_rejected_before_allocation() {
     refused(&car_v1(&[id], &[(id, &large)]), "the limit is 2097152");
     let large = &large[1..];
     let id = cid::of_raw(large);
-    assert!(read(&car_v1(&[id], &[(id, large)])).is_ok(), "2 MiB are taken");
+    assert!(read(&car_v1(&[id], &[(id, large)])).is_ok(), "a 2 MiB block is accepted");
 }
 
 #[test]

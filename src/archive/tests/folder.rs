@@ -33,7 +33,7 @@ fn damaged_archive_does_not_hide_other_blocks() {
             None => missing_count += 1,
         }
     }
-    assert_eq!(missing_count, 1, "that of the archive that was cut off");
+    assert_eq!(missing_count, 1, "only the truncated archive's block is missing");
     assert_eq!(shelf.block(&cid::of_raw(b"other")).unwrap(), None);
     // Blocks are read from the files on demand, so later changes are visible.
     std::fs::remove_file(dir.path().join("0.car")).unwrap();

@@ -22,7 +22,7 @@ const V1: Profile = Profile::UNIXFS_V1_2025;
 
 #[track_caller]
 fn names_limit<T>(result: Result<T, impl ToString>, limit: &str) {
-    let error = result.err().expect("it was accepted").to_string();
+    let error = result.err().expect("the limit should be enforced").to_string();
     assert!(error.contains(&format!("({limit} limit)")), "{error}");
 }
 

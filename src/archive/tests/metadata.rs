@@ -70,7 +70,7 @@ impl Sample {
     fn plan(&self) -> ImportPlan {
         let spool = tempfile::tempdir().unwrap();
         let plan = self.archive(&spool).plan_for(&V1).unwrap();
-        assert_eq!(std::fs::read_dir(spool.path()).unwrap().count(), 0, "no table stays behind");
+        assert_eq!(std::fs::read_dir(spool.path()).unwrap().count(), 0, "no spool file remains");
         plan
     }
 }
@@ -188,7 +188,7 @@ fn tree_wins_over_conflicting_metadata() {
     let plan = sample.plan();
     let found = paths(&plan);
     let names: Vec<&str> = found.keys().map(String::as_str).collect();
-    assert_eq!(names, ["", "/dir", "/file", "/new", "/pipe"], "the FIFO is the metadata's to say");
+    assert_eq!(names, ["", "/dir", "/file", "/new", "/pipe"], "the FIFO comes from the metadata");
     let node = |path: &str| &plan.nodes[found[path]];
     assert_eq!((node("/dir").kind, node("/dir").uid), (FileKind::File, None));
     assert_eq!(node("/file").uid, Some(1002));

@@ -57,7 +57,7 @@ fn a_tree_becomes_nodes_and_names() {
         assert_eq!((node("/empty").kind, &node("/empty").content), (FileKind::File, &None));
         let large = node("/large").content.as_ref().unwrap();
         assert_eq!((large.link.size, large.profile.as_str()), (2_500_000, profile.name));
-        assert_ne!(found["/sub/a"], found["/again/a"], "equal contents are no hard links");
+        assert_ne!(found["/sub/a"], found["/again/a"], "identical files are not hard-linked");
         // Repeated blocks are counted each time, so that the directory's CID can be reproduced.
         let zeros = node("/sub/zeros").content.as_ref().unwrap();
         let leaf_count = (2 << 20) / u64::from(profile.chunk_size);

@@ -213,10 +213,10 @@ fn prefetch_hints_have_bounded_lookahead() {
         let with = (&mut watched as &mut crate::content::Load<'_>, &mut soon as &mut Soon<'_>);
         let nothing = &mut |_, _| {};
         export_telling(&mut std::io::sink(), version, &[root.cid], with, nothing).unwrap();
-        assert_eq!(unhinted_loads, 1, "the root; {hinted_loads} were foretold");
+        assert_eq!(unhinted_loads, 1, "only the root is unhinted; {hinted_loads} hinted");
         assert!(
             hinted_loads > 10 && max_pending <= 64,
-            "{hinted_loads} were, {max_pending} at a time"
+            "{hinted_loads} hinted loads, {max_pending} pending at once"
         );
     }
 }

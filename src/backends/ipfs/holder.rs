@@ -291,7 +291,10 @@ mod tests {
                 assert_eq!(here.block_of(&holder), Some((id, len)));
                 assert_eq!(there.block_of(&holder), None);
                 assert_ne!(there.of(&id, len).unwrap(), holder);
-                assert!(holder.hash().digest().len() <= 64, "Kubo takes 128");
+                assert!(
+                    holder.hash().digest().len() <= 64,
+                    "the digest fits Kubo's 128-byte limit"
+                );
                 // Pins are requested by string, so the CID must round-trip.
                 assert_eq!(holder.to_string().parse::<Cid>().unwrap(), holder);
             }

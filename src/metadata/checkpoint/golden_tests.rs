@@ -319,7 +319,10 @@ fn deltas_merge_to_latest_row_versions() {
         .filter_map(|row| if let Change::Inode(ino, Some(_)) = row { Some(ino.0) } else { None })
         .collect();
     assert_eq!(inodes, [1, 10, 11, 13, 14, 15, 16], "12 and 17 were removed");
-    assert!(rows.contains(&dentry(b"c", Some((10, FileKind::File)))), "removed and made again");
+    assert!(
+        rows.contains(&dentry(b"c", Some((10, FileKind::File)))),
+        "the recreated entry is present"
+    );
     assert!(
         !rows.iter().any(|row| matches!(row, Change::Dentry(_, n, _) if n.as_bytes() == b"new"))
     );
@@ -332,17 +335,17 @@ fn deltas_merge_to_latest_row_versions() {
             _ => None,
         })
     };
-    assert_eq!(copies(10), Some(1), "the copies of a later row replace those of the earlier one");
+    assert_eq!(copies(10), Some(1), "a later row's replicas replace the earlier row's");
     assert_eq!(copies(17), Some(1));
     assert_eq!(copies(30), None);
-    assert_eq!(copies(40), Some(1), "a content that no delta names keeps its copies");
+    assert_eq!(copies(40), Some(1), "content absent from the deltas keeps its replicas");
 }
 
 #[test]
 fn encoding_is_deterministic() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let [first, second] = dirs.each_ref().map(|dir| write(dir.path()));
-    assert_eq!(first, second, "the CIDs, too");
+    assert_eq!(first, second, "the CIDs are deterministic");
     for name in local_files(&first) {
         let [one, two] = dirs.each_ref().map(|dir| fs::read(dir.path().join(&name)).unwrap());
         assert!(one == two, "{name} differs");

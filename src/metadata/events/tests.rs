@@ -66,7 +66,7 @@ fn sealing_moves_events_from_rows_to_file() {
     assert!(log.seal().unwrap());
     assert!(namespace.event_numbers().is_empty());
     assert_eq!(log.query(&query).unwrap(), before);
-    assert!(!log.seal().unwrap(), "nothing is left to be sealed");
+    assert!(!log.seal().unwrap(), "nothing remains to seal");
     append(&namespace, 100..103);
     assert_eq!(numbers(&log.query(&query).unwrap()), (1..=103).collect::<Vec<u64>>());
 }

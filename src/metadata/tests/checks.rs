@@ -82,7 +82,7 @@ fn repaired(text: &str, damage: impl Fn(&Namespace, &Sample)) {
         let mut said = Vec::new();
         let found = tree.check(true, &mut |problem| said.push(problem.to_string())).unwrap();
         assert!(said.iter().any(|line| line.contains(text)), "{text}: {said:#?}");
-        assert_eq!(found, said.len() as u64, "not all was repairable: {said:#?}");
+        assert_eq!(found, said.len() as u64, "some problems were not repaired: {said:#?}");
         assert_sound(tree);
     });
 }

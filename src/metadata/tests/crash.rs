@@ -13,7 +13,7 @@ use crate::types::{FileKind, Ino};
 fn log(dir: &Path) -> PathBuf {
     let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut found: Vec<_> = files.filter(|path| path.extension() == Some("log".as_ref())).collect();
-    assert_eq!(found.len(), 1, "the test writes less than one file: {found:?}");
+    assert_eq!(found.len(), 1, "expected a single log file: {found:?}");
     found.remove(0)
 }
 
@@ -37,7 +37,7 @@ fn prefix(dir: &Path) -> usize {
     for (index, (number, value)) in seen.iter().enumerate() {
         assert_eq!(*number as usize, index, "a commit is missing before a later one");
         let twin = snapshot.get(&[b"B".as_slice(), &number.to_be_bytes()].concat()).unwrap();
-        assert_eq!(twin.as_ref(), Some(value), "half a transaction");
+        assert_eq!(twin.as_ref(), Some(value), "a transaction is partly visible");
     }
     seen.len()
 }
@@ -148,7 +148,7 @@ fn truncated_wal_leaves_consistent_namespace() {
         fs::OpenOptions::new().write(true).open(log(&crashed)).unwrap().set_len(cut).unwrap();
         let found = tree_over(embedded(&crashed));
         assert_sound(&found);
-        assert!(found.mark_count().unwrap() > 0, "what changed is marked");
+        assert!(found.mark_count().unwrap() > 0, "changed rows are marked dirty");
     }
 }
 
@@ -274,7 +274,7 @@ fn partial_unsynced_writes_keep_persisted_data() {
         }
         fs::write(log(&crashed), &bytes).unwrap();
         let kept = prefix(&crashed);
-        assert!(kept >= due, "{kept} of {due} that were persisted");
+        assert!(kept >= due, "only {kept} of {due} persisted commits survived");
         let engine = EmbeddedEngine::open(&crashed, 1 << 20).unwrap();
         write(&engine, kept as u32);
         engine.persist().unwrap();

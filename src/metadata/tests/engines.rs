@@ -327,7 +327,7 @@ fn agrees_with_a_map(engine: &dyn Engine, transactions: &[(Vec<Step>, bool)]) {
             }
         }
         if *commits {
-            assert_eq!(tx.commit().unwrap(), Commit::Done, "nobody else writes");
+            assert_eq!(tx.commit().unwrap(), Commit::Done, "a lone writer cannot conflict");
             model = view;
         }
     }

@@ -286,7 +286,11 @@ fn same<T, U>(got: ModelResult<T>, said: ModelResult<U>, what: &Op) -> Option<(T
     match (got, said) {
         (Ok(got), Ok(said)) => Some((got, said)),
         (Err(got), Err(said)) => {
-            assert_eq!(discriminant(&got), discriminant(&said), "{what:?}: {got} for {said}");
+            assert_eq!(
+                discriminant(&got),
+                discriminant(&said),
+                "{what:?}: got {got}, expected {said}"
+            );
             None
         }
         (Ok(_), Err(said)) => panic!("{what:?} succeeded instead of: {said}"),
@@ -383,7 +387,7 @@ fn run(tree: &Namespace, ops: &[Op]) {
     replica.take(tree, true);
     let mut whole = Rows::default();
     whole.take(tree, false);
-    assert_eq!(replica, whole, "deltas do not add up to the whole");
+    assert_eq!(replica, whole, "the merged deltas differ from the full checkpoint");
     assert_eq!(tree.mark_count().unwrap(), 0);
     assert!(!tree.has_marks().unwrap());
 
@@ -729,7 +733,7 @@ fn change_beneath_a_base(tree: &Namespace, ops: &[Op]) {
     whole.take(tree, true);
     now = Rows::default();
     now.take(tree, false);
-    assert_eq!(whole, now, "a later delta does not know of all changes");
+    assert_eq!(whole, now, "a later delta misses some changes");
 }
 
 /// Lists a directory page by page.

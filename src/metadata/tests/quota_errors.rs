@@ -51,12 +51,12 @@ fn failed_quota_count_is_rolled_back_or_retried() {
             engine.heal();
             let left = tree.quotas_below(Ino::ROOT).unwrap().len();
             let stuck = permanent && fails == Fails::Commit(1);
-            assert_eq!(left, usize::from(stuck), "{fails:?}, lasting: {permanent}");
+            assert_eq!(left, usize::from(stuck), "{fails:?}, permanent: {permanent}");
             for n in 0..2 {
                 make(&tree, inner, &format!("between{n}"), FileKind::File);
             }
             set(3).unwrap();
-            assert_eq!(used(&tree, top), (5, 4), "{fails:?}, lasting: {permanent}");
+            assert_eq!(used(&tree, top), (5, 4), "{fails:?}, permanent: {permanent}");
             let refused = tree.create(inner, &name("more"), &node(FileKind::File)).unwrap_err();
             assert!(matches!(refused, MetadataError::QuotaExceeded(full) if full == top));
             tree.stage_growth(file, 0, true).unwrap();

@@ -150,7 +150,11 @@ fn usage_survives_reopen_and_reaping_frees_it() {
     tree.reap(gone).unwrap();
     drop(tree);
     let tree = tree_over(engine);
-    assert_eq!((used(&tree, Ino::ROOT).1, used(&tree, top).1), (2, 1), "the orphan counts");
+    assert_eq!(
+        (used(&tree, Ino::ROOT).1, used(&tree, top).1),
+        (2, 1),
+        "the orphan counts toward the quota"
+    );
     assert_sound(&tree);
     tree.reap(file).unwrap();
     assert_eq!((used(&tree, Ino::ROOT).1, used(&tree, top).1), (1, 0));

@@ -83,7 +83,7 @@ fn content_commit_enqueues_replication_atomically() {
         assert_eq!((stats.pins, stats.queued, stats.bytes), (1, 1, 20));
         assert_eq!(stats.backends[&BackendId::local()], (1, 10));
         tree.commit_contents(&[commit(a, 1, 2), commit(b, 1, 2)]).unwrap();
-        assert_eq!(tree.content(&root).unwrap().unwrap().refs, 0, "it waits for collection");
+        assert_eq!(tree.content(&root).unwrap().unwrap().refs, 0, "the row stays until GC");
         let queued = tree.queue_page(None, 9).unwrap();
         assert_eq!(queued.iter().map(|(root, _)| *root).collect::<Vec<_>>(), [cid::of_raw(&[2])]);
         assert_eq!((tree.stats().pins, tree.stats().queued), (1, 1));

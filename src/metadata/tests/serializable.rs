@@ -156,7 +156,7 @@ fn interleave(engine: &dyn Engine, seed: u64, exact: bool) -> (usize, usize) {
                 commits.push(writes);
             }
             Commit::Conflict => {
-                assert!(changed || !exact, "seed {seed}: nothing that it read was changed");
+                assert!(changed || !exact, "seed {seed}: conflict although no read key changed");
                 conflicts += 1;
             }
         }
@@ -175,7 +175,10 @@ fn interleaved_transactions_serialize_in_commit_order() {
     for seed in 0..40 {
         let clear = |engine: &dyn Engine| {
             let (commits, conflicts) = interleave(engine, seed, true);
-            assert!(commits > 30 && conflicts > 5, "seed {seed}: {commits} {conflicts}");
+            assert!(
+                commits > 30 && conflicts > 5,
+                "seed {seed}: {commits} commits, {conflicts} conflicts"
+            );
         };
         embedded(clear);
         // The memory engine compares values, so a key that was changed back does not conflict.
@@ -326,9 +329,9 @@ fn commits_stay_atomic_during_flush_and_compaction() {
     // Read a commit's last row before its first, to detect a partially visible commit.
     let is_whole = |reader: &dyn Reader| {
         let last = reader.get(&key(ROWS - 1)).unwrap();
-        assert_eq!(reader.get(&key(0)).unwrap(), last, "half of a commit");
+        assert_eq!(reader.get(&key(0)).unwrap(), last, "a transaction is partly visible");
         thread::yield_now();
-        assert_eq!(reader.get(&key(ROWS - 1)).unwrap(), last, "it changed");
+        assert_eq!(reader.get(&key(ROWS - 1)).unwrap(), last, "the snapshot changed between reads");
     };
     thread::scope(|scope| {
         scope.spawn(|| {

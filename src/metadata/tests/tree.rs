@@ -178,7 +178,7 @@ fn file_sizes_are_counted_and_unset_attributes_kept() {
         let row = tree.set_attributes(file, &set).unwrap();
         assert_eq!((row.mode, row.mtime, row.uid, row.atime), (0o4711, at(-5), 1, at(1)));
         tree.unlink(Ino::ROOT, &name("f"), at(2)).unwrap();
-        assert_eq!(tree.stats().bytes, 123, "an open file has its bytes until it is reaped");
+        assert_eq!(tree.stats().bytes, 123, "an open file's bytes count until it is reaped");
         tree.reap(file).unwrap();
         assert_eq!((tree.stats().bytes, tree.stats().files), (0, 0));
     });

@@ -133,7 +133,11 @@ mod tests {
             let (_accepted, source) = listener.accept().unwrap();
             assert_eq!(socket_owner(source, server).unwrap(), Some(own));
             let unconnected = SocketAddr::new(server.ip(), 1);
-            assert_eq!(socket_owner(server, unconnected).unwrap(), None, "a listener");
+            assert_eq!(
+                socket_owner(server, unconnected).unwrap(),
+                None,
+                "a listening socket has no owner"
+            );
             drop(client);
             // A child that another test is starting may hold the descriptor for a moment.
             assert!((0..1_000_000).any(|_| socket_owner(source, server).unwrap().is_none()));

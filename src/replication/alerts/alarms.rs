@@ -368,12 +368,12 @@ mod tests {
         assert_eq!(look(Some("3 contents"), 0), None);
         assert_eq!(look(None, 1800), None);
         assert_eq!(look(Some("4 contents"), 1801), None);
-        assert_eq!(look(Some("4 contents"), 3600), None, "not for an hour on end");
+        assert_eq!(look(Some("4 contents"), 3600), None, "not yet held for a full hour");
         assert_eq!(look(Some("4 contents"), 5401), Some(false));
         assert_eq!(look(Some("5 contents"), 9000), None, "raised once");
         assert_eq!(look(None, 9001), Some(true));
         assert_eq!(look(None, 9002), None);
-        assert_eq!(look(Some("5 contents"), 9003), None, "and anew from the start");
+        assert_eq!(look(Some("5 contents"), 9003), None, "the hold time restarts");
     }
 
     #[test]
@@ -432,10 +432,18 @@ mod tests {
         assert_eq!(told(limit.offer(&fire("b", true), at(60))), Some((true, 0)));
         for n in 2..5 {
             assert_eq!(told(limit.offer(&fire("b", false), at(n * 60))), None);
-            assert_eq!(told(limit.offer(&fire("b", true), at(n * 60 + 1))), None, "never told");
+            assert_eq!(
+                told(limit.offer(&fire("b", true), at(n * 60 + 1))),
+                None,
+                "a suppressed alarm sends no clear notice"
+            );
         }
-        assert_eq!(told(limit.offer(&fire("c", false), at(300))), Some((false, 0)), "another one");
-        assert!(limit.due(at(3600)).is_empty(), "it does not hold any more");
+        assert_eq!(
+            told(limit.offer(&fire("c", false), at(300))),
+            Some((false, 0)),
+            "other alarms are not suppressed"
+        );
+        assert!(limit.due(at(3600)).is_empty(), "a cleared alarm is not due");
         assert_eq!(told(limit.offer(&fire("b", false), at(3600))), Some((false, 3)));
     }
 
@@ -448,7 +456,7 @@ mod tests {
         assert!(limit.due(at(3599)).is_empty());
         let due = limit.due(at(3600));
         assert_eq!((due.len(), due[0].held_back, due[0].fire.cleared), (1, 0, false));
-        assert!(limit.due(at(9999)).is_empty(), "once");
+        assert!(limit.due(at(9999)).is_empty(), "the notice is sent once");
         assert!(limit.offer(&fire("b", true), at(10_000)).is_some());
     }
 
@@ -461,7 +469,11 @@ mod tests {
         let due = limit.due(at(3600));
         assert_eq!((due.len(), due[0].held_back), (1, 0));
         limit.failed(&due[0].fire);
-        assert_eq!(limit.offer(&fire("b", true), at(3700)), None, "nobody knows that it held");
+        assert_eq!(
+            limit.offer(&fire("b", true), at(3700)),
+            None,
+            "an undelivered alarm sends no clear notice"
+        );
         limit.failed(&fire("b", false));
         assert!(limit.due(at(9999)).is_empty());
     }

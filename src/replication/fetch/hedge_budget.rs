@@ -50,6 +50,6 @@ mod tests {
             .count();
         assert_eq!(spent, 104);
         (0..1000).for_each(|_| hedges.earn());
-        assert_eq!((0..100).filter(|_| hedges.spend()).count(), 8, "no more is saved up");
+        assert_eq!((0..100).filter(|_| hedges.spend()).count(), 8, "the burst allowance is capped");
     }
 }

@@ -195,9 +195,13 @@ mod tests {
         let all = [queried.clone(), put.clone(), known.clone(), dead.clone()];
         place.put_many(&all).await.unwrap();
         let cids = all.each_ref().map(|block| block.cid);
-        assert_eq!(tracker.delete(&*place, &cids).await.unwrap(), [], "nobody watches");
+        assert_eq!(
+            tracker.delete(&*place, &cids).await.unwrap(),
+            [],
+            "nothing is deleted without a watch"
+        );
         let watch = tracker.watch().unwrap();
-        assert!(tracker.watch().is_none(), "one at a time");
+        assert!(tracker.watch().is_none(), "only one watch at a time");
         place.presence(&[queried.cid]).await.unwrap();
         place.put(&put).await.unwrap();
         place.put_many(std::slice::from_ref(&known)).await.unwrap();
@@ -220,7 +224,7 @@ mod tests {
         assert!(tracker.delete(&*place, &[late.cid]).await.is_err());
         inner.heal();
         drop(watch);
-        assert!(place.put(&late).await.is_err(), "it may still be deleted");
+        assert!(place.put(&late).await.is_err(), "the delete may still be in flight");
         assert!(place.presence(&[late.cid]).await.is_err());
         place.put(&other).await.unwrap();
         assert_eq!(place.presence(&[other.cid]).await.unwrap(), [Presence::Present(10)]);

@@ -196,7 +196,7 @@ proptest! {
         let root = cid::of_raw(b"root");
         let moment = Moment { places: &places, now: NOW, proof_age: DAY };
         for round in 0.. {
-            prop_assert!(round < 40, "it goes on for ever: {record:?}");
+            prop_assert!(round < 40, "planning does not terminate: {record:?}");
             let content = Content { root: &root, record: &record, policy: &policy };
             let Plan::Act(jobs) = plan(&content, &moment).plan else { break };
             // Apply one result at a time, as the executor does.
@@ -307,7 +307,7 @@ fn returned_copy_counts_after_verification() {
     let proven = Outcome::Verified(VerifyMethod::ReadBack);
     let policy = policy(2, 3, 5);
     assert!(apply(&root, &mut record, &policy, (&"a".parse().unwrap(), &proven), &moment));
-    assert_eq!(places.copies(&record, &policy), 3, "also while the clock is behind");
+    assert_eq!(places.copies(&record, &policy), 3, "the replica counts despite clock skew");
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn surplus_bad_copy_is_repaired_or_released() {
     let held = record(&[("local", Verified), ("a", Verified), ("b", Verified), ("c", Lost)]);
     assert_eq!(jobs(&planned(&held, &policy(2, 3, 5), one.clone())), ["Release c"]);
     (one[3].readable, one[3].available) = (false, false);
-    assert_eq!(planned(&held, &policy(2, 3, 5), one).plan, Plan::Satisfied, "it is away");
+    assert_eq!(planned(&held, &policy(2, 3, 5), one).plan, Plan::Satisfied, "it is offline");
     let only = record(&[("local", Verified), ("c", Corrupt)]);
     assert_eq!(jobs(&planned(&only, &policy(1, 1, 1), all.clone())), ["Release c"]);
     assert_eq!(jobs(&planned(&only, &policy(1, 1, 2), all)), ["Repair c"]);
@@ -347,7 +347,7 @@ fn audit_keeps_state_and_permits_no_release() {
         assert!(!apply_at(&all, &mut held, id), "{id} does not count");
     }
     all[1].settings.scrub = Scrub::Audit;
-    assert!(apply_at(&all, &mut held, "a"), "where audits are all that is asked for");
+    assert!(apply_at(&all, &mut held, "a"), "an audit suffices under an audit-only policy");
     assert_eq!(state(&held, 2), (Claimed, VerifyMethod::Audit));
     let stale = record(&[("local", Verified), ("a", Verified)]);
     assert_eq!(jobs(&planned(&stale, &policy, all.clone())), ["Audit a"]);
@@ -358,7 +358,7 @@ fn audit_keeps_state_and_permits_no_release() {
     assert_eq!(state(&held, 2), (Verified, VerifyMethod::Audit));
     let mut one = all.clone();
     one[2].draining = true;
-    assert_eq!(jobs(&planned(&held, &policy, one)), ["Verify a"], "all of it is read first");
+    assert_eq!(jobs(&planned(&held, &policy, one)), ["Verify a"], "full verification comes first");
 }
 
 #[test]
@@ -398,7 +398,7 @@ fn trim_to_max_releases_worst_placed_first() {
     assert_eq!(verdict.pin, PinState::OverMax);
     let jobs = jobs(&verdict);
     assert_eq!(jobs.len(), 2, "{jobs:?}");
-    assert!(jobs.contains(&"Release d".to_owned()), "the one with errors: {jobs:?}");
+    assert!(jobs.contains(&"Release d".to_owned()), "d has errors: {jobs:?}");
     assert!(!jobs.iter().any(|job| job.ends_with(" b") || job.ends_with(" local")), "{jobs:?}");
 }
 
@@ -416,7 +416,7 @@ fn release_needs_enough_fresh_verifications() {
     old.copies[1].state = Verified;
     assert_eq!(jobs(&planned(&old, &rules, all())), ["Release c"]);
     old.copies[1].at = Timestamp { seconds: NOW.seconds - 90_000, nanoseconds: 0 };
-    assert_eq!(jobs(&planned(&old, &rules, all())), ["Verify a"], "its proof is a day old");
+    assert_eq!(jobs(&planned(&old, &rules, all())), ["Verify a"], "stale verification");
 }
 
 #[test]
@@ -508,7 +508,7 @@ fn each_strategy_chooses_by_its_own_measure() {
         all[2].settings.price = price(4_000, 500);
         all[3].settings.price = price(9_000, 0);
     });
-    assert_eq!(cheap, "Send c", "requests count, too");
+    assert_eq!(cheap, "Send c", "cost includes request fees");
     let first = chosen(Strategy::Priority, 1, |all| all[3].settings.priority = 1);
     assert_eq!(first, "Send c");
     let roomy = |all: &mut [Candidate]| {
@@ -558,7 +558,7 @@ fn tiers_follow_one_another_in_order_and_by_age() {
     };
     let policy = tiers();
     let new = aged(0, &[("local", Verified)]);
-    assert_eq!(jobs(&planned(&new, &policy, tiered())), ["Send s"], "the first tier first");
+    assert_eq!(jobs(&planned(&new, &policy, tiered())), ["Send s"], "tier order applies");
     let then = aged(0, &[("local", Verified), ("s", Verified)]);
     assert_eq!(jobs(&planned(&then, &policy, tiered())), ["Send d"]);
     let both = &[("local", Verified), ("s", Verified), ("d", Verified)];
@@ -735,7 +735,7 @@ fn placement_honors_stop_threshold_and_cost_ceiling() {
     let new = record(&[("local", Verified)]);
     assert_eq!(jobs(&planned(&new, &rules, all.clone())), ["Send b"]);
     let held = record(&[("local", Verified), ("a", Verified)]);
-    assert_eq!(planned(&held, &rules, all.clone()).plan, Plan::Satisfied, "what is there stays");
+    assert_eq!(planned(&held, &rules, all.clone()).plan, Plan::Satisfied, "replicas are kept");
     let only = policy(2, 4, 4);
     let Plan::Stuck(reason) = planned(
         &record(&[("local", Verified), ("b", Verified), ("c", Verified)]),
@@ -762,7 +762,7 @@ fn placement_honors_stop_threshold_and_cost_ceiling() {
         let rules = Policy { prefer: ["a".parse().unwrap()].into(), ..policy(1, target, 5) };
         let content = Content { root: &root, record: &new, policy: &rules };
         let verdict = plan(&content, &Moment { places: &places, now: NOW, proof_age: DAY });
-        assert_eq!(jobs(&verdict), wanted, "the policy's copies are made all the same");
+        assert_eq!(jobs(&verdict), wanted, "required replicas are still placed");
     }
 }
 
@@ -781,7 +781,7 @@ fn recently_read_content_stays_in_access_tier() {
     let mut content = record(&[("local", Verified), ("a", Verified)]);
     let days = |days: u64| i64::try_from(DAY.as_secs() * days).unwrap();
     (content.created_s, content.accessed_s) = (NOW.seconds - days(90), NOW.seconds - days(90));
-    assert_eq!(jobs(&planned(&content, &rules, tiered())), ["Send b"], "nobody read it");
+    assert_eq!(jobs(&planned(&content, &rules, tiered())), ["Send b"], "never read");
     content.accessed_s = NOW.seconds - days(2);
     let verdict = planned(&content, &rules, tiered());
     assert!(!matches!(&verdict.plan, Plan::Act(jobs) if !jobs.is_empty()), "{verdict:?}");

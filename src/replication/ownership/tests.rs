@@ -99,9 +99,12 @@ fn owner_on_this_host_is_checked_without_a_ping() {
     let (owner, contender) =
         (fixture.session(Host::current(), "/a"), fixture.session(Host::current(), "/b"));
     fixture.acquire(&owner).unwrap();
-    assert_eq!(fixture.owner(&contender, &[], &|| panic!("pinged")).as_deref(), Some("/a"));
+    assert_eq!(
+        fixture.owner(&contender, &[], &|| panic!("no ping expected")).as_deref(),
+        Some("/a")
+    );
     drop(owner);
-    assert_eq!(fixture.owner(&contender, &[], &|| panic!("pinged")), None);
+    assert_eq!(fixture.owner(&contender, &[], &|| panic!("no ping expected")), None);
 }
 
 #[test]
@@ -110,7 +113,7 @@ fn remote_owner_is_alive_if_it_responds() {
     let (owner, contender) =
         (fixture.session(Host::default(), "/a"), fixture.session(Host::current(), "/b"));
     fixture.acquire(&owner).unwrap();
-    assert_eq!(fixture.owner(&contender, &[], &|| ()), None, "it did not answer");
+    assert_eq!(fixture.owner(&contender, &[], &|| ()), None, "an unresponsive owner is not alive");
     let done = Shutdown::default();
     let found = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -132,8 +135,11 @@ fn released_and_own_claims_are_not_waited_for() {
     let owner = fixture.session(Host::default(), "/a");
     fixture.acquire(&owner).unwrap();
     let restarted = fixture.session(Host::current(), "/a");
-    assert_eq!(fixture.owner(&restarted, &[owner.session().into()], &|| panic!("pinged")), None);
+    assert_eq!(
+        fixture.owner(&restarted, &[owner.session().into()], &|| panic!("no ping expected")),
+        None
+    );
     owner.release(&fixture.id, &fixture.source()).unwrap();
     let contender = fixture.session(Host::current(), "/b");
-    assert_eq!(fixture.owner(&contender, &[], &|| panic!("pinged")), None);
+    assert_eq!(fixture.owner(&contender, &[], &|| panic!("no ping expected")), None);
 }

@@ -74,7 +74,10 @@ mod tests {
             reported_at,
             [(id.clone(), "2 copies are good, 1 bad; 2.0 MiB read".to_owned())]
         );
-        assert!(scrubbed.due(start + REPORT_INTERVAL * 2).is_empty(), "nothing new");
+        assert!(
+            scrubbed.due(start + REPORT_INTERVAL * 2).is_empty(),
+            "no summary without new activity"
+        );
         scrubbed.add(&id, &[good], 0);
         assert!(scrubbed.due(start + REPORT_INTERVAL * 2).is_empty());
         assert_eq!(scrubbed.due(start + REPORT_INTERVAL * 3).len(), 1);

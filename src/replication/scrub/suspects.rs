@@ -76,7 +76,7 @@ mod tests {
                 looked.len() % 2 == 0
             });
         }
-        assert_eq!(looked.len(), MAX_SUSPECTS, "each once in a round");
+        assert_eq!(looked.len(), MAX_SUSPECTS, "each suspect is checked once per round");
         let mut left = 0;
         for _ in 0..=MAX_SUSPECTS / MAX_PER_TICK / 2 {
             suspects.settle(|_, _| {
@@ -85,6 +85,6 @@ mod tests {
             });
         }
         assert_eq!(left, MAX_SUSPECTS / 2);
-        suspects.settle(|_, _| panic!("none is left"));
+        suspects.settle(|_, _| panic!("a suspect should remain"));
     }
 }

@@ -281,7 +281,7 @@ mod tests {
         let start = Instant::now();
         let pacing = LargeReadPacing { since: start, deferred: false };
         let after = |seconds| start + Duration::from_secs(seconds);
-        assert!(pacing.is_enough(LARGE_BYTES, start), "a small one waits for nothing");
+        assert!(pacing.is_enough(LARGE_BYTES, start), "small content is not delayed");
         let gibibyte = 1 << 30;
         assert!(!pacing.is_enough(gibibyte, after(75)));
         assert!(pacing.is_enough(gibibyte, after(76)));

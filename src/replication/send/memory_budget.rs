@@ -60,7 +60,7 @@ mod tests {
         let large: Vec<usize> = shares.iter().map(|share| share.bytes >> 20).collect();
         assert_eq!(large, [14, 14, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2]);
         shares.remove(0);
-        assert_eq!(room.share((3, 4), false).bytes, 2 << 20, "small ones leave it");
+        assert_eq!(room.share((3, 4), false).bytes, 2 << 20, "small uploads do not borrow");
         let again = room.share((3, 4), true);
         assert_eq!(again.bytes, 14 << 20);
         drop((again, shares));
@@ -69,7 +69,7 @@ mod tests {
         assert_eq!(
             shares.map(|share| share.bytes >> 20),
             [30, 6],
-            "one place has no other beside it"
+            "a lone backend can borrow more"
         );
     }
 }

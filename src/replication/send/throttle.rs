@@ -164,7 +164,7 @@ mod tests {
         assert!((1_000..1_010).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
         let fleet = fleet.read();
         let told = fleet.statuses().into_iter().find(|status| status.id == id).unwrap();
-        assert!(told.send_mebibyte.is_some(), "what was sent is measured");
+        assert!(told.send_mebibyte.is_some(), "the upload is measured");
     }
 
     #[test]

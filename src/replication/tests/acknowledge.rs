@@ -31,11 +31,11 @@ fn total_outage_queues_write_and_catches_up() {
     let policy = policy("");
     let root = world.commit(&bytes(1, 500), &policy);
     assert_eq!(world.acknowledge(&root, &policy).unwrap(), WriteResult::NoReplication);
-    eventually("the row says why", || {
+    eventually("the queue row records the error", || {
         world.row(&root).is_some_and(|row| row.last_error.contains("down"))
     });
     places[1].heal();
-    eventually("the one that is back has it", || world.state_at(&root, "b").is_some());
+    eventually("the recovered backend has a replica", || world.state_at(&root, "b").is_some());
     assert_eq!(world.state_at(&root, "a"), None);
     places[0].heal();
     eventually("the target is reached", || world.record(&root).pin == PinState::AtTarget);
@@ -51,7 +51,7 @@ fn upload_fails_over_when_backend_goes_down() {
     let roots: Vec<_> = (0..40).map(|n| world.commit(&bytes(n, 300), &policy)).collect();
     world.replicator().submit(&roots);
     let stored = |root| world.state_at(root, "b").is_some();
-    eventually("half is on its way to the one that hangs", || {
+    eventually("half the uploads target the hung backend", || {
         let idle = places[1].calls(Operation::PutMany) > 0 && roots.iter().any(stored);
         idle && places[0].calls(Operation::Presence) > 0
     });
@@ -80,7 +80,7 @@ fn non_durable_backend_is_neither_counted_nor_used() {
     world.acknowledge(&root, &policy).unwrap();
     world.until_drained();
     assert!(!kept.is_empty() && lost.is_empty());
-    assert_ne!(world.record(&root).pin, PinState::AtTarget, "two places of three");
+    assert_ne!(world.record(&root).pin, PinState::AtTarget, "only two of three backends count");
     // With the durable backend down, the other one still does not count.
     kept.fail_all(ErrorKind::Unavailable);
     let second = world.commit(&bytes(2, 500), &policy);
@@ -149,9 +149,9 @@ fn shutdown_wakes_waiters() {
     let root = world.commit(b"waits", &policy);
     let replicator = world.replicator().clone();
     let waiter = std::thread::spawn(move || replicator.wait(&root, &policy));
-    eventually("the place is asked", || places[0].calls(Operation::PutMany) > 0);
+    eventually("the upload starts", || places[0].calls(Operation::PutMany) > 0);
     world.replicator().shared_for_tests().stop();
-    eventually("the wait ends", || waiter.is_finished());
+    eventually("the waiter returns", || waiter.is_finished());
     assert_eq!(waiter.join().unwrap().unwrap(), WriteResult::NoReplication);
 }
 

@@ -59,21 +59,21 @@ fn rewritten_content_is_audited_before_copies_count() {
     places[1].fail(Operation::Get, ErrorKind::Other);
     world.commit(&data, &wishes);
     let reached = world.replicator().wait(&root, &wishes).unwrap();
-    assert_eq!(reached, WriteResult::TargetAchieved, "they were looked at not long ago");
+    assert_eq!(reached, WriteResult::TargetAchieved, "recently checked replicas count");
     clock.advance(DAY * 2);
     world.commit(&data, &wishes);
     let reached = world.replicator().wait(&root, &wishes).unwrap();
-    assert_eq!(reached, WriteResult::BelowQuorum, "nobody knows whether it is still there");
+    assert_eq!(reached, WriteResult::BelowQuorum, "stale replicas do not count until audited");
     places[1].heal();
     let lost = leaf(&world, &root);
     assert!(places[1].lose(&lost));
     world.commit(&data, &wishes);
     let reached = world.replicator().wait(&root, &wishes).unwrap();
     assert_eq!(reached, WriteResult::TargetAchieved);
-    assert!(places[1].contains(&lost), "what was lost meanwhile is there again");
+    assert!(places[1].contains(&lost), "the lost block is restored");
     assert_eq!(copy_at(&world, &root, "a").2, clock.now().seconds);
     // An audit is not a full verification, so one follows at the lowest priority.
-    eventually("all of it is read back", || {
+    eventually("both replicas are verified", || {
         ["a", "b"].iter().all(|place| copy_at(&world, &root, place).1 == VerifyMethod::ReadBack)
     });
 }
@@ -83,21 +83,25 @@ fn metered_audit_samples_leaves_and_finds_loss() {
     let (mut world, places, clock) = world(&[("a", "&scrub=audit")]);
     world.start();
     let root = world.commit(&bytes(2, 8000), &policy(""));
-    eventually("it is audited", || {
+    eventually("the replica is audited", || {
         world.state_at(&root, "a").is_some() && copy_at(&world, &root, "a").1 == VerifyMethod::Audit
     });
-    assert_eq!(copy_at(&world, &root, "a").0, CopyState::Claimed, "not all of it was read");
+    assert_eq!(
+        copy_at(&world, &root, "a").0,
+        CopyState::Claimed,
+        "an audit is not a full verification"
+    );
     let (all, nodes) = {
         let all = blocks(&world, &root);
         (all.len(), all.iter().filter(|id| id.codec() != cid::RAW).count())
     };
     let read = places[0].calls(Operation::Get);
-    assert!(read >= nodes as u64 + 16 && read < all as u64, "{read} of {all}");
+    assert!(read >= nodes as u64 + 16 && read < all as u64, "{read} of {all} blocks read");
     let lost = leaf(&world, &root);
     assert!(places[0].lose(&lost));
     clock.advance(DAY * 31);
     world.replicator().look_at_all();
-    eventually("what is missing is there again", || places[0].contains(&lost));
+    eventually("the missing block is restored", || places[0].contains(&lost));
     // For a small content, the audit reads every block.
     let small = world.commit(&bytes(3, 100), &policy(""));
     world.until_verified(&small, "a");
@@ -121,9 +125,9 @@ fn random_sample_is_reverified_daily() {
         roots.iter().filter(looked).count()
     };
     clock.advance(Duration::from_hours(2));
-    eventually("a sample was taken", || seen(&world) >= 2);
+    eventually("a sample is verified", || seen(&world) >= 2);
     world.until_drained();
-    eventually("all are proven", || world.namespace.stats().unverified == 0);
+    eventually("all replicas are verified", || world.namespace.stats().unverified == 0);
     assert!(seen(&world) <= 8, "{}", seen(&world));
     let mut all = BTreeSet::new();
     for _ in 0..6 {
@@ -133,14 +137,14 @@ fn random_sample_is_reverified_daily() {
             let looked = roots.iter().filter(|root| copy_at(&world, root, "a").2 >= day);
             looked.copied().collect::<BTreeSet<Cid>>()
         };
-        eventually("one a day", || of_day().len() >= 2);
+        eventually("a sample is verified each day", || of_day().len() >= 2);
         // Repaired replicas are verified on the same day.
         world.until_drained();
-        eventually("all are proven", || world.namespace.stats().unverified == 0);
+        eventually("all replicas are verified", || world.namespace.stats().unverified == 0);
         assert!(of_day().len() <= 8, "{}", of_day().len());
         all.extend(of_day());
     }
-    assert!(all.len() > 8, "other ones on other days");
+    assert!(all.len() > 8, "the sample varies by day");
 }
 
 #[test]
@@ -159,7 +163,7 @@ fn lost_blocks_under_existing_node_are_resent() {
     assert!(places[0].lose(&lost));
     let longer = world.commit(&[data.clone(), bytes(5, 320)].concat(), &policy(""));
     assert!(blocks(&world, &longer).contains(&lost));
-    eventually("it has a copy", || world.state_at(&longer, "a").is_some());
+    eventually("the longer file is replicated", || world.state_at(&longer, "a").is_some());
     assert!(places[0].contains(&lost));
     // Subtrees already checked in this session are not queried again.
     world.until_drained();
@@ -210,5 +214,8 @@ fn audit_finds_missing_short_and_corrupt_blocks() {
     put(&rotten);
     place.fail(Operation::Presence, ErrorKind::Unavailable);
     let mut random = fastrand::Rng::with_seed(1);
-    assert!(audit(&backend, &calls, &root, &mut random).is_err(), "nothing is known then");
+    assert!(
+        audit(&backend, &calls, &root, &mut random).is_err(),
+        "a backend error fails the audit"
+    );
 }

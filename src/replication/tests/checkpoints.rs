@@ -113,7 +113,7 @@ fn base_is_complete_despite_concurrent_writer() {
         last.join().unwrap()
     });
     let found = recovered(&world, &places[0]);
-    assert!(found.len() >= before, "{before} files were there: {found:?}");
+    assert!(found.len() >= before, "expected at least {before} files: {found:?}");
     session.end(&world);
 }
 
@@ -152,7 +152,7 @@ fn damaged_delta_is_never_treated_as_complete() {
     fs::write(&path, bytes(1, usize::try_from(length).unwrap())).unwrap();
     let late = world.add_memory("b");
     session.checkpointer.serve_backends();
-    eventually("the new place has a checkpoint", || !newest_name(&world, &late).is_empty());
+    eventually("the new backend has a checkpoint", || !newest_name(&world, &late).is_empty());
     assert_eq!(recovered(&world, &late), ["1", "2"]);
     session.end(&world);
 }
@@ -199,7 +199,7 @@ fn rolled_back_metadata_hides_no_newer_checkpoint() {
     fs::remove_dir_all(folder(&world)).unwrap();
     let session = start(&world, volume);
     session.checkpointer.checkpoint(true).unwrap();
-    eventually("it says so", || session.checkpointer.status().refused.len() == 1);
+    eventually("the refusal is reported", || session.checkpointer.status().refused.len() == 1);
     let reason = session.checkpointer.status().refused.remove(0);
     assert!(reason.contains("cairn recover"), "{reason}");
     assert_eq!(recovered(&world, &places[0]), ["1", "2"]);
@@ -223,7 +223,7 @@ fn lost_remote_checkpoint_is_uploaded_again() {
     // The disk is replaced, and the checkpointer is notified.
     place.lose_all();
     session.checkpointer.doubt(&id);
-    eventually("it is there again", whole);
+    eventually("the checkpoint is uploaded again", whole);
     // Only the checkpoint's files are lost, without notice. The next periodic check detects it.
     let names = world.bridge.wait(Duration::from_secs(5), place.names("volumes/")).unwrap();
     let (_, manifest) = names.unwrap().into_iter().next_back().unwrap();
@@ -232,7 +232,7 @@ fn lost_remote_checkpoint_is_uploaded_again() {
         place.lose(&block);
     }
     clock.advance(Duration::from_hours(2));
-    eventually("its files are there again", || place.len() >= all);
+    eventually("the checkpoint's files are restored", || place.len() >= all);
     assert!(whole());
     session.end(&world);
 }
@@ -260,7 +260,7 @@ fn corrupt_remote_checkpoint_is_repaired_within_a_day() {
     assert!(stored.iter().all(is_good));
     harm();
     // The check interval starts only once the checkpoint has been uploaded.
-    eventually("it is mended", || {
+    eventually("the checkpoint is repaired", || {
         clock.advance(Duration::from_hours(1));
         stored.iter().all(is_good)
     });

@@ -16,7 +16,7 @@ fn write_reaches_target_and_is_verified() {
     let policy = policy("");
     let roots = [0, 1, 31, 32, 33, 128, 5000].map(|len| world.commit(&bytes(7, len), &policy));
     world.until_drained();
-    eventually("all are verified", || world.namespace.stats().unverified == 0);
+    eventually("all replicas are verified", || world.namespace.stats().unverified == 0);
     for root in roots {
         let record = world.record(&root);
         assert_eq!((record.pin, record.copies.len()), (PinState::AtTarget, 3));
@@ -34,7 +34,9 @@ fn queue_resumes_after_crash() {
     let (mut world, places) = World::with(&["a", "b"]);
     places.iter().for_each(|place| place.fail(Operation::PutMany, ErrorKind::Other));
     let roots: Vec<_> = (0..50).map(|n| world.commit(&bytes(n, 100), &policy(""))).collect();
-    eventually("a round failed", || world.row(&roots[0]).is_some_and(|row| row.attempts > 0));
+    eventually("an upload attempt fails", || {
+        world.row(&roots[0]).is_some_and(|row| row.attempts > 0)
+    });
     world.crash();
     places.iter().for_each(|place| place.heal());
     assert_eq!(world.namespace.stats().queued, 50);
@@ -50,7 +52,9 @@ fn claimed_copies_of_earlier_session_are_verified() {
     let (mut world, places) = World::with(&["a"]);
     places[0].fail(Operation::Get, ErrorKind::Denied);
     let root = world.commit(b"claimed", &policy(""));
-    eventually("it is claimed", || world.state_at(&root, "a") == Some(CopyState::Claimed));
+    eventually("the replica is marked claimed", || {
+        world.state_at(&root, "a") == Some(CopyState::Claimed)
+    });
     world.crash();
     places[0].heal();
     world.registry.remove(&"a".parse().unwrap());
@@ -113,7 +117,7 @@ fn failed_round_is_retried_after_backoff() {
     place.fail(Operation::PutMany, ErrorKind::Denied);
     place.fail_times(Operation::PutMany, ErrorKind::Invalid, 1);
     let root = world.commit(b"again", &policy(""));
-    eventually("the first round fails", || world.row(&root).is_some_and(|row| row.attempts == 1));
+    eventually("the first attempt fails", || world.row(&root).is_some_and(|row| row.attempts == 1));
     let row = world.row(&root).unwrap();
     assert!(row.last_error.starts_with("a: "), "{}", row.last_error);
     let pause = row.not_before.as_nanos() - clock.now().as_nanos();
@@ -125,9 +129,9 @@ fn failed_round_is_retried_after_backoff() {
         clock.advance(Duration::from_millis(1));
         world.replicator().is_idle()
     };
-    eventually("earlier scans are over", scan);
+    eventually("earlier scans finish", scan);
     world.replicator().shared_for_tests().request_scan(false);
-    eventually("the scan is over", scan);
+    eventually("the scan finishes", scan);
     assert!(clock.now() < row.not_before);
     assert_eq!(place.calls(Operation::PutMany), calls);
     clock.advance(Duration::from_mins(10));
@@ -147,9 +151,9 @@ fn failing_backend_does_not_block_others() {
     let root = world.commit(b"one of two", &policy("min=1,target=3,max=3"));
     let place = "a".parse().unwrap();
     let failed = |world: &World| world.row(&root).and_then(|row| row.tried(&place).cloned());
-    eventually("it failed at a", || failed(&world).is_some());
-    eventually("b has it", || world.state_at(&root, "b").is_some());
-    eventually("nothing is under way", || world.replicator().is_idle());
+    eventually("the upload to a fails", || failed(&world).is_some());
+    eventually("b has a replica", || world.state_at(&root, "b").is_some());
+    eventually("the replicator is idle", || world.replicator().is_idle());
     // No other backend has work, so the row is delayed as long as this backend is.
     let tried = failed(&world).unwrap();
     let row = world.row(&root).unwrap();
@@ -158,7 +162,9 @@ fn failing_backend_does_not_block_others() {
     // A repair on another backend runs immediately, without the clock advancing.
     let (b, bad) = ("b".parse().unwrap(), Outcome::Bad(CopyState::Corrupt));
     world.replicator().shared_for_tests().record(&b, &[(root, bad)]).unwrap();
-    eventually("it is mended", || world.state_at(&root, "b") != Some(CopyState::Corrupt));
+    eventually("the replica is repaired", || {
+        world.state_at(&root, "b") != Some(CopyState::Corrupt)
+    });
     assert_eq!(failed(&world), Some(tried));
     assert_eq!(world.row(&root).unwrap().not_before, row.not_before);
     // An explicit retry ignores the backoff.
@@ -186,7 +192,7 @@ fn full_backend_is_skipped_and_reported() {
     let (mut world, places) = World::with(&["a"]);
     places[0].set_capacity(Some(100));
     let root = world.commit(&bytes(1, 4000), &policy(""));
-    eventually("the row says why", || {
+    eventually("the queue row records the error", || {
         world.row(&root).is_some_and(|row| {
             row.last_error.contains("full") || row.last_error.contains("too little space")
         })

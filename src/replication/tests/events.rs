@@ -87,7 +87,7 @@ fn metadata_write_failure_loses_no_event() {
     let events = Events::new(Arc::clone(&tree), clock()).unwrap();
     events.emit(EventKind::PolicySet, "volume", "");
     drop(events);
-    assert_eq!(kinds(&tree), ["policy_set"], "the last handle writes what waits");
+    assert_eq!(kinds(&tree), ["policy_set"], "dropping the last handle flushes events");
 }
 
 #[test]
@@ -133,9 +133,11 @@ fn each_copy_transition_emits_an_event() {
     world.options.events = events.clone();
     world.start();
     let root = world.commit(&bytes(1, 100), &policy("min=1,target=2,max=2"));
-    eventually("it is verified", || world.state_at(&root, "a") == Some(CopyState::Verified));
+    eventually("the replica is verified", || {
+        world.state_at(&root, "a") == Some(CopyState::Verified)
+    });
     // The record is updated before the events are emitted.
-    eventually("both are told", || {
+    eventually("both events are emitted", || {
         events.flush();
         let happened = kinds(&world.namespace);
         ["copy_placed", "copy_verified"].iter().all(|kind| happened.contains(&(*kind).into()))
@@ -166,7 +168,7 @@ fn losing_last_good_copy_raises_alarm_and_events() {
     assert_eq!(record(Outcome::Bad(CopyState::Corrupt)), [1, 1, 1, 1, 0], "raised once");
     assert_eq!(events.take_fires().len(), 1);
     assert_eq!(record(stored()), [1, 1, 1, 1, 1]);
-    assert_eq!(record(stored()), [1, 1, 1, 1, 1], "what was known is no event");
+    assert_eq!(record(stored()), [1, 1, 1, 1, 1], "an unchanged state emits no event");
     record(Outcome::Failed("no route".into()));
     let last = rows(&world.namespace).pop().unwrap().1;
     assert_eq!((&*last.kind, &*last.detail), ("round_failed", "no route"));
@@ -220,7 +222,7 @@ fn sealed_events_are_uploaded_and_recovered() {
         let names = world.bridge.block_on(place.names(&format!("volumes/{volume}/events-")));
         names.unwrap().len()
     };
-    assert_eq!(places.each_ref().map(names), [2, 2], "one that was away catches up");
+    assert_eq!(places.each_ref().map(names), [2, 2], "the offline backend catches up");
     // Recover from a checkpoint whose rows overlap the sealed events.
     let checkpoints = dir.join("checkpoints");
     let base = checkpoints.join("base-000000000001");
@@ -239,9 +241,12 @@ fn sealed_events_are_uploaded_and_recovered() {
     let page = log.query(&EventQuery { limit: 1000, ..EventQuery::default() }).unwrap();
     let numbers: Vec<u64> = page.events.iter().map(|numbered| numbered.number).collect();
     assert_eq!(numbers, (1..=130).collect::<Vec<u64>>());
-    assert_eq!(page.events[119].event.kind, "copy_placed", "a file's word, not the row's");
+    assert_eq!(
+        page.events[119].event.kind, "copy_placed",
+        "the event is read from the sealed file"
+    );
     let before = again.event_numbers().end;
-    assert!(before > 1 << 20, "numbers of the life before do not come again: {before}");
+    assert!(before > 1 << 20, "event numbers are not reused after recovery: {before}");
 }
 
 #[test]

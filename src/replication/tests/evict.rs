@@ -110,7 +110,7 @@ fn verified_content_is_evicted_lru_and_refetched() {
     assert!(used(&world) > 12 * MIB);
     assert!(drain(&world, &evictor) >= 4 * MIB);
     assert!(used(&world) <= 8 * MIB, "{}", used(&world));
-    assert!(is_here(&world, &roots[0]), "it was read last");
+    assert!(is_here(&world, &roots[0]), "the most recently read content stays");
     assert!(is_here(&world, &roots[47]) && !is_here(&world, &roots[1]));
     let state = evictor.state();
     assert!(state.evictable_bytes > 6 * MIB && state.waits_for_proof_bytes == 0, "{state:?}");
@@ -128,7 +128,7 @@ fn verified_content_is_evicted_lru_and_refetched() {
     assert!(gets(&places) > before);
     let again = gets(&places);
     assert!(whole(&world, &roots[47]) == bytes(47, SIZE));
-    assert_eq!(gets(&places), again, "what was just read is here");
+    assert_eq!(gets(&places), again, "the repeated read hits the cache");
 }
 
 /// Reads a whole content through the normal read path.
@@ -183,14 +183,14 @@ fn stale_verifications_are_renewed_immediately() {
         })
         .unwrap();
     let evictor = evictor(&world);
-    assert_eq!(drain(&world, &evictor), 0, "nothing is proven now");
+    assert_eq!(drain(&world, &evictor), 0, "nothing is evicted on stale verifications");
     assert!(evictor.state().waits_for_proof_bytes >= 8 * MIB);
     eventually("the cache drains", || {
         drain(&world, &evictor);
         used(&world) <= 4 * MIB
     });
     let old = |root: &&Cid| world.record(root).copies.iter().any(|copy| copy.at == long_ago);
-    assert!(roots.iter().filter(old).count() > 0, "no more is read back than must be");
+    assert!(roots.iter().filter(old).count() > 0, "only necessary replicas are reverified");
 }
 
 #[test]
@@ -206,8 +206,8 @@ fn oversized_content_is_partly_evicted() {
     drain(&world, &evictor);
     assert!(used(&world) <= 8 * MIB);
     let here = all.iter().filter(|id| is_here(&world, id)).count();
-    assert!(here > all.len() / 4, "{here} of {}", all.len());
-    assert!(is_here(&world, &root), "its nodes stay longest");
+    assert!(here > all.len() / 4, "{here} of {} blocks are cached", all.len());
+    assert!(is_here(&world, &root), "interior nodes are evicted last");
     assert!(whole(&world, &root) == data);
 }
 
@@ -216,7 +216,7 @@ fn removal_from_cache_is_remembered() {
     let (mut world, _places) = World::with_cache(16 * MIB, &["a"]);
     let root = world.commit(&bytes(1, SIZE), &policy("min=1,target=1"));
     world.until_verified(&root, "a");
-    assert_eq!(world.record(&root).accessed_s, 0, "it was written long ago");
+    assert_eq!(world.record(&root).accessed_s, 0, "a write sets no access time");
     let now = world.clock.now();
     let name = Name::new("file-1").unwrap();
     let removed = world.namespace.unlink(Ino::ROOT, &name, now).unwrap();
@@ -357,7 +357,7 @@ fn one_round(seed: u64) {
         let record = world.record(root);
         assert!(
             gone == 0 || judged[root],
-            "seed {seed}: {gone} blocks of {root} went: {:?} {record:?} silent {silent:?}",
+            "seed {seed}: {gone} blocks of {root} evicted: {:?} {record:?} silent {silent:?}",
             known[root],
         );
         assert!(record.copies.iter().all(|copy| !copy.backend.is_local()));
@@ -373,7 +373,10 @@ fn one_round(seed: u64) {
         })
         .count() as u64;
     let left = used(&world);
-    assert!(left <= 2 * MIB || own == 0 || own * (16 << 10) <= 2 * MIB, "seed {seed}: {own} stay");
+    assert!(
+        left <= 2 * MIB || own == 0 || own * (16 << 10) <= 2 * MIB,
+        "seed {seed}: {own} blocks remain"
+    );
 }
 
 #[test]
@@ -409,10 +412,12 @@ fn unreadable_block_marks_copy_bad() {
     places[0].fail(Operation::Get, ErrorKind::Corrupt);
     let machine = world.replicator().machine();
     let a = [BackendId::from_str("a").unwrap()];
-    eventually("it is asked", || {
+    eventually("verification is requested", || {
         machine.ask_for_proofs(&a, Job::Verify, (&root, &world.record(&root)), false)
     });
-    eventually("it is known to be bad", || world.state_at(&root, "a") == Some(CopyState::Corrupt));
+    eventually("the replica is marked corrupt", || {
+        world.state_at(&root, "a") == Some(CopyState::Corrupt)
+    });
     places[0].heal();
     until_good_again(&world, &root);
 }
@@ -435,7 +440,7 @@ fn until_all_are_known_to_be_bad(world: &World, root: &Cid) {
 
 fn until_good_again(world: &World, root: &Cid) {
     let good = |name| world.state_at(root, name) == Some(CopyState::Verified);
-    eventually("both are proven again", || {
+    eventually("both replicas are verified again", || {
         world.replicator().retry(&[*root]).unwrap();
         good("a") && good("b")
     });

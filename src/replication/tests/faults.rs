@@ -73,7 +73,7 @@ proptest! {
         let roots: BTreeSet<Cid> =
             sizes.iter().map(|(of, len)| world.commit(&bytes(*of, *len), &policy(""))).collect();
         let mut broken = None;
-        eventually("all copies are there in the end", || {
+        eventually("all replicas are stored", || {
             broken = roots.iter().find_map(|root| records_hold(&world, root, &places).err());
             broken.is_some() || world.namespace.stats().queued == 0
         });
@@ -83,7 +83,7 @@ proptest! {
             let copies: Vec<String> =
                 world.record(root).copies.iter().map(|c| c.backend.to_string()).collect();
             prop_assert_eq!(copies.iter().collect::<BTreeSet<_>>().len(), 3, "{:?}", copies);
-            prop_assert_eq!(copies.len(), 3, "one record a place");
+            prop_assert_eq!(copies.len(), 3, "one replica record per backend");
         }
         prop_assert_eq!(order_holds(&world, &a.stored()), Ok(()));
         prop_assert_eq!(order_holds(&world, &b.stored()), Ok(()));
@@ -114,7 +114,7 @@ fn unreadable_content_does_not_fail_its_batch() {
     places[0].fail_all(crate::backends::ErrorKind::Unavailable);
     let mut roots: Vec<Cid> = (0..10).map(|n| world.commit(&bytes(n, 20), &policy(""))).collect();
     let lost = roots.remove(4);
-    eventually("all wait", || world.namespace.stats().queued == 10);
+    eventually("all contents are queued", || world.namespace.stats().queued == 10);
     world.stop();
     crate::store::BlockIndex::apply(
         world.index.as_ref(),
@@ -124,12 +124,12 @@ fn unreadable_content_does_not_fail_its_batch() {
     world.crash();
     places[0].heal();
     world.start();
-    eventually("the others are sent", || world.namespace.stats().queued == 1);
+    eventually("the other contents are uploaded", || world.namespace.stats().queued == 1);
     for root in roots {
         assert!(places[0].contains(&root));
     }
     assert!(!places[0].contains(&lost));
-    eventually("the row says why", || {
+    eventually("the queue row records the error", || {
         world.row(&lost).is_some_and(|row| row.last_error.contains("cannot be read"))
     });
     assert_eq!(world.state_at(&lost, "a"), None);
@@ -142,7 +142,7 @@ fn unreadable_source_leaf_is_not_a_backend_fault() {
     places[0].fail_all(crate::backends::ErrorKind::Unavailable);
     let mut roots: Vec<Cid> = (0..6).map(|n| world.commit(&bytes(n, 900), &policy(""))).collect();
     let broken = roots.remove(2);
-    eventually("all wait", || world.namespace.stats().queued == 6);
+    eventually("all contents are queued", || world.namespace.stats().queued == 6);
     let lost = blocks(&world, &broken)[7];
     assert_eq!(lost.codec(), crate::types::cid::RAW);
     world.stop();
@@ -151,13 +151,13 @@ fn unreadable_source_leaf_is_not_a_backend_fault() {
     world.crash();
     places[0].heal();
     world.start();
-    eventually("the others are sent", || world.namespace.stats().queued == 1);
+    eventually("the other contents are uploaded", || world.namespace.stats().queued == 1);
     assert!(roots.iter().all(|root| places[0].contains(root)));
     assert!(!places[0].contains(&broken) && !places[0].contains(&lost));
-    eventually("the row says why", || {
+    eventually("the queue row records the error", || {
         world.row(&broken).is_some_and(|row| row.last_error.contains("cannot be read"))
     });
-    assert!(world.registry.get(&"ab".parse().unwrap()).is_some(), "it is not blamed");
+    assert!(world.registry.get(&"ab".parse().unwrap()).is_some(), "the backend stays healthy");
 }
 
 /// A scan could consume the wake-up of a retry while the worker still held the content. The

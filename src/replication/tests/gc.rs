@@ -82,7 +82,7 @@ impl Volume {
     /// Waits until all replicas are uploaded and verified, then writes a checkpoint.
     fn settle(&self) {
         self.world.until_drained();
-        eventually("all is proven", || self.world.namespace.stats().unverified == 0);
+        eventually("all replicas are verified", || self.world.namespace.stats().unverified == 0);
         self.session.as_ref().unwrap().checkpointer.checkpoint(false).unwrap();
     }
 }
@@ -133,7 +133,7 @@ impl Around for Old {
         if !self.stands.load(Ordering::Acquire) {
             return page;
         }
-        assert_eq!(page.next, None, "all are on one page");
+        assert_eq!(page.next, None, "the listing fits on one page");
         self.page.lock().get_or_insert(page).clone()
     }
 }
@@ -174,7 +174,7 @@ fn gc_deletes_only_garbage_marked_twice_after_grace() {
         let all = blocks(&volume.world, &volume.files[&gone]);
         all.into_iter().filter(|id| !alive.contains(id)).collect()
     };
-    assert!(dead.len() > 50, "the two share some blocks and not all");
+    assert!(dead.len() > 50, "the files share only some blocks");
     let root = volume.remove(gone);
     let first = volume.pass("a", DAY).unwrap();
     assert_eq!(
@@ -182,14 +182,18 @@ fn gc_deletes_only_garbage_marked_twice_after_grace() {
         (dead.len() as u64, 0, 0)
     );
     volume.clock.advance(Duration::from_secs(24 * 3600 - 1));
-    assert_eq!(volume.pass("a", DAY).unwrap().deleted_blocks, 0, "a second too early");
+    assert_eq!(
+        volume.pass("a", DAY).unwrap().deleted_blocks,
+        0,
+        "the grace period has one second left"
+    );
     volume.clock.advance(Duration::from_secs(1));
     // Checkpoints written in the meantime have dead blocks of their own.
     let second = volume.pass("a", DAY).unwrap();
     assert_eq!(second.deleted_blocks, dead.len() as u64);
     assert!(dead.iter().all(|id| !places[0].contains(id)));
     assert!(has_all(&places[0], &kept));
-    assert!(has_all(&places[1], &dead) && has_all(&places[1], &kept), "nobody asked for b");
+    assert!(has_all(&places[1], &dead) && has_all(&places[1], &kept), "backend b is not collected");
     assert_eq!(volume.world.state_at(&root, "a"), Some(CopyState::Released));
     assert_eq!(volume.world.state_at(&root, "b"), Some(CopyState::Verified));
 }
@@ -204,7 +208,9 @@ fn offline_backend_is_collected_on_return() {
     volume.remove(gone);
     assert!(volume.pass("a", Duration::ZERO).is_err());
     places[0].heal();
-    eventually("it is back", || volume.world.registry.get(&"a".parse().unwrap()).is_some());
+    eventually("the backend is back online", || {
+        volume.world.registry.get(&"a".parse().unwrap()).is_some()
+    });
     volume.session.as_ref().unwrap().checkpointer.checkpoint(false).unwrap();
     volume.pass("a", Duration::ZERO).unwrap();
     volume.pass("a", Duration::ZERO).unwrap();
@@ -279,7 +285,7 @@ fn interrupted_gc_leaves_no_dangling_links() {
         );
         volume.remove(gone);
         let mut cut = 0;
-        eventually("a pass comes to its end", || {
+        eventually("a GC pass completes", || {
             match volume.pass("a", Duration::ZERO) {
                 Ok(_) => {}
                 Err(_) => cut += 1,
@@ -290,7 +296,7 @@ fn interrupted_gc_leaves_no_dangling_links() {
         });
         cuts_in_all += cut;
     }
-    assert!(cuts_in_all > 20, "{cuts_in_all} passes were cut off");
+    assert!(cuts_in_all > 20, "{cuts_in_all} passes were interrupted");
 }
 
 #[test]
@@ -304,7 +310,7 @@ fn released_copy_is_deleted_after_others_are_verified() {
     let a: BackendId = "a".parse().unwrap();
     volume.world.registry.fleet().write().set_draining(&a, true);
     volume.world.replicator().replan().unwrap();
-    eventually("it was given up", || {
+    eventually("the replica is released", || {
         // Advance the clock past the pause between scans.
         volume.clock.advance(Duration::from_millis(50));
         volume.world.state_at(&root, "a") == Some(CopyState::Released)
@@ -319,7 +325,7 @@ fn released_copy_is_deleted_after_others_are_verified() {
     assert_eq!(report.released_copies, 0, "{report:?}");
     assert!(has_all(&places[0], &all));
     volume.world.registry.fleet().write().set_paused(None, false);
-    eventually("the lost copy is healed, and all are proven anew", || {
+    eventually("the lost replica is repaired and all are reverified", || {
         // If the replica is released again, the full grace period restarts.
         volume.clock.advance(Duration::from_hours(1));
         volume.world.replicator().replan().unwrap();
@@ -368,7 +374,7 @@ fn released_small_copies_are_deleted_in_batches() {
     volume.world.registry.fleet().write().set_draining(&a, true);
     volume.world.replicator().replan().unwrap();
     let roots: Vec<Cid> = volume.files.values().copied().collect();
-    eventually("all were given up", || {
+    eventually("all replicas are released", || {
         volume.clock.advance(Duration::from_millis(50));
         let is_released = |root| volume.world.state_at(root, "a") == Some(CopyState::Released);
         roots.iter().all(is_released)
@@ -432,7 +438,7 @@ fn stale_listing_deletes_no_live_block() {
     assert!(has_all(&place, &all) && has_all(&place, &late));
     volume.remove(new);
     twice(&volume);
-    assert!(has_all(&place, &late), "nobody knows of them");
+    assert!(has_all(&place, &late), "unlisted blocks are kept");
     old.stands.store(false, Ordering::Release);
     twice(&volume);
     assert!(late.iter().all(|id| !place.contains(id)));
@@ -472,17 +478,20 @@ fn release_keeps_blocks_of_rewritable_content() {
     places.push(volume.world.add_memory("c"));
     volume.world.registry.fleet().write().set_draining(&"a".parse().unwrap(), true);
     volume.world.replicator().replan().unwrap();
-    eventually("it was given up", || {
+    eventually("the replica is released", || {
         volume.clock.advance(Duration::from_millis(50));
         volume.world.state_at(&live_file, "a") == Some(CopyState::Released)
     });
-    eventually("it is collected", || {
+    eventually("the content is collected", || {
         volume.world.replicator().replan().unwrap();
         volume.pass("a", DAY).unwrap().released_copies == 1
     });
     assert!(!places[0].contains(&live_file));
     assert_eq!(volume.world.state_at(&gone, "a"), Some(CopyState::Verified));
-    assert!(has_all(&places[0], &blocks(&volume.world, &gone)), "by its row it has a copy there");
+    assert!(
+        has_all(&places[0], &blocks(&volume.world, &gone)),
+        "a recorded replica keeps its blocks"
+    );
 }
 
 /// Each listing silently omits a different third of the blocks.
@@ -534,7 +543,7 @@ fn recovery_works_after_old_checkpoints_are_collected() {
         volume.pass("a", Duration::ZERO).unwrap();
     }
     let after = there(&places[0]).len();
-    assert!(after + 15 < before, "{before} to {after}");
+    assert!(after + 15 < before, "{before} blocks before GC, {after} after");
     assert_eq!(checkpoints::recovered(&volume.world, &places[0]).len(), 30);
 }
 
@@ -591,7 +600,7 @@ fn gc_keeps_counted_copies_under_concurrent_writes() {
         done.store(true, Ordering::Relaxed);
         workers.into_iter().for_each(|worker| worker.join().unwrap());
     });
-    assert!(deleted.into_inner() >= 1000, "little was ever collected");
+    assert!(deleted.into_inner() >= 1000, "GC deleted too few blocks");
     let roots: HashSet<Cid> = volume.files.values().copied().collect();
     for root in roots {
         for (id, place) in ["a", "b"].iter().zip(&places) {

@@ -125,7 +125,7 @@ impl World {
     /// Runs an operation, and fails the test if it hangs.
     #[track_caller]
     pub fn complete<T>(&self, operation: impl Future<Output = T>) -> T {
-        self.bridge.wait(PATIENCE, operation).expect("the operation hangs")
+        self.bridge.wait(PATIENCE, operation).expect("the operation timed out")
     }
 
     /// Waits for the policy's level, as a close does.
@@ -329,7 +329,7 @@ pub fn open_store(dir: &TempDir, index: &Arc<MemoryIndex>, budget: Option<u64>) 
 pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let (start, pace) = (Instant::now(), Shutdown::default());
     while !holds() {
-        assert!(start.elapsed() < PATIENCE, "in vain: {what}");
+        assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}");
         assert!(!pace.wait(Duration::from_millis(2)));
     }
 }

@@ -71,13 +71,13 @@ fn global_pause_holds_queued_work_without_spinning() {
     let roots: Vec<Cid> = (0..300).map(|n| world.commit(&bytes(n, 300), &policy)).collect();
     pause(&world, None, true);
     // Running uploads finish, and no new ones start.
-    eventually("nothing is under way", || world.replicator().is_idle());
+    eventually("the replicator is idle", || world.replicator().is_idle());
     let stored = places.iter().map(|place| place.len()).sum::<usize>();
     let last = world.commit(b"later", &policy);
     assert_eq!(world.replicator().wait(&last, &policy).unwrap(), WriteResult::NoReplication);
     world.replicator().hurry();
     world.replicator().machine().request_sweep();
-    eventually("nothing is under way", || world.replicator().is_idle());
+    eventually("the replicator is idle", || world.replicator().is_idle());
     assert_eq!(places.iter().map(|place| place.len()).sum::<usize>(), stored);
     places.iter().for_each(|place| place.set_delay(None));
     pause(&world, None, false);
@@ -92,7 +92,7 @@ fn cancelled_work_stays_cancelled_until_retried() {
     places[0].fail(Operation::PutMany, ErrorKind::Other);
     let policy = policy("min=1,target=2,max=2,level=ALL");
     let root = world.commit(&bytes(1, 300), &policy);
-    eventually("a round failed", || world.row(&root).is_some_and(|row| row.attempts > 0));
+    eventually("an upload attempt fails", || world.row(&root).is_some_and(|row| row.attempts > 0));
     assert!(world.replicator().machine().cancel(&root).unwrap());
     // An upload that is already running is not cancelled, and would succeed after the repair.
     eventually("no upload is running", || world.replicator().is_idle());
@@ -105,7 +105,7 @@ fn cancelled_work_stays_cancelled_until_retried() {
         // A waiter returns immediately.
         let told = replicator.wait(&root, &policy).unwrap();
         assert_eq!(told, WriteResult::NoReplication);
-        eventually("all was looked at", || replicator.is_idle());
+        eventually("the replicator is idle", || replicator.is_idle());
         assert!(!places[0].contains(&root));
         let pin = show(world, &root);
         assert_eq!(copies(&pin), of(&[("local", Verified), ("a", Blocked)]));
@@ -120,7 +120,7 @@ fn cancelled_work_stays_cancelled_until_retried() {
     untouched(&world);
     world.replicator().retry(&[root]).unwrap();
     world.until_verified(&root, "a");
-    assert!(!world.replicator().machine().cancel(&root).unwrap(), "it waits for nothing");
+    assert!(!world.replicator().machine().cancel(&root).unwrap(), "there is nothing to cancel");
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn rewrite_requeues_cancelled_work() {
     places[0].fail(Operation::PutMany, ErrorKind::Other);
     let policy = policy("min=1,target=2,max=2");
     let root = world.commit(&bytes(1, 300), &policy);
-    eventually("a round failed", || world.row(&root).is_some_and(|row| row.attempts > 0));
+    eventually("an upload attempt fails", || world.row(&root).is_some_and(|row| row.attempts > 0));
     assert!(world.replicator().machine().cancel(&root).unwrap());
     // An upload that is already running is not cancelled, and would succeed after the repair.
     eventually("no upload is running", || world.replicator().is_idle());
@@ -144,7 +144,7 @@ fn requested_verification_repairs_bad_copy() {
     let root = world.commit(&bytes(1, 300), &policy(""));
     world.until_verified(&root, "a");
     world.until_verified(&root, "b");
-    eventually("nothing is under way", || world.replicator().is_idle());
+    eventually("the replicator is idle", || world.replicator().is_idle());
     let proven = |world: &World, name: &str| {
         let record = world.record(&root);
         record.copies.iter().find(|copy| copy.backend == id(name)).unwrap().at
@@ -155,9 +155,9 @@ fn requested_verification_repairs_bad_copy() {
     let request_count = || {
         machine.ask_for_proofs(&["local", "a", "b"].map(id), Job::Verify, (&root, &record), true)
     };
-    eventually("it is free", request_count);
-    assert!(!request_count(), "somebody waits for it");
-    eventually("all were read", || {
+    eventually("the request is accepted", request_count);
+    assert!(!request_count(), "a request is already pending");
+    eventually("all replicas are reverified", || {
         let now = ["local", "a", "b"].map(|name| proven(&world, name));
         now.iter().zip(&before).all(|(now, before)| now > before)
     });
@@ -199,13 +199,13 @@ fn pins_filter_by_pin_and_copy_state() {
     let all = policy("");
     let whole: Vec<Cid> = (0..9).map(|n| world.commit(&bytes(n, 100), &all)).collect();
     world.until_drained();
-    eventually("all are verified", || world.namespace.stats().unverified == 0);
+    eventually("all replicas are verified", || world.namespace.stats().unverified == 0);
     let here = world.commit(b"here only", &policy("min=1,target=1,max=1"));
     // Only the local store accepts writes from here on.
     places[1].set_read_only(true);
     places[0].fail(Operation::PutMany, ErrorKind::Other);
     let stuck = world.commit(&bytes(50, 500), &all);
-    eventually("a round failed", || world.row(&stuck).is_some_and(|row| row.attempts > 0));
+    eventually("an upload attempt fails", || world.row(&stuck).is_some_and(|row| row.attempts > 0));
     let copy = CopyState::Corrupt;
     world
         .namespace
@@ -225,7 +225,7 @@ fn pins_filter_by_pin_and_copy_state() {
     assert_eq!(find(Some("below_min"), None), [stuck]);
     assert_eq!(find(Some("below_min"), Some("a")), []);
     // The replica is blocked only between attempts.
-    eventually("it is blocked", || find(Some("blocked"), None) == [stuck]);
+    eventually("the pin is blocked", || find(Some("blocked"), None) == [stuck]);
     assert_eq!(find(Some("verified"), Some("local")), every);
     assert_eq!(find(None, Some("b")), sorted(whole.clone()));
     assert_eq!(find(Some("claimed"), None), []);
@@ -323,7 +323,9 @@ fn the_queue_is_listed_riskiest_first_with_its_work() {
     let risky = world.commit(&bytes(2, 100), &policy("min=3,target=3,max=3"));
     let fresh = world.commit(&bytes(3, 100), &policy("min=1,target=3,max=3"));
     for root in [risky, fresh] {
-        eventually("a round failed", || world.row(&root).is_some_and(|row| row.attempts > 0));
+        eventually("an upload attempt fails", || {
+            world.row(&root).is_some_and(|row| row.attempts > 0)
+        });
     }
     let mut order = Vec::new();
     let mut after = None;
@@ -368,7 +370,7 @@ fn queue_items_report_eta_or_blocker() {
     // Between attempts, the estimate is the backoff plus the queue's backlog.
     a.fail(Operation::PutMany, ErrorKind::Invalid);
     let failed = world.commit(&bytes(2, 300), &both);
-    eventually("b has it, and a has failed", || {
+    eventually("b has a replica and the upload to a fails", || {
         world.row(&failed).is_some_and(|row| row.attempts > 0)
             && world.state_at(&failed, "b").is_some()
             && world.replicator().is_idle()
@@ -381,7 +383,7 @@ fn queue_items_report_eta_or_blocker() {
     world.registry.fleet().write().set_paused(Some(&id("b")), true);
     world.replicator().pauses_changed();
     let held = world.commit(&bytes(3, 300), &both);
-    eventually("it failed at a", || world.row(&held).is_some_and(|row| row.attempts > 0));
+    eventually("the upload to a fails", || world.row(&held).is_some_and(|row| row.attempts > 0));
     let (eta, waits, waits_for) = item(&world, &held);
     assert_eq!((eta, waits_for), (None, vec![id("b")]));
     assert!(waits.contains("waits for backend b (paused"), "{waits}");
@@ -534,17 +536,17 @@ fn copy_status_reflects_work_and_backend_state() {
     place.set_delay(Some(Duration::from_millis(300)));
     let policy = policy("min=1,target=2,max=2");
     let roots: Vec<Cid> = (0..600).map(|n| world.commit(&bytes(n, 40), &policy)).collect();
-    eventually("some are sent", || first(&world, "sending").is_some());
-    eventually("some wait", || first(&world, "queued").is_some());
+    eventually("a replica is uploading", || first(&world, "sending").is_some());
+    eventually("a replica is queued", || first(&world, "queued").is_some());
     place.set_delay(None);
     world.until_drained();
-    eventually("all are verified", || world.namespace.stats().unverified == 0);
+    eventually("all replicas are verified", || world.namespace.stats().unverified == 0);
     for state in ["sending", "queued", "draining", "stale", "blocked", "wanted"] {
         assert!(first(&world, state).is_none(), "{state}");
     }
     world.registry.fleet().write().set_draining(&id("a"), true);
     world.replicator().wake();
-    eventually("it leaves", || {
+    eventually("the replica is draining", || {
         let found = first(&world, "draining");
         found.is_some_and(|pin| reason(&pin).contains("add a backend or lower the target"))
     });
@@ -552,7 +554,7 @@ fn copy_status_reflects_work_and_backend_state() {
     // The grace period expires as soon as the outage is detected.
     place.fail_all(ErrorKind::Unavailable);
     world.commit(b"who notices", &policy);
-    eventually("it is away", || {
+    eventually("the replica is stale", || {
         first(&world, "stale").is_some_and(|pin| reason(&pin).contains("unreachable for too long"))
     });
     assert_eq!(world.record(&roots[0]).copies.len(), 2);

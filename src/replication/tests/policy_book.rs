@@ -39,25 +39,31 @@ fn a_name_resets_and_parts_after_it_override() {
     let policy = |of: &[&str]| book.resolve(&base, &rules(of)).policy;
     assert_eq!(policy(&[]), base);
     let archive = Policy { min: 3, level: Level::All, ..base.clone() };
-    assert_eq!(policy(&["wait_on=fsync", "archive"]), archive, "what came before is reset");
+    assert_eq!(policy(&["wait_on=fsync", "archive"]), archive, "a name resets earlier settings");
     assert_eq!(policy(&["archive,target=5"]).target, 5);
     assert_eq!(policy(&["archive", "target=5"]).min, 3);
     let unknown = book.resolve(&base, &rules(&["max=7", "gone,target=6"]));
-    assert_eq!((unknown.policy.max, unknown.policy.target), (7, 6), "inherited, then the parts");
+    assert_eq!(
+        (unknown.policy.max, unknown.policy.target),
+        (7, 6),
+        "settings override inherited values"
+    );
     assert!(unknown.steps[1].1.as_deref().unwrap().contains("`gone` is not defined"));
     let bad = book.resolve(&base, &rules(&["min=9", "max=7"]));
-    assert_eq!(
-        (bad.policy.min, bad.policy.max),
-        (2, 7),
-        "a rule that does not hold is passed over"
-    );
+    assert_eq!((bad.policy.min, bad.policy.max), (2, 7), "an invalid rule is skipped");
     let error = book.check_rule(&base, &base, "gone,min=1").unwrap_err().to_string();
     assert!(error.contains("archive are defined"), "{error}");
-    assert!(book.check_rule(&base, &base, "archive,target=2").is_err(), "below its min");
-    assert!(check_definition(&base, "a", "archive,min=2").is_err(), "a name in a definition");
+    assert!(
+        book.check_rule(&base, &base, "archive,target=2").is_err(),
+        "a target below min is rejected"
+    );
+    assert!(
+        check_definition(&base, "a", "archive,min=2").is_err(),
+        "a definition cannot name a policy"
+    );
     assert!(check_definition(&base, "Archive", "min=2").is_err());
     assert!(book.define(&base, &definitions(&[("x", "min=9")])).is_err());
-    assert_eq!(book.definitions().len(), 1, "what is refused changes nothing");
+    assert_eq!(book.definitions().len(), 1, "a rejected definition changes nothing");
 }
 
 #[test]
@@ -74,14 +80,14 @@ fn redefinition_updates_existing_policy_ids() {
     assert_eq!((book.of(&[archive]).min, book.of(&[archive]).max), (1, 8));
     assert_eq!(book.of(&[]).max, 8);
     book.define(&base, &definitions(&[])).unwrap();
-    assert_eq!(*book.of(&[archive]), base, "inherits");
+    assert_eq!(*book.of(&[archive]), base, "the policy inherits from the base");
     assert_eq!(book.of(&[below]).max, 9);
     assert_eq!(book.undefined().into_iter().collect::<Vec<_>>(), ["archive"]);
     let again = PolicyBook::new(kept);
     again.define(&base, &definitions(&[("archive", "min=2,target=2")])).unwrap();
     assert_eq!(again.of(&[archive]).target, 2);
     assert_eq!(number(&again, &mut Vec::new(), &["archive"]), archive);
-    assert_eq!(*again.of(&[999]), base, "a number that nothing is known of");
+    assert_eq!(*again.of(&[999]), base, "an unknown ID resolves to the base");
 }
 
 #[test]
@@ -99,10 +105,10 @@ fn merged_policy_satisfies_every_input() {
     assert_eq!(*merged, wanted);
     let with_own = book.of(&[0, strict]);
     assert_eq!((with_own.min, with_own.target, with_own.max), (2, 3, 4));
-    assert!(with_own.exclude.is_empty(), "the volume's own excludes nothing");
+    assert!(with_own.exclude.is_empty(), "the volume policy excludes nothing");
     assert_eq!(with_own.distinct, Domain::Device);
     let equal = number(&book, &mut kept, &["min=2,target=2,level=SINGLE"]);
-    assert_eq!(book.of(&[strict, equal]).level, Level::All, "of equals the lowest number");
+    assert_eq!(book.of(&[strict, equal]).level, Level::All, "the lowest ID wins a tie");
     let many: Vec<u32> = (1..=40)
         .map(|n| number(&book, &mut kept, &[&format!("target=40,max=40,min={n}")]))
         .collect();

@@ -70,7 +70,7 @@ fn corrupt_local_block_is_refetched_and_repaired() {
         world.options.events.flush();
         repairs(&world)
     };
-    eventually("the repair is an event", || !told().is_empty());
+    eventually("a repair event is emitted", || !told().is_empty());
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
     assert_eq!(told(), [("local".to_owned(), root.to_string())]);
 }
@@ -121,21 +121,21 @@ fn untracked_corrupt_block_stays_without_ownership() {
             got.unwrap().is_ok_and(|got| got == data)
         };
         if claimed && !taken_over {
-            eventually("it is mended", good);
-            eventually("which is an event", || {
+            eventually("the block is repaired", good);
+            eventually("a repair event is emitted", || {
                 world.options.events.flush();
                 repairs(&world) == [("a".to_owned(), root.to_string())]
             });
             continue;
         }
         // Wait for the second read and the ownership check, which precede any deletion.
-        eventually("it is read once more", || places[0].calls(Operation::Get) >= 2);
+        eventually("the block is read again", || places[0].calls(Operation::Get) >= 2);
         world.options.events.flush();
         world.options.events = Events::default();
         world.stop();
         assert_eq!(places[0].calls(Operation::Delete), 0);
         let got = world.bridge.wait(Duration::from_secs(5), backend.get(&root, None));
-        assert!(got.unwrap().is_ok_and(|got| got != data), "it was taken away");
+        assert!(got.unwrap().is_ok_and(|got| got != data), "the corrupt block should remain");
         assert!(repairs(&world).is_empty());
     }
 }
@@ -164,7 +164,7 @@ fn corrupt_blocks_are_replaced_and_never_served() {
         // `b` responded first and `a` was not read, so the corruption is still undetected.
         return;
     }
-    eventually("the wrong copy is replaced", good);
+    eventually("the corrupt copy is replaced", good);
 }
 
 #[test]

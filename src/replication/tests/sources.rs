@@ -99,7 +99,7 @@ fn reads_prefer_fastest_measured_backend() {
     let before = (gets(&a), gets(&b));
     read_all(&world, &root, &all);
     let (slow, quick) = (gets(&a) - before.0, gets(&b) - before.1);
-    assert!(slow <= 3 && quick + slow >= all.len() as u64, "{slow} of the slow, {quick}");
+    assert!(slow <= 3 && quick + slow >= all.len() as u64, "{slow} slow reads, {quick} fast reads");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn corrupt_or_missing_block_demotes_backend() {
         read_all(&world, &root, &all);
         // Each corrupt response causes one more read before the block is replaced.
         let requests = gets(&a) - before;
-        assert!(requests <= 4, "lost {lost}: asked {requests} times");
+        assert!(requests <= 4, "lost {lost}: {requests} requests");
     }
 }
 
@@ -163,7 +163,7 @@ fn hung_backend_is_not_tried_for_every_block() {
     let before = gets(&a);
     read_all(&world, &root, &all);
     let requests = gets(&a) - before;
-    assert!(requests <= 3, "asked {requests} times");
+    assert!(requests <= 3, "{requests} requests");
 }
 
 #[test]
@@ -227,9 +227,9 @@ fn content_download_is_parallel_and_bounded() {
     watch.most.store(0, Ordering::SeqCst);
     assert_eq!(world.replicator().fetch_all(&[root]).unwrap(), all.len() as u64);
     let most = watch.most.load(Ordering::SeqCst);
-    assert!((4..=17).contains(&most), "{most} at a time");
+    assert!((4..=17).contains(&most), "{most} concurrent requests");
     for id in &all {
-        assert!(world.store.locate(id).unwrap().is_some(), "it is durable here when that is said");
+        assert!(world.store.locate(id).unwrap().is_some(), "the download is durable on return");
     }
 }
 
@@ -247,9 +247,9 @@ fn prefetch_yields_to_demand_and_never_blocks() {
     let replicator = world.replicator();
     let ahead = |id: &Cid| replicator.ahead(&wanted(&world, &root, id), false);
     let (last, others) = all[1..].split_last().unwrap();
-    assert!(others.iter().filter(|id| ahead(id)).count() > 20, "the calls return at once");
+    assert!(others.iter().filter(|id| ahead(id)).count() > 20, "prefetch calls do not block");
     // Prefetches occupy eight of the backend's 16 request slots, leaving slots free for readers.
-    eventually("those that may go have gone", || watch.now.load(Ordering::SeqCst) == 8);
+    eventually("prefetch reaches its concurrency limit", || watch.now.load(Ordering::SeqCst) == 8);
     // Prefetch this block only now, so that it cannot be among the first eight.
     assert!(ahead(last));
     *watch.delay.lock() = Duration::ZERO;
@@ -270,7 +270,7 @@ fn prefetch_is_bounded_in_bytes() {
     *watch.delay.lock() = Duration::from_hours(1);
     let large = |id: &Cid| Wanted { bytes: 1 << 20, ..wanted(&world, &root, id) };
     let sent = |whole| all.iter().filter(|id| world.replicator().ahead(&large(id), whole)).count();
-    assert_eq!(sent(true), 2, "whole contents leave half of it");
+    assert_eq!(sent(true), 2, "whole-file prefetch uses half the budget");
     assert_eq!(sent(false), 4);
-    assert_eq!(sent(false), 4, "and those are on their way");
+    assert_eq!(sent(false), 4, "the same four are still in flight");
 }

@@ -39,7 +39,11 @@ fn only_cid_independent_placements_are_certain() {
     assert_eq!(chosen(&["a", "b"], "target=3", 10), some("p0 p1"));
     assert_eq!(chosen(&["a", "here", "b"], "target=3", 10), some("p0 p2"));
     assert_eq!(chosen(&["a", "b", "c"], "target=3,exclude=p1", 10), some("p0 p2"));
-    assert_eq!(chosen(&["a", "b"], "target=3", 1001), some(""), "no room");
-    assert_eq!(chosen(&["a", "b", "c"], "target=3", 10), None, "two of three");
-    assert_eq!(chosen(&["a", "a"], "target=3", 10), None, "one of two");
+    assert_eq!(chosen(&["a", "b"], "target=3", 1001), some(""), "no backend has enough space");
+    assert_eq!(
+        chosen(&["a", "b", "c"], "target=3", 10),
+        None,
+        "two of three backends is uncertain"
+    );
+    assert_eq!(chosen(&["a", "a"], "target=3", 10), None, "one of two backends is uncertain");
 }

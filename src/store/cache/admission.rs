@@ -208,7 +208,7 @@ mod tests {
         assert!((12..=16).contains(&cached), "{kept:?}");
         assert_eq!(kept[cached..], vec![Kept::PassedBy; 24 - cached]);
         assert!(store.usage().unwrap().used_bytes <= 16 << 20);
-        assert!(store.excess().unwrap() >= 1 << 20, "who passes by asks for room");
+        assert!(store.excess().unwrap() >= 1 << 20, "a skipped download requests eviction");
         // Interior nodes and local writes are admitted even over budget.
         let node = Block { cid: cid::of_dag_pb(b"node"), data: Bytes::from_static(b"node") };
         assert_eq!(store.keep(&node).unwrap(), Kept::Cached);
@@ -229,7 +229,11 @@ mod tests {
         store.sync(store.append(&[block(1, 4096)]).unwrap()).unwrap();
         let location = store.locate(&block(1, 4096).cid).unwrap();
         assert_eq!(store.keep(&block(1, 4096)).unwrap(), Kept::Cached);
-        assert_eq!(store.locate(&block(1, 4096).cid).unwrap(), location, "not written once more");
+        assert_eq!(
+            store.locate(&block(1, 4096).cid).unwrap(),
+            location,
+            "the block is not rewritten"
+        );
         assert_eq!(store.keep(&block(2, 4096)).unwrap(), Kept::Cached);
         assert_eq!(store.get(&block(2, 4096).cid).unwrap(), Some(block(2, 4096).data));
         drop(store);

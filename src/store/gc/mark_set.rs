@@ -76,7 +76,7 @@ mod tests {
         (0..10_000).for_each(|n| set.insert(&name(n)));
         assert!((0..10_000).all(|n| set.contains(&name(n))));
         let wrong = (10_000..20_000).filter(|n| set.contains(&name(*n))).count();
-        assert!(wrong < 200, "{wrong} of 10,000");
+        assert!(wrong < 200, "{wrong} false positives in 10,000");
         assert!(!set.is_saturated());
     }
 

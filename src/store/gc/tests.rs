@@ -27,7 +27,7 @@ fn block(n: u32, len: usize) -> Block {
 struct NoBase;
 impl BaseReader for NoBase {
     fn read_at(&self, _: u64, _: &mut [u8]) -> Result<(), StoreError> {
-        panic!("nothing is below")
+        panic!("unexpected read of the base content")
     }
 }
 
@@ -140,7 +140,7 @@ fn live_blocks_move_out_of_a_pack_that_is_mostly_dead() {
     assert!(report.bytes_moved > 400 * 1024, "{report:?}");
     let report = collect(&store, &|cid| live.contains(cid));
     assert_eq!(report.segments_removed, 2, "{report:?}");
-    assert!(on_disk() + (7 << 20) < before, "{before} to {}", on_disk());
+    assert!(on_disk() + (7 << 20) < before, "{before} bytes before GC, {} after", on_disk());
     assert!(used() + (7 << 20) < counted);
     for n in (0..9000).step_by(10) {
         assert_eq!(store.get(&block(n, 1024).cid).unwrap(), Some(block(n, 1024).data));
@@ -274,7 +274,11 @@ fn reads_during_gc_never_see_partial_blocks() {
                     let mut word = [0; 4];
                     if store.read(&cid, 4096, &mut word).unwrap() {
                         let n = u32::from_le_bytes(word);
-                        assert_eq!(block(n, LEAF as usize).cid, cid, "bytes that were punched");
+                        assert_eq!(
+                            block(n, LEAF as usize).cid,
+                            cid,
+                            "a read returned hole-punched bytes"
+                        );
                     }
                 }
             });

@@ -170,13 +170,17 @@ mod tests {
             let start = n * 7919 % (SIZE / 4096) * 4096;
             let at = start..start + 4096;
             assert_eq!(stream.read(&at, SIZE, LEAF, true), None, "{at:?}");
-            assert_eq!(stream.read(&at, SIZE, LEAF, false), None, "the second try");
+            assert_eq!(
+                stream.read(&at, SIZE, LEAF, false),
+                None,
+                "a repeated read prefetches nothing"
+            );
         }
         let mut stream = SequentialStream::default();
         assert_eq!(read_on(&mut stream, 0, LEAF, 8).len(), 4);
         assert_eq!(stream.read(&(100 * LEAF..101 * LEAF), SIZE, LEAF, true), None);
         let again = stream.read(&(101 * LEAF..102 * LEAF), SIZE, LEAF, false);
-        assert_eq!(again, Some(102 * LEAF..103 * LEAF), "it starts small again");
+        assert_eq!(again, Some(102 * LEAF..103 * LEAF), "the window is reset");
     }
 
     #[test]

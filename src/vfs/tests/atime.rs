@@ -59,7 +59,7 @@ fn reads_follow_relatime_rules() {
     let first = shown(&world, ino);
     pass(&world, 24 * 60 * 60 - 1);
     read(&world, ino, false);
-    assert_eq!(shown(&world, ino), first, "not a day yet");
+    assert_eq!(shown(&world, ino), first, "atime is less than a day old");
     let later = pass(&world, 1);
     read(&world, ino, false);
     assert_at(shown(&world, ino), later);
@@ -86,11 +86,11 @@ fn atimes_are_deferred_and_survive_clean_shutdown() {
     let at = pass(&world, 1);
     read(&world, one, false);
     let was = stored(&world, one).atime;
-    assert!(was < at, "no transaction for a read");
+    assert!(was < at, "a read commits no transaction");
     world.vfs().write_access_times(1).unwrap();
     assert_at(shown(&world, one), at);
     assert_eq!(stored(&world, one).atime, shown(&world, one));
-    assert_eq!(world.namespace().mark_count().unwrap(), token, "nothing for a checkpoint");
+    assert_eq!(world.namespace().mark_count().unwrap(), token, "no row is marked dirty");
     // An open file's in-memory record picks up the pending time when it is written.
     let id = world.vfs().open_file(two, OpenOptions { write: true, ..OpenOptions::default() });
     let id = id.unwrap();
@@ -123,7 +123,7 @@ fn pending_atimes_are_bounded_and_skip_deleted_files() {
     world.vfs().unlink(Ino::ROOT, &Name::new("f7").unwrap()).unwrap();
     world.vfs().write_access_times(2).unwrap();
     let stored_now = || inos.iter().filter(|ino| row_time(&world, **ino) >= Some(at)).count();
-    assert!((1023..=1024).contains(&stored_now()), "{} are stored", stored_now());
+    assert!((1023..=1024).contains(&stored_now()), "{} atimes are stored", stored_now());
     world.vfs().write_access_times(usize::MAX).unwrap();
     assert_eq!(stored_now(), 1499);
 }

@@ -21,16 +21,19 @@ fn kernel_caching_is_suspended_during_graft() {
     let node = directory(world.clock.now());
     let ino =
         first.graft(Ino::ROOT, &name("new"), &node, &SetAttributes::default(), &[], None).unwrap();
-    assert_eq!(vfs.attributes(Ino::ROOT).unwrap().nlink, 3, "the row from before");
+    assert_eq!(vfs.attributes(Ino::ROOT).unwrap().nlink, 3, "the old row is still visible");
     let seen = vfs.seen();
     assert!(!vfs.may_keep(ino, seen) && !vfs.may_keep(Ino::ROOT, seen));
     drop(second);
-    assert!(!vfs.may_keep(ino, seen) && !vfs.may_keep(before, seen), "asked before the end");
+    assert!(
+        !vfs.may_keep(ino, seen) && !vfs.may_keep(before, seen),
+        "requested before the graft ended"
+    );
     let seen = vfs.seen();
     assert!(!vfs.may_keep(ino, seen) && vfs.may_keep(before, seen));
     drop(first);
-    assert!(!vfs.may_keep(ino, seen), "asked before the end");
-    assert!(!vfs.may_keep(before, seen_before), "asked before both, answered after");
+    assert!(!vfs.may_keep(ino, seen), "requested before the graft ended");
+    assert!(!vfs.may_keep(before, seen_before), "the request spans both grafts");
     let seen = vfs.seen();
     assert!(vfs.may_keep(ino, seen) && vfs.may_keep(Ino::ROOT, seen));
 }
@@ -45,6 +48,6 @@ fn no_negative_lease_spans_a_graft() {
     let seen_during = vfs.seen();
     assert!(!is_leased(seen_during));
     drop(creation);
-    assert!(!is_leased(before) && !is_leased(seen_during), "missed before the end, answered after");
+    assert!(!is_leased(before) && !is_leased(seen_during), "the lookup spans the end of the graft");
     assert!(is_leased(vfs.seen()));
 }

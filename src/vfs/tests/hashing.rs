@@ -53,7 +53,7 @@ fn hashed_stream_leaves_cache_unless_backend_needs_it() {
                 wait_for_hashes(&world, (n + 1).saturating_sub(64) * leaf);
             }
         });
-        assert!(hashed < 202 * leaf, "each is hashed once: {hashed}");
+        assert!(hashed < 202 * leaf, "each leaf is hashed once: {hashed}");
         let expected: Vec<u64> = expected.map(|n| n * leaf).collect();
         assert_eq!(world.disk().unwrap().uncached(), expected);
     }
@@ -143,7 +143,7 @@ fn repeated_local_sync_skips_hashing() {
         vfs.write(id, n * 100, &[3; 100]).unwrap();
         vfs.fsync(id).unwrap();
         let row = world.namespace().staged_page(tiny, Staging::BYTES_LEAF).unwrap().unwrap();
-        assert_eq!(row.len() as u64, 8 + (n + 1) * 100, "all of it is in the log");
+        assert_eq!(row.len() as u64, 8 + (n + 1) * 100, "all data is in the log");
     }
     assert_eq!(vfs.hashed_bytes(), before);
 }

@@ -79,16 +79,16 @@ fn walk_during_rule_change_uses_stored_rules() {
         write(vfs, *file, &[u8::try_from(n).unwrap(); 100]);
     }
     vfs.commit_all().unwrap();
-    assert_eq!(vfs.policy_of(dir).unwrap().target, 1, "the caches know it");
+    assert_eq!(vfs.policy_of(dir).unwrap().target, 1, "the cached policy is updated");
     // The state right after the transaction, before the caches are invalidated.
     vfs.namespace().set_policy(dir, "target=3").unwrap();
     vfs.converge(files[0], &mut |_| {}).unwrap();
-    assert_eq!(requested_policy(vfs, files[0]), (3, vec!["target=3".to_owned()]), "a file alone");
+    assert_eq!(requested_policy(vfs, files[0]), (3, vec!["target=3".to_owned()]), "a single file");
     vfs.converge(dir, &mut |_| {}).unwrap();
     assert_eq!(
         requested_policy(vfs, files[1]),
         (3, vec!["target=3".to_owned()]),
-        "all of a directory"
+        "a whole directory"
     );
 }
 
@@ -152,7 +152,7 @@ fn only_root_walk_lowers_shared_content_policy() {
     let both = vec!["target=4".to_owned(), "min=2,target=2".to_owned()];
     assert_eq!(requested_policy(vfs, one), (4, both.clone()));
     vfs.set_policy_now(a, "", &mut |_| {}).unwrap();
-    assert_eq!(requested_policy(vfs, one).0, 4, "it is used in b, too: nothing is taken from it");
+    assert_eq!(requested_policy(vfs, one).0, 4, "content shared with b keeps its target");
     vfs.converge(Ino::ROOT, &mut |_| {}).unwrap();
     assert_eq!(requested_policy(vfs, one), (2, vec![String::new(), both[1].clone()]));
     // A pin used by a single file gets its exact policy immediately.

@@ -28,7 +28,7 @@ fn open(vfs: &Vfs, ino: Ino, truncate: bool) -> HandleId {
 
 fn errno<T>(result: Result<T, VfsError>) -> Errno {
     match result {
-        Ok(_) => panic!("it was not refused"),
+        Ok(_) => panic!("the operation should fail"),
         Err(error) => Errno::from_raw_os_error(error.errno().0),
     }
 }
@@ -47,15 +47,15 @@ fn uncommitted_writes_count_against_quota() {
     let file = make(vfs, top, "file", FileKind::File);
     let id = open(vfs, file, false);
     vfs.write(id, 0, &vec![1; 60_000]).unwrap();
-    assert_eq!(used(vfs, top), 60_000, "staged");
+    assert_eq!(used(vfs, top), 60_000, "staged bytes count");
     assert_eq!(errno(vfs.write(id, 60_000, &vec![1; 40_001])), Errno::DQUOT);
-    assert_eq!(errno(vfs.write(id, 1 << 30, &[1])), Errno::DQUOT, "a hole has a length");
+    assert_eq!(errno(vfs.write(id, 1 << 30, &[1])), Errno::DQUOT, "holes count toward the quota");
     assert_eq!(errno(vfs.fallocate(id, 0..100_001, 0)), Errno::DQUOT);
     vfs.fallocate(id, 0..100_001, FALLOC_KEEP).unwrap();
     vfs.write(id, 0, &vec![2; 60_000]).unwrap();
     assert_eq!(used(vfs, top), 60_000, "overwrites are allowed");
     vfs.commit_all().unwrap();
-    assert_eq!(used(vfs, top), 60_000, "committed");
+    assert_eq!(used(vfs, top), 60_000, "committed bytes count");
     vfs.write(id, 60_000, &vec![1; 40_000]).unwrap();
     vfs.release(id).unwrap();
     // A file can be rewritten at the limit.
@@ -130,13 +130,13 @@ fn new_quota_counts_dirty_data_across_restart() {
     drop(vfs);
     world.kill();
     let vfs = world.vfs();
-    assert_eq!(used(vfs, top), 40_000, "what was synced is staged again, or committed");
+    assert_eq!(used(vfs, top), 40_000, "synced bytes count after a restart");
     vfs.commit_all().unwrap();
     assert_eq!(used(vfs, top), 40_000);
     vfs.set_quota(Ino::ROOT, bytes(41_000)).unwrap();
     let other = make(vfs, Ino::ROOT, "other", FileKind::File);
     let id = open(vfs, other, false);
-    assert_eq!(errno(vfs.write(id, 0, &[1; 1_001])), Errno::NOSPC, "of the volume");
+    assert_eq!(errno(vfs.write(id, 0, &[1; 1_001])), Errno::NOSPC, "the volume quota gives ENOSPC");
     let stat = vfs.stat_fs(Ino::ROOT).unwrap();
     assert_eq!((stat.capacity, stat.free, stat.available), (41_000, 1_000, 1_000));
     let stat = vfs.stat_fs(file).unwrap();
@@ -161,7 +161,7 @@ fn lookups_hold_no_inodes_in_memory() {
         vfs.list_xattrs(ino).unwrap();
         vfs.set_attributes(ino, &SetAttr { mode: Some(0o600), ..SetAttr::default() }).unwrap();
     }
-    assert_eq!(vfs.nodes_held(), 1, "only what is open");
+    assert_eq!(vfs.nodes_held(), 1, "only open files are held");
     vfs.release(open).unwrap();
     assert_eq!(vfs.nodes_held(), 0);
 }

@@ -355,7 +355,7 @@ impl Run {
             let data = &self.model.of(ino).data;
             let start = (offset as usize).min(data.len());
             let expected = &data[start..(start + len).min(data.len())];
-            assert!(buffer[..count] == *expected, "{ino} reads {count} bytes at {offset} wrong");
+            assert!(buffer[..count] == *expected, "{ino}: wrong data in {count} bytes at {offset}");
         }
     }
 
@@ -452,16 +452,19 @@ impl Run {
         match found {
             Ok(found) if hole => {
                 assert!(offset < size && (offset..=size).contains(&found));
-                assert!(found == size || data[found as usize] == 0, "data at {found} is no hole");
+                assert!(
+                    found == size || data[found as usize] == 0,
+                    "the hole at {found} contains data"
+                );
             }
             Ok(found) => {
                 assert!((offset..size).contains(&found), "data at {found} of {size}");
-                assert!(zero(offset, found), "there is data before {found}");
+                assert!(zero(offset, found), "the seek skipped data before {found}");
             }
             Err(_) if self.world.is_off() => {}
             Err(error) => {
                 assert_eq!(error.errno().0, Errno::NXIO.raw_os_error());
-                assert!(offset >= size || (!hole && zero(offset, size)), "there is data");
+                assert!(offset >= size || (!hole && zero(offset, size)), "the seek missed data");
             }
         }
     }

@@ -61,7 +61,10 @@ impl Cold {
             record.good_copies().any(|copy| !copy.backend.is_local() && verified(copy))
         };
         while !(copied() && world.vfs().replicator.is_idle()) {
-            assert!(start.elapsed() < super::support::volume::TIMEOUT, "it is not copied");
+            assert!(
+                start.elapsed() < super::support::volume::TIMEOUT,
+                "timed out waiting for replication"
+            );
             assert!(!pace.wait(Duration::from_millis(2)));
         }
         let blocks = lose(&world, &root);
@@ -148,8 +151,8 @@ fn sequential_cold_read_fetches_in_parallel() {
         let (nodes, leaves) = cold.blocks;
         let most = cold.watch.most.load(Ordering::SeqCst);
         println!("{nodes} nodes, {leaves} leaves by {by}: {waits} waits, {most} at a time");
-        assert_eq!(cold.gets(), nodes + leaves, "each block comes once");
-        assert!((3..=16).contains(&most), "{most} at a time");
+        assert_eq!(cold.gets(), nodes + leaves, "each block is fetched once");
+        assert!((3..=16).contains(&most), "{most} concurrent requests");
         // With a fan-out of four, a node's children are unknown until the node is fetched.
         let bound = if nodes == 1 { leaves / 2 } else { (nodes + leaves) * 4 / 5 };
         assert!(waits < bound, "{waits} waits for {nodes} nodes, {leaves} leaves");
@@ -162,7 +165,12 @@ fn small_cold_read_fetches_one_path_and_leaf() {
         for at in [0, 30 * LEAF + 7] {
             let cold = Cold::new(profile, 64, Duration::ZERO);
             let waits = cold.read(cold.open(), at, 4096);
-            assert_eq!((cold.gets(), waits), (on_path + 1, on_path + 1), "of {:?}", cold.blocks);
+            assert_eq!(
+                (cold.gets(), waits),
+                (on_path + 1, on_path + 1),
+                "reading {:?}",
+                cold.blocks
+            );
         }
     }
 }

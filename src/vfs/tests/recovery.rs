@@ -170,7 +170,7 @@ impl Run {
             let sizes: Vec<usize> = history.states.iter().map(|state| state.len()).collect();
             assert!(
                 history.allows(&data),
-                "{ino} has {} bytes that it never had; sizes: {sizes:?}, in place: {}",
+                "{ino} has {} bytes matching no past state; sizes: {sizes:?}, in place: {}",
                 data.len(),
                 history.in_place
             );
@@ -188,7 +188,7 @@ impl Run {
     /// Checks that the metadata is consistent and that the content matches its CIDs.
     fn check_deep(&mut self) {
         let namespace = Arc::clone(self.world.namespace());
-        assert_eq!(namespace.orphans().unwrap(), [], "orphans are left");
+        assert_eq!(namespace.orphans().unwrap(), [], "orphans remain");
         let mut problems = Vec::new();
         namespace.check(false, &mut |problem| problems.push(problem.to_string())).unwrap();
         assert!(problems.is_empty(), "{problems:?}");

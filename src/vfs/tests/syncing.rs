@@ -52,12 +52,12 @@ fn writes_during_close_belong_to_next_close() {
     let (_, id) = make(&world);
     world.vfs().write(id, 0, b"one").unwrap();
     let mut first = world.vfs().flush_steps(id);
-    let Step::Wait(wait) = first().unwrap() else { panic!("nothing to wait for") };
+    let Step::Wait(wait) = first().unwrap() else { panic!("the close should have to wait") };
     // A write by another process that shares the descriptor.
     world.vfs().write(id, 3, b"two").unwrap();
     world.vfs().bridge().block_on(wait).unwrap();
     finish(&world, &mut first);
-    assert!(starts_waiting(&world, id), "the second close has bytes of its own");
+    assert!(starts_waiting(&world, id), "the second close waits for its own writes");
 }
 
 #[test]
@@ -67,9 +67,9 @@ fn concurrent_closes_of_one_descriptor_both_wait() {
     world.vfs().write(id, 0, b"bytes").unwrap();
     // The close by a child between `fork` and `exec`.
     let mut first = world.vfs().flush_steps(id);
-    let Step::Wait(wait) = first().unwrap() else { panic!("nothing to wait for") };
+    let Step::Wait(wait) = first().unwrap() else { panic!("the close should have to wait") };
     assert!(world.vfs().flush_waits(id));
-    assert!(starts_waiting(&world, id), "it would return before the bytes are durable");
+    assert!(starts_waiting(&world, id), "close must wait for durability");
     world.vfs().bridge().block_on(wait).unwrap();
     finish(&world, &mut first);
     assert!(!starts_waiting(&world, id));
@@ -106,7 +106,11 @@ fn close_after_retried_fsync_does_not_report_signal() {
     world.vfs().write(id, 0, b"bytes").unwrap();
     world.vfs().interrupted(id);
     assert_eq!(world.vfs().flush(id).unwrap_err().errno().0, libc_eintr());
-    assert_eq!(world.vfs().flush(id).unwrap_err().errno().0, libc_eintr(), "as long as it is so");
+    assert_eq!(
+        world.vfs().flush(id).unwrap_err().errno().0,
+        libc_eintr(),
+        "close keeps reporting EINTR"
+    );
     world.vfs().fsync(id).unwrap();
     world.vfs().flush(id).unwrap();
 }
@@ -130,7 +134,9 @@ fn stat_does_not_block_during_commit() {
     let fetched = Brought::default();
     let mut read = [0; 9];
     let wait = |work: &mut dyn FnMut() -> Result<usize, VfsError>| {
-        let Step::Wait(wait) = vfs.near(&fetched, work).unwrap() else { panic!("it got in") };
+        let Step::Wait(wait) = vfs.near(&fetched, work).unwrap() else {
+            panic!("the read should have to wait")
+        };
         wait
     };
     let waits = [

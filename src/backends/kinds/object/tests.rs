@@ -36,7 +36,7 @@ fn parses_s3_url() {
     ] {
         let parsed = spec(text);
         assert_eq!((parsed.id.as_str(), parsed.url.as_str()), (id, url));
-        assert_eq!(spec(&parsed.url).url, url, "what is stored is read back the same");
+        assert_eq!(spec(&parsed.url).url, url, "the stored URL round-trips");
         assert!(parsed.is_same_place(&spec(backend)) && parsed.path().is_none(), "{backend}");
     }
 }
@@ -97,7 +97,7 @@ fn parses_azure_and_gcs_urls() {
     ] {
         let parsed = spec(text);
         assert_eq!(parsed.id.as_str(), id, "{text}");
-        assert_eq!(spec(&parsed.url).url, parsed.url, "what is stored is read back the same");
+        assert_eq!(spec(&parsed.url).url, parsed.url, "the stored URL round-trips");
         assert!(parsed.is_same_place(&spec(backend)) && parsed.path().is_none(), "{backend}");
     }
     for (url, hint) in [

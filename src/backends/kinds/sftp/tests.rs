@@ -17,7 +17,7 @@ fn parses_sftp_url() {
         if !text.contains("%20") {
             assert_eq!(parsed.id.as_str(), id, "{text}");
         }
-        assert_eq!(spec(&parsed.url).url, parsed.url, "what is stored is read back the same");
+        assert_eq!(spec(&parsed.url).url, parsed.url, "the stored URL round-trips");
         assert!(parsed.is_same_place(&spec(backend)) && parsed.path().is_none(), "{backend}");
     }
     let homes = (spec("sftp://one@nas/~/x"), spec("sftp://two@nas/~/x"));
@@ -62,7 +62,7 @@ fn refused_connection_gives_hint() {
     drop(free);
     let Err(error) = open(&spec(&format!("sftp://127.0.0.1:{port}/x?config=/dev/null")), true)
     else {
-        panic!("nobody is there")
+        panic!("the connection should be refused")
     };
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
     assert!(error.message.contains("sshd is running"), "{error}");

@@ -211,7 +211,7 @@ mod tests {
         ] {
             let parsed = spec(text);
             assert_eq!((parsed.id.as_str(), kind_of(&parsed.url)), (id, "webdav"), "{text}");
-            assert_eq!(spec(&parsed.url).url, parsed.url, "what is stored is read back the same");
+            assert_eq!(spec(&parsed.url).url, parsed.url, "the stored URL round-trips");
             assert!(parsed.is_same_place(&spec(place)) && parsed.path().is_none(), "{place}");
         }
         for (url, hint) in [

@@ -127,7 +127,7 @@ mod tests {
         assert!(found[0].changed.is_some());
         let inside_it = inside("/a b/", found.clone()).unwrap();
         assert_eq!((inside_it[0].0.as_str(), inside_it[0].1.len), ("x&y", Some(17)));
-        assert_eq!(inside("/b/", found), None, "of another folder");
+        assert_eq!(inside("/b/", found), None, "a listing of another folder is rejected");
         // A proxy may change the prefix and return absolute URLs.
         let moved = APACHE.replace("/a%20b/", "https://h:1/dav/a%20b/");
         assert_eq!(inside("/a b", resources(&moved).unwrap()).unwrap().len(), 1);

@@ -143,7 +143,7 @@ async fn rescan_finds_changes_and_distrusts_empty_backend() {
     assert_eq!(store.presence(&cids[3..4]).await.unwrap(), [Presence::Unknown]);
     let deadline = Instant::now() + Duration::from_mins(1);
     while store.presence(&cids[3..4]).await.unwrap() != [Presence::Present(1000)] {
-        assert!(Instant::now() < deadline, "it is never found");
+        assert!(Instant::now() < deadline, "timed out waiting for the rescan");
         tokio::task::yield_now().await;
     }
     assert_eq!(store.presence(&cids[..1]).await.unwrap(), [Presence::Absent]);

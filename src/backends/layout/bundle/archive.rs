@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(reader.header().roots(), [bundle.root]);
         let mut all = std::collections::HashMap::new();
         while let Some((id, data)) = reader.next_block().await.unwrap() {
-            assert!(all.insert(id, Bytes::from(data)).is_none(), "{id} twice");
+            assert!(all.insert(id, Bytes::from(data)).is_none(), "{id} appears twice");
         }
         let mut found = std::collections::BTreeMap::new();
         let mut load = |id: &Cid| Ok(all[id].clone());

@@ -213,7 +213,7 @@ async fn half_dead_bundle_is_rewritten() {
     opened.put_many(&all).await.unwrap();
     opened.delete_many(&cids(&all[..49])).await.unwrap();
     assert!(!opened.compact().await.unwrap());
-    assert_eq!(account.stored.load(Ordering::Relaxed), 1, "half of it lives");
+    assert_eq!(account.stored.load(Ordering::Relaxed), 1, "a half-live bundle is not rewritten");
     let used = opened.usage().await.unwrap().used_bytes;
     opened.delete(&all[49].cid).await.unwrap();
     assert!(!opened.compact().await.unwrap());
@@ -296,7 +296,7 @@ async fn bundle_index_persists_across_opens() {
     let opened = open();
     let found = opened.presence(&cids(&all)).await.unwrap();
     assert_eq!(found.iter().filter(|one| **one == Presence::Absent).count(), 1);
-    assert_eq!(account.read.load(Ordering::Relaxed), read, "labels are read once");
+    assert_eq!(account.read.load(Ordering::Relaxed), read, "bundle indexes are read only once");
 }
 
 #[tokio::test]
@@ -322,5 +322,5 @@ async fn corrupt_bundle_does_not_hide_others() {
     assert_eq!(error.kind, ErrorKind::Corrupt);
     account.kept.lock().bundles[2].1.clear();
     let error = other.get(&block.cid, None).await.unwrap_err();
-    assert_eq!(error.kind, ErrorKind::Unavailable, "it says that it has it");
+    assert_eq!(error.kind, ErrorKind::Unavailable, "the block is still indexed");
 }

@@ -270,7 +270,7 @@ mod tests {
     fn modified_header_is_rejected() {
         let pack = seal(Uuid::nil(), &blocks(9)).unwrap();
         let Read::Whole(label) = read_label(&pack.bytes[..HEAD as usize]).unwrap() else {
-            panic!("it is small");
+            panic!("the label should fit in the first read");
         };
         let first = label.rows[0].offset as usize;
         let len_of_first_section = 40;

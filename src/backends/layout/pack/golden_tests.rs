@@ -25,7 +25,7 @@ fn kept(name: &str, made: &[u8]) -> Vec<u8> {
 /// Like [`kept`], but also asserts that the file equals `made`.
 fn golden(name: &str, made: &[u8]) -> Vec<u8> {
     let found = kept(name, made);
-    assert!(found == made, "{name} would be written in another way");
+    assert!(found == made, "the encoding of {name} changed");
     found
 }
 
@@ -49,7 +49,7 @@ fn parquet_packs_match_golden_files() {
     let pack = Bytes::from(kept("shared-pack-1.parquet", &made.bytes));
     for bytes in [pack, made.bytes] {
         let Read::Whole(label) = form.read_label(&bytes, bytes.len() as u64).unwrap() else {
-            panic!("it is small");
+            panic!("the label should fit in the first read");
         };
         assert_eq!((label.backend, label.created), (backend, 1_794_000_000));
         assert_eq!(form.scan(backend, &bytes).rows, label.rows);
@@ -75,7 +75,7 @@ fn packs_heads_and_dead_lists_match_golden_files() {
     let pack = golden("shared-pack-1.car", &sealed.bytes);
     let len = pack.len() as u64;
     let Read::Whole(label) = PackFormat::Car.read_label(&pack, len).unwrap() else {
-        panic!("it is small")
+        panic!("the label should fit in the first read")
     };
     assert_eq!((label.backend, label.created), (backend, 1_794_000_000));
     for (row, block) in label.rows.iter().zip(&blocks) {

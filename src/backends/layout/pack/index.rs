@@ -479,11 +479,11 @@ mod tests {
         let check = |index: &Index| {
             let at = |n: u32| index.find(&block(n).cid).unwrap().map(|at| at.pack);
             assert_eq!(at(9).as_deref(), Some("000.car"));
-            assert_eq!(at(10), None, "dead in both");
+            assert_eq!(at(10), None, "deleted in both packs");
             assert_eq!(at(11).as_deref(), Some("900.car"));
             assert_eq!(index.find_all(&block(12).cid).unwrap().len(), 2);
-            assert_eq!(at(15_001), None, "retired");
-            assert_eq!(at(20_001), None, "gone");
+            assert_eq!(at(15_001), None, "its pack is retired");
+            assert_eq!(at(20_001), None, "its pack is removed");
             assert_eq!(at(149_999).as_deref(), Some("029.car"));
             assert_eq!(at(150_000), None);
             let (mut seen, mut after) = (BTreeSet::new(), None);
@@ -500,7 +500,7 @@ mod tests {
         check(&index);
         index.keep().unwrap();
         let busy = Index::open(Some(dir.path()), Uuid::nil()).unwrap();
-        assert_eq!(busy.packs(), [], "it has a folder of its own");
+        assert_eq!(busy.packs(), [], "a second index uses a separate folder");
         drop(index);
         let again = Index::open(Some(dir.path()), Uuid::nil()).unwrap();
         again.set_dead(&dead, retired);

@@ -258,7 +258,7 @@ async fn concurrent_small_blocks_share_a_request() {
     let (pack_store, backend) = fixture.open_with(Duration::from_millis(20));
     let blocks: Vec<Block> = (0..1000).map(|n| block(n, 100)).collect();
     backend.put_many(&blocks).await.unwrap();
-    assert_eq!(pack_store.puts.load(Ordering::SeqCst), 7, "16 KiB each");
+    assert_eq!(pack_store.puts.load(Ordering::SeqCst), 7, "each pack holds 16 KiB");
     // Concurrent calls also share packs.
     let backend = Arc::new(backend);
     let calls = (1000..1200).map(|n| {
@@ -269,7 +269,7 @@ async fn concurrent_small_blocks_share_a_request() {
         call.await.unwrap().unwrap();
     }
     let puts = pack_store.puts.load(Ordering::SeqCst);
-    assert!(puts < 20, "{puts} for 200 blocks at once");
+    assert!(puts < 20, "{puts} puts for 200 concurrent blocks");
     // Stored blocks are not uploaded again.
     backend.put_many(&blocks).await.unwrap();
     assert_eq!(pack_store.puts.load(Ordering::SeqCst), puts);
@@ -353,10 +353,13 @@ async fn repacks(form: PackFormat) {
     let (_, other) = fixture.open();
     other.ready().await.unwrap();
     let retired = other.refresh_head().await.unwrap().head.retired.len();
-    assert!(retired >= 64 && packs() - before < retired / 10, "{retired} of {before}");
+    assert!(
+        retired >= 64 && packs() - before < retired / 10,
+        "{retired} of {before} packs retired"
+    );
     let wanted: Vec<bool> = (0..600).map(|n| n % 3 == 0).collect();
     assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
-    assert!(packs() > before, "readers have an hour");
+    assert!(packs() > before, "retired packs stay for an hour");
 }
 
 #[tokio::test]

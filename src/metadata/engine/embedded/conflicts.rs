@@ -202,7 +202,7 @@ mod tests {
         assert!(!commit(two, &["b"], &["c"]));
         assert!(commit(three, &["c"], &["a"]), "blind writes do not conflict");
         let after = conflicts.begin(|| ()).0;
-        assert!(commit(after, &["a", "b"], &["a"]), "it started after those commits");
+        assert!(commit(after, &["a", "b"], &["a"]), "earlier commits do not conflict");
     }
 
     #[test]

@@ -211,5 +211,5 @@ fn base_checkpoint_does_not_pin_new_memtables() {
     };
     tree.snapshot_rows(false, &mut write).unwrap();
     let all = u64::from(written) * ROW as u64;
-    assert!(most < all / 2, "{most} bytes are held of {all}");
+    assert!(most < all / 2, "{most} of {all} bytes are pinned");
 }

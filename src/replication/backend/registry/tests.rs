@@ -81,7 +81,7 @@ fn read_only_backend_is_still_read() {
     place.set_read_only(true);
     assert_eq!(fail(&registry, &id, ErrorKind::ReadOnly), BackendState::ReadOnly);
     assert!(registry.get(&id).is_some() && registry.places_now() == 1);
-    assert!(!registry.succeeded(&id, None), "a probe of a read-only place brings no place");
+    assert!(!registry.succeeded(&id, None), "a probe does not make it writable");
     place.set_read_only(false);
     assert!(registry.succeeded(&id, None));
 }

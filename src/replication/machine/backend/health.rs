@@ -354,10 +354,10 @@ mod tests {
         assert_eq!(health.due(GRACE), Some(at(910)));
         assert_eq!(health.tick(GRACE, at(909)), None);
         assert_eq!(health.tick(GRACE, at(910)), Some(HealthChange::GivenUp));
-        assert_eq!(health.tick(GRACE, at(2000)), None, "it is said once");
+        assert_eq!(health.tick(GRACE, at(2000)), None, "the transition is reported once");
         health.proven(at(5000));
         assert_eq!(health.reached(BackendState::Up, at(2001)), Some(HealthChange::Back));
-        assert!(health.trusted_since > at(5000), "a proof under a wrong clock does not count");
+        assert!(health.trusted_since > at(5000), "future-dated verifications do not count");
         assert!(!health.given_up && health.away_since.is_none());
     }
 
@@ -378,7 +378,7 @@ mod tests {
         assert_eq!(health.pace(), (Duration::from_millis(8), Duration::ZERO));
         health.sent(4 << 20, Duration::from_millis(400));
         assert_eq!(health.pace(), (Duration::from_millis(8), Duration::from_millis(100)));
-        assert_eq!(health.latencies[3], 1, "in the histogram");
+        assert_eq!(health.latencies[3], 1, "the latency is recorded");
         // Read measurements take precedence over probes.
         health.answered(100, Duration::from_millis(2), at(1));
         let read = health.latency;
@@ -456,7 +456,7 @@ mod tests {
             assert_eq!(health.reached(BackendState::Up, at(now + 2)), Some(HealthChange::Back));
         }
         fail(&mut health, ErrorKind::Unavailable, 10_000);
-        assert_eq!(health.answers_to_return(), 1, "it was good for a while");
+        assert_eq!(health.answers_to_return(), 1, "a stable period resets the threshold");
     }
 
     #[test]
@@ -472,10 +472,10 @@ mod tests {
         health.tick(GRACE, at(5000));
         health.proven(at(9000));
         health.recovered(BackendState::Up, at(6000));
-        assert!(health.trusted_since > at(9000), "a proof under a wrong clock does not count");
+        assert!(health.trusted_since > at(9000), "future-dated verifications do not count");
         assert!(!health.given_up && health.away_since.is_none());
         fail(&mut health, ErrorKind::Unavailable, 6001);
-        assert_eq!(health.answers_to_return(), 1, "it starts anew");
+        assert_eq!(health.answers_to_return(), 1, "recovery resets the threshold");
     }
 
     #[test]

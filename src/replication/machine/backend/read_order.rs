@@ -133,9 +133,9 @@ mod tests {
             takes(b, 40);
             a.price.gb_out = Micros(90_000);
         };
-        assert_eq!(first(quicker, false), "a", "time is dearer than money");
-        assert_eq!(first(quicker, true), "b", "but for who asks for the cheapest");
-        assert_eq!(first(|a, _| takes(a, 40), true), "b", "which costs the same");
+        assert_eq!(first(quicker, false), "a", "speed outranks cost");
+        assert_eq!(first(quicker, true), "b", "cost outranks speed when thrifty");
+        assert_eq!(first(|a, _| takes(a, 40), true), "b", "speed breaks a cost tie");
         assert_eq!(first(|_, _| {}, false), "a");
     }
 

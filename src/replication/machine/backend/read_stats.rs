@@ -238,7 +238,7 @@ mod tests {
         assert!(later > MS(110) && later < MS(600), "{later:?}");
         assert_eq!(slow.hedge_after(MIB), HEDGE_BOUNDS.1);
         assert_eq!(even.patience(MIB), FAILOVER_BOUNDS.0);
-        assert!(slow.patience(MIB) > Duration::from_secs(5), "that is its pace: it does not hang");
+        assert!(slow.patience(MIB) > Duration::from_secs(5), "a slow backend gets a longer delay");
         assert!(slow.patience(MIB) <= FAILOVER_BOUNDS.1);
     }
 
@@ -249,9 +249,9 @@ mod tests {
         speed.late(MIB, Duration::from_secs(1), at(0));
         let slow = speed.expected_now(MIB, at(1)).unwrap();
         assert!(slow > MS(400), "{slow:?}");
-        assert!(speed.expected_now(MIB, at(61)).unwrap() < MS(1), "it is worth a try again");
+        assert!(speed.expected_now(MIB, at(61)).unwrap() < MS(1), "the slowdown expires");
         speed.late(MIB, MS(1), at(61));
-        assert_eq!(speed.answers(), 2, "it was not late for what was expected");
+        assert_eq!(speed.answers(), 2, "an on-time request adds no sample");
     }
 
     #[test]
@@ -272,6 +272,6 @@ mod tests {
         }
         doubt.add(Misled::Flapped, at(120));
         assert_eq!(doubt.trust(at(120)), Trust::Bad);
-        assert_eq!(doubt.trust(at(220)), Trust::Good, "there is a most that is held against it");
+        assert_eq!(doubt.trust(at(220)), Trust::Good, "the penalty is capped");
     }
 }

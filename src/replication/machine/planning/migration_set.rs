@@ -105,8 +105,8 @@ mod tests {
             assert!(moves.add(cid::of_raw(&n.to_le_bytes()), &a, &b));
         }
         let (first, other) = (cid::of_raw(&0usize.to_le_bytes()), cid::of_raw(b"other"));
-        assert!(!moves.add(other, &a, &b), "there is no room");
-        assert!(moves.add(first, &a, &c), "what is known may get another way");
+        assert!(!moves.add(other, &a, &b), "the set is full");
+        assert!(moves.add(first, &a, &c), "an existing migration can be retargeted");
         assert_eq!(moves.of(&first), Some(&(a.clone(), c)));
         moves.drop(&first);
         assert!(moves.of(&first).is_none() && moves.add(other, &a, &b));

@@ -597,13 +597,16 @@ mod tests {
             lanes.assign(Risk::new(2, false, since), &[(id.clone(), task(n, 3))]);
         }
         lanes.assign(Risk::new(3, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN, 3))]);
-        assert!(!lanes.is_busy(&task(MAX_QUEUE_LEN, 0).root), "there is riskier work");
+        assert!(!lanes.is_busy(&task(MAX_QUEUE_LEN, 0).root), "more urgent work fills the queue");
         lanes.assign(Risk::new(1, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN + 1, 3))]);
-        assert!(!lanes.is_busy(&task(MAX_QUEUE_LEN - 1, 0).root), "it was the least urgent");
+        assert!(
+            !lanes.is_busy(&task(MAX_QUEUE_LEN - 1, 0).root),
+            "the least urgent task is dropped"
+        );
         assert_eq!(lanes.lane(&id).0, MAX_QUEUE_LEN);
         assert_eq!(lanes.lane(&id).1, 3 * MAX_QUEUE_LEN as u64);
         assert_eq!(take(&mut lanes, &id, 0)[0].root, task(MAX_QUEUE_LEN + 1, 0).root);
-        assert!(lanes.room() > 0, "a scan brings what is riskier than what waits");
+        assert!(lanes.room() > 0, "a scan can still add more urgent tasks");
     }
 
     #[test]
@@ -694,7 +697,10 @@ mod tests {
         lanes.assign(risk(1), &[(gone.clone(), task(5, 1))]);
         assert!(matches!(lanes.take(&gone, 0, NOW), Taken::Later(_)));
         lanes.limit(&gone, &settings, NOW);
-        assert!(matches!(lanes.take(&gone, 0, NOW), Taken::Later(_)), "what was used stays used");
+        assert!(
+            matches!(lanes.take(&gone, 0, NOW), Taken::Later(_)),
+            "the spent rate budget is retained"
+        );
     }
 
     #[test]
@@ -710,7 +716,10 @@ mod tests {
             let of = |root: &Cid| work.get(root).and_then(|work| work.first()).cloned();
             roots.iter().map(of).collect::<Vec<Option<Work>>>()
         };
-        assert!(etas(&lanes).iter().flatten().all(|work| work.eta.is_none()), "nothing is known");
+        assert!(
+            etas(&lanes).iter().flatten().all(|work| work.eta.is_none()),
+            "no ETA without a measurement"
+        );
         lanes.moved(&id, BATCH_BYTES + 1, Duration::from_secs(2));
         assert_eq!(take(&mut lanes, &id, 1)[0].root, roots[0]);
         let seconds = |work: &Option<Work>| work.as_ref()?.eta.map(|eta| eta.as_secs());
@@ -725,7 +734,7 @@ mod tests {
         assert_eq!(etas(&lanes)[0], None);
         lanes.withdraw(&roots[2]);
         assert_eq!(etas(&lanes)[2], None);
-        assert_eq!(lanes.lane(&id).1, 0, "no bytes wait");
+        assert_eq!(lanes.lane(&id).1, 0, "no bytes are queued");
         lanes.done(&id, &roots[1..2]);
         assert!(lanes.busy.is_empty());
     }
@@ -752,7 +761,9 @@ mod tests {
         lanes.pause(&id, false);
         assert_eq!(take(&mut lanes, &id, 0).len(), 2, "one batch may overdraw");
         lanes.assign(risk(1), &[(id.clone(), task(3, 1))]);
-        let Taken::Later(until) = lanes.take(&id, 0, NOW) else { panic!("not limited") };
+        let Taken::Later(until) = lanes.take(&id, 0, NOW) else {
+            panic!("the rate limit should apply")
+        };
         let wanted = plus(NOW, Duration::from_secs(3000 / 1000 + (3 << 20) / 1000));
         assert!(since(wanted, until) < Duration::from_secs(2), "{until:?}");
         assert_eq!(lanes.take(&id, 0, until), Taken::Tasks(vec![task(3, 1)]));

@@ -127,11 +127,19 @@ mod tests {
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, NOW), Some(end));
         let later = plus(NOW, second / 2);
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, later), Some(end));
-        assert_eq!(gather.peek(few.iter(), 1000, &waited_for, end), None, "who only looks");
+        assert_eq!(
+            gather.peek(few.iter(), 1000, &waited_for, end),
+            None,
+            "peek sees the delay has ended"
+        );
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), None);
         // Later tasks start a new batch.
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), Some(plus(end, second)));
-        assert_eq!(gather.until(few.iter(), 30, &waited_for, end), None, "they are enough");
+        assert_eq!(
+            gather.until(few.iter(), 30, &waited_for, end),
+            None,
+            "a full batch starts immediately"
+        );
         assert_eq!(gather.until(tasks(1024, 0).iter(), 1000, &waited_for, end), None);
         waited_for.add(few[1].root);
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), None);

@@ -59,7 +59,7 @@ mod tests {
             let mut bucket = Bucket::new(rate, start);
             while since(start, now) < Duration::from_secs(100) {
                 if let Some(until) = bucket.wait(now) {
-                    assert!(until > now, "seed {seed}: it waits for nothing");
+                    assert!(until > now, "seed {seed}: the wait must end in the future");
                     now = until;
                     continue;
                 }
@@ -70,7 +70,7 @@ mod tests {
             }
             let most = rate * (since(start, now).as_secs() + 2) + last;
             assert!(taken <= most, "seed {seed}: {taken} of {most}");
-            assert!(taken >= rate * 90, "seed {seed}: {taken} is less than the rate gives");
+            assert!(taken >= rate * 90, "seed {seed}: {taken} is below the configured rate");
         }
     }
 }

@@ -140,7 +140,7 @@ mod tests {
             let mut scans = Scans::default();
             scans.request(true);
             assert_eq!(scans.begin(NOW), Some(Scan { whole: true, hurry: true }));
-            assert_eq!(scans.begin(after(60_000)), None, "nobody wants one");
+            assert_eq!(scans.begin(after(60_000)), None, "no scan is requested");
             let scanned = Scanned { looked, taken, incomplete: true, cut: false };
             scans.end(WHOLE, NOW, Duration::from_secs(1), &scanned);
             [19, 20, 1001, 4999, 5001, 9999, 10_001].map(|millis| {
@@ -163,7 +163,7 @@ mod tests {
         // A million rows, of which few were enqueued.
         let scanned = Scanned { looked: 1_000_000, taken: 8192, incomplete: true, cut: false };
         scans.end(WHOLE, NOW, Duration::from_mins(1), &scanned);
-        assert_eq!(scans.begin(after(500_000)), None, "what was left out is not due yet, by far");
+        assert_eq!(scans.begin(after(500_000)), None, "the skipped rows are not due yet");
         scans.refill();
         assert!(scans.is_wanted());
         assert_eq!(scans.begin(after(500_000)), Some(PART));

@@ -42,7 +42,7 @@ impl Walk {
 
     pub fn take(&mut self, page: Vec<DirEntry>) {
         for entry in page {
-            assert!(entry.cookie > self.cookie, "cookies rise");
+            assert!(entry.cookie > self.cookie, "cookies must increase");
             self.cookie = entry.cookie;
             match entry.name.as_slice() {
                 b"." => assert_eq!(entry.ino, self.directory),

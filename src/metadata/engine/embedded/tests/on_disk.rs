@@ -25,7 +25,7 @@ fn commit(engine: &EmbeddedEngine, number: u8) {
 fn last_commit(dir: &Path) -> u8 {
     let engine = open(dir).unwrap();
     let found = [b'k', keys::BLOCK].map(|table| firsts(&engine.view(), table)).concat();
-    assert_eq!(found, [found[0]; 200], "parts of two commits");
+    assert_eq!(found, [found[0]; 200], "the rows mix two commits");
     found[0]
 }
 
@@ -97,7 +97,7 @@ fn truncated_or_missing_synced_wal_is_corruption() {
         corrupt(&three_files(live.path(), crashed.path(), 13)[corrupted_file]);
         let before = logged_bytes(crashed.path());
         assert!(matches!(open(crashed.path()), Err(MetadataError::Unopenable(_))));
-        assert_eq!(logged_bytes(crashed.path()), before, "it is left as it is");
+        assert_eq!(logged_bytes(crashed.path()), before, "the log is unchanged");
     }
 }
 

@@ -58,14 +58,17 @@ fn backend_offline_at_start_keeps_its_domain() {
         fleet
     };
     let mut first = fleet(BTreeMap::new());
-    assert_ne!(first.domain_of(&a), first.domain_of(&b), "nothing is known");
+    assert_ne!(first.domain_of(&a), first.domain_of(&b), "unknown domains are distinct");
     first.opened(&a, facts("disk"), now);
     first.opened(&b, facts("disk"), now);
     let kept: BTreeMap<BackendId, BackendRecord> = first.take_unsaved().into_iter().collect();
     let mut second = fleet(kept);
     second.opened(&b, facts("disk"), now);
     assert_eq!(second.domain_of(&a), Some("disk"));
-    assert!(second.take_unsaved().iter().all(|(id, _)| *id != b), "nothing new");
+    assert!(
+        second.take_unsaved().iter().all(|(id, _)| *id != b),
+        "an unchanged backend is not saved"
+    );
     // The backend returns on a different disk.
     second.opened(&a, facts("other"), now);
     assert_eq!(second.take_unsaved()[0].1.domain, "other");
@@ -141,16 +144,16 @@ fn used_space_is_last_report_plus_uploads() {
         (member.used(), member.stopped())
     };
     fleet.set_held(&held(400));
-    assert_eq!(state(&fleet), (400, false), "by our own count");
+    assert_eq!(state(&fleet), (400, false), "uploads count as used space");
     let usage = |used| Usage { used_bytes: Some(used), ..Usage::default() };
     fleet.set_usage(&id, usage(700));
     assert_eq!(state(&fleet), (700, false));
     fleet.set_held(&held(700));
-    assert_eq!(state(&fleet), (1000, true), "before it says so itself");
+    assert_eq!(state(&fleet), (1000, true), "full before the backend reports it");
     let epoch = fleet.epoch();
     fleet.set_usage(&id, usage(500));
     assert_eq!(state(&fleet), (500, false));
-    assert_eq!(fleet.epoch(), epoch + 1, "what found no place is due");
+    assert_eq!(fleet.epoch(), epoch + 1, "freed space triggers replanning");
     fleet.set_ceiling(Some(Micros(1399)));
     assert_eq!(fleet.costs(), (Micros(1400), Some(Micros(1399))));
     assert!(fleet.places().thrifty);
