@@ -72,14 +72,20 @@ fn import_is_visible_to_concurrent_observers() {
         watcher.join().unwrap()
     });
     assert_eq!(difference(&original, &snapshot(&mount.path("back"))), [""; 0]);
-    assert!(!hidden.is_empty(), "nobody saw it being made");
+    assert!(!hidden.is_empty(), "the watcher should see the import's temporary paths");
     for path in hidden {
-        assert!(fs::symlink_metadata(&path).is_err(), "{} is still there", path.display());
+        assert!(fs::symlink_metadata(&path).is_err(), "{} should be removed", path.display());
     }
     let mut buffer = [std::mem::MaybeUninit::uninit(); 4096];
-    assert!(inotify::Reader::new(&inotify, &mut buffer).next().is_err(), "an event");
+    assert!(
+        inotify::Reader::new(&inotify, &mut buffer).next().is_err(),
+        "the import should emit no inotify event"
+    );
     drop(fs::File::create(mount.path("event")).unwrap());
-    assert!(inotify::Reader::new(&inotify, &mut buffer).next().is_ok(), "no event");
+    assert!(
+        inotify::Reader::new(&inotify, &mut buffer).next().is_ok(),
+        "creating a file should emit an inotify event"
+    );
 }
 
 /// Stats every entry under the hidden import directories.
@@ -165,7 +171,7 @@ fn corrupt_archives_report_location_and_roll_back() {
         let mut names: Vec<_> =
             fs::read_dir(&mount.at).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         names.sort();
-        assert_eq!(names, ["d"], "an import of {name} left something");
+        assert_eq!(names, ["d"], "the import of {name} should leave nothing behind");
     }
     let said = world.cairn(&["car", "verify", world.path("flipped").to_str().unwrap()]).stderr;
     assert!(said.contains("offset") && said.contains("bafk"), "{said}");

@@ -191,7 +191,7 @@ fn random_tree_cids_match_kubo() {
     words.extend(names.iter().map(|name| mount.text(name)));
     let ours = world.cairn(&words).ok().stdout;
     let ours: Vec<&str> = ours.lines().map(|line| line.split(' ').next().unwrap()).collect();
-    assert_eq!(ours[0], theirs("trees"), "of all");
+    assert_eq!(ours[0], theirs("trees"), "the root CID should match Kubo's");
     assert_eq!(ours.len(), TREES + 1);
     for (name, ours) in names.iter().zip(&ours[1..]) {
         assert_eq!(*ours, theirs(name), "{name}");
@@ -253,7 +253,7 @@ fn mode_and_time_of_unixfs_1_5_are_kept() {
         assert_eq!(
             (ours.mtime(), ours.mtime_nsec()),
             (theirs.mtime(), theirs.mtime_nsec()),
-            "time of {name}"
+            "mtime of {name}"
         );
     }
 }

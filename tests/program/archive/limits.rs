@@ -183,7 +183,7 @@ fn start_import(mount: &Mount<'_>, from: &str) -> Child {
 /// Starts an import of 160,000 files and waits until it has created the first entry.
 fn start_long_import(mount: &Mount<'_>) -> Child {
     let child = start_import(mount, &write(mount.world, "long", &car(|d, x| nest(d, x, 400, 2))));
-    wait_until("the import makes files", || fs::read_dir(&mount.at).unwrap().next().is_some());
+    wait_until("the import creates files", || fs::read_dir(&mount.at).unwrap().next().is_some());
     child
 }
 

@@ -143,7 +143,7 @@ fn unixfs_mode_and_mtime_are_imported_and_persist() {
             let meta = fs::symlink_metadata(mount.path(name)).unwrap();
             assert_eq!(meta.mode() & 0o7777, mode, "mode of {name}");
             if let Some(time) = time {
-                assert_eq!((meta.mtime(), meta.mtime_nsec()), time, "time of {name}");
+                assert_eq!((meta.mtime(), meta.mtime_nsec()), time, "mtime of {name}");
             }
         }
     };

@@ -71,7 +71,7 @@ fn cloud_passes_conformance_on_bad_network() {
         if let Err(violation) = wait(bridge, conformance::run(make)) {
             panic!("{violation}");
         }
-        assert!(proxy.harmed() > 20, "{} were harmed", proxy.harmed());
+        assert!(proxy.harmed() > 20, "too few faults injected: {}", proxy.harmed());
     });
 }
 
@@ -171,13 +171,17 @@ fn volume_survives_cloud_outage_and_recovers_from_it() {
         volume.probe_often();
         let mount = volume.mount();
         write_files(&mount.at, 0..8);
-        wait_until("all are proven", || volume.copies_at("cloud") == 8 && volume.is_settled());
+        wait_until("all replicas are verified", || {
+            volume.copies_at("cloud") == 8 && volume.is_settled()
+        });
         cloud.down();
         write_files(&mount.at, 8..12);
         assert_eq!(volume.copies_at("cloud"), 8);
         cloud.up();
         volume.cairn(&["backend", "recover", "cloud"]).ok();
-        wait_until("it catches up", || volume.copies_at("cloud") == 12 && volume.is_settled());
+        wait_until("the backend catches up", || {
+            volume.copies_at("cloud") == 12 && volume.is_settled()
+        });
         volume.cairn(&["checkpoint", "--now"]).ok();
         mount.umount().ok();
         fs::remove_dir_all(&volume.dir).unwrap();

@@ -19,13 +19,13 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
     let mount = volume.mount();
     write_files(&mount.at, 0..FILES / 2);
     write_files(&mount.at, FILES / 2..FILES);
-    wait_until("all are proven", || volume.is_settled());
+    wait_until("all replicas are verified", || volume.is_settled());
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();
     flip(true);
     // A corrupted manifest is rejected, so recovery may fall back to an older one.
-    wait_until("it is recovered", || {
+    wait_until("recovery succeeds", || {
         drop(fs::remove_dir_all(&volume.dir));
         world.cairn(&["recover", "--from", url, "--volume", &volume.text()]).code == 0
             && volume.cairn(&["--json", "fsck"]).code == 0
@@ -34,7 +34,7 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
     let mount = volume.mount();
     for n in 0..FILES {
         let mut errors = 0;
-        wait_until("it is read", || match fs::read(mount.at.join(format!("f{n}"))) {
+        wait_until("the read succeeds", || match fs::read(mount.at.join(format!("f{n}"))) {
             Ok(bytes) => {
                 assert!(bytes == content(n), "f{n} has wrong bytes");
                 true
@@ -49,9 +49,9 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
     }
     // Verification must not mistake corruption in transit for a lost replica.
     drop(world.cairn(&["pin", "verify", &mount.text(""), "--wait"]));
-    wait_until("all are proven", || volume.is_settled());
+    wait_until("all replicas are verified", || volume.is_settled());
     let harmed: usize = proxies.iter().map(Proxy::harmed).sum();
-    assert!(harmed > 5, "{harmed} were harmed");
+    assert!(harmed > 5, "too few faults injected: {harmed}");
     mount.umount().ok();
     // Without bit flips, everything is recovered.
     flip(false);

@@ -100,7 +100,9 @@ fn same_disk_backends_get_copies_but_do_not_count() {
     let (mount, run) = volume.mount_apart(&[]);
     assert!(run.stderr.contains("same disk"), "{run:?}");
     write_files(&mount.at, 0..3);
-    wait_until("both have the files", || ["a", "b"].iter().all(|id| volume.copies_at(id) == 3));
+    wait_until("both backends have the files", || {
+        ["a", "b"].iter().all(|id| volume.copies_at(id) == 3)
+    });
     assert_eq!(volume.status()["places"], 1);
     volume.cairn(&["status", "--check"]).fails(4, &[]);
     mount.umount().ok();

@@ -112,9 +112,13 @@ fn remote_peer_block_is_fetched_only_as_configured() {
     let said = wait(&bridge, narrow.get(&lacked[0].cid, None)).unwrap_err();
     assert_eq!(said.kind, ErrorKind::Unavailable);
     assert!(said.message.contains("fetch=1"), "{said}");
-    assert!(!has(lacks, lacked[0]), "a read had it come over the network");
+    assert!(!has(lacks, lacked[0]), "the read should not fetch the block from a peer");
     let found = wait(&bridge, narrow.presence(&[lacked[0].cid])).unwrap();
-    assert_eq!(found, [Presence::Present(1207)], "the cluster has it all the same");
+    assert_eq!(
+        found,
+        [Presence::Present(1207)],
+        "the cluster should still report the block as present"
+    );
     let gone = wait(&bridge, narrow.get(&Block::raw("none".into()).cid, None)).unwrap_err();
     assert_eq!(gone.kind, ErrorKind::NotFound);
     let fetches = backend(&url("&fetch=1"));
@@ -163,24 +167,24 @@ fn put_fails_while_required_peer_is_offline() {
     // Kill only the second Kubo: its peer stays up but cannot pin.
     peers[1].kubo.kill();
     let refused = wait(&bridge, place.put(&all[1])).unwrap_err();
-    assert!(refused.kind != ErrorKind::Invalid, "it may be tried again: {refused}");
+    assert!(refused.kind != ErrorKind::Invalid, "the error should be retryable: {refused}");
     peers[1].kubo.up();
-    wait_until("it is pinned at both", || wait(&bridge, place.put(&all[1])).is_ok());
+    wait_until("the block is pinned on both peers", || wait(&bridge, place.put(&all[1])).is_ok());
     assert!(peers.iter().all(|peer| peer.kubo.has(&all[1].cid.to_string())));
     // Kill the peer itself.
     peers[1].kill();
-    wait_until("the other one knows that it is away", || {
+    wait_until("the cluster reports the peer as down", || {
         let told = wait(&bridge, place.probe()).err().map(|error| error.message);
         told.is_some_and(|told| told.contains("1 of 2 peers"))
     });
     let refused = wait(&bridge, place.put(&all[2])).unwrap_err();
-    assert!(refused.kind != ErrorKind::Invalid, "it may be tried again: {refused}");
+    assert!(refused.kind != ErrorKind::Invalid, "the error should be retryable: {refused}");
     for block in &all[..2] {
         assert_eq!(wait(&bridge, place.get(&block.cid, None)).unwrap(), block.data);
     }
     peers[1].up();
-    wait_until("the other one knows that it is back", || wait(&bridge, place.probe()).is_ok());
-    wait_until("it is pinned at both", || wait(&bridge, place.put(&all[2])).is_ok());
+    wait_until("the cluster reports the peer as up", || wait(&bridge, place.probe()).is_ok());
+    wait_until("the block is pinned on both peers", || wait(&bridge, place.put(&all[2])).is_ok());
     let found = wait(&bridge, place.presence(&cids(&all))).unwrap();
     assert!(found.iter().all(|found| matches!(found, Presence::Present(_))), "{found:?}");
 }
@@ -207,9 +211,9 @@ fn cluster_deletes_blocks_and_repairs_corruption() {
     wait(&bridge, place.put_name("volumes/v/x", &all[0].cid)).unwrap();
     peers[0].kubo.gc();
     let here = |block: &Block| peers[0].kubo.has(&block.cid.to_string());
-    assert!(all.iter().all(here), "its Kubo collects nothing that counts");
+    assert!(all.iter().all(here), "Kubo's GC should keep the stored blocks");
     wait(&bridge, place.delete(&all[0].cid)).unwrap();
-    wait_until("its bytes go", || {
+    wait_until("Kubo's GC removes the deleted block", || {
         peers[0].kubo.gc();
         !here(&all[0])
     });
@@ -279,24 +283,24 @@ fn volume_survives_cluster_outage_and_recovers_from_it() {
     };
     let (first, second) = (data(2_500_000, 1), data(300_000, 2));
     write("first", &first);
-    assert_eq!(volume.copies_at("cluster"), 1, "fsync waits for it");
+    assert_eq!(volume.copies_at("cluster"), 1, "fsync should wait for the replica");
     // The file is readable through the second peer's Kubo.
     let cid = world.cairn(&["cid", &mount.text("first")]).ok().stdout;
     let cid = cid.split_whitespace().next().unwrap().to_owned();
     let got = world.path("got");
     peers[1].kubo.gc();
     peers[1].kubo.ipfs(&["--offline", "get", "-o", got.to_str().unwrap(), &cid]).ok();
-    assert_eq!(fs::read(&got).unwrap(), first, "what the second peer's Kubo gives");
+    assert_eq!(fs::read(&got).unwrap(), first, "the second peer's Kubo should return the file");
     // Writes continue while the peer is down.
     peers[0].kill();
     write("second", &second);
     let small: Vec<Vec<u8>> = (0..10).map(|n| data(3000 + n, n as u8)).collect();
     small.iter().enumerate().for_each(|(n, data)| write(&format!("small-{n}"), data));
-    wait_until("it is known to be away", || {
+    wait_until("the backend is reported down", || {
         volume.status()["backends"].to_string().contains("\"down\"")
     });
     peers[0].up();
-    wait_until("all is there", || volume.copies_at("cluster") == 12);
+    wait_until("all files are replicated", || volume.copies_at("cluster") == 12);
     mount.umount().ok();
     // Lose the local disk, then recover data and metadata from the cluster through the other peer.
     fs::remove_dir_all(&volume.dir).unwrap();
@@ -338,7 +342,9 @@ fn cluster_peers_count_as_separate_copies() {
     let data = vec![7; 2_500_000];
     fs::write(mount.path("file"), &data).unwrap();
     volume.cairn(&["sync"]).ok();
-    wait_until("both have it", || volume.copies_at("f0") == 1 && volume.copies_at("f1") == 1);
+    wait_until("both backends have a replica", || {
+        volume.copies_at("f0") == 1 && volume.copies_at("f1") == 1
+    });
     let status = volume.status();
     assert_eq!(
         (&status["places"], &status["pins"]["at_target"]),
@@ -358,10 +364,10 @@ fn cluster_peers_count_as_separate_copies() {
         let all = status["backends"].as_array().unwrap().clone();
         all.into_iter().find(|one| one["id"] == id).unwrap()["state"].clone()
     };
-    wait_until("it is known to be away", || state("f1") == "down");
+    wait_until("the backend is reported down", || state("f1") == "down");
     assert_eq!(state("f0"), "up");
     fs::write(mount.path("other"), "2").unwrap();
-    wait_until("the other one has it", || volume.copies_at("f0") == 2);
+    wait_until("f0 has both files", || volume.copies_at("f0") == 2);
     peers[1].up();
-    wait_until("it has caught up", || volume.copies_at("f1") == 2);
+    wait_until("the backend catches up", || volume.copies_at("f1") == 2);
 }

@@ -66,7 +66,7 @@ fn kubo_passes_conformance_on_bad_network() {
         async move { open_with_retries(&spec) }
     };
     wait(&bridge, conformance::run(empty)).unwrap();
-    assert!(proxy.harmed() > 20, "{} were harmed", proxy.harmed());
+    assert!(proxy.harmed() > 20, "too few faults injected: {}", proxy.harmed());
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn kubo_gc_removes_only_deleted_blocks() {
     let here = wait(&bridge, other.presence(&cids(&gone[..1]))).unwrap();
     assert!(matches!(here[0], Presence::Present(_)), "{here:?}");
     for block in &gone[1..] {
-        assert!(!kubo.has(&block.cid.to_string()), "{} is still there", block.cid);
+        assert!(!kubo.has(&block.cid.to_string()), "{} should be deleted", block.cid);
     }
     let names = wait(&bridge, place.names("volumes/")).unwrap();
     assert_eq!(names, [("volumes/v/x".to_owned(), kept[0].cid)]);
@@ -171,7 +171,7 @@ fn blocks_sharing_a_pin_are_deleted_individually() {
     }
     assert_eq!(listed, 300 - 18);
     wait(&bridge, anew.delete_many(&cids)).unwrap();
-    assert_eq!(pins(&kubo), before, "nothing is left");
+    assert_eq!(pins(&kubo), before, "no pins should be left behind");
     kubo.gc();
     assert!(!kubo.has(&cids[100].to_string()));
 }
@@ -209,7 +209,7 @@ fn published_name_is_stable_until_unpublished() {
     assert_eq!(text(&format!("{name}/index.html")), "second");
     assert_eq!(kubo.ipfs(&["files", "read", "/www/site/index.html"]).ok().stdout, "second");
     kubo.gc();
-    assert!(!kubo.has(first["cid"].as_str().unwrap()), "nobody needs the first one");
+    assert!(!kubo.has(first["cid"].as_str().unwrap()), "the first version should be collected");
     // An MFS path that Cairn does not own is left alone.
     kubo.ipfs(&["files", "mkdir", "/theirs"]).ok();
     let there = ["publish", &site, "--to", "kubo", "--mfs", "/theirs"];
@@ -217,7 +217,7 @@ fn published_name_is_stable_until_unpublished() {
     world.cairn(&["publish", &site, "--to", "kubo", "--mfs", "/www/site", "--stop"]).ok();
     assert_ne!(kubo.ipfs(&["files", "stat", "/www/site"]).code, 0);
     kubo.gc();
-    assert!(!kubo.has(second["cid"].as_str().unwrap()), "it was ended");
+    assert!(!kubo.has(second["cid"].as_str().unwrap()), "unpublished content should be collected");
     mount.umount().ok();
 }
 
@@ -239,19 +239,19 @@ fn user_pins_and_cairn_pins_are_independent() {
     wait(&bridge, place.put_many(&blocks)).unwrap();
     kubo.ipfs(&["pin", "add", "--name", "mine", &text]).ok();
     kubo.ipfs(&["pin", "rm", &text]).ok();
-    assert!(whole(), "their unpinning took ours away");
+    assert!(whole(), "another user's unpin should not remove our blocks");
     assert!(matches!(wait(&bridge, place.presence(&cids)).unwrap()[0], Presence::Present(_)));
     // Removing Cairn's pin leaves the user's pin and MFS files intact.
     kubo.ipfs(&["pin", "add", "--name", "mine", &text]).ok();
     let leaf = blocks[0].cid.to_string();
     kubo.ipfs(&["files", "cp", &format!("/ipfs/{leaf}"), "/leaf"]).ok();
     wait(&bridge, place.delete_many(&cids)).unwrap();
-    assert!(whole(), "our deletion took what they have pinned");
+    assert!(whole(), "our delete should keep blocks pinned by others");
     let names = kubo.ipfs(&["pin", "ls", "--names", "--type=recursive"]).ok().stdout;
     assert!(names.contains(&format!("{text} recursive mine")), "{names}");
     kubo.ipfs(&["pin", "rm", &text]).ok();
-    assert!(!whole(), "nobody holds it");
-    assert!(kubo.has(&leaf), "our deletion took a file of their MFS");
+    assert!(!whole(), "unpinned content should be collected");
+    assert!(kubo.has(&leaf), "our delete should keep files in Kubo's MFS");
     // A block that Kubo holds for someone else counts as present only after Cairn puts it.
     let found = wait(&bridge, place.presence(&[blocks[0].cid])).unwrap();
     assert_eq!(found, [Presence::Absent]);
@@ -383,25 +383,25 @@ fn volume_survives_kubo_outage_and_recovers_from_it() {
     volume.probe_often();
     let mount = volume.mount();
     let first = write(&mount, "first", 2_500_000, 1);
-    assert_eq!(volume.copies_at("kubo"), 1, "fsync waits for it");
+    assert_eq!(volume.copies_at("kubo"), 1, "fsync should wait for the replica");
     // The CID that the mount reports resolves in IPFS.
     let cid = world.cairn(&["cid", &mount.text("first")]).ok().stdout;
     let cid = cid.split_whitespace().next().unwrap().to_owned();
     let got = world.path("got");
     kubo.gc();
     kubo.ipfs(&["--offline", "get", "-o", got.to_str().unwrap(), &cid]).ok();
-    assert_eq!(fs::read(&got).unwrap(), first, "what Kubo gives");
+    assert_eq!(fs::read(&got).unwrap(), first, "Kubo should return the file");
     // Writes continue while Kubo is down.
     kubo.kill();
     let second = write(&mount, "second", 300_000, 2);
     let small: Vec<Vec<u8>> =
         (0..20).map(|n| write(&mount, &format!("small-{n}"), 3000 + n, n as u8)).collect();
     assert_eq!(fs::read(mount.path("first")).unwrap(), first);
-    wait_until("it is known to be away", || {
+    wait_until("the backend is reported down", || {
         volume.status()["backends"].to_string().contains("\"down\"")
     });
     kubo.up();
-    wait_until("all is there", || volume.copies_at("kubo") == 22);
+    wait_until("all files are replicated", || volume.copies_at("kubo") == 22);
     kubo.gc();
     mount.umount().ok();
     // Lose the local disk, then recover data and metadata from Kubo alone.
@@ -413,12 +413,16 @@ fn volume_survives_kubo_outage_and_recovers_from_it() {
     for (n, wanted) in small.iter().enumerate() {
         assert_eq!(fs::read(mount.path(&format!("small-{n}"))).unwrap(), *wanted, "small-{n}");
     }
-    assert_eq!(volume.copies_at("kubo"), 22, "it is known under its id");
+    assert_eq!(
+        volume.copies_at("kubo"),
+        22,
+        "the replicas should be recorded under the backend ID"
+    );
     // Verification detects the loss of the repository, and the replicas are repaired.
     kubo.lose_repo();
     let look = ["pin", "verify", &mount.text(""), "--backend", "kubo", "--wait"];
-    wait_until("it is back, and was read", || world.cairn(&look).code != 4);
-    wait_until("all was sent again", || {
+    wait_until("the backend is reachable for verification", || world.cairn(&look).code != 4);
+    wait_until("all files are uploaded again", || {
         let status = volume.status();
         status["pins"]["at_target"] == 22 && status["queue"]["pending"] == 0
     });

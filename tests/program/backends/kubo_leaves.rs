@@ -110,7 +110,7 @@ fn aborted_leaf_upload_does_not_block_gc() {
     let error = wait(&bridge, place.put_leaves(&leaves)).unwrap_err();
     assert!(error.kind == ErrorKind::Invalid && error.message.contains("disk is gone"), "{error}");
     stopped.recv().unwrap();
-    assert_eq!(pins(&kubo), 1, "what came whole stays");
+    assert_eq!(pins(&kubo), 1, "only the completed upload should stay pinned");
     // This time, cancel the call before it can remove the pin.
     let (leaves, stopped, leave) = stopping(&blocks);
     wait(&bridge, async {
@@ -121,7 +121,7 @@ fn aborted_leaf_upload_does_not_block_gc() {
         }
     });
     drop(leave);
-    assert_eq!(pins(&kubo), 3, "one is of what never came");
+    assert_eq!(pins(&kubo), 3, "the cancelled upload should leave a pin");
     kubo.gc();
     let found = wait(&bridge, place.presence(&cids(&blocks))).unwrap();
     assert_eq!(found[..128], vec![Presence::Present(LEN); 128]);
@@ -161,5 +161,5 @@ fn import_only_token_is_sufficient() {
     wait(&bridge, place.put_leaves(&leaves)).unwrap();
     let found = wait(&bridge, place.presence(&cids(&blocks))).unwrap();
     assert_eq!(found, vec![Presence::Present(LEN); COUNT]);
-    assert_eq!(place.leaves_from(), None, "it is not asked again for what it refuses");
+    assert_eq!(place.leaves_from(), None, "leaf uploads should be disabled after a rejection");
 }

@@ -54,7 +54,7 @@ fn ten_thousand_small_files_cost_a_hundred_puts_at_most() {
         fs::write(mount.path(&format!("{}/{n}", n % 10)), content(n, 4096)).unwrap();
     }
     volume.cairn(&["sync"]).ok();
-    wait_until("all are there", || copies_at(&volume, "s3") == u64::from(FILES));
+    wait_until("all files are replicated", || copies_at(&volume, "s3") == u64::from(FILES));
     // In steps, so that only a stall times out.
     for left in (0..FILES).step_by(1000).rev().map(u64::from) {
         wait_until("more copies are verified", || {
@@ -91,7 +91,9 @@ fn car_packs_open_in_other_tools_and_recover_volume() {
     let cid = world.cairn(&["cid", &mount.text("large")]).ok().stdout;
     let cid = cid.split_whitespace().next().unwrap().to_owned();
     volume.cairn(&["sync"]).ok();
-    wait_until("all are proven", || settled(&volume) && copies_at(&volume, "archives") == 41);
+    wait_until("all replicas are verified", || {
+        settled(&volume) && copies_at(&volume, "archives") == 41
+    });
     volume.cairn(&["checkpoint", "--now"]).ok();
     let folder = world.path("archives/packs");
     let all = archives(&folder, "car");
@@ -137,7 +139,9 @@ fn volume_recovers_from_compressed_parquet_packs() {
     fs::write(mount.path("noise"), Random::new(7).bytes(3_000_000)).unwrap();
     let ids = ["text", "noise"].map(|name| world.cairn(&["cid", &mount.text(name)]).ok().stdout);
     volume.cairn(&["sync"]).ok();
-    wait_until("all are proven", || settled(&volume) && copies_at(&volume, "tables") == 42);
+    wait_until("all replicas are verified", || {
+        settled(&volume) && copies_at(&volume, "tables") == 42
+    });
     volume.cairn(&["checkpoint", "--now"]).ok();
     let folder = world.path("tables/packs");
     assert!(archives(&folder, "car").is_empty());
@@ -181,7 +185,9 @@ fn damage_is_mended(form: &str) {
         fs::write(mount.path(&n.to_string()), content(n, 10_000)).unwrap();
     }
     volume.cairn(&["sync"]).ok();
-    wait_until("all are proven", || settled(&volume) && copies_at(&volume, "archives") == 30);
+    wait_until("all replicas are verified", || {
+        settled(&volume) && copies_at(&volume, "archives") == 30
+    });
     let folder = world.path("archives/packs");
     // Corrupt one byte of one file, where a normal read would not notice.
     let wanted = content(7, 10_000);
@@ -199,13 +205,13 @@ fn damage_is_mended(form: &str) {
     let verify = || world.cairn(&["pin", "verify", &mount.text(""), "--wait"]);
     let found = verify();
     eprintln!("{}{}", found.stdout, found.stderr);
-    wait_until("it is mended", || verify().code == 0 && settled(&volume));
+    wait_until("the pack is repaired", || verify().code == 0 && settled(&volume));
     // The repaired block is in a different pack.
     let good = archives(&folder, form)
         .into_iter()
         .filter(|other| *other != path)
         .any(|path| fs::read(path).unwrap().windows(wanted.len()).any(|part| part == wanted));
-    assert!(good, "no other archive has it");
+    assert!(good, "another pack should hold the repaired block");
     let largest = || {
         let all = archives(&folder, form).into_iter();
         all.max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap()
@@ -213,12 +219,12 @@ fn damage_is_mended(form: &str) {
     // Truncate a pack, which destroys the trailer that other tools rely on.
     let file = fs::File::options().write(true).open(largest()).unwrap();
     file.set_len(file.metadata().unwrap().len() - 40).unwrap();
-    wait_until("its blocks are found", || verify().code == 0 && settled(&volume));
+    wait_until("the truncated pack passes verification", || verify().code == 0 && settled(&volume));
     // Delete a whole pack.
     fs::remove_file(largest()).unwrap();
     let found = verify();
     eprintln!("{}{}", found.stdout, found.stderr);
-    wait_until("it is mended", || {
+    wait_until("the pack is repaired", || {
         verify().code == 0 && settled(&volume) && copies_at(&volume, "archives") == 30
     });
     mount.umount().ok();

@@ -61,7 +61,7 @@ fn fake_pinata_passes_conformance_on_bad_network() {
         async move { open_with_retries(&spec) }
     };
     wait(&bridge, conformance::run(empty)).unwrap();
-    assert!(proxy.harmed() > 20, "{} were harmed", proxy.harmed());
+    assert!(proxy.harmed() > 20, "too few faults injected: {}", proxy.harmed());
 }
 
 #[test]
@@ -117,7 +117,10 @@ fn large_archive_upload_is_chunked_and_resumable() {
     fake.set_behaviour(Behaviour { breaks: 1, pending_polls: 1, ..Behaviour::default() });
     wait(&bridge, place.put_many(&all)).unwrap();
     let (sent, begun) = fake.uploaded();
-    assert!(sent > bytes && sent < bytes + 100_000 && begun == 1, "{sent} in {begun}");
+    assert!(
+        sent > bytes && sent < bytes + 100_000 && begun == 1,
+        "{sent} bytes sent in {begun} uploads"
+    );
     for block in [&all[0], &all[109]] {
         assert_eq!(wait(&bridge, place.get(&block.cid, None)).unwrap(), block.data);
     }
@@ -129,7 +132,11 @@ fn large_archive_upload_is_chunked_and_resumable() {
     fake.set_behaviour(Behaviour::default());
     wait(&bridge, place.put_many(&all)).unwrap();
     let (again, begun) = fake.uploaded();
-    assert!(again - sent < bytes + 100_000 && begun == 2, "{} in {begun}", again - sent);
+    assert!(
+        again - sent < bytes + 100_000 && begun == 2,
+        "{} bytes sent in {begun} uploads",
+        again - sent
+    );
     assert_eq!(wait(&bridge, place.get(&all[60].cid, None)).unwrap(), all[60].data);
 }
 
@@ -193,13 +200,17 @@ fn volume_recovers_from_fake_pinata() {
     volume.probe_often();
     let mount = volume.mount();
     write_files(&mount.at, 0..30);
-    wait_until("all are proven", || volume.copies_at("pinata") == 30 && volume.is_settled());
+    wait_until("all replicas are verified", || {
+        volume.copies_at("pinata") == 30 && volume.is_settled()
+    });
     // The gateway key is temporarily invalid.
     fake.set_behaviour(Behaviour { key: Some("another"), ..Behaviour::default() });
     write_files(&mount.at, 30..34);
     fake.set_behaviour(Behaviour::default());
     volume.cairn(&["heal", "--backend", "pinata"]).ok();
-    wait_until("it catches up", || volume.copies_at("pinata") == 34 && volume.is_settled());
+    wait_until("the backend catches up", || {
+        volume.copies_at("pinata") == 34 && volume.is_settled()
+    });
     fs::remove_file(mount.at.join("f33")).unwrap();
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.umount().ok();

@@ -82,7 +82,7 @@ fn pinning_service_passes_conformance_on_bad_network() {
         async move { open_with_retries(&spec) }
     };
     wait(&bridge, conformance::run(empty)).unwrap();
-    assert!(proxy.harmed() > 20, "{} were harmed", proxy.harmed());
+    assert!(proxy.harmed() > 20, "too few faults injected: {}", proxy.harmed());
 }
 
 #[test]
@@ -161,14 +161,18 @@ fn volume_recovers_from_pinning_service() {
     volume.probe_often();
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
-    wait_until("all are proven", || volume.copies_at("service") == 8 && volume.is_settled());
+    wait_until("all replicas are verified", || {
+        volume.copies_at("service") == 8 && volume.is_settled()
+    });
     // Uploads stay queued until the client's Kubo can provide the blocks again.
     service.ours.kill();
     write_files(&mount.at, 8..12);
     assert_eq!(volume.copies_at("service"), 8);
     service.ours.up();
     volume.cairn(&["heal", "--backend", "service"]).ok();
-    wait_until("it catches up", || volume.copies_at("service") == 12 && volume.is_settled());
+    wait_until("the backend catches up", || {
+        volume.copies_at("service") == 12 && volume.is_settled()
+    });
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();

@@ -86,7 +86,7 @@ fn s3_passes_conformance_on_bad_network() {
         {
             panic!("{violation}");
         }
-        assert!(proxy.harmed() > 20, "{} were harmed", proxy.harmed());
+        assert!(proxy.harmed() > 20, "too few faults injected: {}", proxy.harmed());
     });
 }
 
@@ -142,7 +142,11 @@ fn repacking_keeps_live_blocks_readable() {
             let dead: Vec<Cid> = (0..240).filter(|n| n % 3 > 0).map(|n| blocks[n].cid).collect();
             place.delete_many(&dead).await.unwrap();
             while place.compact().await.unwrap() {}
-            assert!(packs().len() > before.len(), "readers have an hour: {:?}", packs());
+            assert!(
+                packs().len() > before.len(),
+                "old packs should be kept for the grace period: {:?}",
+                packs()
+            );
             // A newly opened instance finds the live blocks in the new packs.
             let again = opened(&store.url("packs", ""), false);
             for (n, block) in blocks.iter().enumerate() {
@@ -319,7 +323,7 @@ fn volume_survives_s3_outage_and_recovers_from_it() {
         // The signing library logs its keys at trace level.
         let mount = volume.mount_with(&["--log-level", "debug,reqsign_core=trace"]);
         write_files(&mount.at, 0..FILES);
-        wait_until("all are proven", || volume.is_settled());
+        wait_until("all replicas are verified", || volume.is_settled());
         assert_eq!(volume.copies_at("s3"), FILES as u64);
         store.kill();
         write_files(&mount.at, FILES..2 * FILES);
@@ -327,7 +331,7 @@ fn volume_survives_s3_outage_and_recovers_from_it() {
         let status = volume.status();
         assert_ne!(status["queue"]["pending"], 0, "{status}");
         store.restart();
-        wait_until("it has healed", || {
+        wait_until("the missing replicas are restored", || {
             volume.copies_at("s3") == 2 * FILES as u64 && volume.is_settled()
         });
         volume.cairn(&["checkpoint", "--now"]).ok();
@@ -335,7 +339,11 @@ fn volume_survives_s3_outage_and_recovers_from_it() {
         assert!(shown.contains("s3://bucket/volumes") && !shown.contains(SECRET), "{shown}");
         mount.umount().ok();
         volume.cairn(&["fsck"]).ok();
-        assert_eq!(has_secret(&volume.dir), None, "a secret was written down");
+        assert_eq!(
+            has_secret(&volume.dir),
+            None,
+            "no secret should be stored in the volume directory"
+        );
         assert_eq!(has_secret(&world.path("mnt")), None);
         fs::remove_dir_all(&volume.dir).unwrap();
         // Simulate another machine, where the key file has a different path.
@@ -348,7 +356,9 @@ fn volume_survives_s3_outage_and_recovers_from_it() {
         let mount = volume.mount();
         all_read(&mount.at, 2 * FILES);
         write_files(&mount.at, 2 * FILES..3 * FILES);
-        wait_until("it is written to again", || volume.copies_at("s3") == 3 * FILES as u64);
+        wait_until("the backend accepts writes again", || {
+            volume.copies_at("s3") == 3 * FILES as u64
+        });
         mount.umount().ok();
         volume.cairn(&["fsck"]).ok();
     }
@@ -372,19 +382,19 @@ fn stale_listing_causes_no_loss_or_false_copy() {
             files.for_each(|n| fs::remove_file(mount.path(&format!("f{n}"))).unwrap());
         };
         write_files(&mount.at, 0..16);
-        wait_until("all are proven", || volume.is_settled());
+        wait_until("all replicas are verified", || volume.is_settled());
         let old = store.start_copy();
         proxy.list_from(Some(old.port()));
         // The stale listing shows deleted objects, some of which are recreated, and omits new ones.
         remove(0..16);
         collect();
         write_files(&mount.at, 0..24);
-        wait_until("all are proven", || volume.is_settled());
+        wait_until("all replicas are verified", || volume.is_settled());
         collect();
         remove(20..24);
         collect();
         assert_eq!(volume.copies_at("s3"), 20);
-        assert!(proxy.listed() > 4, "{} listings were old", proxy.listed());
+        assert!(proxy.listed() > 4, "too few stale listings: {}", proxy.listed());
         volume.cairn(&["checkpoint", "--now"]).ok();
         proxy.list_from(None);
         mount.umount().ok();
@@ -504,7 +514,7 @@ fn foreign_bucket_is_adopted_in_place() {
         volume.cairn(&["backend", "add", &url]).ok();
         let done = volume.cairn(&["--json", "backend", "import", "theirs"]).ok().json();
         assert_eq!((&done["adopted"], &done["incomplete"]), (&(FILES + 1).into(), &0.into()));
-        wait_until("they are proven", || volume.is_settled());
+        wait_until("all replicas are verified", || volume.is_settled());
         assert_eq!(volume.copies_at("theirs"), FILES as u64 + 1);
         // Lose all other replicas.
         volume.cairn(&["backend", "remove", "b", "--force"]).ok();
@@ -514,6 +524,6 @@ fn foreign_bucket_is_adopted_in_place() {
         let mount = volume.mount();
         all_read(&mount.at, FILES);
         assert_eq!(fs::read_to_string(mount.path("late")).unwrap(), "a block of its own");
-        assert_eq!(store.files(""), before, "something was written there");
+        assert_eq!(store.files(""), before, "the backend should be unmodified");
     }
 }

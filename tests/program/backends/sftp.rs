@@ -159,7 +159,7 @@ fn sftp_passes_conformance_on_bad_network() {
     };
     wait(&bridge, conformance::run(empty)).unwrap();
     let harmed = proxy.harmed.load(Ordering::Relaxed);
-    assert!(harmed > 10, "{harmed} were harmed");
+    assert!(harmed > 10, "too few faults injected: {harmed}");
 }
 
 #[test]
@@ -255,7 +255,9 @@ fn login_failure_reports_cause() {
     .unwrap();
     says(&server.url_with(port, "x", "key", "others"), "ssh-keygen -R");
     fs::create_dir_all(world.path("full/of")).unwrap();
-    let Err(error) = opened(&server.url("full"), true) else { panic!("it is not empty") };
+    let Err(error) = opened(&server.url("full"), true) else {
+        panic!("a non-empty directory should be rejected")
+    };
     assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
     assert!(error.message.contains("not empty (it contains `of`)"), "{error}");
     drop(backend(&server.url("tried")));
@@ -299,12 +301,12 @@ fn full_and_read_only_remote_disks_are_distinguished() {
     let place = backend(&server.url("disk"));
     let found = (0..10u32)
         .find_map(|n| wait(&bridge, place.put(&block(n, 2_000_000))).err())
-        .expect("it was never full");
+        .expect("the disk should fill up");
     assert_eq!(found.kind, ErrorKind::Full, "{found}");
     let usage = wait(&bridge, place.usage()).unwrap();
     assert_eq!(usage.capacity_bytes, Some(6 << 20), "{usage:?}");
     // The remount succeeds once the server closes the file that did not fit.
-    wait_until("it is read-only", || disk.mount("remount,ro"));
+    wait_until("the disk is remounted read-only", || disk.mount("remount,ro"));
     let refused = wait(&bridge, place.put(&block(77, 100))).unwrap_err();
     assert_eq!(refused.kind, ErrorKind::ReadOnly, "{refused}");
     let first = block(0, 2_000_000);
@@ -324,13 +326,13 @@ fn volume_survives_sftp_outage_and_recovers_from_it() {
     volume.probe_often();
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
-    wait_until("all are proven", || volume.copies_at("nas") == 8 && volume.is_settled());
+    wait_until("all replicas are verified", || volume.copies_at("nas") == 8 && volume.is_settled());
     server.kill();
     write_files(&mount.at, 8..12);
     assert_eq!(volume.copies_at("nas"), 8);
     server.up();
     volume.cairn(&["backend", "recover", "nas"]).ok();
-    wait_until("it catches up", || volume.copies_at("nas") == 12 && volume.is_settled());
+    wait_until("the backend catches up", || volume.copies_at("nas") == 12 && volume.is_settled());
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();
@@ -341,7 +343,7 @@ fn volume_survives_sftp_outage_and_recovers_from_it() {
     volume.cairn(&["fsck"]).ok();
     // The ssh process exits with the daemon.
     let alias = format!("-p {}", server.port());
-    wait_until("no ssh is left", || {
+    wait_until("all ssh processes have exited", || {
         let found = Command::new("pgrep").args(["-f", "--", &alias]).output().unwrap();
         found.stdout.is_empty()
     });

@@ -118,14 +118,14 @@ fn three_nodes_replicate_and_dead_node_rejoins() {
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
     let there = |count: u64| ["n1", "n2", "n3"].iter().all(|id| volume.copies_at(id) == count);
-    wait_until("all nodes have all", || there(8));
+    wait_until("every node has every file", || there(8));
     nodes[2].kill();
     write_files(&mount.at, 8..16);
     let status = volume.status();
     assert_ne!(status["queue"]["pending"], 0, "{status}");
     nodes[2].up();
     let since = Instant::now();
-    wait_until("it catches up", || there(16));
+    wait_until("the node catches up", || there(16));
     eprintln!("caught up after {:.1} s", since.elapsed().as_secs_f64());
     // Repeat, triggering the catch-up manually.
     nodes[2].kill();
@@ -133,7 +133,7 @@ fn three_nodes_replicate_and_dead_node_rejoins() {
     nodes[2].up();
     let since = Instant::now();
     volume.cairn(&["backend", "recover", "n3"]).ok();
-    wait_until("it catches up", || there(24));
+    wait_until("the node catches up", || there(24));
     eprintln!("by hand: after {:.1} s", since.elapsed().as_secs_f64());
     all_read(&mount.at, 24);
     volume.cairn(&["checkpoint", "--now"]).ok();
@@ -173,7 +173,7 @@ fn node_passes_conformance_on_bad_network() {
         }
         harmed += nodes.lock().unwrap().iter().map(|(_, proxy)| proxy.harmed()).sum::<usize>();
     }
-    assert!(harmed > 20, "{harmed} were harmed");
+    assert!(harmed > 20, "too few faults injected: {harmed}");
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn node_car_opens_in_other_tools() {
     let volume = world.volume_on(&[node.url()], "min=2,target=2,max=2");
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
-    wait_until("all are there", || volume.copies_at("n2") == 8);
+    wait_until("all files are replicated", || volume.copies_at("n2") == 8);
     let cid = world.cairn(&["cid", &mount.text("f7")]).ok().stdout;
     let cid = cid.split_whitespace().next().unwrap().to_owned();
     let url = format!("http://127.0.0.1:{}/ipfs/{cid}?format=car", node.port);

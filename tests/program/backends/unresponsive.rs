@@ -151,11 +151,16 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
             // Use different content each time, so that each program has to wait for replication.
             fs::write(&source, [text.as_bytes(), &bytes[text.len()..]].concat()).unwrap();
             let mut child = start(&world, words);
-            wait_until("it has written", || has_len(&to, 200_000) && sleeps(&child));
-            assert!(ends_within(&mut child, Duration::from_millis(300)).is_none(), "it waits");
+            wait_until("the child has written its data", || {
+                has_len(&to, 200_000) && sleeps(&child)
+            });
+            assert!(
+                ends_within(&mut child, Duration::from_millis(300)).is_none(),
+                "the child should block"
+            );
             kill_process(Pid::from_child(&child), signal).unwrap();
             let status = ends_within(&mut child, PATIENCE)
-                .unwrap_or_else(|| panic!("{words:?} goes on after {signal:?}"));
+                .unwrap_or_else(|| panic!("{words:?} should exit on {signal:?}"));
             assert_eq!(status.signal(), Some(signal.as_raw()), "{words:?}: {status:?}");
             made.push((to, fs::read(&source).unwrap()));
         }
@@ -168,12 +173,15 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
         let words: Vec<&str> =
             words.into_iter().chain([source.to_str().unwrap(), to.to_str().unwrap()]).collect();
         let mut child = start(&world, &words);
-        wait_until("it has written", || has_len(&to, 200_000));
+        wait_until("the child has written its data", || has_len(&to, 200_000));
         let shell = only_child(Pid::from_child(&child)).unwrap();
         let copying = only_child(shell).unwrap();
-        assert!(ends_within(&mut child, Duration::from_millis(300)).is_none(), "it waits");
+        assert!(
+            ends_within(&mut child, Duration::from_millis(300)).is_none(),
+            "the child should block"
+        );
         kill_process(copying, Signal::INT).unwrap();
-        assert!(ends_within(&mut child, PATIENCE).is_some(), "it goes on after SIGINT");
+        assert!(ends_within(&mut child, PATIENCE).is_some(), "the child should exit on SIGINT");
         made.push((to, fs::read(&source).unwrap()));
     } else {
         skip(test, "a pid namespace needs root");
@@ -189,17 +197,17 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
         sys.exit(7 if r == -1 and ctypes.get_errno() == errno.EINTR else 1)\n";
     let to = mount.path("told");
     let mut child = start(&world, &["python3", "-c", script, to.to_str().unwrap()]);
-    wait_until("it has written", || has_len(&to, 200_000) && sleeps(&child));
+    wait_until("the child has written its data", || has_len(&to, 200_000) && sleeps(&child));
     assert!(ends_within(&mut child, Duration::from_millis(300)).is_none());
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     let status = ends_within(&mut child, PATIENCE).unwrap();
-    assert_eq!(status.code(), Some(7), "fsync is EINTR, and no success");
+    assert_eq!(status.code(), Some(7), "fsync should fail with EINTR");
     // The written data is readable, and is replicated once the disk responds again.
     for (path, bytes) in &made {
         assert!(fs::read(path).unwrap() == *bytes, "{}", path.display());
     }
     hanging.go_on();
-    wait_until("all is copied", || volume.status()["queue"]["pending"] == 0);
+    wait_until("the replication queue is empty", || volume.status()["queue"]["pending"] == 0);
     mount.umount().ok();
     let mount = volume.mount();
     for (path, bytes) in &made {
@@ -229,7 +237,7 @@ fn blocked_closes_do_not_stall_other_calls() {
     let count = CLOSES.to_string();
     let words = ["python3", "-c", script, mount.at.to_str().unwrap(), &count];
     let mut closer = start(&world, &words);
-    wait_until("all are committed", || volume.status()["queue"]["pending"] == CLOSES);
+    wait_until("all files are committed", || volume.status()["queue"]["pending"] == CLOSES);
     for n in 0..CLOSES {
         assert!(fs::metadata(mount.path(&format!("{n}"))).unwrap().len() > 9);
     }
@@ -237,15 +245,15 @@ fn blocked_closes_do_not_stall_other_calls() {
     assert_eq!(fs::read_dir(&mount.at).unwrap().count(), CLOSES + 1);
     let output = format!("of={}", mount.text("another"));
     let writer = start(&world, &["dd", "if=/dev/zero", &output, "bs=1000000", "count=1"]);
-    wait_until("another is written", || has_len(&mount.path("another"), 1_000_000));
-    assert!(closer.try_wait().unwrap().is_none(), "they still wait");
+    wait_until("another file is written", || has_len(&mount.path("another"), 1_000_000));
+    assert!(closer.try_wait().unwrap().is_none(), "the close calls should still block");
     let threads = fs::read_dir(format!("/proc/{}/task", mount.pid().as_raw_nonzero())).unwrap();
-    assert!(threads.count() < 150, "a wait holds no thread");
+    assert!(threads.count() < 150, "blocked requests should not hold threads");
     hanging.go_on();
     for mut child in [closer, writer] {
         assert!(ends_within(&mut child, PATIENCE).unwrap().success());
     }
-    wait_until("all is copied", || volume.status()["queue"]["pending"] == 0);
+    wait_until("the replication queue is empty", || volume.status()["queue"]["pending"] == 0);
     mount.umount().ok();
 }
 
@@ -284,11 +292,14 @@ fn stuck_read_is_interruptible_and_blocks_no_others() {
         assert_eq!(fs::metadata(mount.path(name)).unwrap().len(), 3_000_000 + name.len() as u64);
     }
     assert_eq!(fs::read(mount.path("new")).unwrap(), b"new");
-    assert!(readers.iter_mut().all(|child| child.try_wait().unwrap().is_none()), "they still wait");
+    assert!(
+        readers.iter_mut().all(|child| child.try_wait().unwrap().is_none()),
+        "the readers should still block"
+    );
     for child in readers.iter_mut().skip(2).chain([&mut writer]) {
         kill_process(Pid::from_child(child), Signal::INT).unwrap();
         let ended = ends_within(child, PATIENCE);
-        assert!(ended.is_some(), "a read or a change goes on after SIGINT");
+        assert!(ended.is_some(), "a blocked read or write should end on SIGINT");
     }
     hanging.go_on();
     for child in readers.iter_mut().take(2) {
@@ -337,7 +348,7 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
     let words = ["python3", "-c", asks, mount.at.to_str().unwrap(), told.to_str().unwrap()];
     let mut busy = KillOnDrop([writer, start(&world, &words)]);
     let answers = || fs::metadata(&told).map_or(0, |meta| meta.len());
-    wait_until("they are answered", || answers() > 300);
+    wait_until("the requests are being served", || answers() > 300);
     hanging.hang();
     // Overwrite a page of a remote leaf. The commit has to fetch the rest of the leaf.
     let change = "import os, sys\n\
@@ -345,7 +356,7 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
     let mut changer = start(&world, &["python3", "-c", change, &mount.text("a/b/base")]);
     assert!(ends_within(&mut changer, PATIENCE).unwrap().success());
     let (mut last, mut same) = (0, 0);
-    wait_until("all wait", || {
+    wait_until("all requests block", || {
         same = if answers() == last { same + 1 } else { 0 };
         last = answers();
         same == 50
@@ -354,10 +365,13 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
     let words = ["dd", "if=/dev/zero", &output, "bs=100000", "count=1", "conv=fsync"];
     let mut syncer = start(&world, &words);
     let ended = ends_within(&mut syncer, PATIENCE);
-    assert!(ended.is_some_and(|status| status.success()), "a sync waits for CIDs");
+    assert!(
+        ended.is_some_and(|status| status.success()),
+        "fsync should not wait for pending CID requests"
+    );
     for child in &mut busy.0 {
         kill_process(Pid::from_child(child), Signal::TERM).unwrap();
-        assert!(ends_within(child, PATIENCE).is_some(), "it goes on after SIGTERM");
+        assert!(ends_within(child, PATIENCE).is_some(), "the child should exit on SIGTERM");
     }
     hanging.go_on();
     let cid = world
@@ -391,7 +405,7 @@ fn blocked_writes_stay_within_memory_budget() {
     for n in 0..WRITES {
         fs::write(mount.path(&n.to_string()), old(n)).unwrap();
     }
-    wait_until("all is copied", || lost.status()["queue"]["pending"] == 0);
+    wait_until("the replication queue is empty", || lost.status()["queue"]["pending"] == 0);
     mount.umount().ok();
     // All blocks are in packs, so deleting them loses every local replica.
     for pack in fs::read_dir(lost.dir.join("store/packs")).unwrap() {
@@ -415,10 +429,10 @@ fn blocked_writes_stay_within_memory_budget() {
     let words =
         ["python3", "-c", script, mount.at.to_str().unwrap(), told.to_str().unwrap(), &count];
     let mut busy = KillOnDrop([start(&world, &words)]);
-    wait_until("all have begun", || has_len(&told, WRITES as u64));
+    wait_until("all writes have started", || has_len(&told, WRITES as u64));
     let memory = || lost.status()["memory"].clone();
     let (mut last, mut same) = (0, 0);
-    wait_until("all wait", || {
+    wait_until("all writes block", || {
         let now = memory()["resident_bytes"].as_u64().unwrap() >> 20;
         same = if now == last { same + 1 } else { 0 };
         last = now;
@@ -429,7 +443,7 @@ fn blocked_writes_stay_within_memory_budget() {
     let used = part.unwrap()["used_bytes"].as_u64().unwrap();
     assert!(used > 1 << 20 && used <= part.unwrap()["most_bytes"].as_u64().unwrap(), "{memory}");
     assert!(memory["most_resident_bytes"].as_u64().unwrap() <= BUDGET, "{memory}");
-    assert!(has_len(&told, WRITES as u64), "none is over");
+    assert!(has_len(&told, WRITES as u64), "no write should have completed");
     hanging.go_on();
     let ended = ends_within(&mut busy.0[0], PATIENCE);
     assert!(ended.is_some_and(|status| status.success()));
@@ -464,12 +478,12 @@ fn volume_works_with_stuck_backend_and_reports_it() {
     assert!(state().0.contains("down") && state().1.contains("hang"), "{:?}", state());
     // The other backend receives the replicas.
     fs::write(mount.path("second"), b"second").unwrap();
-    wait_until("it has its copies", || volume.status()["queue"]["pending"] == 0);
+    wait_until("the replication queue is empty", || volume.status()["queue"]["pending"] == 0);
     mount.umount().ok();
     // Stop the daemon after the disk starts hanging during a mount.
     hanging.go_on();
     let mount = volume.mount();
-    wait_until("it is up", || state().0.contains("up"));
+    wait_until("the backend is up", || state().0.contains("up"));
     hanging.hang();
     fs::write(mount.path("third"), b"third").unwrap();
     kill_process(mount.pid(), Signal::TERM).unwrap();
@@ -485,7 +499,9 @@ fn volume_works_with_stuck_backend_and_reports_it() {
     for name in ["first", "second", "third"] {
         assert_eq!(fs::read(mount.path(name)).unwrap(), name.as_bytes());
     }
-    wait_until("it heals", || state().0.contains("up") && volume.status()["queue"]["pending"] == 0);
+    wait_until("the backend is up and caught up", || {
+        state().0.contains("up") && volume.status()["queue"]["pending"] == 0
+    });
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
 }
@@ -503,7 +519,7 @@ fn recovery_and_mount_tolerate_dead_backend_mount() {
     fs::remove_dir_all(&volume.dir).unwrap();
     // Kill bindfs, so that every call on its mount fails with ENOTCONN.
     hanging.send(Signal::KILL);
-    wait_until("the place is dead", || {
+    wait_until("the backend fails with ENOTCONN", || {
         fs::metadata(hanging.at.join("b")).is_err_and(|e| e.raw_os_error() == Some(107))
     });
     volume.cairn(&["recover", "--from", &world.backend_url("c")]).ok();
@@ -546,7 +562,7 @@ fn stuck_readahead_does_not_block_local_reads() {
         let input = fs::read_link(format!("/proc/{}/fd/3", child.id()));
         input.is_ok_and(|path| path.starts_with(&mount.at)) && sleeps(child)
     };
-    wait_until("all readers wait", || readers.iter().all(is_reading));
+    wait_until("all readers block", || readers.iter().all(is_reading));
     let mut reader = KillOnDrop([start(&world, &["cat", &mount.text("local")])]);
     wait_until("the local file is read", || reader.0[0].try_wait().unwrap().is_some());
     assert!(reader.0[0].wait().unwrap().success());

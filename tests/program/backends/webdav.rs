@@ -72,7 +72,7 @@ fn webdav_passes_conformance_on_bad_network() {
     if let Err(violation) = wait(&bridge, conformance::run(make)) {
         panic!("{violation}");
     }
-    assert!(proxy.harmed() > 20, "{} were harmed", proxy.harmed());
+    assert!(proxy.harmed() > 20, "too few faults injected: {}", proxy.harmed());
 }
 
 #[test]
@@ -149,13 +149,13 @@ fn volume_survives_webdav_outage_and_recovers_from_it() {
     volume.probe_often();
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
-    wait_until("all are proven", || volume.copies_at("dav") == 8 && volume.is_settled());
+    wait_until("all replicas are verified", || volume.copies_at("dav") == 8 && volume.is_settled());
     server.kill();
     write_files(&mount.at, 8..12);
     says(&url, "nothing is listening");
     server.up();
     volume.cairn(&["backend", "recover", "dav"]).ok();
-    wait_until("it catches up", || volume.copies_at("dav") == 12 && volume.is_settled());
+    wait_until("the backend catches up", || volume.copies_at("dav") == 12 && volume.is_settled());
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();

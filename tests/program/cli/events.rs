@@ -72,13 +72,13 @@ fn copy_events_are_coalesced_per_second() {
         all.iter().map(|event| event["count"].as_u64().unwrap()).sum::<u64>()
     };
     wait_until("each copy is counted", || placed() == 300);
-    wait_until("and each is verified", || {
+    wait_until("each copy is verified", || {
         let all = events(&volume, &["--kind", "copy_verified", "--backend", "b"]);
         all.iter().map(|event| event["count"].as_u64().unwrap()).sum::<u64>() == 300
     });
-    assert!(events(&volume, &[]).len() < 200, "the many are few events");
+    assert!(events(&volume, &[]).len() < 200, "events should be aggregated");
     mount.umount().ok();
-    assert_eq!(placed(), 300, "after the unmount, too");
+    assert_eq!(placed(), 300, "the count should survive the unmount");
     let all = events(&volume, &[]);
     assert!(kinds(&all).contains(&"mount") && kinds(&all).last() == Some(&"unmount"), "{all:#?}");
 }
@@ -172,20 +172,20 @@ fn offline_backend_alarm_notifies_once_and_clears() {
     };
     let alarms = || volume.status()["alarms"].as_array().unwrap().len();
     switch(&world, "b", false);
-    wait_until("the command was told", || states() == ["raised"]);
+    wait_until("the hook reports the raised alarm", || states() == ["raised"]);
     let alarm = lines().remove(0);
     assert_eq!((&alarm["alarm"], &alarm["subject"]), (&"backend_down".into(), &"b".into()));
     assert_eq!((&alarm["held_back"], &alarm["version"]), (&0.into(), &1.into()));
     let status = volume.cairn(&["status"]).ok().stdout;
     assert!(status.contains("ALARM") && status.contains("backend_down b since"), "{status}");
     switch(&world, "b", true);
-    wait_until("and that it is over", || states() == ["raised", "cleared"]);
+    wait_until("the hook reports the cleared alarm", || states() == ["raised", "cleared"]);
     assert_eq!(alarms(), 0);
     // A repeat within the hour is recorded as an event but does not trigger the hook.
     switch(&world, "b", false);
-    wait_until("it holds again", || alarms() == 1);
+    wait_until("the alarm is raised again", || alarms() == 1);
     switch(&world, "b", true);
-    wait_until("it is over again", || alarms() == 0);
+    wait_until("the alarm is cleared again", || alarms() == 0);
     assert_eq!(states(), ["raised", "cleared"]);
     let all = events(&volume, &["--backend", "b"]);
     let seen: Vec<&str> =
@@ -249,21 +249,25 @@ fn hook_test_reports_responses() {
     assert!(
         hook(0, "answer").contains("exit status: 3") && hook(0, "answer").contains("to-stderr")
     );
-    assert!(hook(0, "answer").contains("\"alarm\":\"test\""), "it got JSON: {}", hook(0, "answer"));
+    assert!(
+        hook(0, "answer").contains("\"alarm\":\"test\""),
+        "the hook should receive JSON: {}",
+        hook(0, "answer")
+    );
     assert_eq!(hook(1, "outcome"), "timeout");
     let pid: i32 = fs::read_to_string(&left).unwrap().trim().parse().unwrap();
     let pid = rustix::process::Pid::from_raw(pid).unwrap();
-    wait_until("what it has started is dead, too", || {
+    wait_until("the hook's child process is killed", || {
         rustix::process::test_kill_process(pid).is_err()
             || fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()))
                 .is_ok_and(|stat| stat.contains(") Z "))
     });
-    assert_eq!(hook(2, "outcome"), "ok", "a 503 is tried again: {answer:#}");
+    assert_eq!(hook(2, "outcome"), "ok", "a 503 should be retried: {answer:#}");
     assert_eq!((hook(3, "outcome"), hook(4, "outcome")), ("failed".into(), "ok".into()));
     assert!(hook(3, "answer").contains("401"), "{answer:#}");
     assert!(!run.stdout.contains("s3cret"), "{run:#?}");
     let requests = server.requests();
-    assert_eq!(requests.len(), 3, "a 401 is not tried again: {requests:#?}");
+    assert_eq!(requests.len(), 3, "a 401 should not be retried: {requests:#?}");
     for request in &requests[..2] {
         assert!(request.starts_with("POST /path-s3cret?key=s3cret HTTP/1.1"), "{request}");
         assert!(request.to_lowercase().contains("authorization: bearer s3cret"), "{request}");
@@ -286,14 +290,14 @@ fn webhook_receives_alarm_and_failure_is_logged() {
     let mount = volume.mount();
     switch(&world, "b", false);
     fs::write(mount.path("a"), b"a").unwrap();
-    wait_until("it was told", || !server.requests().is_empty());
+    wait_until("the webhook is called", || !server.requests().is_empty());
     let request = server.requests().remove(0);
     assert!(request.contains("\"alarm\":\"below_min\"") && request.contains("raised"), "{request}");
     switch(&world, "b", true);
-    wait_until("it was told again", || server.requests().len() == 2);
+    wait_until("the webhook is called again", || server.requests().len() == 2);
     assert!(server.requests()[1].contains("cleared"));
     let failed = || events(&volume, &["--kind", "hook_failed"]);
-    wait_until("the refusal is an event", || failed().len() == 1);
+    wait_until("the rejection is logged as an event", || failed().len() == 1);
     assert!(failed()[0]["detail"].as_str().unwrap().contains("403"), "{:#?}", failed());
     mount.umount().ok();
 }

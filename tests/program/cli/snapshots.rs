@@ -49,7 +49,7 @@ fn snapshot_survives_removal_gc_and_disk_loss() {
 
     // Delete all files and collect garbage without a grace period.
     fs::remove_dir_all(mount.path("tree")).unwrap();
-    wait_until("all is proven", || volume.is_settled());
+    wait_until("all replicas are verified", || volume.is_settled());
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
     same(&kept);
     mount.umount().ok();
@@ -76,7 +76,7 @@ fn snapshot_survives_removal_gc_and_disk_loss() {
     let open = File::open(kept.join("letter")).unwrap();
     snapshot(&["rm", "monday"]).fails(5, &["is open"]);
     drop(open);
-    wait_until("it is closed", || snapshot(&["rm", "monday"]).code == 0);
+    wait_until("the snapshot can be removed", || snapshot(&["rm", "monday"]).code == 0);
     assert!(!mount.path(".snapshots/monday").exists());
     fs::remove_dir_all(mount.path("back")).unwrap();
     assert_eq!(volume.status()["pins"]["total"], 0);

@@ -79,7 +79,7 @@ fn init_refuses_existing_volume_and_nonempty_folder() {
     let dir = world.make_dir("full");
     fs::write(dir.join("thesis.tex"), b"").unwrap();
     world.cairn(&["init", "--volume", dir.to_str().unwrap()]).fails(2, &["is not empty"]);
-    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "nothing was added to it");
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "the directory should be unchanged");
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn cids_match_ipfs_add() {
     fs::write(dir.join("a"), b"a").unwrap();
     let plain = cid(&["cid", "dir"]);
     fs::write(dir.join(".hidden"), b"x").unwrap();
-    assert_ne!(cid(&["cid", "dir"]), plain, "hidden names count");
+    assert_ne!(cid(&["cid", "dir"]), plain, "hidden files should affect the CID");
     assert_eq!(cid(&["cid", "--no-hidden", "dir"]), plain);
     world.cairn(&["cid", "nowhere"]).fails(3, &["nowhere"]);
 }

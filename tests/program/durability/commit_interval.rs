@@ -59,10 +59,12 @@ fn an_open_log_reaches_the_backend() {
         log.write_all(line.as_bytes()).unwrap();
         wait_until("the log is committed", || local_state(&mount.path("log")) == "clean");
     }
-    wait_until("it is queued", || volume.status()["safety"]["backlog"]["bytes"] == 8);
+    wait_until("the write appears in the backlog", || {
+        volume.status()["safety"]["backlog"]["bytes"] == 8
+    });
     assert!(volume.cairn(&["status"]).ok().stdout.contains("8 B waiting for copies"));
     volume.cairn(&["queue", "resume"]).ok();
-    wait_until("it has its copies", || volume.status()["queue"]["pending"] == 0);
+    wait_until("the file is replicated", || volume.status()["queue"]["pending"] == 0);
     // Write only a checkpoint. Unlike `cairn sync`, this does not commit the file.
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.kill();

@@ -435,7 +435,7 @@ fn corrupt_backend_metadata_is_uploaded_again() {
             }
         }
     }
-    assert!(harmed > 0, "{} files of metadata are nowhere", base.len());
+    assert!(harmed > 0, "none of the {} metadata files was found", base.len());
     let mount = volume.mount();
     let verify = || {
         let words = ["--json", "pin", "verify", &mount.text(""), "--backend", "b", "--wait"];

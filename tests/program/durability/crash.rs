@@ -61,7 +61,11 @@ fn kills_keep_synced_data_and_clean_fsck() {
         for (round, number) in &acknowledged {
             let path = mount.path(&format!("{round}-{number}"));
             let back = fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-            assert!(back == bytes_of(*round, *number), "{} is not what was synced", path.display());
+            assert!(
+                back == bytes_of(*round, *number),
+                "{} should match the synced data",
+                path.display()
+            );
         }
         // Unsynced files may be stale but are never torn, so they must be readable.
         for entry in fs::read_dir(&mount.at).unwrap() {
@@ -101,13 +105,13 @@ fn kill_during_gc_keeps_synced_data() {
         let mount = volume.mount();
         for (name, (round, number)) in &last {
             let back = fs::read(mount.path(name)).unwrap();
-            assert!(back == bytes_of(*round, *number), "{name} is not what was synced");
+            assert!(back == bytes_of(*round, *number), "{name} should match the synced data");
         }
         mount.umount().ok();
         volume.cairn(&["fsck", "--deep"]).ok();
     }
     let log = fs::read_to_string(volume.dir.join("daemon.log")).unwrap();
-    assert!(log.contains("collected"), "nothing was ever collected");
+    assert!(log.contains("collected"), "garbage collection should have run");
 }
 
 #[test]
@@ -132,7 +136,7 @@ fn kill_only(mount: &crate::support::Mount<'_>) {
     let pid = mount.pid();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
     // statfs is never cached. A call interrupted by the kill fails with ECONNABORTED instead.
-    crate::support::wait_until("the mount is dead", || {
+    crate::support::wait_until("the mount is disconnected", || {
         rustix::fs::statvfs(&mount.at).is_err_and(|errno| errno == rustix::io::Errno::NOTCONN)
     });
 }

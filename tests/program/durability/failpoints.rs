@@ -291,7 +291,7 @@ impl<'w> Case<'w> {
         };
         let until = Instant::now() + PATIENCE;
         while !left().is_empty() {
-            assert!(Instant::now() < until, "it leaks: {:?}", left());
+            assert!(Instant::now() < until, "leaked files: {:?}", left());
             std::thread::yield_now();
             drop(self.volume.status());
         }
@@ -334,7 +334,7 @@ impl<'w> Case<'w> {
         for writer in &mut self.writers {
             // The second writer has no guarantee on backends, but its state must be consistent.
             if let Err(reason) = writer.check_after_loss(&at) {
-                panic!("after the loss of the disk: {reason}");
+                panic!("after losing the local disk: {reason}");
             }
         }
         // These files were never acknowledged by backends, so they may be unreadable.
@@ -371,7 +371,7 @@ async fn verify(name: &str, place: &dyn Backend) {
         assert_eq!(cid::verify(id, &bytes), cid::Verdict::Match, "{id} at {name}");
         if id.codec() == cid::DAG_PB {
             for child in parse_node(id, &bytes).unwrap().children() {
-                assert!(all.contains(&child), "{id} without {child} at {name}");
+                assert!(all.contains(&child), "{id} lacks its child {child} at {name}");
             }
         }
     }
@@ -575,7 +575,7 @@ impl Case<'_> {
         let (dir, url) = (self.volume.world.path("b2"), self.url("b2"));
         fs::remove_dir_all(&dir).unwrap();
         self.volume.cairn(&["backend", "add", &url]).ok();
-        wait_until("all have their copies", || {
+        wait_until("all files are replicated", || {
             let pins = &self.volume.status()["pins"];
             pins["total"].as_u64().is_some() && pins["at_target"] == pins["total"]
         });
@@ -584,7 +584,7 @@ impl Case<'_> {
         walk(&dir.join("packs"), &mut files);
         let is_pack = |path: &str| Path::new(path).extension().is_some_and(|end| end == "car");
         files.retain(|(path, _)| path.contains("/blocks/") || is_pack(path));
-        assert!(!files.is_empty(), "copies are counted that are not there");
+        assert!(!files.is_empty(), "recorded replicas should exist on the backend");
         self.kill();
     }
 
@@ -607,7 +607,7 @@ impl Case<'_> {
             fs::remove_dir_all(self.at().join("imported")).unwrap();
         }
         let spool = fs::read_dir(self.volume.dir.join("spool"));
-        assert_eq!(spool.map_or(0, Iterator::count), 0, "a spool is left");
+        assert_eq!(spool.map_or(0, Iterator::count), 0, "no spool file should remain");
     }
 
     /// Simulates a power failure during a write to the metadata log.
@@ -702,7 +702,7 @@ fn failpoint_list_matches_source() {
         let text = fs::read_to_string(path).unwrap();
         for rest in text.split("failpoint::reach(\"").skip(1) {
             let name = rest.split('"').next().unwrap().to_owned();
-            assert!(found.insert(name.clone()), "{name} stands twice");
+            assert!(found.insert(name.clone()), "{name} should appear only once");
         }
     }
     let listed: BTreeSet<String> = NAMES.iter().map(|name| (*name).to_owned()).collect();

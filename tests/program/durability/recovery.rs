@@ -84,7 +84,7 @@ fn recovered_volume_is_recoverable_and_writes_new_base() {
     fs::write(settings, text.replace("delta_interval_s = 30", "delta_interval_s = 1")).unwrap();
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("file")).unwrap(), b"twice");
-    wait_until("there is a new base", || bases() == 2);
+    wait_until("a new base checkpoint is written", || bases() == 2);
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn recovery_refuses_bad_target_or_backend() {
     recover(other.to_str().unwrap()).fails(3, &["no complete checkpoint"]);
     let missing = recover(world.path("missing").to_str().unwrap());
     assert!(missing.code != 0 && missing.stderr.contains("missing"), "{missing:?}");
-    assert!(!fresh.join("volume.json").exists(), "nothing that looks like a volume is left");
+    assert!(!fresh.join("volume.json").exists(), "a failed recovery should leave no volume.json");
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn moved_backend_is_recognized_by_id() {
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("precious")).unwrap(), b"acknowledged");
     // Replicas verified before the move are verified again, which restores the previous state.
-    wait_until("both are proven", || volume.is_settled());
+    wait_until("both replicas are verified", || volume.is_settled());
     assert_eq!((volume.copies_at("b"), volume.copies_at("c")), (1, 1));
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();

@@ -434,7 +434,7 @@ impl<'w> Soak<'w> {
         let at = self.at();
         for writer in &mut self.writers {
             if let Err(reason) = writer.check_after_loss(&at) {
-                panic!("cycle {cycle}: after the loss of the disk: {reason}");
+                panic!("cycle {cycle}: after losing the local disk: {reason}");
             }
         }
         let umount = self.command(&["umount", "--force", at.to_str().unwrap()]);

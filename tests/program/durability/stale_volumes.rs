@@ -38,7 +38,7 @@ fn diverged(world: &World) -> (Volume<'_>, Mount<'_>) {
     }
     set_reachable(world, true);
     volume.cairn(&["heal"]);
-    wait_until("the conflict is seen", || volume.conditions().contains(&"conflict".into()));
+    wait_until("the conflict is detected", || volume.conditions().contains(&"conflict".into()));
     volume.cairn(&["heal", "--wait"]).ok();
     (volume, mount)
 }

@@ -135,7 +135,9 @@ fn api_matches_cli_output() {
     let said: Vec<Value> = said.stdout.lines().map(|l| serde_json::from_str(l).unwrap()).collect();
     assert_eq!(events["events"], Value::from(said));
     let history = || site.typed::<answers::History>("/api/history?metric=files,backend_bytes");
-    wait_until("it was measured", || history()["series"].as_array().is_some_and(|s| s.len() > 2));
+    wait_until("the history has data", || {
+        history()["series"].as_array().is_some_and(|s| s.len() > 2)
+    });
     assert_eq!(history()["series"][0]["metric"], "files");
     let said = volume.cairn(&["--json", "history", "--metric", "files,backend_bytes"]).ok().json();
     assert_eq!(said["series"], history()["series"]);
@@ -241,7 +243,11 @@ fn browser_sign_in_is_single_use_and_csrf_protected() {
     let cookie = signed_in.head[SET_COOKIE].to_str().unwrap();
     assert!(cookie.contains("; HttpOnly; SameSite=Strict"), "{cookie}");
     let cookie = cookie.split(';').next().unwrap();
-    assert_eq!(site.ask(Method::GET, path, &[], "").status, 403, "it was used");
+    assert_eq!(
+        site.ask(Method::GET, path, &[], "").status,
+        403,
+        "the sign-in link should work only once"
+    );
     let page = site.ask(Method::GET, "/", &[("cookie", cookie)], "");
     assert!(page.status == 200 && page.body.contains("The only file has"), "{}", page.body);
     let policy = page.head["content-security-policy"].to_str().unwrap();
@@ -298,7 +304,7 @@ fn remote_listener_needs_token_and_tls() {
     let opened = volume.cairn(&["open"]).ok().stdout;
     assert!(opened.starts_with(&format!("http://{address}/sign-in?once=")), "{opened}");
     mounted.umount().ok();
-    wait_until("nobody listens there", || TcpListener::bind(address).is_ok());
+    wait_until("the port is released", || TcpListener::bind(address).is_ok());
 }
 
 /// Requests a change and returns its result, waiting for the job if it starts one.
@@ -473,9 +479,9 @@ fn uploads_are_atomic_and_reads_support_ranges() {
     stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(&[7; 1000])).unwrap();
     let spool = volume.dir.join("spool");
     let waiting = || fs::read_dir(&spool).map_or(0, Iterator::count);
-    wait_until("it has begun", || waiting() == 1);
+    wait_until("the upload has started", || waiting() == 1);
     drop(stream);
-    wait_until("it is gone", || waiting() == 0);
+    wait_until("the aborted upload is cleaned up", || waiting() == 0);
     assert_eq!(fs::read_dir(site.mount.path("d")).unwrap().count(), 1);
 }
 
@@ -575,7 +581,7 @@ fn chunked_upload_resumes_after_crash() {
     stream.write_all(head.as_bytes()).unwrap();
     drop(stream);
     let far = |site: &HttpMount<'_>| offset(&ask(site, Method::HEAD, &at, &[], ""));
-    wait_until("what came is kept", || far(&site) == "6");
+    wait_until("the partial upload is stored", || far(&site) == "6");
     let HttpMount { mount, .. } = site;
     mount.kill();
     volume.cairn(&["token", "revoke", "viewer"]).ok();

@@ -112,7 +112,7 @@ fn browser_uploads_replicates_and_shows_outage() {
     fs::write(&sent, "sun and sea").unwrap();
     browser.write("#chosen", sent.to_str().unwrap());
     browser.wait_for("holiday.txt: sent");
-    wait_until("it is in the list", || {
+    wait_until("the file is listed", || {
         browser
             .run("return document.querySelector('#entries').innerText")
             .as_str()
@@ -154,7 +154,7 @@ fn browser_uploads_replicates_and_shows_outage() {
     browser.click("button[value=recover]");
     browser.wait_for("Look again: done");
     open("/backends");
-    wait_until("it is back", || !browser.text().contains("down"));
+    wait_until("the backend is up", || !browser.text().contains("down"));
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn browser_edits_settings_bulk_copies_and_drains() {
     open("/policies");
     browser.run("document.querySelector('#automatic').value = 'false'");
     browser.click("button[value=keep]");
-    wait_until("it is kept", || volume.status()["queue"]["automatic"] == false);
+    wait_until("the setting is saved", || volume.status()["queue"]["automatic"] == false);
     open("/pins");
     browser.click("[data-all] input");
     browser.click("[data-drop][value=c]");
@@ -187,10 +187,10 @@ fn browser_edits_settings_bulk_copies_and_drains() {
     assert_eq!(copies("c"), Some(5));
     open("/backends/b");
     browser.click("button[value=drain]");
-    wait_until("it is empty", || copies("b") == Some(0));
+    wait_until("the backend is drained", || copies("b") == Some(0));
     open("/backends/b/remove");
     browser.click("button[value=remove]");
-    wait_until("it is gone", || copies("b").is_none());
+    wait_until("the backend is removed", || copies("b").is_none());
     assert_eq!(fs::read_to_string(site.mount.path("4")).unwrap(), "4");
 }
 
@@ -213,12 +213,12 @@ fn ui_works_by_keyboard_and_without_scripts() {
     while browser.run("return document.activeElement.value") != "pause" {
         browser.press(&[tab]);
         seen.push(browser.run("return document.activeElement.outerHTML"));
-        assert!(seen.len() < 40, "it is not reached: {seen:#?}");
+        assert!(seen.len() < 40, "the keyboard focus should reach the control: {seen:#?}");
     }
     browser.press(&[enter_key]);
     browser.wait_for("the queue is paused");
     browser.devtools("Emulation.setScriptExecutionDisabled", &json!({ "value": true }));
     browser.open(&format!("{}/activity", site.url));
     browser.click("button[value=resume]");
-    wait_until("it goes on", || volume.status()["queue"]["paused"] == false);
+    wait_until("the queue resumes", || volume.status()["queue"]["paused"] == false);
 }

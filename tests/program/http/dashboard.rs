@@ -85,9 +85,9 @@ fn pages_render_without_scripts_and_respect_roles() {
         for page in [&seen, &more] {
             assert!(page.contains("<h1") && page.len() < 200_000, "{path}");
             assert!(!page.contains(" style=") && !page.contains("<script>"), "{path}");
-            assert!(!page.contains("<i>"), "{path}: a name is text");
+            assert!(!page.contains("<i>"), "{path}: names should be HTML-escaped");
         }
-        assert!(!seen.contains("name=\"do\""), "{path} offers a viewer what is refused");
+        assert!(!seen.contains("name=\"do\""), "{path} should offer a viewer no actions");
     }
     assert!(viewer.page("/files?name=FILE").contains("/d/&lt;i&gt;file"));
     for path in ["/backends/add", "/backends/b/remove"] {
@@ -139,7 +139,7 @@ fn forms_match_cli_and_report_outcome() {
                     distinct=device&strategy=balanced&exclude=b";
     let looked = admin.post("/policies", &format!("do=look&{settings}"));
     assert!(looked.status == 200 && looked.body.contains("Fewer than wanted"), "{}", looked.body);
-    assert!(looked.body.contains("value=\"3\""), "what was chosen stays");
+    assert!(looked.body.contains("value=\"3\""), "the form should keep the selected values");
     assert!(volume.status()["policy"].as_str().unwrap().contains("target=2"));
     assert!(admin.after("/policies", &format!("do=apply&{settings}")).contains(": done"));
     assert!(volume.status()["policy"].as_str().unwrap().contains("target=3"));
@@ -183,7 +183,7 @@ fn forms_match_cli_and_report_outcome() {
         |action: &str| format!("do={action}&kind=file&id=d&domain=d&place={}", place.display());
     let tested = admin.post("/backends/add", &add("test"));
     assert!(tested.status == 200 && tested.body.contains("Test: done"), "{}", tested.body);
-    assert!(tested.body.contains("new place"), "what was written stays");
+    assert!(tested.body.contains("new place"), "the form should keep the entered text");
     assert!(admin.after("/backends/add", &add("add")).contains("/backends/d"));
     assert!(admin.after("/backends/d", "do=set&tier=cellar&domain=d").contains(": done"));
     assert!(admin.page("/backends/d").contains("value=\"cellar\""));

@@ -139,7 +139,7 @@ fn gateway_serves_current_public_files_by_path() {
     // Changes are visible immediately.
     fs::write(mount.at.join("d/e/small.txt"), "changed").unwrap();
     assert_eq!(gateway.get("/files/d/e/small.txt").2, b"changed");
-    assert_eq!(gateway.get("/files/d/to").2, b"changed", "by a link");
+    assert_eq!(gateway.get("/files/d/to").2, b"changed", "read through a symlink");
     for (path, wanted) in [
         ("/files/d/none", 404),
         ("/files/d/e/small.txt/x", 404),
@@ -174,7 +174,7 @@ fn gateway_serves_current_public_files_by_path() {
     // The gateway does not keep the mount busy, and exits with it.
     mount.umount().ok();
     let mut gateway = gateway;
-    wait_until("it ends", || gateway.child.try_wait().unwrap().is_some());
+    wait_until("the gateway exits", || gateway.child.try_wait().unwrap().is_some());
     assert!(gateway.child.wait().unwrap().success());
 }
 

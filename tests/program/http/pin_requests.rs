@@ -82,7 +82,9 @@ fn kubo_pins_and_unpins_through_volume() {
     let nobody = "bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku";
     remote(&["add", "--background", "--name=nobody", nobody]).ok();
     let far = || ask(Method::GET, "/psa/pins?status=pinning,queued", "").json();
-    wait_until("it is looked for", || far()["results"][0]["status"] == "pinning");
+    wait_until("the request is in the pinning state", || {
+        far()["results"][0]["status"] == "pinning"
+    });
     let id = far()["results"][0]["requestid"].as_str().unwrap().to_owned();
     // A replacement request is not blocked by the pending one.
     fs::write(tree.join("small"), "another text").unwrap();
@@ -92,9 +94,9 @@ fn kubo_pins_and_unpins_through_volume() {
     assert_eq!(replaced.status, 202, "{}", replaced.body);
     let done = || ask(Method::GET, "/psa/pins?meta=%7B%22of%22%3A%22tests%22%7D", "").json();
     theirs.ipfs(&["swarm", "connect", replaced.json()["delegates"][0].as_str().unwrap()]).ok();
-    wait_until("it is there", || done()["count"] == 1);
+    wait_until("the pin request completes", || done()["count"] == 1);
     let path = done()["results"][0]["info"]["path"].as_str().unwrap().to_owned();
-    assert_ne!(path, "pinned/a tree", "that is another one");
+    assert_ne!(path, "pinned/a tree", "the new pin should get a different path");
     assert_eq!(fs::read(site.mount.path(&path)).unwrap(), b"another text");
 
     // Removing a request deletes its files, unless they have been modified.
@@ -117,7 +119,7 @@ fn kubo_pins_and_unpins_through_volume() {
     site.by(&site.viewer, Method::POST, register, &both).is(403, "forbidden");
     let asked = ask(Method::POST, register, &both);
     assert!(asked.status < 300, "{}", asked.body);
-    wait_until("both are there", || ask(Method::GET, "/psa/pins", "").json()["count"] == 2);
+    wait_until("both pins are listed", || ask(Method::GET, "/psa/pins", "").json()["count"] == 2);
     for (cid, text) in many.iter().zip(["one", "two"]) {
         assert_eq!(fs::read_to_string(site.mount.path(&format!("pinned/{cid}"))).unwrap(), text);
     }

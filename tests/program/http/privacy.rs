@@ -127,7 +127,11 @@ fn gateway_hides_private_files_from_other_users() {
     for path in &by_cid {
         for format in ["", "?format=raw", "?format=car"] {
             let url = format!("/ipfs/{path}{format}");
-            assert_eq!(server.ask(Method::GET, &url, &[], "").0, 200, "the owner: {url}");
+            assert_eq!(
+                server.ask(Method::GET, &url, &[], "").0,
+                200,
+                "the owner should have access: {url}"
+            );
             let (status, body) = get(&url);
             assert!(status == 404 && !body.contains(SECRET), "{url}: {status} {body}");
         }

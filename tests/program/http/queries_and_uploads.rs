@@ -56,7 +56,7 @@ fn query_stops_when_client_disconnects() {
         fields.split(' ').nth(11).unwrap().parse::<u64>().unwrap()
     };
     let before = worked();
-    wait_until("it is looked into", || worked() > before + 50);
+    wait_until("the query is running", || worked() > before + 50);
     asks.kill().unwrap();
     asks.wait().unwrap();
     // Queries run one at a time, so this would wait five minutes if the first were not cancelled.

@@ -54,7 +54,7 @@ fn a_volume_is_served_over_http_without_a_mount() {
     assert_eq!(served.get("/api/files/one"), "second");
     assert!(served.get("/").contains("</html>"));
     // Background replication and verification run without a mount.
-    wait_until("the file has its copies", || {
+    wait_until("the file is replicated", || {
         let status: Value = serde_json::from_str(&served.get("/api/replication/status")).unwrap();
         status["pins"]["at_target"] == status["pins"]["total"] && status["pins"]["unverified"] == 0
     });
@@ -84,12 +84,16 @@ fn dashboard_is_served_temporarily_on_demand() {
     let served = AdminClient::new(&world, &volume, "ann");
     assert_eq!(served.get("/api/files/one"), "first");
     served.put("/api/files/one?replace=true", "second", 200);
-    assert_eq!(fs::read(mount.at.join("one")).unwrap(), b"second", "the kernel knew the old one");
+    assert_eq!(
+        fs::read(mount.at.join("one")).unwrap(),
+        b"second",
+        "the kernel cache should be invalidated"
+    );
     served.api.end(Signal::TERM);
     wait_until("the dashboard is gone", || volume.cairn(&["open"]).code == 2);
     // The mount keeps running, and the next server exits with it.
     let mut served = AdminClient::new(&world, &volume, "ben");
     assert_eq!(served.get("/api/files/one"), "second");
     mount.umount().ok();
-    wait_until("it has ended", || !served.api.is_running());
+    wait_until("the server has exited", || !served.api.is_running());
 }

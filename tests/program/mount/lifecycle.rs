@@ -150,7 +150,11 @@ fn mount_8_invokes_mount_cairn() {
         let mut command = world.command(helper.to_str().unwrap());
         command.args([volume.text().as_str(), at.to_str().unwrap(), "-n", "-o", options]);
         let said = run(command, std::time::Duration::from_mins(1)).ok();
-        assert_eq!((said.stdout.as_str(), said.stderr.as_str()), ("", ""), "as mount(8) is");
+        assert_eq!(
+            (said.stdout.as_str(), said.stderr.as_str()),
+            ("", ""),
+            "the helper should be silent, like mount(8)"
+        );
         assert!(is_mounted(&at));
         fs::write(at.join("file"), b"x").unwrap();
         world.cairn(&["umount", at.to_str().unwrap()]).ok();
@@ -296,13 +300,13 @@ fn policy_change_applies_to_existing_files() {
         (1, 1)
     );
     world.cairn(&["policy", "set", "target=3", &mount.text("precious")]).ok();
-    wait_until("the directory has its copies", || {
+    wait_until("the directory is replicated", || {
         copies(&world, &mount.text("precious/thesis")) == 3
     });
     assert_eq!(copies(&world, &mount.text("other")), 1);
     volume.cairn(&["policy", "set", "target=2"]).ok();
     volume.cairn(&["policy", "set", "level=ALL"]).ok();
-    wait_until("the rest has its copies", || copies(&world, &mount.text("other")) == 2);
+    wait_until("the other files are replicated", || copies(&world, &mount.text("other")) == 2);
     assert_eq!(
         volume.status()["policy"],
         "min=1,target=2,max=3,level=ALL,wait_on=close,on_degraded=queue"

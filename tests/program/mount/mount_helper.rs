@@ -148,7 +148,9 @@ fn daemon_outlives_the_command_that_started_it() {
     let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
     command.args(["mount", "-f", "--volume"]).args([&volume.dir, &at]).arg("--ready").arg(&pipe);
     let mut daemon = command.stderr(Stdio::null()).spawn().unwrap();
-    wait_until("it serves", || is_mounted(&world) && volume.dir.join("control.sock").exists());
+    wait_until("the volume is mounted and serving", || {
+        is_mounted(&world) && volume.dir.join("control.sock").exists()
+    });
     volume.mounted().umount().ok();
     assert!(daemon.wait().unwrap().success());
 }

@@ -37,7 +37,7 @@ impl SnapshotFixture<'_> {
         assert!(fs::read(&self.frozen).unwrap() == self.bytes);
         assert!(self.read_requests() > 0);
         let mark = rustix::fs::getxattr(self.segment(), "user.cairn.lent.1", &mut [0; 64]);
-        assert!(mark.is_err(), "collections spare a segment that nobody has");
+        assert!(mark.is_err(), "an unused segment should not be protected from GC");
     }
 
     fn change(&self) -> File {
@@ -141,7 +141,9 @@ fn passthrough_serves_corruption_until_verified() {
         assert_eq!(&fs::read(&kept.frozen).unwrap()[..3], b"rot");
 
         kept.mount.world.cairn(&["pin", "verify", &kept.mount.text("large"), "--wait"]).ok();
-        wait_until("the last release has come", || fs::read(&kept.frozen).unwrap() == kept.bytes);
+        wait_until("reads return the repaired data", || {
+            fs::read(&kept.frozen).unwrap() == kept.bytes
+        });
         assert!(kept.read_requests() > 0);
     });
 }

@@ -11,7 +11,7 @@ fn unmount_reports_pending_and_force_keeps_queue() {
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     fs::write(mount.path("whole"), b"copied").unwrap();
-    wait_until("the first is copied", || volume.status()["queue"]["pending"] == 0);
+    wait_until("the first file is replicated", || volume.status()["queue"]["pending"] == 0);
     fs::rename(world.path("b"), world.path("away")).unwrap();
     fs::create_dir(mount.path("folder")).unwrap();
     for name in ["folder/one", "two"] {
@@ -21,7 +21,7 @@ fn unmount_reports_pending_and_force_keeps_queue() {
     let stuck = world.cairn(&["umount", at]);
     let words = ["2 contents", "b (down", "/folder/one", "/two", "--force", "waiting: "];
     stuck.fails(4, &words);
-    assert_eq!(fs::read(mount.path("two")).unwrap(), b"two", "it is mounted still");
+    assert_eq!(fs::read(mount.path("two")).unwrap(), b"two", "the volume should still be mounted");
     let forced = world.cairn(&["--json", "umount", "--force", at]).ok().json();
     mount.forget();
     assert_eq!(forced["pending"], 2, "{forced}");
@@ -29,7 +29,7 @@ fn unmount_reports_pending_and_force_keeps_queue() {
     assert!(forced["waiting_for"][0].as_str().unwrap().starts_with("b (down"), "{forced}");
     fs::rename(world.path("away"), world.path("b")).unwrap();
     let mount = volume.mount();
-    wait_until("the next mount goes on", || volume.status()["queue"]["pending"] == 0);
+    wait_until("the next mount drains the queue", || volume.status()["queue"]["pending"] == 0);
     mount.umount().ok();
 }
 
@@ -44,7 +44,10 @@ fn daemon_stops_despite_open_file() {
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
     mount.forget();
     wait_until("the daemon ends", || rustix::process::test_kill_process(pid).is_err());
-    assert!(file.write_all(b"more").and_then(|()| file.sync_all()).is_err(), "it is cut off");
+    assert!(
+        file.write_all(b"more").and_then(|()| file.sync_all()).is_err(),
+        "writes should fail after the daemon exits"
+    );
     drop(file);
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("open")).unwrap(), b"so far");
@@ -113,7 +116,7 @@ fn stats_report_operator_metrics() {
     let mut open = File::create(mount.path("open")).unwrap();
     open.write_all(&vec![2; 100_000]).unwrap();
     volume.cairn(&["checkpoint", "--now"]).ok();
-    wait_until("all is copied", || volume.status()["queue"]["pending"] == 0);
+    wait_until("the replication queue is empty", || volume.status()["queue"]["pending"] == 0);
     let value = |name: &str| -> f64 {
         let text = volume.cairn(&["stats"]).ok().stdout;
         let line = text.lines().find(|line| line.split(' ').next() == Some(name));
@@ -157,11 +160,11 @@ fn stats_report_operator_metrics() {
     // Take a backend offline while there is data to replicate.
     fs::rename(world.path("b"), world.path("away")).unwrap();
     fs::write(mount.path("later"), b"x").unwrap();
-    wait_until("it is seen", || value("cairn_replication_backends_away") > 0.0);
+    wait_until("the backend is reported down", || value("cairn_replication_backends_away") > 0.0);
     assert!(value("cairn_replication_queue_items") > 0.0);
     assert!(value("cairn_replication_pins_below_target") > 0.0);
     fs::rename(world.path("away"), world.path("b")).unwrap();
-    wait_until("it is back", || value("cairn_replication_queue_items") == 0.0);
+    wait_until("the backend catches up", || value("cairn_replication_queue_items") == 0.0);
     mount.umount().ok();
     // A corrupt local block is read from the other replica and repaired.
     let segments = walk(&volume.dir.join("store/segments"));
@@ -231,7 +234,9 @@ fn volume_remounts_after_any_shutdown_during_writes() {
             .spawn()
             .unwrap();
         let log = mount.path(&format!("{way:?}-log"));
-        wait_until("it writes", || fs::metadata(&log).is_ok_and(|meta| meta.len() > 100));
+        wait_until("the writer makes progress", || {
+            fs::metadata(&log).is_ok_and(|meta| meta.len() > 100)
+        });
         let signal = |signal| rustix::process::kill_process(pid, signal).unwrap();
         let run = |program: &str, words: &[&str]| {
             let mut command = world.command(program);
@@ -239,10 +244,10 @@ fn volume_remounts_after_any_shutdown_during_writes() {
         };
         match way {
             // Retry, because the writer keeps the mount busy intermittently.
-            Umount => wait_until("it is unmounted", || run("umount", &[])),
-            Helper => wait_until("it is unmounted", || run("fusermount3", &["-u"])),
+            Umount => wait_until("the unmount succeeds", || run("umount", &[])),
+            Helper => wait_until("the unmount succeeds", || run("fusermount3", &["-u"])),
             Lazy => assert!(run("umount", &["-l"])),
-            Force => wait_until("it is unmounted", || run("umount", &["-f"])),
+            Force => wait_until("the unmount succeeds", || run("umount", &["-f"])),
             Term => signal(rustix::process::Signal::TERM),
             Kill => signal(rustix::process::Signal::KILL),
             Abort => {
@@ -266,7 +271,7 @@ fn volume_remounts_after_any_shutdown_during_writes() {
                 signal(rustix::process::Signal::STOP);
                 signal(rustix::process::Signal::CONT);
                 let before = fs::metadata(&log).unwrap().len();
-                wait_until("it goes on", || fs::metadata(&log).unwrap().len() > before);
+                wait_until("the writer resumes", || fs::metadata(&log).unwrap().len() > before);
                 signal(rustix::process::Signal::TERM);
             }
         }

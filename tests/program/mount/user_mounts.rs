@@ -40,7 +40,9 @@ fn an_exiting_daemon_leaves_the_next_mount_alone() {
     };
     let sh = |script: &str| run(as_user(script), Duration::from_mins(1)).ok().stdout;
     // Another test may have forked while the copy was open for writing.
-    wait_until("the copy runs", || as_user("./cairn --version").output().unwrap().status.success());
+    wait_until("the copied binary runs", || {
+        as_user("./cairn --version").output().unwrap().status.success()
+    });
 
     let _unmount = Detached(&at);
 
@@ -58,7 +60,11 @@ fn an_exiting_daemon_leaves_the_next_mount_alone() {
     });
 
     sh("echo kept >mnt/file && ./cairn umount mnt");
-    assert_eq!(fs::read_dir(&at).unwrap().count(), 0, "the file is on the bare disk");
+    assert_eq!(
+        fs::read_dir(&at).unwrap().count(),
+        0,
+        "nothing should be written beneath the mountpoint"
+    );
     let script = "./cairn mount -q mnt --volume second && cat mnt/file && ./cairn umount mnt";
     assert!(sh(script).contains("kept\n"));
 }

@@ -40,7 +40,7 @@ fn tick() {
     let now = clock_gettime(ClockId::Realtime);
     let deadline = std::time::Instant::now() + Duration::from_mins(1);
     while clock_gettime(ClockId::RealtimeCoarse) <= now {
-        assert!(std::time::Instant::now() < deadline, "the clock stands still");
+        assert!(std::time::Instant::now() < deadline, "the clock should advance");
         std::thread::yield_now();
     }
 }
@@ -141,9 +141,9 @@ fn atime_survives_remount_and_causes_no_checkpoint() {
     drop(fs::read(mount.path("read")).unwrap());
     drop(fs::read_link(mount.path("link")).unwrap());
     let read = [atime(&mount.path("read")), atime(&mount.path("link"))];
-    assert!(read[0] > atime(&mount.path("file-of-a-link")), "it has moved");
+    assert!(read[0] > atime(&mount.path("file-of-a-link")), "a read should update atime");
     volume.cairn(&["checkpoint", "--now"]).ok();
-    assert_eq!(sequence(&volume), before, "a read alone is nothing to write a checkpoint for");
+    assert_eq!(sequence(&volume), before, "a read alone should not cause a checkpoint");
     // A time set explicitly after a read is kept to the nanosecond.
     drop(fs::read(mount.path("set")).unwrap());
     set(&mount.path("set"), (1000, 123_456_789), (2000, 987_654_321));

@@ -55,7 +55,7 @@ fn write_updates_posix_timestamps() {
     fs::write(mount.path("another"), b"").unwrap();
     assert!(
         fs::metadata(&mount.at).unwrap().mtime() > 1_000_000,
-        "a new name moves its directory's time"
+        "a new entry should update the directory's mtime"
     );
 }
 

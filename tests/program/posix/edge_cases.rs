@@ -136,7 +136,7 @@ fn numbers(mount: &Mount<'_>) -> BTreeMap<String, u64> {
         for entry in fs::read_dir(dir).unwrap() {
             let entry = entry.unwrap();
             let number = fs::symlink_metadata(entry.path()).unwrap().ino();
-            assert_eq!(entry.ino(), number, "readdir and stat say the same");
+            assert_eq!(entry.ino(), number, "readdir and stat should agree on the inode number");
             let name = entry.path().strip_prefix(&mount.at).unwrap().display().to_string();
             found.insert(name, number);
             if entry.file_type().unwrap().is_dir() {
@@ -173,7 +173,7 @@ fn inode_numbers_are_stable_and_never_reused() {
     for _ in 0..200 {
         fs::write(mount.path("again"), b"").unwrap();
         let number = fs::metadata(mount.path("again")).unwrap().ino();
-        assert!(seen.insert(number), "{number} was used before");
+        assert!(seen.insert(number), "inode number {number} should not be reused");
         fs::remove_file(mount.path("again")).unwrap();
     }
     assert_eq!(numbers(&mount), before);
@@ -275,7 +275,7 @@ fn appending_processes_lose_no_line() {
         let (writer, number) = (words.next().unwrap(), words.next().unwrap());
         assert_eq!(words.collect::<Vec<_>>().join(" "), "and some words to make the line longer");
         let expected = next.entry(writer.to_owned()).or_insert(0);
-        assert_eq!(number.parse::<u32>().unwrap(), *expected, "of writer {writer}");
+        assert_eq!(number.parse::<u32>().unwrap(), *expected, "record order of writer {writer}");
         *expected += 1;
     }
     assert_eq!(next.values().copied().collect::<Vec<u32>>(), [250; 8]);
@@ -327,7 +327,7 @@ fn concurrent_directory_renames_form_no_loop() {
         for entry in fs::read_dir(&dir).unwrap() {
             let entry = entry.unwrap();
             if entry.file_type().unwrap().is_dir() {
-                assert!(found.insert(entry.file_name()), "{:?} is twice there", entry.path());
+                assert!(found.insert(entry.file_name()), "{:?} was listed twice", entry.path());
                 dirs.push(entry.path());
             } else {
                 let owner = fs::read_to_string(entry.path()).unwrap();

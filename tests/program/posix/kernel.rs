@@ -175,8 +175,11 @@ fn long_walk_gets_attributes_only_when_used() {
         lookups
     };
     let (names, sizes) = (["-name", "*"], ["-size", "0"]);
-    assert!(lookups_of(&[sizes]) < 1000, "they come with the names");
-    assert!(lookups_of(&[names, sizes]) > 3000, "the first walk left half of them out");
+    assert!(lookups_of(&[sizes]) < 1000, "readdirplus should avoid lookups");
+    assert!(
+        lookups_of(&[names, sizes]) > 3000,
+        "the first walk should leave many entries uncached"
+    );
 }
 
 /// Requests dominate the cost of small files, since each takes two context switches.

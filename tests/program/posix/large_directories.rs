@@ -84,7 +84,7 @@ fn a_large_directory_is_made_and_emptied_in_flat_memory() {
             }
         }
         let old = seen.iter().filter(|name| name.to_str().unwrap().starts_with("entry")).count();
-        assert_eq!(old, entries, "of the first {entries}, each was there when its turn came");
+        assert_eq!(old, entries, "all {entries} original entries should be listed");
     });
     let left = list();
     println!("{} are left", left.len());

@@ -96,7 +96,11 @@ fn rename_whiteout_supports_overlayfs() {
     fs::rename(merged.join("moved"), merged.join("dir/moved")).unwrap();
     fs::write(merged.join("changed"), b"new").unwrap();
     detach(&merged);
-    assert_eq!(fs::read(lower.join("changed")).unwrap(), b"changed", "the layer below");
+    assert_eq!(
+        fs::read(lower.join("changed")).unwrap(),
+        b"changed",
+        "the lower layer should be unchanged"
+    );
     mount.umount().ok();
     let mount = volume.mount();
     let again = overlay(&mount).unwrap();

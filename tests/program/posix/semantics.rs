@@ -209,7 +209,7 @@ fn each_operation_updates_its_timestamps() {
     assert_eq!(
         moved(&dir, || fs::write(&file, b"z").unwrap()),
         "",
-        "a change below is none of the directory"
+        "writing a file should not update its directory's times"
     );
     let rename = || fs::rename(&file, mount.path("dir/moved")).unwrap();
     assert_eq!(moved(&dir, rename), "mc");
@@ -224,7 +224,11 @@ fn each_operation_updates_its_timestamps() {
     assert_eq!(moved(&file, set), "c");
     let open = File::options().write(true).open(&file).unwrap();
     assert_eq!(moved(&file, || assert_eq!(open.write_at(b"", 0).unwrap(), 0)), "");
-    assert_eq!(moved(&file, || open.set_len(1).unwrap()), "mc", "also when the size stays");
+    assert_eq!(
+        moved(&file, || open.set_len(1).unwrap()),
+        "mc",
+        "a same-size truncate should update mtime and ctime"
+    );
 }
 
 #[test]

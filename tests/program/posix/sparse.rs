@@ -220,21 +220,21 @@ fn terabyte_sparse_file_uses_bounded_time_and_memory() {
     assert_eq!(end, [0; 8]);
     world.cairn(&["sync", mount.at.to_str().unwrap()]).ok();
     let cid = world.cairn(&["cid", &mount.text("large")]).ok().stdout;
-    assert!(cpu_seconds(&mount) < CPU_SECONDS, "the work grows with the size of the holes");
+    assert!(cpu_seconds(&mount) < CPU_SECONDS, "CPU time should not depend on the size of holes");
     mount.umount().ok();
     let mount = volume.mount();
     assert_eq!(world.cairn(&["cid", &mount.text("large")]).ok().stdout, cid);
     assert_eq!(data_runs(&mount.path("large")), []);
     fs::remove_file(mount.path("large")).unwrap();
     let grown = memory(&mount, "VmHWM").saturating_sub(before);
-    assert!(grown < MEMORY, "{} MiB more", grown / MIB);
-    assert!(cpu_seconds(&mount) < CPU_SECONDS, "the work grows with the size of the holes");
+    assert!(grown < MEMORY, "peak memory grew by {} MiB", grown / MIB);
+    assert!(cpu_seconds(&mount) < CPU_SECONDS, "CPU time should not depend on the size of holes");
     let stored: u64 = fs::read_dir(world.path("b/blocks"))
         .unwrap()
         .flat_map(|shard| fs::read_dir(shard.unwrap().path()).unwrap())
         .map(|block| block.unwrap().metadata().unwrap().len())
         .sum();
-    assert!(stored < 16 * MIB, "a backend has {stored} bytes of it");
+    assert!(stored < 16 * MIB, "the backend stores {stored} bytes of a sparse file");
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
 }
@@ -275,7 +275,7 @@ fn commit_releases_reserved_space() {
     let file = File::create_new(mount.path("reserved")).unwrap();
     fallocate(&file, FallocateFlags::empty(), 0, 40 * MIB).unwrap();
     fallocate(&file, FallocateFlags::KEEP_SIZE, 40 * MIB, 24 * MIB).unwrap();
-    assert!(taken() >= before + 64 * MIB, "reserved while the file is written");
+    assert!(taken() >= before + 64 * MIB, "space should be reserved while the file is written");
     for round in 0..4 {
         file.write_all_at(&[round + 1; 300], 10 * MIB + 5).unwrap();
         file.sync_all().unwrap();
@@ -286,7 +286,7 @@ fn commit_releases_reserved_space() {
     file.write_all_at(&vec![0; 8 * MIB as usize], 20 * MIB).unwrap();
     drop(file);
     let after = taken();
-    assert!(after < before + 16 * MIB, "{} MiB more", (after - before) / MIB);
+    assert!(after < before + 16 * MIB, "usage grew by {} MiB", (after - before) / MIB);
     assert_eq!(data_runs(&mount.path("reserved")), [(10 * MIB, 11 * MIB)]);
     let mut expected = vec![0; 40 * MIB as usize];
     expected[10 * MIB as usize + 5..][..300].fill(4);

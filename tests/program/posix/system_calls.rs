@@ -148,7 +148,7 @@ fn listing_is_complete_while_directory_is_emptied() {
     let mut seen = std::collections::BTreeSet::new();
     for entry in fs::read_dir(mount.path("d")).unwrap() {
         let entry = entry.unwrap();
-        assert!(seen.insert(entry.file_name()), "{:?} came twice", entry.file_name());
+        assert!(seen.insert(entry.file_name()), "{:?} was listed twice", entry.file_name());
         fs::remove_file(entry.path()).unwrap();
     }
     assert_eq!(seen.len(), 2000);

@@ -67,14 +67,14 @@ fn read_only_backend_is_untouched_and_copies_count() {
     let volume = world.volume(&["b", "c", "d"], "min=2,target=3,max=3");
     let mount = volume.mount();
     write(&mount, 0);
-    wait_until("all are proven", || settled(&volume));
+    wait_until("all replicas are verified", || settled(&volume));
     let there = copies_at(&volume, "b");
-    assert!(there > 0, "rendezvous hashing passed one of three by");
+    assert!(there > 0, "rendezvous hashing should place some replicas on b");
     let set = volume.cairn(&["--json", "backend", "read-only", "b"]).ok().json();
     assert_eq!((&set["read_only"], &set["state"]), (&true.into(), &"read_only".into()));
     let before = tree(&world.path("b"));
     write(&mount, FILES);
-    wait_until("the new ones have their copies elsewhere", || settled(&volume));
+    wait_until("new files are replicated to other backends", || settled(&volume));
     assert_eq!(volume.status()["pins"]["at_target"], 2 * FILES);
     mount.umount().ok();
     let mount = volume.mount();
@@ -83,15 +83,17 @@ fn read_only_backend_is_untouched_and_copies_count() {
     write(&mount, 2 * FILES);
     // Replicas on a read-only backend are not trimmed.
     volume.cairn(&["policy", "set", "min=1,target=2,max=2"]).ok();
-    wait_until("none has too many that can go", || settled(&volume));
+    wait_until("excess replicas are trimmed", || settled(&volume));
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.umount().ok();
-    assert_eq!(tree(&world.path("b")), before, "it was written to");
+    assert_eq!(tree(&world.path("b")), before, "the read-only backend should be unmodified");
     let mount = volume.mount();
     assert_eq!(copies_at(&volume, "b"), there);
     volume.cairn(&["backend", "read-only", "b", "--off"]).ok();
     volume.cairn(&["policy", "set", "min=2,target=4,max=4"]).ok();
-    wait_until("it takes copies again", || copies_at(&volume, "b") == 3 * FILES as u64);
+    wait_until("the backend accepts replicas again", || {
+        copies_at(&volume, "b") == 3 * FILES as u64
+    });
     all_read(&mount, 3 * FILES);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
@@ -106,12 +108,14 @@ fn manual_backend_recovery_verifies_copies() {
     set(&volume, "retry_interval_s = 5", "retry_interval_s = 3600");
     let mount = volume.mount();
     write(&mount, 0);
-    wait_until("all are proven", || settled(&volume));
+    wait_until("all replicas are verified", || settled(&volume));
     let (place, away) = (world.path("b"), world.path("b.away"));
     fs::rename(&place, &away).unwrap();
     // A write detects the outage.
     fs::write(mount.path("one-more"), "x").unwrap();
-    wait_until("its copies do not count", || backend(&volume, "b")["copies_count"] == false);
+    wait_until("the backend's replicas no longer count", || {
+        backend(&volume, "b")["copies_count"] == false
+    });
     volume.cairn(&["backend", "recover", "b"]).fails(4, &["does not answer", "cairn heal"]);
     fs::rename(&away, &place).unwrap();
     let lost = tree(&place.join("blocks")).pop_first().unwrap();
@@ -120,7 +124,9 @@ fn manual_backend_recovery_verifies_copies() {
     let verb = ["--json", "backend", "recover", "b", "--wait", "--volume", &mount.text("")];
     let back = world.cairn(&verb).ok().json();
     assert_eq!((&back["state"], &back["waiting"]), (&"up".into(), &0.into()), "{back}");
-    wait_until("what it lacked is there", || volume.status()["pins"]["at_target"] == FILES + 1);
+    wait_until("the missing replicas are restored", || {
+        volume.status()["pins"]["at_target"] == FILES + 1
+    });
     assert_eq!(backend(&volume, "b")["copies_count"], true);
     all_read(&mount, FILES);
     world.cairn(&["fsck", &mount.text("")]).ok();
@@ -140,7 +146,7 @@ fn heal_creates_missing_copies_and_reports_failures() {
     fs::write(mount.path("sub/inner"), "inner").unwrap();
     write(&mount, 0);
     volume.cairn(&["sync"]).ok();
-    wait_until("the others are there", || copies_at(&volume, "c") == FILES as u64 + 1);
+    wait_until("c has all files", || copies_at(&volume, "c") == FILES as u64 + 1);
     let sub = mount.text("sub");
     let stays = world.cairn(&["heal", "--path", &sub]);
     stays.fails(4, &["1 contents stay below their min", "2 of 3 copies", "b: down"]);
@@ -167,7 +173,7 @@ fn simulated_loss_reports_impact_and_changes_nothing() {
     write(&mount, 0);
     fs::write(mount.path("alone"), "only here").unwrap();
     world.cairn(&["policy", "set", "min=1,target=1,max=1", &mount.text("alone")]).ok();
-    wait_until("all are proven", || settled(&volume));
+    wait_until("all replicas are verified", || settled(&volume));
     let loss = |ids: &[&str]| {
         let words: Vec<&str> = ["--json", "simulate-loss"].iter().chain(ids).copied().collect();
         volume.cairn(&words).ok().json()
@@ -189,7 +195,7 @@ fn simulated_loss_reports_impact_and_changes_nothing() {
     assert!(told.contains("lost          13 contents"), "{told}");
     assert!(told.contains("/f0"), "{told}");
     volume.cairn(&["simulate-loss", "nowhere"]).fails(3, &["there is no backend `nowhere`"]);
-    assert!(settled(&volume), "a question changed something");
+    assert!(settled(&volume), "simulate-loss should change nothing");
     mount.umount().ok();
 }
 
@@ -211,7 +217,7 @@ fn copies_migrate_from_one_backend_to_another_and_stay_there() {
     write(&mount, 0);
     fs::create_dir(mount.path("sub")).unwrap();
     fs::write(mount.path("sub/inner"), "inner").unwrap();
-    wait_until("all are proven", || settled(&volume));
+    wait_until("all replicas are verified", || settled(&volume));
     assert_eq!(copies_at(&volume, "b"), FILES as u64 + 1);
     let dry = volume.cairn(&["--json", "migrate", "b", "d", "--dry-run"]).ok().json();
     assert_eq!((&dry["left"], &dry["dry_run"]), (&(FILES + 1).into(), &true.into()), "{dry}");
@@ -246,7 +252,7 @@ fn replacement_resumes_after_kill() {
     let mount = volume.mount();
     write(&mount, 0);
     write_large(&mount, "large", 10);
-    wait_until("all are proven", || settled(&volume));
+    wait_until("all replicas are verified", || settled(&volume));
     let new = world.backend_url("new");
     // Slow enough that it cannot finish until the limit is lifted below.
     let slow = format!("{new}&bandwidth=20kB");
@@ -254,7 +260,7 @@ fn replacement_resumes_after_kill() {
     assert_eq!((&begun["kind"], &begun["to"]), (&"replace".into(), &"new".into()), "{begun}");
     volume.cairn(&["backend", "remove", "b"]).fails(5, &["being moved"]);
     volume.cairn(&["migrate", "c", "b"]).fails(5, &["under way", "--stop"]);
-    wait_until("some are there", || copies_at(&volume, "new") > 0);
+    wait_until("the new backend has some replicas", || copies_at(&volume, "new") > 0);
     mount.kill();
     let mount = volume.mount();
     let status = volume.status();
@@ -295,7 +301,7 @@ fn dead_backend_is_replaced_and_replacement_cancellable() {
     set(&volume, "grace_s = 900", "grace_s = 1");
     let mount = volume.mount();
     write(&mount, 0);
-    wait_until("all are proven", || settled(&volume));
+    wait_until("all replicas are verified", || settled(&volume));
     let other = world.backend_url("other");
     volume.cairn(&["backend", "replace", "c", &other]).ok();
     volume.cairn(&["backend", "replace", "c", "--stop"]).ok();
@@ -320,7 +326,7 @@ fn rebalance_spreads_copies_evenly() {
     volume.cairn(&["backend", "add", &place("b")]).ok();
     let mount = volume.mount();
     write_large(&mount, "large", 40);
-    wait_until("all are proven", || settled(&volume));
+    wait_until("all replicas are verified", || settled(&volume));
     volume.cairn(&["backend", "add", &place("c")]).ok();
     assert_eq!((copies_at(&volume, "b"), copies_at(&volume, "c")), (40, 0));
     let dry = volume.cairn(&["--json", "backend", "rebalance", "--dry-run"]).ok().json();
@@ -329,7 +335,7 @@ fn rebalance_spreads_copies_evenly() {
     let done = volume.cairn(&["--json", "backend", "rebalance", "--wait"]).ok().json();
     assert_eq!(done["done"], true, "{done}");
     let (b, c) = (copies_at(&volume, "b"), copies_at(&volume, "c"));
-    assert!(b + c == 40 && (17..=23).contains(&c), "{b} and {c}");
+    assert!(b + c == 40 && (17..=23).contains(&c), "b has {b} replicas and c has {c}");
     // The backends are balanced, so a second run moves nothing.
     let again = volume.cairn(&["--json", "backend", "rebalance", "--wait"]).ok().json();
     assert_eq!(again["moved"], 0, "{again}");
@@ -362,13 +368,13 @@ fn existing_blocks_are_adopted_without_upload() {
         (0..3u32 << 18).flat_map(u32::to_le_bytes).collect::<Vec<u8>>(),
     )
     .unwrap();
-    wait_until("all are proven", || settled(&volume));
+    wait_until("all replicas are verified", || settled(&volume));
     let (all, files) = (FILES as u64 + 5, copies_at(&volume, "b"));
     assert_eq!(files, all);
     volume.cairn(&["backend", "read-only", "c", "--off"]).ok();
     // Remove the backend from the volume and delete one of its blocks.
     volume.cairn(&["backend", "remove", "b", "--force"]).ok();
-    wait_until("others have all", || settled(&volume) && copies_at(&volume, "c") == all);
+    wait_until("c has all files, verified", || settled(&volume) && copies_at(&volume, "c") == all);
     let lost = tree(&world.path("b/blocks")).into_iter().next().unwrap();
     fs::remove_file(&lost).unwrap();
     volume.cairn(&["backend", "read-only", "c"]).ok();
@@ -382,10 +388,10 @@ fn existing_blocks_are_adopted_without_upload() {
     let done = volume.cairn(&["--json", "backend", "import", "b"]).ok().json();
     assert_eq!(done["adopted"], files - 1, "{done}");
     assert_eq!(copies_at(&volume, "b"), files - 1);
-    wait_until("they are proven", || settled(&volume));
+    wait_until("all replicas are verified", || settled(&volume));
     let again = volume.cairn(&["--json", "backend", "import", "b"]).ok().json();
     assert_eq!((&again["known"], &again["adopted"]), (&(files - 1).into(), &0.into()), "{again}");
-    assert_eq!(inodes(&world.path("b/blocks")), before, "something was sent");
+    assert_eq!(inodes(&world.path("b/blocks")), before, "the import should upload nothing");
     all_read(&mount, FILES);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
@@ -417,7 +423,7 @@ fn adoption_accepts_only_valid_blocks() {
     let done = volume.cairn(&["backend", "import", "b", "--from", from]).ok();
     assert!(done.stderr.contains("some.car"), "{}", done.stderr);
     assert_eq!(copies_at(&volume, "b"), 4, "{}", done.stdout);
-    wait_until("they are proven", || settled(&volume));
+    wait_until("all replicas are verified", || settled(&volume));
     volume.cairn(&["backend", "import", "b", "--from", "/nowhere"]).fails(3, &["/nowhere"]);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
@@ -442,14 +448,14 @@ fn hard_limit_stops_uploads_but_soft_alarm_does_not() {
         volume.cairn(&["sync"]).ok();
     }
     write_large(&mount, "more", 2);
-    wait_until("all are proven", || settled(&volume));
-    assert_eq!(volume.status()["pins"]["at_target"], 2, "equal files are one content");
+    wait_until("all replicas are verified", || settled(&volume));
+    assert_eq!(volume.status()["pins"]["at_target"], 2, "identical files should share one pin");
     for n in 0..5u32 {
         let data: Vec<u8> = (0..25_000u32).flat_map(|i| (i * 7 + n).to_le_bytes()).collect();
         fs::write(mount.path(&format!("n{n}")), data).unwrap();
         volume.cairn(&["sync"]).ok();
     }
-    wait_until("all are proven", || settled(&volume));
+    wait_until("all replicas are verified", || settled(&volume));
     let there = backend(&volume, "b");
     assert_eq!(
         (&there["stopped"], &there["stop_bytes"]),
@@ -478,12 +484,14 @@ fn monthly_usage_costs_survive_remount() {
     set(&volume, "cost_ceiling = \"\"", "cost_ceiling = \"0.01\"");
     let mount = volume.mount();
     write_large(&mount, "large", 1);
-    wait_until("it is there and read back", || settled(&volume) && copies_at(&volume, "b") == 1);
+    wait_until("the replica is stored and verified", || {
+        settled(&volume) && copies_at(&volume, "b") == 1
+    });
     let month = |volume: &Volume<'_>| volume.status()["backends"][1]["month"].clone();
     wait_until("reads are counted", || month(&volume)["read_bytes"].as_u64() >= Some(100_000));
     let before = month(&volume);
     assert!(before["requests"].as_u64() > Some(2), "{before}");
-    wait_until("that is above the ceiling", || {
+    wait_until("the cost alarm is raised", || {
         alarms(&volume).contains("for reads and requests so far")
     });
     let capacity = volume.status()["capacity"].clone();
@@ -516,23 +524,25 @@ fn cost_ceiling_prefers_cheaper_backends_and_alarms() {
     set(&volume, "cost_ceiling = \"\"", "cost_ceiling = \"0.15\"");
     let mount = volume.mount();
     write_large(&mount, "large", 2);
-    wait_until("the preferred one has them", || {
+    wait_until("both files are replicated", || {
         settled(&volume) && copies_at(&volume, "b") + copies_at(&volume, "c") == 2
     });
     let first = copies_at(&volume, "b");
-    assert!(first > 0, "below the ceiling the preferred one is taken");
+    assert!(first > 0, "the preferred backend should be used below the ceiling");
     if first == 1 {
         fs::write(mount.path("one-more"), vec![5u8; 100_000]).unwrap();
     }
-    wait_until("costs are above their ceiling", || {
-        alarms(&volume).contains("cost_ceiling is 0.15")
-    });
+    wait_until("the cost alarm is raised", || alarms(&volume).contains("cost_ceiling is 0.15"));
     let capacity = volume.status()["capacity"].clone();
     assert_eq!(capacity["cost_ceiling"], "0.15", "{capacity}");
     let dear = copies_at(&volume, "b");
     write(&mount, 0);
-    wait_until("all have their copies", || settled(&volume));
-    assert_eq!(copies_at(&volume, "b"), dear, "the dearer one was taken");
+    wait_until("all files are replicated", || settled(&volume));
+    assert_eq!(
+        copies_at(&volume, "b"),
+        dear,
+        "the more expensive backend should get no new replicas"
+    );
     // Replicas that the policy requires are created despite the ceiling.
     volume.cairn(&["policy", "set", "min=3,target=3,max=3"]).ok();
     volume.cairn(&["heal", "--wait"]).ok();

@@ -75,7 +75,7 @@ fn same(world: &World, source: &Path, mount: &Mount<'_>) {
 }
 
 fn until_settled(volume: &Volume<'_>) {
-    wait_until("all is there and proven", || {
+    wait_until("all replicas are verified", || {
         let status = volume.status();
         status["queue"]["pending"] == 0 && status["pins"]["unverified"] == 0
     });
@@ -123,7 +123,11 @@ fn small_cache_serves_all_files_within_budget() {
     assert!(counter("cairn_store_cache_evicted_bytes_total") >= 192 * MIB);
     assert!(counter("cairn_store_cache_filled_bytes_total") >= 64 * MIB);
     assert!(counter("cairn_store_block_misses_total") > 0);
-    assert_eq!(counter("cairn_replication_repairs_total"), 0, "what is brought is no repair");
+    assert_eq!(
+        counter("cairn_replication_repairs_total"),
+        0,
+        "a fetch should not count as a repair"
+    );
     assert_eq!(counter("cairn_store_cache_budget_bytes"), 64 * MIB);
     let copies = world.cairn(&["--json", "info", &mount.text("f0")]).ok().stdout;
     assert!(!copies.contains("\"local\""), "{copies}");
@@ -178,7 +182,7 @@ fn outage_allows_writes_and_keeps_unverified_data() {
     fs::rename(&place, world.path("away")).unwrap();
     write(&source, &mount, 12);
     volume.cairn(&["heal"]);
-    wait_until("it says what it waits for", || {
+    wait_until("the status reports why the cache is stuck", || {
         let shown = local(&volume);
         let cache = &shown["cache"];
         cache["stuck"] == true && cache["waits_for_copies_bytes"].as_u64() >= Some(48 * MIB)
@@ -188,7 +192,7 @@ fn outage_allows_writes_and_keeps_unverified_data() {
     assert!(why.contains("awaiting replication"), "{why}");
     let text = volume.cairn(&["status"]).ok().stdout;
     assert!(text.contains("writes go on") && text.contains("up to 16.0 MiB"), "{text}");
-    wait_until("it is an alarm", || alarm().is_some());
+    wait_until("the alarm is raised", || alarm().is_some());
     assert!(alarm().unwrap().to_string().contains("awaiting replication"), "{:?}", alarm());
     assert!(blocks_taken(&volume) >= 48 * MIB);
     same(&world, &source, &mount);
@@ -196,7 +200,7 @@ fn outage_allows_writes_and_keeps_unverified_data() {
     mount.kill();
     // In the replica role, the local data counts again without any backend.
     let mount = volume.mount_with(&["--local-role", "replica"]);
-    wait_until("what is only here counts", || {
+    wait_until("the local replicas count again", || {
         let status = volume.status();
         status["backends"][0]["copies"] == 12 && status["pins"]["at_target"] == 12
     });
@@ -208,7 +212,7 @@ fn outage_allows_writes_and_keeps_unverified_data() {
     fs::rename(world.path("away"), &place).unwrap();
     volume.cairn(&["backend", "recover", "b", "--wait"]);
     wait_until("the cache drains", || blocks_taken(&volume) <= 16 * MIB);
-    wait_until("the alarm is over", || alarm().is_none());
+    wait_until("the alarm is cleared", || alarm().is_none());
     same(&world, &source, &mount);
     volume.cairn(&["backend", "remove", "b"]).fails(5, &["the local store is a cache"]);
     mount.umount().ok();
@@ -232,7 +236,7 @@ fn the_role_is_changed_both_ways_and_the_engine_follows() {
     mount.umount().ok();
     // The local replica was one of two, so a replacement is created before any eviction.
     let mount = volume.mount_with(&["--local-role", "cache", "--cache-size", "16MiB"]);
-    wait_until("the copies are elsewhere", || {
+    wait_until("other backends have the replicas", || {
         let status = volume.status();
         let at = |n: usize| status["backends"][n]["copies"].as_u64().unwrap();
         (at(0), at(1), at(2)) == (0, 12, 12)
@@ -244,7 +248,7 @@ fn the_role_is_changed_both_ways_and_the_engine_follows() {
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
     let mount = volume.mount_with(&["--local-role", "replica"]);
-    wait_until("all is here again", || {
+    wait_until("all files are local again", || {
         let shown = local(&volume);
         shown["copies"] == 12 && shown["role"] == "replica" && shown["cache"].is_null()
     });
@@ -299,7 +303,7 @@ fn crash_during_eviction_loses_nothing() {
         }
         // One pass may already have evicted the excess, so write more to trigger another.
         let mut more = 10_000 * (round as u64 + 1)..;
-        wait_until("it is dead", || {
+        wait_until("the daemon has crashed", || {
             let seed = more.next().unwrap();
             // Pause between writes: while a new file awaits verification, older ones are evicted
             // entirely.
@@ -338,7 +342,7 @@ fn removing_last_readable_copies_requires_force() {
     volume.cairn(&["sync"]).ok();
     until_settled(&volume);
     fs::rename(world.path("c"), world.path("away")).unwrap();
-    wait_until("c is away", || volume.status()["backends"][2]["state"] == "down");
+    wait_until("c is down", || volume.status()["backends"][2]["state"] == "down");
     let why = ["last verified copy of 2 contents", "/f0", "/f1", "--force"];
     volume.cairn(&["backend", "remove", "b"]).fails(5, &why);
     let gone = volume.cairn(&["--json", "backend", "remove", "b", "--force"]).ok().json();
@@ -386,14 +390,14 @@ fn bad_copy_found_by_read_is_verified_and_repaired() {
         let events = volume.cairn(&["--json", "events", "--kind", kind]).ok().stdout;
         events.contains(r#""backend":"b""#)
     };
-    wait_until("it is recorded", || told("copy_repaired"));
+    wait_until("the repair is logged as an event", || told("copy_repaired"));
     assert!(told("copy_corrupt") || told("copy_lost"));
     // A full verification finds the corruption that no read encountered, and every block is
     // repaired.
     let verify =
         ["--json", "pin", "verify", mount.at.to_str().unwrap(), "--backend", "b", "--wait"];
     world.cairn(&verify);
-    wait_until("all is mended", || {
+    wait_until("all replicas are repaired", || {
         let found = world.cairn(&verify).ok().json();
         found["repaired"] == 0 && found["verified"] == 12
     });

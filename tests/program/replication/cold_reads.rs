@@ -44,7 +44,7 @@ fn small_cold_read_fetches_one_leaf() {
     assert!(fs::read(mount.path("file")).unwrap() == data);
     assert_eq!(counter(&volume, blocks), 64);
     let ahead = counter(&volume, "cairn_replication_ahead_blocks_total");
-    assert!(ahead >= 16, "{ahead} of 64");
+    assert!(ahead >= 16, "{ahead} of 64 were prefetched");
     let status = volume.status();
     let backends = status["backends"].as_array().unwrap();
     let b = backends.iter().find(|backend| backend["id"] == "b").unwrap();

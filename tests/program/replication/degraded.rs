@@ -77,14 +77,18 @@ fn degraded_state_is_consistent_across_interfaces() {
 
     // One backend is enough for the quorum, but not for the target.
     moves("b", false);
-    wait_until("the quorum has it", || synced(&mount, "file") == (0, "QUORUM_ACHIEVED".into()));
+    wait_until("the file reaches its quorum", || {
+        synced(&mount, "file") == (0, "QUORUM_ACHIEVED".into())
+    });
     state_of(&mount, "file", &["below_target", "PARTIAL"]);
     until_state(&volume, "degraded");
     assert_eq!(synced(&mount, "names"), (0, "TARGET_ACHIEVED".into()));
     File::open(&strict).unwrap().sync_all().unwrap();
 
     moves("c", false);
-    wait_until("all have it", || synced(&mount, "file") == (0, "TARGET_ACHIEVED".into()));
+    wait_until("the file reaches its target", || {
+        synced(&mount, "file") == (0, "TARGET_ACHIEVED".into())
+    });
     state_of(&mount, "file", &["at_target", "COMPLETE"]);
     until_state(&volume, "ok");
     mount.umount().ok();

@@ -32,7 +32,7 @@ fn gc(volume: &Volume<'_>, words: &[&str]) -> Vec<Value> {
 }
 
 fn settled(volume: &Volume<'_>) {
-    wait_until("all is there and proven", || {
+    wait_until("all replicas are verified", || {
         let status = volume.status();
         status["queue"]["pending"] == 0 && status["pins"]["unverified"] == 0
     });
@@ -133,12 +133,12 @@ fn stream_uploads_early_and_crash_leftovers_are_collected() {
     };
     let kept = bytes(1, 40 << 20);
     let mut writer = begin("kept", &kept);
-    wait_until("a run of leaves is there", || lying("b") == 32);
-    assert_eq!(lying("shared"), 0, "nobody would ever take them away");
+    wait_until("a batch of leaves is uploaded", || lying("b") == 32);
+    assert_eq!(lying("shared"), 0, "leaves here would never be collected");
     assert!(writer.wait().unwrap().success());
     assert_eq!((lying("b"), lying("shared")), (40, 40));
     let mut writer = begin("cut", &bytes(2, 40 << 20));
-    wait_until("a run of the next is there", || lying("b") == 72);
+    wait_until("a batch of the next file's leaves is uploaded", || lying("b") == 72);
     mount.kill();
     assert!(!writer.wait().unwrap().success());
     let mount = volume.mount();
@@ -168,7 +168,7 @@ fn automatic_gc_skips_shared_folder() {
     settled(&volume);
     fs::remove_file(mount.path("gone")).unwrap();
     let place = world.path("b");
-    wait_until("its blocks are gone", || lies_at(&place) < 3 << 20);
+    wait_until("the orphaned blocks are collected", || lies_at(&place) < 3 << 20);
     assert!(fs::read(mount.path("kept")).unwrap() == bytes(2, 1 << 20));
     // Nothing is collected once another volume shares the backend.
     let other = world.path("other");
@@ -180,7 +180,7 @@ fn automatic_gc_skips_shared_folder() {
     let refused = volume.cairn(&["gc", "--backend", "b", "--run"]);
     refused.fails(1, &["also stores data there", "its own folder or bucket"]);
     assert!(lies_at(&place) >= 1 << 20);
-    wait_until("it is an event", || {
+    wait_until("the aborted GC pass is logged as an event", || {
         let events = volume.cairn(&["events", "--kind", "collection_aborted"]).ok().stdout;
         events.contains("also stores data there")
     });

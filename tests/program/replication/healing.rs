@@ -46,8 +46,8 @@ fn drain_replicates_first_and_keeps_last_copies() {
     let volume = world.volume(&["b", "c", "d"], "min=2,target=3,max=3");
     let mount = volume.mount();
     write(&mount);
-    wait_until("all have three copies", || files(&mount).iter().all(|at| at.len() == 3));
-    assert!(copies_at(&volume, "b") > 0, "rendezvous hashing passed one of three by");
+    wait_until("all files have three replicas", || files(&mount).iter().all(|at| at.len() == 3));
+    assert!(copies_at(&volume, "b") > 0, "rendezvous hashing should place some replicas on b");
     let drained = volume.cairn(&["--json", "backend", "drain", "b", "--wait"]).ok().json();
     assert_eq!(drained["copies_left"], 0, "{drained}");
     for at in files(&mount) {
@@ -69,7 +69,7 @@ fn drain_replicates_first_and_keeps_last_copies() {
     let list = volume.cairn(&["--json", "backend", "list"]).ok().json();
     assert_eq!(list[1]["draining"], true, "{list}");
     volume.cairn(&["backend", "drain", "c", "--stop"]).ok();
-    wait_until("nothing waits", || volume.status()["queue"]["pending"] == 0);
+    wait_until("the replication queue is empty", || volume.status()["queue"]["pending"] == 0);
     volume.cairn(&["backend", "drain", "nowhere"]).fails(3, &["there is no backend `nowhere`"]);
     // A backend that is added again is new and is not draining.
     volume.cairn(&["backend", "add", &world.backend_url("b")]).ok();
@@ -93,18 +93,18 @@ fn missing_backend_is_healed_and_trimmed_on_return() {
     fs::write(&settings, text.replace("grace_s = 900", "grace_s = 2")).unwrap();
     let mount = volume.mount();
     write(&mount);
-    wait_until("all have three copies", || files(&mount).iter().all(|at| at.len() == 3));
+    wait_until("all files have three replicas", || files(&mount).iter().all(|at| at.len() == 3));
     let there = copies_at(&volume, "b");
-    assert!(there > 0, "rendezvous hashing passed one of three by");
+    assert!(there > 0, "rendezvous hashing should place some replicas on b");
     let (place, away) = (world.path("b"), world.path("b.away"));
     fs::rename(&place, &away).unwrap();
-    wait_until("others have what was there", || {
+    wait_until("all files have three replicas outside b", || {
         files(&mount).iter().all(|at| at.iter().filter(|id| *id != "b").count() == 3)
     });
     let list = volume.cairn(&["backend", "list"]).ok().stdout;
     assert!(list.contains("copies there do not count"), "{list}");
     fs::rename(&away, &place).unwrap();
-    wait_until("no file has more than three", || {
+    wait_until("excess replicas are trimmed", || {
         volume.status()["pins"]["over_max"] == 0
             && volume.status()["queue"]["pending"] == 0
             && files(&mount).iter().all(|at| at.len() == 3)

@@ -34,7 +34,7 @@ fn state_at(mount: &Mount<'_>, name: &str, id: &str) -> String {
 }
 
 fn until_complete(volume: &Volume<'_>) {
-    wait_until("all is copied and proven", || {
+    wait_until("all replicas are verified", || {
         let status = volume.status();
         status["queue"]["pending"] == 0 && status["pins"]["unverified"] == 0
     });
@@ -87,7 +87,7 @@ fn spoil(top: &Path, text: &str) {
         file.write_all_at(&vec![b'#'; text.len()], at as u64).unwrap();
         spoiled += 1;
     }
-    assert!(spoiled > 0, "{text} is nowhere below {}", top.display());
+    assert!(spoiled > 0, "{text} was not found under {}", top.display());
 }
 
 #[test]
@@ -219,17 +219,21 @@ fn verify_repairs_copies_and_reports_failures() {
         let copy = info["copies"].as_array().unwrap().iter().find(|copy| copy["backend"] == id);
         (copy.unwrap()["state"].clone(), copy.unwrap()["method"].clone())
     };
-    assert_eq!(by("b"), ("verified".into(), "read_back".into()), "a full proof is not lessened");
+    assert_eq!(
+        by("b"),
+        ("verified".into(), "read_back".into()),
+        "a read-back verification should not be downgraded"
+    );
     fs::remove_file(&large).unwrap();
     // A corrupt replica is detected and repaired from a good one.
     spoil(&world.path("b"), "precious bytes 2");
     let read = pin(&mount, &["verify", &file, "--backend", "b", "--wait"]).ok().json();
     assert_eq!((&read["verified"], &read["repaired"]), (&0.into(), &1.into()), "{read}");
-    wait_until("it is proven again", || state_at(&mount, "f2", "b") == "verified");
+    wait_until("the replica is verified again", || state_at(&mount, "f2", "b") == "verified");
     // Without --wait, verification is only scheduled.
     spoil(&world.path("c"), "precious bytes 3");
     pin(&mount, &["verify", &mount.text("f3")]).ok();
-    wait_until("it was found and made good", || {
+    wait_until("the corruption is detected and repaired", || {
         let events = world.cairn(&["--json", "events", &top, "--kind", "copy_corrupt"]).ok();
         events.stdout.lines().count() >= 2 && state_at(&mount, "f3", "c") == "verified"
     });
@@ -324,19 +328,21 @@ fn unpin_keeps_one_copy_and_other_references() {
     assert_eq!(row["copies_elsewhere"], 4);
     assert_eq!(status(&mount, "cache/one")["have"], 3, "a dry run changes nothing");
     pin(&mount, &["unpin", &cache]).ok();
-    wait_until("one is here only", || status(&mount, "cache/one")["have"] == 1);
+    wait_until("only the local replica remains", || status(&mount, "cache/one")["have"] == 1);
     assert_eq!(copies(&status(&mount, "cache/one")), [("local".into(), "verified".into())]);
     // Another file has the same content but its own policy.
     assert_eq!(status(&mount, "cache/two")["have"], 3);
     assert_eq!(fs::read_to_string(mount.path("cache/one")).unwrap(), "one");
     world.cairn(&["policy", "set", "", &cache]).ok();
-    wait_until("it is wanted again", || status(&mount, "cache/one")["have"] == 3);
+    wait_until("the file has three replicas again", || status(&mount, "cache/one")["have"] == 3);
     // Unpinning by CID is refused while files refer to it, since they determine its policy.
     let cid = status(&mount, "cache/one")["cid"].as_str().unwrap().to_owned();
     let unpin = |cid: &str| volume.cairn(&["pin", "unpin", cid]);
     unpin(&cid).fails(2, &["1 file has", "/cache/one", "Unpin these paths"]);
     fs::remove_file(mount.path("cache/one")).unwrap();
-    wait_until("no file has it", || unpin(&cid).stderr.contains("`cairn gc` collects it"));
+    wait_until("no file refers to the CID", || {
+        unpin(&cid).stderr.contains("`cairn gc` collects it")
+    });
     unpin(&cid).fails(3, &["no pin"]);
     volume.cairn(&["pin", "status", &cid]).fails(3, &["no file has"]);
     mount.umount().ok();
@@ -379,13 +385,13 @@ fn unpin_by_cid_covers_all_files_or_lists_them() {
     let rows = dry["unpinned"].as_array().unwrap().clone();
     let mut paths: Vec<&str> = rows.iter().map(|row| row["path"].as_str().unwrap()).collect();
     paths.sort_unstable();
-    assert_eq!(rows.len(), 2, "a file with two names is one: {dry}");
+    assert_eq!(rows.len(), 2, "hard links should count as one file: {dry}");
     assert_eq!(paths[0], "/a dir/one");
     assert!(["/link", "/two"].contains(&paths[1]), "{dry}");
     assert_eq!((&rows[0]["cid"], &rows[0]["copies_elsewhere"]), (&cid.as_str().into(), &2.into()));
     assert_eq!(status(&mount, "two")["have"], 3, "a dry run changes nothing");
     unpin(&["--files"]).ok();
-    wait_until("it is here only", || status(&mount, "a dir/one")["have"] == 1);
+    wait_until("only the local replica remains", || status(&mount, "a dir/one")["have"] == 1);
     assert_eq!(status(&mount, "other")["have"], 3);
     let events = volume.cairn(&["--json", "events", "--kind", "pin_removed"]).ok();
     assert!(events.stdout.contains("/a dir/one"), "{}", events.stdout);
@@ -418,7 +424,7 @@ fn pause_and_cancel_survive_kill() {
     assert_eq!(held["paused"]["backends"], json!(["c"]));
     queue(&["pause", "--backend", "x"]).fails(3, &["no backend `x`"]);
     fs::write(mount.path("one"), "one").unwrap();
-    wait_until("b has it", || state_at(&mount, "one", "b") == "verified");
+    wait_until("the replica on b is verified", || state_at(&mount, "one", "b") == "verified");
     let pin_of = status(&mount, "one");
     assert_eq!(pin_of["have"], 2, "{pin_of}");
     assert!(pin_of["copies"][2]["reason"].as_str().unwrap().contains("c: paused"), "{pin_of}");
@@ -448,13 +454,15 @@ fn pause_and_cancel_survive_kill() {
     queue(&["ls", "--after", "t1"]).fails(2, &["--after"]);
     let resumed = queue(&["resume"]).ok().json();
     assert_eq!(resumed["paused"], json!({ "all": false, "backends": ["c"] }));
-    wait_until("b has it", || state_at(&mount, "two", "b") == "verified");
+    wait_until("the replica on b is verified", || state_at(&mount, "two", "b") == "verified");
     // Cancel the missing replica of `two`.
     let two = mount.text("two");
     let said = world.cairn(&["--json", "queue", "cancel", &two]).ok().json();
     assert_eq!(said["cancelled"], 1);
     queue(&["resume", "--backend", "c"]).ok();
-    wait_until("c has the other", || state_at(&mount, "one", "c") == "verified");
+    wait_until("the replica of `one` on c is verified", || {
+        state_at(&mount, "one", "c") == "verified"
+    });
     let cancelled = |mount: &Mount<'_>| {
         let pin = status(mount, "two");
         assert_eq!(pin["have"], 2, "{pin}");
@@ -469,7 +477,9 @@ fn pause_and_cancel_survive_kill() {
     cancelled(&mount);
     // A retry without a path requeues everything that was cancelled.
     queue(&["retry"]).ok();
-    wait_until("c has it", || state_at(&mount, "two", "c") == "verified");
+    wait_until("the replica of `two` on c is verified", || {
+        state_at(&mount, "two", "c") == "verified"
+    });
     let said = world.cairn(&["--json", "queue", "cancel", &two]).ok().json();
     assert_eq!((&said["contents"], &said["cancelled"]), (&1.into(), &0.into()), "{said}");
     mount.umount().ok();

@@ -64,7 +64,7 @@ fn copies_follow_named_policy_changes() {
     // Set a named policy with an override through the xattr. It is applied in the background.
     set_xattr(&mount, "a/sub", "archive,target=3").unwrap();
     until_copies(&mount, "a/sub/two", 3);
-    wait_until("the attribute is an event with its path", || {
+    wait_until("the xattr change is logged with its path", || {
         let run = volume.cairn(&["--json", "events", "--kind", "policy_set"]).ok();
         let mut all = run.stdout.lines().map(|l| serde_json::from_str::<Value>(l).unwrap());
         all.any(|event| event["subject"] == "/a/sub" && event["detail"] == "archive,target=3")
@@ -79,7 +79,7 @@ fn copies_follow_named_policy_changes() {
     assert!(text.contains("min=1,target=4,max=6"), "{text}");
     until_copies(&mount, "a/one", 4);
     until_copies(&mount, "a/later", 4);
-    assert_eq!(places(&mount, "a/sub/two").len(), 3, "it has a target of its own");
+    assert_eq!(places(&mount, "a/sub/two").len(), 3, "the file's own target should apply");
     assert_eq!(places(&mount, "free"), ["local"]);
     let shown = world.cairn(&["policy", "show", &mount.text("a/sub/two")]).ok().stdout;
     assert!(shown.contains("min=1,target=3,max=6"), "{shown}");
@@ -146,7 +146,7 @@ fn moved_files_follow_new_policy() {
     assert_eq!(places(&mount, "plain/stays"), ["local"]);
     // Moving the tree back restores the volume's policy.
     fs::rename(mount.path("strict/tree"), mount.path("plain/tree")).unwrap();
-    wait_until("it is as the volume says", || {
+    wait_until("the volume's policy applies again", || {
         asked_by(&explain(&mount, "plain/tree/deep/file")) == [""]
     });
     // Content shared by two files satisfies both of their policies.
@@ -166,12 +166,15 @@ fn explain_shows_rule_sources_and_shortfalls() {
     let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
     fs::create_dir_all(mount.path("a/sub")).unwrap();
     let run = world.cairn(&["policy", "set", &mount.text("a"), "archive"]).ok();
-    assert!(run.stdout.contains("min=2,target=3"), "either order: {run:?}");
+    assert!(
+        run.stdout.contains("min=2,target=3"),
+        "the output should show the named policy: {run:?}"
+    );
     let run = world.cairn(&["policy", "set", "max=6,prefer=c/x", &mount.text("a/sub")]).ok();
     assert!(run.stderr.contains("no backend `x`"), "{run:?}");
     fs::write(mount.path("a/sub/file"), "file").unwrap();
     until_copies(&mount, "a/sub/file", 3);
-    wait_until("it is complete", || explain(&mount, "a/sub/file")["status"] == "COMPLETE");
+    wait_until("the policy is satisfied", || explain(&mount, "a/sub/file")["status"] == "COMPLETE");
     let told = explain(&mount, "a/sub/file");
     let rules: Vec<&str> = told["rules"]
         .as_array()
@@ -209,14 +212,14 @@ fn explain_shows_rule_sources_and_shortfalls() {
     }
     // Set a target above the number of locations.
     world.cairn(&["policy", "set", "target=5,max=9", &mount.text("a")]).ok();
-    wait_until("it says what is missing", || {
+    wait_until("the explanation reports the missing replicas", || {
         explain(&mount, "a/sub/file")["missing"].as_str().unwrap().starts_with("4 of 5 copies")
     });
     assert_eq!(explain(&mount, "a/sub/file")["status"], "PARTIAL");
     // Take a backend offline.
     fs::write(mount.path("plain"), "plain").unwrap();
     fs::rename(world.path("d"), world.path("d-away")).unwrap();
-    wait_until("d is seen to be down", || {
+    wait_until("d is reported down", || {
         let told = explain(&mount, "plain");
         let places = told["places"].as_array().unwrap();
         places.iter().any(|place| place["id"] == "d" && place["why_not"] == "down")
@@ -257,7 +260,7 @@ fn explain_lists_tier_backends_before_replication() {
     assert!(text.contains("chosen, gets a copy in round 2"), "{text}");
     fs::write(mount.path("a/file"), "file").unwrap();
     until_copies(&mount, "a/file", 3);
-    wait_until("it is complete", || explain(&mount, "a/file")["status"] == "COMPLETE");
+    wait_until("the policy is satisfied", || explain(&mount, "a/file")["status"] == "COMPLETE");
     let mut have = places(&mount, "a/file").into_iter().collect::<Vec<_>>();
     let mut chosen = named(&told, true);
     have.sort_unstable();
@@ -293,7 +296,9 @@ fn undefined_policy_inherits_and_is_reported() {
     assert!(text.contains("archive = \"target=3\""), "{text}");
     fs::write(&path, text.replace("archive = \"target=3\"", "")).unwrap();
     let mount = volume.mount();
-    wait_until("status says so", || volume.status()["undefined_policies"][0] == "archive");
+    wait_until("the status lists the undefined policy", || {
+        volume.status()["undefined_policies"][0] == "archive"
+    });
     let told = explain(&mount, "a/one");
     assert!(told["rules"][1]["problem"].as_str().unwrap().contains("not defined"), "{told}");
     assert!(told["policy"].as_str().unwrap().contains("target=1"), "{told}");
@@ -303,7 +308,7 @@ fn undefined_policy_inherits_and_is_reported() {
     assert!(status.contains("policy archive, which is not defined"), "{status}");
     // The policy applies again once it is redefined. Manual edits are also detected.
     volume.cairn(&["policy", "define", "archive", "target=2"]).ok();
-    wait_until("nothing is said", || {
+    wait_until("the status lists no undefined policy", || {
         volume.status()["undefined_policies"] == serde_json::json!([])
     });
     mount.umount().ok();

@@ -26,7 +26,7 @@ fn settings_apply_immediately_and_persist() {
     let status = volume.status();
     assert_eq!(status["capacity"]["cost_ceiling"], "2.5");
     fs::write(site.mount.path("large"), vec![1; 2000]).unwrap();
-    wait_until("the alarm is there", || {
+    wait_until("the alarm is raised", || {
         volume.status()["alarms"].to_string().contains("capacity.alarm_bytes is 1000 B")
     });
     // Updates are all-or-nothing, and the configuration file has the effective values.
@@ -41,7 +41,7 @@ fn settings_apply_immediately_and_persist() {
     let set = volume.cairn(&["config", "set", "capacity.alarm_bytes=1TB", "mount.threads=2"]).ok();
     assert!(set.stdout.contains("capacity.alarm_bytes = 1TB  # now"), "{}", set.stdout);
     assert!(set.stdout.contains("mount.threads = 2  # from the next mount on"), "{}", set.stdout);
-    wait_until("the alarm is over", || volume.status()["alarms"] == json!([]));
+    wait_until("the alarm is cleared", || volume.status()["alarms"] == json!([]));
     volume.cairn(&["config", "set", "mount.thread=2"]).fails(2, &["did you mean `threads`"]);
     volume.cairn(&["config", "set", "volume.policy=min=1"]).fails(2, &["cairn policy set"]);
     let events = volume.cairn(&["events", "--kind", "setting_changed"]).ok().stdout;
@@ -69,7 +69,7 @@ fn manual_mode_heals_only_on_request() {
     };
     assert_eq!((&at("b")["copies"], &at("c")["copies"]), (&1.into(), &0.into()));
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
-    wait_until("it is seen", || at("b")["state"] == "down");
+    wait_until("the backend is reported down", || at("b")["state"] == "down");
     // Two checks later, the offline replica still counts.
     let events = || volume.cairn(&["events", "--limit", "1000"]).ok().stdout;
     fs::write(mount.path("other"), "2").unwrap();
@@ -81,11 +81,11 @@ fn manual_mode_heals_only_on_request() {
     assert_eq!((&at("b")["copies_count"], &at("c")["copies"]), (&false.into(), &2.into()));
     // Switch back to automatic repair.
     fs::rename(world.path("unplugged"), world.path("b")).unwrap();
-    wait_until("it is back", || at("b")["copies_count"] == true);
+    wait_until("the backend is up", || at("b")["copies_count"] == true);
     set("replication.automatic=true");
     fs::rename(world.path("c"), world.path("unplugged")).unwrap();
-    wait_until("its copies do not count", || at("c")["copies_count"] == false);
-    wait_until("others are made", || volume.status()["pins"]["below_target"] == 0);
+    wait_until("the backend's replicas no longer count", || at("c")["copies_count"] == false);
+    wait_until("replacement replicas are created", || volume.status()["pins"]["below_target"] == 0);
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn excess_copies_are_trimmed_on_request() {
         fs::write(site.mount.path(&n.to_string()), vec![n; 5000]).unwrap();
     }
     volume.cairn(&["sync"]).ok();
-    wait_until("all copies are there", || volume.status()["pins"]["at_target"] == 20);
+    wait_until("all files are at target", || volume.status()["pins"]["at_target"] == 20);
     volume.cairn(&["policy", "set", "min=1,target=2,max=2"]).ok();
     let trim = json!({ "operation": "trim", "wait": true });
     let done = changed(&site, &operator, Method::POST, "/api/replication/operation", &trim);
@@ -120,7 +120,7 @@ fn backend_settings_change_while_in_use() {
     };
     fs::write(site.mount.path("file"), vec![7; 300_000]).unwrap();
     volume.cairn(&["sync"]).ok();
-    wait_until("it has its copy", || at("b")["copies"] == 1);
+    wait_until("b has a replica", || at("b")["copies"] == 1);
     let set = |values: &[&str]| volume.cairn(&[&["backend", "set", "b"], values].concat());
     set(&["price_gb_month=1000", "tier=disk", "stop=100KB"]).ok();
     assert_eq!((&at("b")["tier"], &at("b")["copies"]), (&"disk".into(), &1.into()));
@@ -128,14 +128,14 @@ fn backend_settings_change_while_in_use() {
     // The backend is at its configured limit, so new replicas are placed elsewhere until it is
     // lifted.
     fs::write(site.mount.path("next"), vec![8; 300_000]).unwrap();
-    wait_until("the other place takes it", || at("c")["copies"] == 1);
+    wait_until("c has a replica", || at("c")["copies"] == 1);
     let change = json!({ "settings": { "stop": "", "tier": "" } });
     let path = "/api/replication/backends/b";
     let done = changed(&site, &admin, Method::PUT, path, &change);
     assert_eq!(done["changed"], json!(["stop", "tier"]), "{done}");
     assert_eq!(at("b")["tier"], json!(null));
     fs::write(site.mount.path("third"), vec![9; 300_000]).unwrap();
-    wait_until("it takes copies again", || at("b")["copies"].as_u64() >= Some(2));
+    wait_until("the backend accepts replicas again", || at("b")["copies"].as_u64() >= Some(2));
     // An invalid setting changes nothing.
     let before = volume.cairn(&["config", "show"]).ok().stdout;
     set(&["tear=disk"]).fails(2, &["`tear` is not a setting"]);
@@ -149,10 +149,10 @@ fn backend_settings_change_while_in_use() {
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
     set(&["priority=7"]).fails(1, &["Nothing was changed"]);
     volume.cairn(&["config", "set", "replication.probe_interval_s=1"]).ok();
-    wait_until("it is seen", || at("b")["state"] == "down");
+    wait_until("the backend is reported down", || at("b")["state"] == "down");
     set(&["priority=7"]).ok();
     fs::rename(world.path("unplugged"), world.path("b")).unwrap();
-    wait_until("it is back", || at("b")["state"] == "up");
+    wait_until("the backend is up", || at("b")["state"] == "up");
     drop(site);
     let text = fs::read_to_string(volume.dir.join("cairn.toml")).unwrap();
     assert!(text.contains("price_gb_month=1000&priority=7"), "{text}");

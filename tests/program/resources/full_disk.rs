@@ -88,7 +88,7 @@ fn full_disk_returns_enospc_and_recovers() {
     assert_eq!(refused.kind(), ErrorKind::StorageFull, "{refused}");
     drop(file);
     fs::remove_file(&large).unwrap();
-    wait_until("what it took is back", || disk.free() > 150 * MIB as u64);
+    wait_until("the space is reclaimed", || disk.free() > 150 * MIB as u64);
     for round in 0..2 {
         let mut held: Vec<usize> = Vec::new();
         let mut refused = 0;
@@ -115,8 +115,8 @@ fn full_disk_returns_enospc_and_recovers() {
         for number in gone {
             fs::remove_file(path(*number)).unwrap();
         }
-        wait_until("there is room again", || copy_in(&mount.path("again"), &bytes_of(7)).is_ok());
-        wait_until("the bytes are back", || disk.free() > 100 * MIB as u64);
+        wait_until("writes succeed again", || copy_in(&mount.path("again"), &bytes_of(7)).is_ok());
+        wait_until("the space is reclaimed", || disk.free() > 100 * MIB as u64);
         assert!(fs::read(mount.path("again")).unwrap() == bytes_of(7));
         volume.cairn(&["fsck", "--deep"]).ok();
         for number in kept {
@@ -125,7 +125,7 @@ fn full_disk_returns_enospc_and_recovers() {
         for entry in fs::read_dir(&mount.at).unwrap() {
             fs::remove_file(entry.unwrap().path()).unwrap();
         }
-        wait_until("all is empty", || disk.free() > 150 * MIB as u64);
+        wait_until("the space is reclaimed", || disk.free() > 150 * MIB as u64);
     }
     fs::write(mount.path("last"), b"x").unwrap();
     mount.umount().ok();
@@ -171,7 +171,7 @@ fn df_space_is_writable_and_enospc_comes_at_write() {
                 break error;
             }
         }
-        assert!(number < 4000, "never refused");
+        assert!(number < 4000, "writes should fail once the disk is full");
     };
     assert_eq!(refused.kind(), ErrorKind::StorageFull, "{refused}");
     assert!(open.len() > 300, "{}", open.len());
@@ -182,7 +182,7 @@ fn df_space_is_writable_and_enospc_comes_at_write() {
     for entry in fs::read_dir(&mount.at).unwrap() {
         fs::remove_file(entry.unwrap().path()).unwrap();
     }
-    wait_until("what they took is back", || left() > 60 * MIB);
+    wait_until("the space is reclaimed", || left() > 60 * MIB);
     // Write a file as large as df allows, minus 8 MiB that a GC pack may reserve and 8 MiB for
     // metadata.
     let mut bytes = vec![0; left() - 16 * MIB];
@@ -216,7 +216,7 @@ fn full_disk_allows_mount_and_delete() {
         fs::remove_file(mount.path(&format!("file-{number}"))).unwrap();
     }
     fs::remove_file(&ballast).unwrap();
-    wait_until("it takes writes", || copy_in(&mount.path("new"), &bytes_of(50)).is_ok());
+    wait_until("writes succeed again", || copy_in(&mount.path("new"), &bytes_of(50)).is_ok());
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
 }
@@ -243,7 +243,7 @@ fn full_backend_is_reported_and_catches_up() {
         let backend = all.into_iter().find(|backend| backend["id"] == "small").unwrap();
         (status["queue"]["pending"].as_u64().unwrap(), backend)
     };
-    wait_until("status says that it is full", || small().1["state"] == "full");
+    wait_until("the backend is reported full", || small().1["state"] == "full");
     let (pending, backend) = small();
     assert!(pending > 0, "{backend}");
     assert!(!backend["last_error"].as_str().unwrap().is_empty(), "{backend}");

@@ -59,7 +59,9 @@ fn await_claim_checks(backend: &Path, rounds: usize) {
         inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC).unwrap();
     inotify::add_watch(&watch, &claim, inotify::WatchFlags::OPEN).unwrap();
     for _ in 0..rounds {
-        wait_until("the claim is read", || rustix::io::read(&watch, &mut [0; 4096]).is_ok());
+        wait_until("the ownership record is read", || {
+            rustix::io::read(&watch, &mut [0; 4096]).is_ok()
+        });
     }
 }
 
@@ -97,6 +99,6 @@ fn idle_owner_status_checks_ownership() {
     let (second, _) = world.recover("b", "second");
     let (_new_owner, _) = second.mount_apart(&["--take-over"]);
     // Without the status requests, the next check would come after three minutes.
-    wait_until("it is fenced", || volume.conditions().contains(&"fenced".to_owned()));
+    wait_until("the writer is fenced", || volume.conditions().contains(&"fenced".to_owned()));
     assert!(mount.try_write(2).is_err());
 }

@@ -24,7 +24,7 @@ fn assert_within(volume: &Volume<'_>, what: &str) {
     let memory = volume.status()["memory"].clone();
     let most = memory["most_resident_bytes"].as_u64().unwrap();
     assert_eq!(memory["budget_bytes"], BUDGET);
-    assert!(most > MIB && most <= BUDGET, "{what}: {most} bytes at most; {memory}");
+    assert!(most > MIB && most <= BUDGET, "{what}: peak of {most} resident bytes; {memory}");
     for part in memory["parts"].as_array().unwrap() {
         let (used, bound) = (part["used_bytes"].as_u64(), part["most_bytes"].as_u64().unwrap());
         assert!(used.is_none_or(|used| used <= bound), "{what}: {part}");
@@ -83,7 +83,7 @@ fn many_files_stay_within_memory_budget() {
     let mount = volume.mount();
     assert_eq!(walk(&mount.at), FILES);
     assert_within(&volume, "walked");
-    assert_eq!(nodes(&volume), "0", "what is only looked up is not held");
+    assert_eq!(nodes(&volume), "0", "lookups alone should keep no nodes in memory");
     mount.umount().ok();
 }
 

@@ -83,7 +83,7 @@ impl<'w> Cloud<'w> {
 
     /// Starts the process and waits until it accepts connections.
     pub fn up(&mut self) {
-        assert!(self.child.is_none(), "it runs");
+        assert!(self.child.is_none(), "the server is already running");
         let port = self.port.to_string();
         let mut command = self.world.command(Self::program(self.kind));
         match self.kind {

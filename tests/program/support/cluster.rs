@@ -45,7 +45,7 @@ impl<'w> ClusterPeer<'w> {
             all.push(Self::one(world, test, &format!("peer{number}"), first, None)?);
         }
         let port = all[0].port;
-        wait_until("the peers know each other, and their room", || {
+        wait_until("the peers report each other's ping and free space", || {
             ["ping", "freespace"].iter().all(|name| {
                 let (status, body) = get(port, &format!("/monitor/metrics/{name}"), None);
                 status == 200 && body.as_array().is_some_and(|all| all.len() == peers)
@@ -160,7 +160,7 @@ impl<'w> ClusterPeer<'w> {
 
     /// Starts the daemon and waits until it responds.
     pub fn up(&mut self) {
-        assert!(self.daemon.is_none(), "it is up");
+        assert!(self.daemon.is_none(), "the daemon is already running");
         self.daemon = Some(self.spawn());
         let (port, credentials) = (self.port, self.credentials.clone());
         wait_until("the cluster's peer is up", || {

@@ -64,7 +64,7 @@ impl<'w> KuboDaemon<'w> {
 
     /// Starts the daemon and waits until it accepts connections.
     pub fn up(&mut self) {
-        assert!(self.daemon.is_none(), "it is up");
+        assert!(self.daemon.is_none(), "the daemon is already running");
         let log = fs::File::options().append(true).create(true).open(self.world.path("kubo.log"));
         let log = log.unwrap();
         let mut command = self.world.command("ipfs");

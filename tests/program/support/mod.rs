@@ -154,7 +154,10 @@ impl World {
 
 /// Records a skipped test for `scripts/test` to count. Panics in CI, where no test may be skipped.
 pub fn skip(test: &str, reason: &str) {
-    assert!(std::env::var("CI").as_deref() != Ok("true"), "{test}: {reason}, and CI skips nothing");
+    assert!(
+        std::env::var("CI").as_deref() != Ok("true"),
+        "{test}: {reason}; skipping is not allowed in CI"
+    );
     let list = Path::new(env!("CARGO_TARGET_TMPDIR")).join("skipped");
     let line = format!("{test}: {reason}\n");
     let mut file = fs::File::options().append(true).create(true).open(list).unwrap();

@@ -307,7 +307,7 @@ impl Account {
     }
 
     async fn piece(&self, id: &str, headers: &HeaderMap, body: Bytes) -> Response {
-        assert!(body.len() < 50_000_000, "pieces are below 50 MB");
+        assert!(body.len() < 50_000_000, "upload chunks should be below 50 MB");
         {
             let mut behaviour = self.behaviour.lock();
             if let Some(left) = &mut behaviour.pieces {
@@ -417,7 +417,7 @@ async fn answer(State(account): State<Arc<Account>>, request: Request) -> Respon
             account.begun.fetch_add(1, Ordering::Relaxed);
             let (fields, file) = parse_form(headers["content-type"].to_str().unwrap(), &body);
             account.sent.fetch_add(file.len() as u64, Ordering::Relaxed);
-            assert!(file.len() <= 100_000_000, "larger ones come in pieces");
+            assert!(file.len() <= 100_000_000, "files above 100 MB should be uploaded in chunks");
             match account.take_in(file, &fields).await {
                 Ok(file) => respond(StatusCode::OK, &json!({ "data": file })),
                 Err(refused) => refused,

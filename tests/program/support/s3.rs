@@ -89,7 +89,7 @@ impl S3Server {
 
     /// Restarts the server after [`Self::kill`], with the same data and address.
     pub fn restart(&mut self) {
-        assert!(self.child.is_none(), "it runs");
+        assert!(self.child.is_none(), "the server is already running");
         let (data, port) = (self.dir.join("data"), self.port);
         let mut command = Command::new(self.software.program());
         match self.software {

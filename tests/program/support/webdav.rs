@@ -69,7 +69,7 @@ impl<'w> DavServer<'w> {
 
     /// Starts the process and waits until it accepts connections.
     pub fn up(&mut self) {
-        assert!(self.child.is_none(), "it runs");
+        assert!(self.child.is_none(), "the server is already running");
         let (at, dir) = (format!("127.0.0.1:{}", self.port), self.dir());
         let mut command = match self.kind {
             DavKind::Rclone => {

@@ -152,7 +152,11 @@ fn sqlite_loses_no_committed_row_when_the_daemon_is_killed() {
         );
         let (check, count) = found.stdout.trim().split_once('\n').unwrap();
         let (count, most) = count.split_once('|').unwrap();
-        assert_eq!((check, count), ("ok", most), "{mode}: a gap");
+        assert_eq!(
+            (check, count),
+            ("ok", most),
+            "{mode}: the database should be intact, with no missing rows"
+        );
         assert!(count.parse::<usize>().unwrap() >= noted, "{mode}: {count} of {noted} rows");
         mount.umount().ok();
         volume.cairn(&["fsck"]).ok();
