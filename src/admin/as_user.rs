@@ -33,8 +33,8 @@ pub(crate) fn execute(
     let who = principal(&Access::User(user.to_owned()))?;
     let refusal = || {
         let text = format!(
-            "this request covers all files, and the token stands for the user {user}; use a \
-             token that was created without --user"
+            "this request covers all files, but the token is bound to user {user}; use a token \
+             that was created without --user"
         );
         Failure::new(ErrorCode::Denied, text)
     };

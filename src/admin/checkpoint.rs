@@ -16,8 +16,8 @@ pub(crate) const OPERATIONS: &[Registered] =
 impl Operation for FetchAll {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<Fetched, Error> {
         if volume.registry.is_local_cache() {
-            let text = "the local store is a cache, which does not keep all contents: make it a \
-                    replica (`cairn mount --local-role replica`), and they are brought";
+            let text = "the local store is a cache and does not keep every file; make it a \
+                 replica (`cairn mount --local-role replica`) to fetch them all";
             return Err(usage(text));
         }
         let _hold = volume.store.hold();
@@ -52,14 +52,15 @@ impl Operation for WriteCheckpoint {
         } else {
             let interval = volume.config.checkpoint.delta_interval_s.max(1);
             progress(ProgressReport {
-                what: "waiting: the checkpoint of the interval; --now writes one at once".into(),
+                what: "waiting: the next scheduled checkpoint; --now writes one immediately".into(),
                 done: 0,
                 total: None,
             });
             let deadline = Duration::from_secs(interval) * 2 + Duration::from_mins(1);
             let waited = volume.checkpointer.wait_for_regular(deadline).map_err(failed)?;
             waited.ok_or_else(|| {
-                let text = "the checkpoint of the interval did not come; see the log, or use --now";
+                let text =
+                    "timed out waiting for the scheduled checkpoint; see the log, or use --now";
                 Error::new(ErrorCode::Failed, text)
             })?
         };

@@ -57,7 +57,7 @@ pub(super) fn fsck(
 ) -> Result<FsckReport, Error> {
     let Fsck { repair, deep } = *request;
     if repair && volume.is_served() {
-        let text = "unmount the volume first: `cairn fsck --repair` changes what a mount holds";
+        let text = "`cairn fsck --repair` cannot run on a mounted volume; unmount the volume first";
         return Err(Error::new(ErrorCode::Busy, text));
     }
     let mut report = Report::default();
@@ -75,9 +75,9 @@ pub(super) fn fsck(
     let reclaimable_bytes = reclaimable(volume);
     if remaining > 0 {
         let hint = if repair {
-            "what is left needs another copy of the data"
+            "repairing the rest requires another copy of the data"
         } else {
-            "`cairn fsck --repair` repairs from other copies"
+            "run `cairn fsck --repair` to repair from other copies"
         };
         let text = format!("{remaining} problems: {}; {hint}", report.listed.join("; "));
         return Err(Error::new(ErrorCode::Damaged, text));
@@ -156,7 +156,7 @@ fn check_contents(
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
             let is_local = volume.store.contains(root).map_err(failed)?;
             if !is_local && record.good_copies().all(|copy| copy.backend.is_local()) {
-                report.add(format!("content {root} is not in the store and has no other copy"));
+                report.add(format!("pin {root} is not in the store and has no other copy"));
             } else if deep && is_local && !is_cached(volume, record) {
                 let loaded = crate::content::walk_post_order(
                     root,
@@ -170,7 +170,7 @@ fn check_contents(
                     &mut |_, _| Ok(()),
                 );
                 if let Err(error) = loaded {
-                    report.add(format!("content {root}: {error}"));
+                    report.add(format!("pin {root}: {error}"));
                 }
             }
             done += 1;
@@ -203,7 +203,7 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
                 tracing::info!(file = file.name(), backend = %from, "restored an event file from a backend");
                 report.repaired += 1;
             }
-            Err(error) => report.note(format!("events: {} stays damaged: {error}", file.name())),
+            Err(error) => report.note(format!("events: cannot repair {}: {error}", file.name())),
         }
     }
 }
@@ -249,7 +249,7 @@ fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Resu
         }
     } else if let Some(path) = volume.checkpointer.mended() {
         // The checkpoint uploader found and repaired the damage first.
-        report.add(format!("checkpoint: {} was damaged; there is a new one", path.display()));
+        report.add(format!("checkpoint: {} was damaged; a new one was written", path.display()));
         report.repaired += 1;
     }
     Ok(())

@@ -42,8 +42,8 @@ pub(crate) fn gc(
 ) -> Result<GcReport, Error> {
     let run = request.run;
     if run && volume.vfs.is_read_only() {
-        let text = "the volume is mounted read-only: nothing is deleted; without --run it is \
-                    looked at";
+        let text =
+            "cannot delete anything: the volume is mounted read-only; omit --run for a dry run";
         return Err(usage(text));
     }
     let ids = match &request.id {
@@ -56,7 +56,7 @@ pub(crate) fn gc(
     };
     let mut locations = Vec::new();
     for (done, id) in ids.iter().enumerate() {
-        let what = format!("looked at {id}");
+        let what = format!("scanning {id}");
         progress(ProgressReport { what, done: done as u64, total: Some(ids.len() as u64) });
         let pass = if id.is_local() {
             collect_local(volume, run)
@@ -84,7 +84,8 @@ fn collect_local(volume: &Volume, run: bool) -> Result<GcPass, Error> {
     let (blocks, bytes) = collector.survey()?;
     let report = if run {
         collector.collect()?.ok_or_else(|| {
-            let text = "an import or export holds everything here; try again after it";
+            let text =
+                "an import or export is blocking garbage collection; try again when it finishes";
             Error::new(ErrorCode::Busy, text)
         })?
     } else {
@@ -101,7 +102,7 @@ fn collect_local(volume: &Volume, run: bool) -> Result<GcPass, Error> {
         deleted_blocks: report.blocks_removed,
         deleted_bytes: report.bytes_removed,
         more: report.more,
-        retention_note: "what lies in the pack that is being written stays until it is full".into(),
+        retention_note: "garbage in the active pack is kept until the pack is full".into(),
     }))
 }
 
@@ -167,7 +168,8 @@ impl Operation for ListTrash {
 }
 
 fn parse_cid(text: &str) -> Result<Cid, Error> {
-    text.parse().map_err(|error| usage(format!("`{}` is no CID: {error}", printable(text))))
+    text.parse()
+        .map_err(|error| usage(format!("`{}` is not a valid CID: {error}", printable(text))))
 }
 
 impl Operation for RestoreTrash {
@@ -176,21 +178,25 @@ impl Operation for RestoreTrash {
         let record = volume.namespace.content(&root).map_err(failed)?;
         let record = record.filter(|record| record.good_copies().next().is_some());
         let record = record.ok_or_else(|| {
-            let text =
-                format!("{root} is not known here (any more); `cairn trash ls` shows what is");
+            let text = format!(
+                "{root} is unknown or was already collected; `cairn trash ls` lists what can \
+                     be restored"
+            );
             Error::new(ErrorCode::NotFound, text)
         })?;
         let (mut parents, path) = split_path(&self.path)?;
-        let name = parents.pop().ok_or_else(|| usage("a file needs a new name, not the root"))?;
+        let name = parents
+            .pop()
+            .ok_or_else(|| usage("the destination must be a new path, not the root"))?;
         let parent = volume.vfs.resolve(&parents).map_err(|e| vfs_failure(e, &path))?;
         if volume.vfs.lookup(parent, &name).is_ok() {
-            let text = format!("{path} exists already: name a path that does not");
+            let text = format!("{path} already exists; choose a new path");
             return Err(usage(text));
         }
         // Block garbage collection until the pin has a file, and download all of its blocks first.
         let _hold = volume.store.hold();
         volume.replicator.fetch_all(&[root]).map_err(|error| {
-            Error::new(ErrorCode::Damaged, format!("{root} is not whole any more: {error}"))
+            Error::new(ErrorCode::Damaged, format!("{root} is no longer complete: {error}"))
                 .caused_by(error)
         })?;
         let now = volume.clock.now();

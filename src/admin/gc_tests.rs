@@ -353,7 +353,7 @@ fn a_damaged_event_file_is_found_and_brought_back_from_a_backend() {
     harm();
     // No backend has the file yet, so the damage is reported and the remainder is kept.
     let failure = check(true).unwrap_err();
-    for words in ["events: ", "stays damaged", "no reachable backend"] {
+    for words in ["events: ", "cannot repair", "no reachable backend"] {
         assert!(failure.message.contains(words), "{failure:?}");
     }
     assert_eq!(std::fs::read(&path).unwrap().len(), whole.len() / 2);

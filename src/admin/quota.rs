@@ -61,7 +61,8 @@ impl Operation for SetQuota {
         };
         if limits == QuotaLimits::default() {
             return Err(usage(format!(
-                "{path}: no limit would be left; give --size or --inodes, or use `cairn quota remove`"
+                "{path}: the quota would have no limit; specify --size or --inodes, or use \
+                 `cairn quota remove`"
             )));
         }
         let quota = volume.vfs.set_quota(ino, limits).map_err(|e| vfs_failure(e, &path))?;

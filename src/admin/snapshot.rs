@@ -44,8 +44,8 @@ fn parse_name(text: &str) -> Result<Name, Error> {
     let name = Name::new(text).ok().filter(|name| !name.as_bytes().starts_with(b"."));
     name.ok_or_else(|| {
         let text = format!(
-            "`{}` cannot be the name of a snapshot: it is one name, without `/`, and begins \
-             with no dot",
+            "`{}` is not a valid snapshot name: it must be a single name that has no `/` and \
+             does not start with a dot",
             printable(text)
         );
         usage(text)
@@ -76,14 +76,15 @@ impl Operation for CreateSnapshot {
             volume.vfs.create_snapshot(&name, root_ino, &mut progress_reporter(volume, progress));
         let note = created.map_err(|error| match error {
             VfsError::Metadata(MetadataError::Exists) => {
-                let text = format!("there is a snapshot `{text}` already: choose another name");
+                let text = format!("snapshot `{text}` already exists; choose another name");
                 usage(text)
             }
             VfsError::Posix(Errno::ROFS) if root_ino.is_frozen() => {
-                usage(format!("{display_path} is a part of a snapshot already"))
+                usage(format!("{display_path} is already part of a snapshot"))
             }
             VfsError::Metadata(MetadataError::NotADirectory(_)) => {
-                let text = format!("{display_path} is no directory: name the one that it is in");
+                let text =
+                    format!("{display_path} is not a directory; specify its parent directory");
                 usage(text)
             }
             error => vfs_failure(error, &display_path).into(),
@@ -133,8 +134,7 @@ impl Operation for RemoveSnapshot {
         let (name, ..) = find(volume, text)?;
         volume.vfs.remove_snapshot(&name).map_err(|error| match error {
             VfsError::Posix(Errno::BUSY) => {
-                let text =
-                    format!("a file of the snapshot `{text}` is open: close it, and try again");
+                let text = format!("snapshot `{text}` has an open file; close it and try again");
                 Error::new(ErrorCode::Busy, text)
             }
             error => vfs_failure(error, text).into(),

@@ -47,7 +47,10 @@ impl SqlRunner {
                 break guard;
             }
             if is_over() {
-                return Err(Error::new(ErrorCode::Busy, "others ask, too; try again in a minute"));
+                return Err(Error::new(
+                    ErrorCode::Busy,
+                    "another query is running; try again in a minute",
+                ));
             }
         };
         let found = answer(&volume.namespace, &request.sql, request.limit as usize, &is_over)

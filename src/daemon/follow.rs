@@ -30,13 +30,15 @@ impl DaemonState {
         sink: Sink<'_, Event>,
     ) -> Result<EventsResponse, Failure> {
         if self.volume.lock().as_ref().is_some_and(|volume| !volume.is_served()) {
-            let text = "nothing happens on a volume that is not mounted: `cairn mount` it first, or leave --follow out";
+            let text = "cannot follow events: the volume is not mounted; run `cairn mount` \
+                 first, or omit --follow";
             return Err(Failure::new(ErrorCode::Usage, text));
         }
         let before = self.followers.fetch_add(1, Ordering::AcqRel);
         let _slot = SlotGuard(&self.followers);
         if before >= MAX_FOLLOWERS {
-            let text = format!("{MAX_FOLLOWERS} programs follow already; end one of them");
+            let text =
+                format!("{MAX_FOLLOWERS} clients are already following events; stop one of them");
             return Err(Failure::new(ErrorCode::Busy, text));
         }
         let mut query = request.query;

@@ -71,7 +71,8 @@ fn fetch_block(volume: &Volume, id: &Cid) -> Result<Bytes, BackendError> {
             if volume.registry.statuses().iter().all(|status| is_up(status.state)) {
                 return block_not_found(id);
             }
-            let message = format!("block {id} is not here, and not every backend answers");
+            let message =
+                format!("block {id} is not stored locally, and some backends are unreachable");
             BackendError::new(ErrorKind::Unavailable, message)
         }
         other => BackendError::new(ErrorKind::Other, other.to_string()),
@@ -119,7 +120,7 @@ pub(super) fn backend_error(error: VfsError) -> BackendError {
         _ => ErrorKind::Other,
     };
     let message = match kind {
-        ErrorKind::NotFound => "there is no such file".to_owned(),
+        ErrorKind::NotFound => "no such file".to_owned(),
         _ => error.to_string(),
     };
     BackendError::new(kind, message)
@@ -133,7 +134,8 @@ impl FileTree {
     fn denied(&self) -> BackendError {
         let message = match &self.access {
             Access::User(name) => format!("{name} may not read it"),
-            _ => "not every user may read it: chmod go+rX, or `cairn gateway --all`".to_owned(),
+            _ => "the path is not world-readable; run chmod go+rX, or use `cairn gateway --all`"
+                .to_owned(),
         };
         BackendError::new(ErrorKind::Denied, message)
     }
@@ -172,7 +174,7 @@ impl FileTree {
 
     /// Resolves a path, following symbolic links that stay inside the volume.
     fn walk(&self, volume: &Volume, path: &[u8]) -> Result<(Ino, InodeRecord), BackendError> {
-        let none = || BackendError::new(ErrorKind::NotFound, "there is no such file");
+        let none = || BackendError::new(ErrorKind::NotFound, "no such file");
         let parts = |path: &[u8]| -> Vec<Vec<u8>> {
             path.split(|byte| *byte == b'/').rev().map(<[u8]>::to_vec).collect()
         };
@@ -203,7 +205,7 @@ impl FileTree {
             if next.kind == FileKind::Symlink {
                 links += 1;
                 if links > MAX_SYMLINKS || next.target.starts_with(b"/") {
-                    let message = "the link leads out of the volume, or in a circle";
+                    let message = "the symlink points outside the volume or forms a loop";
                     return Err(BackendError::new(ErrorKind::NotFound, message));
                 }
                 todo.extend(parts(&next.target));
@@ -222,7 +224,7 @@ impl Tree for FileTree {
         let (ino, record) = self.walk(&volume, path)?;
         self.may(&volume, (ino, &record), Principal::READ)?;
         found(ino, &record).ok_or_else(|| {
-            BackendError::new(ErrorKind::NotFound, "it is neither a file nor a directory")
+            BackendError::new(ErrorKind::NotFound, "the path is neither a file nor a directory")
         })
     }
 
@@ -262,7 +264,7 @@ impl Tree for FileTree {
             return Ok(cid);
         }
         // Directory nodes reveal the CIDs of private files, and a CID is enough to fetch the data.
-        let message = "a part of the directory may not be read, and a DAG has all of it";
+        let message = "cannot serve the directory as a DAG: permission is denied for part of it";
         Err(BackendError::new(ErrorKind::Denied, message))
     }
 
@@ -336,13 +338,13 @@ impl DaemonState {
         sink: Sink<'_, GatewayUrls>,
     ) -> Result<ServerStopped, Failure> {
         let listen: SocketAddr = request.listen.parse().map_err(|error| {
-            let text = format!("--listen {}: {error}: write ADDRESS:PORT", request.listen);
+            let text = format!("--listen {}: {error}; expected ADDRESS:PORT", request.listen);
             Failure::new(ErrorCode::Usage, text)
         })?;
         let before = self.gateways.fetch_add(1, Ordering::AcqRel);
         let _slot = super::follow::SlotGuard(&self.gateways);
         if before >= MAX_GATEWAYS {
-            let text = format!("{MAX_GATEWAYS} gateways serve already; end one of them");
+            let text = format!("{MAX_GATEWAYS} gateways are already running; stop one of them");
             return Err(Failure::new(ErrorCode::Busy, text));
         }
         let volume = self.volume.lock().as_ref().map(Arc::downgrade);

@@ -40,13 +40,15 @@ fn check(listen: SocketAddr, serve: &Serve, auth: &Auth) -> Result<(), Failure> 
         return Ok(());
     }
     let missing = if auth.tokens()?.is_empty() {
-        "nobody could come in: make a token first (`cairn token create NAME --role viewer`)"
+        "No token exists, so nobody could sign in; create one first (`cairn token create NAME \
+         --role viewer`)"
     } else if serve.tls.is_none() && !serve.insecure {
-        "tokens and data would go unencrypted: write http.cert and http.key into cairn.toml (or http.insecure = true, where something before it speaks TLS)"
+        "Tokens and data would be sent unencrypted; set http.cert and http.key in cairn.toml (or \
+         http.insecure = true behind a TLS proxy)"
     } else {
         return Ok(());
     };
-    Err(usage(format!("{listen} is not this machine alone. {missing}")))
+    Err(usage(format!("{listen} is not a loopback address. {missing}")))
 }
 
 /// Returns the dashboard URL for a browser on this machine.
@@ -203,7 +205,7 @@ impl DaemonState {
         let thread = {
             let (volume, mut known) = (self.volume()?, self.url.lock());
             if let Some(url) = &*known {
-                let text = format!("{url} has the dashboard of this volume already: `cairn open`");
+                let text = format!("the dashboard is already served at {url}; run `cairn open`");
                 return Err(Failure::new(ErrorCode::Busy, text));
             }
             let (thread, url) = listen_at(&daemon_state, &volume, listen, &ended)?;
@@ -220,7 +222,9 @@ impl DaemonState {
         }
         let is_closed = self.volume.lock().is_none();
         if stopped_early && !is_closed {
-            return Err(failed("the API has ended by itself; daemon.log in the volume says why"));
+            return Err(failed(
+                "the API server stopped unexpectedly; see daemon.log in the volume",
+            ));
         }
         Ok(ServerStopped { ended: is_closed.then(|| "the volume was unmounted".into()) })
     }
@@ -228,7 +232,10 @@ impl DaemonState {
     /// Implements `cairn open`: returns a one-time sign-in URL for the dashboard.
     pub(super) fn sign_in_url(&self) -> Result<SignInUrl, Failure> {
         let url = self.url.lock().clone().ok_or_else(|| {
-            usage("the volume has no dashboard now: `cairn serve --http 127.0.0.1:7182` serves it, as does a mount with --http or with http.listen in cairn.toml (`cairn config path`)")
+            usage(
+                "the dashboard is not running; run `cairn serve --http 127.0.0.1:7182`, or mount \
+                 with --http or with http.listen in cairn.toml (`cairn config path`)",
+            )
         })?;
         let once = self.auth.offer()?;
         let address = format!("{url}/sign-in?once={}", once.expose());

@@ -92,7 +92,7 @@ fn usage(text: impl Into<String>) -> Failure {
 }
 
 fn not_found(id: &str) -> Failure {
-    Failure::new(ErrorCode::NotFound, format!("there is no request {}", id.escape_debug()))
+    Failure::new(ErrorCode::NotFound, format!("pin request {} not found", id.escape_debug()))
 }
 
 fn read(path: &Path) -> Result<Vec<StoredRequest>, Failure> {
@@ -106,14 +106,14 @@ fn read(path: &Path) -> Result<Vec<StoredRequest>, Failure> {
     };
     let damaged = |error: serde_json::Error| {
         let text = format!(
-            "{} is damaged ({error}): remove it; what was pinned stays in {FOLDER}/",
+            "{} is damaged ({error}); remove it. Pinned data remains in {FOLDER}/",
             path.display()
         );
         Failure::new(ErrorCode::Damaged, text)
     };
     let Head { format } = serde_json::from_slice(&text).map_err(damaged)?;
     if format > FORMAT {
-        let text = format!("{} has format {format}: use a newer cairn", path.display());
+        let text = format!("{} has unsupported format {format}; use a newer cairn", path.display());
         return Err(failed(text));
     }
     let RequestFile { mut requests, .. } = serde_json::from_slice(&text).map_err(damaged)?;
@@ -225,7 +225,8 @@ impl PinRequestQueue {
             }
         }
         Err(usage(
-            "the volume has no Kubo that could fetch it: `cairn backend add ipfs://HOST:5001`",
+            "cannot fetch the CID: the volume has no Kubo backend; run `cairn backend add \
+             ipfs://HOST:5001`",
         ))
     }
 
@@ -256,7 +257,7 @@ impl PinRequestQueue {
         let is_gone = |path: &String| matches!(find_if_unchanged(volume, request, path), Ok(None));
         if state == RequestState::Pinned && request.path.as_ref().is_some_and(is_gone) {
             state = RequestState::Failed;
-            details = "it was removed, renamed or changed in the volume".into();
+            details = "the pinned path was removed, renamed or changed in the volume".into();
         }
         let path = request.path.iter().map(|path| ("path".to_owned(), path.clone()));
         let why = (!details.is_empty()).then(|| ("status_details".to_owned(), details));
@@ -274,17 +275,19 @@ impl PinRequestQueue {
     /// Queues all of `pins`, or none on error.
     fn add(&self, volume: &Volume, pins: Vec<WantedPin>) -> Result<Vec<StoredRequest>, Failure> {
         if let Some(pin) = pins.iter().find(|pin| pin.cid.parse::<Cid>().is_err()) {
-            return Err(usage(format!("`{}` is no CID", pin.cid.escape_debug())));
+            return Err(usage(format!("`{}` is not a valid CID", pin.cid.escape_debug())));
         }
         if pins.iter().filter_map(|pin| pin.name.as_ref()).any(|name| name.len() > MAX_NAME_BYTES) {
-            return Err(usage(format!("a name has at most {MAX_NAME_BYTES} bytes")));
+            return Err(usage(format!("a pin name must be at most {MAX_NAME_BYTES} bytes")));
         }
         // Report a missing Kubo backend now instead of through a failed request.
         Self::retriever(volume)?;
         let now = volume.clock.now().as_nanos();
         let added = self.change(|all| {
             if all.len() + pins.len() > MAX_REQUESTS {
-                let text = format!("there are {MAX_REQUESTS} requests: end some of them");
+                let text = format!(
+                    "the limit of {MAX_REQUESTS} pin requests has been reached; remove some first"
+                );
                 return Err(Failure::new(ErrorCode::Busy, text));
             }
             let last = all.iter().map(|request| request.created).max().unwrap_or_default();
@@ -502,7 +505,9 @@ fn fetch_and_import(
         if let Some((entry, kind)) = find_entry(&volume, &path)? {
             daemon_state.name_editor.remove_all(&volume, &entry, kind)?;
         }
-        let text = format!("its directories are laid out otherwise than here, where it is {cid}");
+        let text = format!(
+            "the DAG uses a different directory layout; its CID in this volume would be {cid}"
+        );
         return Err(failed(text));
     }
     // Missing replicas are created later and do not fail the request.

@@ -72,7 +72,7 @@ fn reasons(backends: &[String], why: &[String]) -> String {
     if backends.is_empty() && !why.is_empty() {
         why.join("; ")
     } else if backends.is_empty() {
-        "more places that fail apart (`cairn backend add`)".to_owned()
+        "too few failure domains (`cairn backend add`)".to_owned()
     } else {
         backends.join("; ")
     }
@@ -162,24 +162,27 @@ pub(super) fn umount(
         last = Some((now.pending, since));
         if waiting.is_none() && now.pending > 0 && since.elapsed() >= STALL_REPORT_DELAY {
             waiting = Some(format!(
-                "waiting: {} contents have too few copies, because of {}; with --force they stay queued for the next mount",
+                "waiting: {} pins have too few copies, because of {}; with --force they stay \
+                 queued for the next mount",
                 now.pending,
                 reasons(&unavailable_backends(volume), &queue_errors(volume).unwrap_or_default()),
             ));
         }
-        let what = waiting.clone().unwrap_or_else(|| "contents copied".to_owned());
+        let what = waiting.clone().unwrap_or_else(|| "pins copied".to_owned());
         let done = start.saturating_sub(now.pending);
         progress(ProgressReport { what, done, total: Some(start.max(now.pending)) });
     });
     let pending = Pending::of(volume)?;
-    let mut given_up = None;
+    let mut commit_warning = None;
     match drained {
         Ok(true) => {}
         // A session without ownership cannot upload, however long it waits.
         Ok(false) if force || volume.registry.write_refusal().is_some() => {}
         Ok(false) => {
             let text = format!(
-                "{} contents still wait for copies: {}.{} Everything is durable locally. Unmount with --force: they stay queued, and the next mount goes on with them",
+                "{} pins are still waiting for copies: {}.{} Everything is durable locally. Use \
+                 --force to unmount anyway; they stay queued, and the next mount resumes \
+                 replication",
                 pending.contents,
                 reasons(&pending.backends, &pending.why),
                 pending.files_suffix(),
@@ -190,12 +193,14 @@ pub(super) fn umount(
             let files = volume.vfs.dirty_files();
             if !force {
                 let text = format!(
-                    "{files} files that were written cannot be committed: {}; free space or remove them, or unmount with --force, which gives up what was not synced",
+                    "cannot commit {files} modified files: {}; free space or remove them, or \
+                     unmount with --force, which discards unsynced data",
                     failure.message
                 );
                 return Err(Failure::new(failure.code, text));
             }
-            given_up = Some(format!("{files} files could not be committed: {}. ", failure.message));
+            commit_warning =
+                Some(format!("{files} files could not be committed: {}. ", failure.message));
         }
     }
     // A failure is tolerable: the metadata is durable, and the next mount writes a checkpoint.
@@ -213,13 +218,13 @@ pub(super) fn umount(
     }
     let note = (pending.contents > 0).then(|| {
         format!(
-            "{} contents stay queued and wait for copies: {}.{} The next mount goes on with them",
+            "{} pins stay queued, waiting for copies: {}.{} The next mount resumes replication",
             pending.contents,
             reasons(&pending.backends, &pending.why),
             pending.files_suffix(),
         )
     });
-    let note = match (given_up, note) {
+    let note = match (commit_warning, note) {
         (None, note) => note,
         (Some(text), note) => Some(text + &note.unwrap_or_default()),
     };
@@ -243,7 +248,7 @@ pub(super) fn remount(
         return Err(Failure::new(ErrorCode::Usage, "the volume is not mounted"));
     }
     if !read_only && volume.vfs.is_read_only() {
-        let text = "it was mounted read-only: unmount it and mount it again to write";
+        let text = "the volume was mounted read-only; unmount it and mount it again to write";
         return Err(Failure::new(ErrorCode::Usage, text));
     }
     let access_times = if read_only { AccessTimes::None } else { access_times };

@@ -126,7 +126,7 @@ impl std::str::FromStr for Role {
     fn from_str(text: &str) -> Result<Self, String> {
         let known = Self::ALL.into_iter().find(|role| role.as_str() == text);
         known.ok_or_else(|| {
-            format!("`{text}` is no role: use {}", Self::ALL.map(Self::as_str).join(", "))
+            format!("`{text}` is not a valid role; use {}", Self::ALL.map(Self::as_str).join(", "))
         })
     }
 }

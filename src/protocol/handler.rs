@@ -62,7 +62,7 @@ pub struct Written {
 }
 
 fn unchanged(path: &[u8], _: &Expected) -> Failure {
-    let text = format!("{}: nothing is changed here", printable_path(path));
+    let text = format!("{}: this handler does not support changing files", printable_path(path));
     Failure::new(ErrorCode::Usage, text)
 }
 

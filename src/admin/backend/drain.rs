@@ -40,7 +40,7 @@ pub(crate) fn set_draining(
     };
     volume.namespace.set_backend_record(&id, record.as_ref()).map_err(failed)?;
     volume.namespace.engine().persist().map_err(failed)?;
-    let detail = if stop { "it is used again" } else { "" };
+    let detail = if stop { "drain stopped; the backend is in use again" } else { "" };
     record_event(volume, EventKind::BackendDraining, id.as_str(), detail);
     if wait && !stop {
         wait_until_empty(volume, &id, progress)?;
@@ -72,7 +72,9 @@ fn wait_until_empty(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> 
         }
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(POLL_INTERVAL) {
             let reason = stall_reason(volume, id)?;
-            let text = format!("{left} copies are still at {id}{reason}; it goes on by itself");
+            let text = format!(
+                "{left} copies are still at {id}{reason}; the drain continues in the background"
+            );
             return Err(Error::new(ErrorCode::Degraded, text));
         }
     }

@@ -158,12 +158,12 @@ fn heal_scope(
     scope.each(volume, &mut |roots| volume.replicator.heal(roots, &mut found).map_err(failed))?;
     let first = found.clone();
     if first.due > 0 {
-        let detail = format!("{} contents, {} bytes", first.due, first.due_bytes);
+        let detail = format!("{} pins, {} bytes", first.due, first.due_bytes);
         record_event(volume, EventKind::HealStarted, &scope.name(), &detail);
     }
     if wait && first.due > 0 {
         found = wait_until_healed(volume, scope, &first, progress)?;
-        let detail = format!("{} contents; {} are left", first.due, found.due);
+        let detail = format!("{} pins; {} remaining", first.due, found.due);
         record_event(volume, EventKind::HealFinished, &scope.name(), &detail);
     }
     response(volume, scope, &first, &found, wait)
@@ -182,13 +182,13 @@ fn response(
         .iter()
         .map(|(reason, stuck)| {
             let first: Vec<String> = stuck.first.iter().take(3).map(Cid::to_string).collect();
-            format!("{} contents: {reason} ({})", stuck.contents, first.join(", "))
+            format!("{} pins: {reason} ({})", stuck.contents, first.join(", "))
         })
         .collect();
     if below_min > 0 {
         let reason =
             if reasons.is_empty() { "see `cairn status`".into() } else { reasons.join("; ") };
-        let text = format!("{below_min} contents stay below their min; {reason}");
+        let text = format!("{below_min} pins are still below their minimum; {reason}");
         return Err(Error::new(ErrorCode::Degraded, text));
     }
     let pace = volume.replicator.pace();
@@ -229,7 +229,7 @@ fn wait_until_healed(
             format!(", {}/s, {left} left", crate::types::ByteSize(rate))
         });
         progress(ProgressReport {
-            what: format!("contents healed{eta}"),
+            what: format!("pins healed{eta}"),
             done: first.due.saturating_sub(now.due),
             total: Some(first.due),
         });
@@ -253,7 +253,8 @@ impl Operation for RecoverBackend {
         let id = known_backend(volume, &self.id)?;
         volume.replicator.recover_backend(&id).map_err(|error| {
             let text = format!(
-                "backend `{id}` does not answer: {error}; attach it and try again, or have its copies made elsewhere (`cairn heal --backend {id}`)"
+                "backend `{id}` is unreachable: {error}; reconnect it and try again, or rebuild \
+                 its copies on other backends (`cairn heal --backend {id}`)"
             );
             Error::new(ErrorCode::Degraded, text).caused_by(error)
         })?;
@@ -262,13 +263,13 @@ impl Operation for RecoverBackend {
             volume,
             EventKind::BackendBack,
             id.as_str(),
-            "recovered by hand; its copies are proven",
+            "recovered manually; verifying its copies",
         );
         let mut verification = volume.replicator.proven_at(&id).map_err(failed)?;
         let (total, mut progressed_at) = (verification.waiting, Instant::now());
         while self.wait && verification.waiting > 0 {
             progress(ProgressReport {
-                what: format!("copies at {id} proven"),
+                what: format!("copies at {id} verified"),
                 done: total.saturating_sub(verification.waiting),
                 total: Some(total),
             });
@@ -278,9 +279,14 @@ impl Operation for RecoverBackend {
                 || progressed_at.elapsed() >= VERIFY_STALL_TIMEOUT
                 || volume.shutdown.wait(POLL_INTERVAL)
             {
-                let reason = if down { "it went away again" } else { "nothing moves" };
+                let reason = if down {
+                    "the backend is unreachable again"
+                } else {
+                    "verification has stalled"
+                };
                 let text = format!(
-                    "{} copies at {id} are not proven, {reason}; it goes on by itself when it answers",
+                    "{} copies at {id} are not verified: {reason}; verification resumes when the \
+                     backend responds",
                     verification.waiting
                 );
                 return Err(Error::new(ErrorCode::Degraded, text));
@@ -308,7 +314,7 @@ impl Operation for SetReadOnly {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<ReadOnlyState, Error> {
         let (id, off) = (known_backend(volume, &self.id)?, self.off);
         volume.replicator.set_read_only(&id, !off).map_err(failed)?;
-        let detail = if off { "it takes writes again" } else { "set by hand" };
+        let detail = if off { "writable again" } else { "set manually" };
         let kind = if off { EventKind::BackendBack } else { EventKind::BackendReadOnly };
         record_event(volume, kind, id.as_str(), detail);
         Ok(ReadOnlyState { state: backend_state(volume, &id), id, read_only: !off })

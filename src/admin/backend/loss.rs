@@ -49,7 +49,7 @@ impl Operation for SimulateLoss {
                 loss.add(root, record, &machine.policy_of(record));
             }
             progress(ProgressReport {
-                what: "contents looked at".into(),
+                what: "pins checked".into(),
                 done: loss.contents,
                 total: Some(total),
             });

@@ -66,8 +66,8 @@ pub(crate) fn add(
         Addition::Known(id) => Err(Error::new(
             ErrorCode::Usage,
             format!(
-                "{url} is a backend of this volume already, as \"{id}\"; `cairn backend set {id}` \
-                 changes its settings"
+                "{url} is already a backend of this volume, as \"{id}\"; `cairn backend set \
+                 {id}` changes its settings"
             ),
         )),
     }
@@ -82,7 +82,9 @@ pub(crate) fn add_to_unmounted(
     let volume = Volume::start(dir, &VolumeMode::default(), start)?;
     let added = urls.iter().try_for_each(|url| {
         if let Addition::Known(id) = try_add(&volume, url, None)? {
-            (start.notify)(&format!("{url} is the volume's backend \"{id}\"; its settings stay"));
+            (start.notify)(&format!(
+                "{url} is already the volume's backend \"{id}\"; its settings are unchanged"
+            ));
         }
         Ok(())
     });
@@ -131,7 +133,10 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
         let _membership_lock = volume.registry.arrange();
         let mut specs = volume.registry.specs();
         if specs.iter().any(|known| known.id == spec.id) {
-            let text = format!("`{}` was added a moment ago: choose another id=", spec.id);
+            let text = format!(
+                "backend `{}` was just added by another request; choose another id=",
+                spec.id
+            );
             return Err(Error::new(ErrorCode::Busy, text));
         }
         specs.push(spec.clone());
@@ -209,7 +214,10 @@ impl Operation for SetBackend {
         let _membership_lock = volume.registry.arrange();
         let mut specs = volume.registry.specs();
         let Some(spec) = specs.iter_mut().find(|spec| spec.id == id) else {
-            return Err(Error::new(ErrorCode::NotFound, format!("`{id}` was removed meanwhile")));
+            return Err(Error::new(
+                ErrorCode::NotFound,
+                format!("backend `{id}` was removed by another request"),
+            ));
         };
         let changed = spec.with(&self.values).map_err(usage)?;
         if changed == *spec {
@@ -227,7 +235,8 @@ impl Operation for SetBackend {
         let wanted = if read_only { changed.read_only() } else { changed.clone() };
         let opened = match connect::open_backend(&wanted, &volume.dir, mountpoint, false)? {
             Err(error) if volume.registry.get(&id).is_some() => {
-                let text = format!("{error}\nNothing was changed: it answers as it is set now");
+                let text =
+                    format!("{error}\nNothing was changed; the backend keeps its current settings");
                 return Err(Error::new(ErrorCode::Failed, text).caused_by(error));
             }
             opened => opened.map(|opened| wrap_backend(volume, opened, &changed)),
@@ -281,13 +290,16 @@ impl Operation for RemoveBackend {
         let (id, force) = (known_backend(volume, &self.id)?, self.force);
         if volume.replicator.machine().is_moving(&id) {
             let text = format!(
-                "copies are being moved from or to `{id}` (`cairn status`): wait for the end, or end it with --stop"
+                "copies are being moved from or to `{id}` (see `cairn status`); wait for the \
+                 move to finish, or cancel it with --stop"
             );
             return Err(Error::new(ErrorCode::Busy, text));
         }
         if volume.registry.is_local_cache() && volume.registry.specs().len() == 1 && !force {
             let text = format!(
-                "the local store is a cache, and `{id}` is the only backend: nothing would keep what is written. Add another one first, or make the local store a replica (`cairn mount --local-role replica`)"
+                "cannot remove `{id}`: it is the only backend and the local store is a cache, so \
+                 nothing would keep written data. Add another backend first, or make the local \
+                 store a replica (`cairn mount --local-role replica`)"
             );
             return Err(Error::new(ErrorCode::Busy, text));
         }
@@ -323,7 +335,9 @@ impl Operation for RemoveBackend {
                 paths => format!(" ({}{more})", paths.join(", ")),
             };
             let text = format!(
-                "backend `{id}` holds the last verified copy of {last_copies} contents that can be read now{named}; wait until others have them (`cairn sync`, `cairn backend drain`), or use --force, which gives them up",
+                "backend `{id}` holds the last verified copy of {last_copies} readable \
+                 pins{named}; wait until they are replicated (`cairn sync`, `cairn backend \
+                 drain`), or use --force to abandon those copies",
             );
             return Err(Error::new(ErrorCode::Busy, text));
         }
@@ -364,18 +378,18 @@ impl Operation for ImportBackend {
         let source = source.as_ref().map(|source| source as &BlockSource<'_>);
         let total = volume.namespace.stats().pins;
         let found = volume.replicator.adopt(&id, source, dry_run, &mut |so_far| {
-            let what = format!("contents looked for at {id}");
+            let what = format!("pins searched for at {id}");
             progress(ProgressReport { what, done: so_far.looked, total: Some(total) });
         });
         let found = found.map_err(|error| {
             Error::new(
                 ErrorCode::Failed,
-                format!("{error}; what was adopted before that stays, run it again"),
+                format!("{error}; copies adopted so far are kept; run the command again"),
             )
             .caused_by(error)
         })?;
         if found.adopted > 0 && !dry_run {
-            let detail = format!("{} contents, {} bytes adopted", found.adopted, found.bytes);
+            let detail = format!("{} pins, {} bytes adopted", found.adopted, found.bytes);
             record_event(volume, EventKind::CopyPlaced, id.as_str(), &detail);
         }
         Ok(AdoptionReport {

@@ -74,7 +74,7 @@ impl Operation for Migrate {
         let from = known_backend(volume, &self.from)?;
         let to = known_backend(volume, &self.to)?;
         if from == to {
-            return Err(Error::new(ErrorCode::Usage, "FROM and TO are one backend"));
+            return Err(Error::new(ErrorCode::Usage, "FROM and TO are the same backend"));
         }
         let below = self.path.map(|path| resolve(volume, &path)).transpose()?.map(|(ino, _)| ino);
         let job = MoveRecord {
@@ -135,14 +135,14 @@ impl Operation for ReplaceBackend {
                 return Err(Error::new(ErrorCode::NotFound, text));
             }
             (None, None) => {
-                let text = "name the URL of the backend that takes its place";
+                let text = "specify the URL of the replacement backend";
                 return Err(Error::new(ErrorCode::Usage, text));
             }
             (None, Some(url)) => {
                 refuse_overlapping_job(volume, &[&old])?;
                 let new = membership::add_or_known(volume, url, mountpoint)?;
                 if new == old {
-                    return Err(Error::new(ErrorCode::Usage, "OLD and NEW are one place"));
+                    return Err(Error::new(ErrorCode::Usage, "OLD and NEW are the same backend"));
                 }
                 failpoint::reach("daemon.replace.added");
                 MoveRecord {
@@ -170,7 +170,8 @@ fn refuse_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<(), Err
     });
     other.map_or(Ok(()), |(_, record, _)| {
         let text = format!(
-            "`{}` is under way: wait for its end (`cairn status`), or end it with --stop",
+            "`{}` is in progress; wait for it to finish (see `cairn status`), or cancel it with \
+             --stop",
             job_name(record)
         );
         Err(Error::new(ErrorCode::Busy, text))
@@ -195,11 +196,11 @@ fn execute(
     let known = machine.moves().into_iter().find(|(_, record, _)| is_same_job(record, &job));
     if options.stop {
         let Some((number, record, report)) = known else {
-            let text = format!("there is no `{}` under way", job_name(&job));
+            let text = format!("no `{}` is in progress", job_name(&job));
             return Err(Error::new(ErrorCode::NotFound, text));
         };
         volume.replicator.end_move(number, &record).map_err(failed)?;
-        record_event(volume, EventKind::MoveFinished, &job_name(&record), "ended by hand");
+        record_event(volume, EventKind::MoveFinished, &job_name(&record), "stopped manually");
         return Ok(MigrationReport { stopped: true, ..describe(&record, &report).into() });
     }
     let number = if let Some((number, ..)) = known {
@@ -258,7 +259,7 @@ fn wait_until_moved(
         } else {
             record.contents
         };
-        let what = format!("contents moved ({}){eta}", job_name(&record));
+        let what = format!("pins moved ({}){eta}", job_name(&record));
         progress(ProgressReport { what, done, total: Some(most.max(done)) });
         let state = Some((record.clone(), report.clone(), bytes));
         if state != last {
@@ -267,11 +268,11 @@ fn wait_until_moved(
         known = (record, report);
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(STEP_INTERVAL) {
             let reasons: Vec<String> =
-                known.1.waits.iter().map(|(reason, n)| format!("{n} wait: {reason}")).collect();
+                known.1.waits.iter().map(|(reason, n)| format!("{n} waiting: {reason}")).collect();
             let rows = volume.namespace.queue_page(None, 64).map_err(failed)?;
             let row = rows.into_iter().map(|(_, row)| row.last_error).find(|e| !e.is_empty());
             let text = format!(
-                "`{}` does not get on ({}); it goes on by itself, --stop ends it",
+                "`{}` has stalled ({}); it continues in the background, or cancel it with --stop",
                 job_name(&known.0),
                 reasons.into_iter().chain(row).collect::<Vec<_>>().join("; ")
             );

@@ -63,7 +63,7 @@ impl Operation for TestBackend {
 pub(crate) fn self_test(url: &str, make: bool) -> Result<BackendTestReport, Error> {
     let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
     let backend = open(&spec, make).map_err(|error| {
-        let text = "Nothing was written: a test does not make a new place without --make.";
+        let text = "Nothing was written: a test creates a missing location only with --make.";
         if make { failed(error) } else { failed(format!("{error}\n{text}")).caused_by(error) }
     })?;
     let bridge = Bridge::start(1).map_err(failed)?;
@@ -86,15 +86,15 @@ fn run_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
     steps.step("put", backend.put(&block))?;
     let read = steps.step("get", backend.get(&block.cid, None))?;
     if cid::verify(&block.cid, &read) != cid::Verdict::Match {
-        return Err(wrong("the bytes that came back are not those that were written"));
+        return Err(wrong("the data read back differs from the data written"));
     }
     let part = steps.step("range", backend.get(&block.cid, Some(100..200)))?;
     if part != block.data[100..200] {
-        return Err(wrong("a range came back wrong"));
+        return Err(wrong("a range read returned the wrong data"));
     }
     let presence = steps.step("presence", backend.presence(&[block.cid]))?;
     if presence != [Presence::Present(block.data.len() as u64)] {
-        return Err(wrong("a block that was written is not reported"));
+        return Err(wrong("the backend does not report the block that was just written"));
     }
     steps.step("list", backend.list(None, 100))?;
     let name = format!("tests/{}", uuid::Uuid::new_v4());
@@ -121,7 +121,7 @@ fn read_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
     if let Some((id, len)) = first {
         let read = steps.step("get", backend.get(&id, None))?;
         if read.len() as u64 != len || cid::verify(&id, &read) == cid::Verdict::Mismatch {
-            let text = format!("{}: block {id} is damaged there", backend.location());
+            let text = format!("{}: block {id} is damaged", backend.location());
             return Err(Error::new(ErrorCode::Damaged, text));
         }
     }

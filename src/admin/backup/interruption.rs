@@ -32,7 +32,7 @@ impl Interruption {
             return Ok(());
         }
         let cause = if self.client.as_ref().is_some_and(|path| path.read_link().is_err()) {
-            "its client has ended"
+            "its client exited"
         } else if std::fs::read_to_string(&self.lock)?.split_whitespace().nth(1) == Some("ending") {
             "the volume is being unmounted"
         } else {

@@ -53,9 +53,8 @@ fn client_file(pid: i32, fd: i32, write: bool) -> Result<ArchiveFile, Error> {
     // An import that waits for a pipe must still notice an interruption.
     let flags = if write { 0 } else { libc::O_NONBLOCK };
     let opened = File::options().read(!write).write(write).custom_flags(flags).open(&path);
-    let file = opened.map_err(|e| {
-        failed(format!("the file of the asking process cannot be opened: {e}")).caused_by(e)
-    })?;
+    let file =
+        opened.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))?;
     Ok(ArchiveFile { file, client: Some(path) })
 }
 
@@ -127,10 +126,10 @@ impl Operation for ExportBackend {
                 let link = Link { cid: root, size: record.size, tsize: record.tsize };
                 entries.push(DirectoryEntry { name: root.to_string(), link });
             }
-            progress(ProgressReport { what: "contents found".into(), done: contents, total: None });
+            progress(ProgressReport { what: "pins found".into(), done: contents, total: None });
         }
         if contents == 0 {
-            let text = format!("{id} has no good copy of anything: there is nothing to be written");
+            let text = format!("nothing to export: {id} holds no good copies");
             return Err(Error::new(ErrorCode::NotFound, text));
         }
         let top = if subdirectories.is_empty() {
@@ -258,12 +257,11 @@ pub(crate) fn resolve_new_entry(
 ) -> Result<(Ino, Name, String), Failure> {
     let (mut names, display_path) = split_path(path)?;
     let name = names.pop().ok_or_else(|| {
-        Failure::new(ErrorCode::Usage, "it needs a new name, which the root is not")
+        Failure::new(ErrorCode::Usage, "the destination must be a new path, not the root")
     })?;
     let parent = volume.vfs.resolve(&names).map_err(|e| vfs_failure(e, &display_path))?;
     if volume.vfs.lookup(parent, &name).is_ok() {
-        let text =
-            format!("{display_path} exists already: nothing is replaced, name a path that is new");
+        let text = format!("{display_path} already exists and is not replaced; choose a new path");
         return Err(Failure::new(ErrorCode::Usage, text));
     }
     Ok((parent, name, display_path))

@@ -85,7 +85,8 @@ pub(crate) fn may_replace(
 ) -> Result<(), Failure> {
     match (owner, existing) {
         (Some((uid, _)), Some(row)) if uid != 0 && uid != row.uid => {
-            let text = format!("{what}: it belongs to another user, who alone replaces it");
+            let text =
+                format!("{what}: the file belongs to another user; only its owner can replace it");
             Err(Failure::new(ErrorCode::Denied, text))
         }
         _ => Ok(()),
@@ -112,14 +113,14 @@ pub(crate) fn may_change(
     for name in &entry.parents {
         let record = volume.namespace.inode(at).map_err(failed)?;
         if !who.may(&volume.namespace, (at, &record), Principal::SEARCH).map_err(failed)? {
-            return Err(denied("may not enter a directory above it"));
+            return Err(denied("lacks search permission on a parent directory"));
         }
         at = volume.namespace.lookup(at, name).map_err(failed)?.ino;
     }
     let above = volume.namespace.inode(entry.parent).map_err(failed)?;
     let wanted = Principal::WRITE | Principal::SEARCH;
     if !who.may(&volume.namespace, (entry.parent, &above), wanted).map_err(failed)? {
-        return Err(denied("may not write into its directory"));
+        return Err(denied("lacks write permission on the parent directory"));
     }
     let existing = match volume.vfs.lookup(entry.parent, &entry.name) {
         Err(VfsError::Metadata(MetadataError::NotFound)) => None,
@@ -127,7 +128,7 @@ pub(crate) fn may_change(
     };
     let is_kept = above.mode & STICKY != 0 && user.uid != 0 && user.uid != above.uid;
     if is_kept && existing.is_some_and(|row| row.uid != user.uid) {
-        return Err(denied("may not change what others own there"));
+        return Err(denied("may not change another user's entry in a sticky directory"));
     }
     Ok(Some((user.uid, user.groups.first().copied().unwrap_or(above.gid))))
 }

@@ -88,7 +88,8 @@ pub(crate) fn sync(
         if wanted > usize::from(local_counts) {
             // The client turns this message into an error.
             let text = format!(
-                "{label}: the level {} is not reached yet; everything is durable locally and queued (`cairn status` shows which backend is missing)",
+                "{label}: durability level {} has not been reached yet; everything is durable \
+                 locally and queued (`cairn status` shows which backend is missing)",
                 policy.level.as_str()
             );
             return Ok(SyncedPath { path: label, result: reached, waits: Some(text) });

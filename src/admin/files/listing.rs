@@ -31,7 +31,7 @@ fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing, Error> {
     let (ino, label) = resolve(volume, path)?;
     let kind = volume.namespace.inode(ino).map_err(failed)?.kind;
     if kind != FileKind::Directory {
-        return Err(usage(format!("{label} is no directory: `info` tells of a file")));
+        return Err(usage(format!("{label} is not a directory; use `info` for a file")));
     }
     let limit = usize::from(request.limit.max(1));
     let path = path.strip_prefix(b"/").unwrap_or(path);

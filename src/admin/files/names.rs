@@ -46,8 +46,10 @@ fn errno(error: VfsError) -> Errno {
 
 fn refused(errno: Errno, what: &str) -> Failure {
     let (code, why) = match errno {
-        Errno::NOTEMPTY => (ErrorCode::Busy, "it is not empty: remove what is in it first".into()),
-        Errno::NOENT => (ErrorCode::NotFound, "there is no such file".into()),
+        Errno::NOTEMPTY => {
+            (ErrorCode::Busy, "directory not empty; remove its entries first".into())
+        }
+        Errno::NOENT => (ErrorCode::NotFound, "no such file".into()),
         Errno::ROFS => (ErrorCode::Busy, "the volume is mounted read-only".into()),
         errno => (ErrorCode::Failed, errno.to_string()),
     };
@@ -76,7 +78,8 @@ impl EntryPath {
             (None, _) => changed("does not exist"),
             (Some(_), Expected::Nothing) => {
                 let text = format!(
-                    "{what} exists already: send its ETag as If-Match to replace it, or `replace=true`"
+                    "{what} already exists; send its ETag as If-Match to replace it, or use \
+                     `replace=true`"
                 );
                 Err(Failure::new(ErrorCode::Busy, text))
             }
@@ -85,7 +88,7 @@ impl EntryPath {
                 if tag.as_ref().is_some_and(|tag| tags.contains(tag)) {
                     return Ok(existing);
                 }
-                changed("is not what it was")
+                changed("has changed")
             }
         }
     }

@@ -45,9 +45,9 @@ pub(crate) fn resolve_entry(volume: &Volume, path: &[u8]) -> Result<EntryPath, F
     let (mut parents, what) = split_path(path)?;
     let name = parents
         .pop()
-        .ok_or_else(|| Failure::new(ErrorCode::Usage, "a file needs a name, not the root"))?;
+        .ok_or_else(|| Failure::new(ErrorCode::Usage, "the path must name a file, not the root"))?;
     if name.as_bytes().starts_with(HIDDEN.as_bytes()) {
-        let text = format!("names that begin with {HIDDEN} are cairn's own");
+        let text = format!("names that begin with {HIDDEN} are reserved");
         return Err(Failure::new(ErrorCode::Usage, text));
     }
     let parent = volume.vfs.resolve(&parents).map_err(|e| vfs_failure(e, &what))?;
@@ -66,7 +66,7 @@ impl FileUpload {
         let owner = may_change(&volume, access, &entry)?;
         let before = entry.check(&volume, &expected)?;
         if before.as_ref().is_some_and(|(_, row)| row.kind != FileKind::File) {
-            let text = format!("{} is no file: only files are replaced", entry.what);
+            let text = format!("{} is not a regular file and cannot be replaced", entry.what);
             return Err(Failure::new(ErrorCode::Busy, text));
         }
         may_replace(owner, before.as_ref().map(|(_, row)| row), &entry.what)?;
@@ -103,7 +103,7 @@ impl FileUpload {
     }
 
     fn handle(&self) -> Result<HandleId, Failure> {
-        self.handle.ok_or_else(|| failed("the file is closed already"))
+        self.handle.ok_or_else(|| failed("the file is already closed"))
     }
 
     /// Closes the file, which waits for the replicas that its policy requires, and renames it into

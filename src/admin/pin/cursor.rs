@@ -4,7 +4,7 @@ use crate::admin::error::{Error, usage};
 use crate::types::hex;
 
 pub(crate) fn cursor_error() -> Error {
-    usage("--after is no cursor of this list: leave it out to begin anew")
+    usage("--after is not a valid cursor for this list; omit it to start from the beginning")
 }
 
 /// Encodes an index key as a cursor.

@@ -36,7 +36,7 @@ fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>), Error> {
     };
     let digits = digits.ok_or_else(|| {
         let text = printable(text);
-        usage(format!("`{text}` is neither a path in the mount nor the beginning of a CID (b...)"))
+        usage(format!("`{text}` is neither a path in the mount nor a CID prefix (b...)"))
     })?;
     // Each digit is five bits. The rest of the last byte is 0s for the start and 1s for the end.
     let bytes = |rest: usize| {
@@ -91,8 +91,8 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing, Error> {
     };
     match prefix {
         Some(What::Path(_)) if query.sort.is_some() => {
-            let text = "pins below a path are in the tree's order: leave the path or the sorting \
-                        out, or ask `cairn query`";
+            let text = "pins below a path are listed in tree order and cannot be sorted; omit \
+                 the path or the sort order, or use `cairn query`";
             return Err(usage(text));
         }
         Some(What::Path(path)) => return list_below(volume, path, &query, after.as_deref()),

@@ -72,7 +72,8 @@ fn paused(volume: &Volume) -> Paused {
 fn list(volume: &Volume, limit: u16, after: Option<&str>) -> Result<QueueListing, Error> {
     let after = after.map(key_of_cursor).transpose()?;
     if after.as_ref().is_some_and(|key| !PinOrder::Waiting.has(key)) {
-        let text = "--after is no cursor of the queue: leave it out to begin anew";
+        let text =
+            "--after is not a valid cursor for the queue; omit it to start from the beginning";
         return Err(Error::new(ErrorCode::Usage, text));
     }
     let found = volume.replicator.list_queue(limit.into(), after.as_deref()).map_err(failed)?;

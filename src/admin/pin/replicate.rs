@@ -83,7 +83,8 @@ fn replicate(
     }
     if short.count > 0 {
         let text = format!(
-            "{} contents have fewer copies than their targets: {}. They stay queued; a backend more or back, or a lower target, ends that",
+            "{} pins have fewer copies than their targets: {}. They stay queued; add or \
+             reconnect a backend, or lower the target",
             short.count,
             short.text()
         );

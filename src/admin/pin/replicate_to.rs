@@ -20,22 +20,22 @@ use crate::volume::lookup::known_backend;
 /// Returns the reason that backend `id` cannot accept this replica now, if any.
 fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<String> {
     let locations = volume.registry.fleet().read().places();
-    let Some(location) = locations.get(id) else { return Some("it is no backend any more".into()) };
+    let Some(location) = locations.get(id) else { return Some("the backend was removed".into()) };
     let policy = volume.replicator.machine().policy_of(record);
     if location.draining {
-        return Some("copies leave it: `cairn backend drain --stop` ends that".into());
+        return Some("the backend is draining; stop that with `cairn backend drain --stop`".into());
     }
     if location.paused {
-        return Some("it is paused: `cairn queue resume --backend` ends that".into());
+        return Some("the backend is paused; run `cairn queue resume --backend`".into());
     }
     if policy.exclude.contains(id) {
-        return Some("the policy excludes it".into());
+        return Some("the policy excludes the backend".into());
     }
     if record.good_copies().count() >= usize::from(policy.max) {
-        return Some(format!("the policy has room for {} copies: raise its max", policy.max));
+        return Some(format!("the policy allows at most {} copies; raise its max", policy.max));
     }
     (!location.takes(record.stored_bytes()))
-        .then(|| "it takes no writes now, or has no room".into())
+        .then(|| "the backend is not accepting writes or is full".into())
 }
 
 /// The in-flight uploads and the results of the finished ones.
@@ -124,7 +124,7 @@ pub(crate) fn replicate_to(
     }
     if placement.short.count > 0 {
         let text = format!(
-            "{} contents get no copy at {id}: {}",
+            "{} pins cannot be copied to {id}: {}",
             placement.short.count,
             placement.short.text()
         );

@@ -21,16 +21,16 @@ pub(crate) fn content_of(volume: &Volume, ino: Ino) -> Result<Option<(Cid, Conte
 
 /// Looks up a pin by CID. Fails unless a file references it.
 pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord), Error> {
-    let root = Cid::try_from(text).map_err(|_| usage(format!("`{text}` is no CID")))?;
+    let root = Cid::try_from(text).map_err(|_| usage(format!("`{text}` is not a valid CID")))?;
     let root = stored_cid_version(volume, root)?;
     let not_found = |text: String| Error::new(ErrorCode::NotFound, text);
     match volume.namespace.content(&root).map_err(failed)? {
         Some(record) if record.refs > 0 => Ok((root, record)),
         Some(_) => Err(not_found(format!(
-            "no file has {root} any more: it is no pin, and `cairn gc` collects it"
+            "{root} is no longer pinned: no file references it, and `cairn gc` will collect it"
         ))),
         None => Err(not_found(format!(
-            "{root} is no file's content in this volume; `cairn pin ls` lists them"
+            "{root} is not the CID of a file in this volume; `cairn pin ls` lists the pins"
         ))),
     }
 }

@@ -55,7 +55,8 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
     }
     if files_by_root.values().map(Vec::len).sum::<usize>() > MAX_FILES {
         let text = format!(
-            "more than {MAX_FILES} files have these contents, and each would get a policy of its own: unpin the directories that they are in (`cairn pin unpin PATH`)"
+            "more than {MAX_FILES} files use these pins, and each would need its own policy; \
+             unpin their directories instead (`cairn pin unpin PATH`)"
         );
         return Err(usage(text));
     }
@@ -87,7 +88,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
         volume
             .vfs
             .converge(Ino::ROOT, &mut |done| {
-                let what = "contents follow their policies".into();
+                let what = "pins updated to their policies".into();
                 progress(ProgressReport { what, done, total: None });
             })
             .map_err(failed)?;
@@ -112,7 +113,7 @@ fn files_of(
     each_file_of_all(volume, &mut |ino, root| {
         searched += 1;
         if searched.is_multiple_of(4096) {
-            let what = "files looked at".into();
+            let what = "files scanned".into();
             progress(ProgressReport { what, done: searched, total: None });
         }
         if roots.binary_search(&root).is_ok() {
@@ -143,7 +144,8 @@ fn refusal(
     }
     if named.is_empty() {
         let text = format!(
-            "what has {root} has no name any more and is open, or changes just now: close it, and it is no pin; else ask again"
+            "cannot unpin {root}: its file is deleted but still open, or is being modified; \
+             close the file to release the pin, or try again"
         );
         return Ok(Error::new(ErrorCode::Busy, text));
     }
@@ -151,7 +153,8 @@ fn refusal(
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     let have = if refs == 1 { "file has" } else { "files have" };
     Ok(usage(format!(
-        "{refs} {have} {root}: {}{more}. Unpin these paths, or with --files all that have it, or remove them",
+        "{refs} {have} {root}: {}{more}. Unpin these paths, use --files to unpin every file with \
+         this CID, or remove the files",
         named.join(", ")
     )))
 }
@@ -177,8 +180,10 @@ fn unpin_path(
     if let Some(root) = found_by {
         let has = content_of(volume, ino)?.filter(|(now, _)| now == root);
         let Some((_, record)) = has else {
-            let text =
-                format!("{text} was changed meanwhile: what was unpinned before it is; again");
+            let text = format!(
+                "{text} changed during the request; the paths before it were unpinned; run \
+                     the command again"
+            );
             return Err(Error::new(ErrorCode::Busy, text));
         };
         count(&record);

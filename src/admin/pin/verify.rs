@@ -78,7 +78,7 @@ fn verify(
         tally.contents += 1;
         if !wait && tally.contents > MAX_WITHOUT_WAIT {
             return Err(usage(format!(
-                "these are more than {MAX_WITHOUT_WAIT} contents: use --wait"
+                "more than {MAX_WITHOUT_WAIT} pins are selected; use --wait"
             )));
         }
         let locations = volume.registry.fleet().read().places();
@@ -96,11 +96,11 @@ fn verify(
             }
             let at = format!("{label} at {}", copy.backend);
             if location.paused {
-                tally.unread.add(&at, "paused: `cairn queue resume`");
+                tally.unread.add(&at, "paused; run `cairn queue resume`");
             } else if location.readable {
                 readable.push(copy.backend.clone());
             } else {
-                tally.unread.add(&at, "its place does not answer");
+                tally.unread.add(&at, "the backend is unreachable");
             }
         }
         if readable.is_empty() {
@@ -111,13 +111,13 @@ fn verify(
             reap_finished(volume, &mut window, &mut tally)?;
             sleep_unless_closing(volume)?;
             let done = tally.contents;
-            progress(ProgressReport { what: "contents read back".into(), done, total: None });
+            progress(ProgressReport { what: "pins verified".into(), done, total: None });
             let locations = volume.registry.fleet().read().places();
             let is_available = |id| {
                 locations.get(id).is_some_and(|location| location.readable && !location.paused)
             };
             if !readable.iter().all(is_available) {
-                tally.unread.add(label, "a place went away meanwhile");
+                tally.unread.add(label, "a backend became unavailable during verification");
                 return Ok(());
             }
         }
@@ -131,14 +131,14 @@ fn verify(
             sleep_unless_closing(volume)?;
         }
         let done = tally.contents;
-        progress(ProgressReport { what: "contents read back".into(), done, total: None });
+        progress(ProgressReport { what: "pins verified".into(), done, total: None });
         Ok(())
     })?;
     while wait && !window.is_empty() {
         reap_finished(volume, &mut window, &mut tally)?;
         let done = tally.contents - window.len() as u64;
         let total = Some(tally.contents);
-        progress(ProgressReport { what: "contents read back".into(), done, total });
+        progress(ProgressReport { what: "pins verified".into(), done, total });
         sleep_unless_closing(volume)?;
     }
     let metadata_repaired = if wait && !audit && of.iter().any(is_whole_volume) {
@@ -149,7 +149,9 @@ fn verify(
     let VerificationTally { verified, audited, repaired, recent, bad, unread, contents } = tally;
     if bad.count > 0 {
         let text = format!(
-            "{} copies are bad and cannot be repaired now: {}. What can be read elsewhere is kept; `cairn pin status` says what is missing, `cairn backend add` gives it a place",
+            "{} copies are bad and cannot be repaired now: {}. Data that is readable elsewhere \
+             is kept; run `cairn pin status` to see what is missing, or `cairn backend add` to \
+             add a backend for new copies",
             bad.count,
             bad.text()
         );
@@ -157,7 +159,8 @@ fn verify(
     }
     if unread.count > 0 {
         let text = format!(
-            "{} copies could not be read back: {}. Nothing is known against them; `cairn backend list` shows which backend does not answer",
+            "{} copies could not be read back: {}. They are not known to be damaged; `cairn \
+             backend list` shows which backend is unreachable",
             unread.count,
             unread.text()
         );
@@ -193,7 +196,7 @@ fn verify_metadata(
     for location in
         locations.all.iter().filter(|location| is_selected(&location.id) && location.takes(0))
     {
-        let label = format!("metadata at {} read back", location.id);
+        let label = format!("metadata at {} verified", location.id);
         progress(ProgressReport { what: label.clone(), done: 0, total: Some(1) });
         match checkpointer.prove(&location.id) {
             Ok(blocks) => repaired += blocks,
@@ -252,7 +255,7 @@ fn tally_if_finished(
             Some(Outcome::Failed(reason)) => tally.unread.add(&at, reason),
             Some(Outcome::Verified(_) | Outcome::Released(_)) => tally.verified += 1,
             Some(Outcome::Audited) => tally.audited += 1,
-            None => tally.unread.add(&at, "its place went away meanwhile"),
+            None => tally.unread.add(&at, "the backend became unavailable during verification"),
         }
     }
     Ok(true)

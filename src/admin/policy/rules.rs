@@ -130,7 +130,8 @@ pub(crate) fn changed_policy(
 ) -> Result<(Policy, BTreeMap<String, String>), Error> {
     if let (Some(name), _) = split_rule(text) {
         let text = format!(
-            "`{name}` is not key=value; a named policy is for a path: `cairn policy set {name} PATH` (the mount's root for all of it)"
+            "`{name}` is not key=value; a named policy applies to a path: run `cairn policy set \
+             {name} PATH` (use the mount root for the whole volume)"
         );
         return Err(usage(text));
     }
@@ -138,7 +139,7 @@ pub(crate) fn changed_policy(
     let definitions = definitions_of(volume);
     for (name, text) in &definitions {
         check_definition(&policy, name, text).map_err(|error| {
-            usage(format!("the policy `{name}` would not hold over it: {error}"))
+            usage(format!("this change would make policy `{name}` invalid: {error}"))
         })?;
     }
     Ok((policy, definitions))
@@ -231,8 +232,11 @@ fn show_named(volume: &Volume, name: &str) -> Result<ShownPolicy, Error> {
 
 fn not_defined<'n>(name: &str, known: impl Iterator<Item = &'n String>) -> Error {
     let known: Vec<&str> = known.map(String::as_str).collect();
-    let known = if known.is_empty() { "none is".into() } else { known.join(", ") + " are" };
-    Error::new(ErrorCode::NotFound, format!("policy `{name}` is not defined; {known}"))
+    let known = if known.is_empty() { "none".into() } else { known.join(", ") };
+    Error::new(
+        ErrorCode::NotFound,
+        format!("policy `{name}` is not defined; defined policies: {known}"),
+    )
 }
 
 /// Removes a named policy. Fails if any path uses it.
@@ -249,7 +253,7 @@ fn remove(volume: &Volume, name: &str) -> Result<(), Error> {
             return Config::set_definition(&volume.dir, name, None).map_err(failed);
         }
         let text = format!(
-            "policy `{name}` is used by {}; set another one there first (`cairn policy set`)",
+            "policy `{name}` is used by {}; assign another policy there first (`cairn policy set`)",
             used.join(", ")
         );
         Err(Error::new(ErrorCode::Busy, text))
@@ -278,7 +282,7 @@ fn users(volume: &Volume, name: &str) -> Result<Vec<String>, Error> {
     for ino in inos {
         let path = volume.namespace.path_of(ino).map_err(failed)?;
         let text = |path: Vec<u8>| printable_path(&path);
-        used.push(path.map_or_else(|| format!("inode {ino}, which is open without a name"), text));
+        used.push(path.map_or_else(|| format!("inode {ino} (deleted but still open)"), text));
     }
     if more > 0 {
         used.push(format!("{more} more"));

@@ -18,7 +18,7 @@ impl Operation for GetHistory {
         let to = self.to.unwrap_or_else(|| volume.clock.now().seconds);
         let from = self.from.unwrap_or(to.saturating_sub(DEFAULT_RANGE_S));
         if from > to {
-            return Err(usage("it ends before it begins"));
+            return Err(usage("the time range ends before it begins"));
         }
         let query = HistoryQuery { from, to, points: usize::from(self.points) };
         let (step_s, series) = volume.history.ask(&metrics, &query);

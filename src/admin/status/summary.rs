@@ -33,20 +33,18 @@ impl SummaryInputs {
             files => format!("All {} files have", grouped(files)),
         };
         let sentence = if self.below_min > 0 {
-            let few = counted(self.below_min, "content has", "contents have");
-            format!("{few} fewer copies than the minimum of the policy")
+            let few = counted(self.below_min, "pin has", "pins have");
+            format!("{few} fewer copies than the policy's minimum")
         } else if self.below_target > 0 {
-            let few = counted(self.below_target, "content waits", "contents wait");
-            format!("{all} the minimum of copies; {few} for more")
+            let few = counted(self.below_target, "pin is waiting", "pins are waiting");
+            format!("{all} the minimum number of copies; {few} for more")
         } else if self.everywhere >= self.target.max(1) {
             format!("{all} {}", counted(self.everywhere as u64, "verified copy", "verified copies"))
         } else if self.unverified > 0 {
-            let few = counted(self.unverified, "content has", "contents have");
-            format!(
-                "{all} the copies that the policy asks for; {few} some that were not read back yet"
-            )
+            let few = counted(self.unverified, "pin has", "pins have");
+            format!("{all} the copies that the policy requires; {few} unverified copies")
         } else {
-            format!("{all} the copies that the policy asks for, and each was verified")
+            format!("{all} the copies that the policy requires, and all are verified")
         };
         if self.writing == 0 {
             return sentence + ".";
@@ -156,19 +154,20 @@ mod tests {
         assert_eq!(sentence(&one), "The only file has 1 verified copy.");
         assert_eq!(
             sentence(&|f| f.everywhere = 1),
-            "All 41,203 files have the copies that the policy asks for, and each was verified."
+            "All 41,203 files have the copies that the policy requires, and all are verified."
         );
         assert_eq!(
             sentence(&|f| (f.everywhere, f.unverified) = (2, 7)),
-            "All 41,203 files have the copies that the policy asks for; 7 contents have some that were not read back yet."
+            "All 41,203 files have the copies that the policy requires; \
+             7 pins have unverified copies."
         );
         assert_eq!(
             sentence(&|f| f.below_target = 1),
-            "All 41,203 files have the minimum of copies; 1 content waits for more."
+            "All 41,203 files have the minimum number of copies; 1 pin is waiting for more."
         );
         assert_eq!(
             sentence(&|f| (f.below_min, f.below_target) = (12, 5)),
-            "12 contents have fewer copies than the minimum of the policy."
+            "12 pins have fewer copies than the policy's minimum."
         );
         assert!(
             sentence(&|f| f.writing = 4096)

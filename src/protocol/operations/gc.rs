@@ -24,7 +24,7 @@ impl Request for CollectGarbage {
 
     fn validate(&self) -> Result<(), Failure> {
         if self.no_grace && !self.run {
-            return Err(usage("--no-grace says how blocks go: it needs --run, too"));
+            return Err(usage("--no-grace requires --run"));
         }
         Ok(())
     }

@@ -108,9 +108,7 @@ impl Request for SetPolicy {
 
     fn validate(&self) -> Result<(), Failure> {
         if self.dry_run && self.path.is_some() {
-            return Err(usage(
-                "only a change of the volume's own policy can be looked at before it is made",
-            ));
+            return Err(usage("only a change to the volume's own policy can be previewed"));
         }
         Ok(())
     }

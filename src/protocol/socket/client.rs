@@ -64,7 +64,7 @@ fn exchange(
     let broken = |error: std::io::Error| {
         Failure::new(
             ErrorCode::Failed,
-            format!("the daemon went away ({error}); see daemon.log in the volume"),
+            format!("lost the connection to the daemon ({error}); see daemon.log in the volume"),
         )
     };
     let mut line = serde_json::to_vec(&Envelope { version: VERSION, request })

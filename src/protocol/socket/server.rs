@@ -83,7 +83,8 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
     };
     if request.version != VERSION {
         let text = format!(
-            "the daemon speaks version {VERSION}, the client {}: use one cairn for both",
+            "protocol mismatch: the daemon uses version {VERSION} and the client uses {}; use \
+             the same cairn version for both",
             request.version
         );
         return send(stream, &Response::Error(Failure::new(ErrorCode::Usage, text)));

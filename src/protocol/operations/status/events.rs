@@ -28,7 +28,7 @@ impl Request for ListEvents {
             return Ok(());
         };
         let all: Vec<&str> = EventKind::ALL.iter().map(|kind| kind.as_str()).collect();
-        Err(usage(format!("there is no kind of event `{kind}`; there are: {}", all.join(", "))))
+        Err(usage(format!("unknown event kind `{kind}`; valid kinds: {}", all.join(", "))))
     }
 
     fn is_read_only(&self) -> bool {

@@ -31,7 +31,7 @@ impl Request for GetHistory {
         };
         let all: Vec<&str> = Metric::ALL.iter().map(|metric| metric.as_str()).collect();
         let name = name.escape_debug();
-        Err(usage(format!("there is no metric `{name}`; there are: {}", all.join(", "))))
+        Err(usage(format!("unknown metric `{name}`; valid metrics: {}", all.join(", "))))
     }
 
     fn is_read_only(&self) -> bool {
