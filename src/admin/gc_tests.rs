@@ -177,7 +177,7 @@ fn nothing_that_lives_goes_whatever_happens_beside_a_collection() {
     // Without backends, no other replica can mask a loss.
     let world = World::new(&[], "min=1,target=1,max=1");
     let mut expected: BTreeMap<String, Vec<u8>> = BTreeMap::new();
-    for life in 0..2 {
+    for session in 0..2 {
         let volume = world.open();
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -200,7 +200,7 @@ fn nothing_that_lives_goes_whatever_happens_beside_a_collection() {
                         .map(|(file, data)| (file.clone(), data.clone()))
                         .collect();
                     let volume = &volume;
-                    let seed = seed ^ (life * 100 + worker);
+                    let seed = seed ^ (session * 100 + worker);
                     scope.spawn(move || churn(volume, &prefix, mine, seed))
                 })
                 .collect();
@@ -214,7 +214,7 @@ fn nothing_that_lives_goes_whatever_happens_beside_a_collection() {
         volume.close().unwrap();
         let volume = world.open();
         for (file, data) in &expected {
-            assert!(read(&volume, file) == *data, "{file} of life {life}, seed {seed}");
+            assert!(read(&volume, file) == *data, "{file} of session {session}, seed {seed}");
         }
         collector(&volume).collect().unwrap().unwrap();
         is_clean(&volume);

@@ -238,10 +238,10 @@ impl PinRequestQueue {
         {
             return all.clone();
         }
-        let asked = Self::retriever(volume).and_then(|kubo| {
+        let addresses = Self::retriever(volume).and_then(|kubo| {
             volume.bridge.wait(ADDRESS_DEADLINE, kubo.addresses()).map_err(failed)?.map_err(failed)
         });
-        match asked {
+        match addresses {
             Ok(all) => known.insert((Instant::now(), all)).1.clone(),
             Err(error) => {
                 tracing::debug!(%error, "cannot get the Kubo node's addresses");

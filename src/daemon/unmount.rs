@@ -84,15 +84,16 @@ fn unavailable_backends(volume: &Volume) -> Vec<String> {
         return vec![refusal];
     }
     let statuses = volume.registry.statuses().into_iter();
-    let away = statuses.filter(|s| s.state != BackendState::Up || !s.last_error.is_empty());
-    away.map(|s| {
-        let state = serde_json::to_value(s.state).unwrap_or_default();
-        let state = state.as_str().unwrap_or("away").to_owned();
-        let reason =
-            if s.last_error.is_empty() { String::new() } else { format!(": {}", s.last_error) };
-        format!("{} ({state}{reason})", s.id)
-    })
-    .collect()
+    let unhealthy = statuses.filter(|s| s.state != BackendState::Up || !s.last_error.is_empty());
+    unhealthy
+        .map(|s| {
+            let state = serde_json::to_value(s.state).unwrap_or_default();
+            let state = state.as_str().unwrap_or("away").to_owned();
+            let reason =
+                if s.last_error.is_empty() { String::new() } else { format!(": {}", s.last_error) };
+            format!("{} ({state}{reason})", s.id)
+        })
+        .collect()
 }
 
 /// Returns the paths of some queued files. Pins have no back references to files, so this searches

@@ -112,13 +112,13 @@ fn summary(volume: &Volume, stats: &Stats) -> String {
         let policy = volume.policy.read();
         (usize::from(policy.target), policy.distinct)
     };
-    let places = volume.registry.fleet().read().places();
+    let locations = volume.registry.fleet().read().places();
     let mut domains = Vec::new();
-    for (number, place) in places.all.iter().enumerate() {
-        let verified = stats.trusted.get(&place.id).map_or(0, |(verified, _)| *verified);
-        let counts = place.holds_copies() && !place.given_up && !place.draining;
+    for (number, location) in locations.all.iter().enumerate() {
+        let verified = stats.trusted.get(&location.id).map_or(0, |(verified, _)| *verified);
+        let counts = location.holds_copies() && !location.given_up && !location.draining;
         if counts && verified == stats.pins {
-            domains.push(places.domain(number, distinct));
+            domains.push(locations.domain(number, distinct));
         }
     }
     domains.sort_unstable();
