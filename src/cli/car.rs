@@ -82,7 +82,7 @@ pub(super) fn write_archive<T: Serialize>(
 /// would lose the file offset of a redirected stream (`>> all.car`).
 fn to_stdout<T>(export: impl FnOnce(i32) -> Result<T, Failure>) -> Result<(), Failure> {
     if std::io::stdout().is_terminal() {
-        let text = "an archive is not for a terminal: name a file with -o, or pipe it";
+        let text = "cannot write an archive to a terminal; use -o FILE or a pipe";
         return Err(Failure::new(ErrorCode::Usage, text));
     }
     let (mut from, to) = std::io::pipe().map_err(failed)?;
@@ -93,7 +93,7 @@ fn to_stdout<T>(export: impl FnOnce(i32) -> Result<T, Failure>) -> Result<(), Fa
     let copy = copy.map_err(failed)?;
     let exported = export(to.as_raw_fd());
     drop(to);
-    let copied = copy.join().map_err(|_| failed("the thread that writes standard output ended"))?;
+    let copied = copy.join().map_err(|_| failed("the output thread panicked"))?;
     exported?;
     copied.map_err(|e| failed(format!("standard output: {e}")))
 }

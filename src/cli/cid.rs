@@ -43,7 +43,7 @@ pub(super) fn cid(
             None => cid_on_disk(path, &requested.unwrap_or(Profile::UNIXFS_V1_2025), no_hidden)?
                 .ok_or_else(|| {
                     let text = format!(
-                        "{} is a device, pipe or socket: UnixFS has no form for it",
+                        "{} is a device, pipe or socket, which UnixFS cannot represent",
                         path.display()
                     );
                     Failure::new(ErrorCode::Usage, text)
@@ -72,7 +72,7 @@ fn cid_in_mount(path: &Path) -> Result<Option<String>, Failure> {
         }
         Err(Errno::NOENT) => Err(Failure::new(
             ErrorCode::NotFound,
-            format!("{}: there is no such file", path.display()),
+            format!("{}: no such file or directory", path.display()),
         )),
         Err(error) => Err(failure(path, error)),
     }

@@ -73,7 +73,7 @@ impl Target {
     pub fn of_path(path: &Path) -> Result<(Self, Vec<u8>), Failure> {
         Self::try_of_path(path)?.ok_or_else(|| {
             let text =
-                format!("{} is not in a cairn mount; `cairn mount` makes one", path.display());
+                format!("{} is not in a cairn mount; run `cairn mount` first", path.display());
             Failure::new(ErrorCode::NotFound, text)
         })
     }

@@ -69,7 +69,7 @@ fn describe(token: &TokenSummary) -> String {
     let TokenSummary { name, created, .. } = token;
     let (role, expires) = (token.role.as_str(), token.expires.as_deref().unwrap_or("never"));
     let user = token.user.as_ref().map_or(String::new(), |user| format!(", as {user}"));
-    format!("{name:24} {role:8} made {created}, ends {expires}{user}")
+    format!("{name:24} {role:8} created {created}, expires {expires}{user}")
 }
 
 pub(super) fn token(verb: TokenVerb, output: &Output) -> Result<(), Failure> {
@@ -78,13 +78,13 @@ pub(super) fn token(verb: TokenVerb, output: &Output) -> Result<(), Failure> {
             let lasts_s = lasts.map(|lasts| lasts.as_secs());
             let created = call(target, &CreateToken { name, role, lasts_s, user }, output)?;
             output.text(&created, "token");
-            output.note("this is the only time that it is shown");
+            output.note("save this token now; it will not be shown again");
         }
         TokenVerb::Ls { target } => {
             let list = call(target, &ListTokens {}, output)?;
             output.lines(&list, &list.tokens.iter().map(describe).collect::<Vec<_>>());
             if list.tokens.is_empty() {
-                output.note("there is no token; `cairn token create NAME` makes one");
+                output.note("no tokens; create one with `cairn token create NAME`");
             }
         }
         TokenVerb::Revoke { name, target } => {

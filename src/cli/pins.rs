@@ -194,7 +194,7 @@ pub(super) fn resolve_selectors(
         let (target, selector) = parse_selector(text, volume.is_some(), false)?;
         if let Some(target) = target {
             if found.as_ref().is_some_and(|found| found.volume() != target.volume()) {
-                let text = "these lie in several volumes: name those of one at a time";
+                let text = "the paths are in different volumes; specify one volume at a time";
                 return Err(Failure::new(ErrorCode::Usage, text));
             }
             found = Some(target);
@@ -309,7 +309,11 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
             fields.extend((total.metadata_repaired > 0).then_some("metadata_repaired"));
             output.fields(&total, &fields);
             if !total.waited {
-                output.note("they are read in the background; what an unmount or a kill cuts off is not gone on with by itself: ask again (--older-than leaves out what was read)");
+                output.note(
+                    "verification runs in the background and does not resume after an unmount or \
+                     a kill; if interrupted, run it again (--older-than skips the copies already \
+                     read)",
+                );
             }
             Ok(())
         }
@@ -354,9 +358,9 @@ fn list(target: &Target, request: ListPins, output: &Output) -> Result<(), Failu
     output.lines(&listing, &listing.pins.iter().map(list_line).collect::<Vec<_>>());
     match (listing.examined, &listing.next) {
         (rows, Some(next)) if rows >= MAX_SCANNED_ROWS => {
-            output.note(&format!("{rows} pins were looked at, and there are more: --after {next}"));
+            output.note(&format!("scanned {rows} pins; continue with --after {next}"));
         }
-        (_, Some(next)) => output.note(&format!("there are more: --after {next}")),
+        (_, Some(next)) => output.note(&format!("more results: use --after {next}")),
         (_, None) => {}
     }
     Ok(())
@@ -463,7 +467,7 @@ fn status_lines(selected: &SelectedPin) -> Vec<String> {
     };
     let mut lines: Vec<String> = path.iter().map(|path| format!("path     {path}")).collect();
     let Some(pin) = pin else {
-        lines.push("content  none: there is nothing to copy".to_owned());
+        lines.push("content  none: nothing to replicate".to_owned());
         return lines;
     };
     lines.push(format!("content  {} ({}, in {} files)", pin.cid, ByteSize(pin.size), pin.files));
@@ -507,7 +511,8 @@ fn totals_lines(PinTotals { pins, copies, backends, queue }: &PinTotals) -> Vec<
             pins.total, pins.at_target, pins.below_target, pins.below_min, pins.over_max
         ),
         format!(
-            "copies    {} verified, {} claimed, {} stale, {} draining; {} pins with a corrupt one, {} with a lost one",
+            "copies    {} verified, {} claimed, {} stale, {} draining; {} pins with a corrupt \
+             copy, {} with a lost copy",
             copies.verified, copies.claimed, copies.stale, copies.draining, pins.corrupt, pins.lost
         ),
     ];
@@ -527,10 +532,13 @@ fn totals_lines(PinTotals { pins, copies, backends, queue }: &PinTotals) -> Vec<
 fn unpinned_line(row: &UnpinnedPath) -> String {
     let shared = match row.shared {
         0 => String::new(),
-        shared => format!(", {shared} of them in other files, too: what those ask for stays"),
+        shared => {
+            format!("; {shared} pins are shared with other files, whose policies still apply")
+        }
     };
     format!(
-        "{}: {} contents with {} copies elsewhere, which go when another is proven{shared} (undo: {})",
+        "{}: {} pins with {} copies elsewhere, to be released once another copy is \
+         verified{shared} (undo: {})",
         row.path, row.contents, row.copies_elsewhere, row.undo
     )
 }

@@ -34,12 +34,12 @@ pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<(), Failure> {
             output.lines(&list, &lines.collect::<Vec<_>>());
             for name in &list.undefined {
                 output.note(&format!(
-                    "`{}` is used and not defined: what is inherited holds",
+                    "policy `{}` is in use but not defined; the inherited policy applies",
                     printable(name)
                 ));
             }
             if list.policies.is_empty() {
-                output.note("there is no named policy; `cairn policy define NAME TEXT` makes one");
+                output.note("no named policies; create one with `cairn policy define NAME TEXT`");
             }
             Ok(())
         }
@@ -98,7 +98,7 @@ fn set(
 ) -> Result<(), Failure> {
     let (text, path) = in_order(text, path);
     let text = text.into_string().map_err(|text| {
-        Failure::new(ErrorCode::Usage, format!("{} is no policy", text.display()))
+        Failure::new(ErrorCode::Usage, format!("{} is not a valid policy", text.display()))
     })?;
     let (target, path) = match path {
         Some(path) => {
@@ -178,7 +178,7 @@ fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
     if let Some(content) = &explanation.content {
         lines.push(format!("content   {}", printable(&content.cid)));
         if content.asked_by.len() > 1 || content.files > 1 {
-            lines.push(format!("            in {} files, so that it has", content.files));
+            lines.push(format!("            shared by {} files, resulting in", content.files));
             lines.push(format!("            {}", printable(&content.policy)));
         }
         lines.push(format!(
@@ -190,17 +190,16 @@ fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
     let cost = &explanation.cost;
     if cost.ceiling.is_some() || cost.per_month != "0" || cost.volume_forecast != "0" {
         lines.push(format!(
-            "cost      {} a month, {} once; the volume {} this month{}{}",
+            "cost      {} a month, {} once; volume forecast {} this month{}{}",
             printable(&cost.per_month),
             printable(&cost.once),
             printable(&cost.volume_forecast),
             cost.ceiling.as_ref().map(|ceiling| format!(" of {ceiling}")).unwrap_or_default(),
-            if cost.above { ": above it, cheaper places come first" } else { "" },
+            if cost.above { ": over budget, so cheaper backends are preferred" } else { "" },
         ));
     }
     for id in &explanation.unknown {
-        lines
-            .push(format!("            the policy names `{}`, which is no backend", printable(id)));
+        lines.push(format!("            the policy names an unknown backend `{}`", printable(id)));
     }
     if !explanation.missing.is_empty() {
         lines.push(format!("missing   {}", explanation.missing));
@@ -230,7 +229,7 @@ fn placement_line(location: &Placement) -> String {
             "repair" => "is repaired",
             "verify" => "is read back",
             "audit" => "is audited",
-            _ => "gives its copy up",
+            _ => "releases its copy",
         };
         phrases.push(match step.round {
             0 => format!("{action} now"),

@@ -83,7 +83,7 @@ fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec, 
     let all = target.call(&ListBackends {}, output)?;
     let url = all.iter().find(|backend| backend.id == to).map(|backend| &backend.url).ok_or_else(
         || {
-            let text = format!("there is no backend `{to}`; `cairn backend list` shows them");
+            let text = format!("backend `{to}` not found; see `cairn backend list`");
             Failure::new(ErrorCode::NotFound, text)
         },
     )?;
@@ -153,7 +153,7 @@ fn upload(
     } else {
         drop(complete);
     }
-    let uploaded = uploader.join().map_err(|_| failed("the thread that uploads ended"))?;
+    let uploaded = uploader.join().map_err(|_| failed("the upload thread panicked"))?;
     match (uploaded, written) {
         (Ok(root), Ok(_)) => Ok(root),
         // A broken pipe means that Kubo stopped reading, so report the upload error.

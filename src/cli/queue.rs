@@ -84,7 +84,7 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
             }
             output.lines(&listing, &lines);
             if let Some(next) = &listing.next {
-                output.note(&format!("there are more: --after {next}"));
+                output.note(&format!("more results: use --after {next}"));
             }
         }
         QueueVerb::Pause { target, backend } => {

@@ -49,7 +49,7 @@ pub(super) fn quota(verb: QuotaVerb, output: &Output) -> Result<(), Failure> {
 fn print_quotas(found: &Quotas, output: &Output) {
     if found.quotas.is_empty() {
         output.lines(found, &[]);
-        output.note("there is no quota; `cairn quota set PATH --size 10GiB` sets one");
+        output.note("no quotas; set one with `cairn quota set PATH --size 10GiB`");
     } else {
         output.lines(found, &table(&found.quotas));
     }

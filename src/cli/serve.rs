@@ -108,7 +108,7 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
     } else {
         let path = std::path::absolute(&store).map_err(crate::protocol::failure::failed)?;
         let url = Url::from_file_path(&path);
-        url.map_err(|()| usage(format!("{} is no path", path.display())))?.into()
+        url.map_err(|()| usage(format!("{} is not a valid path", path.display())))?.into()
     };
     let spec = BackendSpec::parse(&url, &[]).map_err(|error| usage(error.to_string()))?;
     let store = open_in(&spec, true, None).map_err(failed)?;
@@ -120,9 +120,9 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
     let note = match (&options.tokens, insecure) {
         (Some(_), _) => None,
         (None, true) => {
-            Some("anyone who reaches it can read, write and delete; --tokens FILE limits that")
+            Some("any client can read, write and delete; restrict access with --tokens FILE")
         }
-        (None, false) => Some("only you and root are let in; --tokens FILE lets others in"),
+        (None, false) => Some("only you and root have access; use --tokens FILE to allow others"),
     };
     serve(store, &options, |address| {
         let listening =
@@ -142,9 +142,7 @@ fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<()
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let announce = |listening: &DashboardUrl| {
         output.fields(listening, &["url"]);
-        output.note(
-            "`cairn open` gives an address that signs a browser in, `cairn token` lets programs in",
-        );
+        output.note("use `cairn open` for a browser sign-in URL, or `cairn token` for API access");
     };
     let mut started = false;
     let result = target.subscribe(&ServeHttp { listen }, &mut |listening| {
@@ -184,7 +182,8 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
     let AccessOptions { tokens, cert, key, insecure } = arguments.access;
     if arguments.all && tokens.is_none() {
         output.note(
-            "warning: with --all, anyone who reaches the gateway can read every file, whatever its permissions; --tokens FILE limits that",
+            "warning: with --all, anyone who reaches the gateway can read every file, whatever \
+             its permissions; restrict access with --tokens FILE",
         );
     }
     // Send absolute paths: the daemon has a different working directory.

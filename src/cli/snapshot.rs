@@ -89,7 +89,7 @@ pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<(), Failur
             let all = &response.snapshots;
             output.lines(&response, &all.iter().map(describe).collect::<Vec<_>>());
             if all.is_empty() {
-                output.note("there is no snapshot; `cairn snapshot create` makes one");
+                output.note("no snapshots; create one with `cairn snapshot create`");
             }
         }
         SnapshotVerb::Show { name, target } => {

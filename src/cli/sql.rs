@@ -36,7 +36,7 @@ pub(super) fn query(request: Query, output: &Output) -> Result<(), Failure> {
     let found = target.call(&query, output)?;
     output.lines(&found, &table(&found));
     if found.more {
-        output.note("there are more rows: --limit, or a narrower question");
+        output.note("more rows are available; raise --limit or narrow the query");
     }
     Ok(())
 }

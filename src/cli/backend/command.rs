@@ -228,7 +228,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
             let found = found.ok_or_else(|| {
                 Failure::new(
                     ErrorCode::NotFound,
-                    format!("there is no backend `{id}`; `cairn backend list` shows them"),
+                    format!("backend `{id}` not found; see `cairn backend list`"),
                 )
             })?;
             output.fields(found, &SHOWN_FIELDS);
@@ -237,7 +237,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
             let response = Target::of_volume(volume)?.call(&RemoveBackend { id, force }, output)?;
             output.fields(&response, &["id", "last_copies_given_up"]);
             for path in &response.given_up_paths {
-                output.note(&format!("given up: {path}"));
+                output.note(&format!("data lost: {path}"));
             }
         }
         BackendVerb::Drain { id, stop, wait, volume } => {
@@ -254,7 +254,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
                 ["id", "looked", "known", "adopted", "adopted_bytes", "incomplete", "archives"];
             output.fields(&response, &shown);
             for damage in &response.archives_damaged {
-                output.note(&format!("not all of an archive was read: {damage}"));
+                output.note(&format!("an archive was only partly read: {damage}"));
             }
         }
         BackendVerb::Export { id, output: file, car_version: version, volume } => {
@@ -299,7 +299,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
 
 fn parse_key_value(text: &str) -> Result<(String, String), String> {
     let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
-    let pair = pair.ok_or("write KEY=VALUE, such as tier=archive")?;
+    let pair = pair.ok_or("expected KEY=VALUE, such as tier=archive")?;
     Ok((pair.0.to_owned(), pair.1.to_owned()))
 }
 
@@ -315,7 +315,8 @@ fn print_added(added: &AddedBackend, output: &Output) {
     output.fields(added, &["id", "url", "contents_considered"]);
     if let Some(twin) = &added.same_place_as {
         output.note(&format!(
-            "it is on the same device as `{twin}`: copies on both count as one. Use another disk, or say with ?domain=NAME that they fail apart"
+            "this backend is on the same device as `{twin}`, so copies on both count as one. Use \
+             another disk, or declare a separate failure domain with ?domain=NAME"
         ));
     }
     if let Some(warning) = &added.warning {

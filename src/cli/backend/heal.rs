@@ -36,7 +36,7 @@ pub(crate) fn trim(target: MountOrVolume, wait: bool, output: &Output) -> Result
 fn print_heal_report(report: &HealReport, output: &Output) {
     output.fields(report, &["scope", "due", "due_bytes", "healed", "left", "eta_s"]);
     for blocked in &report.cannot {
-        output.note(&format!("{} contents stay as they are: {}", blocked.contents, blocked.reason));
+        output.note(&format!("{} pins were left unchanged: {}", blocked.contents, blocked.reason));
     }
 }
 

@@ -12,7 +12,7 @@ use crate::protocol::operations::backend::heal::{self, LossReport, LossTally};
 use crate::types::{BackendId, ByteSize, printable};
 
 fn format_tally(tally: &LossTally) -> String {
-    format!("{} contents ({})", tally.contents, ByteSize(tally.bytes))
+    format!("{} pins ({})", tally.contents, ByteSize(tally.bytes))
 }
 
 pub(crate) fn simulate(args: SimulateLoss, output: &Output) -> Result<(), Failure> {
@@ -27,7 +27,7 @@ fn lines(report: &LossReport) -> Vec<String> {
     let mut lines = vec![
         format!("lost          {}", format_tally(&report.lost)),
         format!(
-            "uncertain     {}, what is left of them is not proven",
+            "uncertain     {}, whose remaining copies are unverified",
             format_tally(&report.uncertain)
         ),
         format!("below min     {}", format_tally(&report.below_min)),
@@ -48,14 +48,15 @@ fn lines(report: &LossReport) -> Vec<String> {
             format!("time          {}", humantime::format_duration(Duration::from_secs(seconds)))
         }
         None => format!(
-            "time          not known: nothing was sent to {} since the mount; bandwidth= in its URL is a bound",
+            "time          unknown: nothing was uploaded to {} since mounting; set bandwidth= in \
+             its URL for an estimate",
             unmeasured.join(", ")
         ),
     });
     lines.push(format!("cost          {} once, {} a month", cost.once, cost.per_month));
     if heal.unplaced_copies > 0 {
         lines.push(format!(
-            "no place      for {} copies, {}: add a backend, or set a lower target",
+            "no backend    for {} copies, {}: add a backend, or set a lower target",
             heal.unplaced_copies,
             ByteSize(heal.unplaced_bytes)
         ));
@@ -70,7 +71,7 @@ fn lines(report: &LossReport) -> Vec<String> {
         lines.push(format!("{:13} {}", file.harm, printable(&file.path)));
     }
     if !report.paths_of_all_files {
-        lines.push("Not all files were looked at for paths.".into());
+        lines.push("The list of paths may be incomplete: not all files were scanned.".into());
     }
     lines
 }

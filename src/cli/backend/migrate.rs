@@ -21,15 +21,15 @@ pub(super) fn print_move_report(report: &MigrationReport, output: &Output) {
 pub(super) fn print_rebalance_report(report: &RebalanceReport, output: &Output) {
     output.fields(report, &SHOWN_FIELDS);
     for id in &report.room_not_known {
-        output.note(&format!("{id} does not say how much room it has, and takes no part"));
+        output.note(&format!("{id} was skipped because it does not report its capacity"));
     }
     note_unmoved(&report.migration.job, output);
 }
 
 fn note_unmoved(job: &Move, output: &Output) {
-    for (counts, verb) in [(&job.stays, "stay"), (&job.waits, "wait")] {
+    for (counts, verb) in [(&job.stays, "were not moved"), (&job.waits, "are waiting")] {
         for (reason, count) in counts {
-            output.note(&format!("{count} contents {verb}: {reason}"));
+            output.note(&format!("{count} pins {verb}: {reason}"));
         }
     }
 }

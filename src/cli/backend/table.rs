@@ -43,22 +43,22 @@ pub(crate) fn print_table(locations: &[Location]) {
             note(&printable(&backend.last_error));
         }
         if backend.stopped {
-            note("at its stop= threshold: it takes no new copies");
+            note("reached its stop= threshold and accepts no new copies");
         }
         if let Some(cache) = &backend.cache {
             note(&format!(
-                "up to {}: {} may go, {} wait for copies, {} for a proof",
+                "limit {}: {} evictable, {} awaiting copies, {} awaiting verification",
                 ByteSize(cache.budget_bytes),
                 ByteSize(cache.evictable_bytes),
                 ByteSize(cache.waits_for_copies_bytes),
                 ByteSize(cache.waits_for_proof_bytes),
             ));
             if let Some(reason) = &cache.above_budget {
-                note(&format!("{reason}; writes go on"));
+                note(&format!("{reason}; writes continue"));
             }
         }
         if !backend.copies_count {
-            note("copies there do not count");
+            note("copies on this backend do not count toward the policy");
         }
     }
 }

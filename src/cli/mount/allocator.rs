@@ -30,6 +30,6 @@ pub(crate) fn reexec_with_settings() {
     let (Some(name), Ok(program)) = (words.next(), std::env::current_exe()) else { return };
     if settings().next().is_some() {
         let error = Command::new(program).arg0(name).args(words).envs(settings()).exec();
-        print_stderr(format_args!("cairn: more memory than needed may stay in use: {error}"));
+        print_stderr(format_args!("cairn: cannot tune malloc; memory use may be higher: {error}"));
     }
 }

@@ -156,7 +156,8 @@ fn mount_with_options(
 pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<(), Failure> {
     if crate::backends::overlaps(volume, mountpoint).map_err(failed)? {
         return Err(usage(format!(
-            "the volume folder {} and the mountpoint {} lie inside each other: choose another place",
+            "the volume directory {} and the mountpoint {} lie inside each other; choose separate \
+             directories",
             volume.display(),
             mountpoint.display()
         )));
@@ -165,7 +166,7 @@ pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<(), F
         Ok(found) if found.is_dir() => return Ok(()),
         Ok(_) => "not a directory".to_owned(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            "there is no such directory; make it with mkdir -p".to_owned()
+            "no such directory; create it with mkdir -p".to_owned()
         }
         Err(error) => error.to_string(),
     };
@@ -185,7 +186,7 @@ fn warn_if_not_empty(mountpoint: &Path) {
 pub(crate) fn missing_volume(dir: &Path) -> Failure {
     let text = format!(
         "{} is not a cairn volume\nhint: if its disk is not mounted, mount it; if it is lost, \
-         run `cairn recover`; the option `create` makes a new, empty volume",
+         run `cairn recover`; to create an empty volume, use the option `create`",
         dir.display()
     );
     Failure::new(ErrorCode::NotFound, text)
@@ -234,7 +235,8 @@ fn notifier(ready: Option<PathBuf>) -> Arc<dyn Fn(&str) + Send + Sync> {
 fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
     if !options.policy.is_empty() {
         return Err(usage(
-            "level=, min= and the like cannot change while mounted: use `cairn policy set`, or unmount and mount again",
+            "a remount cannot change policy options such as level= and min=; use `cairn policy \
+             set`, or unmount and mount again",
         ));
     }
     let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
@@ -247,7 +249,7 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
         let dir = mounted_volume(&mountpoint)?;
         let (read_only, access_times) = (kernel.read_only, options.access_times());
         let message = Message::new(&Remount { read_only, access_times })?;
-        let gone = || failed(format!("{}: no daemon answers", mountpoint.display()));
+        let gone = || failed(format!("{}: daemon not responding", mountpoint.display()));
         send(&dir, &message, &mut |_| {}, &mut |_| true).ok_or_else(gone)?
     };
     // The daemon may refuse to become writable, so it is asked before the kernel. For a read-only
@@ -308,7 +310,7 @@ fn prepare(
         match config.backends.iter().find(|known| known.is_same_backend(&spec)) {
             Some(known) if known.url == spec.url => {}
             Some(known) => (start.notify)(&format!(
-                "{} is the volume's backend \"{}\"; its settings stay",
+                "{} is already attached as backend \"{}\"; keeping its settings",
                 spec.url, known.id
             )),
             None => new.push(url),
@@ -429,7 +431,7 @@ fn spawn(
                 print_stderr(format_args!("cairn: cannot remove the dead mount: {error}"));
             }
             let text = format!(
-                "the daemon ended ({status}) before the mount answered; see {}",
+                "the daemon exited ({status}) before the mount was ready; see {}",
                 log_path.display()
             );
             return Err(failed(text));
@@ -493,7 +495,8 @@ pub(crate) fn umount(
         if start.elapsed() > UMOUNT_DEADLINE || pause.wait(Duration::from_millis(20)) {
             return Err(Failure::new(
                 ErrorCode::Busy,
-                "it is unmounted, but the daemon still writes; see daemon.log in the volume",
+                "the volume is unmounted, but the daemon is still writing; see daemon.log in the \
+                 volume",
             ));
         }
     }

@@ -109,7 +109,7 @@ fn enter_namespace(namespace: &OsStr) -> Result<(), Failure> {
     entered.map_err(|error| {
         failed(format!(
             "cannot enter the mount namespace {}: {error}\n\
-             hint: -N needs root, and the id of a running process or its namespace file",
+             hint: -N requires root and the PID of a running process or its namespace file",
             path.display()
         ))
     })
@@ -123,7 +123,7 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>, Fai
         return Ok(Some(["cairn", "mount", "--help"].map(OsString::from).to_vec()));
     }
     let [volume, mountpoint] = call.paths.as_slice() else {
-        return Err(usage("expected a volume folder and a mountpoint"));
+        return Err(usage("expected a volume directory and a mountpoint"));
     };
     // Entering a namespace changes the working directory.
     let absolute = |path: &Path| std::path::absolute(path).map_err(usage);

@@ -96,10 +96,18 @@ impl Options {
             ("allow_other", None) => self.allow_other = Some(true),
             ("passthrough", Some("unverified")) => self.passthrough = true,
             ("passthrough", _) => {
-                return Err("with passthrough a byte that the disk has changed reaches the reader until a scrub finds it: say passthrough=unverified if that is right".into());
+                return Err(
+                    "passthrough skips verification, so reads can return corrupt data until a \
+                     scrub finds it; use passthrough=unverified to accept this"
+                        .into(),
+                );
             }
             ("strictatime", None) => {
-                return Err("`strictatime` cannot be kept: reads of cached pages do not reach the daemon; leave it out for relatime, or say noatime".into());
+                return Err(
+                    "`strictatime` is not supported: reads of cached pages do not reach the \
+                     daemon; omit it to get relatime, or use noatime"
+                        .into(),
+                );
             }
             _ if is_ignored(key) => {}
             _ => {

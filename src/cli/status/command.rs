@@ -44,7 +44,8 @@ fn print_status(output: &Output, status: &VolumeStatus) {
     line(&format!("policy      {}", printable(&status.policy)));
     for name in &status.undefined_policies {
         line(&format!(
-            "Files use the policy {}, which is not defined: what they inherit holds (`cairn policy define`).",
+            "Files use the policy {}, which is not defined; their inherited policy applies \
+             (`cairn policy define`).",
             printable(name)
         ));
     }
@@ -58,7 +59,7 @@ fn print_status(output: &Output, status: &VolumeStatus) {
         pins.unverified,
     ));
     let paused = if queue.paused { ", PAUSED (`cairn queue resume`)" } else { "" };
-    let manual = if queue.automatic { "" } else { ", heals by hand (`cairn heal`)" };
+    let manual = if queue.automatic { "" } else { ", manual healing (`cairn heal`)" };
     line(&format!(
         "queue       {} pending, {} failed{paused}{manual}",
         queue.pending, queue.failed
@@ -78,7 +79,7 @@ fn print_status(output: &Output, status: &VolumeStatus) {
     ));
     let memory = &status.memory;
     line(&format!(
-        "memory      {} of {}, at most {} so far",
+        "memory      {} of {}, peak {}",
         ByteSize(memory.resident_bytes),
         ByteSize(memory.budget_bytes),
         ByteSize(memory.most_resident_bytes),
@@ -117,7 +118,8 @@ fn print_status(output: &Output, status: &VolumeStatus) {
     }
     if status.places < status.wanted_places {
         line(&format!(
-            "Places that fail apart: {}, and the policy wants {}: add a backend on another disk (`cairn backend add`), or set the policy.",
+            "Failure domains: {} available, but the policy needs {}; add a backend on another \
+             disk (`cairn backend add`), or change the policy.",
             status.places, status.wanted_places
         ));
     }

@@ -17,7 +17,8 @@ use crate::types::{Timestamp, printable};
 pub(crate) fn time(flag: &str, text: &str) -> Result<Timestamp, Failure> {
     time_of(text).ok_or_else(|| {
         let text = format!(
-            "--{flag} `{text}` is no time: write how long ago it is (30m, 2h, 7d) or a time such as 2026-11-22T08:00:00Z"
+            "--{flag} `{text}` is not a valid time; use an age (30m, 2h, 7d) or a timestamp such \
+             as 2026-11-22T08:00:00Z"
         );
         Failure::new(ErrorCode::Usage, text)
     })
@@ -54,7 +55,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
         });
         let response = response.ok_or_else(|| {
             let text = format!(
-                "{} is not mounted: `cairn mount` it, or leave --follow out",
+                "{} is not mounted; run `cairn mount`, or omit --follow",
                 target.volume().display()
             );
             Failure::new(ErrorCode::Usage, text)
@@ -71,9 +72,11 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
     }
     if page.more {
         let text = if from_start {
-            format!("more follow: --after {}", page.next)
+            format!("more events: use --after {}", page.next)
         } else {
-            "earlier ones are left out: --limit, or --after 0 for the first".to_owned()
+            "earlier events omitted; raise --limit, or use --after 0 to start at the \
+             oldest"
+                .to_owned()
         };
         output.note(&text);
     }
@@ -98,12 +101,12 @@ pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<(),
         .collect();
     output.lines(&response, &lines);
     if hooks.is_empty() {
-        output.note("there are no hooks: write [[hooks]] into cairn.toml (`cairn config path`)");
+        output.note("no hooks configured; add [[hooks]] to cairn.toml (`cairn config path`)");
     }
     let failed = hooks.iter().filter(|hook| hook.outcome != "ok").count();
     if failed > 0 {
         let text = format!(
-            "{failed} of {} hooks failed; put it right in cairn.toml, mount again, and try again",
+            "{failed} of {} hooks failed; correct cairn.toml, remount, and retry",
             hooks.len()
         );
         return Err(Failure::new(ErrorCode::Failed, text));
@@ -150,7 +153,7 @@ pub(crate) struct EventsArguments {
 fn severity(text: &str) -> Result<Severity, String> {
     Severity::from_name(text).ok_or_else(|| {
         let names = Severity::ALL.map(Severity::as_str).join(", ");
-        format!("there are: {names}")
+        format!("expected one of: {names}")
     })
 }
 
@@ -181,7 +184,7 @@ fn print_event(output: &Output, event: &Event) {
         printable(&event.kind),
         or_dash(event.backend.as_ref()),
         printable(&event.subject),
-        count.map(|count| format!(" ({count} of them)")).unwrap_or_default(),
+        count.map(|count| format!(" ({count} total)")).unwrap_or_default(),
         clipped(&printable(&event.detail)),
     ));
 }

@@ -73,7 +73,7 @@ pub(crate) fn history(arguments: HistoryArguments, output: &Output) -> Result<()
     lines.extend(series.iter().map(line));
     output.lines(&history, &lines);
     if series.is_empty() {
-        output.note("nothing was measured then: a mount measures every minute");
+        output.note("no samples in this period; a mounted volume is sampled every minute");
     }
     Ok(())
 }

@@ -98,18 +98,18 @@ fn describe(pass: &GcPass, run: bool) -> String {
 
 fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
     let mut parts =
-        vec![format!("{id}: {} are dead", blocks(counts.dead_blocks, counts.dead_bytes))];
+        vec![format!("{id}: {} unreferenced", blocks(counts.dead_blocks, counts.dead_bytes))];
     parts.push(if run {
         format!("deleted {}", blocks(counts.deleted_blocks, counts.deleted_bytes))
     } else {
         format!("due now {}", blocks(counts.due_blocks, counts.due_bytes))
     });
     if let count @ 1.. = counts.released_copies {
-        let verb = if run { "went" } else { "can go" };
-        parts.push(format!("{count} copies that were given up {verb}"));
+        let verb = if run { "were deleted" } else { "can be deleted" };
+        parts.push(format!("{count} released copies {verb}"));
     }
     if let count @ 1.. = counts.waiting_copies {
-        parts.push(format!("{count} copies that were given up stay until others are proven again"));
+        parts.push(format!("{count} released copies are kept until others are verified again"));
     }
     if let Some(seconds) = counts.next_due_s {
         let due = Timestamp { seconds, nanoseconds: 0 };
@@ -141,7 +141,7 @@ pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<(), Failure> {
             };
             output.lines(&page, &page.contents.iter().map(line).collect::<Vec<_>>());
             if let Some(next) = &page.next {
-                output.note(&format!("there may be more: --after {next}"));
+                output.note(&format!("there may be more results: use --after {next}"));
             }
         }
         TrashVerb::Restore { cid, path } => {

@@ -58,7 +58,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
     let local = request.local.change();
     if request.full && local.role == Some(LocalRole::Cache) {
         return Err(usage(
-            "--full brings all contents here, which a cache does not keep: leave one of the two out",
+            "--full downloads all data, which a cache does not keep; omit --full or the cache role",
         ));
     }
     let options = RecoverOptions { from: request.from.clone(), volume_id, local };
@@ -99,7 +99,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
 fn report(recovery: &Recovery, readable: u64) {
     let Recovery { recovered, unreadable, unreachable, settings, conflicts } = recovery;
     for skipped in &recovered.skipped {
-        print_stderr(format_args!("cairn: passed over an incomplete checkpoint: {skipped}"));
+        print_stderr(format_args!("cairn: skipped an incomplete checkpoint: {skipped}"));
     }
     for spec in unreachable {
         print_stderr(format_args!(
@@ -121,7 +121,8 @@ fn report(recovery: &Recovery, readable: u64) {
     let NamedFiles { count, paths } = &recovered.unsent.earlier;
     if *count > 0 {
         print_stderr(format_args!(
-            "cairn: files that have the content before their last one, which only the lost disk had: {count}"
+            "cairn: files rolled back to their previous version (the latest was only on the lost \
+             disk): {count}"
         ));
         list(paths.iter().map(|path| printable(path)), *count);
     }
@@ -162,7 +163,7 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Re
              backend: {}\n  \
              volume:  {volume}\n\
              Garbage collection stops on a backend that two volumes share. If the volume's disk is \
-             not mounted, mount it. If it is lost, recover the volume into an empty folder:\n  \
+             not mounted, mount it. If it is lost, recover the volume into an empty directory:\n  \
              cairn recover --from {} --volume-id {} --volume {}",
             printable(url),
             shell_word(url),

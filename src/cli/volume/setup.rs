@@ -115,7 +115,9 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
     let (min, backends) = (usize::from(options.policy.min), options.backends.len());
     if local.role == Some(LocalRole::Cache) && backends < min {
         output.note(&format!(
-            "The policy asks for at least {min} copies, and a cache is none: with {backends} backends nothing reaches that, and nothing leaves the cache. Add backends (`cairn backend add`), or set a lower min (`cairn policy set`)."
+            "The policy requires at least {min} copies, and a cache does not count as one. With \
+             {backends} backends no file can reach that minimum, so nothing is evicted from the \
+             cache. Add backends (`cairn backend add`), or set a lower min (`cairn policy set`)."
         ));
     }
     Ok(())
@@ -137,15 +139,14 @@ fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Res
     let mut values = BTreeMap::new();
     for text in given {
         let (key, value) = text.split_once('=').ok_or_else(|| {
-            usage(format!("`{text}`: write SECTION.KEY=VALUE, as replication.grace_s=3600"))
+            usage(format!("`{text}`: expected SECTION.KEY=VALUE, such as replication.grace_s=3600"))
         })?;
         values.insert(key.trim().to_owned(), value.trim().to_owned());
     }
     let request = SetSettings { values, policy: String::new() };
     let changed = Target::of_volume(volume)?.call(&request, output)?;
     let line = |(key, value): (&String, &String)| {
-        let when =
-            if changed.at_next_mount.contains(key) { "from the next mount on" } else { "now" };
+        let when = if changed.at_next_mount.contains(key) { "at the next mount" } else { "now" };
         format!("{key} = {value}  # {when}")
     };
     output.lines(&changed, &request.values.iter().map(line).collect::<Vec<_>>());
