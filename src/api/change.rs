@@ -28,12 +28,12 @@ impl<S: Send + Sync> FromRequestParts<S> for ChangeRequest {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
         let caller = parts.extensions.get::<Caller>().cloned();
-        let nobody = || Problem::new(ProblemCode::Unauthenticated, "it is not known who asks");
+        let anonymous = || Problem::new(ProblemCode::Unauthenticated, "authentication required");
         let key = parts
             .headers
             .get(IDEMPOTENCY_KEY)
             .map(|key| String::from_utf8_lossy(key.as_bytes()).into_owned());
-        Ok(Self { caller: caller.ok_or_else(nobody)?, key })
+        Ok(Self { caller: caller.ok_or_else(anonymous)?, key })
     }
 }
 

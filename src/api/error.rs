@@ -46,23 +46,23 @@ macro_rules! codes {
 }
 
 codes! {
-    Usage, "usage", BAD_REQUEST, "/api/openapi.json says what each request takes";
-    Unauthenticated, "unauthenticated", UNAUTHORIZED, "send `Authorization: Bearer TOKEN` (`cairn token create NAME` makes one), or sign in with `cairn open`";
-    Forbidden, "forbidden", FORBIDDEN, "ask for a token of a higher role: `cairn token create NAME --role ROLE`";
-    CrossOrigin, "cross_origin", FORBIDDEN, "a session changes things only from the dashboard's own pages; programs send a token";
-    NotFound, "not_found", NOT_FOUND, "/api/openapi.json lists what there is";
-    Method, "method_not_allowed", METHOD_NOT_ALLOWED, "the header Allow says what can be done there";
-    Busy, "busy", CONFLICT, "try again when what is in the way has ended";
-    Degraded, "degraded", CONFLICT, "GET /api/replication/status says which backend is missing";
-    Changed, "precondition_failed", PRECONDITION_FAILED, "read it again, then send the `ETag` that it has now";
-    TooLarge, "too_large", PAYLOAD_TOO_LARGE, "send less at a time";
-    MediaType, "unsupported_media_type", UNSUPPORTED_MEDIA_TYPE, "send the Content-Type that /api/openapi.json names";
-    UnknownHost, "unknown_host", MISDIRECTED_REQUEST, "ask by an address or by localhost, or add the name to http.hosts in cairn.toml and mount again";
-    TooMany, "too_many_requests", TOO_MANY_REQUESTS, "ask fewer things at a time";
-    Failed, "failed", INTERNAL_SERVER_ERROR, "daemon.log in the volume may say more";
-    Damaged, "damaged", INTERNAL_SERVER_ERROR, "`cairn fsck` says what is damaged, and what to do";
-    Ending, "ending", SERVICE_UNAVAILABLE, "the volume is being unmounted; ask again when it is mounted";
-    Timeout, "timeout", GATEWAY_TIMEOUT, "what was begun goes on; look at it again in a while";
+    Usage, "usage", BAD_REQUEST, "see /api/openapi.json for the parameters of each request";
+    Unauthenticated, "unauthenticated", UNAUTHORIZED, "send `Authorization: Bearer TOKEN` (`cairn token create NAME` creates one), or sign in with `cairn open`";
+    Forbidden, "forbidden", FORBIDDEN, "use a token with a higher role: `cairn token create NAME --role ROLE`";
+    CrossOrigin, "cross_origin", FORBIDDEN, "a session can make changes only from the dashboard; other clients must send a token";
+    NotFound, "not_found", NOT_FOUND, "/api/openapi.json lists the endpoints";
+    Method, "method_not_allowed", METHOD_NOT_ALLOWED, "the Allow header lists the supported methods";
+    Busy, "busy", CONFLICT, "retry after the conflicting operation has finished";
+    Degraded, "degraded", CONFLICT, "GET /api/replication/status shows which backend is unavailable";
+    Changed, "precondition_failed", PRECONDITION_FAILED, "fetch the resource again and send its current `ETag`";
+    TooLarge, "too_large", PAYLOAD_TOO_LARGE, "send a smaller request";
+    MediaType, "unsupported_media_type", UNSUPPORTED_MEDIA_TYPE, "send the Content-Type listed in /api/openapi.json";
+    UnknownHost, "unknown_host", MISDIRECTED_REQUEST, "use an IP address or localhost, or add the name to http.hosts in cairn.toml and remount";
+    TooMany, "too_many_requests", TOO_MANY_REQUESTS, "send fewer concurrent requests";
+    Failed, "failed", INTERNAL_SERVER_ERROR, "see daemon.log in the volume for details";
+    Damaged, "damaged", INTERNAL_SERVER_ERROR, "run `cairn fsck` to find the damage and how to repair it";
+    Ending, "ending", SERVICE_UNAVAILABLE, "the volume is being unmounted; retry once it is mounted again";
+    Timeout, "timeout", GATEWAY_TIMEOUT, "work that has started continues; check again later";
 }
 
 /// An error response in RFC 9457 format.
@@ -181,8 +181,8 @@ mod tests {
             assert!(code.status().is_client_error() || code.status().is_server_error());
             assert!(!code.hint().is_empty());
         }
-        let said = serde_json::to_value(Problem::new(ProblemCode::NotFound, "no pin")).unwrap();
-        assert_eq!((&said["code"], &said["status"]), (&"not_found".into(), &404.into()));
-        assert_eq!((&said["type"], &said["title"]), (&"about:blank".into(), &"Not Found".into()));
+        let body = serde_json::to_value(Problem::new(ProblemCode::NotFound, "no pin")).unwrap();
+        assert_eq!((&body["code"], &body["status"]), (&"not_found".into(), &404.into()));
+        assert_eq!((&body["type"], &body["title"]), (&"about:blank".into(), &"Not Found".into()));
     }
 }

@@ -19,10 +19,10 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryParams<T>
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
-        let Query(asked) = Query::from_request_parts(parts, state)
+        let Query(params) = Query::from_request_parts(parts, state)
             .await
             .map_err(|error| Problem::new(ProblemCode::Usage, error.body_text()))?;
-        Ok(Self(asked))
+        Ok(Self(params))
     }
 }
 

@@ -126,7 +126,7 @@ impl Jobs {
         let found =
             self.all.lock().iter().find(|entry| entry.shown.id == id).map(|e| e.shown.clone());
         found.ok_or_else(|| {
-            let text = format!("there is no job `{id}`: it never was, or is forgotten by now");
+            let text = format!("job `{id}` not found: the ID is unknown or has expired");
             Problem::new(ProblemCode::NotFound, text).hint("GET /api/jobs lists them")
         })
     }
@@ -143,9 +143,8 @@ impl Jobs {
     /// Removes a finished job. Fails if it is still running.
     pub fn forget(&self, id: &str) -> Result<(), Problem> {
         if self.get(id)?.state == JobState::Running {
-            let text = "it runs, and what it has begun cannot be taken back";
-            let hint =
-                "drains, moves and pauses are ended by their own requests (`stop`, `resume`)";
+            let text = "the job is running and cannot be cancelled";
+            let hint = "to end a drain, move or pause, send its `stop` or `resume` request";
             return Err(Problem::new(ProblemCode::Busy, text).hint(hint));
         }
         self.all.lock().retain(|entry| entry.shown.id != id);
@@ -163,7 +162,7 @@ impl Jobs {
         let text = message.to_wire().to_string();
         let request_hash = hex(&sha256(text.as_bytes()));
         if key.is_some_and(|key| key.is_empty() || key.len() > MAX_KEY_BYTES) {
-            let text = format!("Idempotency-Key has 1 to {MAX_KEY_BYTES} characters");
+            let text = format!("Idempotency-Key must have 1 to {MAX_KEY_BYTES} characters");
             return Err(Problem::new(ProblemCode::Usage, text));
         }
         let key = key.map(|key| (caller.name.clone(), key.to_owned()));
@@ -172,14 +171,14 @@ impl Jobs {
             if known.request_hash == request_hash {
                 return Ok((known.shown.id.clone(), known.ended.clone()));
             }
-            let text = "the Idempotency-Key was used for something else";
+            let text = "the Idempotency-Key was already used for a different request";
             return Err(
                 Problem::new(ProblemCode::Usage, text).hint("use a new key for each change")
             );
         }
         let running = all.iter().filter(|entry| entry.shown.state == JobState::Running).count();
         if running >= MAX_RUNNING {
-            let text = format!("{MAX_RUNNING} changes are being made already");
+            let text = format!("{MAX_RUNNING} jobs are already running");
             return Err(Problem::new(ProblemCode::TooMany, text).hint("GET /api/jobs shows them"));
         }
         if all.len() >= MAX_RETAINED
@@ -258,7 +257,7 @@ impl Jobs {
         match soon.map(|ended| ended.map(|ended| ended.clone())) {
             Ok(Ok(Some(result))) => Ok(Changed::Done(result?)),
             Ok(_) => {
-                let text = "the change was cut off; daemon.log says why";
+                let text = "the job was aborted; see daemon.log for the cause";
                 Err(Problem::new(ProblemCode::Failed, text))
             }
             Err(_) => Ok(Changed::Runs(Box::new(self.get(&id)?))),

@@ -105,7 +105,7 @@ pub struct Provider {
 
 fn typed<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
     serde_json::from_value(value).map_err(|error| {
-        let text = format!("the answer is not what its type says: {error}");
+        let text = format!("cannot decode the response: {error}");
         Problem::new(ProblemCode::Failed, text)
     })
 }
@@ -185,7 +185,7 @@ impl Provider {
             Ok(Ok(answer)) => answer.map_err(Problem::from),
             Ok(Err(cut)) => Err(Problem::new(ProblemCode::Failed, cut.to_string())),
             Err(_) => {
-                let text = format!("there is no answer within {} s", DEADLINE.as_secs());
+                let text = format!("no response within {} s", DEADLINE.as_secs());
                 Err(Problem::new(ProblemCode::Timeout, text))
             }
         }
@@ -202,7 +202,7 @@ impl Provider {
     /// Acquires a permit for a file or archive transfer. Fails at once if none is available.
     pub(super) fn transfers(&self) -> Result<OwnedSemaphorePermit, Problem> {
         let permit = Arc::clone(&self.transfers).try_acquire_owned();
-        permit.map_err(|_| Problem::new(ProblemCode::TooMany, "too many files are sent at a time"))
+        permit.map_err(|_| Problem::new(ProblemCode::TooMany, "too many concurrent file transfers"))
     }
 
     /// Returns the handler, for operations that are not commands.

@@ -25,7 +25,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Returns the error for a truncated body.
 fn cut() -> Failure {
-    Failure::new(ErrorCode::Usage, "the body broke off: nothing of it is kept")
+    Failure::new(ErrorCode::Usage, "the request body is incomplete; it was discarded")
 }
 
 /// Writes all chunks to `upload` and finishes it. Fails if the body is truncated.
@@ -91,7 +91,7 @@ pub(super) async fn form(
 ) -> Result<Vec<Info>, Problem> {
     let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let boundary = multer::parse_boundary(kind).map_err(|_| {
-        let text = "a form is multipart/form-data, with a boundary";
+        let text = "Content-Type must be multipart/form-data with a boundary";
         Problem::new(ProblemCode::MediaType, text).hint("curl -F file=@NAME; or PUT a single file")
     })?;
     let mut parts = Multipart::new(body.into_data_stream(), boundary);
@@ -99,7 +99,7 @@ pub(super) async fn form(
     let with_added = |added: &[Info], mut problem: Problem| {
         let names: Vec<&str> = added.iter().map(|info| info.path.as_str()).collect();
         if !names.is_empty() {
-            problem.detail = format!("{}; added before it: {}", problem.detail, names.join(", "));
+            problem.detail = format!("{}; already added: {}", problem.detail, names.join(", "));
         }
         problem
     };
@@ -108,7 +108,7 @@ pub(super) async fn form(
             Ok(Ok(Some(part))) => part,
             Ok(Ok(None)) => break,
             Ok(Err(error)) => {
-                let problem = Problem::new(ProblemCode::Usage, format!("the form: {error}"));
+                let problem = Problem::new(ProblemCode::Usage, format!("invalid form: {error}"));
                 return Err(with_added(&added, problem));
             }
             Err(_) => return Err(with_added(&added, cut().into())),
@@ -120,7 +120,7 @@ pub(super) async fn form(
             path.push(b'/');
         }
         let name = Name::new(name).map_err(|error| {
-            with_added(&added, Problem::new(ProblemCode::Usage, format!("a `filename`: {error}")))
+            with_added(&added, Problem::new(ProblemCode::Usage, format!("bad `filename`: {error}")))
         })?;
         path.extend(name.as_bytes());
         let (handler, expected) = (provider.handler(), expected.clone());
@@ -135,7 +135,7 @@ pub(super) async fn form(
     }
     if added.is_empty() {
         let problem = Problem::new(ProblemCode::Usage, "the form has no file");
-        return Err(problem.hint("choose one; each part needs a `filename`"));
+        return Err(problem.hint("select a file; each part needs a `filename`"));
     }
     Ok(added)
 }

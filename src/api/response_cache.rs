@@ -46,11 +46,11 @@ impl ResponseCache {
         seen: &(dyn Fn() -> Option<Seen> + Sync),
         make: impl AsyncFnOnce() -> Result<Bytes, Problem>,
     ) -> Result<Bytes, Problem> {
-        let (before, asked) = (self.begun.load(Ordering::Acquire), seen());
+        let (before, current) = (self.begun.load(Ordering::Acquire), seen());
         let mut last = self.last.lock().await;
         if let Some(cached) = &*last {
-            let is_fresh = asked.is_some()
-                && cached.seen == asked
+            let is_fresh = current.is_some()
+                && cached.seen == current
                 && cached.answer.is_ok()
                 && cached.at.elapsed() < TTL;
             if cached.number > before || is_fresh {

@@ -38,8 +38,9 @@ pub struct Auth {
 /// Generates a secret. The `kind` prefix makes it recognizable to people and secret scanners.
 fn secret(kind: &str) -> Result<Secret, Failure> {
     let mut bytes = [0; 32];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| Failure::new(ErrorCode::Failed, format!("no random bytes: {error}")))?;
+    getrandom::fill(&mut bytes).map_err(|error| {
+        Failure::new(ErrorCode::Failed, format!("cannot get random bytes: {error}"))
+    })?;
     Ok(Secret::new(format!("cairn_{kind}_{}", hex(&bytes))))
 }
 

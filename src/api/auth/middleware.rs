@@ -107,17 +107,16 @@ async fn authorize(
     next: Next,
 ) -> Result<Response, Problem> {
     let (headers, path) = (request.headers(), request.uri().path().to_owned());
-    let server = request_authority(headers, request.uri()).ok_or_else(|| {
-        Problem::new(ProblemCode::Usage, "the header Host is missing, or is none")
-    })?;
+    let server = request_authority(headers, request.uri())
+        .ok_or_else(|| Problem::new(ProblemCode::Usage, "the Host header is missing or invalid"))?;
     if !is_known_host(server.host(), &provider.site.hosts) {
-        let text = format!("`{}` is no name of this machine that is known here", server.host());
+        let text = format!("host name `{}` is not allowed", server.host());
         return Err(Problem::new(ProblemCode::UnknownHost, text));
     }
     let changes =
         !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE);
     let cross_origin =
-        || Problem::new(ProblemCode::CrossOrigin, "a page of another site asks for a change");
+        || Problem::new(ProblemCode::CrossOrigin, "cross-origin write request rejected");
     if is_public(&path) {
         // Other public routes reject mutating methods themselves.
         if changes && path.starts_with("/sign-") && !is_same_origin(headers, &server) {
@@ -126,13 +125,13 @@ async fn authorize(
         return Ok(next.run(request).await);
     }
     let Some((caller, is_browser)) = caller(provider, headers)? else {
-        let text = "it is not known who asks: there is no token or session, or it has ended";
+        let text = "authentication required: the token or session is missing, invalid or expired";
         return Err(Problem::new(ProblemCode::Unauthenticated, text));
     };
     if let Err(wait) = provider.rate_limiter.acquire(&caller.name, Instant::now()) {
-        let text = format!("{} asks too often; in {wait:.1?} it may ask again", caller.name);
+        let text = format!("{} exceeded the rate limit; retry in {wait:.1?}", caller.name);
         return Err(Problem::new(ProblemCode::TooMany, text)
-            .hint("ask less often, or raise http.rate in cairn.toml and mount again"));
+            .hint("send fewer requests, or raise http.rate in cairn.toml and remount"));
     }
     if !changes {
         check_route(&caller, request.method(), &path)?;
@@ -169,8 +168,12 @@ impl Caller {
         if self.role >= role {
             return Ok(());
         }
-        let text =
-            format!("{} is {}, and this needs {}", self.name, self.role.as_str(), role.as_str());
+        let text = format!(
+            "{} has role {}, but this requires {}",
+            self.name,
+            self.role.as_str(),
+            role.as_str()
+        );
         Err(Problem::new(ProblemCode::Forbidden, text))
     }
 
@@ -181,9 +184,9 @@ impl Caller {
     pub fn need_all_files(&self) -> Result<(), Problem> {
         self.need(Role::Admin)?;
         let Some(user) = &self.user else { return Ok(()) };
-        let text = format!("{} stands for the user {user}, and this is about all files", self.name);
+        let text = format!("{} is restricted to user {user}, but this covers all files", self.name);
         Err(Problem::new(ProblemCode::Forbidden, text)
-            .hint("`GET /api/files/PATH?format=car` gives what that user may read"))
+            .hint("`GET /api/files/PATH?format=car` exports the files that user can read"))
     }
 }
 
@@ -202,7 +205,7 @@ pub(crate) async fn guard(
     let request = drain_on_drop(request);
     let is_page = wants_page(request.uri().path(), request.headers());
     let answer = match provider.requests.try_acquire() {
-        Err(_) => Err(Problem::new(ProblemCode::TooMany, "too much is asked at a time")),
+        Err(_) => Err(Problem::new(ProblemCode::TooMany, "too many concurrent requests")),
         // Uploads have a timeout per chunk instead of per request.
         Ok(_permit)
             if matches!(*request.method(), Method::PUT | Method::PATCH | Method::POST)
@@ -215,7 +218,7 @@ pub(crate) async fn guard(
         Ok(_permit) => {
             match tokio::time::timeout(DEADLINE, authorize(&provider, request, next)).await {
                 Ok(answer) => answer,
-                Err(_) => Err(Problem::new(ProblemCode::Timeout, "the request takes too long")),
+                Err(_) => Err(Problem::new(ProblemCode::Timeout, "the request timed out")),
             }
         }
     };

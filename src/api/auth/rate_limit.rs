@@ -57,14 +57,14 @@ mod tests {
     fn each_caller_has_its_own_share_which_comes_back_with_time() {
         let rate_limiter = RateLimiter::new(5);
         let start = Instant::now();
-        let asked = |caller: &str, after: Duration| {
+        let admitted = |caller: &str, after: Duration| {
             (0..1000).take_while(|_| rate_limiter.acquire(caller, start + after).is_ok()).count()
         };
-        assert_eq!(asked("a", Duration::ZERO), 50);
+        assert_eq!(admitted("a", Duration::ZERO), 50);
         assert_eq!(rate_limiter.acquire("a", start), Err(Duration::from_millis(200)));
-        assert_eq!(asked("b", Duration::ZERO), 50);
-        assert_eq!(asked("a", Duration::from_secs(2)), 10);
-        assert_eq!(asked("a", Duration::from_hours(2)), 50);
+        assert_eq!(admitted("b", Duration::ZERO), 50);
+        assert_eq!(admitted("a", Duration::from_secs(2)), 10);
+        assert_eq!(admitted("a", Duration::from_hours(2)), 50);
         let endless = RateLimiter::new(0);
         assert!((0..10_000).all(|_| endless.acquire("a", start).is_ok()));
     }

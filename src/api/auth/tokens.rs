@@ -72,7 +72,8 @@ fn check_name(name: &str) -> Result<(), Failure> {
         return Ok(());
     }
     Err(usage(format!(
-        "`{}` is no name of a token: use up to {MAX_NAME_BYTES} of a-z, A-Z, 0-9, `-`, `_`, `.` and `@`",
+        "invalid token name `{}`: use up to {MAX_NAME_BYTES} of a-z, A-Z, 0-9, \
+         `-`, `_`, `.` and `@`",
         name.escape_debug()
     )))
 }
@@ -100,7 +101,7 @@ impl TokenFile {
         let text = text.map_err(|error| Failure::new(ErrorCode::Failed, error))?;
         let damaged = |error: serde_json::Error| {
             let text = format!(
-                "{} is damaged ({error}): remove it, and make new tokens (`cairn token create`)",
+                "{} is damaged ({error}): remove it and create new tokens (`cairn token create`)",
                 self.path.display()
             );
             Failure::new(ErrorCode::Damaged, text)
@@ -147,13 +148,14 @@ impl TokenFile {
         self.with(|tokens| {
             if tokens.iter().any(|known| known.name == token.name) {
                 let text = format!(
-                    "there is a token `{0}`: choose another name, or `cairn token revoke {0}` first",
+                    "token `{0}` already exists: choose another name, or run \
+                     `cairn token revoke {0}`",
                     token.name
                 );
                 return Err(usage(text));
             }
             if tokens.len() >= MAX_TOKENS {
-                return Err(usage(format!("there are {MAX_TOKENS} tokens; revoke one first")));
+                return Err(usage(format!("the limit is {MAX_TOKENS} tokens; revoke one first")));
             }
             let mut next = tokens.clone();
             next.push(token);
@@ -169,7 +171,7 @@ impl TokenFile {
             let mut next = tokens.clone();
             next.retain(|token| token.name != name);
             if next.len() == tokens.len() {
-                let text = format!("there is no token `{name}`; `cairn token ls` shows them");
+                let text = format!("token `{name}` not found; `cairn token ls` lists the tokens");
                 return Err(Failure::new(ErrorCode::NotFound, text));
             }
             self.write(&next)?;

@@ -34,7 +34,7 @@ const ALL_METHODS_BELOW: [&str; 2] = ["/api/files/", "/api/uploads/"];
 
 fn check(caller: &Caller, allowed: bool) -> Result<(), Problem> {
     let Some(user) = caller.user.as_ref().filter(|_| !allowed) else { return Ok(()) };
-    let text = format!("{} stands for the user {user}, and this covers all files", caller.name);
+    let text = format!("{} is restricted to user {user}, but this covers all files", caller.name);
     Err(Problem::new(ProblemCode::Forbidden, text)
         .hint("use a token that was created without --user, or read files at /api/files/PATH"))
 }

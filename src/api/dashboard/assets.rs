@@ -43,7 +43,7 @@ fn address(name: &str) -> String {
 /// Serves `GET /assets/NAME`.
 pub(super) async fn asset(PathParam(name): PathParam) -> Response {
     let Some((_, kind, bytes)) = FILES.iter().find(|file| file.0 == name) else {
-        return Problem::new(ProblemCode::NotFound, "there is no such file").into_response();
+        return Problem::new(ProblemCode::NotFound, "asset not found").into_response();
     };
     let keep = "public, max-age=31536000, immutable";
     ([(CONTENT_TYPE, *kind), (CACHE_CONTROL, keep)], *bytes).into_response()

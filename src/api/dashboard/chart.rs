@@ -41,10 +41,10 @@ impl Frame {
         for (at, value) in points {
             let x = (share(at - self.from, self.to - self.from) * width).clamp(0.0, width);
             let y = height - value / most * height;
-            let goes_on = last.is_some_and(|last| at - last <= 2 * self.step);
+            let is_contiguous = last.is_some_and(|last| at - last <= 2 * self.step);
             last = Some(*at);
             // `h0` makes an isolated point visible as a dot.
-            let written = if goes_on {
+            let written = if is_contiguous {
                 write!(path, "L{x:.1} {y:.1}")
             } else {
                 write!(path, "M{x:.1} {y:.1}h0")
@@ -102,9 +102,9 @@ pub(super) fn slope(points: &[(i64, f64)]) -> Option<f64> {
     let mean = points.iter().map(|(_, value)| value).sum::<f64>() / count;
     let (mut up, mut across) = (0.0, 0.0);
     for (second, value) in points {
-        let away = at(*second) - mean_at;
-        up += away * (value - mean);
-        across += away * away;
+        let deviation = at(*second) - mean_at;
+        up += deviation * (value - mean);
+        across += deviation * deviation;
     }
     (across > 0.0).then(|| up / across)
 }

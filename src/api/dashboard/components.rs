@@ -78,10 +78,10 @@ pub(super) fn subject(text: &str) -> Markup {
 
 /// Renders an event's subject and backend.
 pub(super) fn about(event: &Event) -> Markup {
-    let place = event.backend.as_ref().filter(|backend| **backend != event.subject);
+    let location = event.backend.as_ref().filter(|backend| **backend != event.subject);
     html! {
         (subject(&event.subject))
-        @if let Some(backend) = place { " at " (backend) }
+        @if let Some(backend) = location { " at " (backend) }
     }
 }
 
@@ -176,10 +176,10 @@ pub(super) fn backend_style(backend: &Backend) -> (&'static str, &'static str) {
 /// Returns the CSS class and label for a pin state.
 pub(super) fn pin_style(state: PinState) -> (&'static str, &'static str) {
     match state {
-        PinState::BelowMin => ("bad", "too few copies"),
-        PinState::BelowTarget => ("warn", "fewer than wanted"),
-        PinState::AtTarget => ("good", "as wanted"),
-        PinState::OverMax => ("warn", "more than wanted"),
+        PinState::BelowMin => ("bad", "below minimum"),
+        PinState::BelowTarget => ("warn", "below target"),
+        PinState::AtTarget => ("good", "at target"),
+        PinState::OverMax => ("warn", "above maximum"),
     }
 }
 
@@ -197,15 +197,15 @@ pub(super) fn event_style(severity: Severity) -> (&'static str, &'static str) {
 fn replica_style(state: CopyStatus) -> (&'static str, &'static str, &'static str) {
     match state {
         CopyStatus::Verified => ("good", "✓", "verified"),
-        CopyStatus::Claimed => ("plain", "✓", "by the word of its place"),
+        CopyStatus::Claimed => ("plain", "✓", "reported by the backend"),
         CopyStatus::Wanted => ("plain", "…", "wanted"),
-        CopyStatus::Queued => ("plain", "…", "waits to be sent"),
-        CopyStatus::Sending => ("plain", "…", "being sent"),
-        CopyStatus::Stale => ("warn", "?", "not read back for long"),
-        CopyStatus::Corrupt => ("bad", "✕", "has wrong bytes"),
-        CopyStatus::Lost => ("bad", "✕", "gone"),
-        CopyStatus::Draining => ("warn", "→", "leaves"),
-        CopyStatus::Blocked => ("warn", "!", "cannot be made now"),
+        CopyStatus::Queued => ("plain", "…", "queued"),
+        CopyStatus::Sending => ("plain", "…", "uploading"),
+        CopyStatus::Stale => ("warn", "?", "verification overdue"),
+        CopyStatus::Corrupt => ("bad", "✕", "corrupt"),
+        CopyStatus::Lost => ("bad", "✕", "lost"),
+        CopyStatus::Draining => ("warn", "→", "draining"),
+        CopyStatus::Blocked => ("warn", "!", "blocked"),
     }
 }
 
@@ -221,10 +221,10 @@ pub(super) fn copies(all: &[Copy]) -> Markup {
         ul.copies {
             @for copy in all {
                 @let (class, sign, word) = replica_style(copy.state);
-                @let place = copy.backend.as_deref().unwrap_or("no place");
-                li class={ "badge " (class) } title={ (place) ": " (word) } {
+                @let backend = copy.backend.as_deref().unwrap_or("no backend");
+                li class={ "badge " (class) } title={ (backend) ": " (word) } {
                     span aria-hidden="true" { (sign) " " }
-                    (place)
+                    (backend)
                     span.hidden { ", " (word) }
                 }
             }
@@ -265,7 +265,7 @@ pub(super) fn used(backend: &Backend) -> Markup {
         @if let Some(capacity) = backend.capacity_bytes.filter(|capacity| *capacity > 0) {
             " of " (bytes(capacity))
             meter min="0" max=(capacity) value=(backend.used_bytes.min(capacity))
-                aria-label={ "Used of " (backend.id) } {}
+                aria-label={ "Space used on " (backend.id) } {}
         }
     }
 }

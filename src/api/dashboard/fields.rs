@@ -54,7 +54,7 @@ impl Fields {
 
     /// Returns the error page for an unknown `do` action.
     pub fn unknown(&self) -> ErrorPage {
-        let text = format!("`{}` is nothing that this page can do", self.one("do").escape_debug());
-        Problem::new(ProblemCode::Usage, text).hint("go back, and use one of its buttons").into()
+        let text = format!("unknown action `{}`", self.one("do").escape_debug());
+        Problem::new(ProblemCode::Usage, text).hint("go back and use a button on the page").into()
     }
 }

@@ -15,7 +15,7 @@ use crate::types::{grouped, path_in_url};
 /// Renders a job as a notice, which refreshes while the job is running.
 pub(super) fn notice(job: &Job) -> Markup {
     let (class, word) = match job.state {
-        JobState::Running => ("warn", "goes on"),
+        JobState::Running => ("warn", "running"),
         JobState::Done => ("good", "done"),
         JobState::Failed => ("bad", "failed"),
     };
@@ -28,7 +28,7 @@ pub(super) fn notice(job: &Job) -> Markup {
                     @if let Some(report) = &job.progress {
                         (capital(&report.what)) ": " (progress(&report.what, report.done, report.total)) ". "
                     }
-                    a href="/activity" { "It goes on without this page." }
+                    a href="/activity" { "The job continues if you leave this page." }
                 }
             }
             @if let Some(problem) = &job.problem { p.lines { (words(problem)) } }
@@ -115,12 +115,12 @@ fn steps(report: &BackendTestReport) -> Markup {
 /// Renders `cairn pin map` as a heat map. A cell's intensity is its share of the row's files.
 fn map(report: &PinMap) -> Markup {
     const COLUMNS: [(&str, &str); 6] = [
-        ("#Too few copies", "bad"),
-        ("#Fewer than wanted", "warn"),
-        ("#Proven today", "good"),
-        ("#In a week", "good"),
-        ("#In a month", "good"),
-        ("#Before", "warn"),
+        ("#Below minimum", "bad"),
+        ("#Below target", "warn"),
+        ("#Verified today", "good"),
+        ("#Within a week", "good"),
+        ("#Within a month", "good"),
+        ("#Older", "warn"),
     ];
     let strength = |part: u64, all: u64| match part * 10 / all.max(1) {
         _ if part == 0 => "",
@@ -157,7 +157,7 @@ fn map(report: &PinMap) -> Markup {
 }
 
 fn tally(part: &LossTally) -> String {
-    format!("{}, {}", counted(part.contents, "content", "contents"), bytes(part.bytes))
+    format!("{}, {}", counted(part.contents, "pin", "pins"), bytes(part.bytes))
 }
 
 /// Renders the result of a loss simulation.
@@ -168,17 +168,17 @@ pub(super) fn loss(report: &LossReport) -> Markup {
     html! {
         p { "Without " strong { (ids) } ":" }
         dl.said {
-            (fact("Lost for good", tally(&report.lost)))
-            (fact("Below the minimum of copies", tally(&report.below_min)))
-            (fact("Fewer than wanted", tally(&report.below_target)))
-            (fact("To be sent", format!("{}, {}", counted(heal.copies, "copy", "copies"), bytes(heal.bytes))))
-            (fact("Healed after", time))
-            (fact("Without a place for them", counted(heal.unplaced_copies, "copy", "copies")))
-            (fact("Costs once", report.cost.once.clone()))
+            (fact("Permanently lost", tally(&report.lost)))
+            (fact("Below minimum", tally(&report.below_min)))
+            (fact("Below target", tally(&report.below_target)))
+            (fact("To upload", format!("{}, {}", counted(heal.copies, "copy", "copies"), bytes(heal.bytes))))
+            (fact("Time to heal", time))
+            (fact("No backend available for", counted(heal.unplaced_copies, "copy", "copies")))
+            (fact("One-time cost", report.cost.once.clone()))
         }
         @if !report.paths.is_empty() {
             details {
-                summary { "Files that are hit first" }
+                summary { "Most affected files" }
                 ul {
                     @for file in &report.paths {
                         li { (file.path) " " span.quiet { (file.harm.replace('_', " ")) } }
@@ -195,12 +195,12 @@ pub(super) fn preview(report: &PolicyPreview) -> Markup {
     let change = |before: u64, after: u64| format!("{} (now {})", grouped(after), grouped(before));
     html! {
         dl.said {
-            (fact("Too few copies", change(before.below_min, after.below_min)))
-            (fact("Fewer than wanted", change(before.below_target, after.below_target)))
-            (fact("As wanted", change(before.at_target, after.at_target)))
-            (fact("More than wanted", change(before.over_max, after.over_max)))
-            (fact("To be sent", format!("{}, {}", counted(report.copies_to_make, "copy", "copies"), bytes(report.bytes_to_send))))
-            (fact("To be given up", counted(report.copies_to_give_up, "copy", "copies")))
+            (fact("Below minimum", change(before.below_min, after.below_min)))
+            (fact("Below target", change(before.below_target, after.below_target)))
+            (fact("At target", change(before.at_target, after.at_target)))
+            (fact("Above maximum", change(before.over_max, after.over_max)))
+            (fact("To upload", format!("{}, {}", counted(report.copies_to_make, "copy", "copies"), bytes(report.bytes_to_send))))
+            (fact("To release", counted(report.copies_to_give_up, "copy", "copies")))
         }
     }
 }

@@ -14,9 +14,9 @@ use crate::api::provider::Provider;
 
 /// Responds with 404 for an unknown path, as HTML or JSON depending on the client.
 pub(crate) async fn nothing(uri: Uri, headers: HeaderMap) -> Response {
-    let problem = Problem::new(ProblemCode::NotFound, "there is nothing at this address");
+    let problem = Problem::new(ProblemCode::NotFound, "page or endpoint not found");
     if wants_page(uri.path(), &headers) {
-        return ErrorPage(problem.hint("the pages above have all that there is")).into_response();
+        return ErrorPage(problem.hint("use the navigation links above")).into_response();
     }
     problem.into_response()
 }

@@ -26,72 +26,72 @@ enum Kind {
 const VALUES: &[(&str, &str, Kind)] = &[
     (
         "replication.grace_s",
-        "Make copies elsewhere when a backend is away for",
+        "Re-replicate after a backend is offline for",
         Kind::Time(|s| s.replication.grace_s),
     ),
     (
         "replication.check_interval_s",
-        "Compare all contents with their policy every",
+        "Policy check interval",
         Kind::Time(|s| s.replication.check_interval_s),
     ),
     (
         "replication.probe_interval_s",
-        "Ask backends whether they are well every",
+        "Health probe interval",
         Kind::Time(|s| s.replication.probe_interval_s),
     ),
     (
         "replication.retry_interval_s",
-        "Ask those that are away every",
+        "Retry interval for offline backends",
         Kind::Time(|s| s.replication.retry_interval_s),
     ),
     (
         "replication.scrub_days",
-        "Days in which every copy is read back",
+        "Scrub period (days)",
         Kind::Text(|s| s.replication.scrub_days.to_string()),
     ),
     (
         "replication.scrub_bytes_per_second",
-        "Read back at most, a second",
+        "Scrub rate limit (per second)",
         Kind::Size(|s| s.replication.scrub_bytes_per_second),
     ),
     (
         "replication.sample_contents",
-        "Contents of each place proven daily besides",
+        "Extra pins verified daily per backend",
         Kind::Text(|s| s.replication.sample_contents.to_string()),
     ),
     (
         "replication.proof_age_s",
-        "A proof lets another copy go for",
+        "Maximum verification age to release another copy",
         Kind::Time(|s| s.replication.proof_age_s),
     ),
     (
         "replication.dedup_proof_s",
-        "A proof stands for a content written again for",
+        "Maximum verification age for deduplication",
         Kind::Time(|s| s.replication.dedup_proof_s),
     ),
     (
         "replication.collect_interval_s",
-        "Collect what nothing needs every",
+        "Garbage collection interval",
         Kind::Time(|s| s.replication.collect_interval_s),
     ),
     (
         "replication.collect_grace_s",
-        "And keep it on backends at least for",
+        "Garbage collection grace period on backends",
         Kind::Time(|s| s.replication.collect_grace_s),
     ),
     (
         "capacity.alarm_bytes",
-        "Alarm at so many bytes of files",
+        "Alarm threshold for total file size",
         Kind::Size(|s| s.capacity.alarm_bytes),
     ),
     (
         "capacity.local_alarm_bytes",
-        "Alarm at so many in the local store",
+        "Alarm threshold for the local store",
         Kind::Size(|s| s.capacity.local_alarm_bytes),
     ),
     (
         "capacity.cost_ceiling",
-        "Alarm when a month costs more than (empty: never)",
+        "Alarm threshold for monthly cost (empty: none)",
         Kind::Text(|s| s.capacity.cost_ceiling.clone()),
     ),
 ];
@@ -121,10 +121,10 @@ pub(super) fn form(settings: &VolumeSettings) -> Markup {
     html! {
         form.grid method="post" action="/policies" {
             div {
-                label for="automatic" { "What is lost or damaged is looked for and mended" }
+                label for="automatic" { "Detect and repair lost or damaged copies" }
                 select #automatic name="replication.automatic" {
-                    option value="true" selected[automatic] { "by itself" }
-                    option value="false" selected[!automatic] { "when I ask for it" }
+                    option value="true" selected[automatic] { "automatically" }
+                    option value="false" selected[!automatic] { "on request" }
                 }
             }
             @for (key, label, kind) in VALUES {
@@ -135,7 +135,7 @@ pub(super) fn form(settings: &VolumeSettings) -> Markup {
             }
             p.actions { (button("keep", "Apply")) }
         }
-        p.quiet { "Times as 90s, 15m, 12h or 30days; sizes as 500GB or 64MiB." }
+        p.quiet { "Enter durations as 90s, 15m, 12h or 30days, and sizes as 500GB or 64MiB." }
     }
 }
 

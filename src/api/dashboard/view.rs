@@ -45,8 +45,8 @@ impl FromRequestParts<Arc<Provider>> for View {
         provider: &Arc<Provider>,
     ) -> Result<Self, ErrorPage> {
         let caller = parts.extensions.get::<Caller>().cloned();
-        let nobody = || Problem::new(ProblemCode::Unauthenticated, "it is not known who asks");
-        let caller = caller.ok_or_else(nobody)?;
+        let anonymous = || Problem::new(ProblemCode::Unauthenticated, "authentication required");
+        let caller = caller.ok_or_else(anonymous)?;
         let query = parts.uri.query().unwrap_or_default();
         let job = query.split('&').find_map(|part| part.strip_prefix("job="));
         // Ignore a job that is no longer retained.
@@ -114,7 +114,7 @@ pub(super) fn frame(title: &str, caller: Option<&Caller>, is_known: bool, body: 
                 @for script in assets::SCRIPTS.iter() { script type="module" src=(script) {} }
             }
             body {
-                a.skip href="#main" { "Skip to the content" }
+                a.skip href="#main" { "Skip to main content" }
                 header {
                     a.brand href="/" {
                         img src=(assets::ICON.as_str()) alt="" width="24" height="24";

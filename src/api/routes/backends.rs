@@ -71,7 +71,7 @@ pub(super) async fn test_url(
     JsonBody(TestBackendRequest { url, make }): JsonBody<TestBackendRequest>,
 ) -> Result<Response, Problem> {
     let request = TestBackend { url, make };
-    change.submit(&provider, Role::Admin, ("test a place", request)).await
+    change.submit(&provider, Role::Admin, ("test a backend URL", request)).await
 }
 
 /// Get a backend.
@@ -115,11 +115,11 @@ pub(super) async fn set(
             SetBackend { id, values }.into_message()?
         }
         _ => {
-            let text = "write one of read_only, paused and settings";
+            let text = "specify one of read_only, paused or settings";
             return Err(Problem::new(ProblemCode::Usage, text));
         }
     };
-    change.submit(&provider, Role::Admin, ("set a backend", request)).await
+    change.submit(&provider, Role::Admin, ("configure a backend", request)).await
 }
 
 /// Options for removing a backend.
@@ -232,8 +232,7 @@ pub(super) async fn test(
     PathParam(id): PathParam,
 ) -> Result<Response, Problem> {
     if id == "local" {
-        let text =
-            "the volume's own store is no backend that can be tested: `cairn fsck` checks it";
+        let text = "cannot test the local store as a backend; check it with `cairn fsck`";
         return Err(Problem::new(ProblemCode::Usage, text));
     }
     let Json(Location { url, .. }) = show(State(provider.clone()), PathParam(id)).await?;

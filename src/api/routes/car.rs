@@ -24,7 +24,7 @@ pub(super) fn newest() -> u8 {
 /// Rejects an unsupported CAR version.
 pub(super) fn check(version: u8) -> Result<(), Problem> {
     let known = (1..=newest()).contains(&version);
-    known.then_some(()).ok_or_else(|| Problem::new(ProblemCode::Usage, "version is 1 or 2"))
+    known.then_some(()).ok_or_else(|| Problem::new(ProblemCode::Usage, "version must be 1 or 2"))
 }
 
 /// The path to export and the archive options.

@@ -57,7 +57,7 @@ fn usage(text: String) -> Problem {
 pub(super) fn time(name: &str, text: Option<&str>) -> Result<Option<Timestamp>, Problem> {
     let Some(text) = text else { return Ok(None) };
     let invalid =
-        || usage(format!("{name}=`{text}` is no time: write 2h (ago) or 2026-11-22T08:00:00Z"));
+        || usage(format!("invalid {name} `{text}`: use 2h (ago) or 2026-11-22T08:00:00Z"));
     time_of(text).map(Some).ok_or_else(invalid)
 }
 
@@ -65,12 +65,12 @@ impl EventsParams {
     fn query(self) -> Result<EventQuery, Problem> {
         let limit = self.limit.unwrap_or(DEFAULT_PAGE_SIZE);
         if !(1..=EventQuery::LIMIT_MAX).contains(&limit) {
-            return Err(usage(format!("limit is 1 to {}", EventQuery::LIMIT_MAX)));
+            return Err(usage(format!("limit must be 1 to {}", EventQuery::LIMIT_MAX)));
         }
         let severity = self.severity.map(|name| {
             let known = || Severity::ALL.map(Severity::as_str).join(", ");
             Severity::from_name(&name)
-                .ok_or_else(|| usage(format!("severity=`{name}` is none: there are {}", known())))
+                .ok_or_else(|| usage(format!("invalid severity `{name}`: use one of {}", known())))
         });
         Ok(EventQuery {
             after: self.after,
@@ -119,7 +119,10 @@ pub(super) async fn follow(
 ) -> Result<Response, Problem> {
     let mut query = params.query()?;
     let permit = Arc::clone(&provider.followers).try_acquire_owned().map_err(|_| {
-        Problem::new(ProblemCode::TooMany, format!("{MAX_FOLLOWERS} clients follow already"))
+        Problem::new(
+            ProblemCode::TooMany,
+            format!("{MAX_FOLLOWERS} event streams are already open"),
+        )
     })?;
     query.after = last_event_id(&headers).or(query.after);
     if query.after.is_none() {

@@ -77,7 +77,10 @@ pub(super) async fn tree(
 ) -> Result<Json<FileListing>, Problem> {
     let limit = limit.unwrap_or(DEFAULT_PAGE_SIZE);
     if !(1..=MAX_PAGE_SIZE).contains(&limit) {
-        return Err(Problem::new(ProblemCode::Usage, format!("limit is 1 to {MAX_PAGE_SIZE}")));
+        return Err(Problem::new(
+            ProblemCode::Usage,
+            format!("limit must be 1 to {MAX_PAGE_SIZE}"),
+        ));
     }
     let path = path.unwrap_or_default();
     provider.call_as(&caller, ListFiles { path, name, limit, after }).await.map(Json)
@@ -102,10 +105,10 @@ async fn problem(response: Response) -> Problem {
     };
     let body = to_bytes(response.into_body(), MAX_ERROR_BODY_BYTES).await.unwrap_or_default();
     let message = serde_json::from_slice(&body).ok().map(|body: FileRouterError| body.message);
-    let problem = Problem::new(code, message.as_deref().unwrap_or("it cannot be read"));
+    let problem = Problem::new(code, message.as_deref().unwrap_or("cannot read the file"));
     match code {
         ProblemCode::Forbidden => {
-            problem.hint("an admin reads all files; others what others may read (chmod go+rX)")
+            problem.hint("only admins can read files that are not world-readable (chmod go+rX)")
         }
         ProblemCode::NotFound => problem.hint("GET /api/files/ lists the root"),
         _ => problem,
@@ -205,12 +208,12 @@ pub(super) async fn put(
     caller.need(Role::Admin)?;
     let is_archive = format.is_some();
     if format.is_some_and(|format| format != "car") {
-        return Err(Problem::new(ProblemCode::Usage, "format is car, or left out"));
+        return Err(Problem::new(ProblemCode::Usage, "format must be car or omitted"));
     }
     let replaced = if replace == Some(true) { Expected::Whatever } else { Expected::Nothing };
     let expected = expected(&headers, replaced)?;
     if is_archive && expected != Expected::Nothing {
-        return Err(Problem::new(ProblemCode::Usage, "a tree replaces nothing: name a new path"));
+        return Err(Problem::new(ProblemCode::Usage, "an import cannot overwrite; use a new path"));
     }
     let (path, handler) = (path_of(&uri), provider.handler());
     if is_archive {

@@ -27,7 +27,7 @@ pub(super) async fn readyz(State(provider): ProviderState) -> Result<&'static st
     let ready = provider.call(GetStatus {}).await;
     ready.map(|_| "ready\n").map_err(|problem| {
         tracing::warn!(detail = %problem.detail, "the volume is not ready");
-        Problem::new(ProblemCode::Ending, "the volume does not answer")
+        Problem::new(ProblemCode::Ending, "the volume is not responding")
     })
 }
 

@@ -41,7 +41,7 @@ pub(super) async fn history(
 ) -> JsonResult<History> {
     let points = params.points.unwrap_or(HISTORY_POINTS);
     if !(1..=MAX_POINTS).contains(&points) {
-        return Err(Problem::new(ProblemCode::Usage, format!("points is 1 to {MAX_POINTS}")));
+        return Err(Problem::new(ProblemCode::Usage, format!("points must be 1 to {MAX_POINTS}")));
     }
     let at = |name, text: Option<&str>| time(name, text).map(|at| at.map(|at| at.seconds));
     let request = GetHistory {

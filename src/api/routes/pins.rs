@@ -37,7 +37,7 @@ pub(super) struct Pins {
 impl Pins {
     fn selectors(self) -> Result<Vec<What>, Problem> {
         if self.cids.len() + self.paths.len() > MAX_PINS_PER_REQUEST {
-            let text = format!("name at most {MAX_PINS_PER_REQUEST} at a time, or a directory");
+            let text = format!("specify at most {MAX_PINS_PER_REQUEST} pins, or a directory");
             return Err(Problem::new(ProblemCode::Usage, text));
         }
         let paths = self.paths.into_iter().map(|path| What::Path(path.into_bytes()));
@@ -47,7 +47,7 @@ impl Pins {
     fn required_selectors(self) -> Result<Vec<What>, Problem> {
         let all = self.selectors()?;
         if all.is_empty() {
-            let text = "name some: {\"cids\": [..]} or {\"paths\": [..]}";
+            let text = "no pins specified: send {\"cids\": [..]} or {\"paths\": [..]}";
             return Err(Problem::new(ProblemCode::Usage, text));
         }
         Ok(all)
@@ -177,7 +177,7 @@ pub(super) async fn register_all(
     JsonBody(RegisterRequest { cids }): JsonBody<RegisterRequest>,
 ) -> Result<Response, Problem> {
     if cids.is_empty() || cids.len() > MAX_PINS_PER_REQUEST {
-        let text = format!("name 1 to {MAX_PINS_PER_REQUEST}: {{\"cids\": [..]}}");
+        let text = format!("specify 1 to {MAX_PINS_PER_REQUEST} CIDs: {{\"cids\": [..]}}");
         return Err(Problem::new(ProblemCode::Usage, text));
     }
     let request = AddPinRequests { cids };

@@ -74,10 +74,10 @@ pub(super) async fn set(
     let SetPolicyRequest { name, path, text, dry_run } = body;
     let message = match (name, path) {
         (Some(_), Some(_)) => {
-            return Err(Problem::new(ProblemCode::Usage, "name and path exclude each other"));
+            return Err(Problem::new(ProblemCode::Usage, "name and path are mutually exclusive"));
         }
         (Some(_), None) if dry_run => {
-            let text = "only what changes the volume's own policy can be looked at before";
+            let text = "a dry run is supported only for changes to the volume policy";
             return Err(Problem::new(ProblemCode::Usage, text));
         }
         (Some(name), None) => DefinePolicy { name, text }.into_message()?,

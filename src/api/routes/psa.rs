@@ -63,7 +63,7 @@ fn usage(text: impl Into<String>) -> Problem {
 fn parse_list<T: DeserializeOwned>(text: Option<&str>, noun: &str) -> Result<Vec<T>, Problem> {
     let word = |word: &str| {
         T::deserialize(StrDeserializer::<DecodeError>::new(word.trim()))
-            .map_err(|_| usage(format!("`{}` is no {noun}", word.escape_debug())))
+            .map_err(|_| usage(format!("invalid {noun} `{}`", word.escape_debug())))
     };
     text.into_iter().flat_map(|text| text.split(',')).map(word).collect()
 }
@@ -74,7 +74,7 @@ impl Filter {
         let limit = self.limit.unwrap_or(DEFAULT_PAGE_SIZE);
         if cids.len() > MAX_CIDS || !(1..=MAX_PAGE_SIZE).contains(&limit) {
             return Err(usage(format!(
-                "cid has up to {MAX_CIDS} CIDs, and limit is 1 to {MAX_PAGE_SIZE}"
+                "cid accepts up to {MAX_CIDS} CIDs, and limit must be 1 to {MAX_PAGE_SIZE}"
             )));
         }
         let mut states: Vec<RequestState> = parse_list(self.status.as_deref(), "status")?;
@@ -83,14 +83,13 @@ impl Filter {
         }
         let time = |text: Option<String>| {
             let Some(text) = text else { return Ok(None) };
-            let at = time_of(&text).ok_or_else(|| usage("before and after are times of RFC 3339"));
+            let at = time_of(&text).ok_or_else(|| usage("before and after must be RFC 3339 times"));
             at.map(|at| Some(at.as_nanos()))
         };
-        let meta: Option<BTreeMap<String, String>> = self
-            .meta
-            .map(|meta| serde_json::from_str(&meta))
-            .transpose()
-            .map_err(|error| usage(format!("meta is a JSON object of texts: {error}")))?;
+        let meta: Option<BTreeMap<String, String>> =
+            self.meta.map(|meta| serde_json::from_str(&meta)).transpose().map_err(|error| {
+                usage(format!("meta must be a JSON object of strings: {error}"))
+            })?;
         Ok(RequestFilter {
             cids,
             name: self.name,

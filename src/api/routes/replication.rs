@@ -30,13 +30,13 @@ fn rows(limit: Option<u16>) -> Result<u16, Problem> {
     if (1..=MAX_PAGE_SIZE).contains(&limit) {
         return Ok(limit);
     }
-    Err(Problem::new(ProblemCode::Usage, format!("limit is 1 to {MAX_PAGE_SIZE}")))
+    Err(Problem::new(ProblemCode::Usage, format!("limit must be 1 to {MAX_PAGE_SIZE}")))
 }
 
 fn seconds(name: &str, text: Option<String>) -> Result<Option<i64>, Problem> {
     let Some(text) = text else { return Ok(None) };
     let at = time_of(&text).ok_or_else(|| {
-        let text = format!("{name}={text}: write a time of RFC 3339, or how long ago, as 30d");
+        let text = format!("invalid {name} `{text}`: use an RFC 3339 time, or an age such as 30d");
         Problem::new(ProblemCode::Usage, text)
     })?;
     Ok(Some(at.seconds))
@@ -104,7 +104,7 @@ pub(super) async fn pins(
 ) -> JsonResult<<ListPins as Request>::Response> {
     let prefix = match (path.filter(|_| params.path.is_some()), params.cid) {
         (Some(_), Some(_)) => {
-            return Err(Problem::new(ProblemCode::Usage, "path and cid exclude each other"));
+            return Err(Problem::new(ProblemCode::Usage, "path and cid are mutually exclusive"));
         }
         (Some(path), None) => Some(What::Path(path)),
         (None, cid) => cid.map(What::Cid),

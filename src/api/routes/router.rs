@@ -160,7 +160,7 @@ pub(super) async fn openapi() -> Json<&'static Value> {
 
 /// Responds with 405 for a method that the path does not support.
 pub(crate) async fn no_such_method() -> Problem {
-    Problem::new(ProblemCode::Method, "this cannot be done at this path")
+    Problem::new(ProblemCode::Method, "method not allowed for this path")
 }
 
 #[cfg(test)]

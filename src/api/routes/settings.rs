@@ -138,7 +138,7 @@ impl Settings {
                 other => other.to_string(),
             };
             if value.contains([',', '=']) {
-                let text = format!("`{value}` is no value of {name}");
+                let text = format!("invalid value `{value}` for {name}");
                 return Err(Problem::new(ProblemCode::Usage, text));
             }
             text.push(format!("{name}={value}"));

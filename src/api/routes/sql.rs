@@ -41,7 +41,10 @@ pub(super) async fn query(
     caller.need(Role::Admin)?;
     let limit = limit.unwrap_or(SQL_ROWS);
     if !(1..=SQL_ROWS_MOST).contains(&limit) {
-        return Err(Problem::new(ProblemCode::Usage, format!("limit is 1 to {SQL_ROWS_MOST}")));
+        return Err(Problem::new(
+            ProblemCode::Usage,
+            format!("limit must be 1 to {SQL_ROWS_MOST}"),
+        ));
     }
     provider.call(RunQuery { sql, limit, seconds: TIMEOUT_S }).await.map(Json)
 }

@@ -36,14 +36,14 @@ fn check_version(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.get(RESUMABLE).is_some_and(|version| version == VERSION) {
         return Ok(());
     }
-    let text = format!("the header Tus-Resumable is missing, or is not {VERSION}");
+    let text = format!("the Tus-Resumable header is missing or is not {VERSION}");
     Err(Problem::new(ProblemCode::Changed, text)
-        .hint("send files in pieces with a client of tus 1.0, or whole: PUT /api/files/PATH"))
+        .hint("use a tus 1.0 client, or upload the whole file with PUT /api/files/PATH"))
 }
 
 fn number(headers: &HeaderMap, name: &HeaderName) -> Result<u64, Problem> {
     let value = headers.get(name).and_then(|value| value.to_str().ok()?.parse().ok());
-    value.ok_or_else(|| usage(format!("the header {name} is missing, or is no number of bytes")))
+    value.ok_or_else(|| usage(format!("the {name} header is missing or is not a byte count")))
 }
 
 /// Returns the decoded value of `name` from `Upload-Metadata` (`name BASE64,name BASE64`).
@@ -183,7 +183,10 @@ pub(crate) async fn send(
     caller.need(Role::Admin)?;
     check_version(&headers)?;
     if headers.get(CONTENT_TYPE).is_none_or(|kind| kind != CHUNK_MEDIA_TYPE) {
-        return Err(Problem::new(ProblemCode::MediaType, format!("a piece is {CHUNK_MEDIA_TYPE}")));
+        return Err(Problem::new(
+            ProblemCode::MediaType,
+            format!("Content-Type must be {CHUNK_MEDIA_TYPE}"),
+        ));
     }
     let from = number(&headers, &UPLOAD_OFFSET)?;
     append(&provider, caller.access(), id, from, body).await

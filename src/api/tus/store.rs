@@ -67,7 +67,7 @@ pub(crate) struct UploadStore {
 }
 
 fn not_found(id: &str) -> Failure {
-    let text = format!("there is no upload {id}: it is done, was given up, or never was");
+    let text = format!("upload {id} not found: it may have finished, expired or been deleted");
     Failure::new(ErrorCode::NotFound, text)
 }
 
@@ -88,7 +88,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 fn about(folder: &Path) -> io::Result<UploadInfo> {
     let about: UploadInfo = serde_json::from_slice(&fs::read(folder.join("about.json"))?)?;
     if about.format > FORMAT {
-        let text = format!("{} was begun by a newer cairn: use that one", folder.display());
+        let text = format!("{} was created by a newer cairn; use that version", folder.display());
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
     Ok(about)
@@ -124,7 +124,7 @@ impl UploadStore {
         if self.busy.lock().insert(id.clone()) {
             return Ok(UploadLock { busy: &self.busy, id });
         }
-        let text = "another connection still sends it: ask again in a moment";
+        let text = "the upload is in use by another connection; retry shortly";
         Err(Failure::new(ErrorCode::Busy, text))
     }
 
@@ -157,13 +157,13 @@ impl UploadStore {
     pub fn begin(&self, about: &UploadInfo) -> Result<String, Failure> {
         let busy = |text: String| Err(Failure::new(ErrorCode::Busy, text));
         if self.remove_expired().map_err(failed)? >= MAX_UPLOADS {
-            return busy(format!("{MAX_UPLOADS} files are being sent already: end one of them"));
+            return busy(format!("{MAX_UPLOADS} uploads are in progress; finish or delete one"));
         }
         fs::create_dir_all(&self.dir).map_err(failed)?;
-        let room = Room::at(&self.dir).map_err(failed)?.available;
-        if about.length > room {
+        let free = Room::at(&self.dir).map_err(failed)?.available;
+        if about.length > free {
             let length = about.length;
-            return busy(format!("it has {length} bytes, and there is room for {room}"));
+            return busy(format!("the upload needs {length} bytes, but only {free} are available"));
         }
         let id = uuid::Uuid::new_v4().to_string();
         let folder = self.dir.join(&id);
@@ -204,7 +204,8 @@ impl UploadStore {
         let (received, _) = synced(&folder).map_err(failed)?;
         let about = about(&folder).map_err(failed)?;
         if received != offset {
-            let text = format!("{received} bytes of it are here, not {offset}: go on from there");
+            let text =
+                format!("wrong offset {offset}: {received} bytes were received; resume from there");
             return Err(Failure::new(ErrorCode::Busy, text));
         }
         let mut data = File::options().read(true).write(true).open(folder.join("data"));
@@ -262,7 +263,7 @@ impl ActiveUpload<'_> {
     pub fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
         let received = self.received + data.len() as u64;
         if received > self.about.length {
-            let text = format!("it was to have {} bytes, and more came", self.about.length);
+            let text = format!("the upload exceeds its declared {} bytes", self.about.length);
             return Err(Failure::new(ErrorCode::Usage, text));
         }
         self.data.write_all(data).map_err(failed)?;
@@ -383,7 +384,7 @@ mod tests {
         assert!(uploads.offset(&ids[1]).is_ok());
         let huge = UploadInfo::new(b"a".to_vec(), u64::MAX, Expected::Whatever);
         uploads.forget(&ids[1]).unwrap();
-        assert!(uploads.begin(&huge).is_err_and(|error| error.message.contains("room")));
+        assert!(uploads.begin(&huge).is_err_and(|error| error.message.contains("are available")));
     }
 
     #[test]

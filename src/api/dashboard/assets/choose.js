@@ -9,7 +9,7 @@ if (form) {
 
   const tell = () => {
     const number = chosen().length;
-    count.textContent = number === 0 ? 'Choose some, then:' : `With the ${number} chosen:`;
+    count.textContent = number === 0 ? 'Select pins, then:' : `${number} selected:`;
     const box = all.querySelector('input');
     box.checked = number === boxes.length;
     box.indeterminate = number > 0 && number < boxes.length;
@@ -41,16 +41,16 @@ if (form) {
         event.dataTransfer.setData('text/plain', chosen().map((one) => one.value).join('\n'));
       });
     }
-    for (const place of form.querySelectorAll('[data-drop]')) {
-      place.addEventListener('dragover', (event) => {
+    for (const target of form.querySelectorAll('[data-drop]')) {
+      target.addEventListener('dragover', (event) => {
         event.preventDefault();
         event.dataTransfer.dropEffect = 'copy';
-        place.classList.add('over');
+        target.classList.add('over');
       });
-      place.addEventListener('dragleave', () => place.classList.remove('over'));
-      place.addEventListener('drop', (event) => {
+      target.addEventListener('dragleave', () => target.classList.remove('over'));
+      target.addEventListener('drop', (event) => {
         event.preventDefault();
-        form.requestSubmit(place);
+        form.requestSubmit(target);
       });
       form.querySelector('[data-drag]').hidden = false;
     }

@@ -32,7 +32,7 @@ async function refresh() {
     taken = Date.now();
     problem = '';
   } catch {
-    problem = '. Cairn does not answer, or you are signed out: load the page again';
+    problem = '. Cairn is not responding, or you are signed out; reload the page';
   }
   busy = false;
   tell();

@@ -11,39 +11,39 @@ const ask = (method, url, headers, body, sent) => new Promise((done, fail) => {
   for (const [name, value] of Object.entries(headers)) request.setRequestHeader(name, value);
   request.upload.onprogress = (event) => sent(event.loaded, event.loaded === event.total);
   request.onload = () => done(request);
-  request.onerror = () => fail(new Error('the connection broke'));
+  request.onerror = () => fail(new Error('connection lost'));
   request.send(body);
 });
 
 const refusal = (request) => {
   try {
-    const said = JSON.parse(request.responseText);
-    return new Error(`${said.detail}. ${said.hint}`);
+    const problem = JSON.parse(request.responseText);
+    return new Error(`${problem.detail}. ${problem.hint}`);
   } catch {
-    return new Error(`it failed with status ${request.status}; try again`);
+    return new Error(`upload failed with status ${request.status}; try again`);
   }
 };
 
 const whole = async (url, file, sent) => {
   const request = await ask('PUT', url, {}, file, sent).catch((error) => {
-    throw new Error(`${error.message}: nothing of it is kept; try again`);
+    throw new Error(`${error.message}: the upload was discarded; try again`);
   });
   if (request.status >= 300) throw refusal(request);
 };
 
 const inPieces = async (url, file, sent) => {
-  const spoken = { 'Tus-Resumable': '1.0.0' };
+  const tusHeaders = { 'Tus-Resumable': '1.0.0' };
   // Encode the path's bytes, which need not be UTF-8, as tus requires.
   const path = url.slice('/api/files/'.length)
     .replace(/%([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(parseInt(digits, 16)));
-  const asked = { ...spoken, 'Upload-Length': file.size, 'Upload-Metadata': `path ${btoa(path)}` };
-  const begun = await ask('POST', '/api/uploads', asked, null, () => {});
-  if (begun.status !== 201) throw refusal(begun);
-  const at = begun.getResponseHeader('Location');
-  let [offset, broken] = [0, 0];
+  const metadata = { ...tusHeaders, 'Upload-Length': file.size, 'Upload-Metadata': `path ${btoa(path)}` };
+  const created = await ask('POST', '/api/uploads', metadata, null, () => {});
+  if (created.status !== 201) throw refusal(created);
+  const at = created.getResponseHeader('Location');
+  let [offset, failures] = [0, 0];
   while (offset < file.size) {
     const headers = {
-      ...spoken, 'Upload-Offset': offset, 'Content-Type': 'application/offset+octet-stream',
+      ...tusHeaders, 'Upload-Offset': offset, 'Content-Type': 'application/offset+octet-stream',
     };
     const piece = file.slice(offset, offset + PIECE);
     try {
@@ -54,18 +54,18 @@ const inPieces = async (url, file, sent) => {
       if (request.status !== 204 && request.status !== 409) throw refusal(request);
       if (request.status === 204) {
         offset = Number(request.getResponseHeader('Upload-Offset'));
-        broken = 0;
+        failures = 0;
         continue;
       }
     } catch (error) {
-      if (error.message !== 'the connection broke') throw error;
+      if (error.message !== 'connection lost') throw error;
     }
-    if (broken === PAUSES_S.length) throw new Error('the connection is gone; try again later');
-    await new Promise((done) => setTimeout(done, 1000 * PAUSES_S[broken]));
-    broken += 1;
-    const known = await ask('HEAD', at, spoken, null, () => {}).catch(() => null);
+    if (failures === PAUSES_S.length) throw new Error('cannot reconnect; try again later');
+    await new Promise((done) => setTimeout(done, 1000 * PAUSES_S[failures]));
+    failures += 1;
+    const known = await ask('HEAD', at, tusHeaders, null, () => {}).catch(() => null);
     if (known?.status === 200) offset = Number(known.getResponseHeader('Upload-Offset'));
-    else if (known) throw new Error('it is in the list below, or was given up: then try again');
+    else if (known) throw new Error('the upload finished or expired; if the file is not listed below, try again');
   }
 };
 
@@ -85,7 +85,7 @@ if (form) {
     line.append(progress, words);
     const sent = (bytes, all) => {
       progress.value = bytes;
-      if (all) words.textContent = ` ${file.name}: waits for its copies`;
+      if (all) words.textContent = ` ${file.name}: waiting for replication`;
     };
     const url = form.dataset.to + encodeURIComponent(file.name);
     const [text, state] = await (file.size > PIECE ? inPieces : whole)(url, file, sent)

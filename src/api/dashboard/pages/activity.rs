@@ -58,7 +58,7 @@ pub(crate) async fn activity(view: View) -> Page {
             div #queue data-live { (queue_section(&queue)) }
         }
         section aria-labelledby="asked" {
-            h2 #asked { "Asked for since the mount" }
+            h2 #asked { "Jobs since mount" }
             div #jobs data-live { (job_table(&jobs)) }
         }
     };
@@ -68,8 +68,8 @@ pub(crate) async fn activity(view: View) -> Page {
 fn tools(is_paused: bool) -> Markup {
     html! {
         form.actions method="post" action="/activity" {
-            @if is_paused { (button("resume", "Go on")) } @else { (button("pause", "Pause all")) }
-            (button("retry", "Try all again now"))
+            @if is_paused { (button("resume", "Resume")) } @else { (button("pause", "Pause all")) }
+            (button("retry", "Retry all now"))
             (button("heal", "Heal now"))
             (button("checkpoint", "Write a checkpoint"))
         }
@@ -78,17 +78,17 @@ fn tools(is_paused: bool) -> Markup {
 
 fn queue_section(queue: &QueueListing) -> Markup {
     html! {
-        @if queue.paused.all { p.notice.warn { "Nothing is sent: the queue is paused." } }
+        @if queue.paused.all { p.notice.warn { "The replication queue is paused." } }
         @for backend in &queue.paused.backends {
-            p.notice.warn { "Nothing is sent to " a href={ "/backends/" (backend) } { (backend) } ": it is paused." }
+            p.notice.warn { "Replication to " a href={ "/backends/" (backend) } { (backend) } " is paused." }
         }
         @if queue.items.is_empty() {
-            p.empty { "Nothing waits: every content has the copies that its policy wants." }
+            p.empty { "The queue is empty: every pin has the copies that its policy requires." }
         } @else {
-            p { (counted(queue.pending, "content waits", "contents wait"))
+            p { (counted(queue.pending, "pin is queued", "pins are queued"))
                 @if queue.next.is_some() { "; those with the fewest copies first" } "." }
             table {
-                (head(&["Content", "#Copies", "Now", "#Done in", "Why it waits"]))
+                (head(&["Pin", "#Copies", "Transfers", "#Time left", "Reason"]))
                 tbody { @for item in &queue.items { (queue_row(item)) } }
             }
         }
@@ -104,22 +104,22 @@ fn queue_row(item: &QueueItem) -> Markup {
         tr {
             th scope="row" { a href={ "/pins/" (id) } { (cid(id)) } }
             (number("Copies", have(&pin)))
-            (cell("Now", html! {
+            (cell("Transfers", html! {
                 @for work in &item.work {
-                    (badge("plain", &format!("{} {}{}", work.job, work.backend, if work.in_hand { "" } else { ", soon" }))) " "
+                    (badge("plain", &format!("{} {}{}", work.job, work.backend, if work.in_hand { "" } else { ", pending" }))) " "
                 }
             }))
-            (number("Done in", item.eta_s.map_or_else(|| "not known".to_owned(), format_duration)))
-            (cell("Why it waits", why.map_or("", String::as_str)))
+            (number("Time left", item.eta_s.map_or_else(|| "unknown".to_owned(), format_duration)))
+            (cell("Reason", why.map_or("", String::as_str)))
         }
     }
 }
 
 fn job_table(jobs: &[Job]) -> Markup {
     html! {
-        @if jobs.is_empty() { p.empty { "Nothing was asked for over HTTP yet." } } @else {
+        @if jobs.is_empty() { p.empty { "No jobs have been started over HTTP yet." } } @else {
             table {
-                (head(&["What", "State", "Who", "#Began"]))
+                (head(&["Job", "State", "Caller", "#Started"]))
                 tbody {
                     @for job in jobs.iter().take(JOBS) {
                         tr {
@@ -129,13 +129,13 @@ fn job_table(jobs: &[Job]) -> Markup {
                                     JobState::Done => (badge("good", "done")),
                                     JobState::Failed => { (badge("bad", "failed")) p.lines { (words(job.problem.as_deref().unwrap_or_default())) } },
                                     JobState::Running => {
-                                        (badge("warn", "runs")) " "
+                                        (badge("warn", "running")) " "
                                         @if let Some(now) = &job.progress { (progress(&now.what, now.done, now.total)) " " (now.what) }
                                     },
                                 }
                             }))
-                            (cell("Who", &job.who))
-                            (number("Began", ago(&job.began)))
+                            (cell("Caller", &job.who))
+                            (number("Started", ago(&job.began)))
                         }
                     }
                 }
@@ -148,8 +148,8 @@ fn job_table(jobs: &[Job]) -> Markup {
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let (label, message) = match fields.one("do") {
         "pause" => ("pause", PauseQueue { backend: None }.into_message()),
-        "resume" => ("go on", ResumeQueue { backend: None }.into_message()),
-        "retry" => ("try all again", RetryQueued { of: Vec::new() }.into_message()),
+        "resume" => ("resume", ResumeQueue { backend: None }.into_message()),
+        "retry" => ("retry all", RetryQueued { of: Vec::new() }.into_message()),
         "heal" => ("heal", Heal { backend: None, path: None, wait: true }.into_message()),
         "checkpoint" => {
             ("write a checkpoint", WriteCheckpoint { base: false, now: true }.into_message())
@@ -177,9 +177,8 @@ impl EventFilter {
         let some = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
         let time = |text: &str| {
             let wrong = || {
-                let text = format!("`{}` is no time", text.escape_debug());
-                Problem::new(ProblemCode::Usage, text)
-                    .hint("write 2h (ago) or 2026-11-22T08:00:00Z")
+                let text = format!("invalid time `{}`", text.escape_debug());
+                Problem::new(ProblemCode::Usage, text).hint("use 2h (ago) or 2026-11-22T08:00:00Z")
             };
             some(text).map(|text| time_of(&text).ok_or_else(wrong)).transpose()
         };
@@ -223,7 +222,7 @@ pub(crate) async fn events(view: View, Query(filter): Query<EventFilter>) -> Pag
         (tabs("/events"))
         (search(&filter, &backends))
         div #events data-live {
-            @if page.events.is_empty() { p.empty { "No event is like this." } } @else { (table(&page.events)) }
+            @if page.events.is_empty() { p.empty { "No events match." } } @else { (table(&page.events)) }
         }
         p.pager {
             @if !filter.until.is_empty() { a href={ "/events?" (address) } { "Newest" } }
@@ -237,18 +236,18 @@ pub(crate) async fn events(view: View, Query(filter): Query<EventFilter>) -> Pag
 fn search(filter: &EventFilter, backends: &[Location]) -> Markup {
     html! {
         form.search method="get" action="/events" role="search" {
-            label { "At least " select name="severity" {
+            label { "Minimum severity " select name="severity" {
                 @for severity in Severity::ALL {
                     option value=(severity.as_str()) selected[filter.severity == severity.as_str()] { (severity.as_str()) }
                 }
             } }
-            label { "At " select name="backend" {
+            label { "Backend " select name="backend" {
                 option value="" { "any backend" }
                 @for backend in backends {
                     option value=(backend.id) selected[filter.backend == backend.id] { (backend.id) }
                 }
             } }
-            label { "About " input type="search" name="subject" value=(filter.subject) placeholder="a path or CID"; }
+            label { "Subject " input type="search" name="subject" value=(filter.subject) placeholder="a path or CID"; }
             label { "Since " input name="since" value=(filter.since) placeholder="2h"; }
             button type="submit" { "Find" }
         }
@@ -259,19 +258,19 @@ fn search(filter: &EventFilter, backends: &[Location]) -> Markup {
 fn table(events: &[Event]) -> Markup {
     html! {
         table {
-            (head(&["When", "Severity", "What", "About", "More"]))
+            (head(&["Time", "Severity", "Event", "Subject", "Details"]))
             tbody {
                 @for event in events.iter().rev() {
                     @let (class, word) = event_style(event.severity);
                     tr {
                         th scope="row" { (moment(&event.time)) }
                         (cell("Severity", badge(class, word)))
-                        (cell("What", html! {
+                        (cell("Event", html! {
                             (capital(&event.kind.replace('_', " ")))
                             @if event.count > 1 { " (" (counted(event.count, "time", "times")) ")" }
                         }))
-                        (cell("About", about(event)))
-                        (cell("More", detail(&event.detail)))
+                        (cell("Subject", about(event)))
+                        (cell("Details", detail(&event.detail)))
                     }
                 }
             }

@@ -27,7 +27,7 @@ async fn find(view: &View, id: &str) -> Result<Backend, Problem> {
     let all = as_backends(&view.call(ListBackends {}).await?);
     all.into_iter().find(|backend| backend.id == id).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("there is no backend `{id}`"))
-            .hint("it may have been removed: /backends lists those that there are")
+            .hint("it may have been removed; /backends lists the current backends")
     })
 }
 
@@ -43,20 +43,20 @@ pub(crate) async fn backend(view: View, PathParam(id): PathParam) -> Page {
             @if !backend.last_error.is_empty() { p.notice.bad.lines { (words(&backend.last_error)) } }
             @if backend.draining {
                 p.notice.warn {
-                    (counted(backend.copies, "content is", "contents are")) " still there. They leave by themselves; "
-                    "it can be removed when none is left."
+                    (counted(backend.copies, "pin is", "pins are")) " still on this backend. Copies move automatically; "
+                    "you can remove the backend once it is empty."
                 }
             }
             (facts(&backend))
         }
         @if id == "local" {
-            p.quiet { "This is the volume's own store, on the disk of this machine." }
+            p.quiet { "This is the volume's local store, on this machine's disk." }
         } @else if view.may(Role::Operator) {
             (actions(&view, &backend))
             @if view.may(Role::Admin) { (backend_form::form(&id, &backend.url)) }
         }
-        p { a href={ "/pins?backend=" (id) } { "Pins with a copy there" } " · "
-            a href={ "/events?backend=" (id) } { "What happened there" } }
+        p { a href={ "/pins?backend=" (id) } { "Pins on this backend" } " · "
+            a href={ "/events?backend=" (id) } { "Events for this backend" } }
     };
     Ok(view.page("Backends", &body))
 }
@@ -68,18 +68,18 @@ fn facts(backend: &Backend) -> Markup {
     let failed = backend.errors.iter().flatten().map(|(_, count)| count).sum::<u64>();
     html! {
         dl.facts {
-            (fact("Contents", grouped(backend.copies)))
+            (fact("Pins", grouped(backend.copies)))
             (fact("Used", used(backend)))
-            (fact("Fails with", backend.domain.as_deref().unwrap_or("–")))
+            (fact("Failure domain", backend.domain.as_deref().unwrap_or("–")))
             @if let Some(tier) = &backend.tier { (fact("Tier", tier)) }
-            (fact("A read takes", read_time(backend)))
-            (speed("A MiB is read in", backend.read_mib_ms))
-            (speed("A MiB is sent in", backend.send_mib_ms))
-            (fact("Costs a month", price(backend.cost_per_month.as_deref())))
+            (fact("Read latency", read_time(backend)))
+            (speed("Download time per MiB", backend.read_mib_ms))
+            (speed("Upload time per MiB", backend.send_mib_ms))
+            (fact("Monthly cost", price(backend.cost_per_month.as_deref())))
             @if let Some(month) = &backend.month {
-                (fact("Asked this month", format!("{}, {} read", counted(month.requests, "call", "calls"), bytes(month.read_bytes))))
+                (fact("Usage this month", format!("{}, {} read", counted(month.requests, "request", "requests"), bytes(month.read_bytes))))
             }
-            @if backend.errors.is_some() { (fact("Failed calls since the mount", grouped(failed))) }
+            @if backend.errors.is_some() { (fact("Failed requests since mount", grouped(failed))) }
         }
     }
 }
@@ -91,11 +91,11 @@ fn actions(view: &View, backend: &Backend) -> Markup {
     };
     html! {
         form.actions method="post" action={ "/backends/" (backend.id) } {
-            (button("test", "Test it"))
-            (button("recover", "It is well again: look now"))
-            (either(backend.paused, ("pause", "Pause"), ("resume", "Go on")))
+            (button("test", "Test"))
+            (button("recover", "Recover now"))
+            (either(backend.paused, ("pause", "Pause"), ("resume", "Resume")))
             @if view.may(Role::Admin) {
-                (either(backend.read_only, ("read_only", "Make it read-only"), ("writable", "Let it be written to")))
+                (either(backend.read_only, ("read_only", "Make read-only"), ("writable", "Make writable")))
                 (either(backend.draining, ("drain", "Drain: move all copies away"), ("stay", "Stop draining")))
                 a.button href={ "/backends/" (backend.id) "/remove" } { "Remove…" }
             }
@@ -111,12 +111,12 @@ pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
     let body = html! {
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } " / " a href={ "/backends/" (id) } { (id) } }
         h1 { "Remove " (id) "?" }
-        p { (counted(backend.copies, "content has", "contents have")) " a copy there. What lies there stays as it is, but counts no more." }
+        p { (counted(backend.copies, "pin has", "pins have")) " a copy on this backend. Its data is not deleted, but no longer counts toward any policy." }
         (outcome::loss(&loss))
         form.stack method="post" action={ "/backends/" (id) } {
-            label { input type="checkbox" name="force" value="1"; " Give up what only it has" }
-            p.quiet { "Without this, it is not removed while it has the last verified copy of anything. To lose nothing, drain it first." }
-            p.actions { (button("remove", "Remove it")) a.button href={ "/backends/" (id) } { "Keep it" } }
+            label { input type="checkbox" name="force" value="1"; " Force removal, losing data stored only on this backend" }
+            p.quiet { "Without this option, removal fails if the backend holds the last verified copy of any pin. Drain it first to avoid data loss." }
+            p.actions { (button("remove", "Remove backend")) a.button href={ "/backends/" (id) } { "Cancel" } }
         }
     };
     Ok(view.page("Backends", &body))
@@ -132,17 +132,13 @@ pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields)
             let request = TestBackend { url: backend.url, make: false }.into_message();
             (Role::Operator, "test", request)
         }
-        "recover" => {
-            (Role::Operator, "look again", RecoverBackend { id, wait: false }.into_message())
-        }
+        "recover" => (Role::Operator, "recover", RecoverBackend { id, wait: false }.into_message()),
         "pause" => (Role::Operator, "pause", PauseQueue { backend: Some(id) }.into_message()),
-        "resume" => (Role::Operator, "go on", ResumeQueue { backend: Some(id) }.into_message()),
+        "resume" => (Role::Operator, "resume", ResumeQueue { backend: Some(id) }.into_message()),
         "read_only" => {
-            (Role::Admin, "make it read-only", SetReadOnly { id, off: false }.into_message())
+            (Role::Admin, "make read-only", SetReadOnly { id, off: false }.into_message())
         }
-        "writable" => {
-            (Role::Admin, "let it be written to", SetReadOnly { id, off: true }.into_message())
-        }
+        "writable" => (Role::Admin, "make writable", SetReadOnly { id, off: true }.into_message()),
         "drain" => {
             (Role::Admin, "drain", DrainBackend { id, stop: false, wait: false }.into_message())
         }
@@ -153,7 +149,7 @@ pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields)
         ),
         "set" => {
             let values = backend_form::parse_form(&backend.url, &fields);
-            (Role::Admin, "set a backend", SetBackend { id, values }.into_message())
+            (Role::Admin, "configure a backend", SetBackend { id, values }.into_message())
         }
         "remove" => {
             let force = fields.one("force") == "1";

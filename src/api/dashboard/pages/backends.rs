@@ -29,8 +29,8 @@ pub(crate) async fn backends(view: View) -> Page {
         div.tools {
             @if view.may(Role::Admin) { a.button.first href="/backends/add" { "Add a backend" } }
             p.quiet {
-                "Copies that do not fail together can be at " (counted(status.places, "place", "places"))
-                "; the policy wants " (grouped(status.wanted_places)) "."
+                "Copies can be spread over " (counted(status.places, "failure domain", "failure domains"))
+                "; the policy needs " (grouped(status.wanted_places)) "."
             }
         }
         div #moves data-live { (moves(&status.moves)) }
@@ -38,13 +38,13 @@ pub(crate) async fn backends(view: View) -> Page {
             div #places data-live { (table(&as_backends(&status.backends), view.may(Role::Operator))) }
             @if view.may(Role::Operator) {
                 p.actions {
-                    (button("loss", "What would the loss of these mean?"))
-                    @if view.may(Role::Admin) { (button("rebalance", "Even out how full they are")) }
+                    (button("loss", "Simulate loss of selected"))
+                    @if view.may(Role::Admin) { (button("rebalance", "Rebalance")) }
                 }
             }
         }
         @if status.backends.len() == 1 {
-            p.empty { "All data is on this disk alone: add a backend for a second copy." }
+            p.empty { "All data is only on this disk. Add a backend for a second copy." }
         }
     };
     Ok(view.page("Backends", &body))
@@ -53,14 +53,14 @@ pub(crate) async fn backends(view: View) -> Page {
 fn table(all: &[Backend], can_choose: bool) -> Markup {
     html! {
         table {
-            (head(&["Name", "State", "#Contents", "#Used", "Fails with", "#A read takes", "#Costs a month"]))
+            (head(&["Name", "State", "#Pins", "#Used", "Failure domain", "#Read latency", "#Monthly cost"]))
             tbody {
                 @for backend in all {
                     @let (class, word) = backend_style(backend);
                     tr {
                         th scope="row" {
                             @if can_choose {
-                                input type="checkbox" name="id" value=(backend.id) aria-label={ "Choose " (backend.id) };
+                                input type="checkbox" name="id" value=(backend.id) aria-label={ "Select " (backend.id) };
                                 " "
                             }
                             a href={ "/backends/" (backend.id) } { (backend.id) }
@@ -70,11 +70,11 @@ fn table(all: &[Backend], can_choose: bool) -> Markup {
                             (badge(class, word))
                             @if !backend.last_error.is_empty() { p.lines { (words(&backend.last_error)) } }
                         }))
-                        (number("Contents", grouped(backend.copies)))
+                        (number("Pins", grouped(backend.copies)))
                         (number("Used", used(backend)))
-                        (cell("Fails with", backend.domain.as_deref().unwrap_or("–")))
-                        (number("A read takes", read_time(backend)))
-                        (number("Costs a month", price(backend.cost_per_month.as_deref())))
+                        (cell("Failure domain", backend.domain.as_deref().unwrap_or("–")))
+                        (number("Read latency", read_time(backend)))
+                        (number("Monthly cost", price(backend.cost_per_month.as_deref())))
                     }
                 }
             }
@@ -88,14 +88,14 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         "loss" => {
             let ids = fields.all("id");
             if ids.is_empty() {
-                let problem = Problem::new(ProblemCode::Usage, "no backend is chosen");
-                return Err(problem.hint("go back, and tick the boxes of some").into());
+                let problem = Problem::new(ProblemCode::Usage, "no backends selected");
+                return Err(problem.hint("go back and select at least one").into());
             }
-            (Role::Operator, "think of a loss", SimulateLoss { ids }.into_message())
+            (Role::Operator, "simulate loss", SimulateLoss { ids }.into_message())
         }
         "rebalance" => {
             let request = Rebalance { wait: false, dry_run: false, stop: false };
-            (Role::Admin, "even out backends", request.into_message())
+            (Role::Admin, "rebalance", request.into_message())
         }
         _ => return Err(fields.unknown()),
     };

@@ -43,7 +43,7 @@ pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
             @if let Some(pin) = &pin { (fact("Copies", have(pin))) }
             (fact("Blocks", counted(info.blocks, "block", "blocks")))
         }
-        p { "Content " code.whole { (info.cid) } " "
+        p { "CID " code.whole { (info.cid) } " "
             button type="button" data-copy=(info.cid) hidden { "Copy the CID" } }
         @if let Some(pin) = &pin { (gateway_link(&view, pin, &info.cid, &name).await?) }
         (actions(&view, &href, &name, is_directory))
@@ -69,7 +69,7 @@ async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<M
     }
     let link = format!("{gateway}/ipfs/{cid}?filename={}", path_in_url(name.as_bytes()));
     Ok(html! {
-        p { "For everybody: " a href=(link) rel="noreferrer" { "in IPFS" } " "
+        p { "Public link: " a href=(link) rel="noreferrer" { "IPFS gateway" } " "
             button type="button" data-copy=(link) hidden { "Copy the link" } }
     })
 }
@@ -87,8 +87,8 @@ fn actions(view: &View, href: &str, name: &str, is_directory: bool) -> Markup {
                     a.button href={ "/api/files/" (href) } download=(name) { "Download" }
                 }
                 a.button href={ "/api/files/" (href) "?format=car" } download=(archive) { "Export as CAR" }
-                (button("replicate", "Make missing copies"))
-                (button("verify", "Read copies back"))
+                (button("replicate", "Replicate"))
+                (button("verify", "Verify copies"))
             }
         }
     }
@@ -101,14 +101,14 @@ pub(crate) fn copies(pin: &Pin) -> Markup {
         @if !pin.missing.is_empty() { p.notice.warn { (pin.missing) } }
         @if let Some(row) = &pin.queue { p { (row.waits) } }
         table.narrow {
-            (head(&["Place", "State", "Known since", "By", "Reason"]))
+            (head(&["Backend", "State", "Since", "Verification", "Reason"]))
             tbody {
                 @for copy in &pin.copies {
                     tr {
-                        th scope="row" { (copy.backend.as_deref().unwrap_or("no place")) }
+                        th scope="row" { (copy.backend.as_deref().unwrap_or("no backend")) }
                         (cell("State", copy_state(copy.state)))
-                        (cell("Known since", copy.at.as_deref().map(moment).unwrap_or_default()))
-                        (cell("By", copy.method.map(method).unwrap_or_default()))
+                        (cell("Since", copy.at.as_deref().map(moment).unwrap_or_default()))
+                        (cell("Verification", copy.method.map(method).unwrap_or_default()))
                         (cell("Reason", &copy.reason))
                     }
                 }
@@ -120,11 +120,11 @@ pub(crate) fn copies(pin: &Pin) -> Markup {
 fn method(method: crate::metadata::VerifyMethod) -> &'static str {
     use crate::metadata::VerifyMethod;
     match method {
-        VerifyMethod::None => "nothing yet",
-        VerifyMethod::Written => "hashed while it was written",
+        VerifyMethod::None => "none yet",
+        VerifyMethod::Written => "hashed on write",
         VerifyMethod::ReadBack => "read back and hashed",
-        VerifyMethod::Service => "the place checks hashes itself",
-        VerifyMethod::Audit => "some of it read back",
+        VerifyMethod::Service => "hashes checked by the backend",
+        VerifyMethod::Audit => "sample read back",
     }
 }
 
@@ -136,15 +136,15 @@ fn policy(view: &View, href: &str, explained: &PolicyExplanation) -> Markup {
         p { code.whole { (explained.policy) } }
         p.quiet { (explained.wait.text) }
         details {
-            summary { "Where each part comes from" }
+            summary { "Source of each setting" }
             table.narrow {
-                (head(&["Part", "Value", "Comes from"]))
+                (head(&["Setting", "Value", "Source"]))
                 tbody {
                     @for part in &explained.parts {
                         tr {
                             th scope="row" { (part.part) }
                             (cell("Value", if part.value.is_empty() { "–" } else { &part.value }))
-                            (cell("Comes from", &part.from))
+                            (cell("Source", &part.from))
                         }
                     }
                 }
@@ -153,10 +153,10 @@ fn policy(view: &View, href: &str, explained: &PolicyExplanation) -> Markup {
         @if view.may(Role::Admin) {
             form.stack method="post" action="/file" {
                 input type="hidden" name="path" value=(href);
-                label for="text" { "Policy of its own" }
+                label for="text" { "Policy override" }
                 input #text name="text" value=(own.map_or("", |rule| &rule.text))
                     placeholder="min=3,target=4" aria-describedby="text-hint";
-                p.quiet #text-hint { "Parts with commas between them, or the name of a policy. Empty: it inherits from above." }
+                p.quiet #text-hint { "Comma-separated settings or a policy name. Leave empty to inherit from the parent directory." }
                 p { (button("policy", "Set the policy")) }
             }
         }
@@ -171,11 +171,9 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let (role, label, request) = match fields.one("do") {
         "replicate" => {
             let request = ReplicatePins { of, to: None, wait: true };
-            (Role::Operator, "make missing copies", request.into_message())
+            (Role::Operator, "replicate", request.into_message())
         }
-        "verify" => {
-            (Role::Operator, "read copies back", VerifyPins::all_replicas(of).into_message())
-        }
+        "verify" => (Role::Operator, "verify copies", VerifyPins::all_replicas(of).into_message()),
         "policy" => {
             let text = fields.one("text").to_owned();
             let request = SetPolicy { path: Some(path), text, dry_run: false };

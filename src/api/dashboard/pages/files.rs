@@ -70,8 +70,8 @@ pub(crate) async fn files(
         div.tools {
             form.search method="get" action="/files" role="search" {
                 input type="hidden" name="path" value=(tree.path);
-                label.hidden for="name" { "Name or a part of it" }
-                input #name type="search" name="name" value=(name) placeholder="Find by name, here and below";
+                label.hidden for="name" { "Full or partial name" }
+                input #name type="search" name="name" value=(name) placeholder="Search this directory tree by name";
                 button type="submit" { "Find" }
             }
             a.button href={ "/file?path=" (path_in_url(&path)) } { "About this directory" }
@@ -108,9 +108,9 @@ fn empty_state(is_search: bool, more: bool) -> Markup {
     html! {
         p.empty {
             @match (is_search, more) {
-                (true, true) => "None of the names looked at so far. There are more: go on with the next page.",
-                (true, false) => "No name has this.",
-                (false, _) => "This directory is empty. Copy something into the mount, or send it from here.",
+                (true, true) => "No matches so far. Continue on the next page.",
+                (true, false) => "No names match.",
+                (false, _) => "This directory is empty. Copy files into the mount, or upload them here.",
             }
         }
     }
@@ -122,15 +122,15 @@ fn upload_form(path: &[u8]) -> Markup {
     let to = if to.is_empty() || to.ends_with('/') { to } else { format!("{to}/") };
     html! {
         form #upload data-to={ "/api/files/" (to.trim_start_matches('/')) } hidden {
-            label for="chosen" { "Send files here: choose them, or drop them on this field" }
+            label for="chosen" { "Upload files: select them, or drop them on this field" }
             input #chosen type="file" multiple;
             ul #sent aria-live="polite" {}
         }
         noscript {
             form method="post" enctype="multipart/form-data" action={ "/files?path=" (path_in_url(path)) } {
-                label for="files" { "Send files here" }
+                label for="files" { "Upload files" }
                 input #files type="file" name="file" multiple required;
-                button type="submit" { "Send" }
+                button type="submit" { "Upload" }
             }
         }
     }
@@ -139,7 +139,7 @@ fn upload_form(path: &[u8]) -> Markup {
 fn entries(all: &[Entry], is_search: bool) -> Markup {
     html! {
         table {
-            (head(&["Name", "#Size", "#Copies", "Where they are", "Content", "#Changed"]))
+            (head(&["Name", "#Size", "#Copies", "Locations", "CID", "#Modified"]))
             tbody {
                 @for entry in all {
                     @let is_directory = entry.kind == "directory";
@@ -154,21 +154,21 @@ fn entries(all: &[Entry], is_search: bool) -> Markup {
                         @if let Some(pin) = &entry.pin {
                             (number("Size", bytes(entry.size)))
                             (number("Copies", have(pin)))
-                            (cell("Where they are", copies(&pin.copies)))
-                            (cell("Content", pin.cid.as_deref().map(cid).unwrap_or_default()))
+                            (cell("Locations", copies(&pin.copies)))
+                            (cell("CID", pin.cid.as_deref().map(cid).unwrap_or_default()))
                         } @else {
                             (number("Size", if is_directory { String::new() } else { bytes(entry.size) }))
                             (number("Copies", ""))
-                            (cell("Where they are", match entry.kind.as_str() {
+                            (cell("Locations", match entry.kind.as_str() {
                                 "directory" => "",
-                                "file" if entry.size == 0 => "empty: it has no bytes to copy",
+                                "file" if entry.size == 0 => "empty file: nothing to replicate",
                                 "file" => "being written",
-                                "symlink" => "a link",
+                                "symlink" => "symbolic link",
                                 other => other,
                             }))
-                            (cell("Content", ""))
+                            (cell("CID", ""))
                         }
-                        (number("Changed", ago(&entry.modified)))
+                        (number("Modified", ago(&entry.modified)))
                     }
                 }
             }

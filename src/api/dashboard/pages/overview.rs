@@ -45,7 +45,7 @@ pub(crate) async fn overview(view: View) -> Page {
                 @for warning in &recovery.warnings { p.notice { (outcome::sentence(warning)) } }
             }
             @if is_empty {
-                p { "Copy something into the mount, or " a href="/files" { "send files from here" } "." }
+                p { "Copy files into the mount, or " a href="/files" { "upload them here" } "." }
             }
             (facts(&status))
             @if status.pins.total > 0 { (safety(&status)) }
@@ -55,12 +55,12 @@ pub(crate) async fn overview(view: View) -> Page {
             h2 #backends { "Backends" }
             (backends(&as_backends(&status.backends), recovery))
             @if status.backends.len() == 1 {
-                p { "All data is on this disk alone. " a href="/backends/add" { "Add a backend" } " for a second copy." }
+                p { "All data is only on this disk. " a href="/backends/add" { "Add a backend" } " for a second copy." }
             }
         }
         @if let Some(events) = &events {
             section #lately data-live aria-labelledby="events" {
-                h2 #events { "Lately" }
+                h2 #events { "Recent events" }
                 (lately(&events.events))
             }
         }
@@ -74,15 +74,15 @@ pub(crate) fn alarms(all: &[Alarm]) -> Markup {
         @for alarm in all {
             div.notice.bad {
                 p { strong { (if alarm.subject == "volume" { "The volume" } else { &alarm.subject }) ": " (words(&alarm.detail)) } }
-                p { (outcome::sentence(&alarm.advice)) " " span.quiet { "It began " (ago(&alarm.since)) "." } }
+                p { (outcome::sentence(&alarm.advice)) " " span.quiet { "Started " (ago(&alarm.since)) "." } }
             }
         }
     }
 }
 
 /// Joins up to three names and counts the rest.
-fn named(places: &[String]) -> String {
-    let (shown, others) = places.split_at(places.len().min(3));
+fn named(backends: &[String]) -> String {
+    let (shown, others) = backends.split_at(backends.len().min(3));
     let more =
         if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
     shown.join(", ") + &more
@@ -94,11 +94,11 @@ fn facts(status: &VolumeStatus) -> Markup {
     html! {
         dl.facts {
             (fact("Files", grouped(status.files)))
-            (fact("Their size", bytes(status.bytes)))
+            (fact("Total size", bytes(status.bytes)))
             (fact("Waiting for copies", html! {
-                a href="/activity" { (counted(queue.pending, "content", "contents")) }
+                a href="/activity" { (counted(queue.pending, "pin", "pins")) }
                 @if queue.paused { " " (badge("warn", "paused")) }
-                @if !queue.automatic { " " a href="/policies#kept" { (badge("warn", "mended by hand")) } }
+                @if !queue.automatic { " " a href="/policies#kept" { (badge("warn", "manual repair")) } }
             }))
             (fact("Last checkpoint", if checkpoint.sequence == 0 {
                 html! { "none yet" }
@@ -115,12 +115,12 @@ fn facts(status: &VolumeStatus) -> Markup {
 fn safety(status: &VolumeStatus) -> Markup {
     let pins = &status.pins;
     html! {
-        h2 { "Contents by their copies" }
+        h2 { "Pins by replication state" }
         (shares(&[
-            ("bad", "with too few copies", pins.below_min, "/pins?state=below_min"),
-            ("warn", "with fewer than wanted", pins.below_target, "/pins?state=below_target"),
-            ("good", "as wanted", pins.at_target, "/pins?state=at_target"),
-            ("plain", "with more than wanted", pins.over_max, "/pins?state=over_max"),
+            ("bad", "below minimum", pins.below_min, "/pins?state=below_min"),
+            ("warn", "below target", pins.below_target, "/pins?state=below_target"),
+            ("good", "at target", pins.at_target, "/pins?state=at_target"),
+            ("plain", "above maximum", pins.over_max, "/pins?state=over_max"),
         ]))
     }
 }
@@ -132,7 +132,7 @@ pub(crate) fn moves(all: &[Move]) -> Markup {
             p {
                 (outcome::capital(&one.what)) ": "
                 (progress(&one.what, one.moved, Some(one.moved + one.left)))
-                " contents, " (bytes(one.left_bytes)) " to go."
+                " pins, " (bytes(one.left_bytes)) " remaining."
             }
         }
     }
@@ -141,7 +141,7 @@ pub(crate) fn moves(all: &[Move]) -> Markup {
 fn backends(all: &[Backend], recovery: Option<&Safety>) -> Markup {
     html! {
         table {
-            (head(&["Name", "State", "Restores alone", "#Contents", "#Used", "#A read takes"]))
+            (head(&["Name", "State", "Standalone restore", "#Pins", "#Used", "#Read latency"]))
             tbody {
                 @for backend in all {
                     @let (class, word) = backend_style(backend);
@@ -151,12 +151,12 @@ fn backends(all: &[Backend], recovery: Option<&Safety>) -> Markup {
                             (badge(class, word))
                             @if !backend.last_error.is_empty() { p.lines { (words(&backend.last_error)) } }
                         }))
-                        (cell("Restores alone", html! {
+                        (cell("Standalone restore", html! {
                             @for coverage in recovery.iter().flat_map(|safety| &safety.backends).filter(|one| one.id == backend.id) { (coverage) }
                         }))
-                        (number("Contents", grouped(backend.copies)))
+                        (number("Pins", grouped(backend.copies)))
                         (number("Used", used(backend)))
-                        (number("A read takes", read_time(backend)))
+                        (number("Read latency", read_time(backend)))
                     }
                 }
             }
@@ -167,7 +167,7 @@ fn backends(all: &[Backend], recovery: Option<&Safety>) -> Markup {
 /// Renders events as a list, newest first.
 pub(crate) fn lately(events: &[Event]) -> Markup {
     html! {
-        @if events.is_empty() { p.quiet { "Nothing that matters happened." } }
+        @if events.is_empty() { p.quiet { "No notable events." } }
         ol.events {
             @for event in events.iter().rev() {
                 @let (class, word) = event_style(event.severity);

@@ -34,19 +34,19 @@ const HISTORY: usize = 50;
 /// Value and label of each state filter.
 const STATES: &[(&str, &str)] = &[
     ("", "Any state"),
-    ("below_min", "Too few copies"),
-    ("below_target", "Fewer than wanted"),
-    ("at_target", "As wanted"),
-    ("over_max", "More than wanted"),
+    ("below_min", "Below minimum"),
+    ("below_target", "Below target"),
+    ("at_target", "At target"),
+    ("over_max", "Above maximum"),
     ("verified", "With a verified copy"),
-    ("claimed", "With a copy not read back"),
-    ("stale", "With a copy not read back for long"),
-    ("corrupt", "With wrong bytes"),
-    ("lost", "With a copy that is gone"),
-    ("sending", "Being sent"),
-    ("queued", "Waiting to be sent"),
-    ("blocked", "Cannot be sent now"),
-    ("draining", "Leaving a backend"),
+    ("claimed", "With an unverified copy"),
+    ("stale", "With a copy overdue for verification"),
+    ("corrupt", "With a corrupt copy"),
+    ("lost", "With a lost copy"),
+    ("sending", "Uploading"),
+    ("queued", "Queued"),
+    ("blocked", "Blocked"),
+    ("draining", "Draining"),
 ];
 
 /// Value (minimum age in days) and label of each age filter.
@@ -115,13 +115,13 @@ pub(crate) async fn pins(view: View, Query(filter): Query<PinFilter>) -> Page {
     let is_all = is_all && filter.older.is_empty();
     let body = html! {
         h1 { "Pins" }
-        p.quiet { "A pin is the content of a file, or of several that are the same, with its copies." }
+        p.quiet { "A pin tracks the data of a file and its copies. Identical files share one pin." }
         (search(&filter, &backends))
         @if pins.is_empty() {
             p.empty {
-                @if next.is_some() { "None among the " (grouped(page.examined)) " that were looked at. There are more: go on with the next page." }
-                @else if is_all { "There are no pins yet: each file gets one when it is written." }
-                @else { "No pin is like this. " a href="/pins" { "Show all" } }
+                @if next.is_some() { "No matches among the " (grouped(page.examined)) " pins scanned. Continue on the next page." }
+                @else if is_all { "No pins yet. Each file gets one when it is written." }
+                @else { "No pins match. " a href="/pins" { "Show all" } }
             }
         } @else {
             form #bulk method="post" action="/pins" {
@@ -143,20 +143,20 @@ fn search(filter: &PinFilter, backends: &[Backend]) -> Markup {
                     option value=(value) selected[filter.state == *value] { (words) }
                 }
             } }
-            label { "At " select name="backend" {
+            label { "Backend " select name="backend" {
                 option value="" { "any backend" }
                 @for backend in backends {
                     option value=(backend.id) selected[filter.backend == backend.id] { (backend.id) }
                 }
             } }
-            label { "Below or beginning with "
+            label { "Directory or CID prefix "
                 input type="search" name="find" value=(filter.find) placeholder="/photos or bafy…"; }
-            label { "Sorted by " select name="sort" {
+            label { "Sort by " select name="sort" {
                 @for (value, words) in [("", "default"), ("size", "size"), ("age", "age")] {
                     option value=(value) selected[filter.sort == value] { (words) }
                 }
             } }
-            label { "Here for " select name="older" {
+            label { "Age " select name="older" {
                 @for (value, words) in AGES {
                     option value=(value) selected[filter.older == *value] { (words) }
                 }
@@ -170,15 +170,15 @@ fn search(filter: &PinFilter, backends: &[Backend]) -> Markup {
 fn tools(view: &View, backends: &[Backend]) -> Markup {
     html! {
         div.bulk {
-            label hidden data-all { input type="checkbox"; " All of this page" }
-            span data-count aria-live="polite" { "With those that are chosen:" }
-            (button("replicate", "Make missing copies"))
-            (button("verify", "Read copies back"))
-            (button("retry", "Try again now"))
-            (button("cancel", "Leave for a day"))
-            @if view.may(Role::Admin) { (button("look", "Unpin: what would that do?")) }
+            label hidden data-all { input type="checkbox"; " Select all on this page" }
+            span data-count aria-live="polite" { "Selected pins:" }
+            (button("replicate", "Replicate"))
+            (button("verify", "Verify copies"))
+            (button("retry", "Retry now"))
+            (button("cancel", "Postpone for a day"))
+            @if view.may(Role::Admin) { (button("look", "Preview unpin")) }
             fieldset.places {
-                legend { "Place a copy at" }
+                legend { "Copy to" }
                 @for backend in backends.iter().filter(|backend| backend.id != "local") {
                     button type="submit" name="to" value=(backend.id) data-drop { (backend.id) }
                 }
@@ -192,14 +192,14 @@ fn tools(view: &View, backends: &[Backend]) -> Markup {
 fn table(pins: &[Pin], can_choose: bool) -> Markup {
     html! {
         table {
-            (head(&["Content", "#Size", "#Files", "#Copies", "Where they are", "Missing"]))
+            (head(&["Pin", "#Size", "#Files", "#Copies", "Locations", "Missing"]))
             tbody {
                 @for pin in pins {
                     @let id = pin.cid.as_deref().unwrap_or_default();
                     tr data-cid=(id) {
                         th scope="row" {
                             @if can_choose {
-                                input type="checkbox" name="cid" value=(id) aria-label={ "Choose " (id) };
+                                input type="checkbox" name="cid" value=(id) aria-label={ "Select " (id) };
                                 " "
                             }
                             a href={ "/pins/" (id) } {
@@ -209,7 +209,7 @@ fn table(pins: &[Pin], can_choose: bool) -> Markup {
                         (number("Size", bytes(pin.size)))
                         (number("Files", grouped(pin.files)))
                         (number("Copies", have(pin)))
-                        (cell("Where they are", copies(&pin.copies)))
+                        (cell("Locations", copies(&pin.copies)))
                         (cell("Missing", &pin.missing))
                     }
                 }
@@ -222,7 +222,7 @@ fn table(pins: &[Pin], can_choose: bool) -> Markup {
 pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
     let status = view.call(GetPinStatus { of: vec![What::Cid(id.clone())] }).await?;
     let pin = status.into_pins().into_iter().next().map(Pin::from).ok_or_else(|| {
-        Problem::new(ProblemCode::NotFound, format!("{id} is no file's content in this volume"))
+        Problem::new(ProblemCode::NotFound, format!("no file in this volume has the CID {id}"))
     })?;
     let query = EventQuery { subject: Some(id.clone()), limit: HISTORY, ..EventQuery::default() };
     let events = view.call(ListEvents::page(query)).await?.into_page()?;
@@ -232,15 +232,15 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
         dl.facts {
             (fact("Size", bytes(pin.size)))
             (fact("Copies", have(&pin)))
-            (fact("In", counted(pin.files, "file", "files")))
+            (fact("Used by", counted(pin.files, "file", "files")))
         }
         @if view.may(Role::Operator) {
             form.actions method="post" action="/pins" {
                 input type="hidden" name="cid" value=(id);
                 input type="hidden" name="back" value={ "/pins/" (id) };
-                (button("replicate", "Make missing copies"))
-                (button("verify", "Read copies back"))
-                @if view.may(Role::Admin) { (button("look", "Unpin: what would that do?")) }
+                (button("replicate", "Replicate"))
+                (button("verify", "Verify copies"))
+                @if view.may(Role::Admin) { (button("look", "Preview unpin")) }
                 @if view.may(Role::Admin) { (button("unpin", "Unpin")) }
                 button type="button" data-copy=(id) hidden { "Copy the CID" }
             }
@@ -250,7 +250,7 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
             h2 { "History" }
             @if events.events.is_empty() {
                 p.quiet {
-                    "Nothing was recorded of it alone. Copies that were made or read back together are one of the "
+                    "No events for this pin. Batched replication and verification are listed under "
                     a href="/events" { "events" } "."
                 }
             } @else { (lately(&events.events)) }
@@ -263,28 +263,30 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let of: Vec<What> = fields.all("cid").into_iter().map(What::Cid).collect();
     if of.is_empty() {
-        let problem = Problem::new(ProblemCode::Usage, "no pin is chosen");
-        return Err(problem.hint("go back, and tick the boxes of some").into());
+        let problem = Problem::new(ProblemCode::Usage, "no pins selected");
+        return Err(problem.hint("go back and select at least one").into());
     }
     let back = Some(fields.one("back")).filter(|back| back.starts_with("/pins"));
     let back = back.unwrap_or("/pins").to_owned();
     let (role, label, request) = match (fields.some("to"), fields.one("do")) {
         (Some(to), _) => {
             let request = ReplicatePins { of, to: Some(to), wait: true };
-            (Role::Operator, "place copies", request.into_message())
+            (Role::Operator, "copy to a backend", request.into_message())
         }
         (None, "replicate") => {
             let request = ReplicatePins { of, to: None, wait: true };
-            (Role::Operator, "make missing copies", request.into_message())
+            (Role::Operator, "replicate", request.into_message())
         }
         (None, "verify") => {
-            (Role::Operator, "read copies back", VerifyPins::all_replicas(of).into_message())
+            (Role::Operator, "verify copies", VerifyPins::all_replicas(of).into_message())
         }
-        (None, "retry") => (Role::Operator, "try again", RetryQueued { of }.into_message()),
-        (None, "cancel") => (Role::Operator, "leave for a day", CancelQueued { of }.into_message()),
+        (None, "retry") => (Role::Operator, "retry", RetryQueued { of }.into_message()),
+        (None, "cancel") => {
+            (Role::Operator, "postpone for a day", CancelQueued { of }.into_message())
+        }
         (None, action @ ("look" | "unpin")) => {
             let dry_run = action == "look";
-            let label = if dry_run { "unpin (only looked at)" } else { "unpin" };
+            let label = if dry_run { "unpin (dry run)" } else { "unpin" };
             (Role::Admin, label, Unpin { of, files: true, dry_run }.into_message())
         }
         _ => return Err(fields.unknown()),

@@ -25,25 +25,25 @@ use crate::replication::Policy;
 type Choice = (&'static str, &'static str);
 
 const LEVELS: &[Choice] = &[
-    ("LOCAL_DURABILITY", "the disk of this machine"),
+    ("LOCAL_DURABILITY", "the local disk"),
     ("SINGLE", "one backend"),
     ("QUORUM", "more than half of the copies"),
     ("ALL", "all copies"),
     ("TIERED", "the copies of the first tier"),
     ("PROGRESSIVE", "the first copy"),
 ];
-const WAITS: &[Choice] = &[("close", "each close and fsync"), ("fsync", "fsync alone")];
+const WAITS: &[Choice] = &[("close", "each close and fsync"), ("fsync", "fsync only")];
 const DEGRADED: &[Choice] =
-    &[("queue", "keep it here, send it later"), ("fail", "let the program's write fail")];
+    &[("queue", "store locally, replicate later"), ("fail", "fail the write")];
 const DOMAINS: &[Choice] =
     &[("device", "disk"), ("host", "machine"), ("site", "building"), ("provider", "company")];
 const STRATEGIES: &[Choice] = &[
-    ("balanced", "evenly filled"),
-    ("performance", "the quickest first"),
-    ("cost", "the cheapest first"),
-    ("priority", "by their priority"),
-    ("size", "by the size of the content"),
-    ("custom", "by weights"),
+    ("balanced", "balanced usage"),
+    ("performance", "fastest first"),
+    ("cost", "cheapest first"),
+    ("priority", "by priority"),
+    ("size", "by file size"),
+    ("custom", "custom weights"),
 ];
 
 /// The volume's policy as form values.
@@ -121,18 +121,18 @@ async fn page(
         h1 { "Policies" }
         (notice)
         section aria-labelledby="own" {
-            h2 #own { "Of the whole volume" }
+            h2 #own { "Volume policy" }
             @if is_admin { (form(settings, &backends)) } @else { p { code.whole { (policies.volume) } } }
         }
         @if is_admin {
             section aria-labelledby="kept" {
-                h2 #kept { "How copies are kept" }
+                h2 #kept { "Maintenance settings" }
                 (settings_form::form(current))
             }
         }
         section aria-labelledby="named" {
-            h2 #named { "With a name" }
-            p.quiet { "Set one for a file or directory on its page, below " a href="/files" { "Files" } "." }
+            h2 #named { "Named policies" }
+            p.quiet { "To assign one, open a file or directory under " a href="/files" { "Files" } "." }
             (named(&policies, is_admin))
         }
     };
@@ -167,11 +167,8 @@ fn choose(name: &str, legend: &str, backends: &[Location], chosen: &[String]) ->
 }
 
 fn form(settings: &PolicyForm, backends: &[Location]) -> Markup {
-    let numbers = [
-        ("min", "Fewer copies are an alarm"),
-        ("target", "Copies that are made"),
-        ("max", "More copies are given up"),
-    ];
+    let numbers =
+        [("min", "Minimum copies"), ("target", "Target copies"), ("max", "Maximum copies")];
     html! {
         form.grid method="post" action="/policies" {
             @for ((name, label), value) in numbers.iter().zip(&settings.numbers) {
@@ -180,16 +177,16 @@ fn form(settings: &PolicyForm, backends: &[Location]) -> Markup {
                     input id=(name) name=(name) type="number" min="1" max="32" value=(value) required;
                 }
             }
-            (select("level", "A write is done when it is on", LEVELS, &settings.level))
-            (select("wait_on", "Programs wait for that at", WAITS, &settings.wait_on))
-            (select("on_degraded", "With too few backends in reach", DEGRADED, &settings.on_degraded))
+            (select("level", "Acknowledge a write once it reaches", LEVELS, &settings.level))
+            (select("wait_on", "Applications wait on", WAITS, &settings.wait_on))
+            (select("on_degraded", "When too few backends are reachable", DEGRADED, &settings.on_degraded))
             (select("distinct", "No two copies on the same", DOMAINS, &settings.distinct))
-            (select("strategy", "Places are chosen", STRATEGIES, &settings.strategy))
+            (select("strategy", "Placement strategy", STRATEGIES, &settings.strategy))
             @if backends.len() > 1 {
-                (choose("prefer", "Use these first", backends, &settings.prefer))
-                (choose("exclude", "Never use these", backends, &settings.exclude))
+                (choose("prefer", "Preferred backends", backends, &settings.prefer))
+                (choose("exclude", "Excluded backends", backends, &settings.exclude))
             }
-            p.actions { (button("look", "What would this change?")) (button("apply", "Apply")) }
+            p.actions { (button("look", "Preview changes")) (button("apply", "Apply")) }
         }
     }
 }
@@ -197,17 +194,17 @@ fn form(settings: &PolicyForm, backends: &[Location]) -> Markup {
 fn named(policies: &Policies, is_admin: bool) -> Markup {
     html! {
         @for name in &policies.undefined {
-            p.notice.warn { "`" (name) "` is used and not defined: what is inherited holds. Define it below." }
+            p.notice.warn { "`" (name) "` is in use but not defined, so the inherited policy applies. Define it below." }
         }
-        @if policies.policies.is_empty() { p.empty { "There is none yet." } } @else {
+        @if policies.policies.is_empty() { p.empty { "No named policies yet." } } @else {
             table {
-                (head(&["Name", "Says", "With what it leaves out", "Change"]))
+                (head(&["Name", "Definition", "Effective policy", "Change"]))
                 tbody {
                     @for policy in &policies.policies {
                         tr {
                             th scope="row" { (policy.name) }
-                            (cell("Says", html! { code { (policy.text) } }))
-                            (cell("With what it leaves out", html! { code { (policy.policy) } }))
+                            (cell("Definition", html! { code { (policy.text) } }))
+                            (cell("Effective policy", html! { code { (policy.policy) } }))
                             (cell("", html! {
                                 @if is_admin {
                                     form method="post" action="/policies" {
@@ -225,9 +222,9 @@ fn named(policies: &Policies, is_admin: bool) -> Markup {
             form.stack method="post" action="/policies" {
                 label for="name" { "Name" }
                 input #name name="name" placeholder="archive" required pattern="[a-z][a-z0-9._\\-]*" autocomplete="off";
-                label for="text" { "What it says" }
+                label for="text" { "Definition" }
                 input #text name="text" placeholder="min=3,target=3,distinct=site" required autocomplete="off";
-                p { (button("define", "Define it")) }
+                p { (button("define", "Define policy")) }
             }
         }
     }
@@ -241,7 +238,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
             view.caller.need(Role::Admin)?;
             let settings = PolicyForm::parse_form(&fields);
             let request = SetPolicy { path: None, text: settings.text(), dry_run: true };
-            let job = view.provider.run_job(&view.caller, ("look at a policy", request)).await?;
+            let job = view.provider.run_job(&view.caller, ("preview a policy", request)).await?;
             let current = view.call(GetSettings {}).await?;
             // Show the form again with the submitted values.
             let page = page(&view, &settings, &current, &outcome::notice(&job)).await?;

@@ -50,10 +50,10 @@ fn operation(method: &str, path: &str, operation: &Value) -> Markup {
                 }
             }
             @if let Some(body) = body_of(&operation["requestBody"]["content"]) {
-                p { "Takes " code { (body) } "." }
+                p { "Request body: " code { (body) } "." }
             }
             @if let Some(answer) = body_of(&operation["responses"]["200"]["content"]) {
-                p { "Answers " code { (answer) } "." }
+                p { "Response: " code { (answer) } "." }
             }
         }
     }
@@ -65,9 +65,9 @@ pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
     let paths = document["paths"].as_object();
     let schemas = document["components"]["schemas"].as_object();
     let body = html! {
-        h1 { "The API" }
+        h1 { "API reference" }
         p { (words(text(&document["info"], "description"))) }
-        p { a href="/api/openapi.json" { "openapi.json" } " is the same for programs." }
+        p { a href="/api/openapi.json" { "openapi.json" } " is the machine-readable version." }
         h2 { "Requests" }
         @for (path, item) in paths.into_iter().flatten() {
             @for (method, one) in item.as_object().into_iter().flatten() {

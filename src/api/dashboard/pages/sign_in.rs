@@ -40,8 +40,8 @@ fn form(error_text: Option<&str>) -> Markup {
             " "
             button type="submit" { "Sign in" }
         }
-        p { "On the machine of the volume, " code { "cairn open" } " prints an address that signs you in. "
-            code { "cairn token create NAME --role viewer" } " makes a token for others." }
+        p { "On the volume's host, " code { "cairn open" } " prints a sign-in link. "
+            code { "cairn token create NAME --role viewer" } " creates a token for other users." }
     };
     layout("Sign in", None, &body)
 }
@@ -63,7 +63,7 @@ fn signed_in(provider: &Provider, given: &str) -> Result<Option<Response>, Error
     // and the browser would omit the `SameSite=Strict` cookie.
     let body = html! {
         h1 { "Signed in" }
-        p { a href="/" { "Go on to the overview" } }
+        p { a href="/" { "Continue to the overview" } }
     };
     let on = HeaderValue::from_static("0; url=/");
     Ok(Some(
@@ -77,7 +77,7 @@ pub(crate) async fn ask(
     QueryParams(offered): QueryParams<SignInParams>,
 ) -> Result<Response, ErrorPage> {
     let Some(once) = offered.once else { return Ok(form(None).into_response()) };
-    let text = "This address was used already, or is too old: `cairn open` prints a new one.";
+    let text = "This link has expired or was already used. Run `cairn open` for a new one.";
     let refused = || (StatusCode::FORBIDDEN, form(Some(text))).into_response();
     Ok(signed_in(&provider, &once)?.unwrap_or_else(refused))
 }
@@ -87,7 +87,7 @@ pub(crate) async fn begin(
     State(provider): ProviderState,
     Form(given): Form<SignInForm>,
 ) -> Result<Response, ErrorPage> {
-    let text = "This token is not known, or has ended.";
+    let text = "This token is invalid or has expired.";
     let refused = || (StatusCode::FORBIDDEN, form(Some(text))).into_response();
     Ok(signed_in(&provider, given.token.trim())?.unwrap_or_else(refused))
 }

@@ -45,20 +45,20 @@ type Chart = (&'static str, &'static [(&'static str, &'static str)], fn(f64) -> 
 const CHARTS: &[Chart] = &[
     ("Size of all files", &[("file_bytes", "Files")], size),
     ("Files", &[("files", "Files")], number),
-    ("Used at each backend", &[("backend_bytes", "")], size),
-    ("Free at each backend", &[("backend_free_bytes", "")], size),
+    ("Used space per backend", &[("backend_bytes", "")], size),
+    ("Free space per backend", &[("backend_free_bytes", "")], size),
     (
-        "Contents that lack copies",
+        "Under-replicated pins",
         &[
-            ("below_min", "Too few copies"),
-            ("below_target", "Fewer than wanted"),
+            ("below_min", "Below minimum"),
+            ("below_target", "Below target"),
             ("queue", "Waiting for copies"),
         ],
         number,
     ),
-    ("How long a read takes", &[("backend_read_ms", "")], |value| format!("{} ms", number(value))),
-    ("Calls that failed, a minute", &[("backend_errors", "")], number),
-    ("What all copies cost a month", &[("cost", "Copies")], money),
+    ("Read latency", &[("backend_read_ms", "")], |value| format!("{} ms", number(value))),
+    ("Failed requests per minute", &[("backend_errors", "")], number),
+    ("Monthly cost of all copies", &[("cost", "Copies")], money),
 ];
 
 #[expect(clippy::cast_sign_loss, reason = "metric values are never negative")]
@@ -103,14 +103,14 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
         }
         div #trends data-live {
             @if history.series.is_empty() {
-                p.empty { "Nothing was measured yet: the first numbers come within a minute." }
+                p.empty { "No data yet. The first samples arrive within a minute." }
             } @else {
                 (forecasts(&history, &status, chosen.1))
                 div.charts {
                     @for chart in CHARTS { (render_chart(&history, chart)) }
                     @if let Some((newest, points)) = stored(&history) {
-                        @let line = Line { name: "At all places", newest, points: &points };
-                        (frame(&history).chart("Stored for each byte of files", &[line], |value| format!("{value:.2} bytes")))
+                        @let line = Line { name: "All backends", newest, points: &points };
+                        (frame(&history).chart("Bytes stored per byte of file data", &[line], |value| format!("{value:.2} bytes")))
                     }
                 }
             }
@@ -118,8 +118,8 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
         @if view.may(Role::Operator) {
             h2 { "By directory" }
             form method="post" action="/trends" {
-                p { "How many files lack copies in each, and how long ago those of the others were proven. "
-                    (button("map", "Count them")) }
+                p { "Count the under-replicated files in each directory, and show when the others were last verified. "
+                    (button("map", "Count files")) }
             }
         }
     };
@@ -149,13 +149,13 @@ fn stored(history: &History) -> Option<(f64, Vec<(i64, f64)>)> {
     let of = |metric: &'static str| history.series.iter().filter(move |one| one.metric == metric);
     let files = of("file_bytes").next().filter(|files| files.newest >= MIN_BYTES_FOR_RATIO)?;
     let mut taken: BTreeMap<i64, f64> = BTreeMap::new();
-    for (at, bytes) in of("backend_bytes").flat_map(|place| &place.points) {
+    for (at, bytes) in of("backend_bytes").flat_map(|series| &series.points) {
         *taken.entry(*at).or_default() += bytes;
     }
     let ratio = |(at, bytes): &(i64, f64)| Some((*at, taken.get(at)? / bytes));
     let points =
         files.points.iter().filter(|(_, bytes)| *bytes >= MIN_BYTES_FOR_RATIO).filter_map(ratio);
-    let newest = of("backend_bytes").map(|place| place.newest).sum::<f64>() / files.newest;
+    let newest = of("backend_bytes").map(|series| series.newest).sum::<f64>() / files.newest;
     Some((newest, points.collect()))
 }
 
@@ -190,12 +190,15 @@ fn forecasts(history: &History, status: &VolumeStatus, span: &str) -> Markup {
         is_known = true;
         let (left, what) = match (series.metric.as_str(), &series.backend) {
             ("backend_free_bytes", Some(backend)) => {
-                (until(last, -growth), format!("{backend} is full"))
+                (until(last, -growth), format!("{backend} will be full"))
             }
             ("file_bytes", _) => {
                 let alarm = status.capacity.alarm_bytes;
                 let left = size_left(alarm, last);
-                (until(left, growth), format!("all files reach the alarm at {}", bytes(alarm)))
+                (
+                    until(left, growth),
+                    format!("total file size will reach the {} alarm threshold", bytes(alarm)),
+                )
             }
             _ => continue,
         };
@@ -204,11 +207,11 @@ fn forecasts(history: &History, status: &VolumeStatus, span: &str) -> Markup {
     all.sort_by(|a, b| a.0.total_cmp(&b.0));
     html! {
         @if !is_known {
-            p.quiet { "When places will be full is said here after an hour of measurements." }
+            p.quiet { "A capacity forecast appears here after an hour of measurements." }
         } @else if all.is_empty() {
-            p { "No place will be full in the next ten years if it goes on as in the last " (span) "." }
+            p { "No backend will be full within ten years at the growth rate of the last " (span) "." }
         } @else {
-            p { "If it goes on as in the last " (span) ":" }
+            p { "At the growth rate of the last " (span) ":" }
             ul { @for (seconds, what) in &all { li { (what) " in about " (format_duration(whole(*seconds))) } } }
         }
     }
