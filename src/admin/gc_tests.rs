@@ -128,7 +128,7 @@ fn is_clean(volume: &Volume) -> FsckReport {
 }
 
 #[test]
-fn removed_and_overwritten_files_give_their_bytes_back_and_backends_keep_theirs() {
+fn local_gc_frees_dead_files_and_spares_backends() {
     let world = World::new(&["b"], "min=1,target=2,max=3");
     let volume = world.open();
     write(&volume, "large", 0, &random(1, 8 << 20), true);
@@ -171,7 +171,7 @@ fn removed_and_overwritten_files_give_their_bytes_back_and_backends_keep_theirs(
 }
 
 #[test]
-fn nothing_that_lives_goes_whatever_happens_beside_a_collection() {
+fn gc_keeps_live_data_under_concurrent_changes() {
     let seed = crate::runtime::test_seed();
     eprintln!("seed {seed}");
     // Without backends, no other replica can mask a loss.
@@ -283,7 +283,7 @@ fn churn(
 }
 
 #[test]
-fn a_node_that_cannot_be_read_stops_the_collection() {
+fn unreadable_node_aborts_gc() {
     let world = World::new(&[], "min=1,target=1,max=1");
     let volume = world.open();
     write(&volume, "damaged", 0, &random(1, 3 << 20), true);
@@ -300,7 +300,7 @@ fn a_node_that_cannot_be_read_stops_the_collection() {
 }
 
 #[test]
-fn a_content_whose_last_reference_went_is_not_shared_but_copied() {
+fn unreferenced_content_is_copied_not_shared() {
     let world = World::new(&[], "min=1,target=1,max=1");
     let volume = world.open();
     write(&volume, "a", 0, &random(1, 100_000), true);
@@ -325,7 +325,7 @@ fn a_content_whose_last_reference_went_is_not_shared_but_copied() {
 }
 
 #[test]
-fn long_work_holds_a_collection_off() {
+fn long_running_work_blocks_gc() {
     let world = World::new(&[], "min=1,target=1,max=1");
     let volume = world.open();
     write(&volume, "gone", 0, &random(2, 3 << 20), true);
@@ -338,7 +338,7 @@ fn long_work_holds_a_collection_off() {
 }
 
 #[test]
-fn a_damaged_event_file_is_found_and_brought_back_from_a_backend() {
+fn fsck_restores_damaged_event_file_from_backend() {
     let world = World::new(&["a"], "min=1,target=2");
     let volume = world.open();
     let check =

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hundred_percent_is_the_limit_and_no_less() {
+    fn quota_shows_100_percent_only_at_the_limit() {
         assert_eq!(percent(0, Some(10)), Some(0));
         assert_eq!(percent(999_999, Some(1_000_000)), Some(99));
         assert_eq!(percent(10, Some(10)), Some(100));

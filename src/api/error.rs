@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_problem_has_its_own_name_and_says_what_to_do() {
+    fn problem_codes_are_unique_and_have_hints() {
         let mut names: Vec<&str> = ProblemCode::ALL.iter().map(|code| code.as_str()).collect();
         names.sort_unstable();
         names.dedup();

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_in_a_query_keeps_its_bytes() {
+    fn query_path_preserves_bytes() {
         assert_eq!(path_in("limit=1&path=/a%20b+c%ff%26"), Some(b"/a b c\xff&".to_vec()));
         assert_eq!(path_in("path="), Some(Vec::new()));
         assert_eq!(path_in("xpath=a"), None);

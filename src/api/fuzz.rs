@@ -142,7 +142,7 @@ fn headers() -> impl Strategy<Value = Vec<(&'static str, Vec<u8>)>> {
 
 proptest! {
     #[test]
-    fn whatever_is_asked_is_answered_and_is_no_fault_of_ours(
+    fn arbitrary_requests_cause_no_server_error(
         method in proptest::sample::select(&["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"][..]),
         path in path(),
         query in query(),

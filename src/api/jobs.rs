@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_with_a_key_is_made_once() {
+    async fn idempotency_key_deduplicates_jobs() {
         let counts: Arc<dyn Handler> = Arc::new(Counts::default());
         let jobs = Jobs::default();
         let ask = async |name: &str, command: Command, key| match jobs
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_takes_long_is_a_job_that_shows_how_far_it_is() {
+    async fn slow_request_becomes_job_with_progress() {
         let counts = Arc::new(Counts::default());
         let handler = Arc::clone(&counts) as Arc<dyn Handler>;
         let jobs = Jobs::default();

@@ -74,7 +74,7 @@ mod tests {
     use crate::api::error::ProblemCode;
 
     #[tokio::test]
-    async fn those_who_ask_meanwhile_share_the_next_answer_and_none_is_old() {
+    async fn concurrent_requests_share_a_fresh_response() {
         let (shared, cached, go) = (ResponseCache::default(), AtomicU64::new(0), Notify::new());
         let ask = || {
             shared.get(&|| None, async || {
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_holds_for_a_moment_unless_somebody_changes_something() {
+    async fn cached_response_expires_on_ttl_or_change() {
         let (shared, cached, done) =
             (ResponseCache::default(), AtomicU64::new(0), AtomicU64::new(0));
         let seen = || Some([0, done.load(Ordering::Relaxed), 0]);

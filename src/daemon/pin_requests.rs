@@ -582,7 +582,7 @@ mod tests {
     const CID: &str = "bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku";
 
     #[test]
-    fn requests_of_older_versions_are_read_and_what_was_under_way_begins_anew() {
+    fn old_request_file_loads_and_requeues_active_pins() {
         let golden =
             concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/pin-requests-1.json");
         let all = read(Path::new(golden)).unwrap();
@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_found_by_what_the_api_filters_by_and_named_as_files_can_be() {
+    fn requests_match_filters_and_get_valid_file_names() {
         let pin = WantedPin {
             cid: CID.into(),
             name: Some("Some/Name".into()),

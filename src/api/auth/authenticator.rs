@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_good_until_it_ends_or_is_revoked_and_lies_nowhere() {
+    fn tokens_expire_revoke_and_are_stored_hashed() {
         let (dir, clock, auth) = auth();
         let (_, viewer) = auth.create("grafana", Role::Viewer, None, None).unwrap();
         let day = Some(Duration::from_hours(24));
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sign_in_is_good_once_and_a_session_ends_with_its_token() {
+    fn sign_in_is_single_use_and_session_ends_with_token() {
         let (_dir, clock, auth) = auth();
         let once = auth.offer().unwrap();
         let session = auth.sign_in(once.expose()).unwrap().unwrap();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn of_too_many_sessions_the_oldest_ends() {
+    fn session_limit_evicts_oldest() {
         let (_dir, clock, auth) = auth();
         let begin = || {
             clock.advance(Duration::from_secs(1));

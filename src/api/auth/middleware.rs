@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_names_that_are_ours_are_answered() {
+    fn unknown_hosts_are_rejected() {
         let known = ["nas.lan".to_owned()];
         for ours in ["127.0.0.1", "[::1]", "192.168.1.7", "localhost", "LocalHost", "NAS.lan"] {
             assert!(is_known_host(ours, &known), "{ours}");
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_comes_from_a_page_of_the_same_host_and_port() {
+    fn writes_require_same_origin() {
         let from = |server: &str, origin: Option<&'static str>| {
             let mut headers = HeaderMap::new();
             if let Some(origin) = origin {
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_found_among_the_cookies_of_others() {
+    fn finds_session_among_other_cookies() {
         let mut headers = HeaderMap::new();
         headers.append(COOKIE, HeaderValue::from_static("a=1; cairn_x=no"));
         headers.append(COOKIE, HeaderValue::from_static("cairn_y=yes"));

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_caller_has_its_own_share_which_comes_back_with_time() {
+    fn rate_limit_is_per_caller_and_refills() {
         let rate_limiter = RateLimiter::new(5);
         let start = Instant::now();
         let admitted = |caller: &str, after: Duration| {
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn callers_that_were_quiet_are_forgotten() {
+    fn idle_callers_are_evicted() {
         let rate_limiter = RateLimiter::new(1);
         let start = Instant::now();
         for n in 0..3 * MAX_CALLERS {

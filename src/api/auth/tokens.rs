@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_for_its_owner_alone_and_one_that_others_read_is_refused() {
+    fn token_file_must_be_private() {
         let dir = tempfile::tempdir().unwrap();
         let file = TokenFile::new(dir.path());
         file.add(token("b")).unwrap();
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_older_versions_are_read_and_newer_or_damaged_ones_refused() {
+    fn reads_old_token_files_rejects_newer_or_damaged() {
         let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/tokens-");
         let golden = |format: u32| fs::read_to_string(format!("{golden}{format}.json")).unwrap();
         let text = golden(1);

@@ -70,7 +70,7 @@ mod tests {
     use crate::backends::BackendSpec;
 
     #[test]
-    fn only_what_was_changed_is_said_and_each_example_is_a_value() {
+    fn form_submits_only_changes_and_examples_parse() {
         let spec = BackendSpec::parse("file:///mnt/b?tier=disk&stop=5GB", &[]).unwrap();
         let keep = |key: &str| (key.to_owned(), url_setting(&spec.url, key));
         let fields = Fields::of(vec![keep("tier"), ("bandwidth".into(), " 1MiB ".into())]);

@@ -114,14 +114,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_breaks_where_nothing_was_measured() {
+    fn line_breaks_at_gaps() {
         let frame = Frame { from: 0, to: 1000, step: 10 };
         let path = frame.path(&[(0, 0.0), (10, 5.0), (500, 10.0)], 10.0);
         assert_eq!(path, "M0.0 200.0h0L10.0 100.0M500.0 0.0h0");
     }
 
     #[test]
-    fn a_number_that_grows_evenly_has_its_growth_as_slope() {
+    fn slope_matches_linear_growth() {
         let points: Vec<(i64, f64)> =
             (0..100).map(|n| (n * 60, 7.0 + f64::from(i32::try_from(n).unwrap()) * 30.0)).collect();
         assert!((slope(&points).unwrap() - 0.5).abs() < 1e-9);

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_part_of_a_million_is_seen() {
+    fn tiny_share_stays_visible() {
         let shown = shares(&[("bad", "lost", 1, "/"), ("good", "safe", 999_999, "/")]).0;
         assert!(shown.contains("width=\"6\"") && shown.contains("999,999 safe"), "{shown}");
     }

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_document_says_of_every_route_what_it_answers_and_who_may_ask() {
+    fn openapi_documents_responses_and_security() {
         let document = document();
         assert!(document["openapi"].as_str().unwrap().starts_with("3.1"));
         let paths = document["paths"].as_object().unwrap();

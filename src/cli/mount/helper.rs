@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn mount_8_calls_are_understood() {
+    fn translates_mount_8_arguments() {
         let line = translate(&words("/srv/volume /mnt -sn -o rw,noatime,create")).unwrap();
         let expected = "cairn mount --must-exist --quiet /mnt --volume /srv/volume \
                         -o rw -o noatime -o create";

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_sorted_out_and_unknown_ones_refused() {
+    fn classifies_options_and_rejects_unknown() {
         let options = Options::parse(&[
             "defaults,_netdev,ro,noatime,level=ALL".into(),
             "x-systemd.automount".into(),

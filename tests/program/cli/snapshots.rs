@@ -64,17 +64,17 @@ fn snapshot_survives_removal_gc_and_disk_loss() {
         |words: &[&str]| world.cairn(&[&["snapshot", "restore", "monday"], words].concat());
     restore(&["tree", "--to", &mount.text("back")]).ok();
     same(&mount.path("back"));
-    restore(&["tree", "--to", &mount.text("back")]).fails(2, &["exists already"]);
+    restore(&["tree", "--to", &mount.text("back")]).fails(2, &["already exists"]);
     restore(&["tree/nothing", "--to", &mount.text("x")]).fails(3, &["nothing in `monday`"]);
     fs::write(mount.path("back/added"), b"it is a tree like any").unwrap();
 
     let snapshot = |words: &[&str]| volume.cairn(&[&["snapshot"], words].concat());
     snapshot(&["create", "monday"]).fails(2, &["`monday` already"]);
-    snapshot(&["create", ".x"]).fails(2, &["begins with no dot"]);
+    snapshot(&["create", ".x"]).fails(2, &["does not start with a dot"]);
     snapshot(&["show", "sunday"]).fails(3, &["no snapshot `sunday`", "snapshot ls"]);
     assert!(snapshot(&["ls"]).ok().stdout.contains("monday"));
     let open = File::open(kept.join("letter")).unwrap();
-    snapshot(&["rm", "monday"]).fails(5, &["is open"]);
+    snapshot(&["rm", "monday"]).fails(5, &["has an open file"]);
     drop(open);
     wait_until("the snapshot can be removed", || snapshot(&["rm", "monday"]).code == 0);
     assert!(!mount.path(".snapshots/monday").exists());

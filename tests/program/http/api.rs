@@ -199,8 +199,8 @@ fn revoked_token_and_bad_requests_are_rejected() {
     assert!(listed.contains("ann") && !listed.contains(&operator), "{listed}");
     volume.cairn(&["token", "revoke", "ann"]).ok();
     post(&operator).is(401, "unauthenticated");
-    volume.cairn(&["token", "revoke", "ann"]).fails(3, &["no token `ann`"]);
-    volume.cairn(&["token", "create", "a b"]).fails(2, &["no name"]);
+    volume.cairn(&["token", "revoke", "ann"]).fails(3, &["token `ann` not found"]);
+    volume.cairn(&["token", "create", "a b"]).fails(2, &["invalid token name"]);
     volume.cairn(&["token", "create", "a", "--role", "root"]).fails(2, &["viewer, operator"]);
     for (path, hint) in [
         ("/api/replication/pins?limit=0", "1 to 1000"),
@@ -208,8 +208,8 @@ fn revoked_token_and_bad_requests_are_rejected() {
         ("/api/replication/pins?state=sad", "below_min"),
         ("/api/replication/pins?after=x", "cursor"),
         ("/api/replication/pins?min_size=big", "big"),
-        ("/api/replication/pins?path=/&cid=b", "exclude"),
-        ("/api/replication/pins/x/status", "no CID"),
+        ("/api/replication/pins?path=/&cid=b", "mutually exclusive"),
+        ("/api/replication/pins/x/status", "not a valid CID"),
         ("/api/events?since=soon", "2h"),
         ("/api/events?severity=loud", "warning"),
         ("/api/history?metric=luck", "file_bytes"),
@@ -285,7 +285,7 @@ fn remote_listener_needs_token_and_tls() {
     let volume = world.volume(&["b"], "min=1,target=2");
     let at = world.make_dir("mnt");
     let mount = |listen: &str| volume.cairn(&["mount", at.to_str().unwrap(), "--http", listen]);
-    mount("0.0.0.0:0").fails(2, &["make a token first"]);
+    mount("0.0.0.0:0").fails(2, &["No token exists", "create one first"]);
     token(&volume, "ann", "admin");
     mount("0.0.0.0:0").fails(2, &["http.cert"]);
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -14,7 +14,7 @@ const LONG: &str = "minutes of the general assembly of the society for the care 
 /// Signs the browser in, as `cairn open` does.
 fn enter(browser: &Chromium, volume: &Volume<'_>) {
     browser.open(volume.cairn(&["open"]).ok().stdout.trim());
-    browser.wait_for("Lately");
+    browser.wait_for("Recent events");
 }
 
 /// Returns the source of axe-core, the accessibility checker.
@@ -143,7 +143,7 @@ fn browser_uploads_replicates_and_shows_outage() {
              at.dispatchEvent(new DragEvent(type, {{ bubbles: true, cancelable: true, dataTransfer }}));
          }}"
     ));
-    browser.wait_for("Place copies: done");
+    browser.wait_for("Copy to a backend: done");
     assert!(copies().contains(&other.to_owned()));
     // The page updates by itself when a disk is disconnected and reconnected.
     open("/backends");
@@ -152,7 +152,7 @@ fn browser_uploads_replicates_and_shows_outage() {
     fs::rename(world.path("gone"), world.path("b")).unwrap();
     open("/backends/b");
     browser.click("button[value=recover]");
-    browser.wait_for("Look again: done");
+    browser.wait_for("Recover: done");
     open("/backends");
     wait_until("the backend is up", || !browser.text().contains("down"));
 }
@@ -183,7 +183,7 @@ fn browser_edits_settings_bulk_copies_and_drains() {
     open("/pins");
     browser.click("[data-all] input");
     browser.click("[data-drop][value=c]");
-    browser.wait_for("Place copies: done");
+    browser.wait_for("Copy to a backend: done");
     assert_eq!(copies("c"), Some(5));
     open("/backends/b");
     browser.click("button[value=drain]");
@@ -216,7 +216,7 @@ fn ui_works_by_keyboard_and_without_scripts() {
         assert!(seen.len() < 40, "the keyboard focus should reach the control: {seen:#?}");
     }
     browser.press(&[enter_key]);
-    browser.wait_for("the queue is paused");
+    browser.wait_for("replication queue is paused");
     browser.devtools("Emulation.setScriptExecutionDisabled", &json!({ "value": true }));
     browser.open(&format!("{}/activity", site.url));
     browser.click("button[value=resume]");

@@ -52,7 +52,7 @@ fn pages_render_without_scripts_and_respect_roles() {
     let admin = Browser { site: &site, cookie: site.sign_in(&admin) };
     assert!(viewer.page("/").contains("There are no files yet"));
     assert!(viewer.page("/files").contains("This directory is empty"));
-    assert!(viewer.page("/pins").contains("There are no pins yet"));
+    assert!(viewer.page("/pins").contains("No pins yet"));
     fs::create_dir(site.mount.path("d")).unwrap();
     fs::write(site.mount.path("d/<i>file & more"), "some text").unwrap();
     volume.cairn(&["sync"]).ok();
@@ -130,15 +130,15 @@ fn forms_match_cli_and_report_outcome() {
     let other = if has("b") { "c" } else { "b" };
     assert!(!has(other));
     let page = admin.after("/pins", &format!("back=/pins&cid={cid}&to={other}"));
-    assert!(page.contains("Place copies: done") && has(other), "{page}");
+    assert!(page.contains("Copy to a backend: done") && has(other), "{page}");
     assert!(admin.after("/pins", &format!("cid={cid}&do=verify")).contains("Verified"));
-    assert!(admin.post("/pins", "do=verify").body.contains("No pin is chosen"));
-    assert!(admin.after("/pins", &format!("cid={cid}&do=look")).contains("only looked at"));
+    assert!(admin.post("/pins", "do=verify").body.contains("No pins selected"));
+    assert!(admin.after("/pins", &format!("cid={cid}&do=look")).contains("(dry run)"));
     // Preview policy settings before applying them.
     let settings = "min=1&target=3&max=3&level=QUORUM&wait_on=close&on_degraded=queue&\
                     distinct=device&strategy=balanced&exclude=b";
     let looked = admin.post("/policies", &format!("do=look&{settings}"));
-    assert!(looked.status == 200 && looked.body.contains("Fewer than wanted"), "{}", looked.body);
+    assert!(looked.status == 200 && looked.body.contains("Below target"), "{}", looked.body);
     assert!(looked.body.contains("value=\"3\""), "the form should keep the selected values");
     assert!(volume.status()["policy"].as_str().unwrap().contains("target=2"));
     assert!(admin.after("/policies", &format!("do=apply&{settings}")).contains(": done"));
@@ -165,10 +165,10 @@ fn forms_match_cli_and_report_outcome() {
         )
     };
     let refused = admin.post("/policies", &kept("soon")).body;
-    assert!(refused.contains("is away for <code>soon</code>"), "{refused}");
+    assert!(refused.contains("is offline for <code>soon</code>"), "{refused}");
     assert!(admin.after("/policies", &kept("20m")).contains(": done"));
     assert!(admin.page("/policies").contains("value=\"20m\""));
-    assert!(admin.page("/").contains("mended by hand"));
+    assert!(admin.page("/").contains("manual repair"));
     assert_eq!(volume.status()["capacity"]["alarm_bytes"], 2_000_000_000_000_u64);
     admin.after("/policies", &kept("20m").replace("automatic=false", "automatic=true"));
     let failed = admin.after("/policies", "do=define&name=archive&text=min%3D9");
@@ -187,12 +187,12 @@ fn forms_match_cli_and_report_outcome() {
     assert!(admin.after("/backends/add", &add("add")).contains("/backends/d"));
     assert!(admin.after("/backends/d", "do=set&tier=cellar&domain=d").contains(": done"));
     assert!(admin.page("/backends/d").contains("value=\"cellar\""));
-    assert!(admin.after("/backends", "do=loss&id=b&id=d").contains("Lost for good"));
+    assert!(admin.after("/backends", "do=loss&id=b&id=d").contains("Permanently lost"));
     assert!(admin.after("/backends/d", "do=drain").contains("draining"));
     assert!(admin.after("/backends/d", "do=remove&force=1").contains(": done"));
     let bad = admin.post("/backends/add", "do=add&kind=s3&place=x&auth=secret");
     assert!(bad.status == 200 && bad.body.contains(": failed"), "{}", bad.body);
-    assert!(admin.after("/activity", "do=pause").contains("the queue is paused"));
+    assert!(admin.after("/activity", "do=pause").contains("replication queue is paused"));
     admin.after("/activity", "do=resume");
     let status: Value = volume.status();
     assert_eq!(status["queue"]["paused"], false);

@@ -116,7 +116,7 @@ fn manual_backend_recovery_verifies_copies() {
     wait_until("the backend's replicas no longer count", || {
         backend(&volume, "b")["copies_count"] == false
     });
-    volume.cairn(&["backend", "recover", "b"]).fails(4, &["does not answer", "cairn heal"]);
+    volume.cairn(&["backend", "recover", "b"]).fails(4, &["is unreachable", "cairn heal"]);
     fs::rename(&away, &place).unwrap();
     let lost = tree(&place.join("blocks")).pop_first().unwrap();
     fs::remove_file(lost).unwrap();
@@ -149,8 +149,8 @@ fn heal_creates_missing_copies_and_reports_failures() {
     wait_until("c has all files", || copies_at(&volume, "c") == FILES as u64 + 1);
     let sub = mount.text("sub");
     let stays = world.cairn(&["heal", "--path", &sub]);
-    stays.fails(4, &["1 contents stay below their min", "2 of 3 copies", "b: down"]);
-    volume.cairn(&["heal"]).fails(4, &["13 contents stay below their min"]);
+    stays.fails(4, &["1 pins are still below their minimum", "2 of 3 copies", "b: down"]);
+    volume.cairn(&["heal"]).fails(4, &["13 pins are still below their minimum"]);
     fs::rename(&away, &place).unwrap();
     let healed = volume.cairn(&["--json", "heal", "--wait"]).ok().json();
     assert_eq!((&healed["left"], &healed["below_min"]), (&0.into(), &0.into()), "{healed}");
@@ -192,7 +192,7 @@ fn simulated_loss_reports_impact_and_changes_nothing() {
     }
     assert_eq!(here["heal"]["not_measured"], serde_json::json!(["local"]), "{here}");
     let told = volume.cairn(&["simulate-loss", "local", "b"]).ok().stdout;
-    assert!(told.contains("lost          13 contents"), "{told}");
+    assert!(told.contains("lost          13 pins"), "{told}");
     assert!(told.contains("/f0"), "{told}");
     volume.cairn(&["simulate-loss", "nowhere"]).fails(3, &["there is no backend `nowhere`"]);
     assert!(settled(&volume), "simulate-loss should change nothing");
@@ -238,8 +238,8 @@ fn copies_migrate_from_one_backend_to_another_and_stay_there() {
     let mount = volume.mount();
     volume.cairn(&["heal", "--wait"]).ok();
     assert_eq!(copies_at(&volume, "d"), FILES as u64 + 1);
-    volume.cairn(&["migrate", "d", "d"]).fails(2, &["one backend"]);
-    volume.cairn(&["migrate", "d", "c", "--stop"]).fails(3, &["there is no"]);
+    volume.cairn(&["migrate", "d", "d"]).fails(2, &["the same backend"]);
+    volume.cairn(&["migrate", "d", "c", "--stop"]).fails(3, &["no `", "is in progress"]);
     all_read(&mount, FILES);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
@@ -259,7 +259,7 @@ fn replacement_resumes_after_kill() {
     let begun = volume.cairn(&["--json", "backend", "replace", "b", &slow]).ok().json();
     assert_eq!((&begun["kind"], &begun["to"]), (&"replace".into(), &"new".into()), "{begun}");
     volume.cairn(&["backend", "remove", "b"]).fails(5, &["being moved"]);
-    volume.cairn(&["migrate", "c", "b"]).fails(5, &["under way", "--stop"]);
+    volume.cairn(&["migrate", "c", "b"]).fails(5, &["in progress", "--stop"]);
     wait_until("the new backend has some replicas", || copies_at(&volume, "new") > 0);
     mount.kill();
     let mount = volume.mount();

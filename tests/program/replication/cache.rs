@@ -191,7 +191,7 @@ fn outage_allows_writes_and_keeps_unverified_data() {
     let why = shown["cache"]["above_budget"].as_str().unwrap();
     assert!(why.contains("awaiting replication"), "{why}");
     let text = volume.cairn(&["status"]).ok().stdout;
-    assert!(text.contains("writes go on") && text.contains("up to 16.0 MiB"), "{text}");
+    assert!(text.contains("writes continue") && text.contains("limit 16.0 MiB"), "{text}");
     wait_until("the alarm is raised", || alarm().is_some());
     assert!(alarm().unwrap().to_string().contains("awaiting replication"), "{:?}", alarm());
     assert!(blocks_taken(&volume) >= 48 * MIB);
@@ -343,7 +343,7 @@ fn removing_last_readable_copies_requires_force() {
     until_settled(&volume);
     fs::rename(world.path("c"), world.path("away")).unwrap();
     wait_until("c is down", || volume.status()["backends"][2]["state"] == "down");
-    let why = ["last verified copy of 2 contents", "/f0", "/f1", "--force"];
+    let why = ["last verified copy of 2 readable pins", "/f0", "/f1", "--force"];
     volume.cairn(&["backend", "remove", "b"]).fails(5, &why);
     let gone = volume.cairn(&["--json", "backend", "remove", "b", "--force"]).ok().json();
     assert_eq!(gone["last_copies_given_up"], 2, "{gone}");
@@ -422,7 +422,7 @@ fn cache_without_backends_or_size_is_refused() {
     let made = init(&["--backend", &url, "--local-role", "cache", "--policy", "min=2,target=2"]);
     let made = made.ok();
     let said = format!("{}{}", made.stdout, made.stderr);
-    assert!(said.contains("nothing leaves the cache") && said.contains("backend add"), "{said}");
+    assert!(said.contains("nothing is evicted") && said.contains("backend add"), "{said}");
     let shown = world.cairn(&["--json", "config", "show", "--volume", "volume"]).ok().stdout;
     assert!(shown.contains("\"store.role\"") && shown.contains("\"cache\""), "{shown}");
 }

@@ -60,7 +60,7 @@ fn removed_files_are_restorable_until_grace_period_ends() {
     }
     // Neither a dry run nor the first pass deletes anything.
     let plain = volume.cairn(&["gc"]).ok();
-    assert!(plain.stdout.contains("b: ") && plain.stdout.contains("are dead"), "{plain:?}");
+    assert!(plain.stdout.contains("b: ") && plain.stdout.contains("unreferenced"), "{plain:?}");
     for words in [&[][..], &["--run"]] {
         let places = gc(&volume, words);
         assert_eq!(places.len(), 3, "{places:?}");
@@ -79,11 +79,11 @@ fn removed_files_are_restorable_until_grace_period_ends() {
     world.cairn(&["trash", "restore", &root, &mount.text("back")]).ok();
     assert!(fs::read(mount.path("back")).unwrap() == back);
     let again = world.cairn(&["trash", "restore", &root, &mount.text("back")]);
-    again.fails(2, &["exists already"]);
+    again.fails(2, &["already exists"]);
     let unknown = "bafkreigh2akiscaildcqabsyg3dfr6chu3fgpregiymsck7e7aqa4s52zy";
     world
         .cairn(&["trash", "restore", unknown, &mount.text("new")])
-        .fails(3, &["is not known here", "cairn trash ls"]);
+        .fails(3, &["is unknown or was already collected", "cairn trash ls"]);
     volume.cairn(&["gc", "--no-grace"]).fails(2, &["--run"]);
     volume.cairn(&["gc", "--backend", "nowhere"]).fails(3, &["there is no backend `nowhere`"]);
     settled(&volume);
@@ -96,7 +96,7 @@ fn removed_files_are_restorable_until_grace_period_ends() {
         // Expect 5 MiB of live data plus a little metadata.
         assert!((5 << 20..11 << 19).contains(&left), "{id}: {before} to {left}");
     }
-    world.cairn(&["trash", "restore", &other, &mount.text("gone")]).fails(3, &["is not known"]);
+    world.cairn(&["trash", "restore", &other, &mount.text("gone")]).fails(3, &["is unknown"]);
     let events = volume.cairn(&["--json", "events", "--kind", "block_collected"]).ok().stdout;
     assert!(events.contains("unreferenced blocks"), "{events}");
     mount.umount().ok();

@@ -102,7 +102,7 @@ fn missing_backend_is_healed_and_trimmed_on_return() {
         files(&mount).iter().all(|at| at.iter().filter(|id| *id != "b").count() == 3)
     });
     let list = volume.cairn(&["backend", "list"]).ok().stdout;
-    assert!(list.contains("copies there do not count"), "{list}");
+    assert!(list.contains("do not count toward the policy"), "{list}");
     fs::rename(&away, &place).unwrap();
     wait_until("excess replicas are trimmed", || {
         volume.status()["pins"]["over_max"] == 0
@@ -110,7 +110,7 @@ fn missing_backend_is_healed_and_trimmed_on_return() {
             && files(&mount).iter().all(|at| at.len() == 3)
     });
     let list = volume.cairn(&["backend", "list"]).ok().stdout;
-    assert!(!list.contains("copies there do not count"), "{list}");
+    assert!(!list.contains("do not count toward the policy"), "{list}");
     all_read(&mount);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();

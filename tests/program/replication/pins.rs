@@ -129,7 +129,7 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
     assert!(told.lines().any(|line| line == "left_out  27"), "{told}");
     assert!(!told.contains("metadata_repaired"), "{told}");
     let asked = world.cairn(&["pin", "verify", &mount.text("f1")]).ok();
-    assert!(asked.stderr.contains("ask again"), "{asked:?}");
+    assert!(asked.stderr.contains("run it again"), "{asked:?}");
     for state in ["below_min", "below_target", "over_max", "corrupt", "lost", "blocked", "sending"]
     {
         assert_eq!(pages(&mount, 9, &["--state", state]), [Value::Null; 0], "{state}");
@@ -159,8 +159,8 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
     let at = mount.at.to_str().unwrap();
     world.cairn(&["pin", "ls", at, "--state", "tired"]).fails(2, &["below_min", "blocked"]);
     world.cairn(&["pin", "ls", at, "--backend", "x"]).fails(3, &["no backend `x`", "b, c"]);
-    world.cairn(&["pin", "ls", at, "--after", "k00"]).fails(2, &["--after", "leave it out"]);
-    world.cairn(&["pin", "ls", at, "--prefix", "Zzz"]).fails(2, &["beginning of a CID"]);
+    world.cairn(&["pin", "ls", at, "--after", "k00"]).fails(2, &["--after", "omit it"]);
+    world.cairn(&["pin", "ls", at, "--prefix", "Zzz"]).fails(2, &["a CID prefix"]);
     let missing = mount.text("nothing");
     world.cairn(&["pin", "status", &missing]).fails(3, &["nothing"]);
     world.cairn(&["pin", "status", &dir]).fails(2, &["pin ls --prefix"]);
@@ -241,7 +241,7 @@ fn verify_repairs_copies_and_reports_failures() {
     fs::rename(world.path("c"), world.path("c.away")).unwrap();
     wait_until("c is down", || volume.status()["backends"][2]["state"] == "down");
     let run = world.cairn(&["pin", "verify", &file, "--wait"]);
-    run.fails(4, &["/f2 at c", "does not answer", "backend list"]);
+    run.fails(4, &["/f2 at c", "is unreachable", "backend list"]);
     pin(&mount, &["verify", &file, "--backend", "b", "--wait"]).ok();
     fs::rename(world.path("c.away"), world.path("c")).unwrap();
     wait_until("c is up", || volume.status()["backends"][2]["state"] == "up");
@@ -280,7 +280,7 @@ fn missing_copies_are_created_or_reason_is_reported() {
     let dir = mount.text("d");
     let run = world.cairn(&["pin", "replicate", &dir, "--wait"]);
     // The message names the first pins checked, in no particular order.
-    run.fails(4, &["5 contents have fewer copies", "/d/f", "c: down", "and 1 more"]);
+    run.fails(4, &["5 pins have fewer copies", "/d/f", "c: down", "and 1 more"]);
     // A paged listing is consistent only while its order is stable, so wait for verification.
     wait_until("b's copies are read back", || {
         let totals = volume.cairn(&["--json", "pin", "status"]).ok().json();
@@ -341,10 +341,10 @@ fn unpin_keeps_one_copy_and_other_references() {
     unpin(&cid).fails(2, &["1 file has", "/cache/one", "Unpin these paths"]);
     fs::remove_file(mount.path("cache/one")).unwrap();
     wait_until("no file refers to the CID", || {
-        unpin(&cid).stderr.contains("`cairn gc` collects it")
+        unpin(&cid).stderr.contains("`cairn gc` will collect it")
     });
-    unpin(&cid).fails(3, &["no pin"]);
-    volume.cairn(&["pin", "status", &cid]).fails(3, &["no file has"]);
+    unpin(&cid).fails(3, &["no longer pinned"]);
+    volume.cairn(&["pin", "status", &cid]).fails(3, &["no file references it"]);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
 }
@@ -397,7 +397,7 @@ fn unpin_by_cid_covers_all_files_or_lists_them() {
     assert!(events.stdout.contains("/a dir/one"), "{}", events.stdout);
     // A CID that no file refers to is not a pin, and one invalid argument fails the whole command.
     let unknown = "bafkreifjjcie6lypi6ny7amxnfftagclbuxndqonfipmb64f2km2devei4";
-    unpin(&["--files", unknown]).fails(3, &["no file's content"]);
+    unpin(&["--files", unknown]).fails(3, &["not the CID of a file"]);
     // The change survives a remount.
     mount.umount().ok();
     let mount = volume.mount();
@@ -434,7 +434,7 @@ fn pause_and_cancel_survive_kill() {
     fs::File::open(mount.path("two")).unwrap().sync_all().unwrap();
     // An unmount does not wait either, and reports what remains queued.
     let at = mount.at.to_str().unwrap();
-    world.cairn(&["umount", at]).fails(4, &["2 contents still wait", "b: paused", "--force"]);
+    world.cairn(&["umount", at]).fails(4, &["2 pins are still waiting", "b: paused", "--force"]);
     mount.kill();
     let mount = volume.mount();
     let now = volume.status();

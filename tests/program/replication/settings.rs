@@ -40,7 +40,7 @@ fn settings_apply_immediately_and_persist() {
     // The command reports which settings need a remount.
     let set = volume.cairn(&["config", "set", "capacity.alarm_bytes=1TB", "mount.threads=2"]).ok();
     assert!(set.stdout.contains("capacity.alarm_bytes = 1TB  # now"), "{}", set.stdout);
-    assert!(set.stdout.contains("mount.threads = 2  # from the next mount on"), "{}", set.stdout);
+    assert!(set.stdout.contains("mount.threads = 2  # at the next mount"), "{}", set.stdout);
     wait_until("the alarm is cleared", || volume.status()["alarms"] == json!([]));
     volume.cairn(&["config", "set", "mount.thread=2"]).fails(2, &["did you mean `threads`"]);
     volume.cairn(&["config", "set", "volume.policy=min=1"]).fails(2, &["cairn policy set"]);
@@ -76,7 +76,7 @@ fn manual_mode_heals_only_on_request() {
     volume.cairn(&["sync"]).ok();
     assert_eq!(at("b")["copies_count"], true, "{}", events());
     let shown = volume.cairn(&["status"]).ok().stdout;
-    assert!(shown.contains("heals by hand"), "{shown}");
+    assert!(shown.contains("manual healing"), "{shown}");
     volume.cairn(&["heal", "--wait"]).ok();
     assert_eq!((&at("b")["copies_count"], &at("c")["copies"]), (&false.into(), &2.into()));
     // Switch back to automatic repair.

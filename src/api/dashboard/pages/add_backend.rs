@@ -182,7 +182,7 @@ mod tests {
     use crate::backends::BackendSpec;
 
     #[test]
-    fn the_example_of_each_form_is_a_backend() {
+    fn form_examples_are_valid_backends() {
         for form in KindForm::all() {
             let mut fields = vec![("place".to_owned(), form.kind.address_example.to_owned())];
             // The `ca` setting is valid only with TLS.
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn blanks_and_signs_in_a_folder_are_part_of_it() {
+    fn directory_path_is_percent_encoded() {
         let fields = Fields::of(vec![("place".into(), "/mnt/My Disk?#1".into())]);
         let url = KindForm::find("file").unwrap().url(&fields);
         assert_eq!(url, "file:///mnt/My%20Disk%3F%231");
