@@ -129,21 +129,21 @@ async fn refuses_what_cannot_be(backend: &dyn Backend) -> Check {
     let reversed = std::ops::Range { start: 50, end: 40 };
     refused(rule, backend.get(&stored.cid, Some(reversed)).await, ErrorKind::Invalid)?;
     let absent = block(2, 100);
-    let rule = "a block that is not there is NotFound";
+    let rule = "a missing block is NotFound";
     refused(rule, backend.get(&absent.cid, None).await, ErrorKind::NotFound)?;
     refused(rule, backend.get(&absent.cid, Some(0..1)).await, ErrorKind::NotFound)?;
     let large = block(3, Block::MAX_LEN + 1);
     let rule = "a block above the limit is Invalid";
     refused(rule, backend.put(&large).await, ErrorKind::Invalid)?;
     let presence = done("presence answers", backend.presence(&[large.cid]).await)?;
-    equal("a refused block is not there", &presence, &vec![Presence::Absent])
+    equal("a rejected block is absent", &presence, &vec![Presence::Absent])
 }
 
 async fn answers_presence_in_order(backend: &dyn Backend) -> Check {
-    let none = done("presence of nothing answers", backend.presence(&[]).await)?;
-    equal("presence of nothing is nothing", &none, &Vec::new())?;
+    let none = done("an empty presence query succeeds", backend.presence(&[]).await)?;
+    equal("an empty presence query returns nothing", &none, &Vec::new())?;
     let (here, gone) = (block(1, 11), block(2, 22));
-    let rule = "presence answers in the order asked, also for one asked twice";
+    let rule = "presence follows the order of the query, duplicates included";
     done("a block can be put", backend.put(&here).await)?;
     let asked = [gone.cid, here.cid, gone.cid, here.cid];
     let found = done("presence answers", backend.presence(&asked).await)?;
@@ -152,13 +152,13 @@ async fn answers_presence_in_order(backend: &dyn Backend) -> Check {
 }
 
 async fn puts_many_in_order(backend: &dyn Backend) -> Check {
-    done("nothing can be put", backend.put_many(&[]).await)?;
+    done("an empty batch can be put", backend.put_many(&[]).await)?;
     let mut blocks = shapes();
     blocks.push(blocks[2].clone());
     done("a block can be put", backend.put(&blocks[1]).await)?;
     done("blocks can be put together", backend.put_many(&blocks).await)?;
     for block in &blocks {
-        let data = done("a block put with others is there", backend.get(&block.cid, None).await)?;
+        let data = done("a block of a batch can be read", backend.get(&block.cid, None).await)?;
         hold("a read gives the bytes that were put", data == block.data, block.cid)?;
     }
     // The third block is rejected, so the stored blocks must be a prefix of the batch.
@@ -178,7 +178,7 @@ struct BlockSource(Vec<Block>);
 impl Source for BlockSource {
     fn read(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let found = self.0.iter().find(|block| block.cid == *id).map(|block| block.data.clone());
-        found.ok_or_else(|| BackendError::new(ErrorKind::Invalid, "not on the shelf"))
+        found.ok_or_else(|| BackendError::new(ErrorKind::Invalid, "not in the source"))
     }
 }
 
@@ -189,18 +189,18 @@ async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
     done("leaves can be put while they are read", backend.put_leaves(&leaves).await)?;
     done("they can be put again", backend.put_leaves(&leaves).await)?;
     for block in &blocks[..9] {
-        let data = done("a leaf that was put is there", backend.get(&block.cid, None).await)?;
+        let data = done("a stored leaf can be read", backend.get(&block.cid, None).await)?;
         hold("a read gives the bytes that were put", data == block.data, block.cid)?;
     }
     let short = Leaves::new(rows(&blocks[9..]), Arc::new(BlockSource(blocks[9..11].to_vec())));
     let rule = "a leaf that cannot be read ends the put with the reason";
     refused(rule, backend.put_leaves(&short).await, ErrorKind::Invalid)?;
     let gone = done("presence answers", backend.presence(&[blocks[11].cid]).await)?;
-    equal("a leaf that was not read is not there", &gone, &vec![Presence::Absent])?;
-    done("what is left of it can be put", backend.put_many(&blocks[9..]).await)?;
+    equal("an unreadable leaf is absent", &gone, &vec![Presence::Absent])?;
+    done("the remaining leaves can be put", backend.put_many(&blocks[9..]).await)?;
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
     let found = done("presence answers", backend.presence(&cids).await)?;
-    equal("all are there", &found, &vec![Presence::Present(100_000); 12])?;
+    equal("all leaves are present", &found, &vec![Presence::Present(100_000); 12])?;
     if !backend.capabilities().delete {
         return Ok(());
     }
@@ -222,12 +222,13 @@ async fn takes_puts_at_the_same_time(backend: Arc<dyn Backend>) -> Check {
     });
     for task in join_all(tasks).await {
         let ended = task.map_err(|error| Violation {
-            rule: "puts at the same time come to an end",
+            rule: "concurrent puts finish",
             found: error.to_string(),
         })?;
         let (data, own) = done("the same block can be put by many at once", ended)?;
         hold("an acknowledged block is whole", data == same.data, same.cid)?;
-        let data = done("a block put beside others is there", backend.get(&own.cid, None).await)?;
+        let data =
+            done("a concurrently stored block can be read", backend.get(&own.cid, None).await)?;
         hold("a read gives the bytes that were put", data == own.data, own.cid)?;
     }
     Ok(())
@@ -246,7 +247,7 @@ async fn deletes(backend: &dyn Backend) -> Check {
     let wanted = vec![Presence::Absent, Presence::Present(10)];
     equal("a deleted block is absent, others stay", &presence, &wanted)?;
     done("a deleted block can be put again", backend.put(&gone).await)?;
-    let data = done("a block put again is there", backend.get(&gone.cid, None).await)?;
+    let data = done("a block put again can be read", backend.get(&gone.cid, None).await)?;
     hold("a read gives the bytes that were put", data == gone.data, gone.cid)?;
     let many: Vec<Block> = (3..9).map(|seed| block(seed, 20)).collect();
     done("blocks can be put", backend.put_many(&many).await)?;
@@ -258,7 +259,7 @@ async fn deletes(backend: &dyn Backend) -> Check {
     let (here, gone) = (Presence::Present(20), Presence::Absent);
     let wanted = vec![here, gone, here, gone, here, here];
     equal("those that were named are gone, others stay", &presence, &wanted)?;
-    done("nothing can be deleted", backend.delete_many(&[]).await)
+    done("an empty batch can be deleted", backend.delete_many(&[]).await)
 }
 
 async fn list_all(backend: &dyn Backend, limit: usize) -> Result<Vec<(Cid, u64)>, Violation> {
@@ -285,7 +286,7 @@ async fn lists_in_pages(backend: &dyn Backend) -> Check {
         return refused(rule, backend.list(None, 10).await, ErrorKind::Unsupported);
     }
     let none = list_all(backend, 10).await?;
-    equal("an empty place lists nothing", &none, &Vec::new())?;
+    equal("an empty backend lists nothing", &none, &Vec::new())?;
     let mut blocks = shapes();
     blocks.extend((0..60).map(|i| block(1000 + i, 8)));
     done("blocks can be put", backend.put_many(&blocks).await)?;
@@ -317,11 +318,11 @@ async fn lists_while_blocks_go(backend: &dyn Backend) -> Check {
     let mut from = first.next;
     while let Some(next) = from {
         let page = backend.list(Some(&next), 10).await;
-        let page = done("a listing goes on after its last block was deleted", page)?;
+        let page = done("a listing continues after its last block was deleted", page)?;
         seen += page.blocks.len();
         from = page.next;
     }
-    equal("a listing has every block that stays, whatever goes", &seen, &blocks.len())
+    equal("a listing has every remaining block despite deletes", &seen, &blocks.len())
 }
 
 async fn keeps_names(backend: &dyn Backend, longest: usize) -> Check {
@@ -347,14 +348,14 @@ async fn keeps_names(backend: &dyn Backend, longest: usize) -> Check {
     }
     done("a name can be deleted", backend.delete_name("volumes/v/a").await)?;
     done("a name can be deleted again", backend.delete_name("volumes/v/a").await)?;
-    done("a name that never was can be deleted", backend.delete_name("no/such/name").await)?;
+    done("a missing name can be deleted", backend.delete_name("no/such/name").await)?;
     let found = done("names can be listed", backend.names("volumes/v/").await)?;
     equal("a deleted name is gone", &found, &vec![("volumes/v/b".to_owned(), one)])?;
     let too_long = "x".repeat(NAME_MAX + 1);
     let bad =
         ["", "/", "/a", "a/", "a//b", "..", "../a", "a/../b", ".", "A", "a b", "ä", "a\n", "a\0"];
     for name in bad.into_iter().chain([too_long.as_str()]) {
-        let rule = "a name that is none is Invalid";
+        let rule = "an invalid name is Invalid";
         refused(rule, backend.put_name(name, &one).await, ErrorKind::Invalid)?;
     }
     Ok(())
@@ -368,13 +369,13 @@ async fn reports_itself(backend: &dyn Backend) -> Check {
     hold("it takes at least one put at a time", can.parallel_puts > 0, &can)?;
     hold("it is not read-only", !can.read_only, &can)?;
     done("it answers a probe", backend.probe().await)?;
-    let before = done("it tells its usage", backend.usage().await)?;
+    let before = done("it reports its usage", backend.usage().await)?;
     done("a block can be put", backend.put(&block(1, 1000)).await)?;
     done("a block can be put again", backend.put(&block(1, 1000)).await)?;
-    let after = done("it tells its usage", backend.usage().await)?;
+    let after = done("it reports its usage", backend.usage().await)?;
     if let (Some(before), Some(after)) = (before.used_bytes, after.used_bytes) {
         hold("a block counts once", (1000..2000).contains(&(after - before)), (before, after))?;
     }
     let listed = done("names can be listed", backend.names("").await)?;
-    equal("blocks are no names", &listed, &Vec::new())
+    equal("blocks are not listed as names", &listed, &Vec::new())
 }
