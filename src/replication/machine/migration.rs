@@ -358,10 +358,7 @@ impl Machine {
             (report.contents, report.bytes) = self.count_dependent_on(&from, &places)?;
             report.finished = report.contents == 0;
             if !report.finished {
-                report.waits.insert(
-                    "other backends do not have enough verified copies yet",
-                    report.contents,
-                );
+                report.waits.insert("others do not have enough proven copies yet", report.contents);
             }
         }
         one.last = report;

@@ -690,20 +690,17 @@ fn migration_obeys_policy_and_waits_for_backend() {
     let plain = policy(2, 3, 5);
     assert_eq!(stage(&plain, &|_| {}), Stage::Send);
     let excluding = Policy { exclude: ["c".parse().unwrap()].into(), ..plain.clone() };
-    assert_eq!(
-        stage(&excluding, &|_| {}),
-        Stage::Stays("its policy does not allow a copy on the destination")
-    );
-    let both = Stage::Stays("without both backends it would have fewer copies than its target");
+    assert_eq!(stage(&excluding, &|_| {}), Stage::Stays("its policy wants no copy there"));
+    let both = Stage::Stays("without both it would have fewer copies than its target");
     assert_eq!(stage(&plain, &|all| all[3].domains[0] = "b".into()), both);
     assert_eq!(stage(&policy(2, 4, 5), &|_| {}), both);
     let waits = stage(&plain, &|all| {
         all[3].state = BackendState::Down;
         (all[3].readable, all[3].available) = (false, false);
     });
-    assert_eq!(waits, Stage::Waits("the destination is down"));
+    assert_eq!(waits, Stage::Waits("the place it goes to is down"));
     let small = stage(&plain, &|all| all[3].space = Some((1000, 5)));
-    assert_eq!(small, Stage::Waits("the destination has too little space"));
+    assert_eq!(small, Stage::Waits("the place it goes to has too little space"));
 }
 
 #[test]

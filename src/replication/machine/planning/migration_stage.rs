@@ -10,6 +10,8 @@ use crate::replication::policy::Strategy;
 use crate::types::BackendId;
 
 /// Progress of one content's migration.
+///
+/// The reasons are released JSON keys (`stays` and `waits` of a move), so their wording is fixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// Nothing is left to move.
@@ -30,7 +32,7 @@ impl Content<'_> {
     pub fn stage(&self, from: &BackendId, to: &BackendId, moment: &Moment<'_>) -> Stage {
         let places = moment.places;
         let (Some(from), Some(to)) = (places.number(from), places.number(to)) else {
-            return Stage::Stays("its backend was removed from the volume");
+            return Stage::Stays("its place is not the volume's any more");
         };
         if places.all[from].id.is_local() || places.all[to].id.is_local() || from == to {
             return Stage::Stays("the local store has its own copy");
@@ -50,7 +52,7 @@ impl Content<'_> {
         let weightless = self.policy.strategy == Strategy::Custom
             && self.policy.weights.get(&sink.id).is_some_and(|weight| *weight == 0);
         if weightless || !sink.durable || self.is_unwanted(sink, moment) {
-            return Stage::Stays("its policy does not allow a copy on the destination");
+            return Stage::Stays("its policy wants no copy there");
         }
         // The good replicas that remain, plus the new one.
         let mut after: Vec<usize> = vec![to];
@@ -70,13 +72,13 @@ impl Content<'_> {
             return Stage::Leave;
         }
         match sink.state {
-            BackendState::Down => Stage::Waits("the destination is down"),
-            BackendState::ReadOnly => Stage::Waits("the destination is read-only"),
-            BackendState::Full => Stage::Waits("the destination is full"),
-            _ if sink.paused => Stage::Waits("the destination is paused"),
-            _ if sink.stopped => Stage::Waits("the destination is above its stop threshold"),
+            BackendState::Down => Stage::Waits("the place it goes to is down"),
+            BackendState::ReadOnly => Stage::Waits("the place it goes to is read-only"),
+            BackendState::Full => Stage::Waits("the place it goes to is full"),
+            _ if sink.paused => Stage::Waits("the place it goes to is paused"),
+            _ if sink.stopped => Stage::Waits("the place it goes to is above its stop threshold"),
             _ if !sink.takes(self.record.stored_bytes()) => {
-                Stage::Waits("the destination has too little space")
+                Stage::Waits("the place it goes to has too little space")
             }
             _ => Stage::Send,
         }
@@ -98,7 +100,7 @@ impl Content<'_> {
             domains.len()
         };
         if apart(&mut after.iter().copied()) < usize::from(policy.target) {
-            return Err("without both backends it would have fewer copies than its target");
+            return Err("without both it would have fewer copies than its target");
         }
         let active = |rule: &&crate::replication::policy::TierRule| {
             tier == Some(rule.tier.as_str()) && is_active(rule, self.record, moment.now)
