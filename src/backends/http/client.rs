@@ -212,7 +212,7 @@ pub(crate) fn auth(value: &str, auth_help: &str) -> Result<SecretSource, String>
         }
         Some(source) => Ok(source),
         None => Err(format!(
-            "auth= takes the source of a secret, not the secret itself: {}",
+            "auth= takes the source of the credentials, not their value: {}",
             secret_in_url_error(auth_help)
         )),
     }
@@ -248,9 +248,9 @@ pub(crate) fn secret_header(text: &str) -> Result<HeaderValue, String> {
 /// Returns the error message for a secret embedded in a URL, with the safe alternatives.
 pub(crate) fn secret_in_url_error(auth_help: &str) -> String {
     format!(
-        "secrets are not allowed in a URL, because process lists, logs and the volume's metadata \
-         expose it: use auth=file:/path (of mode 0600), auth=env:NAME or auth=command:PROGRAM to \
-         supply {auth_help}; rotate the exposed secret"
+        "credentials are not allowed in a URL, because process lists, logs and the volume's \
+         metadata expose it: use auth=file:/path (of mode 0600), auth=env:NAME or \
+         auth=command:PROGRAM to supply {auth_help}; rotate the exposed credentials"
     )
 }
 

@@ -124,7 +124,7 @@ mod tests {
         ] {
             let error = of_message("h", text);
             assert_eq!(error.kind, kind, "{text}");
-            assert!(error.message.starts_with("h says: "), "{error}");
+            assert!(error.message.starts_with("h reported: "), "{error}");
             let body = format!(r#"{{"code":500,"message":"{text}"}}"#);
             let reported = of_answer("h", StatusCode::INTERNAL_SERVER_ERROR, None, body.as_bytes());
             assert_eq!(reported.kind, kind, "{text}");

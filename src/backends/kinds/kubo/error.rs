@@ -115,7 +115,7 @@ mod tests {
         ] {
             let error = of_message("ipfs://h", text);
             assert_eq!(error.kind, kind, "{text}");
-            assert!(error.message.starts_with("ipfs://h says: "), "{error}");
+            assert!(error.message.starts_with("ipfs://h reported: "), "{error}");
             let body = format!(r#"{{"Message":"{text}","Code":0,"Type":"error"}}"#);
             let reported =
                 of_answer("ipfs://h", StatusCode::INTERNAL_SERVER_ERROR, None, body.as_bytes());

@@ -158,7 +158,9 @@ async fn rescan_finds_changes_and_distrusts_empty_backend() {
     ] {
         assert_eq!(error.unwrap_err().kind, ErrorKind::Unavailable);
     }
-    for (url, hint) in [("car:///x?as_is=1", "as_is=1 requires"), ("file:///x?as_is=2", "1 or 0")] {
+    for (url, hint) in
+        [("car:///x?as_is=1", "as_is=1 reads the files"), ("file:///x?as_is=2", "1 or 0")]
+    {
         let error = BackendSpec::parse(url, &[]).unwrap_err();
         assert!(error.reason.contains(hint), "{error}");
     }
