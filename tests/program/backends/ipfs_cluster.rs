@@ -175,7 +175,7 @@ fn put_fails_while_required_peer_is_offline() {
     peers[1].kill();
     wait_until("the cluster reports the peer as down", || {
         let told = wait(&bridge, place.probe()).err().map(|error| error.message);
-        told.is_some_and(|told| told.contains("1 of 2 peers"))
+        told.is_some_and(|told| told.contains("1 of 2 required peers"))
     });
     let refused = wait(&bridge, place.put(&all[2])).unwrap_err();
     assert!(refused.kind != ErrorKind::Invalid, "the error should be retryable: {refused}");

@@ -475,7 +475,7 @@ fn volume_works_with_stuck_backend_and_reports_it() {
         let b = backends.into_iter().find(|backend| backend["id"] == "b").unwrap();
         (b["state"].to_string(), b["last_error"].to_string())
     };
-    assert!(state().0.contains("down") && state().1.contains("hang"), "{:?}", state());
+    assert!(state().0.contains("down") && state().1.contains("disk is hung"), "{:?}", state());
     // The other backend receives the replicas.
     fs::write(mount.path("second"), b"second").unwrap();
     wait_until("the replication queue is empty", || volume.status()["queue"]["pending"] == 0);
