@@ -278,7 +278,8 @@ impl Metrics {
         self.daemon_workers.get_or_create(&WorkerState { worker, state }).set(count.into());
     }
 
-    /// Sets the bytes that the cache cannot evict yet. `waits_for` is `copies` or `proof`.
+    /// Sets the bytes that the cache cannot evict yet. `waits_for` is the released label value:
+    /// `copies` (awaiting replication) or `proof` (awaiting verification).
     pub fn cache_dirty(&self, waits_for: &'static str, bytes: i64) {
         self.store_cache_dirty_bytes.get_or_create(&CacheWait { waits_for }).set(bytes);
     }

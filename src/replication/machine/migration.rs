@@ -338,7 +338,7 @@ impl Machine {
         Ok(dropped)
     }
 
-    /// Checks whether a replaced backend can be removed: it is empty, or it has been given up and
+    /// Checks whether a replaced backend can be removed: it is empty, or it is presumed lost and
     /// other locations hold all of its contents.
     fn replace_some(&self, one: &mut MigrationJob) -> Result<(), MetadataError> {
         let Some(from) = one.record.from.clone() else { return Ok(()) };

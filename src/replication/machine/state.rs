@@ -188,8 +188,8 @@ impl Machine {
         self.lanes.lock().request_scan(false);
     }
 
-    /// Gives up once on the backends that have been unreachable for at least `grace`. Lets a caller
-    /// force re-replication when backends are not given up automatically.
+    /// Marks the backends that have been unreachable for at least `grace` as presumed lost. Lets a
+    /// caller force re-replication when automatic healing is off.
     pub fn give_up(&self, grace: Duration) {
         self.fleet.write().give_up(grace, self.clock.now());
         self.request_sweep();

@@ -3,8 +3,8 @@
 //! A backend moves from `up` to `degraded` at the first transient error, and to `down` after
 //! several in a row. A successful probe restores it. A flapping backend must pass more probes
 //! before it is used again. A backend that is unreachable for longer than the grace period is
-//! *given up*: its replicas stop counting, and after it returns each one counts again only once it
-//! has been verified.
+//! presumed lost (`given_up`): its replicas stop counting, and after it returns each one counts
+//! again only once it has been verified.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -300,7 +300,7 @@ impl Health {
         (1 << self.flaps.min(8)).min(MOST_ANSWERS)
     }
 
-    /// Gives up on the backend if its grace period has expired.
+    /// Marks the backend as presumed lost if its grace period has expired.
     pub fn tick(&mut self, grace: Duration, now: Timestamp) -> Option<HealthChange> {
         let away_since = self.away_since?;
         if away_since > now {

@@ -414,7 +414,7 @@ impl Fleet {
         self.give_up(self.grace, now)
     }
 
-    /// Gives up on backends that have been unreachable for at least `grace`, and returns them.
+    /// Marks backends that have been unreachable for `grace` as presumed lost, and returns them.
     pub fn give_up(&mut self, grace: Duration, now: Timestamp) -> Vec<BackendId> {
         let ticked = |(id, member): (&BackendId, &mut Member)| {
             (member.health.tick(grace, now) == Some(HealthChange::GivenUp)).then(|| id.clone())
