@@ -95,7 +95,8 @@ impl World {
     }
 
     /// Returns whether every block of `root` is readable from some location other than `but`, and
-    /// if so repairs the local copy. With `mended`, good blocks already at `but` need no source.
+    /// if so repairs the local copy. For a repair (`mended`), blocks that are intact on the
+    /// destination (`but`) need no source.
     fn has_source(&mut self, root: &Cid, but: usize, mended: bool) -> bool {
         if self.places[0].is_good(root) {
             return true;
