@@ -34,6 +34,15 @@ pub fn path_in_url(path: &[u8]) -> String {
     percent_encode(path, PLAIN).to_string()
 }
 
+/// Decodes the escapes in a URL that its syntax does not need, so that the result is readable and
+/// parses to the same URL.
+pub(crate) fn readable_url(url: &str) -> String {
+    let Some((base, query)) = url.split_once('?') else { return url.to_owned() };
+    let escapes = [("%3A", ":"), ("%2F", "/"), ("%2C", ","), ("%40", "@"), ("%7E", "~")];
+    let query = escapes.iter().fold(query.to_owned(), |text, (from, to)| text.replace(from, to));
+    format!("{base}?{query}")
+}
+
 /// Encodes `bytes` as lower-case hexadecimal.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
