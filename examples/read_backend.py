@@ -4,7 +4,7 @@ usage: read_backend.py BACKEND [--volume UUID] [--into DIRECTORY]
 
 Prints a line for each path (kind, mode, size, CID or target, path), or makes
 the tree below DIRECTORY: files, directories, links, modes and times, and user
-attributes; owners when run as root. Written from src/docs/format.md alone; needs
+attributes; owners when run as root. Written from src/docs/reference/formats.md alone; needs
 pyarrow for Parquet.
 """
 

@@ -1,4 +1,4 @@
-//! The HTTP API and the dashboard of a running volume (`src/docs/api.md`).
+//! The HTTP API and the dashboard of a running volume (`src/docs/reference/api.md`).
 //!
 //! `auth` identifies the caller, `routes` serves programs and `dashboard` serves browsers. Both
 //! send commands through the [`Provider`] to the same [`Handler`] as the control socket, so each

@@ -1,4 +1,4 @@
-//! Limits on how far an imported archive may expand; `docs/format.md` lists them.
+//! Limits on how far an imported archive may expand; `docs/reference/formats.md` lists them.
 //!
 //! A DAG may link to one block many times, so a few kilobytes can expand to more files than any
 //! disk holds. [`Totals`] are summed from the leaves up, once per distinct block. The cost of

@@ -14,7 +14,7 @@ use crate::types::printable;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn query \"SELECT path, size FROM files ORDER BY size DESC LIMIT 10\" ~/data\n  cairn query \"SELECT backend, state, count(*) FROM copies GROUP BY 1, 2\"\n  cairn query \"SELECT path FROM files GROUP BY cid HAVING count(*) > 1\" --json\n\nTables: files, paths; inodes, dentries, xattrs, contents, copies as in the Parquet files of\ncheckpoints (src/docs/format.md). Queries use the SQLite dialect and are read-only."
+    after_help = "Examples:\n  cairn query \"SELECT path, size FROM files ORDER BY size DESC LIMIT 10\" ~/data\n  cairn query \"SELECT backend, state, count(*) FROM copies GROUP BY 1, 2\"\n  cairn query \"SELECT path FROM files GROUP BY cid HAVING count(*) > 1\" --json\n\nTables: files, paths; inodes, dentries, xattrs, contents, copies as in the Parquet files of\ncheckpoints (src/docs/reference/formats.md). Queries use the SQLite dialect and are read-only."
 )]
 pub(super) struct Query {
     /// A single SELECT statement.

@@ -1,5 +1,5 @@
 //! Key layout of the metadata engine. The first byte selects the table. Numbers are big-endian,
-//! so that ranges are contiguous. `src/docs/format.md` contains the same table.
+//! so that ranges are contiguous. `src/docs/reference/formats.md` contains the same table.
 //!
 //! | key | row |
 //! |---|---|

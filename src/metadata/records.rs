@@ -213,7 +213,7 @@ pub struct ContentRecord {
     /// Bytes in all-zero leaves; see [`InodeRecord::holes`].
     pub holes: u64,
     /// Sorted numbers of the policies that apply. Empty means the volume's default policy. See
-    /// `src/docs/replication.md`, "Policies".
+    /// `src/docs/internals/replication.md`, "Policies".
     pub policies: Vec<u32>,
     /// Creation time in Unix seconds, or 0 if unknown.
     pub created_s: i64,
@@ -277,7 +277,7 @@ pub struct MoveRecord {
 /// The definition of a policy number used in content records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRecord {
-    /// The rules from the root down, in the syntax of `src/docs/format.md`.
+    /// The rules from the root down, in the syntax of `src/docs/reference/formats.md`.
     pub expression: String,
 }
 

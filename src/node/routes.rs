@@ -40,7 +40,7 @@ pub(super) async fn health(State(node): State<SharedNode>) -> HttpResult {
 
 /// Responds with 404 for an unknown path.
 pub(super) async fn not_found() -> HttpError {
-    let message = "no such endpoint; see docs/node.md for the API";
+    let message = "no such endpoint; see docs/reference/node.md for the API";
     HttpError::new(StatusCode::NOT_FOUND, ErrorKind::Unsupported, message)
 }
 

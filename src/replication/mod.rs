@@ -7,7 +7,7 @@
 //! `fetch` reads a block from any good replica, and `checkpoint` replicates the metadata.
 //!
 //! A crash repeats work and never loses it. A slow or unreachable backend delays neither another
-//! backend nor a read that another can serve. `src/docs/replication.md` describes the ordering
+//! backend nor a read that another can serve. `src/docs/internals/replication.md` describes the ordering
 //! and the guarantees.
 
 mod adopt;

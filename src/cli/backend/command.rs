@@ -39,7 +39,7 @@ const SHOWN_FIELDS: [&str; 12] = [
 pub(crate) enum BackendVerb {
     /// Add a backend and replicate missing copies to it.
     #[command(
-        after_help = "Examples:\n  cairn backend add /mnt/b/cairn --volume ~/volume\n  cairn backend add 's3://backups/cairn?region=eu-central-1&profile=work' --volume ~/volume\n  cairn backend add 's3://backups/cairn?endpoint=http://nas:9000&auth=file:/home/me/keys'\n  cairn backend add ipfs://127.0.0.1:5001\n  cairn backend add sftp://me@nas/srv/cairn\n\nCredentials never belong in the URL: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, or use profile= or auth=file:PATH (a file with mode 0600 that contains both). The bucket must exist. For all settings, see src/docs/backends.md, kubo.md, cluster.md, pinning.md and pinata.md."
+        after_help = "Examples:\n  cairn backend add /mnt/b/cairn --volume ~/volume\n  cairn backend add 's3://backups/cairn?region=eu-central-1&profile=work' --volume ~/volume\n  cairn backend add 's3://backups/cairn?endpoint=http://nas:9000&auth=file:/home/me/keys'\n  cairn backend add ipfs://127.0.0.1:5001\n  cairn backend add sftp://me@nas/srv/cairn\n\nCredentials never belong in the URL: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, or use profile= or auth=file:PATH (a file with mode 0600 that contains both). The bucket must exist. For all settings, see src/docs/reference/backends/README.md, kubo.md, cluster.md, pinning.md and pinata.md."
     )]
     Add {
         #[arg(help = format!("Backend path or URL: {}", crate::backends::url_forms()))]
@@ -160,7 +160,7 @@ pub(crate) enum BackendVerb {
     },
     /// Change a backend's tier, prices, limits or connection settings.
     #[command(
-        after_help = "Examples:\n  cairn backend set disk-b tier=archive bandwidth=10MiB --volume ~/volume\n  cairn backend set disk-b bandwidth=     (restores the default)\n\nThe settings are the backend's URL parameters (src/docs/backends.md) and take effect immediately. To move the copies to a different directory, bucket or host, use `cairn backend replace`."
+        after_help = "Examples:\n  cairn backend set disk-b tier=archive bandwidth=10MiB --volume ~/volume\n  cairn backend set disk-b bandwidth=     (restores the default)\n\nThe settings are the backend's URL parameters (src/docs/reference/backends/README.md) and take effect immediately. To move the copies to a different directory, bucket or host, use `cairn backend replace`."
     )]
     Set {
         /// Backend ID.

@@ -40,7 +40,7 @@ impl Note<'_> {
 /// A stored note, whose schema belongs to an upper layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NoteRecord {
-    /// JSON; see `src/docs/format.md`.
+    /// JSON; see `src/docs/reference/formats.md`.
     pub json: Vec<u8>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A *base* contains every row, in one Parquet file per table. A *delta* contains the rows changed
 //! since the previous checkpoint, in one file for all tables. The *manifest* lists these files with
-//! their CIDs. The columns are described in `src/docs/format.md`, "Parquet checkpoints".
+//! their CIDs. The columns are described in `src/docs/reference/formats.md`, "Parquet checkpoints".
 //!
 //! This module tracks changed rows, writes and reads the files, and restores rows from them. The
 //! checkpointer decides when to write a checkpoint and where to replicate it.

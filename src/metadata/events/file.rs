@@ -1,5 +1,5 @@
 //! Sealed event files. Each is an immutable Parquet file named `events-<first>-<last>.parquet`,
-//! with 20-digit numbers. The columns are described in `src/docs/format.md`, "Event files".
+//! with 20-digit numbers. The columns are described in `src/docs/reference/formats.md`, "Event files".
 
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! Reads and writes `history.parquet`. The columns are described in `src/docs/format.md`, "Volume
+//! Reads and writes `history.parquet`. The columns are described in `src/docs/reference/formats.md`, "Volume
 //! folder".
 
 use std::collections::BTreeMap;

@@ -120,7 +120,7 @@ pub enum OnDegraded {
 }
 
 /// A replication policy: the number and placement of replicas, and what an acknowledgement waits
-/// for. The text form is described in `src/docs/format.md`, "Policies in text form".
+/// for. The text form is described in `src/docs/reference/formats.md`, "Policies in text form".
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Policy {

@@ -718,7 +718,7 @@ fn event_stream_is_live_and_resumable() {
 #[test]
 fn api_doc_commands_work() {
     let Some(world) = World::mountable("api::page") else { return };
-    let page = include_str!("../../../src/docs/api.md");
+    let page = include_str!("../../../src/docs/reference/api.md");
     let block = page.split("<!-- tested -->\n```sh\n").nth(1).unwrap();
     let port = crate::support::free_port();
     let block = block.split("```").next().unwrap().replace("7182", &port.to_string());

@@ -1,4 +1,4 @@
-//! Tests the statements in `src/docs/semantics.md` that no other test covers.
+//! Tests the statements in `src/docs/reference/posix.md` that no other test covers.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};

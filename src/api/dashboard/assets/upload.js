@@ -1,5 +1,5 @@
 // Uploads selected or dropped files one at a time, with progress. Large files are sent in
-// chunks (tus 1.0, src/docs/api.md) and resume after a disconnect.
+// chunks (tus 1.0, src/docs/reference/api.md) and resume after a disconnect.
 const PIECE = 16 * 1024 * 1024;
 const PAUSES_S = [1, 3, 10, 30, 60];
 const form = document.getElementById('upload');

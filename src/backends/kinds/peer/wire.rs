@@ -1,4 +1,4 @@
-//! Wire format shared by the storage node and its clients, specified in `src/docs/node.md`.
+//! Wire format shared by the storage node and its clients, specified in `src/docs/reference/node.md`.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

@@ -2,7 +2,7 @@
 //! commit).
 //!
 //! The log is a single stream of records, split into files named after the position of their first
-//! byte. `src/docs/format.md` describes the format. Each record stores the position up to which the
+//! byte. `src/docs/reference/formats.md` describes the format. Each record stores the position up to which the
 //! stream was durable when it was written. This distinguishes corruption of acknowledged data from
 //! the torn tail that a power failure leaves.
 
