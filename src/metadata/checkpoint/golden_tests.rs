@@ -396,7 +396,7 @@ fn newer_manifest_is_not_reported_as_corrupt() {
 
 #[test]
 fn format_doc_lists_every_column() {
-    let text = include_str!("../../docs/format.md");
+    let text = include_str!("../../docs/reference/formats.md");
     for table in Table::ALL {
         let begin = text.find(&format!("**{}** - ", table.name())).unwrap();
         let section = text[begin..].split("\n**").next().unwrap();
