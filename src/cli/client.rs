@@ -1,23 +1,29 @@
 //! Resolves a path to its volume and sends commands to that volume.
 //!
+//! Every command names its volume in the same way: by a positional argument or `--volume`, either
+//! of which may be a volume directory, a mountpoint or a path in a mount. Without them, the volume
+//! is `$CAIRN_VOLUME`, then the mount that holds the working directory, then the default volume.
+//!
 //! Commands use the daemon's control socket. If no daemon is running, this process opens the volume
 //! and executes the command itself.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::Value;
 
+use super::args::path::expand_home;
 use super::output::Output;
 use crate::daemon::offline;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::Handler;
 use crate::protocol::request::{Message, Request, StreamRequest, decode};
 use crate::protocol::socket::send;
 use crate::runtime::Worker;
-use crate::volume::identity::{Lock, default_volume};
+use crate::types::printable;
+use crate::volume::identity::{Identity, Lock, default_volume};
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{Volume, VolumeMode};
 
@@ -57,10 +63,47 @@ pub(super) fn mounts() -> Vec<MountEntry> {
         // The type is `fuse` for mounts made by root and `fuse.cairn` for fusermount3.
         matches!(right.next()?, "fuse" | "fuse.cairn").then_some(())?;
         let volume = unescape(right.next()?);
-        let ours = volume.is_absolute() && crate::volume::identity::Identity::exists(&volume);
+        let ours = volume.is_absolute() && Identity::exists(&volume);
         ours.then(|| Some(MountEntry { mountpoint: unescape(left.split(' ').nth(4)?), volume }))?
     };
     text.lines().filter_map(entry).collect()
+}
+
+/// Maximum number of mounts that an error lists.
+const LISTED_MOUNTS: usize = 10;
+
+/// Adds the mounted volumes, and how to name one, to the error for a volume that was not found.
+pub(super) fn volume_not_found(problem: &str) -> Failure {
+    let mounts = mounts();
+    let mut lines = vec![printable(problem)];
+    if mounts.is_empty() {
+        lines.push(
+            "hint: no volume is mounted; run `cairn mount`, or name a volume directory with \
+             --volume DIR"
+                .into(),
+        );
+    } else {
+        lines.push("hint: name a volume with --volume DIR, or run the command inside its mount; these are mounted:".into());
+    }
+    lines.extend(mounts.iter().take(LISTED_MOUNTS).map(|MountEntry { mountpoint, volume }| {
+        printable(&format!("  {}  (volume {})", mountpoint.display(), volume.display()))
+    }));
+    if mounts.len() > LISTED_MOUNTS {
+        lines.push(format!("  and {} more", mounts.len() - LISTED_MOUNTS));
+    }
+    Failure::new(ErrorCode::NotFound, lines.join("\n"))
+}
+
+/// Returns whether two paths lead to the same directory.
+pub(super) fn is_same_directory(one: &Path, other: &Path) -> bool {
+    one == other || one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|o| o == one))
+}
+
+/// Returns a path from the volume's root in the form that requests use: no leading slash.
+fn from_root(path: &Path) -> PathBuf {
+    path.components()
+        .filter(|part| !matches!(part, Component::RootDir | Component::CurDir))
+        .collect()
 }
 
 /// The volume that receives a command.
@@ -69,57 +112,154 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Returns the volume that contains `path`, and the path relative to the volume root.
+    /// Returns the volume that contains `path`, and the path relative to the volume root. A volume
+    /// directory stands for the root. Commands use [`Target::of_path_in`], which honours `--volume`.
     pub fn of_path(path: &Path) -> Result<(Self, Vec<u8>), Failure> {
-        Self::try_of_path(path)?.ok_or_else(|| {
-            let text =
-                format!("{} is not in a cairn mount; run `cairn mount` first", path.display());
-            Failure::new(ErrorCode::NotFound, text)
-        })
+        let path = expand_home(path.to_owned()).map_err(usage)?;
+        if let Some(found) = Self::try_of_path(&path)? {
+            return Ok(found);
+        }
+        if Identity::exists(&path) {
+            return Ok((Self::of_directory(&path)?, Vec::new()));
+        }
+        // A symlink outside any mount can only be meant as its target.
+        let resolved = path.canonicalize().ok().map(|target| Self::try_of_path(&target));
+        resolved
+            .transpose()?
+            .flatten()
+            .ok_or_else(|| volume_not_found(&format!("{} is not in a cairn mount", path.display())))
     }
 
-    /// Like [`Target::of_path`], but returns `None` if `path` is not in a mount.
-    pub fn try_of_path(path: &Path) -> Result<Option<(Self, Vec<u8>)>, Failure> {
-        let mut absolute = std::path::absolute(path).map_err(failed)?;
-        // Resolve symlinks in the parent only: subcommands operate on a final symlink itself.
-        if let (Some(parent), Some(name)) = (absolute.parent(), absolute.file_name())
-            && let Ok(parent) = parent.canonicalize()
-        {
-            absolute = parent.join(name);
+    /// Resolves a command's path argument together with `--volume`.
+    ///
+    /// With a volume, `path` starts at that volume's root, so the volume need not be mounted. A
+    /// path that leads into a mount and names nothing from the root is still accepted, if the
+    /// mount is of the same volume.
+    pub fn of_path_in(path: &Path, volume: Option<PathBuf>) -> Result<(Self, Vec<u8>), Failure> {
+        if volume.is_none() {
+            return Self::of_path(path);
         }
-        let mut mounts = mounts();
-        mounts.sort_by_key(|mount| std::cmp::Reverse(mount.mountpoint.as_os_str().len()));
-        for mount in mounts {
-            if let Ok(inner) = absolute.strip_prefix(&mount.mountpoint) {
-                let inner = inner.as_os_str().as_bytes().to_vec();
-                return Ok(Some((Self { volume: mount.volume }, inner)));
+        let target = Self::of_volume(volume)?;
+        let inner = from_root(path);
+        let in_mount = match (path.components().next(), Self::try_of_path(path)?) {
+            (Some(Component::CurDir | Component::ParentDir), found) => found,
+            // Every relative path is in a mount if the working directory is.
+            (Some(Component::Normal(_)), _) if Self::of_working_directory().is_some() => None,
+            (_, found) => found.filter(|_| !target.mounted_path_exists(&inner)),
+        };
+        match in_mount {
+            Some((holder, inner)) => Ok((target.agreeing_with(&holder, path)?, inner)),
+            None => Ok((target, inner.into_os_string().into_vec())),
+        }
+    }
+
+    /// Returns the mounted volume that contains `path` and the path relative to its root, or `None`
+    /// if `path` is not in a mount.
+    pub fn try_of_path(path: &Path) -> Result<Option<(Self, Vec<u8>)>, Failure> {
+        let absolute = std::path::absolute(path).map_err(failed)?;
+        // Resolve symlinks in the parent only: subcommands operate on a final symlink itself.
+        let resolved = match (absolute.parent(), absolute.file_name()) {
+            (Some(parent), Some(name)) => parent.canonicalize().map(|parent| parent.join(name)),
+            _ => absolute.canonicalize(),
+        };
+        let absolute = resolved.unwrap_or(absolute);
+        let holders = mounts().into_iter().filter_map(|mount| {
+            let inner = absolute.strip_prefix(&mount.mountpoint).ok()?;
+            Some((Self { volume: mount.volume }, inner.as_os_str().as_bytes().to_vec()))
+        });
+        // The innermost mount wins, and the newest of those on one mountpoint.
+        Ok(holders.max_by_key(|(_, inner)| std::cmp::Reverse(inner.len())))
+    }
+
+    /// Selects the volume that `--volume` names, or the implied one for `None`.
+    pub fn of_volume(volume: Option<PathBuf>) -> Result<Self, Failure> {
+        let from_environment = || std::env::var_os("CAIRN_VOLUME").filter(|dir| !dir.is_empty());
+        let Some(named) = volume.or_else(|| from_environment().map(PathBuf::from)) else {
+            return Self::implied();
+        };
+        let named = expand_home(named).map_err(usage)?;
+        match Self::try_of_path(&named)? {
+            Some((mounted, inner)) if inner.is_empty() => return Ok(mounted),
+            _ if Identity::exists(&named) => {}
+            _ => {
+                if let Ok(resolved) = named.canonicalize()
+                    && let Some((mounted, _)) = Self::try_of_path(&resolved)?
+                {
+                    return Ok(mounted);
+                }
             }
         }
-        Ok(None)
+        Self::of_directory(&named)
     }
 
-    /// Selects a volume by directory or mountpoint, or the default volume for `None`.
-    pub fn of_volume(volume: Option<PathBuf>) -> Result<Self, Failure> {
-        let volume = std::path::absolute(volume.unwrap_or_else(default_volume)).map_err(failed)?;
-        if let Some((mounted, below)) = Self::try_of_path(&volume)?
-            && below.is_empty()
-        {
-            return Ok(mounted);
-        }
-        crate::volume::identity::Identity::load(&volume)?;
-        Ok(Self { volume })
-    }
-
-    /// Selects `volume` if given, otherwise the mount that contains `path`, otherwise the default
-    /// volume.
+    /// Selects the volume that a positional argument or `--volume` names. If both are given, they
+    /// must name the same one.
     pub fn of_volume_or_path(
         path: Option<PathBuf>,
         volume: Option<PathBuf>,
     ) -> Result<Self, Failure> {
-        match path {
-            Some(path) if volume.is_none() => Ok(Self::of_path(&path)?.0),
-            _ => Self::of_volume(volume),
+        let Some(path) = path else { return Self::of_volume(volume) };
+        let (holder, _) = Self::of_path(&path)?;
+        match volume {
+            Some(_) => Self::of_volume(volume)?.agreeing_with(&holder, &path),
+            None => Ok(holder),
         }
+    }
+
+    fn of_directory(dir: &Path) -> Result<Self, Failure> {
+        let volume = std::path::absolute(dir).map_err(failed)?;
+        match Identity::load(&volume) {
+            Ok(_) => Ok(Self { volume }),
+            Err(failure) if failure.code == ErrorCode::NotFound && !mounts().is_empty() => {
+                Err(volume_not_found(&failure.message))
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    fn of_working_directory() -> Option<Self> {
+        // A deleted working directory is in no mount.
+        Some(Self::try_of_path(Path::new(".")).ok()??.0)
+    }
+
+    /// Selects the volume of a command that names none.
+    fn implied() -> Result<Self, Failure> {
+        if let Some(mounted) = Self::of_working_directory() {
+            return Ok(mounted);
+        }
+        let default = default_volume();
+        if matches!(Identity::load(&default), Err(failure) if failure.code == ErrorCode::NotFound) {
+            return Err(volume_not_found(&format!(
+                "no volume was named, the working directory is not in a mount, and there is no \
+                 default volume in {}",
+                default.display()
+            )));
+        }
+        Self::of_directory(&default)
+    }
+
+    /// Fails unless `holder`, the volume that `path` names, is this volume.
+    fn agreeing_with(self, holder: &Self, path: &Path) -> Result<Self, Failure> {
+        if is_same_directory(&self.volume, &holder.volume) {
+            return Ok(self);
+        }
+        Err(usage(format!(
+            "{} belongs to the volume {}, but --volume names {}\nhint: name only one of them",
+            printable(&path.to_string_lossy()),
+            holder.volume.display(),
+            self.volume.display()
+        )))
+    }
+
+    /// Returns where the volume is mounted.
+    pub fn mountpoint(&self) -> Option<PathBuf> {
+        let mount =
+            mounts().into_iter().find(|mount| is_same_directory(&mount.volume, &self.volume));
+        mount.map(|mount| mount.mountpoint)
+    }
+
+    fn mounted_path_exists(&self, inner: &Path) -> bool {
+        self.mountpoint().is_some_and(|root| root.join(inner).symlink_metadata().is_ok())
     }
 
     /// Returns the volume directory.

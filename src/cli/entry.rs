@@ -3,10 +3,9 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::Parser;
-
 use super::exit::finish;
-use super::verbs::{Arguments, run};
+use super::tree::{ParseError, parse};
+use super::verbs::run;
 
 /// Runs `cairn` or `mount.cairn`.
 #[must_use]
@@ -23,9 +22,10 @@ pub fn main() -> ExitCode {
         }
         _ => words,
     };
-    let arguments = match Arguments::try_parse_from(words) {
+    let arguments = match parse(words) {
         Ok(arguments) => arguments,
-        Err(error) => {
+        Err(ParseError::Volume(failure)) => return finish(&failure),
+        Err(ParseError::Clap(error)) => {
             let code = u8::try_from(error.exit_code()).unwrap_or(2);
             // Ignore write errors: the reader has closed the stream.
             error.print().unwrap_or_default();

@@ -1,10 +1,23 @@
-//! `cairn completions` and `cairn man`, generated from the clap definitions.
+//! `cairn completions`, `cairn man` and `cairn version`: commands that describe the program.
 
 use std::path::Path;
 
 use clap_complete::Shell;
+use serde::Serialize;
 
+use super::output::Output;
 use crate::protocol::failure::{Failure, failed};
+
+/// The output of `cairn version`.
+#[derive(Serialize)]
+struct Version {
+    version: &'static str,
+}
+
+pub(super) fn version(output: &Output) {
+    let version = env!("CARGO_PKG_VERSION");
+    output.lines(&Version { version }, &[format!("cairn {version}")]);
+}
 
 pub(crate) fn man_pages(command: clap::Command, dir: &Path) -> Result<(), Failure> {
     std::fs::create_dir_all(dir).map_err(failed)?;

@@ -12,6 +12,7 @@ use crate::protocol::auth::{CreateToken, ListTokens, RevokeToken, Role, TokenSum
 use crate::protocol::failure::Failure;
 use crate::protocol::operations::daemon::OpenDashboard;
 use crate::protocol::request::Request;
+use crate::types::input::duration::parse_duration;
 
 /// HTTP options of a mount.
 #[derive(Debug, Default, Args)]
@@ -36,7 +37,7 @@ pub(super) enum TokenVerb {
         #[arg(long, default_value = "viewer")]
         role: Role,
         /// Token lifetime, such as 90d (default: valid until revoked).
-        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         lasts: Option<Duration>,
         /// Limit the token to the files and names that this local user can access. Without it,
         /// every role sees all names, an operator reads public files, and an admin all files.
@@ -49,6 +50,7 @@ pub(super) enum TokenVerb {
         target: MountOrVolume,
     },
     /// Revoke a token immediately.
+    #[command(visible_aliases = ["rm", "remove"])]
     Revoke {
         /// Token name.
         name: String,

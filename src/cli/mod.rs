@@ -12,6 +12,7 @@ mod client;
 mod entry;
 mod exit;
 mod generate;
+mod help;
 mod http;
 mod mount;
 mod output;
@@ -25,6 +26,8 @@ mod snapshot;
 mod sql;
 mod status;
 mod sync;
+mod table;
+mod tree;
 mod verbs;
 mod volume;
 

@@ -1,6 +1,5 @@
 //! `cairn quota`: manages byte and inode limits on directories.
 
-use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
@@ -14,11 +13,9 @@ use crate::protocol::operations::quota::{
 use crate::types::ByteSize;
 
 fn target(of: QuotaPath) -> Result<(Target, Vec<u8>), Failure> {
-    match of.volume {
-        Some(volume) => {
-            Ok((Target::of_volume(Some(volume))?, of.path.as_os_str().as_bytes().to_vec()))
-        }
-        None => Target::of_path(&of.path),
+    match of.path {
+        Some(path) => Target::of_path_in(&path, of.volume),
+        None => Ok((Target::of_volume(of.volume)?, Vec::new())),
     }
 }
 
@@ -57,10 +54,9 @@ fn print_quotas(found: &Quotas, output: &Output) {
 
 #[derive(Debug, Args)]
 pub(super) struct QuotaPath {
-    /// Path in a mount (with --volume, relative to the volume root).
-    pub path: PathBuf,
-    /// Volume directory, if the volume is not mounted.
-    #[arg(long)]
+    /// Path in a mount (with --volume, relative to the volume root) [default: the root].
+    pub path: Option<PathBuf>,
+    #[arg(from_global)]
     pub volume: Option<PathBuf>,
 }
 

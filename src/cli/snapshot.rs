@@ -31,7 +31,6 @@ pub(super) enum SnapshotVerb {
         volume: Option<PathBuf>,
     },
     /// List snapshots, oldest first.
-    #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         target: MountOrVolume,
@@ -44,7 +43,6 @@ pub(super) enum SnapshotVerb {
         target: MountOrVolume,
     },
     /// Remove a snapshot. Content that nothing else references is then garbage collected.
-    #[command(visible_alias = "remove")]
     Rm {
         /// Snapshot name.
         name: String,

@@ -6,6 +6,7 @@ use serde_json::Value;
 use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
+use super::table::Table;
 use crate::api::{SQL_ROWS, SQL_ROWS_MOST};
 use crate::protocol::failure::Failure;
 use crate::protocol::operations::files::Found;
@@ -14,7 +15,7 @@ use crate::types::printable;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn query \"SELECT path, size FROM files ORDER BY size DESC LIMIT 10\" ~/data\n  cairn query \"SELECT backend, state, count(*) FROM copies GROUP BY 1, 2\"\n  cairn query \"SELECT path FROM files GROUP BY cid HAVING count(*) > 1\" --json\n\nTables: files, paths; inodes, dentries, xattrs, contents, copies as in the Parquet files of\ncheckpoints (src/docs/reference/formats.md). Queries use the SQLite dialect and are read-only."
+    after_help = "Examples:\n  cairn query \"SELECT path, size FROM files ORDER BY size DESC LIMIT 10\" ~/data\n  cairn query \"SELECT backend, state, count(*) FROM copies GROUP BY 1, 2\"\n  cairn query \"SELECT path FROM files GROUP BY cid HAVING count(*) > 1\" --json\n\nTables: files, paths; inodes, dentries, xattrs, contents, copies as in the Parquet files of\ncheckpoints (the manual: reference/formats). Queries use the SQLite dialect and are read-only."
 )]
 pub(super) struct Query {
     /// A single SELECT statement.
@@ -35,6 +36,9 @@ pub(super) fn query(request: Query, output: &Output) -> Result<(), Failure> {
     let query = RunQuery { sql: request.sql, limit: request.limit, seconds: SECONDS };
     let found = target.call(&query, output)?;
     output.lines(&found, &table(&found));
+    if found.rows.is_empty() {
+        output.note("the query returned no rows");
+    }
     if found.more {
         output.note("more rows are available; raise --limit or narrow the query");
     }
@@ -49,23 +53,18 @@ fn table(found: &Found) -> Vec<String> {
         other => other.to_string(),
     };
     let rows = &found.rows;
-    let header = found.columns.iter().map(|name| printable(name)).collect();
-    let body = rows.iter().map(|row| row.iter().map(text).collect());
-    let lines: Vec<Vec<String>> = std::iter::once(header).chain(body).collect();
-    let width = |at: usize| lines.iter().map(|line| line[at].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..lines[0].len()).map(width).collect();
-    let is_number = |at: usize| {
-        rows.iter().any(|row| row[at].is_number())
-            && rows.iter().all(|row| row[at].is_number() || row[at].is_null())
+    let is_number = |at: &usize| {
+        rows.iter().any(|row| row[*at].is_number())
+            && rows.iter().all(|row| row[*at].is_number() || row[*at].is_null())
     };
-    let numbers: Vec<bool> = (0..widths.len()).map(is_number).collect();
-    let cells = |line: &Vec<String>| {
-        let cells = line.iter().zip(&widths).zip(&numbers).map(|((cell, width), is_number)| {
-            if *is_number { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
-        });
-        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-    };
-    lines.iter().map(cells).collect()
+    let numbers: Vec<usize> = (0..found.columns.len()).filter(is_number).collect();
+    let header: Vec<String> = found.columns.iter().map(|name| printable(name)).collect();
+    let header: Vec<&str> = header.iter().map(String::as_str).collect();
+    let mut table = Table::new(&header).right_align(&numbers);
+    for row in rows {
+        table.row(row.iter().map(text).collect());
+    }
+    table.lines()
 }
 
 #[cfg(test)]

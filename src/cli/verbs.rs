@@ -1,8 +1,9 @@
 //! Declares the subcommands and dispatches each to its implementation.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 use clap_complete::Shell;
 
 use super::args::mount::Mount;
@@ -28,35 +29,32 @@ use super::volume::recover::Recover;
 use super::volume::setup::{ConfigVerb, Init};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::telemetry::{LogFormat, init_logging};
+use crate::types::input::duration::parse_seconds;
 
-const EXIT_CODES: &str = "\
-Exit codes:
-  0  success
-  1  failure
-  2  usage error
-  3  not found: no such path, backend, volume or checkpoint
-  4  degraded: fewer copies than required
-  5  busy: in use, or currently unsafe
-  6  unrepaired damage
+/// Help heading of the options that every command accepts.
+const GLOBAL: &str = "Global options";
 
-Examples:
-  cairn mount ~/data --volume ~/volume --backend /mnt/disk-b/cairn
-  cairn status ~/data
-  cairn recover --from /mnt/disk-b/cairn --volume ~/volume-again";
-
-/// A filesystem with transparent replication: mount a directory, every file gets
-/// an IPFS CID and copies on several backends.
+/// A filesystem that keeps verified copies of every file on several backends.
 #[derive(Debug, Parser)]
-#[command(name = "cairn", version, after_help = EXIT_CODES)]
+#[command(name = "cairn", version)]
 pub(super) struct Arguments {
+    #[arg(
+        long,
+        global = true,
+        value_name = "DIR",
+        help_heading = GLOBAL,
+        help = "Volume directory, mountpoint or path in a mount [default: $CAIRN_VOLUME, then the \
+                mount that holds the working directory, then ~/.local/share/cairn/default]"
+    )]
+    pub volume: Option<PathBuf>,
     /// Print output as JSON.
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = GLOBAL)]
     pub json: bool,
-    /// Log level: error, warn, info, debug, trace, or a filter as in `RUST_LOG`.
-    #[arg(long, global = true, env = "CAIRN_LOG_LEVEL")]
+    /// Log level: error, warn, info, debug, trace, or a tracing filter.
+    #[arg(long, global = true, value_name = "LEVEL", env = "CAIRN_LOG_LEVEL", help_heading = GLOBAL)]
     pub log_level: Option<String>,
     /// Log format: text or json.
-    #[arg(long, global = true, env = "CAIRN_LOG_FORMAT")]
+    #[arg(long, global = true, value_name = "FORMAT", env = "CAIRN_LOG_FORMAT", help_heading = GLOBAL)]
     pub log_format: Option<LogFormat>,
     #[command(subcommand)]
     pub verb: Verb,
@@ -70,22 +68,22 @@ pub(super) enum Verb {
     Mount(Mount),
     /// Wait for pending replication, then unmount.
     #[command(
-        after_help = "Examples:\n  cairn umount ~/data\n  cairn umount --volume ~/volume --timeout 60\n  cairn umount ~/data --force     (reports pending work, which the next mount resumes)"
+        after_help = "Examples:\n  cairn umount ~/data\n  cairn umount --volume ~/volume --timeout 5m\n  cairn umount ~/data --force     (reports pending work, which the next mount resumes)"
     )]
     Umount {
-        /// Mountpoint to unmount.
+        /// Mountpoint or volume directory.
+        #[arg(value_name = "MOUNT")]
         target: Option<PathBuf>,
-        /// Volume directory.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
-        /// Maximum time to wait for replication, in seconds.
-        #[arg(long)]
-        timeout: Option<u64>,
+        /// Maximum time to wait for replication, such as 90s or 5m; a bare number is seconds.
+        #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+        timeout: Option<Duration>,
         /// Do not wait for replication, and detach the mount even if it is busy.
         #[arg(long)]
         force: bool,
     },
-    /// Show the volume's state. The cost does not depend on the number of files.
+    /// Show whether the data is safe, and what to do next.
     #[command(
         after_help = "Examples:\n  cairn status ~/data\n  cairn status --volume ~/volume --json\n  cairn status ~/data --check     (for monitoring)"
     )]
@@ -102,9 +100,9 @@ pub(super) enum Verb {
         /// Path in a mount.
         path: PathBuf,
     },
-    /// Print the CIDs that `ipfs add` would give files and directories, inside or outside a mount.
+    /// Print the IPFS CIDs of files and directories.
     #[command(
-        after_help = "Examples:\n  cairn cid ~/data/photos\n  cairn cid --profile unixfs-v0-2015 file\n\nHidden files are included outside a mount, just as inside one; --no-hidden excludes them, as plain `ipfs add -r` does."
+        after_help = "Examples:\n  cairn cid ~/data/photos\n  cairn cid --profile unixfs-v0-2015 file\n\nThe CIDs are those of `ipfs add`, inside or outside a mount.\nHidden files are included outside a mount, just as inside one; --no-hidden excludes them, as plain `ipfs add -r` does."
     )]
     Cid {
         /// Files or directories.
@@ -118,15 +116,14 @@ pub(super) enum Verb {
         #[arg(long)]
         no_hidden: bool,
     },
-    /// Wait until files reach the durability level of their policy.
+    /// Wait until files are as durable as their policy requires.
     #[command(
         after_help = "Examples:\n  cairn sync ~/data/results\n  cairn sync --volume ~/volume"
     )]
     Sync {
         /// Path in a mount.
         path: Option<PathBuf>,
-        /// Volume directory, to sync the whole volume.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
     /// Manage the backends of a volume.
@@ -134,7 +131,9 @@ pub(super) enum Verb {
         #[command(subcommand)]
         verb: BackendVerb,
     },
-    /// Create missing copies now, skipping retry delays and probing unreachable backends.
+    /// Create missing copies now.
+    ///
+    /// Skips retry delays and probes unreachable backends.
     Heal(Heal),
     /// Release copies in excess of their policy now.
     #[command(
@@ -149,16 +148,18 @@ pub(super) enum Verb {
     },
     /// Query the volume's metadata with SQL.
     Query(Query),
-    /// Simulate losing backends: show the data lost, and the size, time and cost of the repair.
+    /// Show what losing backends would cost.
+    ///
+    /// Reports the data lost, and the size, time and cost of the repair. Nothing is changed.
     SimulateLoss(SimulateLoss),
     /// Move copies from one backend to another.
     Migrate(Migrate),
-    /// Manage the replication policies of a volume, directory or file.
+    /// Manage replication policies.
     Policy {
         #[command(subcommand)]
         verb: PolicyVerb,
     },
-    /// List, count, verify, replicate or unpin file content and its copies.
+    /// List, verify, replicate or unpin the copies of files.
     Pin {
         #[command(subcommand)]
         verb: PinVerb,
@@ -168,7 +169,7 @@ pub(super) enum Verb {
         #[command(subcommand)]
         verb: QueueVerb,
     },
-    /// Manage byte and inode limits on the volume and its directories.
+    /// Manage size and inode limits.
     Quota {
         #[command(subcommand)]
         verb: QuotaVerb,
@@ -200,7 +201,7 @@ pub(super) enum Verb {
         /// Destination in a mount; must not exist.
         dest: PathBuf,
     },
-    /// Publish a file or directory through Kubo, optionally under a stable name.
+    /// Publish a file or directory on IPFS through Kubo.
     Publish(super::publish::Publish),
     /// Inspect and verify CAR archives.
     Car {
@@ -247,9 +248,9 @@ pub(super) enum Verb {
         #[arg(long)]
         deep: bool,
     },
-    /// Find unreferenced data in the local store and on backends, and optionally delete it.
+    /// Find unreferenced data, and optionally delete it.
     Gc(GcArguments),
-    /// Create, list and restore point-in-time snapshots of directories.
+    /// Create, list and restore snapshots of directories.
     Snapshot {
         #[command(subcommand)]
         verb: SnapshotVerb,
@@ -259,7 +260,7 @@ pub(super) enum Verb {
         #[command(subcommand)]
         verb: TrashVerb,
     },
-    /// Serve a block store to other Cairn volumes (`cairn://HOST:7180`), or a volume's HTTP API.
+    /// Serve the API and dashboard, or a store for other volumes.
     Serve(ServeArguments),
     /// Serve a volume's contents over HTTP, by path and by CID.
     Gateway(GatewayArguments),
@@ -280,23 +281,21 @@ pub(super) enum Verb {
     Config {
         #[command(subcommand)]
         verb: ConfigVerb,
-        /// Volume directory.
-        #[arg(long, global = true)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
     /// Show the event log: policies, copies, backends and alarms.
     Events(EventsArguments),
-    /// Show the metrics history: files, bytes, copies and backends over time.
+    /// Show files, bytes, copies and backends over time.
     History(super::status::history::HistoryArguments),
-    /// Test the hooks that receive alarms.
+    /// Send a test alert to each hook.
     Hooks {
         #[command(subcommand)]
         verb: HooksVerb,
     },
     /// Print metrics in the Prometheus text format.
     Stats {
-        /// Volume directory.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
     /// Print shell completions.
@@ -311,6 +310,8 @@ pub(super) enum Verb {
         /// Output directory.
         dir: PathBuf,
     },
+    /// Print the version.
+    Version,
 }
 
 pub(super) fn run(arguments: Arguments) -> Result<(), Failure> {
@@ -320,7 +321,7 @@ pub(super) fn run(arguments: Arguments) -> Result<(), Failure> {
         let usual = match arguments.verb {
             Verb::Serve(_) => "info",
             // The silenced storage engine modules log an error when a compaction is deferred to the
-            // mount (decision 0027).
+            // mount.
             Verb::Recover(_) | Verb::Conflict { .. } | Verb::Fsck { .. } => {
                 "warn,russh_sftp=error,lsm_tree::compaction=off,fjall::compaction=off,\
                  fjall::worker_pool=off"
@@ -384,9 +385,13 @@ pub(super) fn run(arguments: Arguments) -> Result<(), Failure> {
         }
         Verb::Stats { volume } => super::status::stats::stats(volume, &output),
         Verb::Completions { shell } => {
-            super::generate::completions(Arguments::command(), shell);
+            super::generate::completions(super::tree::command(), shell);
             Ok(())
         }
-        Verb::Man { dir } => super::generate::man_pages(Arguments::command(), &dir),
+        Verb::Man { dir } => super::generate::man_pages(super::tree::command(), &dir),
+        Verb::Version => {
+            super::generate::version(&output);
+            Ok(())
+        }
     }
 }

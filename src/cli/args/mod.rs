@@ -2,4 +2,5 @@
 
 pub(super) mod local_store;
 pub(super) mod mount;
+pub(super) mod path;
 pub(super) mod target;

@@ -10,13 +10,12 @@ use crate::cli::http::Http;
 #[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 #[derive(Debug, Default, Args)]
 #[command(
-    after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (an fstab entry)\n\nOptions for -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts directly, without verification; requires root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, create (lets mount.cairn create a missing volume), nofail (mount.cairn succeeds if the volume is missing), nonempty (no warning about hidden files). Generic fstab options (defaults, auto, user, _netdev, x-*) are ignored."
+    after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn --backend /mnt/c/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (an fstab entry)\n\nOptions for -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts directly, without verification; requires root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, create (lets mount.cairn create a missing volume), nofail (mount.cairn succeeds if the volume is missing), nonempty (no warning about hidden files). Generic fstab options (defaults, auto, user, _netdev, x-*) are ignored."
 )]
 pub(crate) struct Mount {
-    /// Directory to mount the volume on.
+    /// Directory to mount the volume on. The volume (--volume) is created if it does not exist.
     pub mountpoint: PathBuf,
-    /// Volume directory; the volume is created if it does not exist.
-    #[arg(long)]
+    #[arg(from_global)]
     pub volume: Option<PathBuf>,
     /// Backend URL, as for `cairn init`; added to the volume if it is new.
     #[arg(long = "backend", value_name = "URL")]

@@ -4,12 +4,15 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-/// A volume, selected by mountpoint or by directory.
+/// Help for the positional argument that names a volume.
+pub(crate) const MOUNT_HELP: &str =
+    "Mountpoint, path in a mount, or volume directory; the same as --volume";
+
+/// A volume, selected by a positional argument or by the global `--volume`.
 #[derive(Debug, Args)]
 pub(crate) struct MountOrVolume {
-    /// Mountpoint, or any path inside the mount.
+    #[arg(value_name = "MOUNT", help = MOUNT_HELP)]
     pub mountpoint: Option<PathBuf>,
-    /// Volume directory (default: $`CAIRN_VOLUME`, else ~/.local/share/cairn/default).
-    #[arg(long)]
+    #[arg(from_global)]
     pub volume: Option<PathBuf>,
 }

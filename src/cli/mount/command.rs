@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::options::Options;
 use crate::admin::backend::membership::add_to_unmounted;
 use crate::cli::args::mount::Mount;
-use crate::cli::client::{Target, mounts};
+use crate::cli::client::{Target, mounts, volume_not_found};
 use crate::cli::output::{Output, print_stderr};
 use crate::cli::volume::setup::{create_options, volume_dir};
 use crate::config::{Config, LocalChange};
@@ -440,34 +440,38 @@ fn spawn(
     }
 }
 
+/// Returns the directory of the volume to unmount. As with umount(8), a path below the mountpoint
+/// is refused.
+fn volume_to_unmount(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<PathBuf, Failure> {
+    if let Some(path) = &path {
+        let is_root = |path: &Path| {
+            Target::try_of_path(path)
+                .is_ok_and(|found| found.is_some_and(|(_, inner)| inner.is_empty()))
+        };
+        if !is_root(path) && !path.canonicalize().is_ok_and(|path| is_root(&path)) {
+            if !Identity::exists(path) {
+                return Err(volume_not_found(&format!("{} is not a cairn mount", path.display())));
+            }
+            // A volume directory inside another mount does not stand for that mount.
+            if volume.is_none() {
+                return Ok(Target::of_volume(Some(path.clone()))?.volume().to_owned());
+            }
+        }
+    }
+    Ok(Target::of_volume_or_path(path, volume)?.volume().to_owned())
+}
+
 pub(crate) fn umount(
     target: Option<PathBuf>,
     volume: Option<PathBuf>,
-    timeout_s: Option<u64>,
+    timeout: Option<Duration>,
     force: bool,
     output: &Output,
 ) -> Result<(), Failure> {
-    let dir = match (&target, volume) {
-        (Some(path), None) => {
-            let absolute = std::path::absolute(path).map_err(failed)?;
-            let found = mounts().into_iter().find(|mount| mount.mountpoint == absolute);
-            let canonical = || absolute.canonicalize().ok();
-            let found = found.or_else(|| {
-                let path = canonical()?;
-                mounts().into_iter().find(|mount| mount.mountpoint == path)
-            });
-            found
-                .ok_or_else(|| {
-                    Failure::new(
-                        ErrorCode::NotFound,
-                        format!("{} is not a cairn mount", path.display()),
-                    )
-                })?
-                .volume
-        }
-        (_, volume) => volume_dir(volume.as_ref())?,
-    };
-    Identity::load(&dir)?;
+    let dir = volume_to_unmount(target, volume)?;
+    // Rounded up, because a timeout of 0 does not wait at all.
+    let timeout_s =
+        timeout.map(|time| time.as_secs().saturating_add((time.subsec_nanos() > 0).into()));
     let mut bar = output.progress();
     let message = Message::new(&Unmount { force, timeout_s })?;
     let response = send(&dir, &message, &mut |report| bar.show(&report), &mut |_| true);

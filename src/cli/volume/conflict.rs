@@ -22,7 +22,6 @@ use crate::volume::identity::Lock;
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConflictVerb {
     /// List the unresolved conflicts.
-    #[command(alias = "list")]
     Ls {
         #[command(flatten)]
         target: MountOrVolume,

@@ -197,8 +197,7 @@ pub(crate) struct Recover {
     /// One of the volume's backends. The others are found through it; none is written to.
     #[arg(long, value_name = "URL")]
     pub from: String,
-    /// Directory for the recovered volume.
-    #[arg(long)]
+    #[arg(from_global)]
     pub volume: Option<PathBuf>,
     /// ID of the volume to recover, if the backend holds several.
     #[arg(long)]

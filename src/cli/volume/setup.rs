@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::admin::backend::self_test::self_test;
 use crate::backends::public_warning;
 use crate::cli::args::local_store::Local;
+use crate::cli::args::path::expand_home;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::config::{Config, LocalChange, LocalRole, Origin, Settings};
@@ -79,8 +80,14 @@ pub(crate) enum ConfigVerb {
     },
 }
 
+/// Returns the directory of a volume that may not exist yet. The working directory is not
+/// consulted, because a command that creates or mounts a volume cannot mean a mounted one.
 pub(crate) fn volume_dir(volume: Option<&PathBuf>) -> Result<PathBuf, Failure> {
-    std::path::absolute(volume.cloned().unwrap_or_else(default_volume)).map_err(failed)
+    let named = expand_home(volume.cloned().unwrap_or_else(default_volume)).map_err(usage)?;
+    match Target::try_of_path(&named)? {
+        Some((mounted, inner)) if inner.is_empty() => Ok(mounted.volume().to_owned()),
+        _ => std::path::absolute(named).map_err(failed),
+    }
 }
 
 pub(crate) fn create_options(
@@ -154,16 +161,14 @@ fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Res
 }
 
 fn config_path(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
-    let dir = volume_dir(volume.as_ref())?;
-    Identity::load(&dir)?;
+    let dir = Target::of_volume(volume)?.volume().to_owned();
     let path = Config::path(&dir).display().to_string();
     output.text(&ConfigPath { path }, "path");
     Ok(())
 }
 
 fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
-    let dir = volume_dir(volume.as_ref())?;
-    Identity::load(&dir)?;
+    let dir = Target::of_volume(volume)?.volume().to_owned();
     let (settings, origins) = Settings::load(&dir).map_err(usage)?;
     let values = serde_json::to_value(&settings).map_err(failed)?;
     let config = settings.config;
@@ -220,8 +225,7 @@ pub(crate) fn backend_test(url: &str, make: bool, output: &Output) -> Result<(),
     after_help = "Examples:\n  cairn init --volume ~/volume --backend /mnt/b/cairn --backend 'file:///mnt/c/cairn?domain=attic'\n  cairn init --volume ~/volume --policy min=1,target=2\n  cairn init --volume ~/volume --backend /mnt/b/cairn --backend /mnt/c/cairn --local-role cache --cache-size 20GiB"
 )]
 pub(crate) struct Init {
-    /// Volume directory (default: $`CAIRN_VOLUME`, else ~/.local/share/cairn/default).
-    #[arg(long)]
+    #[arg(from_global)]
     pub volume: Option<PathBuf>,
     #[arg(
         long = "backend",

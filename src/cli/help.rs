@@ -1,0 +1,84 @@
+//! The top-level help: commands in groups, a first example and the exit codes.
+
+use clap::Command;
+
+/// The groups of the help and the manual, with their commands in order.
+pub(super) const GROUPS: [(&str, &[&str]); 5] = [
+    (
+        "Everyday",
+        &["init", "mount", "umount", "status", "doctor", "info", "sync", "cid", "open", "events"],
+    ),
+    (
+        "Backends",
+        &["backend", "policy", "pin", "queue", "heal", "trim", "migrate", "simulate-loss"],
+    ),
+    (
+        "Backup and recovery",
+        &["snapshot", "trash", "export", "import", "car", "checkpoint", "recover", "conflict"],
+    ),
+    (
+        "Maintenance",
+        &[
+            "config",
+            "quota",
+            "fsck",
+            "gc",
+            "query",
+            "history",
+            "stats",
+            "hooks",
+            "completions",
+            "man",
+            "version",
+        ],
+    ),
+    ("Servers", &["serve", "gateway", "token", "publish"]),
+];
+
+/// The meaning of each exit code, starting at 0.
+pub(super) const EXIT_CODES: [&str; 7] = [
+    "success",
+    "failure",
+    "usage error",
+    "not found: no such path, backend, volume or checkpoint",
+    "degraded: fewer copies than required",
+    "busy: in use, or currently unsafe",
+    "unrepaired damage",
+];
+
+/// The default policy keeps three copies, so the first example has two backends.
+const EXAMPLES: &str = "\
+Examples:
+  mkdir ~/data
+  cairn mount ~/data --volume ~/volume --backend /mnt/disk-b/cairn --backend /mnt/disk-c/cairn
+  cairn status ~/data
+  cairn recover --from /mnt/disk-b/cairn --volume ~/recovered     (after losing ~/volume)
+
+Run `cairn help COMMAND` for a command's options. The manual is in /usr/share/doc/cairn.";
+
+/// Returns the commands of `root` that are in a group, in the group's order.
+pub(super) fn members<'c>(
+    root: &'c Command,
+    names: &'c [&str],
+) -> impl Iterator<Item = &'c Command> {
+    names.iter().filter_map(|name| root.find_subcommand(name))
+}
+
+/// Replaces clap's single list of commands with one list per group.
+pub(super) fn grouped(root: Command) -> Command {
+    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let width = root.get_subcommands().map(|verb| verb.get_name().len()).max().unwrap_or(0);
+    let mut template = vec!["{about-with-newline}\n{usage-heading} {usage}".to_owned()];
+    for (title, names) in GROUPS {
+        template.push(format!("\n{header}{title}:{header:#}"));
+        template.extend(members(&root, names).map(|verb| {
+            let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
+            format!("  {literal}{:width$}{literal:#}  {about}", verb.get_name())
+        }));
+    }
+    template.push(format!("\n{header}Global options:{header:#}\n{{options}}{{after-help}}"));
+    let codes = EXIT_CODES.iter().enumerate().map(|(code, text)| format!("  {code}  {text}"));
+    let codes = codes.collect::<Vec<_>>().join("\n");
+    root.help_template(template.join("\n"))
+        .after_help(format!("Exit codes:\n{codes}\n\n{EXAMPLES}"))
+}
