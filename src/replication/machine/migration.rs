@@ -72,10 +72,20 @@ impl Machine {
     pub fn load_moves(&self) -> Result<(), MetadataError> {
         let rows = self.namespace.move_records()?;
         let mut migrations = self.migrations.lock();
-        *migrations =
-            rows.into_iter().map(|(number, row)| (number, MigrationJob::new(row))).collect();
+        *migrations = rows.into_iter().map(|(number, row)| (number, self.new_job(row))).collect();
         self.set_pairs(&migrations);
         Ok(())
+    }
+
+    /// Creates a job. A replacement measures its progress against the replicas that the old backend
+    /// holds now.
+    fn new_job(&self, record: MoveRecord) -> MigrationJob {
+        let mut job = MigrationJob::new(record);
+        if let (MoveKind::Replace, Some(from)) = (job.record.kind, &job.record.from) {
+            let held = self.namespace.stats().backends.get(from).copied();
+            (job.last.contents, job.last.bytes) = held.unwrap_or_default();
+        }
+        job
     }
 
     fn set_pairs(&self, migrations: &BTreeMap<u32, MigrationJob>) {
@@ -110,7 +120,7 @@ impl Machine {
         let ended = self.ended.lock().last_key_value().map(|(last, _)| *last);
         let number = last.max(ended).map_or(1, |last| last.saturating_add(1));
         self.namespace.set_move(number, Some(record))?;
-        migrations.insert(number, MigrationJob::new(record.clone()));
+        migrations.insert(number, self.new_job(record.clone()));
         self.set_pairs(&migrations);
         Ok(number)
     }
@@ -361,6 +371,9 @@ impl Machine {
                 report.waits.insert("others do not have enough proven copies yet", report.contents);
             }
         }
+        one.record.contents += one.last.contents.saturating_sub(report.contents);
+        one.record.bytes =
+            one.record.bytes.saturating_add(one.last.bytes.saturating_sub(report.bytes));
         one.last = report;
         Ok(())
     }
