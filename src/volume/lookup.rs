@@ -3,7 +3,7 @@
 use super::handle::Volume;
 use crate::metadata::MetadataError;
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::types::{BackendId, Ino, Name, printable_path};
+use crate::types::{BackendId, Ino, Name, printable, printable_path};
 use crate::vfs::VfsError;
 
 pub(crate) fn vfs_failure(error: VfsError, what: &str) -> Failure {
@@ -34,14 +34,15 @@ pub(crate) fn resolve(volume: &Volume, path: &[u8]) -> Result<(Ino, String), Fai
 
 /// Parses `id` and checks that the volume has such a backend.
 pub(crate) fn known_backend(volume: &Volume, id: &str) -> Result<BackendId, Failure> {
-    let id: BackendId = id.parse().map_err(|e: crate::types::InvalidBackendId| {
-        Failure::new(ErrorCode::Usage, e.to_string())
-    })?;
     let specs = volume.registry.specs();
-    if !specs.iter().any(|spec| spec.id == id) {
-        let ids: Vec<String> = specs.iter().map(|spec| spec.id.to_string()).collect();
-        let text = format!("there is no backend `{id}`; this volume has: {}", ids.join(", "));
-        return Err(Failure::new(ErrorCode::NotFound, text));
-    }
-    Ok(id)
+    let known = specs.iter().find(|spec| spec.id.as_str() == id).map(|spec| spec.id.clone());
+    known.ok_or_else(|| unknown_backend(id, specs.iter().map(|spec| spec.id.as_str())))
+}
+
+/// Returns the failure for an id that is not among the `known` ones.
+pub(crate) fn unknown_backend<'k>(id: &str, known: impl Iterator<Item = &'k str>) -> Failure {
+    let known = known.collect::<Vec<_>>().join(", ");
+    let known = if known.is_empty() { " none".into() } else { format!(": {known}") };
+    let code = if id.parse::<BackendId>().is_ok() { ErrorCode::NotFound } else { ErrorCode::Usage };
+    Failure::new(code, format!("there is no backend `{}`; this volume has{known}", printable(id)))
 }

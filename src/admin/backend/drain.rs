@@ -1,23 +1,109 @@
 //! `cairn backend drain`: moves all replicas off a backend.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::admin::pin::batch::pace_suffix;
 use crate::metadata::EventKind;
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::backend::migration::{DrainBackend, DrainReport};
-use crate::types::{BackendId, ByteSize};
+use crate::protocol::operations::backend::migration::{
+    DrainBackend, DrainPreview, DrainReport, PreviewDrain,
+};
+use crate::protocol::operations::pins::BackendTotals;
+use crate::replication::machine::{Content, Job, Places, Plan, forecast};
+use crate::types::{BackendId, counted};
 use crate::volume::lookup::known_backend;
 use crate::volume::{Volume, record_event};
 
-pub(crate) const OPERATIONS: &[Registered] = &[register::<DrainBackend>()];
+pub(crate) const OPERATIONS: &[Registered] =
+    &[register::<DrainBackend>(), register::<PreviewDrain>()];
 
 /// Interval between checks of the remaining replica count.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The wait fails after this long with no progress and no work in flight.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Number of pins read per page of a preview.
+const PAGE: usize = 1024;
+/// Maximum number of paths in a preview.
+const MAX_LISTED_PATHS: usize = 5;
+
+impl Operation for PreviewDrain {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<DrainPreview, Error> {
+        preview(volume, &known_backend(volume, &self.id)?, progress)
+    }
+}
+
+/// Runs the planner on every pin of a backend as if the backend were draining.
+fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<DrainPreview, Error> {
+    let machine = volume.replicator.machine();
+    let mut locations = Places::clone(&machine.places());
+    for location in &mut locations.all {
+        location.draining |= location.id == *id;
+    }
+    let mut preview = DrainPreview {
+        id: id.clone(),
+        dry_run: true,
+        files: 0,
+        copies: 0,
+        bytes: 0,
+        destinations: Vec::new(),
+        blocked_copies: 0,
+        blocked_bytes: 0,
+        blocked_reason: String::new(),
+        blocked_paths: Vec::new(),
+    };
+    let (mut destinations, mut blocked) = (BTreeMap::new(), Vec::new());
+    let (mut after, total) = (None, Some(replica_count(volume, id)));
+    loop {
+        let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+        let Some((last, _)) = page.last() else { break };
+        after = Some(*last);
+        for (root, record) in &page {
+            if record.refs == 0 || !record.good_copies().any(|copy| copy.backend == *id) {
+                continue;
+            }
+            preview.files += record.refs;
+            preview.copies += 1;
+            preview.bytes = preview.bytes.saturating_add(record.size);
+            let policy = machine.policy_of(record);
+            let content = Content { root, record, policy: &policy };
+            let outcome = forecast(&content, &machine.moment(&locations));
+            if outcome.record.good_copies().any(|copy| copy.backend == *id) {
+                preview.blocked_copies += 1;
+                preview.blocked_bytes = preview.blocked_bytes.saturating_add(record.size);
+                if let (Plan::Stuck(reason), true) = (outcome.end.plan, blocked.is_empty()) {
+                    preview.blocked_reason = reason;
+                }
+                if blocked.len() < MAX_LISTED_PATHS {
+                    blocked.push(*root);
+                }
+            }
+            for step in outcome.steps.into_iter().filter(|step| step.job == Job::Send) {
+                // Later pins see the space that this one takes.
+                let location = locations.all.iter_mut().find(|one| one.id == step.place);
+                if let Some((_, free)) = location.and_then(|location| location.space.as_mut()) {
+                    *free = free.saturating_sub(record.stored_bytes());
+                }
+                let totals = destinations.entry(step.place).or_insert_with_key(|id: &BackendId| {
+                    BackendTotals { id: id.to_string(), copies: 0, bytes: 0 }
+                });
+                totals.copies += 1;
+                totals.bytes = totals.bytes.saturating_add(record.size);
+            }
+        }
+        progress(ProgressReport { what: "copies checked".into(), done: preview.copies, total });
+        if volume.shutdown.is_triggered() {
+            return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
+        }
+    }
+    preview.destinations = destinations.into_values().collect();
+    preview.blocked_paths = volume.paths.paths(blocked).map_err(failed)?.into_values().collect();
+    preview.blocked_paths.sort_unstable();
+    Ok(preview)
+}
 
 impl Operation for DrainBackend {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<DrainReport, Error> {
@@ -62,10 +148,7 @@ fn wait_until_empty(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> 
         if left == 0 {
             return Ok(());
         }
-        let eta = volume.replicator.pace().map_or_else(String::new, |(rate, left)| {
-            format!(", {}/s, {} left", ByteSize(rate), humantime::format_duration(left))
-        });
-        let what = format!("copies moved away from {id}{eta}");
+        let what = format!("copies moved off {id}{}", pace_suffix(volume.replicator.pace()));
         progress(ProgressReport { what, done: total.saturating_sub(left), total: Some(total) });
         if left != last || !volume.replicator.is_idle() {
             (last, progressed_at) = (left, Instant::now());
@@ -73,7 +156,9 @@ fn wait_until_empty(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> 
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(POLL_INTERVAL) {
             let reason = stall_reason(volume, id)?;
             let text = format!(
-                "{left} copies are still at {id}{reason}; the drain continues in the background"
+                "{} still at {id}{reason}; the drain continues in the background. Add a backend, \
+                 lower the target, or run `cairn backend drain {id} --stop`",
+                counted(left, "copy is", "copies are")
             );
             return Err(Error::new(ErrorCode::Degraded, text));
         }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use crate::admin::error::{Error, failed};
 use crate::admin::files::tree::each_file;
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::admin::pin::batch::{pace_suffix, some_of};
 use crate::metadata::{ContentRecord, EventKind, PinState};
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
@@ -17,7 +18,7 @@ use crate::protocol::operations::backend::membership::{
 };
 use crate::replication::BackendState;
 use crate::replication::machine::Ailing;
-use crate::types::{BackendId, Cid, Ino};
+use crate::types::{BackendId, ByteSize, Cid, Ino, counted, grouped};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::{Volume, record_event};
@@ -34,6 +35,8 @@ const PAGE: usize = 512;
 /// Maximum number of pins remembered for deduplication below a path. Beyond it, a pin may be
 /// counted twice.
 const MAX_DEDUPLICATED: usize = 1 << 18;
+/// Maximum number of files named for each reason.
+const MAX_LISTED_PATHS: usize = 3;
 /// Minimum interval between progress scans. After a slow scan, a heal pauses for ten times its
 /// duration.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -158,12 +161,14 @@ fn heal_scope(
     scope.each(volume, &mut |roots| volume.replicator.heal(roots, &mut found).map_err(failed))?;
     let first = found.clone();
     if first.due > 0 {
-        let detail = format!("{} pins, {} bytes", first.due, first.due_bytes);
+        let detail =
+            format!("{}, {}", counted(first.due, "file", "files"), ByteSize(first.due_bytes));
         record_event(volume, EventKind::HealStarted, &scope.name(), &detail);
     }
     if wait && first.due > 0 {
         found = wait_until_healed(volume, scope, &first, progress)?;
-        let detail = format!("{} pins; {} remaining", first.due, found.due);
+        let detail =
+            format!("{}; {} remaining", counted(first.due, "file", "files"), grouped(found.due));
         record_event(volume, EventKind::HealFinished, &scope.name(), &detail);
     }
     response(volume, scope, &first, &found, wait)
@@ -177,27 +182,32 @@ fn response(
     waited: bool,
 ) -> Result<HealReport, Error> {
     let below_min = if waited { now.below_min } else { now.stays_below_min() };
-    let reasons: Vec<String> = now
+    let examples = now.stuck.values().flat_map(|stuck| stuck.first.iter().take(MAX_LISTED_PATHS));
+    let paths = volume.paths.paths(examples.copied()).map_err(failed)?;
+    let blocked: Vec<BlockedPins> = now
         .stuck
         .iter()
-        .map(|(reason, stuck)| {
-            let first: Vec<String> = stuck.first.iter().take(3).map(Cid::to_string).collect();
-            format!("{} pins: {reason} ({})", stuck.contents, first.join(", "))
+        .map(|(reason, stuck)| BlockedPins {
+            reason: reason.clone(),
+            contents: stuck.contents,
+            below_min: stuck.below_min,
+            first: stuck.first.iter().map(Cid::to_string).collect(),
+            paths: stuck.first.iter().filter_map(|root| paths.get(root).cloned()).collect(),
         })
         .collect();
     if below_min > 0 {
+        let reasons = blocked.iter().map(|pins| {
+            let names = if pins.paths.is_empty() { &pins.first } else { &pins.paths };
+            format!("{}: {}", some_of(names, pins.contents), pins.reason)
+        });
+        let reasons: Vec<String> = reasons.collect();
         let reason =
             if reasons.is_empty() { "see `cairn status`".into() } else { reasons.join("; ") };
-        let text = format!("{below_min} pins are still below their minimum; {reason}");
+        let files = counted(below_min, "file is", "files are");
+        let text = format!("{files} still below the minimum number of copies; {reason}");
         return Err(Error::new(ErrorCode::Degraded, text));
     }
     let pace = volume.replicator.pace();
-    let blocked = now.stuck.iter().map(|(reason, stuck)| BlockedPins {
-        reason: reason.clone(),
-        contents: stuck.contents,
-        below_min: stuck.below_min,
-        first: stuck.first.iter().map(Cid::to_string).collect(),
-    });
     Ok(HealReport {
         scope: scope.name(),
         contents: now.looked,
@@ -209,7 +219,7 @@ fn response(
         below_target: now.below_target,
         bytes_per_second: pace.map(|(rate, _)| rate),
         eta_s: pace.map(|(_, left)| left.as_secs()),
-        cannot: blocked.collect(),
+        cannot: blocked,
     })
 }
 
@@ -224,12 +234,8 @@ fn wait_until_healed(
         let (start, mut now) = (Instant::now(), Ailing::default());
         scope
             .each(volume, &mut |roots| volume.replicator.survey(roots, &mut now).map_err(failed))?;
-        let eta = volume.replicator.pace().map_or_else(String::new, |(rate, left)| {
-            let left = humantime::format_duration(left);
-            format!(", {}/s, {left} left", crate::types::ByteSize(rate))
-        });
         progress(ProgressReport {
-            what: format!("pins healed{eta}"),
+            what: format!("files processed{}", pace_suffix(volume.replicator.pace())),
             done: first.due.saturating_sub(now.due),
             total: Some(first.due),
         });
@@ -285,9 +291,9 @@ impl Operation for RecoverBackend {
                     "verification has stalled"
                 };
                 let text = format!(
-                    "{} copies at {id} are not verified: {reason}; verification resumes when the \
+                    "{} at {id} could not be verified: {reason}; verification resumes when the \
                      backend responds",
-                    verification.waiting
+                    counted(verification.waiting, "copy", "copies")
                 );
                 return Err(Error::new(ErrorCode::Degraded, text));
             }

@@ -49,7 +49,7 @@ impl Operation for SimulateLoss {
                 loss.add(root, record, &machine.policy_of(record));
             }
             progress(ProgressReport {
-                what: "pins checked".into(),
+                what: "files checked".into(),
                 done: loss.contents,
                 total: Some(total),
             });

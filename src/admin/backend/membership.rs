@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::admin::pin::batch::some_of;
 use crate::archive::Shelf;
 use crate::backends::{Backend, BackendSpec, public_warning, wrap};
 use crate::config::Config;
@@ -22,7 +23,7 @@ use crate::protocol::operations::backend::membership::{
 use crate::replication::loss::Harm;
 use crate::replication::machine::Standing;
 use crate::replication::{BlockSource, block_of_folder};
-use crate::types::{BackendId, Cid};
+use crate::types::{BackendId, ByteSize, Cid, counted, printable, readable_url};
 use crate::volume::VolumeMode;
 use crate::volume::backend::membership::{Membership, clear_backend_records};
 use crate::volume::backend::{aliases, connect};
@@ -66,8 +67,9 @@ pub(crate) fn add(
         Addition::Known(id) => Err(Error::new(
             ErrorCode::Usage,
             format!(
-                "{url} is already a backend of this volume, as \"{id}\"; `cairn backend set \
-                 {id}` changes its settings"
+                "{} is already a backend of this volume, as \"{id}\"; `cairn backend set {id}` \
+                 changes its settings",
+                readable_url(url)
             ),
         )),
     }
@@ -329,15 +331,15 @@ impl Operation for RemoveBackend {
         let (paths, _) = super::loss::paths(volume, &lost)?;
         let paths: Vec<String> = paths.into_iter().map(|(_, path)| path).collect();
         if last_copies > 0 && !force {
-            let more = if last_copies > paths.len() as u64 { ", ..." } else { "" };
-            let named = match paths.as_slice() {
+            let shown: Vec<String> = paths.iter().map(|path| printable(path)).collect();
+            let named = match shown.as_slice() {
                 [] => String::new(),
-                paths => format!(" ({}{more})", paths.join(", ")),
+                shown => format!(" ({})", some_of(shown, last_copies)),
             };
             let text = format!(
-                "backend `{id}` holds the last verified copy of {last_copies} readable \
-                 pins{named}; wait until they are replicated (`cairn sync`, `cairn backend \
-                 drain`), or use --force to abandon those copies",
+                "backend `{id}` holds the last verified copy of {}{named}; move its copies first \
+                 (`cairn backend drain {id} --wait`), or use --force to abandon them",
+                counted(last_copies, "file", "files")
             );
             return Err(Error::new(ErrorCode::Busy, text));
         }
@@ -378,7 +380,7 @@ impl Operation for ImportBackend {
         let source = source.as_ref().map(|source| source as &BlockSource<'_>);
         let total = volume.namespace.stats().pins;
         let found = volume.replicator.adopt(&id, source, dry_run, &mut |so_far| {
-            let what = format!("pins searched for at {id}");
+            let what = format!("files searched for at {id}");
             progress(ProgressReport { what, done: so_far.looked, total: Some(total) });
         });
         let found = found.map_err(|error| {
@@ -389,7 +391,11 @@ impl Operation for ImportBackend {
             .caused_by(error)
         })?;
         if found.adopted > 0 && !dry_run {
-            let detail = format!("{} pins, {} bytes adopted", found.adopted, found.bytes);
+            let detail = format!(
+                "{} adopted, {}",
+                counted(found.adopted, "copy", "copies"),
+                ByteSize(found.bytes)
+            );
             record_event(volume, EventKind::CopyPlaced, id.as_str(), &detail);
         }
         Ok(AdoptionReport {

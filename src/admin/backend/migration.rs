@@ -9,16 +9,17 @@ use std::time::{Duration, Instant};
 use super::membership;
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::admin::pin::batch::pace_suffix;
 use crate::metadata::{EventKind, MoveKind, MoveRecord};
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::migration::{
-    Migrate, MigrationReport, Rebalance, RebalanceReport, ReplaceBackend,
+    Migrate, MigrationReport, Rebalance, RebalanceReport, ReplaceBackend, plain_reason,
 };
 use crate::protocol::operations::status::report::Move;
 use crate::replication::machine::MoveReport;
 use crate::runtime::failpoint;
-use crate::types::{BackendId, ByteSize};
+use crate::types::{BackendId, ByteSize, counted};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::workers::migration::{MigrationWorker, STEP_INTERVAL, job_name};
 use crate::volume::{Volume, record_event};
@@ -135,7 +136,9 @@ impl Operation for ReplaceBackend {
                 return Err(Error::new(ErrorCode::NotFound, text));
             }
             (None, None) => {
-                let text = "specify the URL of the replacement backend";
+                let text = format!(
+                    "`{old}` is not being replaced; give the URL of the replacement backend"
+                );
                 return Err(Error::new(ErrorCode::Usage, text));
             }
             (None, Some(url)) => {
@@ -251,24 +254,29 @@ fn wait_until_moved(
         };
         let bytes = volume.replicator.progress().bytes_sent;
         most = most.max(report.contents);
-        let eta = volume.replicator.pace().map_or_else(String::new, |(rate, left)| {
-            format!(", {}/s, {} left", ByteSize(rate), humantime::format_duration(left))
-        });
-        let done = if record.kind == MoveKind::Replace {
-            most.saturating_sub(report.contents)
-        } else {
-            record.contents
-        };
-        let what = format!("pins moved ({}){eta}", job_name(&record));
-        progress(ProgressReport { what, done, total: Some(most.max(done)) });
+        let (done, pace) = (record.contents, pace_suffix(volume.replicator.pace()));
+        let total = if record.kind == MoveKind::Replace { done + report.contents } else { most };
+        let what =
+            format!("copies moved ({}), {}{pace}", job_name(&record), ByteSize(record.bytes));
+        progress(ProgressReport { what, done, total: Some(total.max(done)) });
         let state = Some((record.clone(), report.clone(), bytes));
         if state != last {
             (last, progressed_at) = (state, Instant::now());
         }
         known = (record, report);
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(STEP_INTERVAL) {
-            let reasons: Vec<String> =
-                known.1.waits.iter().map(|(reason, n)| format!("{n} waiting: {reason}")).collect();
+            let reasons: Vec<String> = known
+                .1
+                .waits
+                .iter()
+                .map(|(reason, n)| {
+                    format!(
+                        "{} waiting: {}",
+                        counted(*n, "file is", "files are"),
+                        plain_reason(reason)
+                    )
+                })
+                .collect();
             let rows = volume.namespace.queue_page(None, 64).map_err(failed)?;
             let row = rows.into_iter().map(|(_, row)| row.last_error).find(|e| !e.is_empty());
             let text = format!(

@@ -54,8 +54,22 @@ pub fn test_backend(url: &str, make: bool) -> Result<serde_json::Value, Failure>
 }
 
 impl Operation for TestBackend {
-    fn run(self, _: Context<'_>) -> Result<BackendTestReport, Error> {
-        self_test(&self.url, self.make)
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<BackendTestReport, Error> {
+        let spec = BackendSpec::parse(&self.url, &[]).map_err(usage)?;
+        let Some(known) =
+            volume.registry.specs().into_iter().find(|one| one.is_same_backend(&spec))
+        else {
+            return self_test(&self.url, self.make);
+        };
+        // A backend of the volume is never initialized again, which would hide an unmounted disk,
+        // and a read-only one is not written to.
+        let statuses = volume.registry.statuses();
+        let read_only = statuses.iter().any(|one| one.id == known.id && one.read_only);
+        let as_opened = if read_only { spec.read_only() } else { spec.clone() };
+        let backend = open(&as_opened, false).map_err(|error| {
+            failed(format!("backend `{}` cannot be opened: {error}", known.id)).caused_by(error)
+        })?;
+        test_opened(backend.as_ref(), spec.url)
     }
 }
 
@@ -63,13 +77,18 @@ impl Operation for TestBackend {
 pub(crate) fn self_test(url: &str, make: bool) -> Result<BackendTestReport, Error> {
     let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
     let backend = open(&spec, make).map_err(|error| {
-        let text = "Nothing was written: a test creates a missing location only with --make.";
-        if make { failed(error) } else { failed(format!("{error}\n{text}")).caused_by(error) }
+        let hint = "Nothing was written. If this is a new location, run the test again with \
+                    --make, which sets it up as `cairn backend add` would.";
+        if make { failed(error) } else { failed(format!("{error}\n{hint}")).caused_by(error) }
     })?;
+    test_opened(backend.as_ref(), spec.url)
+}
+
+fn test_opened(backend: &dyn Backend, url: String) -> Result<BackendTestReport, Error> {
     let bridge = Bridge::start(1).map_err(failed)?;
     let mut steps = Steps { bridge, rows: Vec::new() };
-    run_test(backend.as_ref(), &mut steps)?;
-    Ok(BackendTestReport { url: spec.url, steps: steps.rows })
+    run_test(backend, &mut steps)?;
+    Ok(BackendTestReport { url, steps: steps.rows })
 }
 
 fn run_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {

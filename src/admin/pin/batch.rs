@@ -1,9 +1,14 @@
-//! The in-flight limit, polling and failure summary of operations on many pins.
+//! The in-flight limit, polling, progress and failure summary of operations on many pins.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use super::select::each_pin;
 use crate::admin::error::Error;
 use crate::protocol::failure::ErrorCode;
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::operations::pins::What;
+use crate::types::input::duration::format_duration;
+use crate::types::{ByteSize, grouped};
 use crate::volume::Volume;
 
 /// Maximum number of pins processed concurrently.
@@ -12,33 +17,112 @@ pub(crate) const MAX_IN_FLIGHT: usize = 256;
 /// Interval between checks of the in-flight pins.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Maximum number of failures named in a message.
-const MAX_LISTED_FAILURES: usize = 4;
+/// Maximum number of causes in a message, and of subjects named for each.
+const MAX_LISTED: usize = 3;
 
-/// A count of failures, with descriptions of the first few.
+/// A count of failures, grouped by cause so that a message states each cause once.
 #[derive(Default)]
 pub(crate) struct Failures {
     pub count: u64,
-    named: Vec<String>,
+    causes: Vec<Cause>,
+}
+
+struct Cause {
+    text: String,
+    count: u64,
+    subjects: Vec<String>,
 }
 
 impl Failures {
     pub fn add(&mut self, subject: &str, cause: &str) {
         self.count += 1;
-        if self.named.len() < MAX_LISTED_FAILURES {
-            self.named.push(if cause.is_empty() {
-                subject.into()
-            } else {
-                format!("{subject} ({cause})")
-            });
+        let is_known = self.causes.iter().any(|known| known.text == cause);
+        if !is_known && self.causes.len() < MAX_LISTED {
+            self.causes.push(Cause { text: cause.to_owned(), count: 0, subjects: Vec::new() });
+        }
+        if let Some(known) = self.causes.iter_mut().find(|known| known.text == cause) {
+            known.count += 1;
+            if known.subjects.len() < MAX_LISTED {
+                known.subjects.push(subject.to_owned());
+            }
         }
     }
 
     pub fn text(&self) -> String {
-        let more = self.count.saturating_sub(self.named.len() as u64);
-        let more = if more > 0 { format!("; and {more} more") } else { String::new() };
-        self.named.join("; ") + &more
+        let describe = |cause: &Cause| {
+            let subjects = some_of(&cause.subjects, cause.count);
+            if cause.text.is_empty() { subjects } else { format!("{subjects} ({})", cause.text) }
+        };
+        let mut parts: Vec<String> = self.causes.iter().map(describe).collect();
+        let others = self.count - self.causes.iter().map(|cause| cause.count).sum::<u64>();
+        if others > 0 {
+            parts.push(format!("and {} more for other reasons", grouped(others)));
+        }
+        parts.join("; ")
     }
+}
+
+/// Lists the first few of `total` names: `/a, /b and 7 more`.
+pub(crate) fn some_of(names: &[String], total: u64) -> String {
+    match total.saturating_sub(names.len() as u64) {
+        0 => names.join(", "),
+        more => format!("{} and {} more", names.join(", "), grouped(more)),
+    }
+}
+
+/// Measures the progress of an operation on selected pins.
+pub(super) struct Meter {
+    what: String,
+    started: Instant,
+    pins: u64,
+    bytes: u64,
+    total_pins: u64,
+    total_bytes: u64,
+}
+
+impl Meter {
+    /// Sizes the selection. This also validates every selector before any work starts.
+    pub fn start(volume: &Volume, of: &[What], what: String) -> Result<Self, Error> {
+        let (mut total_pins, mut total_bytes) = (0, 0u64);
+        each_pin(volume, of, &mut |_, _, record| {
+            total_pins += 1;
+            total_bytes = total_bytes.saturating_add(record.size);
+            Ok(())
+        })?;
+        Ok(Self { what, started: Instant::now(), pins: 0, bytes: 0, total_pins, total_bytes })
+    }
+
+    /// Counts one finished pin of `size` bytes.
+    pub fn finish(&mut self, size: u64) {
+        self.pins += 1;
+        self.bytes = self.bytes.saturating_add(size);
+    }
+
+    /// Counts a pin that needed no work, and leaves its bytes out of the rate.
+    pub fn skip(&mut self, size: u64) {
+        self.pins += 1;
+        self.total_bytes = self.total_bytes.saturating_sub(size);
+    }
+
+    pub fn report(&self) -> ProgressReport {
+        let total = self.total_bytes.max(self.bytes);
+        let millis = self.started.elapsed().as_millis().max(1);
+        let rate = u64::try_from(u128::from(self.bytes) * 1000 / millis).unwrap_or(u64::MAX);
+        let pace = (total - self.bytes).checked_div(rate).map(|s| (rate, Duration::from_secs(s)));
+        let (done, all) = (ByteSize(self.bytes), ByteSize(total));
+        ProgressReport {
+            what: format!("{}, {done} of {all}{}", self.what, pace_suffix(pace)),
+            done: self.pins,
+            total: Some(self.total_pins.max(self.pins)),
+        }
+    }
+}
+
+/// Formats a rate in bytes per second and the remaining time as the end of a progress message.
+pub(crate) fn pace_suffix(pace: Option<(u64, Duration)>) -> String {
+    pace.map_or_else(String::new, |(rate, left)| {
+        format!(", {}/s, {} left", ByteSize(rate), format_duration(left))
+    })
 }
 
 /// Returns whether an operation waits for its work. Without a daemon it always does, because nothing
@@ -52,4 +136,23 @@ pub(crate) fn sleep_unless_closing(volume: &Volume) -> Result<(), Error> {
         return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_cause_is_stated_once() {
+        let mut failures = Failures::default();
+        for n in 0..1500 {
+            failures.add(&format!("/f{n}"), "s3 is unreachable");
+        }
+        for cause in ["b", "", "d", "e"] {
+            failures.add("/g", cause);
+        }
+        let expected = "/f0, /f1, /f2 and 1,497 more (s3 is unreachable); /g (b); /g; and 2 more \
+                        for other reasons";
+        assert_eq!(failures.text(), expected);
+    }
 }

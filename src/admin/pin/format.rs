@@ -6,16 +6,34 @@ use crate::replication::{ShownCopy, ShownPin, ShownRow};
 use crate::types::{Cid, Timestamp, printable_path};
 use crate::volume::Volume;
 
-/// Fills in the path of one file for each pin that was not requested by path.
+/// Maximum number of paths listed for one pin.
+const MAX_PATHS: u64 = 5;
+
+/// Fills in the paths of each pin that was not requested by path. A pin that was gets no further
+/// ones, because a user-bound token must not learn the names of other users' files.
 pub(super) fn fill_paths<'p>(
     volume: &Volume,
     pins: impl Iterator<Item = &'p mut ListedPin>,
 ) -> Result<(), Error> {
-    let root = |pin: &ListedPin| pin.details.cid.parse::<Cid>().ok();
-    let unnamed: Vec<&mut ListedPin> = pins.filter(|pin| pin.path.is_none()).collect();
-    let paths = volume.paths.paths(unnamed.iter().filter_map(|pin| root(pin))).map_err(failed)?;
+    let mut unnamed: Vec<&mut ListedPin> = pins.filter(|pin| pin.path.is_none()).collect();
+    find_paths(volume, unnamed.iter_mut().map(|pin| &mut pin.details))?;
     for pin in unnamed {
-        pin.path = root(pin).and_then(|root| paths.get(&root)).cloned();
+        pin.path = pin.details.paths.first().cloned();
+    }
+    Ok(())
+}
+
+/// Sets the `paths` of all `pins` with one lookup.
+pub(super) fn find_paths<'p>(
+    volume: &Volume,
+    pins: impl Iterator<Item = &'p mut PinDetails>,
+) -> Result<(), Error> {
+    let pins: Vec<(Cid, &mut PinDetails)> =
+        pins.filter_map(|pin| Some((pin.cid.parse().ok()?, pin))).collect();
+    let roots: Vec<(Cid, u64)> = pins.iter().map(|(root, pin)| (*root, pin.files)).collect();
+    let paths = volume.paths.several_paths(&roots, MAX_PATHS).map_err(failed)?;
+    for (root, pin) in pins {
+        pin.paths = paths.get(&root).cloned().unwrap_or_default();
     }
     Ok(())
 }
@@ -26,7 +44,9 @@ pub(crate) fn display_path(path: &[u8]) -> String {
 }
 
 pub(crate) fn listed_pin(path: Option<&[u8]>, pin: &ShownPin) -> ListedPin {
-    ListedPin { path: path.map(display_path), details: pin_details(pin) }
+    let path = path.map(display_path);
+    let details = PinDetails { paths: path.iter().cloned().collect(), ..pin_details(pin) };
+    ListedPin { path, details }
 }
 
 pub(super) fn pin_details(pin: &ShownPin) -> PinDetails {
@@ -34,6 +54,7 @@ pub(super) fn pin_details(pin: &ShownPin) -> PinDetails {
         cid: pin.cid.to_string(),
         size: pin.size,
         files: pin.files,
+        paths: Vec::new(),
         created: rfc3339(pin.created),
         pin: pin.pin,
         status: pin.status,

@@ -1,6 +1,6 @@
 //! Operations on pins (the stored contents of files) and on the replication queue.
 
-mod batch;
+pub(super) mod batch;
 pub(super) mod cursor;
 pub(super) mod format;
 pub(super) mod list;
@@ -11,4 +11,5 @@ mod replicate_to;
 pub(super) mod select;
 pub(super) mod status;
 pub(super) mod unpin;
+mod unpin_preview;
 pub(super) mod verify;

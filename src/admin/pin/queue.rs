@@ -1,8 +1,8 @@
 //! `cairn queue`: lists, pauses, resumes, retries and cancels replication work.
 
 use super::cursor::{cursor_of_key, key_of_cursor};
-use super::format::pin_details;
-use super::select::each_content;
+use super::format::{find_paths, pin_details};
+use super::select::each_pin;
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{EventKind, PinOrder};
@@ -78,10 +78,12 @@ fn list(volume: &Volume, limit: u16, after: Option<&str>) -> Result<QueueListing
     }
     let found = volume.replicator.list_queue(limit.into(), after.as_deref()).map_err(failed)?;
     let pending = volume.namespace.stats().queued;
+    let mut items: Vec<QueueItem> = found.items.iter().map(queue_item).collect();
+    find_paths(volume, items.iter_mut().map(|item| &mut item.details))?;
     Ok(QueueListing {
         pending,
         paused: paused(volume),
-        items: found.items.iter().map(queue_item).collect(),
+        items,
         next: found.next.map(|key| cursor_of_key(&key)),
     })
 }
@@ -127,7 +129,7 @@ fn retry(
         loop {
             let (count, last) = machine.retry_page(after.as_ref(), PAGE).map_err(failed)?;
             contents += count;
-            progress(ProgressReport { what: "rows".into(), done: contents, total });
+            progress(ProgressReport { what: "files requeued".into(), done: contents, total });
             if last.is_none() {
                 break;
             }
@@ -136,7 +138,7 @@ fn retry(
         volume.replicator.hurry();
     } else {
         let mut page: Vec<Cid> = Vec::new();
-        each_content(volume, of, &mut |_, root, _| {
+        each_pin(volume, of, &mut |_, root, _| {
             contents += 1;
             page.push(root);
             if page.len() >= PAGE {
@@ -156,13 +158,13 @@ fn cancel(
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<PinsCancelled, Error> {
     let (mut contents, mut cancelled) = (0u64, 0u64);
-    each_content(volume, of, &mut |_, root, _| {
+    each_pin(volume, of, &mut |_, root, _| {
         contents += 1;
         if volume.replicator.machine().cancel(&root).map_err(failed)? {
             cancelled += 1;
             volume.events.emit(EventKind::QueueCancelled, &root.to_string(), "");
         }
-        progress(ProgressReport { what: "contents".into(), done: contents, total: None });
+        progress(ProgressReport { what: "files checked".into(), done: contents, total: None });
         Ok(())
     })?;
     volume.events.flush();

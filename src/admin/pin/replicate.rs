@@ -1,29 +1,80 @@
 //! `cairn pin replicate`: retries replication, and optionally waits for the target replica count.
 
-use std::collections::VecDeque;
-use std::time::Instant;
-
-use super::batch::{Failures, MAX_IN_FLIGHT, must_wait, sleep_unless_closing};
+use super::batch::{Failures, MAX_IN_FLIGHT, Meter, must_wait, sleep_unless_closing};
 use super::replicate_to::replicate_to;
-use super::select::each_content;
+use super::select::each_pin;
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::failure::ErrorCode;
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::pins::{PinsReplicated, ReplicatePins, What};
+use crate::protocol::handler::Progress;
+use crate::protocol::operations::pins::{PinsReplicated, ReplicatePins, ReplicateToBackends, What};
 use crate::replication::CopyStatus;
-use crate::types::Cid;
+use crate::types::{Cid, counted};
 use crate::volume::Volume;
 
-pub(crate) const OPERATIONS: &[Registered] = &[register::<ReplicatePins>()];
+pub(crate) const OPERATIONS: &[Registered] =
+    &[register::<ReplicatePins>(), register::<ReplicateToBackends>()];
 
 impl Operation for ReplicatePins {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsReplicated, Error> {
         let wait = must_wait(volume, self.wait);
-        match &self.to {
-            Some(to) => replicate_to(volume, &self.of, to, wait, progress),
+        match self.to {
+            Some(to) => replicate_to(volume, &self.of, &[to], wait, progress),
             None => replicate(volume, &self.of, wait, progress),
         }
+    }
+}
+
+impl Operation for ReplicateToBackends {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsReplicated, Error> {
+        replicate_to(volume, &self.of, &self.backends, true, progress)
+    }
+}
+
+/// A pin whose replication was requested.
+struct Requested {
+    label: String,
+    root: Cid,
+    size: u64,
+}
+
+/// Retries pins a page at a time, and counts how they end.
+struct Replication<'v> {
+    volume: &'v Volume,
+    wait: bool,
+    meter: Meter,
+    complete: u64,
+    short: Failures,
+}
+
+impl Replication<'_> {
+    /// Retries the pins of `page` and empties it. With `wait`, returns once all have ended.
+    fn run_page(&mut self, page: &mut Vec<Requested>, progress: Progress<'_>) -> Result<(), Error> {
+        let roots: Vec<Cid> = page.iter().map(|pin| pin.root).collect();
+        self.volume.replicator.retry(&roots).map_err(failed)?;
+        while !page.is_empty() {
+            for pin in std::mem::take(page) {
+                if !self.wait {
+                    self.meter.skip(pin.size);
+                    continue;
+                }
+                let Some(cause) = target_shortfall(self.volume, &pin.root)? else {
+                    page.push(pin);
+                    continue;
+                };
+                self.meter.finish(pin.size);
+                if cause.is_empty() {
+                    self.complete += 1;
+                } else {
+                    self.short.add(&pin.label, &cause);
+                }
+            }
+            progress(self.meter.report());
+            if !page.is_empty() {
+                sleep_unless_closing(self.volume)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -33,68 +84,31 @@ fn replicate(
     wait: bool,
     progress: Progress<'_>,
 ) -> Result<PinsReplicated, Error> {
-    let (mut contents, mut complete, mut short) = (0u64, 0u64, Failures::default());
-    let mut window: VecDeque<(String, Cid, Instant)> = VecDeque::new();
-    let mut poll = |window: &mut VecDeque<(String, Cid, Instant)>| -> Result<(), Error> {
-        for _ in 0..window.len() {
-            let Some((label, root, submitted)) = window.pop_front() else { break };
-            match target_shortfall(volume, &root)? {
-                None => window.push_back((label, root, submitted)),
-                Some(cause) if cause.is_empty() => complete += 1,
-                Some(cause) => short.add(&label, &cause),
-            }
-        }
-        Ok(())
-    };
-    let mut page: Vec<(String, Cid)> = Vec::new();
-    let submit = |page: &mut Vec<(String, Cid)>| -> Result<Vec<(String, Cid)>, Error> {
-        let roots: Vec<Cid> = page.iter().map(|(_, root)| *root).collect();
-        volume.replicator.retry(&roots).map_err(failed)?;
-        Ok(std::mem::take(page))
-    };
-    each_content(volume, of, &mut |label, root, _| {
+    let meter = Meter::start(volume, of, "files replicated".into())?;
+    let mut work = Replication { volume, wait, meter, complete: 0, short: Failures::default() };
+    let (mut contents, mut page) = (0u64, Vec::new());
+    let files = each_pin(volume, of, &mut |label, root, record| {
         contents += 1;
-        page.push((label.to_owned(), root));
-        if page.len() < MAX_IN_FLIGHT {
-            return Ok(());
-        }
-        let submitted = submit(&mut page)?;
-        if wait {
-            window.extend(submitted.into_iter().map(|(label, root)| (label, root, Instant::now())));
-            while window.len() >= MAX_IN_FLIGHT {
-                poll(&mut window)?;
-                sleep_unless_closing(volume)?;
-            }
-        }
-        progress(ProgressReport { what: "contents".into(), done: contents, total: None });
-        Ok(())
+        page.push(Requested { label: label.to_owned(), root, size: record.size });
+        if page.len() < MAX_IN_FLIGHT { Ok(()) } else { work.run_page(&mut page, progress) }
     })?;
-    let submitted = submit(&mut page)?;
-    if wait {
-        window.extend(submitted.into_iter().map(|(label, root)| (label, root, Instant::now())));
-        while !window.is_empty() {
-            poll(&mut window)?;
-            let done = contents - window.len() as u64;
-            progress(ProgressReport { what: "contents".into(), done, total: Some(contents) });
-            if !window.is_empty() {
-                sleep_unless_closing(volume)?;
-            }
-        }
-    }
-    if short.count > 0 {
+    work.run_page(&mut page, progress)?;
+    if work.short.count > 0 {
         let text = format!(
-            "{} pins have fewer copies than their targets: {}. They stay queued; add or \
-             reconnect a backend, or lower the target",
-            short.count,
-            short.text()
+            "{} fewer copies than the target: {}. Replication stays queued; add or reconnect a \
+             backend, or lower the target",
+            counted(work.short.count, "file has", "files have"),
+            work.short.text()
         );
         return Err(Error::new(ErrorCode::Degraded, text));
     }
     Ok(PinsReplicated {
         contents,
-        complete: wait.then_some(complete),
+        files,
+        complete: wait.then_some(work.complete),
         to: None,
         there_before: None,
+        destinations: Vec::new(),
     })
 }
 

@@ -1,19 +1,18 @@
-//! `cairn pin replicate --to`: creates a replica on a backend that the user chooses.
+//! `cairn pin replicate --to`: creates replicas on backends that the user chooses.
 //!
-//! The replica is uploaded and managed like any other. It is kept as long as the policy's maximum
+//! Such a replica is uploaded and managed like any other. It is kept as long as the policy's maximum
 //! allows.
 
-use std::collections::VecDeque;
-
-use super::batch::{Failures, MAX_IN_FLIGHT, sleep_unless_closing};
-use super::select::each_content;
+use super::batch::{Failures, MAX_IN_FLIGHT, Meter, sleep_unless_closing};
+use super::select::each_pin;
 use crate::admin::error::{Error, failed};
 use crate::metadata::ContentRecord;
 use crate::protocol::failure::ErrorCode;
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::pins::{PinsReplicated, What};
+use crate::protocol::handler::Progress;
+use crate::protocol::operations::pins::{Destination, PinsReplicated, What};
+use crate::replication::BackendState;
 use crate::replication::machine::Job;
-use crate::types::{BackendId, Cid};
+use crate::types::{BackendId, Cid, counted};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 
@@ -22,118 +21,172 @@ fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<St
     let locations = volume.registry.fleet().read().places();
     let Some(location) = locations.get(id) else { return Some("the backend was removed".into()) };
     let policy = volume.replicator.machine().policy_of(record);
-    if location.draining {
-        return Some("the backend is draining; stop that with `cairn backend drain --stop`".into());
-    }
-    if location.paused {
-        return Some("the backend is paused; run `cairn queue resume --backend`".into());
-    }
-    if policy.exclude.contains(id) {
-        return Some("the policy excludes the backend".into());
-    }
-    if record.good_copies().count() >= usize::from(policy.max) {
-        return Some(format!("the policy allows at most {} copies; raise its max", policy.max));
-    }
-    (!location.takes(record.stored_bytes()))
-        .then(|| "the backend is not accepting writes or is full".into())
+    let reason = match location.state {
+        _ if location.draining => {
+            format!("the backend is draining; stop that with `cairn backend drain {id} --stop`")
+        }
+        _ if location.paused => "uploads are paused; run `cairn queue resume`".into(),
+        _ if policy.exclude.contains(id) => "the policy excludes the backend".into(),
+        _ if record.good_copies().count() >= usize::from(policy.max) => {
+            let max = counted(policy.max.into(), "copy", "copies");
+            format!("the policy allows at most {max}; raise its max")
+        }
+        _ if location.takes(record.stored_bytes()) => return None,
+        BackendState::ReadOnly => "the backend is read-only".into(),
+        _ if !location.readable => "the backend is unreachable".into(),
+        _ => "the backend is full".into(),
+    };
+    Some(reason)
 }
 
-/// The in-flight uploads and the results of the finished ones.
+/// An upload in flight.
+struct Upload {
+    label: String,
+    root: Cid,
+    size: u64,
+}
+
+/// The uploads to one backend and the results of the finished ones.
 struct Placement<'v> {
     volume: &'v Volume,
-    id: BackendId,
-    window: VecDeque<(String, Cid)>,
+    id: &'v BackendId,
+    meter: Meter,
+    window: Vec<Upload>,
     placed: u64,
+    present: u64,
     short: Failures,
 }
 
 impl Placement<'_> {
-    /// Removes finished uploads from the window and counts their results.
-    fn reap_finished(&mut self) -> Result<(), Error> {
-        for _ in 0..self.window.len() {
-            let Some((label, root)) = self.window.pop_front() else { break };
-            let record = self.volume.namespace.content(&root).map_err(failed)?;
-            let present =
-                record.is_none_or(|record| record.good_copies().any(|c| c.backend == self.id));
-            if present {
-                self.placed += 1;
-            } else if self.volume.replicator.machine().is_busy(&root) {
-                self.window.push_back((label, root));
-            } else {
-                let row = self.volume.namespace.queue_row(&root).map_err(failed)?;
-                self.short.add(&label, &row.map(|row| row.last_error).unwrap_or_default());
+    /// Starts the upload of one pin, unless the backend has it or cannot accept it.
+    fn submit(
+        &mut self,
+        label: &str,
+        (root, record): (Cid, &ContentRecord),
+        progress: Progress<'_>,
+    ) -> Result<(), Error> {
+        let (volume, id) = (self.volume, self.id);
+        // Retry while the pin is in flight or the backend's queue is full; earlier requests run
+        // first, and may create the replica.
+        loop {
+            let current = volume.namespace.content(&root).map_err(failed)?;
+            let record = current.as_ref().unwrap_or(record);
+            if record.good_copies().any(|copy| copy.backend == *id) {
+                self.present += 1;
+                self.meter.skip(record.size);
+                return Ok(());
             }
+            if let Some(cause) = refusal(volume, id, record) {
+                self.short.add(label, &cause);
+                self.meter.skip(record.size);
+                return Ok(());
+            }
+            let ids = std::slice::from_ref(id);
+            if volume.replicator.machine().ask_for_proofs(ids, Job::Send, (&root, record), false) {
+                break;
+            }
+            self.poll(progress)?;
+        }
+        volume.replicator.wake();
+        self.window.push(Upload { label: label.to_owned(), root, size: record.size });
+        while self.window.len() >= MAX_IN_FLIGHT {
+            self.poll(progress)?;
         }
         Ok(())
+    }
+
+    /// Waits briefly, then removes finished uploads from the window and counts their results.
+    fn poll(&mut self, progress: Progress<'_>) -> Result<(), Error> {
+        sleep_unless_closing(self.volume)?;
+        for upload in std::mem::take(&mut self.window) {
+            // Read in this order, so that an upload that ends in between does not count as failed.
+            let is_busy = self.volume.replicator.machine().is_busy(&upload.root);
+            let record = self.volume.namespace.content(&upload.root).map_err(failed)?;
+            match record.filter(|record| !record.good_copies().any(|c| c.backend == *self.id)) {
+                None => self.placed += 1,
+                Some(_) if is_busy => {
+                    self.window.push(upload);
+                    continue;
+                }
+                Some(record) => {
+                    let cause = self.failure_cause(&upload.root, &record)?;
+                    self.short.add(&upload.label, &cause);
+                }
+            }
+            self.meter.finish(upload.size);
+        }
+        progress(self.meter.report());
+        Ok(())
+    }
+
+    /// Explains an upload that ended without a replica. A pin at its target has no queue row.
+    fn failure_cause(&self, root: &Cid, record: &ContentRecord) -> Result<String, Error> {
+        let row = self.volume.namespace.queue_row(root).map_err(failed)?;
+        let backend = self.volume.registry.statuses().into_iter().find(|one| one.id == *self.id);
+        let causes = [
+            refusal(self.volume, self.id, record),
+            row.map(|row| row.last_error),
+            backend.map(|backend| backend.last_error),
+        ];
+        let cause = causes.into_iter().flatten().find(|cause| !cause.is_empty());
+        Ok(cause.unwrap_or_else(|| "the upload failed; see `cairn events`".into()))
     }
 }
 
-/// Replicates each selected pin to backend `to`, skipping those that it already has.
+/// Replicates each selected pin to each backend of `to`, skipping the replicas that exist. A
+/// backend that fails does not keep the others from getting their replicas.
 pub(crate) fn replicate_to(
     volume: &Volume,
     of: &[What],
-    to: &str,
+    to: &[String],
     wait: bool,
-    progress: &mut dyn FnMut(ProgressReport),
+    progress: Progress<'_>,
 ) -> Result<PinsReplicated, Error> {
-    let id = known_backend(volume, to)?;
-    let machine = volume.replicator.machine();
-    let (mut contents, mut present) = (0u64, 0u64);
-    let mut placement = Placement {
-        volume,
-        id: id.clone(),
-        window: VecDeque::new(),
-        placed: 0,
-        short: Failures::default(),
-    };
-    each_content(volume, of, &mut |label, root, record| {
-        contents += 1;
-        if record.good_copies().any(|copy| copy.backend == id) {
-            present += 1;
-            return Ok(());
+    let mut ids: Vec<BackendId> = Vec::new();
+    for id in to {
+        let id = known_backend(volume, id)?;
+        if !ids.contains(&id) {
+            ids.push(id);
         }
-        // Retry while the pin is in flight or the backend's queue is full; earlier requests run
-        // first.
-        loop {
-            if let Some(cause) = refusal(volume, &id, &record) {
-                placement.short.add(label, &cause);
-                return Ok(());
-            }
-            let ids = std::slice::from_ref(&id);
-            if machine.ask_for_proofs(ids, Job::Send, (&root, &record), false) {
-                break;
-            }
-            placement.reap_finished()?;
-            sleep_unless_closing(volume)?;
-        }
-        volume.replicator.wake();
-        placement.window.push_back((label.to_owned(), root));
-        while placement.window.len() >= MAX_IN_FLIGHT {
-            placement.reap_finished()?;
-            sleep_unless_closing(volume)?;
-        }
-        progress(ProgressReport { what: format!("copies to {id}"), done: contents, total: None });
-        Ok(())
-    })?;
-    while wait && !placement.window.is_empty() {
-        placement.reap_finished()?;
-        let done = contents - placement.window.len() as u64;
-        let label = format!("copies to {id}");
-        progress(ProgressReport { what: label, done, total: Some(contents) });
-        sleep_unless_closing(volume)?;
     }
-    if placement.short.count > 0 {
-        let text = format!(
-            "{} pins cannot be copied to {id}: {}",
-            placement.short.count,
-            placement.short.text()
-        );
-        return Err(Error::new(ErrorCode::Degraded, text));
+    let (mut contents, mut files) = (0, 0);
+    let (mut destinations, mut errors) = (Vec::new(), Vec::new());
+    for id in &ids {
+        let mut placement = Placement {
+            volume,
+            id,
+            meter: Meter::start(volume, of, format!("files copied to {id}"))?,
+            window: Vec::new(),
+            placed: 0,
+            present: 0,
+            short: Failures::default(),
+        };
+        contents = 0;
+        files = each_pin(volume, of, &mut |label, root, record| {
+            contents += 1;
+            placement.submit(label, (root, &record), progress)
+        })?;
+        while wait && !placement.window.is_empty() {
+            placement.poll(progress)?;
+        }
+        let Placement { window, placed, present, short, .. } = placement;
+        if short.count > 0 {
+            let count = counted(short.count, "file", "files");
+            errors.push(format!("{count} cannot be copied to {id}: {}", short.text()));
+        }
+        let created = placed + window.len() as u64;
+        destinations.push(Destination { id: id.to_string(), created, there_before: present });
     }
+    if !errors.is_empty() {
+        return Err(Error::new(ErrorCode::Degraded, errors.join("\n")));
+    }
+    let only = destinations.first().filter(|_| ids.len() == 1);
     Ok(PinsReplicated {
         contents,
-        complete: wait.then_some(placement.placed),
-        to: Some(id.to_string()),
-        there_before: Some(present),
+        files,
+        complete: wait.then(|| only.map_or(contents, |only| only.created)),
+        to: only.map(|only| only.id.clone()),
+        there_before: only.map(|only| only.there_before),
+        destinations,
     })
 }

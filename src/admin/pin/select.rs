@@ -1,5 +1,7 @@
 //! Resolves the paths and CIDs in a request to pins.
 
+use std::collections::HashSet;
+
 use super::format::display_path;
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::files::tree_walk::TreeWalk;
@@ -9,6 +11,9 @@ use crate::protocol::operations::pins::What;
 use crate::types::{Cid, FileKind, Ino, cid};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
+
+/// Maximum number of pins remembered to skip duplicates. Beyond it, a pin may be visited twice.
+const MAX_DEDUPLICATED: usize = 1 << 18;
 
 /// Returns the pin of a file's last committed content.
 pub(crate) fn content_of(volume: &Volume, ino: Ino) -> Result<Option<(Cid, ContentRecord)>, Error> {
@@ -50,6 +55,39 @@ pub(super) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid, Erro
         Some(other) if volume.namespace.content(&other).map_err(failed)?.is_some() => Ok(other),
         _ => Ok(root),
     }
+}
+
+/// Calls `each` once for every selected pin, with the path of one of its files. Returns the number
+/// of selected files.
+pub(super) fn each_pin(
+    volume: &Volume,
+    of: &[What],
+    each: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<(), Error>,
+) -> Result<u64, Error> {
+    let mut by_cid = Vec::new();
+    for selector in of {
+        if let What::Cid(text) = selector {
+            by_cid.push(find_pin(volume, text)?.0);
+        }
+    }
+    let paths = volume.paths.paths(by_cid).map_err(failed)?;
+    let (mut seen, mut files) = (HashSet::new(), 0);
+    each_content(volume, of, &mut |label, root, record| {
+        let is_path = label.starts_with('/');
+        let is_new = !seen.contains(&root);
+        files += if is_path { 1 } else { u64::from(is_new) * record.refs };
+        if !is_new {
+            return Ok(());
+        }
+        if seen.len() < MAX_DEDUPLICATED {
+            seen.insert(root);
+        }
+        match paths.get(&root).filter(|_| !is_path) {
+            Some(path) => each(&format!("{path} ({root})"), root, record),
+            None => each(label, root, record),
+        }
+    })?;
+    Ok(files)
 }
 
 /// Calls `each` for every selected pin: once per CID, and once per file at or below a path.

@@ -70,7 +70,7 @@ fn status(volume: &Volume, of: &[What]) -> Result<Vec<SelectedPin>, Error> {
                 let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &text))?;
                 if info.inode.kind == FileKind::Directory {
                     return Err(usage(format!(
-                        "{text} is a directory; `cairn pin ls --prefix` lists the pins below it"
+                        "{text} is a directory; `cairn pin ls --prefix` lists the files below it"
                     )));
                 }
                 (Some(path), info.content.map(|record| (info.link.cid, record)))

@@ -1,10 +1,11 @@
 //! `cairn pin unpin`: reduces files to a single replica by setting their policy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
 
 use super::format::display_path;
 use super::select::{content_of, each_content, find_pin};
+use super::unpin_preview::UnpinEffect;
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::files::tree::each_file_of_all;
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -36,13 +37,14 @@ impl Operation for Unpin {
 /// validated before anything changes.
 fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<PinsUnpinned, Error> {
     let &Unpin { ref of, files, dry_run } = request;
-    let mut roots: Vec<Cid> = Vec::new();
+    let (mut roots, mut tops) = (Vec::<Cid>::new(), HashSet::new());
     for selector in of {
         match selector {
             What::Cid(text) => roots.push(find_pin(volume, text)?.0),
             What::Path(path) => {
                 let (ino, text) = resolve(volume, path)?;
                 volume.vfs.check_rule(ino, UNPINNED_POLICY).map_err(|e| vfs_failure(e, &text))?;
+                tops.insert(ino);
             }
         }
     }
@@ -72,6 +74,9 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
             return Err(refusal(volume, root, &files_by_root)?);
         }
     }
+    tops.extend(files_by_root.values().flatten());
+    volume.vfs.commit_all().map_err(failed)?;
+    let effect = UnpinEffect::predict(volume, &tops, UNPINNED_POLICY, progress)?;
     let mut done = Vec::new();
     for selector in of {
         let What::Path(path) = selector else { continue };
@@ -88,12 +93,19 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
         volume
             .vfs
             .converge(Ino::ROOT, &mut |done| {
-                let what = "pins updated to their policies".into();
+                let what = "files updated".into();
                 progress(ProgressReport { what, done, total: None });
             })
             .map_err(failed)?;
     }
-    Ok(PinsUnpinned { dry_run, unpinned: done })
+    Ok(PinsUnpinned {
+        dry_run,
+        unpinned: done,
+        files: effect.files,
+        bytes: effect.bytes,
+        files_kept: effect.files_kept,
+        released: effect.into_released(),
+    })
 }
 
 /// Returns the files that reference each of `roots`, at most `most` in total.
@@ -182,7 +194,7 @@ fn unpin_path(
         let Some((_, record)) = has else {
             let text = format!(
                 "{text} changed during the request; the paths before it were unpinned; run \
-                     the command again"
+                 the command again"
             );
             return Err(Error::new(ErrorCode::Busy, text));
         };
@@ -191,7 +203,7 @@ fn unpin_path(
         let selector = What::Path(path.to_vec());
         each_content(volume, &[selector], &mut |_, _, record| {
             let done = count(&record);
-            progress(ProgressReport { what: "contents".into(), done, total: None });
+            progress(ProgressReport { what: "files checked".into(), done, total: None });
             Ok(())
         })?;
     }

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::batch::{Failures, MAX_IN_FLIGHT, must_wait, sleep_unless_closing};
-use super::select::each_content;
+use super::batch::{Failures, MAX_IN_FLIGHT, Meter, must_wait, sleep_unless_closing};
+use super::select::each_pin;
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::CopyState;
@@ -14,7 +14,7 @@ use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::pins::{PinsVerified, VerifyPins, What};
 use crate::replication::machine::{Job, Outcome, since};
 use crate::replication::{ReplicationError, Replicator};
-use crate::types::{BackendId, Cid};
+use crate::types::{BackendId, Cid, counted, grouped};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 
@@ -28,6 +28,7 @@ const MAX_WITHOUT_WAIT: u64 = 4096;
 struct PendingVerification {
     label: String,
     root: Cid,
+    size: u64,
     backends: Vec<BackendId>,
     replicator: Arc<Replicator>,
 }
@@ -49,6 +50,32 @@ struct VerificationTally {
     bad: Failures,
     unread: Failures,
     contents: u64,
+}
+
+impl VerificationTally {
+    /// Fails if a replica is bad or could not be read.
+    fn check(&self) -> Result<(), Error> {
+        if self.bad.count > 0 {
+            let text = format!(
+                "{} bad and cannot be repaired now: {}. Data that is readable elsewhere is kept; \
+                 run `cairn pin status PATH` to see what is missing, or `cairn backend add` to \
+                 add a backend for new copies",
+                counted(self.bad.count, "copy is", "copies are"),
+                self.bad.text()
+            );
+            return Err(Error::new(ErrorCode::Damaged, text));
+        }
+        if self.unread.count > 0 {
+            let text = format!(
+                "{} could not be read back: {}. No damage is known; `cairn backend list` shows \
+                 which backend is unreachable",
+                counted(self.unread.count, "copy", "copies"),
+                self.unread.text()
+            );
+            return Err(Error::new(ErrorCode::Degraded, text));
+        }
+        Ok(())
+    }
 }
 
 impl Operation for VerifyPins {
@@ -74,11 +101,13 @@ fn verify(
         (VecDeque::<PendingVerification>::new(), VerificationTally::default());
     let machine = volume.replicator.machine();
     let now = volume.clock.now();
-    each_content(volume, of, &mut |label, root, record| {
+    let mut meter = Meter::start(volume, of, "files verified".into())?;
+    let files = each_pin(volume, of, &mut |label, root, record| {
         tally.contents += 1;
         if !wait && tally.contents > MAX_WITHOUT_WAIT {
             return Err(usage(format!(
-                "more than {MAX_WITHOUT_WAIT} pins are selected; use --wait"
+                "more than {} files are selected; use --wait",
+                grouped(MAX_WITHOUT_WAIT)
             )));
         }
         let locations = volume.registry.fleet().read().places();
@@ -104,41 +133,42 @@ fn verify(
             }
         }
         if readable.is_empty() {
+            meter.skip(record.size);
             return Ok(());
         }
         while !machine.ask_for_proofs(&readable, job, (&root, &record), wait) {
             // The pin is in flight or a backend's queue is full; earlier requests run first.
-            reap_finished(volume, &mut window, &mut tally)?;
+            reap_finished(volume, &mut window, &mut tally, &mut meter)?;
             sleep_unless_closing(volume)?;
-            let done = tally.contents;
-            progress(ProgressReport { what: "pins verified".into(), done, total: None });
+            progress(meter.report());
             let locations = volume.registry.fleet().read().places();
             let is_available = |id| {
                 locations.get(id).is_some_and(|location| location.readable && !location.paused)
             };
             if !readable.iter().all(is_available) {
                 tally.unread.add(label, "a backend became unavailable during verification");
+                meter.skip(record.size);
                 return Ok(());
             }
         }
         if wait {
             let replicator = Arc::clone(&volume.replicator);
             let label = label.to_owned();
-            window.push_back(PendingVerification { label, root, backends: readable, replicator });
+            let (size, backends) = (record.size, readable);
+            window.push_back(PendingVerification { label, root, size, backends, replicator });
+        } else {
+            meter.skip(record.size);
         }
         while window.len() >= MAX_IN_FLIGHT {
-            reap_finished(volume, &mut window, &mut tally)?;
+            reap_finished(volume, &mut window, &mut tally, &mut meter)?;
             sleep_unless_closing(volume)?;
         }
-        let done = tally.contents;
-        progress(ProgressReport { what: "pins verified".into(), done, total: None });
+        progress(meter.report());
         Ok(())
     })?;
     while wait && !window.is_empty() {
-        reap_finished(volume, &mut window, &mut tally)?;
-        let done = tally.contents - window.len() as u64;
-        let total = Some(tally.contents);
-        progress(ProgressReport { what: "pins verified".into(), done, total });
+        reap_finished(volume, &mut window, &mut tally, &mut meter)?;
+        progress(meter.report());
         sleep_unless_closing(volume)?;
     }
     let metadata_repaired = if wait && !audit && of.iter().any(is_whole_volume) {
@@ -146,28 +176,11 @@ fn verify(
     } else {
         0
     };
-    let VerificationTally { verified, audited, repaired, recent, bad, unread, contents } = tally;
-    if bad.count > 0 {
-        let text = format!(
-            "{} copies are bad and cannot be repaired now: {}. Data that is readable elsewhere \
-             is kept; run `cairn pin status` to see what is missing, or `cairn backend add` to \
-             add a backend for new copies",
-            bad.count,
-            bad.text()
-        );
-        return Err(Error::new(ErrorCode::Damaged, text));
-    }
-    if unread.count > 0 {
-        let text = format!(
-            "{} copies could not be read back: {}. They are not known to be damaged; `cairn \
-             backend list` shows which backend is unreachable",
-            unread.count,
-            unread.text()
-        );
-        return Err(Error::new(ErrorCode::Degraded, text));
-    }
+    tally.check()?;
+    let VerificationTally { verified, audited, repaired, recent, contents, .. } = tally;
     Ok(PinsVerified {
         contents,
+        files,
         verified,
         audited,
         repaired,
@@ -213,12 +226,15 @@ fn reap_finished(
     volume: &Volume,
     window: &mut VecDeque<PendingVerification>,
     tally: &mut VerificationTally,
+    meter: &mut Meter,
 ) -> Result<(), Error> {
     let machine = volume.replicator.machine();
     for _ in 0..window.len() {
         let Some(pending) = window.pop_front() else { break };
         if machine.is_busy(&pending.root) || !tally_if_finished(volume, &pending, tally)? {
             window.push_back(pending);
+        } else {
+            meter.finish(pending.size);
         }
     }
     Ok(())

@@ -53,7 +53,7 @@ pub(crate) fn preview(
             copies_to_give_up += copies(record).saturating_sub(u64::from(wanted.max));
         }
         progress(ProgressReport {
-            what: "pins checked".into(),
+            what: "files checked".into(),
             done: contents,
             total: Some(total),
         });

@@ -95,7 +95,7 @@ fn rule_failure(error: VfsError, path: &str) -> Error {
 }
 
 fn progress_reporter(progress: Progress<'_>) -> impl FnMut(u64) {
-    |done| progress(ProgressReport { what: "contents".into(), done, total: None })
+    |done| progress(ProgressReport { what: "files updated".into(), done, total: None })
 }
 
 fn definitions_of(volume: &Volume) -> BTreeMap<String, String> {

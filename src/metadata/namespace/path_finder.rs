@@ -3,7 +3,7 @@
 //! There is no index from root CIDs to inodes, so a lookup scans the inode table. The scan is
 //! bounded, and its results are cached.
 
-use std::collections::{HashMap, HashSet, hash_map};
+use std::collections::{HashMap, hash_map};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,6 +19,8 @@ use crate::types::{Cid, Ino, Name, printable_path};
 
 /// Maximum number of inodes read per lookup.
 const SCAN_LIMIT: usize = 2_000_000;
+/// Maximum number of inodes read for the further paths of shared contents, which are not cached.
+const SHARED_SCAN_LIMIT: usize = 100_000;
 const PAGE: usize = 1024;
 const CACHE_ENTRIES: usize = 4096;
 /// How long a failed lookup is cached.
@@ -50,7 +52,7 @@ impl PathFinder {
         &self,
         roots: impl IntoIterator<Item = Cid>,
     ) -> Result<HashMap<Cid, String>, MetadataError> {
-        let (mut entries, mut wanted) = (Vec::new(), HashSet::new());
+        let (mut entries, mut wanted) = (Vec::new(), HashMap::new());
         for root in roots {
             match self.cache.get(&root) {
                 Some(Cached::Found(entry)) if self.content_of(&entry)? == Some(root) => {
@@ -59,12 +61,12 @@ impl PathFinder {
                 Some(Cached::Missed(at)) if at.elapsed() < RETRY_MISS => {}
                 _ if self.namespace.content(&root)?.is_some_and(|record| record.refs > 0) => {
                     self.cache.insert(root, Cached::Missed(Instant::now()));
-                    wanted.insert(root);
+                    wanted.insert(root, 1);
                 }
                 _ => {}
             }
         }
-        for (directory, files) in self.scan(wanted)? {
+        for (directory, files) in self.scan(wanted, SCAN_LIMIT)? {
             entries.extend(self.names_in(directory, files)?);
         }
         let (mut directories, mut paths) = (HashMap::new(), HashMap::new());
@@ -80,6 +82,37 @@ impl PathFinder {
                 paths.insert(root, printable_path(&[parent, b"/", name.as_bytes()].concat()));
             }
             self.cache.insert(root, Cached::Found((directory, name)));
+        }
+        Ok(paths)
+    }
+
+    /// Returns up to `limit` sorted paths for each root, given with its number of files. On a large
+    /// volume, a shared content may get only the one path that [`PathFinder::paths`] finds.
+    pub fn several_paths(
+        &self,
+        roots: &[(Cid, u64)],
+        limit: u64,
+    ) -> Result<HashMap<Cid, Vec<String>>, MetadataError> {
+        let first = self.paths(roots.iter().map(|(root, _)| *root))?;
+        let mut paths: HashMap<Cid, Vec<String>> =
+            first.into_iter().map(|(root, path)| (root, vec![path])).collect();
+        let shared = roots.iter().filter(|(_, files)| *files > 1);
+        let wanted = shared.map(|(root, files)| (*root, limit.min(*files))).collect();
+        for (directory, files) in self.scan(wanted, SHARED_SCAN_LIMIT)? {
+            let Some(parent) = unless_removed(self.namespace.path_of(directory))?.flatten() else {
+                continue;
+            };
+            let parent = parent.strip_suffix(b"/").unwrap_or(&parent);
+            for (root, (_, name)) in self.names_in(directory, files)? {
+                let path = printable_path(&[parent, b"/", name.as_bytes()].concat());
+                let known = paths.entry(root).or_default();
+                if (known.len() as u64) < limit && !known.contains(&path) {
+                    known.push(path);
+                }
+            }
+        }
+        for known in paths.values_mut() {
+            known.sort_unstable();
         }
         Ok(paths)
     }
@@ -101,10 +134,11 @@ impl PathFinder {
         Ok(inode.and_then(|inode| inode.content))
     }
 
-    /// Finds one inode for each wanted root, grouped by parent directory.
+    /// Finds the wanted number of inodes for each root, grouped by parent directory.
     fn scan(
         &self,
-        mut wanted: HashSet<Cid>,
+        mut wanted: HashMap<Cid, u64>,
+        limit: usize,
     ) -> Result<HashMap<Ino, HashMap<Ino, Cid>>, MetadataError> {
         let (mut found, mut scanned) = (HashMap::<_, HashMap<_, _>>::new(), 0);
         if wanted.is_empty() {
@@ -114,12 +148,16 @@ impl PathFinder {
             if let Change::Inode(ino, Some(inode)) = row
                 && let Some(root) = inode.content
                 && inode.nlink > 0
-                && wanted.remove(&root)
+                && let Some(left) = wanted.get_mut(&root)
             {
+                *left = left.saturating_sub(1);
+                if *left == 0 {
+                    wanted.remove(&root);
+                }
                 found.entry(inode.parent).or_default().insert(ino, root);
             }
             scanned += 1;
-            if wanted.is_empty() || scanned == SCAN_LIMIT {
+            if wanted.is_empty() || scanned == limit {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())

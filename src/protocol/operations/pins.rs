@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::metadata::{PinState, VerifyMethod};
+use crate::protocol::failure::{Failure, usage};
 use crate::protocol::request::Request;
 use crate::replication::{CopyStatus, ReplicationStatus};
 
@@ -125,6 +126,29 @@ impl Request for ReplicatePins {
     type Response = PinsReplicated;
 }
 
+/// Creates a replica on each of several backends, even if the target is already met.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ReplicateToBackends {
+    /// The pins to replicate.
+    pub of: Vec<What>,
+    /// Ids of the destinations. The request waits for all replicas, and fails with the reasons if
+    /// any is missing afterwards.
+    pub backends: Vec<String>,
+}
+
+impl Request for ReplicateToBackends {
+    const NAME: &'static str = "pin.replicate_to";
+    type Response = PinsReplicated;
+
+    fn validate(&self) -> Result<(), Failure> {
+        if self.backends.is_empty() {
+            return Err(usage("name at least one destination backend"));
+        }
+        Ok(())
+    }
+}
+
 /// Reduces files to a single replica by setting their policy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -156,6 +180,10 @@ pub(crate) struct PinDetails {
     pub size: u64,
     /// Number of files with this content.
     pub files: u64,
+    /// The requested path, or else the printable paths of a few files with this content. Absent if
+    /// none was found.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paths: Vec<String>,
     /// Time at which the volume first stored this content (RFC 3339).
     pub created: String,
     /// Replica count relative to the policy.
@@ -309,10 +337,12 @@ pub(crate) struct ReplicasByState {
     pub draining: u64,
 }
 
-/// The replicas on one backend.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// A number of replicas on one backend.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct BackendTotals {
+    /// Id of the backend.
     pub id: String,
+    /// Number of replicas.
     pub copies: u64,
     /// Total logical size of the replicas.
     pub bytes: u64,
@@ -356,6 +386,9 @@ pub(crate) struct PinMapRow {
 pub(crate) struct PinsVerified {
     /// Number of selected pins.
     pub contents: u64,
+    /// Number of selected files. Identical files share one pin.
+    #[serde(default)]
+    pub files: u64,
     /// Replicas that were read in full and are intact.
     pub verified: u64,
     /// Replicas that passed an audit.
@@ -376,6 +409,9 @@ pub(crate) struct PinsVerified {
 pub(crate) struct PinsReplicated {
     /// Number of selected pins.
     pub contents: u64,
+    /// Number of selected files. Identical files share one pin.
+    #[serde(default)]
+    pub files: u64,
     /// Pins whose replication finished. Null if the request did not wait.
     pub complete: Option<u64>,
     /// Id of the requested backend, if there was one.
@@ -384,6 +420,21 @@ pub(crate) struct PinsReplicated {
     /// Pins that the requested backend already had.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub there_before: Option<u64>,
+    /// The result for each requested backend.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub destinations: Vec<Destination>,
+}
+
+/// The replicas that were requested on one backend.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = ReplicationDestination)]
+pub(crate) struct Destination {
+    /// Id of the backend.
+    pub id: String,
+    /// Replicas that were created or, if the request did not wait, queued.
+    pub created: u64,
+    /// Pins that the backend already had.
+    pub there_before: u64,
 }
 
 /// The result of unpinning.
@@ -393,6 +444,19 @@ pub(crate) struct PinsUnpinned {
     pub dry_run: bool,
     /// The affected paths.
     pub unpinned: Vec<UnpinnedPath>,
+    /// Number of non-empty files at or below these paths.
+    #[serde(default)]
+    pub files: u64,
+    /// Total size of those files.
+    #[serde(default)]
+    pub bytes: u64,
+    /// How many of those files keep several replicas, because of their own policy or that of an
+    /// identical file.
+    #[serde(default)]
+    pub files_kept: u64,
+    /// The replicas that will be released, by backend.
+    #[serde(default)]
+    pub released: Vec<BackendTotals>,
 }
 
 /// A file or directory that keeps a single replica.

@@ -100,6 +100,9 @@ pub(crate) struct BlockedPins {
     pub below_min: u64,
     /// CIDs of the first few.
     pub first: Vec<String>,
+    /// Paths of the first few.
+    #[serde(default)]
+    pub paths: Vec<String>,
 }
 
 /// The predicted effect of losing some storage locations.

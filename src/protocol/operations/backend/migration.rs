@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::protocol::operations::pins::BackendTotals;
 use crate::protocol::operations::status::report::Move;
 use crate::protocol::request::Request;
 use crate::types::BackendId;
@@ -22,6 +23,23 @@ pub(crate) struct DrainBackend {
 impl Request for DrainBackend {
     const NAME: &'static str = "backend_drain";
     type Response = DrainReport;
+}
+
+/// Reports what draining a backend would move, and changes nothing.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PreviewDrain {
+    /// Id of the backend.
+    pub id: String,
+}
+
+impl Request for PreviewDrain {
+    const NAME: &'static str = "backend_drain_preview";
+    type Response = DrainPreview;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
 }
 
 /// Replaces one backend with another.
@@ -109,6 +127,32 @@ pub(crate) struct DrainReport {
     pub eta_s: Option<u64>,
 }
 
+/// The predicted effect of draining a backend.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct DrainPreview {
+    /// Id of the backend.
+    #[schema(value_type = String)]
+    pub id: BackendId,
+    /// Always true.
+    pub dry_run: bool,
+    /// Number of files with a replica on the backend. Identical files share one replica.
+    pub files: u64,
+    /// Number of replicas on the backend.
+    pub copies: u64,
+    /// Their total size.
+    pub bytes: u64,
+    /// The new replicas that other backends would receive.
+    pub destinations: Vec<BackendTotals>,
+    /// Replicas that would stay, because no other backend can replace them now.
+    pub blocked_copies: u64,
+    /// Their total size.
+    pub blocked_bytes: u64,
+    /// Why the first of them would stay. Empty if none would.
+    pub blocked_reason: String,
+    /// Paths of a few files whose replicas would stay.
+    pub blocked_paths: Vec<String>,
+}
+
 /// A migration job. With none of the flags set, the job is still running.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct MigrationReport {
@@ -130,6 +174,26 @@ impl From<Move> for MigrationReport {
     fn from(job: Move) -> Self {
         Self { job, dry_run: false, stopped: false, done: false }
     }
+}
+
+/// Words a reason of a move's `stays` or `waits` for people. The reasons themselves are released
+/// JSON keys.
+pub(crate) fn plain_reason(reason: &str) -> String {
+    let plain = match reason {
+        "its place is not the volume's any more" => "the backend was removed from the volume",
+        "the local store has its own copy" => "the copy in the local store is never moved",
+        "its policy wants no copy there" => "the policy allows no copy on the destination",
+        "without both it would have fewer copies than its target" => {
+            "the policy needs a copy on both backends to reach its target"
+        }
+        "its tier would have too few copies" => "the source's tier would have too few copies",
+        "others do not have enough proven copies yet" => {
+            "the other backends do not have enough verified copies yet"
+        }
+        "the place it goes to is down" => "the destination is unreachable",
+        other => return other.replace("the place it goes to", "the destination"),
+    };
+    plain.to_owned()
 }
 
 /// A rebalance job.

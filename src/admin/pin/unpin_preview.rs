@@ -1,0 +1,163 @@
+//! Predicts which replicas unpinning releases, by running the planner with the new policies.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::ControlFlow;
+
+use crate::admin::error::Error;
+use crate::admin::files::tree::{each_file, each_file_of_all};
+use crate::metadata::{ContentRecord, MetadataError};
+use crate::protocol::failure::{Failure, failed};
+use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::operations::pins::BackendTotals;
+use crate::replication::Policy;
+use crate::replication::machine::{Content, Job, Moment, forecast};
+use crate::types::{BackendId, Cid, Ino};
+use crate::volume::Volume;
+
+/// Maximum number of shared pins that are tracked. Further ones are predicted as if no other file
+/// had them, which overstates the released replicas.
+const MAX_SHARED: usize = 1 << 16;
+/// Number of files between progress reports.
+const PROGRESS_EVERY: u64 = 1024;
+
+/// The predicted effect of unpinning.
+#[derive(Default)]
+pub(super) struct UnpinEffect {
+    pub files: u64,
+    pub bytes: u64,
+    /// Files whose policy still requires several replicas.
+    pub files_kept: u64,
+    released: BTreeMap<BackendId, BackendTotals>,
+}
+
+/// A pin that several files have.
+struct SharedPin {
+    selected_files: u64,
+    /// The policy with the highest limits among its files.
+    policy: Policy,
+}
+
+impl SharedPin {
+    fn require(&mut self, policy: Policy) {
+        if (policy.max, policy.target) > (self.policy.max, self.policy.target) {
+            self.policy = policy;
+        }
+    }
+}
+
+impl UnpinEffect {
+    /// Predicts the effect of setting `rule` on each inode of `tops`.
+    pub fn predict(
+        volume: &Volume,
+        tops: &HashSet<Ino>,
+        rule: &str,
+        progress: Progress<'_>,
+    ) -> Result<Self, Error> {
+        let machine = volume.replicator.machine();
+        let locations = machine.places();
+        let moment = machine.moment(&locations);
+        let base = volume.policy.read().overridden_by(&volume.policy_override).map_err(failed)?;
+        let change = RuleChange { volume, tops, rule, base };
+        let (mut effect, mut shared) = (Self::default(), HashMap::<Cid, SharedPin>::new());
+        for top in tops {
+            each_file(volume, *top, &mut |ino, root| {
+                let (policy, outermost) = change.policy_of(ino)?;
+                let record = volume.namespace.content(&root).map_err(failed)?;
+                // A file below several of the paths is counted for the outermost one.
+                let Some(record) = record.filter(|_| outermost.is_none_or(|one| one == *top))
+                else {
+                    return Ok(ControlFlow::Continue(()));
+                };
+                effect.files += 1;
+                effect.bytes = effect.bytes.saturating_add(record.size);
+                if let Some(pin) = shared.get_mut(&root) {
+                    pin.selected_files += 1;
+                } else if record.refs > 1 && shared.len() < MAX_SHARED {
+                    shared.insert(root, SharedPin { selected_files: 1, policy });
+                } else {
+                    effect.add((&root, &record), &policy, 1, &moment);
+                }
+                if effect.files.is_multiple_of(PROGRESS_EVERY) {
+                    let (what, done) = ("files checked".into(), effect.files);
+                    progress(ProgressReport { what, done, total: None });
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
+        if !shared.is_empty() {
+            each_file_of_all(volume, &mut |ino, root| {
+                if let Some(pin) = shared.get_mut(&root) {
+                    pin.require(change.policy_of(ino)?.0);
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
+        for (root, pin) in &shared {
+            if let Some(record) = volume.namespace.content(root).map_err(failed)? {
+                effect.add((root, &record), &pin.policy, pin.selected_files, &moment);
+            }
+        }
+        Ok(effect)
+    }
+
+    fn add(
+        &mut self,
+        (root, record): (&Cid, &ContentRecord),
+        policy: &Policy,
+        files: u64,
+        moment: &Moment<'_>,
+    ) {
+        if policy.max > 1 {
+            self.files_kept += files;
+        }
+        let steps = forecast(&Content { root, record, policy }, moment).steps;
+        for step in steps.into_iter().filter(|step| step.job == Job::Release) {
+            let totals = self.released.entry(step.place).or_insert_with_key(|id| BackendTotals {
+                id: id.to_string(),
+                copies: 0,
+                bytes: 0,
+            });
+            totals.copies += 1;
+            totals.bytes = totals.bytes.saturating_add(record.size);
+        }
+    }
+
+    /// Returns the released replicas of each backend.
+    pub fn into_released(self) -> Vec<BackendTotals> {
+        self.released.into_values().collect()
+    }
+}
+
+/// A rule that is about to replace the rules of some inodes.
+struct RuleChange<'c> {
+    volume: &'c Volume,
+    tops: &'c HashSet<Ino>,
+    rule: &'c str,
+    base: Policy,
+}
+
+impl RuleChange<'_> {
+    /// Returns a file's policy after the change, and the outermost changed inode that contains it.
+    fn policy_of(&self, ino: Ino) -> Result<(Policy, Option<Ino>), Failure> {
+        let (mut rules, mut outermost, mut at) = (Vec::new(), None, ino);
+        loop {
+            let inode = match self.volume.namespace.inode(at) {
+                // An inode that was removed concurrently contributes no rules.
+                Err(MetadataError::NotFound) => break,
+                inode => inode.map_err(failed)?,
+            };
+            if self.tops.contains(&at) {
+                outermost = Some(at);
+                rules.push(self.rule.to_owned());
+            } else if !inode.policy.is_empty() {
+                rules.push(inode.policy);
+            }
+            if at == Ino::ROOT || at == inode.parent {
+                break;
+            }
+            at = inode.parent;
+        }
+        rules.reverse();
+        Ok((self.volume.replicator.policies().resolve(&self.base, &rules).policy, outermost))
+    }
+}
