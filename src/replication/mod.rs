@@ -38,6 +38,7 @@ mod shared;
 pub use self::adopt::{Adopted, BlockSource, block_of_folder};
 pub use self::alerts::alarms::{Alarm, AlarmKind, Fire, Notice, RateLimit};
 pub use self::alerts::events::Events;
+pub(crate) use self::alerts::outage::{OutageContext, cause_and_hint};
 pub use self::backend::local::LocalBackend;
 pub use self::backend::registry::Registry;
 pub(crate) use self::backend::registry::alias_error;

@@ -6,15 +6,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::RwLock;
+
 use super::handle::Volume;
 use crate::backends::public_warning;
+use crate::config::Upkeep;
 use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
 use crate::protocol::operations::status::safety::{
     BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Safety,
     UnreplicatedChanges,
 };
 use crate::replication::machine::{Candidate, Places};
-use crate::replication::{Alarm, AlarmKind, Checkpointer, Conflict, Events, Registry};
+use crate::replication::{
+    Alarm, AlarmKind, Checkpointer, Conflict, Events, OutageContext, Registry, Replicator,
+};
+use crate::runtime::Clock;
 use crate::types::{BackendId, counted};
 use crate::vfs::Vfs;
 
@@ -72,11 +78,14 @@ pub(crate) fn backlog(volume: &Volume) -> Result<Option<Backlog>, MetadataError>
 }
 
 /// Returns the recommended action for an alarm.
-pub(crate) fn advice(alarm: &Alarm) -> &'static str {
+pub(crate) fn advice(alarm: &Alarm) -> String {
+    if alarm.kind == AlarmKind::BackendDown {
+        return alarm.kind.advice().replace(" ID", &format!(" {}", alarm.subject));
+    }
     let condition = ALARMS
         .iter()
         .find(|(condition, kind, ..)| *kind == alarm.kind && condition.as_str() == alarm.subject);
-    condition.map_or(alarm.kind.advice(), |(.., advice)| advice)
+    condition.map_or(alarm.kind.advice(), |(.., advice)| advice).to_owned()
 }
 
 pub(crate) struct Assessor {
@@ -84,6 +93,9 @@ pub(crate) struct Assessor {
     registry: Arc<Registry>,
     checkpointer: Arc<Checkpointer>,
     vfs: Arc<Vfs>,
+    replicator: Arc<Replicator>,
+    upkeep: Arc<RwLock<Upkeep>>,
+    clock: Arc<dyn Clock>,
 }
 
 impl Assessor {
@@ -93,7 +105,28 @@ impl Assessor {
             registry: Arc::clone(&volume.registry),
             checkpointer: Arc::clone(&volume.checkpointer),
             vfs: Arc::clone(&volume.vfs),
+            replicator: Arc::clone(&volume.replicator),
+            upkeep: Arc::clone(&volume.upkeep),
+            clock: Arc::clone(&volume.clock),
         }
+    }
+
+    /// Calls `describe` with the current context of any outage.
+    pub fn describe_outage(&self, describe: impl FnOnce(&OutageContext<'_>) -> String) -> String {
+        let (places, paused) = {
+            let backends = self.registry.fleet().read();
+            (backends.places(), backends.is_paused())
+        };
+        let settings = self.upkeep.read().replication.clone();
+        describe(&OutageContext {
+            namespace: &self.namespace,
+            places: &places,
+            policy: &self.replicator.policies().base(),
+            grace: Duration::from_secs(settings.grace_s),
+            automatic: settings.automatic,
+            paused,
+            now: self.clock.now(),
+        })
     }
 
     pub fn assess(&self) -> Safety {
@@ -227,17 +260,20 @@ fn is_unreadable(holders: &Holders, places: &Places) -> bool {
     !holders.copies.iter().any(|copy| places.get(&copy.id).is_some_and(|one| one.readable))
 }
 
+/// Returns the backends that share a disk with the volume folder.
+pub(crate) fn same_disk_backends(places: &Places) -> impl Iterator<Item = &Candidate> {
+    places.all.iter().filter(|one| !one.id.is_local() && one.durable && !is_remote(one, places))
+}
+
 /// Returns a warning for each backend that shares a disk with the volume folder.
 pub(crate) fn warnings(places: &Places) -> Vec<String> {
-    let shares_disk =
-        |one: &&Candidate| !one.id.is_local() && one.durable && !is_remote(one, places);
     let warn = |backend: &Candidate| {
         format!(
             "backend \"{}\" is on the same disk as the volume folder, so it does not protect against the loss of that disk",
             backend.id
         )
     };
-    places.all.iter().filter(shares_disk).map(warn).collect()
+    same_disk_backends(places).map(warn).collect()
 }
 
 /// Returns a warning if other users can enter the volume folder. Its mode, 0700 at creation, is the

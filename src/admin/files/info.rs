@@ -3,6 +3,7 @@
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::format::rfc3339;
+use crate::admin::status::summary::unsynced_message;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::files::{GetCid, PathCid, SyncPath, SyncedPath};
 use crate::protocol::operations::info::{GetInfo, Info, InfoCopy};
@@ -87,11 +88,7 @@ pub(crate) fn sync(
         let wanted = policy.copies_to_wait_for(usize::from(policy.target), local_counts);
         if wanted > usize::from(local_counts) {
             // The client turns this message into an error.
-            let text = format!(
-                "{label}: durability level {} has not been reached yet; everything is durable \
-                 locally and queued (`cairn status` shows which backend is missing)",
-                policy.level.as_str()
-            );
+            let text = unsynced_message(volume, &label, &policy, wanted);
             return Ok(SyncedPath { path: label, result: reached, waits: Some(text) });
         }
     }

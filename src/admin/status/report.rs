@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::memory;
-use super::summary::verdict;
+use super::summary::{Diagnosis, Verdict};
 use crate::admin::backend::migration;
 use crate::admin::error::Error;
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -18,7 +18,7 @@ use crate::protocol::operations::status::volume::{
     BackendDetails, Location, LocationDetails, VolumeStatus,
 };
 use crate::protocol::request::encode;
-use crate::replication::{BackendState, BackendStatus};
+use crate::replication::{AlarmKind, BackendState, BackendStatus};
 use crate::types::BackendId;
 use crate::volume::safety::{Assessor, advice, open_folder_warning};
 use crate::volume::workers::eviction::over_budget_reason;
@@ -50,7 +50,8 @@ pub fn status_json(volume: &Volume) -> Value {
 fn build_report(volume: &Volume) -> VolumeStatus {
     // A backend that has just come back is usually checked within this time.
     volume.checkpointer.await_reconciled(Duration::from_millis(200));
-    let mut safety = Assessor::new(volume).assess();
+    let assessor = Assessor::new(volume);
+    let mut safety = assessor.assess();
     safety.warnings.extend(open_folder_warning(&volume.dir));
     match crate::volume::safety::backlog(volume) {
         Ok(backlog) => safety.backlog = backlog,
@@ -67,8 +68,21 @@ fn build_report(volume: &Volume) -> VolumeStatus {
         vec![local_store(volume, &stats, upkeep.capacity.local_alarm_bytes.0, cache)];
     let statuses = volume.registry.statuses();
     backends.extend(statuses.iter().map(|status| backend(volume, &stats, status)));
-    let (state, summary) = verdict(volume, &stats, &safety, &statuses, over_budget.as_deref());
+    let Verdict { state, summary, next_step } =
+        Diagnosis::new(volume, &stats, &statuses).verdict(&safety, over_budget.as_deref());
     let mut alarms = volume.events.alarms();
+    // The stored detail is as old as the monitor's last check, or as the last mount.
+    for alarm in alarms.iter_mut().filter(|alarm| alarm.kind == AlarmKind::BackendDown) {
+        let Some(status) = statuses.iter().find(|one| one.id.as_str() == alarm.subject) else {
+            continue;
+        };
+        alarm.detail = if status.state == BackendState::Down {
+            assessor.describe_outage(|context| context.alarm_detail(status))
+        } else {
+            format!("Backend \"{}\" was unreachable, and is responding again", status.id)
+        };
+    }
+    let next_step = next_step.or_else(|| alarms.first().map(|alarm| as_sentence(&advice(alarm))));
     file_names::name_in_alarms(&volume.paths, &mut alarms);
     let checkpoint = volume.checkpointer.status();
     let mut domains: Vec<_> = statuses.iter().map(|status| Some(status.domain.clone())).collect();
@@ -88,6 +102,7 @@ fn build_report(volume: &Volume) -> VolumeStatus {
         volume: volume.identity.id.to_string(),
         state,
         summary,
+        next_step,
         safety: Some(safety),
         files: stats.files,
         directories: stats.directories,
@@ -131,6 +146,12 @@ fn build_report(volume: &Volume) -> VolumeStatus {
         },
         memory: memory::report(volume),
     }
+}
+
+/// Capitalizes a clause and ends it with a period.
+fn as_sentence(clause: &str) -> String {
+    let mut letters = clause.chars();
+    letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).chain(['.']).collect()
 }
 
 fn replica_count(stats: &Stats, id: &BackendId) -> u64 {
@@ -203,7 +224,7 @@ fn describe_alarm(alarm: &crate::replication::Alarm) -> Alarm {
         subject: alarm.subject.clone(),
         detail: alarm.detail.clone(),
         since: humantime::format_rfc3339_seconds(alarm.since.to_system()).to_string(),
-        advice: advice(alarm).to_owned(),
+        advice: advice(alarm),
     }
 }
 

@@ -12,6 +12,7 @@ use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
 use crate::protocol::operations::status::history::GetStats;
 use crate::protocol::operations::status::report::{GetStatus, Health};
+use crate::protocol::operations::status::safety::HealthReport;
 use crate::protocol::operations::status::volume::VolumeStatus;
 
 /// Check that the daemon is running.
@@ -40,14 +41,14 @@ pub(super) async fn metrics(State(provider): ProviderState) -> Result<Response, 
 }
 
 /// Get the volume's health state, a one-sentence summary and the active alarms.
-#[utoipa::path(get, path = "/api/health", tag = "about", responses((status = 200, body = Health)))]
+#[utoipa::path(get, path = "/api/health", tag = "about", responses((status = 200, body = HealthReport)))]
 pub(super) async fn health(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-) -> JsonResult<Health> {
-    let VolumeStatus { state, summary, alarms, .. } =
+) -> JsonResult<HealthReport> {
+    let VolumeStatus { state, summary, next_step, alarms, .. } =
         provider.call_as(&caller, GetStatus {}).await?;
-    Ok(Json(Health { state, summary, alarms }))
+    Ok(Json(HealthReport { health: Health { state, summary, alarms }, next_step }))
 }
 
 /// The program's name and version.

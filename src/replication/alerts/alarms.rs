@@ -68,9 +68,11 @@ impl AlarmKind {
                 "attach a backend that held a copy, or rewrite the file from its source; `cairn events --kind content_at_risk` lists all affected files"
             }
             Self::BackendDown => {
-                "`cairn backend show` prints its last error; its copies count again once it is reachable"
+                "reconnect the backend and run `cairn backend recover ID`; if it is lost, run `cairn backend replace ID URL`"
             }
-            Self::Capacity => "free up space on the backend, or add another (`cairn backend add`)",
+            Self::Capacity => {
+                "free space (`cairn gc --run`), raise the alarm threshold, or add a backend (`cairn backend add URL`)"
+            }
             Self::Cost => "raise the ceiling, or choose cheaper backends (`cairn policy set`)",
             Self::Test => "no action needed: this is a test alert (`cairn hooks test`)",
         }

@@ -2,3 +2,4 @@
 
 pub(super) mod alarms;
 pub(super) mod events;
+pub(super) mod outage;

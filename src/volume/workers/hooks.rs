@@ -81,7 +81,7 @@ fn message(volume: &VolumeId, name: &str, notice: &Notice, finder: &PathFinder) 
     let paths = crate::volume::file_names::name_in_alarms(finder, &mut alarms).concat();
     let [alarm @ Alarm { kind, subject, detail, since, .. }] = &alarms;
     Payload {
-        advice: crate::volume::safety::advice(alarm).to_owned(),
+        advice: crate::volume::safety::advice(alarm),
         alarm: *kind,
         detail: detail.clone(),
         held_back: notice.held_back,

@@ -13,11 +13,13 @@ use super::metrics_history::MetricsSampler;
 use crate::backends::Usage;
 use crate::config::{EventsConfig, Upkeep};
 use crate::metadata::{EventKind, Namespace};
-use crate::replication::{AlarmKind, BackendState, BackendStatus, Events, Evictor, Registry};
+use crate::replication::{
+    Alarm, AlarmKind, BackendState, BackendStatus, Events, Evictor, Registry,
+};
 use crate::runtime::{Shutdown, Worker};
 use crate::store::LocalStore;
 use crate::telemetry::metrics;
-use crate::types::{BackendId, ByteSize, Cid};
+use crate::types::{BackendId, ByteSize, Cid, counted};
 use crate::volume::backend::spending;
 use crate::volume::backend::spending::Spending;
 use crate::volume::handle::Volume;
@@ -200,13 +202,23 @@ impl Monitor {
 
     fn check_backends(&mut self, statuses: &[BackendStatus]) {
         let after = Duration::from_secs(self.config.alarm_after_s);
+        let alarms = self.events.alarms();
         for status in statuses {
             let before = self.states.insert(status.id.clone(), status.state);
             if let Some(kind) = event_of(before, status.state) {
                 self.events.emit_at(kind, &status.id, status.id.as_str(), &status.last_error);
             }
-            let cause = (status.state == BackendState::Down).then_some(status.last_error.as_str());
-            self.events.observe(AlarmKind::BackendDown, status.id.as_str(), cause, after);
+            let id = status.id.as_str();
+            let cause = (status.state == BackendState::Down)
+                .then(|| self.assessor.describe_outage(|context| context.alarm_detail(status)));
+            let is_active =
+                |alarm: &Alarm| alarm.kind == AlarmKind::BackendDown && alarm.subject == id;
+            if cause.is_none() && alarms.iter().any(is_active) {
+                // This only updates the detail, so that the cleared alarm does not describe an outage.
+                let detail = format!("Backend \"{id}\" is reachable again");
+                self.events.raise(AlarmKind::BackendDown, id, &detail);
+            }
+            self.events.observe(AlarmKind::BackendDown, id, cause.as_deref(), after);
         }
         // Clear the alarms of removed backends.
         let gone: Vec<BackendId> = self
@@ -224,7 +236,8 @@ impl Monitor {
 
     fn check_below_min(&self) {
         let count = self.namespace.stats().pins_by_state[0];
-        let cause = (count > 0).then(|| format!("{count} files have fewer copies than their min"));
+        let files = counted(count, "file has", "files have");
+        let cause = (count > 0).then(|| format!("{files} fewer copies than the policy's minimum"));
         let after = Duration::from_secs(self.config.alarm_after_s);
         self.events.observe(AlarmKind::BelowMin, "volume", cause.as_deref(), after);
     }

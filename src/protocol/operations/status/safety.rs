@@ -1,9 +1,12 @@
 //! The part of `cairn status` that says whether the volume could be recovered without this machine.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::report::{Status, VolumeState};
+use super::report::{Health, Status, VolumeState};
+use crate::types::input::duration::format_duration;
 
 /// The full response of `cairn status`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -12,8 +15,22 @@ pub struct StatusReport {
     /// Counters, backends and alarms.
     #[serde(flatten)]
     pub status: Status,
+    /// The action to take next. Null if the state is `ok` and no alarm is active.
+    #[serde(default)]
+    pub next_step: Option<String>,
     /// Ownership, conflicts, and the data that each backend could restore.
     pub safety: Safety,
+}
+
+/// The volume's state, summary, next step and alarms, for monitoring.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct HealthReport {
+    /// The state, its summary and the active alarms.
+    #[serde(flatten)]
+    pub health: Health,
+    /// The action to take next. Null if the state is `ok` and no alarm is active.
+    #[serde(default)]
+    pub next_step: Option<String>,
 }
 
 /// Whether all acknowledged writes could be recovered from the backends.
@@ -52,7 +69,7 @@ pub struct Backlog {
 impl std::fmt::Display for Backlog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let bound = if self.partial { "at least " } else { "" };
-        let age = humantime::format_duration(std::time::Duration::from_secs(self.oldest_s));
+        let age = format_duration(Duration::from_secs(self.oldest_s));
         write!(
             f,
             "{bound}{} waiting for copies, for {bound}{age}",
@@ -76,7 +93,7 @@ pub struct UnreplicatedChanges {
 impl std::fmt::Display for UnreplicatedChanges {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let files = crate::types::counted(self.files, "file", "files");
-        let age = humantime::format_duration(std::time::Duration::from_secs(self.oldest_s));
+        let age = format_duration(Duration::from_secs(self.oldest_s));
         let bytes = crate::types::ByteSize(self.bytes);
         write!(f, "{bytes} in {files} not replicated yet; the oldest change is {age} old")
     }

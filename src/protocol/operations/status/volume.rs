@@ -21,8 +21,11 @@ pub(crate) struct VolumeStatus {
     pub volume: String,
     /// The overall safety of the data.
     pub state: VolumeState,
-    /// One-sentence summary of the state.
+    /// The reason for the state, in a few short sentences.
     pub summary: String,
+    /// The action to take next. Null if the state is `ok` and no alarm is active.
+    #[serde(default)]
+    pub next_step: Option<String>,
     /// Number of files.
     pub files: u64,
     /// Number of directories.

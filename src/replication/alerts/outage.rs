@@ -1,0 +1,155 @@
+//! Describes the outage of a backend: how long it has lasted, its effect on files, and its cause.
+
+use std::time::Duration;
+
+use crate::metadata::{Holders, Namespace};
+use crate::replication::backend::status::BackendStatus;
+use crate::replication::machine::{DomainSet, Places};
+use crate::replication::policy::Policy;
+use crate::types::input::duration::format_duration;
+use crate::types::{Timestamp, counted};
+
+/// Maximum length of a [`short_cause`], in characters.
+const MAX_CAUSE_CHARS: usize = 100;
+
+/// The state and settings that determine the effect of an outage.
+pub(crate) struct OutageContext<'a> {
+    pub namespace: &'a Namespace,
+    pub places: &'a Places,
+    /// The volume's policy. Policies of single directories are not considered.
+    pub policy: &'a Policy,
+    /// How long the copies on an unreachable backend still count.
+    pub grace: Duration,
+    /// Whether lost copies are replaced without `cairn heal`.
+    pub automatic: bool,
+    /// Whether the replication queue is paused.
+    pub paused: bool,
+    pub now: Timestamp,
+}
+
+impl OutageContext<'_> {
+    /// Returns one sentence with the outage's duration, the worst-affected files, and when their
+    /// copies are replaced. Reads only counters.
+    pub fn sentence(&self, backend: &BackendStatus) -> String {
+        let since = backend.away_since.map_or(self.now.seconds, |since| since.seconds);
+        let elapsed = self.now.seconds.saturating_sub(since).try_into().unwrap_or(0);
+        let elapsed = Duration::from_secs(elapsed);
+        let lead =
+            format!("Backend \"{}\" has been unreachable for {}", backend.id, rough(elapsed));
+
+        let coverage = self.namespace.coverage();
+        let is_affected = |holders: &Holders, reachable: usize| {
+            holders.copies.iter().any(|copy| copy.id == backend.id)
+                && self.reachable_domains(holders).len() == reachable
+        };
+        let worst = (0..self.places.all.len())
+            .map(|reachable| (reachable, coverage.files(|holders| is_affected(holders, reachable))))
+            .find(|(_, files)| *files > 0);
+        let Some((reachable, files)) = worst else {
+            return format!("{lead}; it holds no copies.");
+        };
+        let files = counted(files, "file has", "files have");
+        if reachable == 0 {
+            return format!("{lead}; {files} no copy in reach.");
+        }
+        let replaceable =
+            coverage.files(|holders| is_affected(holders, reachable) && self.has_spare(holders));
+        let outlook = if reachable >= usize::from(self.policy.target) {
+            "no new copies are needed".to_owned()
+        } else if replaceable == 0 {
+            "no other backend can take new copies".to_owned()
+        } else if self.paused {
+            "new copies wait for `cairn queue resume`".to_owned()
+        } else if backend.given_up {
+            "new copies are being made".to_owned()
+        } else if self.automatic {
+            format!("new copies start in {}", rough(self.grace.saturating_sub(elapsed)))
+        } else {
+            "new copies wait for `cairn heal`".to_owned()
+        };
+        let copies = counted(reachable as u64, "copy", "copies");
+        format!("{lead}; {files} {copies} in reach; {outlook}.")
+    }
+
+    /// Returns the detail of the `backend_down` alarm: the sentence, followed by the cause.
+    pub fn alarm_detail(&self, backend: &BackendStatus) -> String {
+        let sentence = self.sentence(backend);
+        if backend.last_error.is_empty() {
+            return sentence.trim_end_matches('.').to_owned();
+        }
+        format!("{sentence} Cause: {}", short_cause(&backend.last_error))
+    }
+
+    fn reachable_domains(&self, holders: &Holders) -> DomainSet {
+        let mut domains = DomainSet::default();
+        for number in holders.copies.iter().filter_map(|copy| self.places.number(&copy.id)) {
+            if self.places.all.get(number).is_some_and(|one| one.readable && one.holds_copies()) {
+                domains.insert(self.places.domain(number, self.policy.distinct));
+            }
+        }
+        domains
+    }
+
+    /// Returns whether a failure domain without a reachable copy could accept one.
+    fn has_spare(&self, holders: &Holders) -> bool {
+        let held = self.reachable_domains(holders);
+        self.places.reachable(&held, 0, self.policy) > held.len()
+    }
+}
+
+/// Formats a duration, without its seconds from one minute on.
+fn rough(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    let seconds = if seconds < 60 { seconds } else { seconds - seconds % 60 };
+    format_duration(Duration::from_secs(seconds))
+}
+
+/// Returns the root cause in a backend's error message, which has the form
+/// `context: cause: root cause; hint`.
+fn short_cause(message: &str) -> String {
+    let chain = message.split_once("; ").map_or(message, |(chain, _)| chain);
+    let chain = chain.split_once(" (os error ").map_or(chain, |(chain, _)| chain);
+    let mut causes = chain.rsplit(": ");
+    let cause = match (causes.next().unwrap_or_default(), causes.next()) {
+        // A single word, such as `UnknownIssuer`, needs its context.
+        (last, Some(context)) if !last.contains(' ') => format!("{context}: {last}"),
+        (last, _) => last.to_owned(),
+    };
+    match cause.char_indices().nth(MAX_CAUSE_CHARS) {
+        Some((end, _)) => format!("{}...", &cause[..end]),
+        None => cause,
+    }
+}
+
+/// Like [`short_cause`], followed by the message's hint if it has one.
+pub(crate) fn cause_and_hint(message: &str) -> String {
+    match message.split_once("; ") {
+        Some((_, hint)) => format!("{}; {hint}", short_cause(message)),
+        None => short_cause(message),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_chain_is_reduced_to_its_root_cause() {
+        let refused = "cannot read the marker of s3://b/x at 127.0.0.1:9: error sending request: \
+                       tcp connect error: Connection refused (os error 111); check the endpoint";
+        assert_eq!(short_cause(refused), "Connection refused");
+        assert_eq!(cause_and_hint(refused), "Connection refused; check the endpoint");
+        assert_eq!(
+            short_cause("cannot list: invalid peer certificate: UnknownIssuer"),
+            "invalid peer certificate: UnknownIssuer"
+        );
+        assert_eq!(short_cause("timeout"), "timeout");
+        assert_eq!(short_cause(&"é ".repeat(500)).chars().count(), MAX_CAUSE_CHARS + 3);
+    }
+
+    #[test]
+    fn long_durations_omit_seconds() {
+        let shown = [45, 125, 3725].map(|seconds| rough(Duration::from_secs(seconds)));
+        assert_eq!(shown, ["45s", "2m", "1h 2m"]);
+    }
+}
