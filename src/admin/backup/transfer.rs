@@ -21,7 +21,7 @@ use crate::protocol::operations::archive::{
 use crate::replication::Wanted;
 use crate::runtime::{Streamed, failpoint, pipeline};
 use crate::store::PackTicket;
-use crate::types::{Block, Cid, FileKind, Ino, Name};
+use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name};
 use crate::vfs::{GraftContent, HIDDEN, Making};
 use crate::volume::Volume;
 use crate::volume::lookup::{known_backend, resolve, split_path, vfs_failure};
@@ -105,7 +105,7 @@ impl Operation for ExportBackend {
     ) -> Result<ExportedBackend, Error> {
         let Self { id, fd, version } = self;
         let out = client_file(client, fd, true)?;
-        let id = known_backend(volume, &id)?;
+        let id = if id == "local" { BackendId::local() } else { known_backend(volume, &id)? };
         let _hold = volume.store.hold();
         let (mut subdirectories, mut entries) = (Vec::new(), Vec::new());
         let (mut after, mut contents) = (None, 0u64);

@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub(crate) mod info;
 pub(crate) mod listing;
 pub(crate) mod names;
+pub(super) mod removal_check;
 pub(super) mod tree;
 pub(super) mod tree_walk;
 pub(crate) mod upload;

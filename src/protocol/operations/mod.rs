@@ -6,6 +6,7 @@ pub(crate) mod conflict;
 pub(crate) mod daemon;
 pub(crate) mod files;
 pub(crate) mod gc;
+pub(crate) mod http;
 pub(crate) mod info;
 pub(crate) mod maintenance;
 pub(crate) mod pin_requests;

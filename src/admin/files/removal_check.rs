@@ -1,0 +1,41 @@
+//! The dry run of removing a file over HTTP.
+
+use super::access::{may_change, may_reach};
+use super::upload::resolve_entry;
+use crate::admin::error::{Error, failed};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::protocol::auth::Access;
+use crate::protocol::failure::ErrorCode;
+use crate::protocol::operations::http::{CheckRemoval, RemovalPreview};
+use crate::types::FileKind;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<CheckRemoval>()];
+
+impl Operation for CheckRemoval {
+    /// Fails for the same reasons as [`super::upload::remove`].
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovalPreview, Error> {
+        let access = self.user.map_or(Access::All, Access::User);
+        may_reach(volume, &access, &self.path)?;
+        let entry = resolve_entry(volume, &self.path)?;
+        may_change(volume, &access, &entry)?;
+        let what = &entry.what;
+        let Some((ino, record)) = entry.check(volume, &self.expected)? else {
+            return Err(Error::new(ErrorCode::NotFound, format!("{what} does not exist")));
+        };
+        let busy = |cause: &str| Err(Error::new(ErrorCode::Busy, format!("{what}: {cause}")));
+        if ino.is_frozen() {
+            return busy("snapshots are read-only");
+        }
+        if volume.vfs.is_read_only() || volume.checkpointer.is_fenced() {
+            return busy("the volume is mounted read-only");
+        }
+        let directory = record.kind == FileKind::Directory;
+        if directory
+            && !volume.namespace.read_directory(ino, 0, 1).map_err(failed)?.entries.is_empty()
+        {
+            return busy("directory not empty; remove its entries first");
+        }
+        let size = if directory { 0 } else { record.size };
+        Ok(RemovalPreview { dry_run: true, path: entry.what, directory, size })
+    }
+}

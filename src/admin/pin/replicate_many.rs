@@ -1,0 +1,92 @@
+//! Replicates pins to several backends in one request, and optionally verifies the replicas.
+
+use super::select::each_content;
+use crate::admin::error::{Error, usage};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::operations::http::{
+    BackendReplicas, ReplicateToBackends, ReplicatedToBackends,
+};
+use crate::protocol::operations::pins::{ReplicatePins, VerifyPins, What};
+use crate::volume::Volume;
+use crate::volume::lookup::known_backend;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<ReplicateToBackends>()];
+
+const LOCAL: &str = "local";
+
+/// Returns the number of selected pins. With `must_be_local`, fails unless the local store has each.
+fn count_pins(volume: &Volume, of: &[What], must_be_local: bool) -> Result<u64, Error> {
+    let mut count = 0;
+    each_content(volume, of, &mut |label, _, record| {
+        count += 1;
+        if must_be_local && !record.is_here() {
+            return Err(usage(format!(
+                "cannot replicate {label} to `local`: the local store downloads a file when it \
+                 is read; name only backends"
+            )));
+        }
+        Ok(())
+    })?;
+    Ok(count)
+}
+
+/// Runs `request` as one step of a larger operation.
+fn run_step<R: Operation>(request: R, context: &mut Context<'_>) -> Result<R::Response, Error> {
+    let Context { volume, mountpoint, sql, client, .. } = *context;
+    request.run(Context { volume, mountpoint, sql, client, progress: &mut *context.progress })
+}
+
+impl Operation for ReplicateToBackends {
+    fn run(self, mut context: Context<'_>) -> Result<ReplicatedToBackends, Error> {
+        let Self { of, backends: ids, verify, wait } = self;
+        // Validate everything before the first upload.
+        for id in ids.iter().filter(|id| *id != LOCAL) {
+            known_backend(context.volume, id).map_err(|failure| usage(failure.message))?;
+        }
+        let contents = count_pins(context.volume, &of, ids.iter().any(|id| id == LOCAL))?;
+        let mut replicate = |to: Option<&String>| {
+            run_step(ReplicatePins { of: of.clone(), to: to.cloned(), wait }, &mut context)
+        };
+        if ids.is_empty() {
+            replicate(None)?;
+        }
+        // A backend that cannot take a replica does not keep the others from getting theirs.
+        let (mut backends, mut failures) = (Vec::new(), Vec::new());
+        for id in &ids {
+            let there_before = if id == LOCAL {
+                Ok(contents)
+            } else {
+                let result = replicate(Some(id)).map_err(Failure::from);
+                result.map(|result| result.there_before.unwrap_or_default())
+            };
+            match there_before {
+                Ok(there_before) => {
+                    backends.push(BackendReplicas { backend: id.clone(), there_before });
+                }
+                Err(failure) if failure.code == ErrorCode::Degraded => {
+                    failures.push(failure.message);
+                }
+                Err(failure) => return Err(failure.into()),
+            }
+        }
+        if !failures.is_empty() {
+            return Err(Error::new(ErrorCode::Degraded, failures.join("; ")));
+        }
+        let mut verified = None;
+        if verify {
+            let scopes = ids.iter().cloned().map(Some).chain(ids.is_empty().then_some(None));
+            for backend in scopes {
+                let request = VerifyPins { backend, ..VerifyPins::all_replicas(of.clone()) };
+                let report = run_step(request, &mut context)?;
+                *verified.get_or_insert(0) += report.verified + report.repaired;
+            }
+        }
+        Ok(ReplicatedToBackends {
+            contents,
+            complete: wait.then_some(contents),
+            backends,
+            verified,
+        })
+    }
+}
