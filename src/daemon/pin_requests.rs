@@ -3,9 +3,13 @@
 //! A Kubo backend of the volume fetches the requested DAG from its peers. The DAG is then imported
 //! as a file or directory in `pinned/` and replicated according to the policy.
 //!
+//! Registering the CID of a file that the volume already has needs no Kubo. Such a request is
+//! `pinned` without a path of its own, so removing it never removes the file.
+//!
 //! Requests are stored in `pin-requests.json` and processed one at a time. A request that a crash
 //! interrupts restarts from the beginning.
 
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Seek};
 use std::path::{Path, PathBuf};
@@ -22,6 +26,7 @@ use crate::admin::backup::transfer::import;
 use crate::admin::files::info::{describe as describe_path, sync};
 use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::files::upload::resolve_entry;
+use crate::admin::pin::select::find_pin;
 use crate::backends::{Retriever, retriever};
 use crate::metadata::MetadataError;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
@@ -63,7 +68,8 @@ struct StoredRequest {
     /// Creation time in nanoseconds since the Unix epoch. Unique among the requests.
     created: i64,
     pin: WantedPin,
-    /// Path of the imported file or directory, relative to the volume root.
+    /// Path of the imported file or directory, relative to the volume root. A pinned request
+    /// without one refers to existing files.
     path: Option<String>,
     /// The reason for a failure.
     details: String,
@@ -143,6 +149,10 @@ fn is_same_cid(one: &str, other: &str) -> bool {
 }
 
 impl StoredRequest {
+    fn refers_to_existing_files(&self) -> bool {
+        self.state == RequestState::Pinned && self.path.is_none()
+    }
+
     fn matches(&self, filter: &RequestFilter) -> bool {
         let name = self.pin.name.as_deref().unwrap_or_default();
         let meta = self.pin.meta.as_ref();
@@ -259,7 +269,18 @@ impl PinRequestQueue {
             state = RequestState::Failed;
             details = "the pinned path was removed, renamed or changed in the volume".into();
         }
-        let path = request.path.iter().map(|path| ("path".to_owned(), path.clone()));
+        let mut path = request.path.clone();
+        if request.refers_to_existing_files() {
+            match existing_path(volume, &request.pin.cid) {
+                Ok(found) => path = found,
+                Err(failure) if failure.code == ErrorCode::NotFound => {
+                    state = RequestState::Failed;
+                    details = "every file with this CID was removed or changed".into();
+                }
+                Err(failure) => tracing::warn!(%failure, "cannot look up a registered CID"),
+            }
+        }
+        let path = path.into_iter().map(|path| ("path".to_owned(), path));
         let why = (!details.is_empty()).then(|| ("status_details".to_owned(), details));
         let created = Timestamp::from_nanos(request.created).to_system();
         PinRequest {
@@ -272,8 +293,13 @@ impl PinRequestQueue {
         }
     }
 
-    /// Queues all of `pins`, or none on error.
-    fn add(&self, volume: &Volume, pins: Vec<WantedPin>) -> Result<Vec<StoredRequest>, Failure> {
+    /// Adds all of `pins`, or none on error. The CIDs in `existing` need not be fetched.
+    fn add(
+        &self,
+        volume: &Volume,
+        pins: Vec<WantedPin>,
+        existing: &HashSet<String>,
+    ) -> Result<Vec<StoredRequest>, Failure> {
         if let Some(pin) = pins.iter().find(|pin| pin.cid.parse::<Cid>().is_err()) {
             return Err(usage(format!("`{}` is not a valid CID", pin.cid.escape_debug())));
         }
@@ -281,27 +307,40 @@ impl PinRequestQueue {
             return Err(usage(format!("a pin name must be at most {MAX_NAME_BYTES} bytes")));
         }
         // Report a missing Kubo backend now instead of through a failed request.
-        Self::retriever(volume)?;
+        if let Some(missing) = pins.iter().find(|pin| !existing.contains(&pin.cid)) {
+            Self::retriever(volume).map_err(|failure| {
+                Failure::new(failure.code, format!("{}: {failure}", missing.cid))
+            })?;
+        }
         let now = volume.clock.now().as_nanos();
         let added = self.change(|all| {
-            if all.len() + pins.len() > MAX_REQUESTS {
-                let text = format!(
-                    "the limit of {MAX_REQUESTS} pin requests has been reached; remove some first"
-                );
-                return Err(Failure::new(ErrorCode::Busy, text));
-            }
             let last = all.iter().map(|request| request.created).max().unwrap_or_default();
-            let requests =
-                pins.into_iter().zip(now.max(last + 1)..).map(|(pin, created)| StoredRequest {
+            let mut added = Vec::new();
+            for (pin, created) in pins.into_iter().zip(now.max(last + 1)..) {
+                let exists = existing.contains(&pin.cid);
+                // Registering an existing file again returns the same request.
+                let same = |old: &&StoredRequest| old.refers_to_existing_files() && old.pin == pin;
+                if exists && let Some(old) = all.iter().find(same) {
+                    added.push(old.clone());
+                    continue;
+                }
+                if all.len() >= MAX_REQUESTS {
+                    let text = format!(
+                        "the limit of {MAX_REQUESTS} pin requests has been reached; remove some first"
+                    );
+                    return Err(Failure::new(ErrorCode::Busy, text));
+                }
+                let request = StoredRequest {
                     id: Uuid::new_v4().to_string(),
-                    state: RequestState::Queued,
+                    state: if exists { RequestState::Pinned } else { RequestState::Queued },
                     created,
                     pin,
                     path: None,
                     details: String::new(),
-                });
-            let added: Vec<StoredRequest> = requests.collect();
-            all.extend_from_slice(&added);
+                };
+                all.push(request.clone());
+                added.push(request);
+            }
             Ok(added)
         })?;
         self.added_signal.notify_all();
@@ -365,7 +404,7 @@ impl PinRequestQueue {
         {
             return Err(not_found(id));
         }
-        let added = self.add(volume, vec![pin])?;
+        let added = self.add(volume, vec![pin], &HashSet::new())?;
         if let Some(id) = replaces {
             // Shared blocks remain available: garbage collection waits for a day.
             self.remove(volume, name_editor, &id)?;
@@ -380,8 +419,16 @@ impl PinRequestQueue {
         volume: &Volume,
         AddPinRequests { cids }: AddPinRequests,
     ) -> Result<PinRequests, Failure> {
+        let mut existing = HashSet::new();
+        for cid in &cids {
+            match find_pin(volume, cid).map_err(Failure::from) {
+                Ok(_) => existing.extend([cid.clone()]),
+                Err(failure) if failure.code == ErrorCode::NotFound => {}
+                Err(failure) => return Err(failure),
+            }
+        }
         let pin = |cid| WantedPin { cid, name: None, origins: None, meta: None };
-        let added = self.add(volume, cids.into_iter().map(pin).collect())?;
+        let added = self.add(volume, cids.into_iter().map(pin).collect(), &existing)?;
         let delegates = self.delegates(volume);
         let results = added.iter().map(|stored| Self::to_response(volume, stored, &delegates));
         Ok(PinRequests { count: added.len() as u64, results: results.collect() })
@@ -401,6 +448,14 @@ impl PinRequestQueue {
     fn contains(&self, id: &str) -> bool {
         self.with(|all| all.iter().any(|request| request.id == id)).unwrap_or(false)
     }
+}
+
+/// Returns the path of a file that has `cid`, if one is found quickly. Fails with `NotFound` if no
+/// file has it.
+fn existing_path(volume: &Volume, cid: &str) -> Result<Option<String>, Failure> {
+    let (root, _) = find_pin(volume, cid)?;
+    let path = volume.paths.paths([root]).map_err(failed)?.remove(&root);
+    Ok(path.map(|path| path.trim_start_matches('/').to_owned()))
 }
 
 /// Returns the entry at `path`, if there is one.

@@ -49,7 +49,8 @@ impl Request for AddPinRequest {
     type Response = PinRequest;
 }
 
-/// Adds one request per CID, or none if any CID is invalid.
+/// Adds one request per CID, or none if any CID is invalid. A CID that a file in the volume has is
+/// pinned at once, without being fetched.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct AddPinRequests {
