@@ -13,7 +13,7 @@ use crate::admin::files::access::may_reach;
 use crate::admin::files::upload::{ArchiveUpload, FileUpload, remove};
 use crate::admin::operation::Context;
 use crate::metadata::EventKind;
-use crate::protocol::auth::{Access, CreateToken, ListTokens, RevokeToken};
+use crate::protocol::auth::{Access, CreateToken, DelegateToken, ListTokens, RevokeToken};
 use crate::protocol::failure::{Failure, failed};
 use crate::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
 use crate::protocol::operations::daemon::{
@@ -52,7 +52,8 @@ impl DaemonState {
             ServeGateway::NAME | ServeHttp::NAME => {
                 Err(failed("this request must be sent as a stream"))
             }
-            CreateToken::NAME => message.serve(|request| self.create_token(&volume, request)),
+            CreateToken::NAME => message.serve(|request| self.create_token(&volume, request, None)),
+            DelegateToken::NAME => message.serve(|request| self.delegate_token(&volume, request)),
             ListTokens::NAME => message.serve(|ListTokens {}| self.list_tokens()),
             RevokeToken::NAME => message.serve(|request| self.revoke_token(&volume, request)),
             OpenDashboard::NAME => message.serve(|OpenDashboard {}| self.sign_in_url()),

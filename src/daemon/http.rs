@@ -15,7 +15,7 @@ use crate::api::{Auth, Files, Provider, SIGN_IN, Site, Token};
 use crate::metadata::EventKind;
 use crate::node::{self, Serve, serve_routes};
 use crate::protocol::auth::{
-    CreateToken, CreatedToken, RevokeToken, RevokedToken, TokenSummary, Tokens,
+    CreateToken, CreatedToken, DelegateToken, RevokeToken, RevokedToken, TokenSummary, Tokens,
 };
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Handler;
@@ -29,6 +29,8 @@ use crate::volume::{Volume, record_event};
 const ADDRESS_IN_USE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to check whether the client has disconnected.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum lifetime of a token. It keeps the expiry within the years that RFC 3339 can express.
+const MAX_TOKEN_LIFETIME: Duration = Duration::from_hours(24 * 365 * 5000);
 
 fn usage(text: impl Into<String>) -> Failure {
     Failure::new(ErrorCode::Usage, text)
@@ -164,18 +166,44 @@ fn summarize(token: &Token) -> TokenSummary {
 }
 
 impl DaemonState {
+    /// Creates a token that expires no later than `limit`.
     pub(super) fn create_token(
         &self,
         volume: &Volume,
         CreateToken { name, role, lasts_s, user }: CreateToken,
+        limit: Option<Timestamp>,
     ) -> Result<CreatedToken, Failure> {
         if let Some(user) = &user {
             User::find(user).map_err(usage)?;
         }
         let lifetime = lasts_s.map(Duration::from_secs);
-        let (token, secret) = self.auth.create(&name, role, lifetime, user)?;
+        if lifetime.is_some_and(|lifetime| lifetime > MAX_TOKEN_LIFETIME) {
+            return Err(usage("the lifetime is too long; omit it for a token that never expires"));
+        }
+        let expires = lifetime.map(|lifetime| self.auth.until(lifetime)).or(limit);
+        if let Some(limit) = limit.filter(|limit| expires > Some(*limit)) {
+            let text = format!(
+                "the new token would outlive the caller's own, which expires at {}; shorten or \
+                 omit `lasts`",
+                time(limit)
+            );
+            return Err(Failure::new(ErrorCode::Denied, text));
+        }
+        let (token, secret) = self.auth.create_until(&name, role, expires, user)?;
         record_event(volume, EventKind::TokenCreated, &name, role.as_str());
         Ok(CreatedToken { summary: summarize(&token), token: secret.expose().into() })
+    }
+
+    pub(super) fn delegate_token(
+        &self,
+        volume: &Volume,
+        DelegateToken { token, creator }: DelegateToken,
+    ) -> Result<CreatedToken, Failure> {
+        let Some(creator) = creator else { return self.create_token(volume, token, None) };
+        let Some(own) = self.auth.tokens()?.into_iter().find(|own| own.name == creator) else {
+            return Err(Failure::new(ErrorCode::Denied, format!("token `{creator}` was revoked")));
+        };
+        self.create_token(volume, token, own.expires)
     }
 
     pub(super) fn list_tokens(&self) -> Result<Tokens, Failure> {

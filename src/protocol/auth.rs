@@ -28,6 +28,24 @@ impl Request for CreateToken {
     }
 }
 
+/// Creates a token on behalf of an HTTP client. It expires no later than the client's own token.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DelegateToken {
+    pub token: CreateToken,
+    /// Name of the client's token, or `None` for the volume's owner.
+    pub creator: Option<String>,
+}
+
+impl Request for DelegateToken {
+    const NAME: &'static str = "token.delegate";
+    type Response = CreatedToken;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
 /// Lists all tokens, without their secrets.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -60,7 +78,7 @@ impl Request for RevokeToken {
 }
 
 /// A token without its secret.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct TokenSummary {
     pub name: String,
     pub role: Role,
@@ -72,8 +90,9 @@ pub(crate) struct TokenSummary {
     pub user: Option<String>,
 }
 
-/// The response to [`CreateToken`]. It has no `Debug`, so that the secret cannot be logged.
-#[derive(Serialize, Deserialize)]
+/// A new token and its secret.
+// No `Debug`, so that the secret cannot be logged.
+#[derive(Serialize, Deserialize, ToSchema)]
 pub(crate) struct CreatedToken {
     #[serde(flatten)]
     pub summary: TokenSummary,
@@ -81,14 +100,14 @@ pub(crate) struct CreatedToken {
     pub token: String,
 }
 
-/// The response to [`ListTokens`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// The tokens of a volume.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Tokens {
     pub tokens: Vec<TokenSummary>,
 }
 
-/// The response to [`RevokeToken`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// A token that was revoked.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct RevokedToken {
     pub name: String,
 }

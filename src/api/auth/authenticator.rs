@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::caller::Caller;
+use super::caller::{Caller, TOKEN_PREFIX};
 use super::sessions::SessionTable;
 use super::tokens::{Token, TokenFile};
 use crate::node::auth::credentials::token_digest;
@@ -56,7 +56,8 @@ impl Auth {
         }
     }
 
-    pub(super) fn until(&self, lifetime: Duration) -> Timestamp {
+    /// Returns the time at which `lifetime` ends if it starts now.
+    pub(crate) fn until(&self, lifetime: Duration) -> Timestamp {
         let lifetime = i64::try_from(lifetime.as_secs()).unwrap_or(i64::MAX);
         let now = self.clock.now();
         Timestamp { seconds: now.seconds.saturating_add(lifetime), ..now }
@@ -74,13 +75,24 @@ impl Auth {
         lifetime: Option<Duration>,
         user: Option<String>,
     ) -> Result<(Token, Secret), Failure> {
+        self.create_until(name, role, lifetime.map(|lifetime| self.until(lifetime)), user)
+    }
+
+    /// Like [`Auth::create`], with an expiry time instead of a lifetime.
+    pub(crate) fn create_until(
+        &self,
+        name: &str,
+        role: Role,
+        expires: Option<Timestamp>,
+        user: Option<String>,
+    ) -> Result<(Token, Secret), Failure> {
         let secret = secret("token")?;
         let token = Token {
             name: name.to_owned(),
             role,
             sha256: token_digest(secret.expose()),
             created: self.clock.now(),
-            expires: lifetime.map(|lifetime| self.until(lifetime)),
+            expires,
             user,
         };
         self.tokens.add(token.clone())?;
@@ -108,7 +120,7 @@ impl Auth {
         let now = self.clock.now();
         let found = self.tokens.find(sha256)?.filter(|token| token.holds(now));
         Ok(found.map(|token| {
-            let name = format!("token {}", token.name);
+            let name = format!("{TOKEN_PREFIX}{}", token.name);
             Caller { name, role: token.role, user: token.user }
         }))
     }

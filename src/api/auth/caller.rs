@@ -2,6 +2,9 @@
 
 use crate::protocol::auth::{Access, Role};
 
+/// Precedes the name of a token in [`Caller::name`].
+pub(super) const TOKEN_PREFIX: &str = "token ";
+
 /// An authenticated client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
@@ -14,6 +17,11 @@ pub struct Caller {
 }
 
 impl Caller {
+    /// Returns the name of the caller's token, or `None` for the volume's owner.
+    pub(crate) fn token_name(&self) -> Option<&str> {
+        self.name.strip_prefix(TOKEN_PREFIX)
+    }
+
     /// Returns the permissions with which this caller accesses files. The role is checked
     /// separately.
     #[must_use]
