@@ -8,12 +8,15 @@ use axum::http::header::LOCATION;
 use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
 
 use super::auth::{Caller, Role};
 use super::error::{Problem, ProblemCode};
-use super::jobs::Changed;
+use super::jobs::{Changed, IdempotencyKey};
 use super::provider::Provider;
-use crate::protocol::request::IntoMessage;
+use crate::protocol::request::{IntoMessage, decode};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -21,6 +24,8 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 pub(super) struct ChangeRequest {
     caller: Caller,
     key: Option<String>,
+    /// Identifies the request for `key`. The default is the operation that the request becomes.
+    fingerprint: Option<String>,
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for ChangeRequest {
@@ -33,11 +38,41 @@ impl<S: Send + Sync> FromRequestParts<S> for ChangeRequest {
             .headers
             .get(IDEMPOTENCY_KEY)
             .map(|key| String::from_utf8_lossy(key.as_bytes()).into_owned());
-        Ok(Self { caller: caller.ok_or_else(anonymous)?, key })
+        Ok(Self { caller: caller.ok_or_else(anonymous)?, key, fingerprint: None })
     }
 }
 
+/// A result with the `success` field that IPFS Kit clients check.
+#[derive(Serialize)]
+struct Succeeded {
+    success: bool,
+    #[serde(flatten)]
+    result: Map<String, Value>,
+}
+
 impl ChangeRequest {
+    /// Checks the caller's role before a handler does other work.
+    pub fn need(&self, role: Role) -> Result<(), Problem> {
+        self.caller.need(role)
+    }
+
+    /// Recognizes a retry by its `body`. An operation that is derived from the volume's current
+    /// state differs once the first attempt has changed that state.
+    pub fn identified_by(self, body: &impl std::fmt::Debug) -> Self {
+        Self { fingerprint: Some(format!("{body:?}")), ..self }
+    }
+
+    /// Like [`ChangeRequest::submit`], and adds `"success": true` to a 200 response.
+    pub async fn submit_with_success(
+        self,
+        provider: &Arc<Provider>,
+        role: Role,
+        change: (&str, impl IntoMessage),
+    ) -> Result<Response, Problem> {
+        self.submit_with(provider, role, change, |result| Ok(Succeeded { success: true, result }))
+            .await
+    }
+
     /// Runs `request` if the caller has `role`. Responds with 200 and the result, or with 202 and
     /// the job if it is still running.
     pub async fn submit(
@@ -46,9 +81,22 @@ impl ChangeRequest {
         role: Role,
         (what, request): (&str, impl IntoMessage),
     ) -> Result<Response, Problem> {
+        self.submit_with(provider, role, (what, request), Ok::<Value, _>).await
+    }
+
+    /// Like [`ChangeRequest::submit`], but a 200 response has what `respond` makes of the result.
+    pub async fn submit_with<R: DeserializeOwned, T: Serialize>(
+        self,
+        provider: &Arc<Provider>,
+        role: Role,
+        (what, request): (&str, impl IntoMessage),
+        respond: impl FnOnce(R) -> Result<T, Problem> + Send,
+    ) -> Result<Response, Problem> {
         self.caller.need(role)?;
-        match provider.change(&self.caller, (what, request), self.key.as_deref()).await? {
-            Changed::Done(value) => Ok(Json(value).into_response()),
+        let fingerprint = self.fingerprint.as_deref();
+        let key = self.key.as_deref().map(|key| IdempotencyKey { key, fingerprint });
+        match provider.change(&self.caller, (what, request), key).await? {
+            Changed::Done(value) => Ok(Json(respond(decode(value)?)?).into_response()),
             Changed::Runs(job) => {
                 let at = format!("/api/jobs/{}", job.id);
                 Ok((StatusCode::ACCEPTED, [(LOCATION, at)], Json(job)).into_response())

@@ -129,6 +129,11 @@ impl Problem {
     }
 }
 
+/// Returns the problem for invalid input.
+pub(crate) fn usage(detail: impl std::fmt::Display) -> Problem {
+    Problem::new(ProblemCode::Usage, detail.to_string())
+}
+
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Self {
         let code = match failure.code {

@@ -3,14 +3,31 @@
 use std::time::SystemTime;
 
 use axum::Json;
+use axum::body::{Body, Bytes};
+use axum::extract::rejection::BytesRejection;
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 
-use super::error::{Problem, ProblemCode};
+use super::error::{Problem, ProblemCode, usage};
 use crate::types::Timestamp;
+use crate::types::input::time::parse_time;
+
+/// Returns the problem for a value that `axum` could not deserialize. Its message is a generic
+/// sentence, a colon and the cause.
+fn undecodable(what: &str, message: &str) -> Problem {
+    let cause = message.split_once(": ").map_or(message, |(_, cause)| cause);
+    usage(format!("invalid {what}: {cause}"))
+}
+
+/// Returns the problem for a body that is too large or was cut off.
+pub(super) fn unreadable_body(error: BytesRejection) -> Problem {
+    let too_large = error.status() == StatusCode::PAYLOAD_TOO_LARGE;
+    let code = if too_large { ProblemCode::TooLarge } else { ProblemCode::Usage };
+    Problem::new(code, error.body_text())
+}
 
 /// The query string, deserialized into a type that denies unknown fields.
 pub(crate) struct QueryParams<T>(pub T);
@@ -21,7 +38,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryParams<T>
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         let Query(params) = Query::from_request_parts(parts, state)
             .await
-            .map_err(|error| Problem::new(ProblemCode::Usage, error.body_text()))?;
+            .map_err(|error| undecodable("query", &error.body_text()))?;
         Ok(Self(params))
     }
 }
@@ -40,17 +57,27 @@ impl<S: Send + Sync> FromRequestParts<S> for PathParam {
     }
 }
 
-/// The JSON body, deserialized into a type that denies unknown fields.
+/// The JSON body, deserialized into a type that denies unknown fields. No body is the same as `{}`.
 pub(crate) struct JsonBody<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
-        let Json(given) = Json::from_request(request, state).await.map_err(|error| {
-            let too_large = error.status() == StatusCode::PAYLOAD_TOO_LARGE;
-            let code = if too_large { ProblemCode::TooLarge } else { ProblemCode::Usage };
-            Problem::new(code, error.body_text())
+        let (parts, body) = request.into_parts();
+        let body = Bytes::from_request(Request::from_parts(parts.clone(), body), state).await;
+        let body = body.map_err(unreadable_body)?;
+        let given = match body.trim_ascii().first() {
+            None => Json::<T>::from_bytes(b"{}"),
+            Some(b'{') => {
+                Json::from_request(Request::from_parts(parts, Body::from(body)), state).await
+            }
+            // Serde would fill the fields from an array by position.
+            Some(_) => return Err(usage("invalid request body: expected a JSON object")),
+        };
+        let Json(given) = given.map_err(|error| match error.status() {
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => usage(error.body_text()),
+            _ => undecodable("request body", &error.body_text()),
         })?;
         Ok(Self(given))
     }
@@ -68,18 +95,26 @@ impl<S: Send + Sync> FromRequestParts<S> for VolumePath {
 }
 
 fn path_in(query: &str) -> Option<Vec<u8>> {
-    let path = query.split('&').find_map(|part| part.strip_prefix("path="))?;
+    let mut pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    let (_, path) = pairs.find(|(name, _)| percent_decode_str(name).eq(*b"path"))?;
     Some(percent_decode_str(&path.replace('+', " ")).collect())
 }
 
-/// Parses an age, such as `2h`, or an RFC 3339 time. Returns `None` for anything else.
+/// Parses an age, such as `2h`, a date or a time. Returns `None` for anything else.
 #[must_use]
 pub fn time_of(text: &str) -> Option<Timestamp> {
-    if let Ok(ago) = humantime::parse_duration(text) {
-        let at = SystemTime::now().checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH);
-        return Some(Timestamp::from_system(at));
-    }
-    humantime::parse_rfc3339_weak(text).ok().map(Timestamp::from_system)
+    parse_time(text, Timestamp::from_system(SystemTime::now())).ok()
+}
+
+/// Parses the value of the query parameter `name` like [`time_of`].
+pub(super) fn time_parameter(name: &str, text: Option<&str>) -> Result<Option<Timestamp>, Problem> {
+    let Some(text) = text else { return Ok(None) };
+    let time = parse_time(text, Timestamp::from_system(SystemTime::now())).or_else(|error| {
+        // An unescaped `+` before a UTC offset arrives as a space.
+        let with_offset = text.rsplit_once(' ').filter(|(time, _)| time.contains(':'));
+        with_offset.and_then(|(time, offset)| time_of(&format!("{time}+{offset}"))).ok_or(error)
+    });
+    time.map(Some).map_err(|error| usage(format!("{name}: {error}")))
 }
 
 #[cfg(test)]
@@ -90,6 +125,7 @@ mod tests {
     fn query_path_preserves_bytes() {
         assert_eq!(path_in("limit=1&path=/a%20b+c%ff%26"), Some(b"/a b c\xff&".to_vec()));
         assert_eq!(path_in("path="), Some(Vec::new()));
+        assert_eq!(path_in("p%61th=a"), Some(b"a".to_vec()));
         assert_eq!(path_in("xpath=a"), None);
     }
 }

@@ -79,6 +79,14 @@ pub struct JobProgress {
     pub total: Option<u64>,
 }
 
+/// The `Idempotency-Key` of a request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct IdempotencyKey<'k> {
+    pub key: &'k str,
+    /// Text that a retry must repeat. If `None`, it must repeat the operation and its arguments.
+    pub fingerprint: Option<&'k str>,
+}
+
 type JobResult = Option<Result<Value, Failure>>;
 
 struct JobEntry {
@@ -157,9 +165,11 @@ impl Jobs {
         handler: &Arc<dyn Handler>,
         caller: &Caller,
         (what, message): (&str, Message),
-        key: Option<&str>,
+        key: Option<IdempotencyKey<'_>>,
     ) -> Result<(String, watch::Receiver<JobResult>), Problem> {
-        let text = message.to_wire().to_string();
+        let fingerprint = key.and_then(|key| key.fingerprint);
+        let text = fingerprint.map_or_else(|| message.to_wire().to_string(), str::to_owned);
+        let key = key.map(|key| key.key);
         let request_hash = hex(&sha256(text.as_bytes()));
         if key.is_some_and(|key| key.is_empty() || key.len() > MAX_KEY_BYTES) {
             let text = format!("Idempotency-Key must have 1 to {MAX_KEY_BYTES} characters");
@@ -250,7 +260,7 @@ impl Jobs {
         handler: &Arc<dyn Handler>,
         caller: &Caller,
         what: (&str, Message),
-        key: Option<&str>,
+        key: Option<IdempotencyKey<'_>>,
     ) -> Result<Changed, Problem> {
         let (id, mut ended) = self.begin(handler, caller, what, key)?;
         let soon = tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await;
@@ -305,8 +315,13 @@ mod tests {
     async fn idempotency_key_deduplicates_jobs() {
         let counts: Arc<dyn Handler> = Arc::new(Counts::default());
         let jobs = Jobs::default();
-        let ask = async |name: &str, command: Command, key| match jobs
-            .change(&counts, &caller(name), ("test", command.into_message().unwrap()), key)
+        let ask = async |name: &str, command: Command, key: Option<&str>| match jobs
+            .change(
+                &counts,
+                &caller(name),
+                ("test", command.into_message().unwrap()),
+                key.map(|key| IdempotencyKey { key, fingerprint: None }),
+            )
             .await
         {
             Ok(Changed::Done(value)) => Ok(value.as_u64().unwrap()),

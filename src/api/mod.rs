@@ -18,10 +18,12 @@ mod fuzz;
 mod jobs;
 mod limits;
 mod provider;
+mod quantity;
 mod receive;
 mod response_cache;
 mod router;
 mod routes;
+mod strict;
 mod tus;
 
 pub use self::auth::{Access, Auth, Caller, Role, SIGN_IN, Token, TokenCommand};

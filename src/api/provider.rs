@@ -15,7 +15,7 @@ use super::auth::user_tokens::check_change;
 use super::auth::{Access, Auth, Caller};
 use super::error::{Problem, ProblemCode};
 use super::event_watch::EventWatch;
-use super::jobs::{Changed, Job, Jobs};
+use super::jobs::{Changed, IdempotencyKey, Job, Jobs};
 use super::response_cache::ResponseCache;
 use super::tus::store::UploadStore;
 use crate::protocol::failure::Failure;
@@ -220,7 +220,7 @@ impl Provider {
         &self,
         caller: &Caller,
         (what, request): (&str, impl IntoMessage),
-        key: Option<&str>,
+        key: Option<IdempotencyKey<'_>>,
     ) -> Result<Changed, Problem> {
         let message = request.into_message()?;
         check_change(caller, &message)?;

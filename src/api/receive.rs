@@ -10,13 +10,13 @@ use multer::{Field, Multipart};
 use tokio::sync::mpsc;
 
 use super::auth::Access;
-use super::error::{Problem, ProblemCode};
+use super::error::{Problem, ProblemCode, usage};
 use super::provider::Provider;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Expected, Upload, Written};
 use crate::protocol::operations::info::Info;
 use crate::protocol::request::decode;
-use crate::types::Name;
+use crate::types::{Name, printable};
 
 /// Number of body chunks buffered ahead of the writer.
 const BUFFERED_CHUNKS: usize = 4;
@@ -113,7 +113,13 @@ pub(super) async fn form(
             }
             Err(_) => return Err(with_added(&added, cut().into())),
         };
-        // Skip fields that are not files.
+        if part.file_name().is_none() {
+            let field = printable(part.name().unwrap_or_default());
+            let problem = usage(format!("unknown field `{field}`: the form accepts only files"))
+                .hint("give each part a `filename`, and send options in the query string");
+            return Err(with_added(&added, problem));
+        }
+        // A browser sends an empty file name for an input in which no file was chosen.
         let Some(name) = name_of(&part) else { continue };
         let mut path = directory.to_vec();
         if !path.is_empty() && !path.ends_with(b"/") {

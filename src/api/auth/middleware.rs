@@ -144,7 +144,9 @@ async fn authorize(
     // Viewers can never mutate, even if a route omits its own role check.
     caller.need(Role::Operator)?;
     let allowed = check_route(&caller, request.method(), &path);
-    let (who, what) = (caller.name.clone(), format!("{} {path}", request.method()));
+    let mut query = request.uri().query().unwrap_or_default().split('&');
+    let note = if query.any(|part| part == "dry_run=true") { " (dry run)" } else { "" };
+    let (who, what) = (caller.name.clone(), format!("{} {path}{note}", request.method()));
     request.extensions_mut().insert(caller);
     let provider = Arc::clone(provider);
     // Run in a task so that the request is audited even if the client disconnects.

@@ -8,7 +8,7 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::protocol::request::Message;
 
 /// Read-only routes that apply the caller's permissions or reveal nothing about individual files.
-const READS: [&str; 17] = [
+const READS: [&str; 18] = [
     "/",
     "/api",
     "/api/health",
@@ -19,6 +19,7 @@ const READS: [&str; 17] = [
     "/api/openapi.json",
     "/api/policies/explain",
     "/api/replication/backends",
+    "/api/replication/health",
     "/api/replication/settings",
     "/api/replication/status",
     "/api/tree",

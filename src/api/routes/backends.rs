@@ -8,11 +8,13 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
+use super::ipfs_kit::backend::BackendDescription;
+use super::ipfs_kit::fields::check_action;
 use super::types::{JsonResult, ProviderState};
 use crate::api::archive_body::archive;
 use crate::api::auth::{Caller, Role};
 use crate::api::change::ChangeRequest;
-use crate::api::error::{Problem, ProblemCode};
+use crate::api::error::{Problem, ProblemCode, usage};
 use crate::api::extract::{JsonBody, PathParam, QueryParams};
 use crate::api::jobs::Job;
 use crate::protocol::operations::archive::ExportBackend;
@@ -26,15 +28,6 @@ use crate::protocol::operations::status::report::{Backend, ListBackends};
 use crate::protocol::operations::status::volume::Location;
 use crate::protocol::request::IntoMessage;
 
-/// The backend to add.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct BackendUrl {
-    /// Backend URL, as for `cairn backend add`. Reference secrets with `auth=`; never embed them.
-    #[schema(example = "file:///mnt/disk-b/cairn")]
-    url: String,
-}
-
 /// List all backends, starting with the local store.
 #[utoipa::path(get, path = "/api/replication/backends", tag = "backends", responses((status = 200, body = Vec<Backend>)))]
 pub(super) async fn list(State(provider): ProviderState) -> JsonResult<Vec<Location>> {
@@ -42,13 +35,33 @@ pub(super) async fn list(State(provider): ProviderState) -> JsonResult<Vec<Locat
 }
 
 /// Add a backend and replicate missing copies to it (admin).
-#[utoipa::path(post, path = "/api/replication/backends", tag = "backends", request_body = BackendUrl, responses((status = 200, body = AddedBackend), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/backends", tag = "backends", request_body = BackendDescription, responses((status = 200, body = AddedBackend), (status = 202, body = Job)))]
 pub(super) async fn add(
     State(provider): ProviderState,
     change: ChangeRequest,
-    JsonBody(BackendUrl { url }): JsonBody<BackendUrl>,
+    JsonBody(backend): JsonBody<BackendDescription>,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Admin, ("add a backend", AddBackend { url })).await
+    change.need(Role::Admin)?;
+    let request = AddBackend { url: backend.validate(None)?.into_url()? };
+    change.submit_with_success(&provider, Role::Admin, ("add a backend", request)).await
+}
+
+/// Add a backend with this ID. Without an address, change the settings of an existing one (admin).
+#[utoipa::path(post, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Backend ID")), request_body = BackendDescription, responses((status = 200, body = Value), (status = 202, body = Job)))]
+pub(super) async fn add_or_change(
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(id): PathParam,
+    JsonBody(backend): JsonBody<BackendDescription>,
+) -> Result<Response, Problem> {
+    change.need(Role::Admin)?;
+    let backend = backend.validate(Some(id.clone()))?;
+    let request = if backend.url.is_none() && !backend.settings.is_empty() {
+        ("configure a backend", SetBackend { id, values: backend.settings }.into_message()?)
+    } else {
+        ("add a backend", AddBackend { url: backend.into_url()? }.into_message()?)
+    };
+    change.submit_with_success(&provider, Role::Admin, request).await
 }
 
 /// The backend to test.
@@ -97,6 +110,10 @@ pub(super) struct BackendSettings {
     paused: Option<bool>,
     /// URL settings to change, such as `tier` or `bandwidth`; an empty value removes the setting.
     settings: Option<BTreeMap<String, String>>,
+    /// IPFS Kit: the settings to change. The address of a backend cannot be changed.
+    backend_config: Option<BackendDescription>,
+    /// IPFS Kit: `update`.
+    action: Option<String>,
 }
 
 /// Change a backend's read-only state, paused state or settings (admin).
@@ -107,7 +124,20 @@ pub(super) async fn set(
     PathParam(id): PathParam,
     JsonBody(settings): JsonBody<BackendSettings>,
 ) -> Result<Response, Problem> {
-    let request = match (settings.read_only, settings.paused, settings.settings) {
+    check_action(settings.action.as_deref(), &["update"])?;
+    let values = match (settings.settings, settings.backend_config) {
+        (values, None) => values,
+        (Some(_), Some(_)) => return Err(usage("specify either settings or backend_config")),
+        (None, Some(backend)) => {
+            let backend = backend.validate(Some(id.clone()))?;
+            if backend.url.is_some() {
+                return Err(usage("the address of a backend cannot be changed")
+                    .hint("add a backend at the new address, then drain this one"));
+            }
+            Some(backend.settings)
+        }
+    };
+    let request = match (settings.read_only, settings.paused, values) {
         (Some(read_only), None, None) => SetReadOnly { id, off: !read_only }.into_message()?,
         (None, Some(true), None) => PauseQueue { backend: Some(id) }.into_message()?,
         (None, Some(false), None) => ResumeQueue { backend: Some(id) }.into_message()?,
@@ -119,7 +149,7 @@ pub(super) async fn set(
             return Err(Problem::new(ProblemCode::Usage, text));
         }
     };
-    change.submit(&provider, Role::Admin, ("configure a backend", request)).await
+    change.submit_with_success(&provider, Role::Admin, ("configure a backend", request)).await
 }
 
 /// Options for removing a backend.
@@ -142,7 +172,7 @@ pub(super) async fn remove(
     QueryParams(RemoveBackendParams { force }): QueryParams<RemoveBackendParams>,
 ) -> Result<Response, Problem> {
     let request = RemoveBackend { id, force };
-    change.submit(&provider, Role::Admin, ("remove a backend", request)).await
+    change.submit_with_success(&provider, Role::Admin, ("remove a backend", request)).await
 }
 
 /// Options for draining a backend.
@@ -209,18 +239,30 @@ pub(super) struct BackendExportRequest {
     #[serde(default = "super::car::newest")]
     #[schema(minimum = 1, maximum = 2)]
     version: u8,
+    /// IPFS Kit: must be `car`.
+    export_format: Option<String>,
+    /// IPFS Kit: `export`.
+    action: Option<String>,
 }
 
 /// Export all content with a good copy on a backend as a CAR archive, keyed by CID (admin).
+/// The ID `local` exports the local store.
 #[utoipa::path(post, path = "/api/replication/backends/{id}/export", tag = "backends", params(("id" = String, Path, description = "Backend ID")), request_body = BackendExportRequest, responses((status = 200, body = Vec<u8>, content_type = "application/vnd.ipld.car")))]
 pub(super) async fn export(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
     PathParam(id): PathParam,
-    JsonBody(BackendExportRequest { version }): JsonBody<BackendExportRequest>,
+    JsonBody(BackendExportRequest { version, export_format, action }): JsonBody<
+        BackendExportRequest,
+    >,
 ) -> Result<Response, Problem> {
     caller.need_all_files()?;
     super::car::check(version)?;
+    check_action(action.as_deref(), &["export"])?;
+    if export_format.is_some_and(|format| format != "car") {
+        return Err(usage("export_format must be `car`: an export contains the data, not a list")
+            .hint("GET /api/replication/pins?backend=ID lists a backend's pins as JSON"));
+    }
     archive(&provider, "backend", |fd| ExportBackend { id, fd, version }).await
 }
 

@@ -68,7 +68,7 @@ pub(super) struct ImportParams {
 }
 
 /// Import a CAR archive atomically. Responds once its policy's durability level is met (admin).
-#[utoipa::path(post, path = "/api/car/import", tag = "files", params(ImportParams), request_body(content = Vec<u8>, content_type = "application/octet-stream"), responses((status = 201, description = "The archive was imported", body = Info)))]
+#[utoipa::path(post, path = "/api/car/import", tag = "files", params(ImportParams), request_body(content((Vec<u8> = "application/vnd.ipld.car"), (Vec<u8> = "application/octet-stream"))), responses((status = 201, description = "The archive was imported", body = Info)))]
 pub(super) async fn import(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,

@@ -9,18 +9,18 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt as _;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 use utoipa::IntoParams;
 
 use super::types::{JsonResult, ProviderState};
-use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::{QueryParams, time_of};
+use crate::api::error::{Problem, ProblemCode, usage};
+use crate::api::extract::{QueryParams, time_parameter};
 use crate::api::provider::{MAX_FOLLOWERS, Provider};
 use crate::metadata::{EventQuery, Severity};
 use crate::protocol::operations::status::events::{Event, EventsPage, ListEvents};
 use crate::protocol::request::encode;
-use crate::types::Timestamp;
 
 /// Default number of events per page.
 const DEFAULT_PAGE_SIZE: usize = 100;
@@ -45,20 +45,9 @@ pub(super) struct EventsParams {
     backend: Option<String>,
     /// Only events whose subject (a CID, path or backend) starts with this prefix.
     subject: Option<String>,
-    /// Maximum number of events: 1 to 10000 (default: 100).
+    /// Maximum number of events: 1 to 10000 (default: 100, or no limit for a stream).
     #[param(minimum = 1, maximum = 10000)]
     limit: Option<usize>,
-}
-
-fn usage(text: String) -> Problem {
-    Problem::new(ProblemCode::Usage, text)
-}
-
-pub(super) fn time(name: &str, text: Option<&str>) -> Result<Option<Timestamp>, Problem> {
-    let Some(text) = text else { return Ok(None) };
-    let invalid =
-        || usage(format!("invalid {name} `{text}`: use 2h (ago) or 2026-11-22T08:00:00Z"));
-    time_of(text).map(Some).ok_or_else(invalid)
 }
 
 impl EventsParams {
@@ -74,8 +63,8 @@ impl EventsParams {
         });
         Ok(EventQuery {
             after: self.after,
-            since: time("since", self.since.as_deref())?,
-            until: time("until", self.until.as_deref())?,
+            since: time_parameter("since", self.since.as_deref())?,
+            until: time_parameter("until", self.until.as_deref())?,
             kinds: self.kind.iter().flat_map(|kinds| kinds.split(',')).map(str::to_owned).collect(),
             severity: severity.transpose()?,
             backend: self.backend,
@@ -110,13 +99,15 @@ fn last_event_id(headers: &HeaderMap) -> Option<u64> {
     headers.get("last-event-id")?.to_str().ok()?.trim().parse().ok()
 }
 
-/// Stream events as Server-Sent Events, starting now, or after `after` or Last-Event-ID.
+/// Stream events as Server-Sent Events, starting now, at `since`, or after `after` or
+/// Last-Event-ID. The stream ends after `limit` events.
 #[utoipa::path(get, path = "/api/events/stream", tag = "events", params(EventsParams), responses((status = 200, body = Event, content_type = "text/event-stream")))]
 pub(super) async fn follow(
     State(provider): ProviderState,
     headers: HeaderMap,
     QueryParams(params): QueryParams<EventsParams>,
 ) -> Result<Response, Problem> {
+    let limit = params.limit.unwrap_or(usize::MAX);
     let mut query = params.query()?;
     let permit = Arc::clone(&provider.followers).try_acquire_owned().map_err(|_| {
         Problem::new(
@@ -124,7 +115,7 @@ pub(super) async fn follow(
             format!("{MAX_FOLLOWERS} event streams are already open"),
         )
     })?;
-    query.after = last_event_id(&headers).or(query.after);
+    query.after = last_event_id(&headers).or(query.after).or(query.since.map(|_| 0));
     if query.after.is_none() {
         let last = EventQuery { limit: 1, ..EventQuery::default() };
         query.after = Some(read_page(&provider, last).await?.next);
@@ -160,7 +151,8 @@ pub(super) async fn follow(
             }
         }
     });
-    let events = futures_util::stream::poll_fn(move |context| receiver.poll_recv(context));
+    let events =
+        futures_util::stream::poll_fn(move |context| receiver.poll_recv(context)).take(limit);
     let alive = KeepAlive::new().interval(KEEP_ALIVE_INTERVAL);
     Ok(Sse::new(events).keep_alive(alive).into_response())
 }

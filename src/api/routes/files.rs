@@ -11,17 +11,20 @@ use serde::Deserialize;
 use tower::ServiceExt as _;
 use utoipa::IntoParams;
 
-use super::types::ProviderState;
+use super::types::{ProviderState, page_size};
 use crate::api::auth::{Caller, Role};
-use crate::api::error::{Problem, ProblemCode};
+use crate::api::error::{Problem, ProblemCode, usage};
 use crate::api::extract::{QueryParams, VolumePath};
 use crate::api::receive::{form, receive, write_all};
 use crate::protocol::handler::Expected;
 use crate::protocol::operations::files::{FileListing, ListFiles, Tree};
+use crate::protocol::operations::http::{CheckRemoval, RemovalPreview};
 use crate::protocol::operations::info::{GetInfo, Info};
 
 /// Maximum size of an error body read from the file router.
 const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
+
+const AFTER_NEEDS_LISTING: &str = "`after` applies only to a directory listing";
 
 /// The path to describe.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -43,11 +46,6 @@ pub(super) async fn info(
 ) -> Result<Json<Info>, Problem> {
     provider.call_as(&caller, GetInfo { path: path.unwrap_or_default() }).await.map(Json)
 }
-
-/// Default number of entries per page.
-const DEFAULT_PAGE_SIZE: u16 = 100;
-/// Maximum number of entries per page.
-const MAX_PAGE_SIZE: u16 = 1000;
 
 /// The directory, search term and page to list.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -75,13 +73,7 @@ pub(super) async fn tree(
     VolumePath(path): VolumePath,
     QueryParams(TreeParams { name, limit, after, .. }): QueryParams<TreeParams>,
 ) -> Result<Json<FileListing>, Problem> {
-    let limit = limit.unwrap_or(DEFAULT_PAGE_SIZE);
-    if !(1..=MAX_PAGE_SIZE).contains(&limit) {
-        return Err(Problem::new(
-            ProblemCode::Usage,
-            format!("limit must be 1 to {MAX_PAGE_SIZE}"),
-        ));
-    }
+    let limit = page_size(limit)?;
     let path = path.unwrap_or_default();
     provider.call_as(&caller, ListFiles { path, name, limit, after }).await.map(Json)
 }
@@ -115,17 +107,59 @@ async fn problem(response: Response) -> Problem {
     }
 }
 
+/// Options for a download or a directory listing.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+#[into_params(parameter_in = Query)]
+pub(super) struct DownloadParams {
+    /// `car` for a CAR archive, `raw` for the root block, or `json` for a directory listing
+    /// (default: the file's bytes, or the listing).
+    format: Option<String>,
+    /// Cursor of a directory listing, from `next` of the previous page.
+    after: Option<String>,
+    /// With `format=car`: `all` (default), `entity` or `block`, as in the trustless gateway API.
+    dag_scope: Option<String>,
+    /// With `format=car`: only the blocks of the byte range `FROM:TO`.
+    entity_bytes: Option<String>,
+    /// With `format=car`: `y` repeats duplicate blocks, and `n` (default) omits them.
+    car_dups: Option<String>,
+}
+
+impl DownloadParams {
+    /// Rejects the combinations in which the file router would ignore a parameter.
+    fn validate(&self) -> Result<(), Problem> {
+        let format = self.format.as_deref();
+        let selects_blocks =
+            self.dag_scope.is_some() || self.entity_bytes.is_some() || self.car_dups.is_some();
+        let other_scope = self.dag_scope.as_deref().is_some_and(|scope| scope != "entity");
+        let cause = if selects_blocks && format != Some("car") {
+            "dag-scope, entity-bytes and car-dups require format=car"
+        } else if self.entity_bytes.is_some() && other_scope {
+            "entity-bytes requires dag-scope=entity"
+        } else if !matches!(self.car_dups.as_deref(), None | Some("y" | "n")) {
+            "car-dups must be y or n"
+        } else if self.after.is_some() && matches!(format, Some("car" | "raw")) {
+            AFTER_NEEDS_LISTING
+        } else {
+            return Ok(());
+        };
+        Err(usage(cause))
+    }
+}
+
 /// Download a file (`Range` is supported) or list a directory. Listings have up to 1,000 entries,
 /// and `next` is the query for the next page. `format=car` or `raw` returns blocks. Operators can
 /// read world-readable files, admins all files. `PATH/info` is equivalent to `/api/info?path=PATH`
 /// unless a file has that name.
-#[utoipa::path(get, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "Path relative to the volume root")), responses((status = 200, body = Vec<u8>, content_type = "application/octet-stream"), (status = 206, description = "The requested byte range")))]
+#[utoipa::path(get, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "Path relative to the volume root"), DownloadParams), responses((status = 200, description = "The file, its blocks, or a directory listing", content((Vec<u8> = "application/octet-stream"), (Vec<u8> = "application/vnd.ipld.car"), (Vec<u8> = "application/vnd.ipld.raw"), (Value = "application/json"), (Vec<u8> = "*/*"))), (status = 206, description = "The requested byte range")))]
 pub(super) async fn get(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
+    QueryParams(params): QueryParams<DownloadParams>,
     mut request: Request,
 ) -> Result<Response, Problem> {
     caller.need(Role::Operator)?;
+    params.validate()?;
     let files = provider.files.of(caller.access());
     let of = request.uri().path().strip_prefix("/api/files/");
     let info_path = of.and_then(|path| path.strip_suffix("/info"));
@@ -142,23 +176,31 @@ pub(super) async fn get(
     let Ok(response) = files.oneshot(request).await;
     if let Some(path) = info_path.filter(|_| response.status() == StatusCode::NOT_FOUND) {
         let info = provider.call_as(&caller, GetInfo { path }).await?;
+        if params.after.is_some() || params.format.is_some_and(|format| format != "json") {
+            return Err(usage("PATH/info accepts no query parameters"));
+        }
         return Ok(Json(info).into_response());
     }
     let refused = response.status().is_client_error() || response.status().is_server_error();
     if refused && response.status() != StatusCode::RANGE_NOT_SATISFIABLE {
         return Err(problem(response).await);
     }
+    // Only a file has an entity tag.
+    if params.after.is_some() && response.headers().contains_key(ETAG) {
+        return Err(usage(AFTER_NEEDS_LISTING));
+    }
     Ok(response)
 }
 
 /// List the root directory.
-#[utoipa::path(get, path = "/api/files/", tag = "files", responses((status = 200, body = Value)))]
+#[utoipa::path(get, path = "/api/files/", tag = "files", params(DownloadParams), responses((status = 200, description = "The listing, or the blocks of the tree", content((Value = "application/json"), (Vec<u8> = "application/vnd.ipld.car"), (Vec<u8> = "application/vnd.ipld.raw")))))]
 pub(super) async fn root(
     state: ProviderState,
     caller: Extension<Caller>,
+    params: QueryParams<DownloadParams>,
     request: Request,
 ) -> Result<Response, Problem> {
-    get(state, caller, request).await
+    get(state, caller, params, request).await
 }
 
 /// Returns the request's path relative to the volume root. Names need not be UTF-8.
@@ -260,6 +302,9 @@ pub(super) async fn add(
     body: Body,
 ) -> Result<(StatusCode, Json<Vec<Info>>), Problem> {
     caller.need(Role::Admin)?;
+    if headers.contains_key(IF_MATCH) {
+        return Err(usage("If-Match does not apply to a form; PUT each file with its own ETag"));
+    }
     let expected = if replace == Some(true) { Expected::Whatever } else { Expected::Nothing };
     let added =
         form(&provider, (&path_of(&uri), &caller.access()), &expected, &headers, body).await?;
@@ -279,19 +324,33 @@ pub(super) async fn add_to_root(
     add(state, caller, params, headers, uri, body).await
 }
 
+/// Options for deleting a file.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct DeleteParams {
+    /// Run the checks and describe the path, but do not delete it.
+    dry_run: Option<bool>,
+}
+
 /// Delete a file or an empty directory (admin). With `If-Match`, its `ETag` must match.
-#[utoipa::path(delete, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "Path relative to the volume root")), responses((status = 204, description = "The path was deleted")))]
+#[utoipa::path(delete, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "Path relative to the volume root"), DeleteParams), responses((status = 204, description = "The path was deleted"), (status = 200, description = "The dry run passed", body = RemovalPreview)))]
 pub(super) async fn remove(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
+    QueryParams(DeleteParams { dry_run }): QueryParams<DeleteParams>,
     headers: HeaderMap,
     uri: Uri,
-) -> Result<StatusCode, Problem> {
+) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
     let (path, expected) = (path_of(&uri), expected(&headers, Expected::Whatever)?);
+    if dry_run == Some(true) {
+        let preview = provider.call(CheckRemoval { path, expected, user: caller.user }).await?;
+        return Ok(Json(preview).into_response());
+    }
     let (handler, access) = (provider.handler(), caller.access());
     let removed =
         tokio::task::spawn_blocking(move || handler.remove(&path, &expected, &access)).await;
     removed.map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))??;
-    Ok(StatusCode::NO_CONTENT)
+    Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -5,10 +5,9 @@ use axum::extract::State;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::events::time;
 use super::types::{JsonResult, ProviderState};
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::QueryParams;
+use crate::api::extract::{QueryParams, time_parameter};
 use crate::api::limits::HISTORY_POINTS;
 use crate::protocol::operations::status::history::{GetHistory, History};
 
@@ -43,7 +42,8 @@ pub(super) async fn history(
     if !(1..=MAX_POINTS).contains(&points) {
         return Err(Problem::new(ProblemCode::Usage, format!("points must be 1 to {MAX_POINTS}")));
     }
-    let at = |name, text: Option<&str>| time(name, text).map(|at| at.map(|at| at.seconds));
+    let at =
+        |name, text: Option<&str>| time_parameter(name, text).map(|at| at.map(|at| at.seconds));
     let request = GetHistory {
         metrics: params.metric.iter().flat_map(|all| all.split(',')).map(str::to_owned).collect(),
         from: at("from", params.from.as_deref())?,

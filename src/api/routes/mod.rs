@@ -7,7 +7,9 @@ mod events;
 pub(super) mod files;
 mod health;
 mod history;
+mod ipfs_kit;
 mod jobs;
+mod maintenance;
 mod nodes;
 mod operations;
 mod pins;
@@ -16,6 +18,7 @@ mod psa;
 mod replication;
 pub(super) mod router;
 mod settings;
+mod settings_patch;
 mod sql;
 pub(super) mod types;
 

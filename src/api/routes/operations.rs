@@ -8,10 +8,10 @@ use utoipa::ToSchema;
 use super::types::ProviderState;
 use crate::api::auth::Role;
 use crate::api::change::ChangeRequest;
-use crate::api::error::Problem;
+use crate::api::error::{Problem, usage};
 use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
-use crate::protocol::failure::Failure;
+use crate::api::quantity::Quantity;
 use crate::protocol::operations::backend::heal::{Heal, SimulateLoss, Trim};
 use crate::protocol::operations::backend::migration::{Migrate, Rebalance};
 use crate::protocol::operations::maintenance::WriteCheckpoint;
@@ -42,8 +42,8 @@ pub(super) enum Operation {
         /// Check that every block exists and read only a sample.
         #[serde(default)]
         audit: bool,
-        /// Skip copies verified within this many seconds.
-        older_than_s: Option<u64>,
+        /// Skip copies verified within this period, in seconds or with a unit.
+        older_than_s: Option<Quantity>,
     },
     /// Release copies in excess of their policy (operator).
     Trim {
@@ -101,7 +101,7 @@ pub(super) enum Operation {
 
 impl Operation {
     /// Returns the required role, the job description and the request.
-    fn into_request(self) -> Result<(Role, &'static str, Message), Failure> {
+    fn into_request(self) -> Result<(Role, &'static str, Message), Problem> {
         let bytes = |path: Option<String>| path.map(String::into_bytes);
         let (role, description, message) = match self {
             Self::Heal { backend, path, wait } => {
@@ -109,7 +109,8 @@ impl Operation {
             }
             Self::Scrub { backend, path, audit, older_than_s } => {
                 let of = vec![What::Path(bytes(path).unwrap_or_default())];
-                let request = VerifyPins { of, backend, audit, older_s: older_than_s, wait: true };
+                let older_s = older_than_s.map(|age| age.seconds("older_than_s")).transpose()?;
+                let request = VerifyPins { of, backend, audit, older_s, wait: true };
                 (Role::Operator, "scrub", request.into_message())
             }
             Self::Trim { wait } => (Role::Operator, "trim", Trim { wait }.into_message()),
@@ -129,6 +130,10 @@ impl Operation {
             Self::Map { path } => {
                 let request = MapPins { path: bytes(path).unwrap_or_default() };
                 (Role::Operator, "map", request.into_message())
+            }
+            Self::Rebalance { dry_run: true, stop: true }
+            | Self::Migrate { dry_run: true, stop: true, .. } => {
+                return Err(usage("dry_run and stop are mutually exclusive"));
             }
             Self::Rebalance { dry_run, stop } => {
                 (Role::Admin, "rebalance", Rebalance { wait: false, dry_run, stop }.into_message())

@@ -2,22 +2,26 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use serde::Deserialize;
-use utoipa::ToSchema;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
+use super::ipfs_kit::fields::check_action;
 use super::types::ProviderState;
 use crate::api::auth::Role;
 use crate::api::change::ChangeRequest;
-use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::{JsonBody, PathParam};
+use crate::api::error::{Problem, ProblemCode, usage};
+use crate::api::extract::{JsonBody, PathParam, QueryParams};
 use crate::api::jobs::Job;
-use crate::protocol::operations::pin_requests::{
-    AddPinRequest, AddPinRequests, PinRequest, PinRequests, WantedPin,
-};
+use crate::api::provider::Provider;
+use crate::protocol::operations::http::{BackendReplicas, ReplicateToBackends};
+use crate::protocol::operations::pin_requests::{AddPinRequests, PinRequest, PinRequests};
 use crate::protocol::operations::pins::{
-    PinsReplicated, PinsUnpinned, PinsVerified, ReplicatePins, Unpin, VerifyPins, What,
+    GetPinStatus, Pin, PinsReplicated, PinsUnpinned, PinsVerified, ReplicatePins, Unpin,
+    VerifyPins, What,
 };
 use crate::protocol::operations::queue::{CancelQueued, PinsCancelled, PinsRetried, RetryQueued};
+use crate::protocol::operations::settings::GetSettings;
+use crate::protocol::request::{IntoMessage, Message};
 
 /// Maximum number of CIDs and paths in one request.
 const MAX_PINS_PER_REQUEST: usize = 1000;
@@ -58,10 +62,6 @@ fn verify_change(of: Vec<What>) -> (&'static str, VerifyPins) {
     ("verify pins", VerifyPins::all_replicas(of))
 }
 
-fn replicate_change(of: Vec<What>, to: Option<String>) -> (&'static str, ReplicatePins) {
-    ("replicate pins", ReplicatePins { of, to, wait: false })
-}
-
 /// Verify copies now by reading and hashing them (operator).
 #[utoipa::path(post, path = "/api/replication/pins/verify", tag = "pins", request_body = Pins, responses((status = 200, body = PinsVerified), (status = 202, body = Job)))]
 pub(super) async fn verify(
@@ -82,7 +82,7 @@ pub(super) async fn verify_one(
     change.submit(&provider, Role::Operator, verify_change(vec![What::Cid(cid)])).await
 }
 
-/// The pins to replicate and an optional destination.
+/// The pins to replicate, and options.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Replicated)]
@@ -95,27 +95,95 @@ pub(super) struct ReplicateRequest {
     paths: Vec<String>,
     /// Backend on which to create a copy, even if none is missing.
     to: Option<String>,
+    /// Several such backends. Cannot be combined with `to`.
+    target_backends: Option<Vec<String>>,
+    /// Also read back the copies on these backends, and repair bad ones.
+    #[serde(default)]
+    force: bool,
+    /// Wait until the copies exist (default: only with `target_backends` or `force`).
+    wait: Option<bool>,
 }
 
-/// Create missing copies now, skipping retry delays, or add a copy on a given backend (operator).
-#[utoipa::path(post, path = "/api/replication/pins/replicate", tag = "pins", request_body = ReplicateRequest, responses((status = 200, body = PinsReplicated), (status = 202, body = Job)))]
+/// Options for replicating one pin.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ReplicateOptions {
+    /// Backend on which to create a copy, even if none is missing.
+    to: Option<String>,
+    /// Several such backends. Cannot be combined with `to`.
+    target_backends: Option<Vec<String>>,
+    /// Also read back the copies on these backends, and repair bad ones.
+    #[serde(default)]
+    force: bool,
+    /// Wait until the copies exist (default: only with `target_backends`, `backend_name` or
+    /// `force`).
+    wait: Option<bool>,
+    /// IPFS Kit: `target_backends` with one backend.
+    backend_name: Option<String>,
+    /// IPFS Kit: `replicate`.
+    action: Option<String>,
+}
+
+/// The result of replicating pins.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(super) struct ReplicationResult {
+    /// Always true.
+    success: bool,
+    #[serde(flatten)]
+    totals: PinsReplicated,
+    /// The result for each of `target_backends`.
+    backends: Option<Vec<BackendReplicas>>,
+    /// Number of copies that `force` read back.
+    verified: Option<u64>,
+}
+
+impl ReplicateOptions {
+    fn into_request(self, of: Vec<What>) -> Result<(&'static str, Message), Problem> {
+        const WHAT: &str = "replicate pins";
+        let Self { to, target_backends, force, wait, backend_name, action } = self;
+        check_action(action.as_deref(), &["replicate"])?;
+        let mut backends = match (to, target_backends, backend_name) {
+            (to, None, None) if !force => {
+                let request = ReplicatePins { of, to, wait: wait.unwrap_or(false) };
+                return Ok((WHAT, request.into_message()?));
+            }
+            (one, None, None) | (None, None, one) => Vec::from_iter(one),
+            (None, Some(several), None) => several,
+            _ => return Err(usage("to, target_backends and backend_name are mutually exclusive")),
+        };
+        backends.sort();
+        backends.dedup();
+        let wait = wait.unwrap_or(true);
+        if force && !wait {
+            return Err(usage("force cannot be combined with `\"wait\": false`"));
+        }
+        Ok((WHAT, ReplicateToBackends { of, backends, verify: force, wait }.into_message()?))
+    }
+}
+
+/// Create missing copies now, skipping retry delays, or add copies on given backends (operator).
+#[utoipa::path(post, path = "/api/replication/pins/replicate", tag = "pins", request_body = ReplicateRequest, responses((status = 200, body = ReplicationResult), (status = 202, body = Job)))]
 pub(super) async fn replicate(
     State(provider): ProviderState,
     change: ChangeRequest,
-    JsonBody(ReplicateRequest { cids, paths, to }): JsonBody<ReplicateRequest>,
+    JsonBody(body): JsonBody<ReplicateRequest>,
 ) -> Result<Response, Problem> {
-    let of = Pins { cids, paths }.required_selectors()?;
-    change.submit(&provider, Role::Operator, replicate_change(of, to)).await
+    let ReplicateRequest { cids, paths, to, target_backends, force, wait } = body;
+    let options = ReplicateOptions { to, target_backends, force, wait, ..Default::default() };
+    let request = options.into_request(Pins { cids, paths }.required_selectors()?)?;
+    change.submit_with_success(&provider, Role::Operator, request).await
 }
 
-/// Create the missing copies of one pin now (operator).
-#[utoipa::path(post, path = "/api/replication/pins/{cid}/replicate", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = PinsReplicated), (status = 202, body = Job)))]
+/// Create the missing copies of one pin now, or add copies on given backends (operator).
+#[utoipa::path(post, path = "/api/replication/pins/{cid}/replicate", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), request_body = ReplicateOptions, responses((status = 200, body = ReplicationResult), (status = 202, body = Job)))]
 pub(super) async fn replicate_one(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(cid): PathParam,
+    JsonBody(options): JsonBody<ReplicateOptions>,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Operator, replicate_change(vec![What::Cid(cid)], None)).await
+    let request = options.into_request(vec![What::Cid(cid)])?;
+    change.submit_with_success(&provider, Role::Operator, request).await
 }
 
 /// The pins to unpin, and options.
@@ -149,18 +217,53 @@ pub(super) async fn unpin(
     change.submit(&provider, Role::Admin, ("unpin", request)).await
 }
 
-/// Unpin one CID; fails if any file uses it (admin).
-#[utoipa::path(post, path = "/api/replication/pins/{cid}/unpin", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = PinsUnpinned), (status = 202, body = Job)))]
+/// Options for unpinning one CID.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct UnpinOptions {
+    /// Unpin every file with this content. Otherwise a CID that files use is rejected.
+    files: Option<bool>,
+    /// Report the effect without changing anything.
+    dry_run: Option<bool>,
+}
+
+/// The same options in the query string.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct UnpinParams {
+    /// Same as `files` in the body.
+    files: Option<bool>,
+    /// Same as `dry_run` in the body.
+    dry_run: Option<bool>,
+}
+
+/// Returns a flag that the query string, the body or both may set.
+fn flag(name: &str, query: Option<bool>, body: Option<bool>) -> Result<bool, Problem> {
+    if query.is_some() && body.is_some() && query != body {
+        return Err(usage(format!("`{name}` has different values in the query and the body")));
+    }
+    Ok(query.or(body).unwrap_or(false))
+}
+
+/// Unpin one CID; without `files`, fails if any file uses it (admin).
+#[utoipa::path(post, path = "/api/replication/pins/{cid}/unpin", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin"), UnpinParams), request_body = UnpinOptions, responses((status = 200, body = PinsUnpinned), (status = 202, body = Job)))]
 pub(super) async fn unpin_one(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(cid): PathParam,
+    QueryParams(query): QueryParams<UnpinParams>,
+    JsonBody(body): JsonBody<UnpinOptions>,
 ) -> Result<Response, Problem> {
-    let request = Unpin { of: vec![What::Cid(cid)], files: false, dry_run: false };
+    let request = Unpin {
+        of: vec![What::Cid(cid)],
+        files: flag("files", query.files, body.files)?,
+        dry_run: flag("dry_run", query.dry_run, body.dry_run)?,
+    };
     change.submit(&provider, Role::Admin, ("unpin", request)).await
 }
 
-/// External content to pin.
+/// The content to register.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Registered)]
@@ -169,7 +272,7 @@ pub(super) struct RegisterRequest {
     cids: Vec<String>,
 }
 
-/// Pin external content, all or none. Each CID becomes a request in `/psa/pins` (admin).
+/// Register several CIDs, all or none. Each CID becomes a request in `/psa/pins` (admin).
 #[utoipa::path(post, path = "/api/replication/pins/register", tag = "pins", request_body = RegisterRequest, responses((status = 200, body = PinRequests), (status = 202, body = Job)))]
 pub(super) async fn register_all(
     State(provider): ProviderState,
@@ -184,17 +287,70 @@ pub(super) async fn register_all(
     change.submit(&provider, Role::Admin, ("register pins", request)).await
 }
 
-/// Pin external content: one of the volume's Kubo backends fetches it, and it appears under
-/// `pinned/` (admin). `GET /psa/pins/{id}` reports the progress.
-#[utoipa::path(post, path = "/api/replication/pins/{cid}/register", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = PinRequest), (status = 202, body = Job)))]
+/// The options that IPFS Kit clients send when they register a pin.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RegisterOptions {
+    /// Must equal the target that the content's policy already has.
+    target_replicas: Option<u64>,
+    /// Must be 1: the queue is ordered by risk.
+    priority: Option<u64>,
+    /// `register`.
+    action: Option<String>,
+}
+
+/// A registered pin.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct RegisteredPin {
+    /// Always true.
+    success: bool,
+    #[serde(flatten)]
+    request: PinRequest,
+}
+
+/// Returns the target number of copies that `cid` has, or would have as a new pin.
+async fn target_of(provider: &Provider, cid: &str) -> Result<u64, Problem> {
+    let stored = match provider.call(GetPinStatus { of: vec![What::Cid(cid.to_owned())] }).await {
+        Ok(status) => status.into_pins().pop(),
+        Err(problem) if problem.code == ProblemCode::NotFound => None,
+        Err(problem) => return Err(problem),
+    };
+    match stored {
+        Some(pin) => Ok(Pin::from(pin).target),
+        None => Ok(provider.call(GetSettings {}).await?.values.target.into()),
+    }
+}
+
+/// Register a CID (admin). If a file in the volume has it, it is `pinned` at once. Otherwise a Kubo
+/// backend fetches it into `pinned/`, and `GET /psa/pins/{id}` reports the progress.
+#[utoipa::path(post, path = "/api/replication/pins/{cid}/register", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), request_body = RegisterOptions, responses((status = 200, body = RegisteredPin), (status = 202, body = Job)))]
 pub(super) async fn register(
     State(provider): ProviderState,
     change: ChangeRequest,
     PathParam(cid): PathParam,
+    JsonBody(options): JsonBody<RegisterOptions>,
 ) -> Result<Response, Problem> {
-    let pin = WantedPin { cid, name: None, origins: None, meta: None };
-    let request = AddPinRequest { pin, replaces: None };
-    change.submit(&provider, Role::Admin, ("register a pin", request)).await
+    change.need(Role::Admin)?;
+    check_action(options.action.as_deref(), &["register"])?;
+    if options.priority.is_some_and(|priority| priority != 1) {
+        return Err(usage("priority must be 1: Cairn replicates the pins most at risk first"));
+    }
+    if let Some(wanted) = options.target_replicas {
+        let target = target_of(&provider, &cid).await?;
+        if wanted != target {
+            return Err(usage(format!(
+                "target_replicas is {wanted}, but the policy's target is {target}; Cairn sets \
+                 the number of copies by path, not by CID"
+            ))
+            .hint("PUT /api/policies with a `path` changes the target of a file or directory"));
+        }
+    }
+    let respond = |mut added: PinRequests| match added.results.pop() {
+        Some(request) => Ok(RegisteredPin { success: true, request }),
+        None => Err(Problem::new(ProblemCode::Failed, "the pin request was not stored")),
+    };
+    let request = AddPinRequests { cids: vec![cid] };
+    change.submit_with(&provider, Role::Admin, ("register a pin", request), respond).await
 }
 
 /// Retry delayed or cancelled replication now. An empty selection retries everything (operator).

@@ -7,10 +7,10 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::types::{JsonResult, ProviderState};
+use super::types::{JsonResult, ProviderState, page_size};
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::{PathParam, QueryParams, VolumePath, time_of};
+use crate::api::extract::{PathParam, QueryParams, VolumePath, time_parameter};
 use crate::protocol::operations::pins::{
     GetPinStatus, ListPins, PinsOf, PinsPage, QueuePage, What,
 };
@@ -20,26 +20,8 @@ use crate::protocol::operations::status::safety::StatusReport;
 use crate::protocol::request::{Request, encode};
 use crate::types::ByteSize;
 
-/// Default number of rows per page.
-const DEFAULT_PAGE_SIZE: u16 = 100;
-/// Maximum number of rows per page.
-const MAX_PAGE_SIZE: u16 = 1000;
-
-fn rows(limit: Option<u16>) -> Result<u16, Problem> {
-    let limit = limit.unwrap_or(DEFAULT_PAGE_SIZE);
-    if (1..=MAX_PAGE_SIZE).contains(&limit) {
-        return Ok(limit);
-    }
-    Err(Problem::new(ProblemCode::Usage, format!("limit must be 1 to {MAX_PAGE_SIZE}")))
-}
-
 fn seconds(name: &str, text: Option<String>) -> Result<Option<i64>, Problem> {
-    let Some(text) = text else { return Ok(None) };
-    let at = time_of(&text).ok_or_else(|| {
-        let text = format!("invalid {name} `{text}`: use an RFC 3339 time, or an age such as 30d");
-        Problem::new(ProblemCode::Usage, text)
-    })?;
-    Ok(Some(at.seconds))
+    Ok(time_parameter(name, text.as_deref())?.map(|time| time.seconds))
 }
 
 /// Get the volume's status: copies, queue, backends, checkpoint and alarms.
@@ -118,7 +100,7 @@ pub(super) async fn pins(
         since_s: seconds("since", params.since)?,
         until_s: seconds("until", params.until)?,
         sort: params.sort,
-        limit: rows(params.limit)?,
+        limit: page_size(params.limit)?,
         after: params.after,
     };
     provider.call(request).await.map(Json)
@@ -152,6 +134,6 @@ pub(super) async fn queue(
     State(provider): ProviderState,
     QueryParams(params): QueryParams<QueueParams>,
 ) -> JsonResult<<ListQueue as Request>::Response> {
-    let request = ListQueue { limit: rows(params.limit)?, after: params.after };
+    let request = ListQueue { limit: page_size(params.limit)?, after: params.after };
     provider.call(request).await.map(Json)
 }

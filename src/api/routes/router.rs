@@ -3,15 +3,17 @@
 use std::sync::{Arc, LazyLock};
 
 use axum::{Json, Router};
-use serde_json::Value;
+use serde_json::{Value, json};
 use utoipa::openapi::security::{ApiKey, ApiKeyValue, Http, HttpAuthScheme, SecurityScheme};
-use utoipa::openapi::{Components, ContentBuilder, Ref, RefOr, Required, ResponseBuilder};
+use utoipa::openapi::{Components, ContentBuilder, Ref, ResponseBuilder};
 use utoipa::{OpenApi, ToSchema as _};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::maintenance::{fsck, gc, quotas, snapshots, tokens, trash};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
+use crate::api::strict::{DocumentedRoute, strict};
 
 /// The base of the `OpenAPI` document, to which the routes add their paths.
 #[derive(OpenApi)]
@@ -28,69 +30,83 @@ use crate::api::provider::Provider;
 struct Document;
 
 fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
-    OpenApiRouter::with_openapi(Document::openapi())
-        .routes(routes!(super::health::healthz))
-        .routes(routes!(super::health::readyz))
-        .routes(routes!(super::health::metrics))
-        .routes(routes!(super::health::health))
-        .routes(routes!(super::health::version))
-        .routes(routes!(openapi))
-        .routes(routes!(super::replication::status))
-        .routes(routes!(super::replication::pins))
-        .routes(routes!(super::replication::pin_status))
-        .routes(routes!(super::replication::queue))
-        .routes(routes!(super::events::events))
-        .routes(routes!(super::events::follow))
-        .routes(routes!(super::history::history))
-        .routes(routes!(super::files::info))
-        .routes(routes!(super::files::tree))
-        .routes(routes!(super::files::root, super::files::add_to_root))
-        .routes(routes!(
-            super::files::get,
-            super::files::put,
-            super::files::add,
-            super::files::remove
-        ))
-        .routes(routes!(super::car::export))
-        .routes(routes!(super::car::import))
-        .routes(routes!(super::sql::query))
-        .routes(routes!(crate::api::tus::routes::options, crate::api::tus::routes::begin))
-        .routes(routes!(
+    let all: Vec<DocumentedRoute> = vec![
+        routes!(super::health::healthz),
+        routes!(super::health::readyz),
+        routes!(super::health::metrics),
+        routes!(super::health::health),
+        routes!(super::health::version),
+        routes!(openapi),
+        routes!(super::replication::status),
+        routes!(super::ipfs_kit::health::health),
+        routes!(super::replication::pins),
+        routes!(super::replication::pin_status),
+        routes!(super::replication::queue),
+        routes!(super::events::events),
+        routes!(super::events::follow),
+        routes!(super::history::history),
+        routes!(super::files::info),
+        routes!(super::files::tree),
+        routes!(super::files::root, super::files::add_to_root),
+        routes!(super::files::get, super::files::put, super::files::add, super::files::remove),
+        routes!(super::car::export),
+        routes!(super::car::import),
+        routes!(super::sql::query),
+        routes!(crate::api::tus::routes::options, crate::api::tus::routes::begin),
+        routes!(
             crate::api::tus::routes::show,
             crate::api::tus::routes::send,
             crate::api::tus::routes::forget
-        ))
-        .routes(routes!(super::nodes::list))
-        .routes(routes!(super::nodes::check))
-        .routes(routes!(super::nodes::recover))
-        .routes(routes!(super::psa::list, super::psa::add))
-        .routes(routes!(super::psa::show, super::psa::replace, super::psa::remove))
-        .routes(routes!(super::operations::operate))
-        .routes(routes!(super::backends::list, super::backends::add))
-        .routes(routes!(super::backends::test_url))
-        .routes(routes!(super::backends::show, super::backends::set, super::backends::remove))
-        .routes(routes!(super::backends::drain))
-        .routes(routes!(super::backends::recover))
-        .routes(routes!(super::backends::test))
-        .routes(routes!(super::backends::import))
-        .routes(routes!(super::backends::export))
-        .routes(routes!(super::pins::verify))
-        .routes(routes!(super::pins::verify_one))
-        .routes(routes!(super::pins::replicate))
-        .routes(routes!(super::pins::replicate_one))
-        .routes(routes!(super::pins::unpin))
-        .routes(routes!(super::pins::unpin_one))
-        .routes(routes!(super::pins::register))
-        .routes(routes!(super::pins::register_all))
-        .routes(routes!(super::pins::retry))
-        .routes(routes!(super::pins::retry_one))
-        .routes(routes!(super::pins::cancel))
-        .routes(routes!(super::pins::cancel_one))
-        .routes(routes!(super::policies::policies, super::policies::set, super::policies::remove))
-        .routes(routes!(super::policies::explain))
-        .routes(routes!(super::settings::settings, super::settings::change_settings))
-        .routes(routes!(super::jobs::list))
-        .routes(routes!(super::jobs::show, super::jobs::forget))
+        ),
+        routes!(super::nodes::list),
+        routes!(super::nodes::check),
+        routes!(super::nodes::recover),
+        routes!(super::psa::list, super::psa::add),
+        routes!(super::psa::show, super::psa::replace, super::psa::remove),
+        routes!(super::operations::operate),
+        routes!(super::backends::list, super::backends::add),
+        routes!(super::backends::test_url),
+        routes!(
+            super::backends::show,
+            super::backends::add_or_change,
+            super::backends::set,
+            super::backends::remove
+        ),
+        routes!(super::backends::drain),
+        routes!(super::backends::recover),
+        routes!(super::backends::test),
+        routes!(super::backends::import),
+        routes!(super::backends::export),
+        routes!(super::pins::verify),
+        routes!(super::pins::verify_one),
+        routes!(super::pins::replicate),
+        routes!(super::pins::replicate_one),
+        routes!(super::pins::unpin),
+        routes!(super::pins::unpin_one),
+        routes!(super::pins::register),
+        routes!(super::pins::register_all),
+        routes!(super::pins::retry),
+        routes!(super::pins::retry_one),
+        routes!(super::pins::cancel),
+        routes!(super::pins::cancel_one),
+        routes!(super::policies::policies, super::policies::set, super::policies::remove),
+        routes!(super::policies::explain),
+        routes!(super::settings::settings, super::settings::change_settings),
+        routes!(super::jobs::list),
+        routes!(super::jobs::show, super::jobs::forget),
+        routes!(snapshots::list, snapshots::create),
+        routes!(snapshots::show, snapshots::remove),
+        routes!(snapshots::restore),
+        routes!(trash::list),
+        routes!(trash::restore),
+        routes!(quotas::list, quotas::set, quotas::remove),
+        routes!(gc::collect),
+        routes!(fsck::check),
+        routes!(tokens::list, tokens::create),
+        routes!(tokens::revoke),
+    ];
+    let empty = OpenApiRouter::with_openapi(Document::openapi());
+    all.into_iter().map(strict).fold(empty, OpenApiRouter::routes)
 }
 
 /// Returns the router for all API routes.
@@ -134,18 +150,62 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
             let words = path.split(|c: char| !c.is_ascii_alphanumeric());
             let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
             operation.operation_id = Some(format!("{method}_{}", words.join("_")));
-            // The body is optional because a file may be empty.
-            if let Some(RefOr::T(body)) = &mut operation.request_body
-                && body.content.contains_key("application/octet-stream")
-            {
-                body.required = Some(Required::False);
-            }
             operation.responses.responses.insert("default".to_owned(), problem.clone().into());
         }
     }
     // Strings and numbers always serialize.
-    serde_json::to_value(document).unwrap_or_default()
+    let mut document = serde_json::to_value(document).unwrap_or_default();
+    describe_bodies(&mut document);
+    document
 });
+
+/// Returns the members of a JSON object.
+fn members(object: Option<&mut Value>) -> impl Iterator<Item = (&String, &mut Value)> {
+    object.and_then(Value::as_object_mut).into_iter().flatten()
+}
+
+/// Describes the bodies that handlers declare as `Vec<u8>` as binary data, not as JSON arrays.
+/// Returns whether `body` is a plain byte stream.
+fn describe_binary(body: &mut Value) -> bool {
+    let mut is_stream = false;
+    for (media_type, media) in members(body.get_mut("content")) {
+        if media_type == "application/json" || media["schema"]["items"]["type"] != "integer" {
+            continue;
+        }
+        let binary = json!({ "type": "string", "format": "binary" });
+        media["schema"] = if media_type == "multipart/form-data" {
+            json!({ "type": "object", "properties": { "file": binary }, "required": ["file"] })
+        } else {
+            is_stream = true;
+            binary
+        };
+    }
+    is_stream
+}
+
+/// Corrects the descriptions of bodies where `utoipa` cannot derive them from the Rust types.
+fn describe_bodies(document: &mut Value) {
+    let schemas = document["components"]["schemas"].clone();
+    let needs_no_field = |body: &Value| {
+        let reference = body["content"]["application/json"]["schema"]["$ref"].as_str();
+        let name = reference.and_then(|reference| reference.rsplit('/').next());
+        name.is_some_and(|name| {
+            schemas[name]["type"] == "object" && schemas[name]["required"].is_null()
+        })
+    };
+    for (_, item) in members(document.get_mut("paths")) {
+        for (_, operation) in members(Some(item)) {
+            for (_, response) in members(operation.get_mut("responses")) {
+                describe_binary(response);
+            }
+            let Some(body) = operation.get_mut("requestBody") else { continue };
+            // A file may be empty, and a missing JSON body is read as `{}`.
+            if describe_binary(body) || needs_no_field(body) {
+                body["required"] = false.into();
+            }
+        }
+    }
+}
 
 /// Returns the `OpenAPI` document.
 pub(crate) fn document() -> &'static Value {

@@ -1,65 +1,63 @@
 //! Routes that show and change the policy and the runtime settings of the volume.
 
-use std::collections::BTreeMap;
-
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
+use super::ipfs_kit::fields::check_action;
+use super::ipfs_kit::settings::IpfsKitSettings;
+use super::settings_patch::{SettingsPatch, backend_list};
 use super::types::{JsonResult, ProviderState};
 use crate::api::auth::Role;
 use crate::api::change::ChangeRequest;
-use crate::api::error::{Problem, ProblemCode};
+use crate::api::error::{Problem, usage};
 use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
+use crate::api::quantity::Quantity;
 use crate::protocol::operations::settings::{
     ChangedSettings, GetSettings, SetSettings, VolumeSettings,
 };
+use crate::protocol::operations::status::report::ListBackends;
+use crate::protocol::request::encode;
+use crate::replication::Policy;
 
-/// The `[replication]` section of `cairn.toml`, except for the deadlines, which apply only from the
-/// next mount. Omitted fields stay unchanged.
+/// The `[replication]` section of `cairn.toml`. Omitted fields stay unchanged.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = ReplicationGiven)]
 struct ReplicationUpdate {
     /// Automatically replace copies on unreachable backends, scrub all copies and collect garbage.
     automatic: Option<bool>,
+    /// Timeout of a backend request, in seconds. Applies from the next mount.
+    call_deadline_s: Option<Quantity>,
+    /// Seconds that a write waits for its durability level. Applies from the next mount.
+    level_deadline_s: Option<Quantity>,
     /// Seconds between probes of reachable backends.
-    #[schema(minimum = 1, maximum = 316_224_000)]
-    probe_interval_s: Option<u64>,
+    probe_interval_s: Option<Quantity>,
     /// Seconds between probes of unreachable backends.
-    #[schema(minimum = 1, maximum = 316_224_000)]
-    retry_interval_s: Option<u64>,
+    retry_interval_s: Option<Quantity>,
     /// Seconds after which copies on an unreachable backend stop counting.
-    #[schema(minimum = 0, maximum = 316_224_000)]
-    grace_s: Option<u64>,
+    grace_s: Option<Quantity>,
     /// Seconds between scans that check all content against its policy.
-    #[schema(minimum = 1, maximum = 316_224_000)]
-    check_interval_s: Option<u64>,
+    check_interval_s: Option<Quantity>,
     /// Seconds for which a verification allows another copy to be released.
-    #[schema(minimum = 1, maximum = 316_224_000)]
-    proof_age_s: Option<u64>,
+    proof_age_s: Option<Quantity>,
     /// Days in which the scrub verifies every copy.
-    #[schema(minimum = 1, maximum = 3660)]
-    scrub_days: Option<u64>,
+    scrub_days: Option<Quantity>,
     /// Maximum scrub rate, in bytes per second.
-    #[schema(minimum = 1, maximum = 1_000_000_000_000_000_i64)]
-    scrub_bytes_per_second: Option<u64>,
+    scrub_bytes_per_second: Option<Quantity>,
     /// Number of additional pins verified on each backend per day; 0 disables sampling.
     #[schema(minimum = 0, maximum = 4096)]
     sample_contents: Option<u64>,
     /// Seconds for which a verification also covers identical content that is written again.
-    #[schema(minimum = 0, maximum = 316_224_000)]
-    dedup_proof_s: Option<u64>,
+    dedup_proof_s: Option<Quantity>,
     /// Seconds between garbage collections on a backend; 0 collects only with `cairn gc`.
-    #[schema(minimum = 0, maximum = 316_224_000)]
-    collect_interval_s: Option<u64>,
+    collect_interval_s: Option<Quantity>,
     /// Minimum number of seconds that unreferenced data stays on a backend.
-    #[schema(minimum = 0, maximum = 316_224_000)]
-    collect_grace_s: Option<u64>,
+    collect_grace_s: Option<Quantity>,
 }
 
 /// The `[capacity]` section of `cairn.toml`. Omitted fields stay unchanged.
@@ -68,18 +66,18 @@ struct ReplicationUpdate {
 #[schema(as = CapacityGiven)]
 struct CapacityUpdate {
     /// Total file size, in bytes, that raises an alarm.
-    #[schema(minimum = 0, maximum = 1_000_000_000_000_000_000_i64)]
-    alarm_bytes: Option<u64>,
+    alarm_bytes: Option<Quantity>,
     /// Size of the local store, in bytes, that raises an alarm.
-    #[schema(minimum = 0, maximum = 1_000_000_000_000_000_000_i64)]
-    local_alarm_bytes: Option<u64>,
+    local_alarm_bytes: Option<Quantity>,
     /// Monthly cost ceiling for copies, such as `12.50`; empty for no limit.
-    #[schema(pattern = "^([0-9]{1,9}([.][0-9]{1,6})?)?$")]
     cost_ceiling: Option<String>,
 }
 
 /// Changes to the volume's policy and replication settings. Omitted fields stay unchanged.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+///
+/// The response of `GET` is also a valid request. It repeats some settings under several names, of
+/// which the ones that differ from the current value apply.
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Settings {
     /// Minimum number of copies; fewer raise an alarm.
@@ -106,68 +104,177 @@ pub(super) struct Settings {
     prefer: Option<Vec<String>>,
     /// Backends that receive no copies; empty clears the list.
     exclude: Option<Vec<String>>,
+    /// Policy options in text form, such as `min=2,target=3`.
+    policy: Option<String>,
+    /// Policy options in the form that `GET` returns, including `weights` and `tiers`.
+    #[schema(value_type = Option<Object>)]
+    values: Option<Map<String, Value>>,
     /// Replication settings.
-    #[serde(skip_serializing)]
     replication: Option<ReplicationUpdate>,
     /// Capacity alarms and the cost ceiling.
-    #[serde(skip_serializing)]
     capacity: Option<CapacityUpdate>,
+    /// Settings under IPFS Kit's names.
+    settings: Option<IpfsKitSettings>,
+    /// IPFS Kit: the policy's `min`.
+    min_replicas: Option<u8>,
+    /// IPFS Kit: the policy's `target`.
+    target_replicas: Option<u8>,
+    /// IPFS Kit: the policy's `max`.
+    max_replicas: Option<u8>,
+    /// IPFS Kit: `capacity.local_alarm_bytes`, in GB.
+    max_size_gb: Option<f64>,
+    /// IPFS Kit: `capacity.alarm_bytes`, in GB.
+    max_total_storage_gb: Option<f64>,
+    /// IPFS Kit: `replication.automatic`.
+    auto_replication: Option<bool>,
+    /// IPFS Kit: the policy's `strategy`; `size_based` means `size`.
+    replication_strategy: Option<String>,
+    /// IPFS Kit: the policy's `prefer`. Each backend must exist.
+    preferred_backends: Option<Vec<String>>,
+    /// IPFS Kit: `update_settings` or `configure`.
+    action: Option<String>,
+    /// Must be true. Accepted because `GET` returns it.
+    success: Option<bool>,
 }
 
-/// Flattens a section into the `section.key` pairs that `cairn config set` accepts.
-fn values(section: &str, changes: &impl Serialize) -> Result<BTreeMap<String, String>, Problem> {
-    let changes = serde_json::to_value(changes)
-        .map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))?;
-    let named = changes.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    Ok(named.map(|(key, value)| (format!("{section}.{key}"), text(value))).collect())
+/// Adds the fields of a `cairn.toml` section that differ from the `current` section.
+fn add_section(
+    patch: &mut SettingsPatch,
+    section: &str,
+    given: &impl Serialize,
+    current: &impl Serialize,
+) -> Result<(), Problem> {
+    let (given, current) = (encode(given)?, encode(current)?);
+    for (name, value) in given.as_object().into_iter().flatten() {
+        if !value.is_null() && *value != current[name] {
+            let key = format!("{section}.{name}");
+            let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            patch.set(&key, &key, Some(text))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns `current` with the given options replaced.
+fn with_values(current: &Policy, values: Map<String, Value>) -> Result<Policy, Problem> {
+    let mut merged = encode(current)?;
+    for (key, value) in values {
+        merged[key] = value;
+    }
+    serde_json::from_value(merged).map_err(|error| usage(format!("values: {error}")))
 }
 
 impl Settings {
-    fn text(&self) -> Result<String, Problem> {
-        let parts = serde_json::to_value(self)
-            .map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))?;
-        let mut text = Vec::new();
-        for (name, value) in parts.as_object().into_iter().flatten() {
-            let value = match value {
-                Value::Null => continue,
-                Value::String(value) => value.clone(),
-                Value::Array(ids) => {
-                    ids.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("/")
-                }
-                other => other.to_string(),
-            };
-            if value.contains([',', '=']) {
-                let text = format!("invalid value `{value}` for {name}");
-                return Err(Problem::new(ProblemCode::Usage, text));
-            }
-            text.push(format!("{name}={value}"));
+    /// Returns the changes to `current`. `backends` has the IDs of the volume's locations.
+    fn changes(
+        self,
+        current: &VolumeSettings,
+        backends: &[String],
+    ) -> Result<SetSettings, Problem> {
+        check_action(self.action.as_deref(), &["update_settings", "configure"])?;
+        if self.success == Some(false) {
+            return Err(usage("`success` is not a setting; omit it"));
         }
-        Ok(text.join(","))
+        let mut patch = SettingsPatch::default();
+        for (key, count) in [("min", self.min), ("target", self.target), ("max", self.max)] {
+            patch.set(key, key, count)?;
+        }
+        for (key, text) in [
+            ("level", self.level),
+            ("wait_on", self.wait_on),
+            ("on_degraded", self.on_degraded),
+            ("distinct", self.distinct),
+            ("strategy", self.strategy),
+            ("prefer", self.prefer.map(backend_list)),
+            ("exclude", self.exclude.map(backend_list)),
+        ] {
+            patch.set(key, key, text)?;
+        }
+        let now = &current.values;
+        let values = with_values(now, self.values.unwrap_or_default())?;
+        patch.set_policy("values", &values, now)?;
+        if let Some(text) = &self.policy {
+            // The text omits options at their defaults, so it may be valid only with `values`.
+            let wanted = now.overridden_by(text).or_else(|_| values.overridden_by(text));
+            patch.set_policy("policy", &wanted.map_err(usage)?, now)?;
+        }
+        add_section(&mut patch, "replication", &self.replication, &current.replication)?;
+        add_section(&mut patch, "capacity", &self.capacity, &current.capacity)?;
+        self.settings
+            .unwrap_or_default()
+            .without_unchanged(current)
+            .add_to(&mut patch, backends)?;
+        let top_level = IpfsKitSettings {
+            min_replicas: self.min_replicas,
+            target_replicas: self.target_replicas,
+            max_replicas: self.max_replicas,
+            max_size_gb: self.max_size_gb,
+            max_total_storage_gb: self.max_total_storage_gb,
+            auto_replication: self.auto_replication,
+            replication_strategy: self.replication_strategy,
+            preferred_backends: self.preferred_backends,
+            ..IpfsKitSettings::default()
+        };
+        top_level.add_to(&mut patch, backends)?;
+        Ok(patch.into_request())
     }
 }
 
+/// The fields that IPFS Kit clients read in a settings response.
+#[derive(Debug, Serialize, ToSchema)]
+struct IpfsKitView {
+    /// Always true.
+    success: bool,
+    settings: IpfsKitSettings,
+}
+
+impl IpfsKitView {
+    fn of(settings: &VolumeSettings) -> Self {
+        Self { success: true, settings: IpfsKitSettings::of(settings) }
+    }
+}
+
+/// The volume's settings, under Cairn's names and under IPFS Kit's.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct CurrentSettings {
+    #[serde(flatten)]
+    cairn: VolumeSettings,
+    #[serde(flatten)]
+    ipfs_kit: IpfsKitView,
+}
+
+/// The result of changing settings, under Cairn's names and under IPFS Kit's.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct UpdatedSettings {
+    #[serde(flatten)]
+    cairn: ChangedSettings,
+    #[serde(flatten)]
+    ipfs_kit: IpfsKitView,
+}
+
 /// Get the volume's policy and replication settings.
-#[utoipa::path(get, path = "/api/replication/settings", tag = "policies", responses((status = 200, body = VolumeSettings)))]
-pub(super) async fn settings(State(provider): ProviderState) -> JsonResult<VolumeSettings> {
-    provider.call(GetSettings {}).await.map(Json)
+#[utoipa::path(get, path = "/api/replication/settings", tag = "policies", responses((status = 200, body = CurrentSettings)))]
+pub(super) async fn settings(State(provider): ProviderState) -> JsonResult<CurrentSettings> {
+    let cairn = provider.call(GetSettings {}).await?;
+    Ok(Json(CurrentSettings { ipfs_kit: IpfsKitView::of(&cairn), cairn }))
 }
 
 /// Change the volume's policy and replication settings. Changes apply immediately, including to
 /// existing files (admin).
-#[utoipa::path(post, path = "/api/replication/settings", tag = "policies", request_body = Settings, responses((status = 200, body = ChangedSettings), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/settings", tag = "policies", request_body = Settings, responses((status = 200, body = UpdatedSettings), (status = 202, body = Job)))]
 pub(super) async fn change_settings(
     State(provider): ProviderState,
     change: ChangeRequest,
     JsonBody(settings): JsonBody<Settings>,
 ) -> Result<Response, Problem> {
-    let mut changes = BTreeMap::new();
-    if let Some(replication) = &settings.replication {
-        changes.append(&mut values("replication", replication)?);
-    }
-    if let Some(capacity) = &settings.capacity {
-        changes.append(&mut values("capacity", capacity)?);
-    }
-    let request = SetSettings { values: changes, policy: settings.text()? };
-    change.submit(&provider, Role::Admin, ("change settings", request)).await
+    change.need(Role::Admin)?;
+    let current = provider.call(GetSettings {}).await?;
+    let locations = provider.call(ListBackends {}).await?;
+    let backends: Vec<String> = locations.into_iter().map(|location| location.id).collect();
+    let change = change.identified_by(&settings);
+    let request = settings.changes(&current, &backends)?;
+    let respond = |cairn: ChangedSettings| {
+        Ok(UpdatedSettings { ipfs_kit: IpfsKitView::of(&cairn.settings), cairn })
+    };
+    change.submit_with(&provider, Role::Admin, ("change settings", request), respond).await
 }

@@ -119,7 +119,7 @@ pub(crate) struct LocalGcPass {
 }
 
 /// The response to [`ListTrash`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub(crate) struct TrashPage {
     /// Unreferenced pins in CID order.
     pub contents: Vec<TrashEntry>,
@@ -128,7 +128,7 @@ pub(crate) struct TrashPage {
 }
 
 /// An unreferenced pin that can be restored.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub(crate) struct TrashEntry {
     pub cid: String,
     /// File size in bytes.
@@ -140,7 +140,7 @@ pub(crate) struct TrashEntry {
 }
 
 /// The response to [`RestoreTrash`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub(crate) struct RestoredFile {
     pub path: String,
     pub cid: String,

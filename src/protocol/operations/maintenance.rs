@@ -54,7 +54,7 @@ impl Request for FetchAll {
 }
 
 /// The response to [`Fsck`]. If problems remain, the request fails instead.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub(crate) struct FsckReport {
     pub problems: u64,
     pub repaired: u64,

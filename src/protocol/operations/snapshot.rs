@@ -81,7 +81,7 @@ impl Request for RestoreSnapshot {
 }
 
 /// A snapshot and the size of its tree.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub(crate) struct Snapshot {
     pub name: String,
     /// Creation time (RFC 3339).
@@ -96,13 +96,13 @@ pub(crate) struct Snapshot {
 }
 
 /// The response to [`ListSnapshots`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub(crate) struct Snapshots {
     pub snapshots: Vec<Snapshot>,
 }
 
 /// The response to [`ShowSnapshot`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub(crate) struct SnapshotDetails {
     #[serde(flatten)]
     pub snapshot: Snapshot,
@@ -112,14 +112,14 @@ pub(crate) struct SnapshotDetails {
 }
 
 /// The response to [`RemoveSnapshot`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub(crate) struct RemovedSnapshot {
     /// Name of the snapshot.
     pub removed: String,
 }
 
 /// The response to [`RestoreSnapshot`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub(crate) struct RestoredTree {
     /// The destination.
     pub path: String,

@@ -156,7 +156,9 @@ fn every_documented_route_responds_and_requires_auth() {
     for (path, item) in document["paths"].as_object().unwrap() {
         for method in item.as_object().unwrap().keys() {
             let method = Method::from_bytes(method.to_uppercase().as_bytes()).unwrap();
-            let at = path.replace("{cid}", "bafkqaaa").replace("{path}", "x") + "?path=/";
+            let with_path = path.contains("explain") || path == "/api/info";
+            let query = if with_path { "?path=/" } else { "" };
+            let at = path.replace("{cid}", "bafkqaaa").replace("{path}", "x") + query;
             if method == Method::HEAD {
                 // A HEAD response has no body, so check only the status.
                 assert_eq!(site.ask(method.clone(), &at, &[], "").status, 401, "{path}");
@@ -171,12 +173,12 @@ fn every_documented_route_responds_and_requires_auth() {
             without.is(401, "unauthenticated");
             assert_eq!(without.head["www-authenticate"], "Bearer");
             site.by("cairn_token_0000", method.clone(), &at, "").is(401, "unauthenticated");
-            let reads = path.starts_with("/api/files/") || path == "/api/nodes/check";
-            if method == Method::GET && reads {
+            let restricted = path.starts_with("/api/files/")
+                || ["/api/nodes/check", "/api/tokens"].contains(&path.as_str());
+            if method == Method::GET && restricted {
                 site.get(&at).is(403, "forbidden");
             } else if method == Method::GET && !path.contains('{') && !path.contains("stream") {
-                let with_path = path.contains("explain") || path == "/api/info";
-                assert_eq!(site.get(if with_path { &at } else { path }).status, 200, "{path}");
+                assert_eq!(site.get(&at).status, 200, "{path}");
             } else if method == Method::OPTIONS {
                 assert_eq!(site.by(&site.viewer, method, &at, "").status, 204, "{path}");
             } else if method != Method::GET {

@@ -81,7 +81,7 @@ fn form_upload_adds_files_to_directory() {
     };
     let (one, two) =
         (part("; filename=\"one\"", "1"), part("; filename=\"C:\\in\\two\"", "2\r\n3"));
-    let added = send("/api/files/d%20e", &[one.clone(), part("", "no file"), two]);
+    let added = send("/api/files/d%20e", &[one.clone(), part("; filename=\"\"", ""), two]);
     assert_eq!(added.status, 201, "{}", added.body);
     let added = added.json();
     assert_eq!((&added[0]["path"], &added[1]["size"]), (&"d e/one".into(), &4.into()));

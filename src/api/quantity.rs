@@ -1,0 +1,45 @@
+//! Sizes and durations in request bodies, as numbers or as text with a unit.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::error::{Problem, usage};
+use crate::types::ByteSize;
+use crate::types::input::duration::parse_seconds;
+
+/// A whole number in the field's unit, or text with a unit, such as `90s`, `2h` or `1.5TiB`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(untagged, expecting = "expected a whole number, or text such as \"90s\" or \"1.5TiB\"")]
+pub(crate) enum Quantity {
+    Number(u64),
+    Text(String),
+}
+
+impl Quantity {
+    /// Returns the value as a size in bytes. `field` names it in the error.
+    pub fn bytes(&self, field: &str) -> Result<u64, Problem> {
+        let size = self.to_string().parse::<ByteSize>();
+        size.map(|size| size.0).map_err(|error| usage(format!("{field}: {error}")))
+    }
+
+    /// Returns the value as a duration in seconds. `field` names it in the error.
+    pub fn seconds(&self, field: &str) -> Result<u64, Problem> {
+        let duration =
+            parse_seconds(&self.to_string()).map_err(|error| usage(format!("{field}: {error}")))?;
+        if duration.subsec_nanos() > 0 {
+            return Err(usage(format!("{field}: `{self}` is not a whole number of seconds")));
+        }
+        Ok(duration.as_secs())
+    }
+}
+
+impl fmt::Display for Quantity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Number(number) => number.fmt(f),
+            Self::Text(text) => text.fmt(f),
+        }
+    }
+}

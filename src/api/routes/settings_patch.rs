@@ -1,0 +1,91 @@
+//! Merges the fields of a settings request, in which one setting can have several names.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use crate::api::error::{Problem, usage};
+use crate::protocol::operations::settings::SetSettings;
+use crate::replication::Policy;
+use crate::types::printable;
+
+/// A requested value and the request field that holds it.
+struct Assignment {
+    field: String,
+    value: String,
+}
+
+/// New values by policy key (`min`) or by `section.key` of `cairn.toml`.
+#[derive(Default)]
+pub(crate) struct SettingsPatch(BTreeMap<String, Assignment>);
+
+/// Returns the value of one policy key in text form.
+pub(crate) fn policy_part(policy: &Policy, key: &str) -> String {
+    let part = policy.parts().into_iter().find(|(name, _)| *name == key);
+    part.map(|(_, value)| value).unwrap_or_default()
+}
+
+/// Formats backend IDs as the text form of a policy does.
+pub(crate) fn backend_list(mut ids: Vec<String>) -> String {
+    ids.sort();
+    ids.dedup();
+    ids.join("/")
+}
+
+impl SettingsPatch {
+    fn insert(&mut self, field: &str, key: &str, value: String) -> Result<(), Problem> {
+        if let Some(earlier) = self.0.get(key)
+            && !earlier.value.eq_ignore_ascii_case(&value)
+        {
+            return Err(usage(format!(
+                "`{}` sets {key} to `{}`, but `{field}` sets it to `{}`; send only one of them",
+                earlier.field,
+                printable(&earlier.value),
+                printable(&value)
+            )));
+        }
+        self.0.insert(key.to_owned(), Assignment { field: field.to_owned(), value });
+        Ok(())
+    }
+
+    /// Sets `key` if `field` has a value. Fails if another field has set it to a different one.
+    pub fn set(
+        &mut self,
+        field: &str,
+        key: &str,
+        value: Option<impl Display>,
+    ) -> Result<(), Problem> {
+        let Some(value) = value.map(|value| value.to_string()) else { return Ok(()) };
+        // A separator would let the value set other keys of the policy.
+        if !key.contains('.') && value.contains([',', ';', '=']) {
+            return Err(usage(format!("invalid value `{}` for {field}", printable(&value))));
+        }
+        self.insert(field, key, value)
+    }
+
+    /// Sets the keys in which `wanted` differs from `current`.
+    pub fn set_policy(
+        &mut self,
+        field: &str,
+        wanted: &Policy,
+        current: &Policy,
+    ) -> Result<(), Problem> {
+        for ((key, value), (_, now)) in wanted.parts().into_iter().zip(current.parts()) {
+            if value != now {
+                self.insert(field, key, value)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn into_request(self) -> SetSettings {
+        let (mut values, mut policy) = (BTreeMap::new(), Vec::new());
+        for (key, Assignment { value, .. }) in self.0 {
+            if key.contains('.') {
+                values.insert(key, value);
+            } else {
+                policy.push(format!("{key}={value}"));
+            }
+        }
+        SetSettings { values, policy: policy.join(",") }
+    }
+}

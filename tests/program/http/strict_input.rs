@@ -1,0 +1,197 @@
+//! Tests that every route either honours or rejects each query parameter and body field.
+
+use std::fs;
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::api::changed;
+use crate::support::{HttpMount, HttpResponse, World, token, wait_until};
+
+/// Asserts that the response is a 400 whose detail contains each of `words`.
+#[track_caller]
+pub fn assert_rejected(response: &HttpResponse, words: &[&str]) {
+    response.is(400, "usage");
+    let problem = response.json();
+    for word in words {
+        assert!(problem["detail"].as_str().unwrap().contains(word), "{word}: {problem}");
+    }
+}
+
+/// Returns the method, the path and the description of every documented operation.
+fn operations(document: &Value) -> Vec<(Method, &str, &Value)> {
+    let mut all = Vec::new();
+    for (path, item) in document["paths"].as_object().unwrap() {
+        for (method, operation) in item.as_object().unwrap() {
+            all.push((method.to_uppercase().parse().unwrap(), path.as_str(), operation));
+        }
+    }
+    all
+}
+
+#[test]
+fn every_route_rejects_unknown_input_and_is_in_the_reference() {
+    let Some(world) = World::mountable("strict_input::all") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = HttpMount::new(&volume);
+    let admin = token(&volume, "ann", "admin");
+    // The token, the snapshot and the file exist, so a request that ran would have an effect.
+    token(&volume, "kept", "viewer");
+    fs::write(site.mount.path("file"), "kept").unwrap();
+    changed(&site, &admin, Method::POST, "/api/snapshots", &json!({ "name": "kept" }));
+    let get = |path: &str| site.by(&admin, Method::GET, path, "").json();
+    let cid = get("/api/info?path=file")["cid"].as_str().unwrap().to_owned();
+    let state = || {
+        ["jobs", "tokens", "snapshots", "quotas", "policies", "replication/settings"]
+            .map(|list| get(&format!("/api/{list}")))
+    };
+    let (before, document) = (state(), get("/api/openapi.json"));
+    let reference = include_str!("../../../src/docs/reference/api.md");
+    for (method, template, operation) in operations(&document) {
+        let row = format!("| `{method} {template}` |");
+        assert!(reference.contains(&row), "api.md has no row {row}");
+        // The tus protocol has its own rules.
+        if template.starts_with("/api/uploads") {
+            continue;
+        }
+        let path = template.replace("{cid}", &cid).replace("{path}", "file");
+        let path = path.replace("{id}", "b").replace("{name}", "kept");
+        let send = |path: &str, body: &str| site.by(&admin, method.clone(), path, body);
+        let parameters = operation["parameters"].as_array().into_iter().flatten();
+        let mut named: Vec<&str> = parameters
+            .filter(|parameter| parameter["in"] == "query")
+            .map(|parameter| parameter["name"].as_str().unwrap())
+            .collect();
+        if let Some(name) = named.first() {
+            assert_rejected(&send(&format!("{path}?{name}=1&{name}=2"), ""), &["more than once"]);
+        }
+        named.push("`bogus`");
+        assert_rejected(&send(&format!("{path}?bogus=1"), ""), &named);
+
+        let content = &operation["requestBody"]["content"];
+        if content.is_null() {
+            assert_rejected(&send(&path, r#"{"bogus": 1}"#), &["`bogus`", "no request body"]);
+        } else if content["multipart/form-data"].is_object() {
+            let bearer = format!("Bearer {admin}");
+            let kind = ("content-type", "multipart/form-data; boundary=edge");
+            let form =
+                "--edge\r\nContent-Disposition: form-data; name=\"bogus\"\r\n\r\n1\r\n--edge--";
+            let head = [("authorization", bearer.as_str()), kind];
+            assert_rejected(&site.ask(method.clone(), &path, &head, form), &["`bogus`"]);
+        } else if let Some(schema) = content["application/json"]["schema"]["$ref"].as_str() {
+            assert_rejected(&send(&path, "[]"), &["JSON object"]);
+            // The Pinning Service API allows additional fields.
+            if template.starts_with("/psa/") {
+                continue;
+            }
+            let schema = document.pointer(&schema[1..]).unwrap();
+            let fields = schema["properties"].as_object().into_iter().flatten();
+            let mut named: Vec<&str> = fields.map(|(name, _)| name.as_str()).collect();
+            named.push("`bogus`");
+            let body = match template {
+                "/api/replication/operation" => r#"{"operation": "pause", "bogus": 1}"#,
+                _ => r#"{"bogus": 1}"#,
+            };
+            assert_rejected(&send(&path, body), &named);
+        } else {
+            for media in content.as_object().unwrap().values() {
+                assert_eq!(media["schema"]["format"], "binary", "{template}");
+            }
+        }
+    }
+    assert_eq!(state(), before);
+    assert_eq!(fs::read_to_string(site.mount.path("file")).unwrap(), "kept");
+    let export = &document["paths"]["/api/car/export"]["post"]["responses"]["200"]["content"];
+    assert_eq!(export["application/vnd.ipld.car"]["schema"]["format"], "binary");
+}
+
+#[test]
+fn options_take_effect() {
+    let Some(world) = World::mountable("strict_input::options") else { return };
+    let volume = world.volume(&["b", "c"], "min=1,target=2,prefer=b");
+    let site = HttpMount::new(&volume);
+    let admin = token(&volume, "ann", "admin");
+    let send = |method, path: &str| site.by(&admin, method, path, "");
+    let post = |path: &str, body: Value| changed(&site, &admin, Method::POST, path, &body);
+    fs::create_dir(site.mount.path("d")).unwrap();
+    fs::write(site.mount.path("d/file"), "kept").unwrap();
+    volume.cairn(&["sync"]).ok();
+
+    // A dry run makes the same checks as the deletion.
+    let preview = send(Method::DELETE, "/api/files/d/file?dry_run=true").json();
+    assert_eq!(
+        preview,
+        json!({ "dry_run": true, "path": "d/file", "directory": false, "size": 4 })
+    );
+    send(Method::DELETE, "/api/files/d?dry_run=true").is(409, "busy");
+    send(Method::DELETE, "/api/files/none?dry_run=true").is(404, "not_found");
+    assert_rejected(&send(Method::DELETE, "/api/files/d/file?dry_run=maybe"), &["dry_run"]);
+    assert_eq!(send(Method::GET, "/api/files/d/file").body, "kept");
+    for query in ["dag-scope=block", "after=3", "format=car&car-dups=maybe"] {
+        send(Method::GET, &format!("/api/files/d/file?{query}")).is(400, "usage");
+    }
+
+    let cid = send(Method::GET, "/api/info?path=d/file").json()["cid"].clone();
+    let pin = format!("/api/replication/pins/{}", cid.as_str().unwrap());
+    assert_eq!(post(&format!("{pin}/replicate"), json!({ "to": "c" }))["to"], "c");
+    wait_until("c has a copy", || {
+        let page = send(Method::GET, "/api/replication/pins?backend=c&state=verified").json();
+        page["pins"][0]["cid"] == cid
+    });
+    let preview = post(&format!("{pin}/unpin?dry_run=true"), json!({ "files": true }));
+    assert_eq!((&preview["dry_run"], &preview["unpinned"][0]["cid"]), (&true.into(), &cid));
+    let target = || send(Method::GET, &format!("{pin}/status")).json()["pins"][0]["target"].clone();
+    assert_eq!(target(), 2);
+    post(&format!("{pin}/unpin?files=true"), Value::Null);
+    assert_eq!(target(), 1);
+
+    // A stream starts at `since` and ends at `limit`.
+    let stream = send(Method::GET, "/api/events/stream?since=1h&kind=token_created&limit=2").body;
+    assert_eq!(stream.matches("token_created").count(), 2, "{stream}");
+    post("/api/replication/operation", json!({ "operation": "scrub", "older_than_s": "2 hours" }));
+}
+
+#[test]
+fn settings_round_trip() {
+    const PATH: &str = "/api/replication/settings";
+    let Some(world) = World::mountable("strict_input::settings") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = HttpMount::new(&volume);
+    let admin = token(&volume, "ann", "admin");
+    let get = || site.by(&admin, Method::GET, PATH, "").json();
+    let post = |body: &Value| changed(&site, &admin, Method::POST, PATH, body);
+    let original = get();
+    assert_eq!(post(&original)["at_next_mount"], json!([]));
+    assert_eq!(get(), original);
+
+    // An edit under one name wins over the unchanged copies under the others.
+    let mut edited = original.clone();
+    edited["values"]["strategy"] = "custom".into();
+    edited["values"]["weights"] = json!({ "b": 3 });
+    edited["settings"]["target_replicas"] = 3.into();
+    edited["replication"]["grace_s"] = "1h".into();
+    edited["capacity"]["alarm_bytes"] = "1.5 GB".into();
+    post(&edited);
+    let now = get();
+    assert_eq!((&now["values"]["target"], &now["values"]["weights"]["b"]), (&3.into(), &3.into()));
+    assert_eq!(now["replication"]["grace_s"], 3600);
+    assert_eq!(now["settings"]["max_total_storage_gb"], 1.5);
+
+    let conflict = json!({ "target": 4, "values": { "target": 2 } }).to_string();
+    assert_rejected(&site.by(&admin, Method::POST, PATH, &conflict), &["`target`", "`values`"]);
+    let unknown = json!({ "values": { "bogus": 2 } }).to_string();
+    assert_rejected(&site.by(&admin, Method::POST, PATH, &unknown), &["`bogus`"]);
+
+    // A saved response restores the settings, and a retry is recognized although they changed.
+    let bearer = format!("Bearer {admin}");
+    let head = [
+        ("authorization", bearer.as_str()),
+        ("content-type", "application/json"),
+        ("idempotency-key", "restore"),
+    ];
+    for _ in 0..2 {
+        let response = site.ask(Method::POST, PATH, &head, &original.to_string());
+        assert!(response.status < 300, "{}", response.body);
+        wait_until("the settings are restored", || get() == original);
+    }
+}
