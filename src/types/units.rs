@@ -6,6 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
+use super::input::size::{SIZE_SYNTAX, size_in_bytes};
+
 /// A POSIX timestamp: seconds since the Unix epoch, possibly negative, plus a forward offset of
 /// `0..1_000_000_000` nanoseconds.
 #[derive(
@@ -65,23 +67,31 @@ impl Timestamp {
     }
 }
 
-/// A byte count that is parsed and displayed in human-readable form: `4096`, `512MiB`, `10GB`.
+/// A byte count that is parsed and displayed in human-readable form: `4096`, `1.5 GiB`, `10GB`.
 /// `KiB`, `MiB` and so on are powers of 1024; `KB`, `MB` and so on are powers of 1000.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "SizeText", into = "u64")]
 pub struct ByteSize(pub u64);
 
 #[derive(Deserialize)]
-#[serde(untagged)]
+#[serde(untagged, expecting = "expected a number of bytes, or a size such as \"1.5GiB\"")]
 enum SizeText {
     Number(u64),
     Text(String),
 }
 
 /// The error for text that does not parse as a [`ByteSize`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a size: use a number with B, KB, KiB, MB, MiB, GB, GiB, TB or TiB")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidByteSize(pub String);
+
+impl fmt::Display for InvalidByteSize {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cause = size_in_bytes(&self.0).err().unwrap_or(SIZE_SYNTAX);
+        write!(f, "`{}` is not a size: {cause}", self.0)
+    }
+}
+
+impl std::error::Error for InvalidByteSize {}
 
 impl TryFrom<SizeText> for ByteSize {
     type Error = InvalidByteSize;
@@ -104,24 +114,7 @@ impl FromStr for ByteSize {
     type Err = InvalidByteSize;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let invalid = || InvalidByteSize(text.to_owned());
-        let trimmed = text.trim();
-        let split = trimmed.find(|c: char| !c.is_ascii_digit()).unwrap_or(trimmed.len());
-        let (digits, unit) = trimmed.split_at(split);
-        let number: u64 = digits.parse().map_err(|_| invalid())?;
-        let factor: u64 = match unit.trim().to_ascii_lowercase().as_str() {
-            "" | "b" => 1,
-            "k" | "kib" => 1 << 10,
-            "m" | "mib" => 1 << 20,
-            "g" | "gib" => 1 << 30,
-            "t" | "tib" => 1 << 40,
-            "kb" => 1_000,
-            "mb" => 1_000_000,
-            "gb" => 1_000_000_000,
-            "tb" => 1_000_000_000_000,
-            _ => return Err(invalid()),
-        };
-        number.checked_mul(factor).map(Self).ok_or_else(invalid)
+        size_in_bytes(text).map(Self).map_err(|_| InvalidByteSize(text.to_owned()))
     }
 }
 

@@ -2,19 +2,78 @@
 
 use std::time::Duration;
 
-/// Parses a duration with units, such as `90s`, `2 Hours` or `1h 30m`.
+use super::number::{AMBIGUOUS_COMMA, parse_count};
+
+const SYNTAX: &str = "use a number and a unit, as in 90s, 15m, 2h or 7d";
+
+/// Parses a duration with units, such as `90s`, `1.5 Hours` or `1h 30m`. Units ignore case, except
+/// that `M` is months and `m` is minutes.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let text = text.trim();
-    humantime::parse_duration(text)
-        .or_else(|_| humantime::parse_duration(&text.to_lowercase()))
-        .map_err(|_| {
-            format!("`{text}` is not a duration: use a number and a unit, as in 90s or 2h")
-        })
+    duration(text).map_err(|cause| format!("`{text}` is not a duration: {cause}"))
 }
 
 /// Like [`parse_duration`], for a setting whose unit is seconds: a bare number is accepted.
 pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
-    text.trim().parse().map(Duration::from_secs).or_else(|_| parse_duration(text))
+    if text.contains(char::is_alphabetic) || text.trim().is_empty() {
+        return parse_duration(text);
+    }
+    parse_count(text).map(Duration::from_secs).or_else(|error| {
+        // `1.5` has one reading, but `1.500` has two.
+        let is_plain = text.trim().split_once('.').is_some_and(|(_, places)| places.len() < 3);
+        if is_plain {
+            duration(&format!("{}s", text.trim())).map_err(|_| error)
+        } else {
+            Err(error)
+        }
+    })
+}
+
+fn duration(text: &str) -> Result<Duration, &'static str> {
+    if text.starts_with('-') {
+        return Err("it cannot be negative");
+    }
+    if text == "0" {
+        return Ok(Duration::ZERO);
+    }
+    let terms = terms(text)?;
+    let joined = |unit_of: fn(&str) -> String| -> String {
+        terms.iter().flat_map(|(number, unit)| [number.clone(), unit_of(unit)]).collect()
+    };
+    if let Ok(duration) = humantime::parse_duration(&joined(str::to_owned)) {
+        return Ok(duration);
+    }
+    // In `1H30M`, the neighbouring unit shows that `M` is minutes. In `1Y2M`, nothing does.
+    let has_clock_unit = terms.iter().any(|(_, unit)| unit.starts_with(['h', 'H', 's', 'S']));
+    match humantime::parse_duration(&joined(str::to_lowercase)) {
+        Ok(_) if !has_clock_unit && terms.iter().any(|(_, unit)| *unit == "M") => {
+            Err("M is ambiguous here; write min or months")
+        }
+        Ok(duration) => Ok(duration),
+        Err(humantime::DurationError::NumberOverflow) => Err("it is too large or too precise"),
+        Err(_) => Err(SYNTAX),
+    }
+}
+
+/// Splits a duration into numbers and their units. Spaces, commas and `and` may separate terms.
+fn terms(text: &str) -> Result<Vec<(String, &str)>, &'static str> {
+    let (mut terms, mut rest) = (Vec::new(), text);
+    while !rest.is_empty() {
+        let (number, tail) = rest.split_at(rest.find(char::is_alphabetic).unwrap_or(rest.len()));
+        let unit_end = tail.find(|c: char| !c.is_alphabetic()).unwrap_or(tail.len());
+        let (number, (unit, tail)) = (number.trim(), tail.split_at(unit_end));
+        if number.contains(',') {
+            return Err(AMBIGUOUS_COMMA);
+        }
+        // `humantime` would read `1 5h` as 15 hours.
+        if number.is_empty() || unit.is_empty() || number.contains(char::is_whitespace) {
+            return Err(SYNTAX);
+        }
+        terms.push((format!("0{number}"), unit));
+        rest = tail.trim_start_matches(|c: char| c == ',' || c.is_whitespace());
+        rest = rest.strip_prefix("and ").unwrap_or(rest);
+    }
+    Ok(terms)
 }
 
 /// Formats a duration with its two largest units: `45s`, `2m 5s`, `3d 4h`.

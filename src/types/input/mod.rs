@@ -2,4 +2,11 @@
 //! dashboard. Each accepts whatever Cairn prints, and its error names the input and the cause.
 
 pub(crate) mod duration;
+pub(crate) mod encoding;
+pub(crate) mod number;
+pub(crate) mod path;
+pub(crate) mod size;
+#[cfg(test)]
+mod tests;
 pub(crate) mod time;
+pub(crate) mod word;

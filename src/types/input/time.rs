@@ -2,18 +2,79 @@
 
 use std::time::SystemTime;
 
+use jiff::SignedDuration;
+use jiff::civil::DateTime;
+
 use super::duration::parse_duration;
 use crate::types::units::Timestamp;
 
-/// Parses a date, a time, or an age before `now`. A time without an offset is in UTC.
+const DAY_SECONDS: i64 = 86_400;
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
+
+/// Parses a date, a time, or an age before `now`. A date or time without an offset is in UTC.
 pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp, String> {
-    if let Ok(age) = parse_duration(text) {
+    let text = text.trim();
+    let lower = text.to_ascii_lowercase();
+    let midnight = now.seconds - now.seconds.rem_euclid(DAY_SECONDS);
+    match lower.as_str() {
+        "now" => return Ok(now),
+        "today" => return Ok(Timestamp { seconds: midnight, nanoseconds: 0 }),
+        "yesterday" => return Ok(Timestamp { seconds: midnight - DAY_SECONDS, nanoseconds: 0 }),
+        _ => {}
+    }
+    let age = parse_duration(lower.strip_suffix(" ago").map_or(text, |age| &text[..age.len()]));
+    if let Ok(age) = age {
         let time = now.to_system().checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH);
         return Ok(Timestamp::from_system(time));
     }
-    humantime::parse_rfc3339_weak(text.trim()).map(Timestamp::from_system).map_err(|_| {
-        format!("`{text}` is not a valid time; use an age (30m, 2h, 7d) or 2026-11-22T08:00:00Z")
-    })
+    if let Some(since_epoch) = absolute(text) {
+        let nanos = since_epoch.subsec_nanos();
+        return Ok(Timestamp {
+            seconds: since_epoch.as_secs() - i64::from(nanos < 0),
+            nanoseconds: nanos.rem_euclid(1_000_000_000).unsigned_abs(),
+        });
+    }
+    let date: Vec<&str> = text.split(' ').next().unwrap_or(text).split(['/', '.', '-']).collect();
+    let cause = match (date.as_slice(), age) {
+        ([first, _, _], _) if first.len() <= 2 => {
+            "the order of day and month is ambiguous; write the date as YYYY-MM-DD"
+        }
+        (_, Err(error)) if error.contains("comma") => super::number::AMBIGUOUS_COMMA,
+        _ => {
+            "use an age (30m, 2h, 7d), a date (2026-11-22) or a time (2026-11-22T08:00:00Z, \
+             2026-11-22 09:00 +01:00)"
+        }
+    };
+    Err(format!("`{text}` is not a valid time: {cause}"))
+}
+
+/// Parses a date with an optional time and offset, and returns its distance from the Unix epoch.
+fn absolute(text: &str) -> Option<SignedDuration> {
+    if text.contains('[') {
+        return text.parse::<jiff::Zoned>().ok().map(|time| time.timestamp().as_duration());
+    }
+    let text = text.to_ascii_uppercase().replace('/', "-");
+    let mut words: Vec<&str> = text.split_whitespace().collect();
+    // The zone is then UTC, which is also the default.
+    if matches!(words.last(), Some(&("UTC" | "GMT"))) {
+        words.pop();
+    }
+    let text = match words.as_slice() {
+        [whole] => (*whole).to_owned(),
+        [time, offset] if offset.starts_with(['+', '-', 'Z']) => format!("{time}{offset}"),
+        [date, time] => format!("{date}T{time}"),
+        [date, time, offset] if offset.starts_with(['+', '-', 'Z']) => {
+            format!("{date}T{time}{offset}")
+        }
+        _ => return None,
+    };
+    if let Ok(time) = text.parse::<jiff::Timestamp>() {
+        return Some(time.as_duration());
+    }
+    // A civil time ignores an offset, so it is only used for text without one.
+    let clock = text.split_once('T').map_or("", |(_, clock)| clock);
+    let civil = text.strip_suffix('Z').unwrap_or(&text).parse::<DateTime>().ok();
+    civil.filter(|_| !clock.contains(['+', '-'])).map(|time| time.duration_since(EPOCH))
 }
 
 /// Formats an RFC 3339 time of a response in the local time zone: `2026-11-22 09:00:00 +01:00`.

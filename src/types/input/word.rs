@@ -1,0 +1,44 @@
+//! Parses keywords, and suggests the intended one after a typing error.
+
+/// Parses `true`, `yes`, `on` or `1` and their opposites, in any case.
+pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Ok(true),
+        "false" | "no" | "off" | "0" => Ok(false),
+        _ => Err(format!("`{}` is not a boolean: use true or false", text.trim())),
+    }
+}
+
+/// Returns the form in which keywords are compared: trimmed, lower case, and with `_` for `-`.
+pub(crate) fn keyword(text: &str) -> String {
+    text.trim().to_ascii_lowercase().replace('-', "_")
+}
+
+/// Returns the candidate that `word` most likely stands for, if any is close. A candidate that
+/// only adds words (`grace_s` for `grace`) wins over one with a few different letters (`rate`).
+pub(crate) fn closest<'a>(
+    word: &str,
+    candidates: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
+    let word = keyword(word);
+    let contains_words =
+        |long: &str, short: &str| format!("_{long}_").contains(&format!("_{short}_"));
+    let scored = candidates.into_iter().filter_map(|candidate| {
+        let known = keyword(candidate);
+        let distance = strsim::damerau_levenshtein(&word, &known);
+        let stem = known.rsplit_once('_').map_or(known.as_str(), |(stem, _)| stem);
+        let rank = if distance <= 1 && known.len() > 2 {
+            0
+        } else if contains_words(&known, &word) || contains_words(&word, &known) {
+            1
+        } else if distance <= word.len().max(known.len()) / 3 {
+            2
+        } else if stem.len() > 3 && word.starts_with(stem) {
+            3
+        } else {
+            return None;
+        };
+        Some((rank, distance, candidate))
+    });
+    scored.min().map(|(_, _, candidate)| candidate)
+}
