@@ -61,8 +61,9 @@ pub(crate) use self::ownership::{Description, Host, OwnerRecord, Ownership};
 pub use self::policy::assign::Assignment;
 pub use self::policy::book::{
     Definition, PolicyBook, Resolved, TooManyPolicies, check_definition, check_name, expression,
-    split_rule,
 };
+pub(crate) use self::policy::syntax::canonical_rule;
+pub use self::policy::syntax::split_rule;
 pub use self::policy::{
     Domain, InvalidPolicy, Level, OnDegraded, Policy, Strategy, TierClock, TierRule, WaitOn,
     WriteResult,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::config::{ReplicationConfig, Upkeep};
-use crate::replication::Policy;
 use crate::replication::machine::MachineOptions;
+use crate::replication::{Policy, canonical_rule};
 use crate::types::cid::sha256;
 
 /// Maximum number of pins in the daily verification sample.
@@ -55,6 +55,7 @@ pub(crate) fn policy_fingerprint(policy: &Policy, definitions: &BTreeMap<String,
 /// control waiting.
 pub(crate) fn mount_rule(options: &str) -> String {
     let waits = ["level", "wait_on", "on_degraded"];
+    let options = canonical_rule(options);
     let parts = options
         .split(',')
         .map(str::trim)

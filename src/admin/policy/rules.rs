@@ -135,7 +135,7 @@ pub(crate) fn changed_policy(
         );
         return Err(usage(text));
     }
-    let policy = volume.policy.read().overridden_by(text).map_err(usage)?;
+    let policy = volume.policy.read().overridden_by_input(text).map_err(usage)?;
     let definitions = definitions_of(volume);
     for (name, text) in &definitions {
         check_definition(&policy, name, text).map_err(|error| {

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 
+use super::syntax::{canonical_rule, split_rule};
 use super::text::MAX_TEXT_BYTES;
 use super::{InvalidPolicy, Policy, TierClock};
 use crate::types::printable;
@@ -91,14 +92,6 @@ pub struct PolicyBook {
     logged: Mutex<BTreeSet<String>>,
 }
 
-/// Splits a rule into its leading policy name, if any, and its `key=value` parts.
-#[must_use]
-pub fn split_rule(rule: &str) -> (Option<&str>, &str) {
-    let (first, rest) = rule.split_once(',').unwrap_or((rule, ""));
-    let first = first.trim();
-    if first.is_empty() || first.contains('=') { (None, rule) } else { (Some(first), rest) }
-}
-
 /// Checks that `name` is a valid policy name.
 ///
 /// # Errors
@@ -130,7 +123,7 @@ pub fn check_definition(base: &Policy, name: &str, text: &str) -> Result<Policy,
             format!("`{other}` is not key=value; a definition cannot refer to another policy");
         return Err(InvalidPolicy { text: printable(text), reason });
     }
-    base.overridden_by(text)
+    base.overridden_by_input(text)
 }
 
 /// Removes empty parts and the whitespace around parts.
@@ -279,11 +272,12 @@ impl PolicyBook {
         }
         let mut checked = BTreeMap::new();
         for (name, text) in definitions {
-            let policy = check_definition(base, name, text).map_err(|error| InvalidPolicy {
+            let text = canonical_rule(text);
+            let policy = check_definition(base, name, &text).map_err(|error| InvalidPolicy {
                 text: format!("{name}: {}", error.text),
                 reason: error.reason,
             })?;
-            checked.insert(name.clone(), Definition { text: text.clone(), policy });
+            checked.insert(name.clone(), Definition { text, policy });
         }
         let mut inner = self.inner.write();
         inner.base = Arc::new(base.clone());
@@ -490,6 +484,8 @@ impl PolicyBook {
         }
         let inner = self.inner.read();
         let (name, parts) = split_rule(rule);
+        let name = name.map(str::to_ascii_lowercase);
+        let name = name.as_deref();
         if let Some(name) = name.filter(|name| !inner.definitions.contains_key(*name)) {
             let known: Vec<&str> = inner.definitions.keys().map(String::as_str).collect();
             let known =
@@ -503,6 +499,6 @@ impl PolicyBook {
             Some(definition) => base.overridden_by(&definition.text)?,
             None => inherited.clone(),
         };
-        start.overridden_by(parts).map_err(|error| InvalidPolicy { text: text(), ..error })
+        start.overridden_by_input(parts).map_err(|error| InvalidPolicy { text: text(), ..error })
     }
 }

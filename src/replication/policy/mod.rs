@@ -3,6 +3,7 @@
 
 pub(super) mod assign;
 pub(super) mod book;
+pub(super) mod syntax;
 mod text;
 
 use std::collections::{BTreeMap, BTreeSet};

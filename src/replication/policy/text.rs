@@ -5,9 +5,12 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use super::syntax::{Pair, pairs, refuse_duplicates};
 use super::{
     Domain, InvalidPolicy, Level, OnDegraded, Policy, Strategy, TierClock, TierRule, WaitOn,
 };
+use crate::types::input::duration::parse_duration;
+use crate::types::input::word::{closest, keyword};
 use crate::types::{BackendId, printable};
 
 /// Maximum replica count in a policy.
@@ -54,7 +57,7 @@ const KEYS: &str = "min, target, max, level, wait_on, on_degraded, distinct, str
 
 /// Looks up a keyword, ignoring case. The error lists the accepted keywords.
 fn value_of<T: Copy>(key: &str, word: &str, words: &[(&str, T)]) -> Result<T, String> {
-    let found = words.iter().find(|(name, _)| name.eq_ignore_ascii_case(word));
+    let found = words.iter().find(|(name, _)| keyword(name) == keyword(word));
     found.map(|(_, value)| *value).ok_or_else(|| {
         let names: Vec<&str> =
             words.iter().map(|(name, _)| *name).filter(|name| *name != "LOCAL").collect();
@@ -109,9 +112,7 @@ fn weights(value: &str) -> Result<BTreeMap<BackendId, u32>, String> {
 }
 
 fn age_of(text: &str) -> Result<Duration, String> {
-    let age = humantime::parse_duration(text).map_err(|e| {
-        format!("`{text}` is not a duration ({e}): use a form such as 30d, 12h or 1d12h")
-    })?;
+    let age = parse_duration(text)?;
     if age.subsec_nanos() > 0 {
         return Err(format!("`{text}`: use whole seconds"));
     }
@@ -150,7 +151,8 @@ fn tier(text: &str) -> Result<TierRule, String> {
     };
     for part in parts {
         let of_tier = |reason: String| format!("tiers: {name}: {reason}");
-        match part.split_once('=') {
+        let option = part.split_once('=').map(|(key, value)| (keyword(key), value));
+        match option.as_ref().map(|(key, value)| (key.as_str(), *value)) {
             Some(("after", value)) => rule.after = age_of(value).map_err(of_tier)?,
             Some(("until", value)) => rule.until = Some(age_of(value).map_err(of_tier)?),
             Some(("by", value)) => rule.by = value_of("by", value, CLOCKS).map_err(of_tier)?,
@@ -205,7 +207,8 @@ impl TierRule {
 }
 
 impl Policy {
-    /// Returns this policy with the fields that `text` sets replaced.
+    /// Returns this policy with the fields that `text` sets replaced. If `text` repeats a key, its
+    /// last value applies, as in mount options.
     ///
     /// # Errors
     /// Returns [`InvalidPolicy`] if `text` cannot be parsed or the result is inconsistent.
@@ -216,16 +219,25 @@ impl Policy {
             return Err(InvalidPolicy { text: "...".into(), reason });
         }
         let mut policy = self.clone();
-        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-            policy.set(part).map_err(invalid)?;
+        let given = pairs(text).map_err(invalid)?;
+        for Pair { key, value } in &given {
+            policy.set(key, value).map_err(invalid)?;
         }
-        policy.inconsistency().map_or(Ok(policy), |reason| Err(invalid(reason)))
+        let problem = policy.unordered_counts(&given).or_else(|| policy.inconsistency());
+        problem.map_or(Ok(policy), |reason| Err(invalid(reason)))
     }
 
-    fn set(&mut self, part: &str) -> Result<(), String> {
-        let (key, value) = part.split_once('=').ok_or_else(|| {
-            format!("`{part}` is not key=value, as in min=2,target=3,max=5,level=QUORUM")
-        })?;
+    /// Like [`Self::overridden_by`], for text that a user has just entered: a key with two values
+    /// is an error.
+    pub(crate) fn overridden_by_input(&self, text: &str) -> Result<Self, InvalidPolicy> {
+        if text.len() <= MAX_TEXT_BYTES {
+            refuse_duplicates(text)
+                .map_err(|reason| InvalidPolicy { text: printable(text), reason })?;
+        }
+        self.overridden_by(text)
+    }
+
+    fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         match key {
             "min" => self.min = count(key, value)?,
             "target" => self.target = count(key, value)?,
@@ -239,17 +251,49 @@ impl Policy {
             "prefer" => self.prefer = backends(key, value)?,
             "exclude" => self.exclude = backends(key, value)?,
             "tiers" => self.tiers = tiers(value)?,
-            _ => return Err(format!("`{key}` is not a policy key: use {KEYS}")),
+            _ => {
+                let known = self.parts().map(|(known, _)| known);
+                let guess = closest(key, known).map(|key| format!(" (did you mean `{key}`?)"));
+                let guess = guess.unwrap_or_default();
+                return Err(format!("`{key}` is not a policy key{guess}: use {KEYS}"));
+            }
         }
         Ok(())
     }
 
+    /// Explains counts that are out of order: which ones the user did not give, and the nearest
+    /// policy that keeps the given ones.
+    fn unordered_counts(&self, given: &[Pair]) -> Option<String> {
+        const NAMES: [&str; 3] = ["min", "target", "max"];
+        let counts = [self.min, self.target, self.max];
+        if counts.is_sorted() {
+            return None;
+        }
+        let is_given = NAMES.map(|name| given.iter().any(|pair| pair.key == name));
+        let mut fixed = counts;
+        for anchor in (0..3).filter(|index| is_given[*index]) {
+            for other in (0..3).filter(|index| !is_given[*index]) {
+                let bound = if other < anchor { u8::min } else { u8::max };
+                fixed[other] = bound(fixed[other], counts[anchor]);
+            }
+        }
+        let shown = [0, 1, 2].map(|index| {
+            let origin = if is_given[index] { "" } else { " (inherited)" };
+            format!("{}={}{origin}", NAMES[index], counts[index])
+        });
+        let remedy = if fixed.is_sorted() {
+            let needed = (0..3).filter(|index| is_given[*index] || fixed[*index] != counts[*index]);
+            let parts: Vec<String> =
+                needed.map(|index| format!("{}={}", NAMES[index], fixed[index])).collect();
+            format!("; write {}", parts.join(","))
+        } else {
+            String::new()
+        };
+        Some(format!("min <= target <= max does not hold for {}{remedy}", shown.join(", ")))
+    }
+
     /// Returns a description of the first inconsistency and how to correct it, if there is one.
     fn inconsistency(&self) -> Option<String> {
-        let Self { min, target, max, .. } = self;
-        if min > target || target > max {
-            return Some(format!("min <= target <= max does not hold for {min}, {target}, {max}"));
-        }
         if let Some(both) = self.prefer.intersection(&self.exclude).next() {
             return Some(format!("`{both}` is both preferred and excluded"));
         }
@@ -331,7 +375,7 @@ impl FromStr for Policy {
     type Err = InvalidPolicy;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::default().overridden_by(text)
+        Self::default().overridden_by_input(text)
     }
 }
 

@@ -145,7 +145,7 @@ fn policy_errors_suggest_a_fix() {
         ("minimum=2", "use min, target, max, level, wait_on, on_degraded, distinct, strategy"),
         ("min=0", "from 1 to 100"),
         ("max=101", "from 1 to 100"),
-        ("min=4", "min <= target <= max does not hold for 4, 3, 5"),
+        ("min=4", "min <= target <= max does not hold for min=4, target=3 (inherited), max=5"),
         ("target=9", "does not hold"),
         ("level=SOME", "LOCAL_DURABILITY, SINGLE, QUORUM, ALL, TIERED or PROGRESSIVE"),
         ("wait_on=open", "close or fsync"),

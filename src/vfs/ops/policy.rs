@@ -12,7 +12,9 @@ use std::sync::Arc;
 use rustix::io::Errno;
 
 use crate::metadata::{EventKind, InodeRecord, MetadataError, merge_policies};
-use crate::replication::{Assignment, Policy, ReplicationError, expression, split_rule};
+use crate::replication::{
+    Assignment, Policy, ReplicationError, canonical_rule, expression, split_rule,
+};
 use crate::types::{Cid, FileKind, Ino, printable_path};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
@@ -318,6 +320,7 @@ impl Vfs {
     fn set_rule(&self, ino: Ino, rule: &str) -> Result<(), VfsError> {
         self.refuse_read_only(&[ino])?;
         self.check_rule(ino, rule)?;
+        let rule = &canonical_rule(rule);
         self.refuse_busy(ino)?;
         let inode = self.record(ino)?;
         let rules = self.rules((ino != Ino::ROOT).then_some(inode.parent), rule)?;

@@ -179,7 +179,9 @@ impl Vfs {
     }
 
     fn set_policy_text(&self, ino: Ino, value: &[u8]) -> Result<(), VfsError> {
-        let text = std::str::from_utf8(value).map_err(|_| Errno::INVAL)?.trim();
+        let text = std::str::from_utf8(value).map_err(|_| Errno::INVAL)?;
+        // C programs often count the terminator, and a value read from a file may have a BOM.
+        let text = text.trim_matches(['\0', '\u{feff}']).trim();
         let set = self.set_policy_at(ino, text);
         if let Err(error @ VfsError::InvalidPolicy(_)) = &set {
             tracing::info!(%error, %ino, "rejected an invalid policy");
