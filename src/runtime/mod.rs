@@ -15,6 +15,7 @@ mod caller_signals;
 mod cancel;
 mod clock;
 pub mod failpoint;
+pub(crate) mod key_file;
 mod os;
 mod pipeline;
 mod secret;

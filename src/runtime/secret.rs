@@ -12,8 +12,10 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use super::key_file;
 use super::worker::Worker;
 use crate::types::Secret;
+use crate::types::input::encoding::decode_text;
 
 /// Maximum length of a secret, in bytes.
 const MAX_SECRET_BYTES: u64 = 64 << 10;
@@ -44,7 +46,7 @@ impl SecretSource {
         }
     }
 
-    /// Reads the secret and trims trailing whitespace. May block.
+    /// Reads the secret, which may be UTF-8 or UTF-16, and trims trailing whitespace. May block.
     ///
     /// # Errors
     /// Returns a message with the cause and the remedy. It never includes the secret.
@@ -58,23 +60,27 @@ impl SecretSource {
         };
         let text = text.trim_end();
         if text.is_empty() {
-            return Err(format!("{self} yields an empty secret"));
+            return Err(format!("{self} is empty"));
         }
         Ok(Secret::new(text.to_owned()))
     }
 
     /// Reads named secrets from `NAME=VALUE` lines, converting names to lower case. May block.
     ///
-    /// If the text has `[sections]`, only `section` is returned. `#` and `;` start comment lines,
-    /// and values may be quoted.
+    /// If the text has `[sections]`, only `section` is returned. `#` and `;` start comments,
+    /// values may be quoted, and a line may be a shell assignment such as `export NAME=VALUE;`.
     ///
     /// # Errors
     /// Same as [`Self::read`]. Also fails on a malformed line or a missing section.
     pub fn read_named(&self, section: &str) -> Result<BTreeMap<String, Secret>, String> {
         let text = self.read()?;
-        parse(text.expose(), section)
-            .map_err(|(line, what)| format!("{self}, line {line}: {what}"))?
-            .ok_or_else(|| format!("{self} has no section [{section}]: choose one with profile="))
+        key_file::named(text.expose(), section).map_err(|error| format!("{self}{error}"))
+    }
+
+    /// Reads a single token or `basic:USER:PASSWORD`, without the quotes, comments, variable name
+    /// or role around it. May block.
+    pub(crate) fn read_token(&self) -> Result<Secret, String> {
+        key_file::token(self.read()?.expose()).map_err(|error| format!("{self}{error}"))
     }
 }
 
@@ -119,11 +125,11 @@ fn read_from_file(path: &Path) -> Result<String, String> {
         ));
     }
     if metadata.len() > MAX_SECRET_BYTES {
-        return Err(format!("{shown} is too long for a secret"));
+        return Err(format!("{shown} is too large for a key file"));
     }
-    let mut text = String::new();
-    file.take(MAX_SECRET_BYTES).read_to_string(&mut text).map_err(fail)?;
-    Ok(text)
+    let mut bytes = Vec::new();
+    file.take(MAX_SECRET_BYTES).read_to_end(&mut bytes).map_err(fail)?;
+    decode_text(&bytes).map_err(|cause| format!("{shown}: {cause}"))
 }
 
 fn read_from_command(text: &str) -> Result<String, String> {
@@ -153,56 +159,18 @@ fn read_from_command(text: &str) -> Result<String, String> {
     let bytes = read
         .map_err(|_| {
             format!(
-                "`{text}` printed no secret within {COMMAND_TIMEOUT:?}; check whether it \
+                "`{text}` printed nothing within {COMMAND_TIMEOUT:?}; check whether it \
                  prompts for input"
             )
         })?
         .map_err(fail)?;
     if bytes.len() as u64 > MAX_SECRET_BYTES {
-        return Err(format!("`{text}` printed too much for a secret"));
+        return Err(format!("`{text}` printed too much for a key"));
     }
     if !status.success() {
         return Err(format!("`{text}` failed ({status}): run it by hand to see why"));
     }
-    String::from_utf8(bytes).map_err(|_| format!("`{text}` printed invalid UTF-8"))
-}
-
-type Section = BTreeMap<String, Secret>;
-
-fn parse(text: &str, section: &str) -> Result<Option<Section>, (usize, &'static str)> {
-    let (mut without, mut wanted) = (Section::new(), None::<Section>);
-    let mut at: Option<String> = None;
-    for (number, line) in (1..).zip(text.lines()) {
-        let line = line.trim();
-        if line.is_empty() || line.starts_with(['#', ';']) {
-            continue;
-        }
-        if let Some(name) = line.strip_prefix('[') {
-            let name =
-                name.strip_suffix(']').ok_or((number, "a section header must be [NAME]"))?.trim();
-            // `config` files have `[profile NAME]`, `credentials` files `[NAME]`.
-            let name = name.strip_prefix("profile ").unwrap_or(name).trim();
-            if name == section {
-                wanted.get_or_insert_default();
-            }
-            at = Some(name.to_owned());
-            continue;
-        }
-        let line = line.strip_prefix("export ").unwrap_or(line);
-        let (key, value) = line.split_once('=').ok_or((number, "write NAME=VALUE"))?;
-        let value = value.trim();
-        let quoted = ['"', '\''].iter().find_map(|quote| {
-            value.strip_prefix(*quote)?.strip_suffix(*quote).filter(|inner| !inner.contains(*quote))
-        });
-        let secret = Secret::new(quoted.unwrap_or(value).to_owned());
-        let key = key.trim().to_ascii_lowercase();
-        match (&at, &mut wanted) {
-            (None, _) => drop(without.insert(key, secret)),
-            (Some(name), Some(found)) if name == section => drop(found.insert(key, secret)),
-            _ => {}
-        }
-    }
-    Ok(if at.is_none() { Some(without) } else { wanted })
+    decode_text(&bytes).map_err(|_| format!("`{text}` printed invalid UTF-8"))
 }
 
 #[cfg(test)]
@@ -229,7 +197,7 @@ mod tests {
         assert_eq!(read(&format!("command:cat {}", path.display())).unwrap(), "hidden");
         let message = read("command:echo hidden; exit 3").unwrap_err();
         assert!(message.contains("by hand") && !message.contains(" hidden\n"), "{message}");
-        assert!(read("command:true").unwrap_err().contains("empty secret"));
+        assert!(read("command:true").unwrap_err().contains("is empty"));
         assert!(read("command:cat /dev/zero").unwrap_err().contains("too much"));
         assert!(read("env:CAIRN_TEST_NOT_SET").unwrap_err().contains("CAIRN_TEST_NOT_SET"));
         assert!(read("file:/nonexistent/token").unwrap_err().contains("/nonexistent/token"));
@@ -261,6 +229,18 @@ mod tests {
         assert!(keys.read_named("third").unwrap_err().contains("no section [third]"));
         let program = SecretSource::parse("command:echo a=b").unwrap();
         assert_eq!(program.read_named("default").unwrap()["a"].expose(), "b");
+    }
+
+    #[test]
+    fn key_files_are_read_in_every_encoding() {
+        let text = "\u{feff}[default]\r\nexport API_KEY=one; # mine\r\n";
+        let (dir, keys) = file(text, 0o600);
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes(), &utf16] {
+            std::fs::write(dir.path().join("keys"), bytes).unwrap();
+            assert_eq!(keys.read_named("default").unwrap()["api_key"].expose(), "one");
+            assert_eq!(keys.read_token().unwrap().expose(), "one");
+        }
     }
 
     #[test]

@@ -224,7 +224,8 @@ pub(crate) fn auth(value: &str, auth_help: &str) -> Result<SecretSource, String>
 /// Fails if the secret is malformed. The message never includes the secret.
 pub(crate) fn authorization(secret: &Secret) -> Result<HeaderValue, String> {
     let text = secret.expose().trim();
-    secret_header(&match text.split_once(':') {
+    let scheme = text.split_once(':').map(|(scheme, rest)| (scheme.to_ascii_lowercase(), rest));
+    secret_header(&match scheme.as_ref().map(|(scheme, rest)| (scheme.as_str(), *rest)) {
         Some(("basic", pair)) if pair.contains(':') => {
             format!("Basic {}", Base::Base64Pad.encode(pair))
         }

@@ -63,9 +63,12 @@ fn read(
     at: &str,
 ) -> Result<Option<HeaderValue>, BackendError> {
     let Some(source) = source else { return Ok(None) };
-    let secret = source.read().and_then(|secret| header(&secret, is_key));
+    let secret = source.read_token().and_then(|secret| header(&secret, is_key));
     secret.map(Some).map_err(|why| {
-        BackendError::new(ErrorKind::Denied, format!("{at}: cannot load the auth= secret: {why}"))
+        BackendError::new(
+            ErrorKind::Denied,
+            format!("{at}: cannot load the auth= credentials: {why}"),
+        )
     })
 }
 

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use super::credentials::token_digest;
 use crate::backends::peer::wire::Role;
+use crate::runtime::key_file;
 
 /// Minimum token length. Shorter tokens could be guessed.
 const MIN_TOKEN_CHARS: usize = 16;
@@ -13,24 +14,24 @@ const MIN_TOKEN_CHARS: usize = 16;
 pub(crate) struct Tokens(HashMap<String, Role>);
 
 impl Tokens {
-    /// Parses `ROLE TOKEN` lines. `#` starts a comment.
+    /// Parses `ROLE TOKEN` lines. The token may be quoted, and `#` after a space starts a comment.
     ///
     /// # Errors
     /// Returns the line number and the problem. The message never includes a token.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut tokens = HashMap::new();
-        for (number, line) in (1..).zip(text.lines()) {
-            let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
-            let Some(role) = words.next() else { continue };
+        for (number, line) in key_file::content_lines(text) {
+            let (role, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
             let role = [Role::Read, Role::Write, Role::Admin]
                 .into_iter()
-                .find(|known| known.as_str() == role)
+                .find(|known| known.as_str().eq_ignore_ascii_case(role))
                 .ok_or_else(|| {
                     format!("line {number}: expected a role (read, write or admin) and a token")
                 })?;
-            let (Some(token), None) = (words.next(), words.next()) else {
+            let token = key_file::value(rest).map_err(|cause| format!("line {number}: {cause}"))?;
+            if token.is_empty() || token.starts_with('#') || token.contains(char::is_whitespace) {
                 return Err(format!("line {number}: expected exactly one token after the role"));
-            };
+            }
             if token.len() < MIN_TOKEN_CHARS {
                 return Err(format!(
                     "line {number}: a token needs at least {MIN_TOKEN_CHARS} characters; generate one with `openssl rand -hex 32`"
@@ -64,6 +65,9 @@ mod tests {
         assert_eq!(tokens.role_of("fedcba9876543210"), Some(Role::Admin));
         assert_eq!(tokens.role_of("0123456789abcdeg"), None);
         assert_eq!(tokens.role_of(""), None);
+        let tokens = Tokens::parse("Write \"0123456789abcdef\";\nread 0123456789abcdef#1").unwrap();
+        assert_eq!(tokens.role_of("0123456789abcdef"), Some(Role::Write));
+        assert_eq!(tokens.role_of("0123456789abcdef#1"), Some(Role::Read));
         for (bad, hint) in [
             ("", "no token"),
             ("# nothing", "no token"),

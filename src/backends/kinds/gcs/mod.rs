@@ -142,10 +142,12 @@ impl GoogleSettings {
                 let found = source.read();
                 let found =
                     found.map_err(|why| denied(format!("cannot load the auth= key: {why}")))?;
-                let is_json = serde_json::from_str::<serde_json::Value>(found.expose())
-                    .is_ok_and(|key| key.get("private_key").is_some());
-                let none = || denied(format!("{source} is not {AUTH_HELP}"));
-                if is_json { Ok(Some(found)) } else { Err(none()) }
+                let cause = match serde_json::from_str::<serde_json::Value>(found.expose()) {
+                    Ok(key) if key.get("private_key").is_some() => return Ok(Some(found)),
+                    Ok(_) => "it has no private_key".to_owned(),
+                    Err(error) => format!("line {} is not valid JSON", error.line()),
+                };
+                Err(denied(format!("{source} is not {AUTH_HELP}: {cause}")))
             }
             // Never send Google instance credentials to another provider.
             None if !self.anonymous && !self.common.is_at(&[".googleapis.com"]) => {

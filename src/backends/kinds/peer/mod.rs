@@ -64,7 +64,7 @@ impl NodeClient {
         };
         let mut token = None;
         if let Some(source) = &address.auth {
-            let text = source.read().map_err(denied)?;
+            let text = source.read_token().map_err(denied)?;
             let value = HeaderValue::from_str(&format!("Bearer {}", text.expose()));
             let mut value = value.map_err(|_| {
                 denied("it contains characters that are not allowed in an HTTP header".into())

@@ -370,10 +370,11 @@ impl S3Settings {
             BackendError::new(ErrorKind::Denied, message)
         };
         let section = self.profile.as_deref().unwrap_or("default");
-        let keys = Keys::of(source.read_named(section).map_err(denied)?);
-        let missing =
-            || denied(format!("{source} has no AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
-        keys.map(Some).ok_or_else(missing)
+        let found = source.read_named(section).map_err(denied)?;
+        let mut missing = vec!["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
+        missing.retain(|name| !found.contains_key(&name.to_ascii_lowercase()));
+        let incomplete = || denied(format!("{source} has no {}", missing.join(" and ")));
+        Keys::of(found).map(Some).ok_or_else(incomplete)
     }
 }
 

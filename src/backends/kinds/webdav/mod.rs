@@ -137,9 +137,9 @@ impl WebdavSettings {
     /// Performs blocking I/O.
     pub(crate) fn secret(&self) -> Result<Option<HeaderValue>, BackendError> {
         let Some(source) = &self.common.auth else { return Ok(None) };
-        let secret = source.read().and_then(|secret| client::authorization(&secret));
+        let secret = source.read_token().and_then(|secret| client::authorization(&secret));
         let secret = secret.map_err(|why| {
-            let message = format!("{}: cannot load the auth= secret: {why}", self.location());
+            let message = format!("{}: cannot load the auth= credentials: {why}", self.location());
             BackendError::new(ErrorKind::Denied, message)
         })?;
         let is_open = self.common.endpoint.as_ref().is_none_or(|url| url.scheme() == "http");

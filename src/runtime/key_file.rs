@@ -1,0 +1,291 @@
+//! The syntax of key and token files: shell assignments, INI sections and single tokens.
+//!
+//! An error gives the line and the cause, and never quotes the file.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::types::Secret;
+
+/// Opening and closing quotes, including those that word processors substitute.
+const QUOTES: [(char, char); 4] =
+    [('"', '"'), ('\'', '\''), ('\u{201c}', '\u{201d}'), ('\u{2018}', '\u{2019}')];
+/// The roles that precede a token in a storage node's file.
+const ROLES: [&str; 3] = ["read", "write", "admin"];
+const DEFAULT_SECTION: &str = "default";
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum KeyFileError {
+    Line(usize, &'static str),
+    NoSection(String),
+    NoToken,
+    SeveralTokens(usize, usize),
+}
+
+/// Formats the error so that it can follow the name of the file.
+impl fmt::Display for KeyFileError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Line(number, cause) => write!(f, ", line {number}: {cause}"),
+            Self::NoSection(name) => {
+                write!(f, " has no section [{name}]: choose one with profile=")
+            }
+            Self::NoToken => f.write_str(" has only comments: add a line with the token"),
+            Self::SeveralTokens(first, second) => {
+                write!(
+                    f,
+                    ", line {second}: there is already a token on line {first}; keep only one"
+                )
+            }
+        }
+    }
+}
+
+/// Returns the trimmed lines that are neither blank nor comments, with their numbers.
+pub(crate) fn content_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let lines = (1..).zip(text.lines().map(str::trim));
+    lines.filter(|(_, line)| !line.is_empty() && !line.starts_with(['#', ';']))
+}
+
+/// Returns the content lines of `section`. Lines before the first header belong to the default
+/// section, or to any section if there are no headers.
+fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<(usize, &'a str)>, KeyFileError> {
+    let (mut leading, mut wanted) = (Vec::new(), None::<Vec<_>>);
+    let mut is_wanted = None;
+    for (number, line) in content_lines(text) {
+        if let Some(header) = line.strip_prefix('[') {
+            let header = header.split_once(']').filter(|(_, rest)| is_trailer(rest));
+            let (name, _) =
+                header.ok_or(KeyFileError::Line(number, "a section header must be [NAME]"))?;
+            // AWS `config` files have `[profile NAME]`, `credentials` files `[NAME]`.
+            let name = after_word(name.trim(), "profile").unwrap_or(name.trim());
+            let matches =
+                name == section || section == DEFAULT_SECTION && name.eq_ignore_ascii_case(section);
+            if matches {
+                wanted.get_or_insert_default();
+            }
+            is_wanted = Some(matches);
+            continue;
+        }
+        match (is_wanted, &mut wanted) {
+            (None, _) => leading.push((number, line)),
+            (Some(true), Some(lines)) => lines.push((number, line)),
+            _ => {}
+        }
+    }
+    let leading_applies = is_wanted.is_none() || section == DEFAULT_SECTION && !leading.is_empty();
+    wanted
+        .or(leading_applies.then_some(leading))
+        .ok_or_else(|| KeyFileError::NoSection(section.to_owned()))
+}
+
+/// Returns what follows `word`, in any case, and the whitespace after it.
+fn after_word<'a>(text: &'a str, word: &str) -> Option<&'a str> {
+    let (first, rest) = text.split_once(char::is_whitespace)?;
+    first.eq_ignore_ascii_case(word).then(|| rest.trim_start())
+}
+
+/// Whether `rest` is only a statement terminator or a comment.
+fn is_trailer(rest: &str) -> bool {
+    let rest = rest.trim_start();
+    let is_statement = rest.starts_with(';') && rest.contains('=') && !rest.contains('#');
+    rest.is_empty() || rest.starts_with(['#', ';']) && !is_statement
+}
+
+/// Removes the command that sets a variable in `sh`, `cmd` or PowerShell.
+fn without_command(line: &str) -> Option<&str> {
+    let powershell =
+        line.split_at_checked(5).filter(|(start, _)| start.eq_ignore_ascii_case("$env:"));
+    after_word(line, "export")
+        .or_else(|| after_word(line, "set"))
+        .or(powershell.map(|(_, rest)| rest))
+}
+
+/// Returns the value that `text` starts with, without its quotes or a trailing comment. A comment
+/// starts after whitespace, so a `#` inside a value belongs to it.
+pub(crate) fn value(text: &str) -> Result<&str, &'static str> {
+    let text = text.trim();
+    for (open, close) in QUOTES {
+        if let Some(rest) = text.strip_prefix(open) {
+            let (inside, rest) = rest.split_once(close).ok_or("the closing quote is missing")?;
+            return is_trailer(rest).then_some(inside).ok_or("text follows the closing quote");
+        }
+    }
+    // A password may contain spaces, so there the comment mark must stand alone.
+    let is_password = text.to_ascii_lowercase().contains("basic:");
+    let comment = text.match_indices(['#', ';']).find(|(at, mark)| {
+        let stands_alone = text[at + 1..].chars().next().is_none_or(char::is_whitespace);
+        text[..*at].ends_with(char::is_whitespace) && (!is_password || stands_alone && *mark == "#")
+    });
+    Ok(comment.map_or(text, |(at, _)| text[..at].trim_end()))
+}
+
+/// Like [`value`], for the right side of an assignment, which may end in `;`.
+fn assigned_value(text: &str) -> Result<&str, &'static str> {
+    let trimmed = text.trim_start();
+    if trimmed.len() < text.len() && after_word(trimmed, "#").is_some() {
+        return Ok("");
+    }
+    let value = value(trimmed)?;
+    let is_quoted = QUOTES.iter().any(|(open, _)| trimmed.starts_with(*open));
+    Ok(if is_quoted { value } else { value.strip_suffix(';').unwrap_or(value).trim_end() })
+}
+
+/// Parses the `NAME=VALUE` lines of `section`. Names become lower case, and an empty value counts
+/// as unset. As in a shell, the last assignment to a name applies.
+pub(super) fn named(text: &str, section: &str) -> Result<BTreeMap<String, Secret>, KeyFileError> {
+    let mut found = BTreeMap::new();
+    for (number, line) in section_lines(text, section)? {
+        let fail = |cause| KeyFileError::Line(number, cause);
+        let assignment = without_command(line).unwrap_or(line).split_once('=');
+        let (name, text) = assignment.ok_or(fail("write NAME=VALUE"))?;
+        let name = name.trim().to_ascii_lowercase();
+        let is_provider_key = |word: &str| word.starts_with("aws_") || word.starts_with("azure_");
+        let value = match assigned_value(text) {
+            // Settings of other tools, such as `credential_process`, have their own quoting.
+            Err(_) if !is_provider_key(&name) => text.trim(),
+            value => value.map_err(fail)?,
+        };
+        let lower = value.to_ascii_lowercase();
+        let mut later_words = lower.split([' ', '\t', ';']).skip(1);
+        if is_provider_key(&name) && later_words.any(is_provider_key) {
+            return Err(fail("write each NAME=VALUE on a line of its own"));
+        }
+        let earlier = if value.is_empty() {
+            found.remove(&name)
+        } else {
+            found.insert(name.clone(), Secret::new(value.to_owned()))
+        };
+        if is_provider_key(&name) && earlier.is_some_and(|earlier| earlier.expose() != value) {
+            tracing::warn!(line = number, "a key file sets a name twice; the last value applies");
+        }
+    }
+    Ok(found)
+}
+
+/// Parses a file that holds one token, alone or as `NAME=TOKEN`, `ROLE TOKEN` or `Bearer TOKEN`.
+pub(super) fn token(text: &str) -> Result<Secret, KeyFileError> {
+    let only_word = text.trim();
+    // A generated token may itself start like a comment or a header.
+    if only_word.starts_with(['#', ';', '[']) && !only_word.contains(char::is_whitespace) {
+        return Ok(Secret::new(only_word.to_owned()));
+    }
+    let (number, line) = match section_lines(text, DEFAULT_SECTION) {
+        Ok(lines) => match lines[..] {
+            [] => return Err(KeyFileError::NoToken),
+            [only] => only,
+            [(first, _), (second, _), ..] => {
+                return Err(KeyFileError::SeveralTokens(first, second));
+            }
+        },
+        Err(KeyFileError::NoSection(_)) => {
+            let number = content_lines(text).next().map_or(1, |(number, _)| number);
+            return Err(KeyFileError::Line(
+                number,
+                "a token file can only have a [default] section",
+            ));
+        }
+        Err(error) => return Err(error),
+    };
+    let fail = |cause| KeyFileError::Line(number, cause);
+    let command = without_command(line);
+    // Base64 tokens contain `=` too, so only a plausible name makes the line an assignment.
+    let assignment = command.unwrap_or(line).split_once('=').filter(|(name, text)| {
+        command.is_some() || is_token_name(name) && !text.trim_matches('=').is_empty()
+    });
+    let token = if let Some((_, text)) = assignment {
+        assigned_value(text)
+    } else {
+        let line = after_word(line, "authorization:").unwrap_or(line);
+        let after_role = ROLES.iter().find_map(|role| after_word(line, role));
+        value(after_role.unwrap_or(line))
+    };
+    let token = token.map_err(fail)?;
+    let token = after_word(token, "bearer").unwrap_or(token);
+    let is_password = token.to_ascii_lowercase().starts_with("basic:");
+    if token.is_empty() {
+        Err(fail("the value is empty"))
+    } else if !is_password && token.contains(char::is_whitespace) {
+        Err(fail("a token cannot contain spaces; start a comment with #"))
+    } else if !is_password && !token.is_ascii() {
+        Err(fail("the token has an invisible or non-ASCII character; copy it again as plain text"))
+    } else {
+        Ok(Secret::new(token.to_owned()))
+    }
+}
+
+fn is_token_name(name: &str) -> bool {
+    const WORDS: [&str; 6] = ["token", "jwt", "key", "auth", "secret", "password"];
+    let name = name.trim_end().to_ascii_lowercase();
+    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'))
+        && name.split(['_', '-']).any(|part| WORDS.iter().any(|word| part.ends_with(word)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn assignments_are_read_as_written() {
+        for text in [
+            "AWS_KEY=a#b=",
+            "  aws_key = a#b=  # mine",
+            "AWS_KEY=a#b= ; mine",
+            "export AWS_KEY=a#b=;",
+            "export\tAWS_KEY=\"a#b=\"; # mine",
+            "AWS_KEY='a#b=' # it's mine",
+            "AWS_KEY=\u{201c}a#b=\u{201d}",
+            "set AWS_KEY=a#b=",
+            "$Env:AWS_KEY=\"a#b=\"",
+            "[Default] # mine\nAWS_KEY=a#b=\n[other]\nAWS_KEY=x",
+            "AWS_KEY=a#b=\n[other]\nAWS_KEY=x",
+            "AWS_KEY=old\nAWS_KEY=a#b=\nAWS_SESSION_TOKEN= # none",
+        ] {
+            let found = named(text, "default").unwrap();
+            assert_eq!((found.len(), found["aws_key"].expose()), (1, "a#b="), "{text}");
+        }
+        assert_eq!(named("AWS_KEY=\"a #b;\"", "default").unwrap()["aws_key"].expose(), "a #b;");
+        for (text, cause) in [
+            ("\nAWS_KEY=\"hidden", "line 2: the closing quote"),
+            ("AWS_KEY=\"hidden\"x", "line 1: text follows"),
+            ("AWS_KEY=\"hidden\"; AWS_ID=hidden", "line 1: text follows"),
+            ("export AWS_KEY=hidden AWS_ID=hidden", "a line of its own"),
+            ("AWS_KEY: hidden", "write NAME=VALUE"),
+        ] {
+            let error = named(text, "default").unwrap_err().to_string();
+            assert!(error.contains(cause) && !error.contains("hidden"), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn tokens_are_read_as_written() {
+        for text in [
+            " a#b== ",
+            "\"a#b==\"",
+            "# the NAS\n\na#b== #mine\n",
+            "admin a#b==",
+            "Write 'a#b==' # mine",
+            "Authorization: Bearer a#b==",
+            "PINATA_JWT=a#b==",
+            "export T=\"a#b==\";",
+            "[default]\ntoken = a#b==",
+        ] {
+            assert_eq!(token(text).unwrap().expose(), "a#b==", "{text}");
+        }
+        for text in ["key==", "ab=cd", "#abc", "basic:me:pa#ss #1;", "basic:me:\"ü\"", "bearer:abc"]
+        {
+            assert_eq!(token(text).unwrap().expose(), text);
+        }
+        assert_eq!(token("basic:me:a b # mine").unwrap().expose(), "basic:me:a b");
+        for (text, cause) in [
+            ("# no token", "only comments"),
+            ("read hidden\nadmin hidden", "line 2: there is already a token on line 1"),
+            ("my hidden", "cannot contain spaces"),
+            ("hidden\u{200b}", "invisible"),
+            ("export TOKEN=", "empty"),
+        ] {
+            let error = token(text).unwrap_err().to_string();
+            assert!(error.contains(cause) && !error.contains("hidden"), "{text}: {error}");
+        }
+    }
+}
