@@ -34,7 +34,7 @@ mod tests {
             assert!(warning(url).unwrap().contains("cairn backend set x public=1"), "{url}");
             assert!(warning(&format!("{url}&public=0")).is_some(), "{url}");
             assert_eq!(warning(&format!("{url}&public=1")), None);
-            assert!(BackendSpec::parse(&format!("{url}&public=yes"), &[]).is_err());
+            assert!(BackendSpec::parse(&format!("{url}&public=perhaps"), &[]).is_err());
         }
         assert_eq!(warning("file:///disk"), None);
         assert!(BackendSpec::parse("file:///disk?public=1", &[]).is_err());

@@ -40,6 +40,7 @@ mod settings;
 mod spec;
 #[cfg(test)]
 mod tests;
+mod url_input;
 #[cfg(test)]
 pub(crate) mod watched;
 pub mod wrap;

@@ -134,7 +134,8 @@ fn apply_settings(
             }
             "capacity" => {
                 let size = value.parse::<ByteSize>();
-                options.capacity = Some(size.map_err(|error| invalid(error.to_string()))?.0);
+                options.capacity =
+                    Some(size.map_err(|error| invalid(format!("capacity: {error}")))?.0);
             }
             "read_only" => {
                 options.read_only = match value.as_ref() {

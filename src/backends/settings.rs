@@ -8,6 +8,9 @@ use url::Url;
 
 use super::error::{BackendError, ErrorKind};
 use crate::types::ByteSize;
+use crate::types::input::duration::parse_duration;
+use crate::types::input::number::parse_amount;
+use crate::types::input::size::parse_rate;
 
 /// The error for a URL or path that contains a control character.
 pub(super) const CONTROL_CHARACTER: &str =
@@ -209,12 +212,16 @@ impl PlaceSettings {
             Ok(())
         };
         let money = |to: &mut Micros| {
-            *to = Micros::parse(value)
-                .ok_or_else(|| format!("{key}={value}: write an amount such as 0.023"))?;
+            *to = Micros(parse_amount(value).map_err(|error| format!("{key}: {error}"))?);
             Ok(())
         };
         let bytes = || {
-            let size = value.parse::<ByteSize>().map_err(|error| error.to_string())?.0;
+            let size = if key == "bandwidth" {
+                parse_rate(value)
+            } else {
+                value.parse::<ByteSize>().map(u64::from).map_err(|error| error.to_string())
+            };
+            let size = size.map_err(|error| format!("{key}: {error}"))?;
             if size == 0 { Err(format!("{key}=0 would block all requests")) } else { Ok(size) }
         };
         Some(match key {
@@ -237,12 +244,13 @@ impl PlaceSettings {
             "stop" => bytes().map(|size| self.stop_bytes = Some(size)),
             "bandwidth" => bytes().map(|size| self.bandwidth = Some(size)),
             "priority" => number(key, value).map(|n| self.priority = n),
-            "gather" => match humantime::parse_duration(if value == "0" { "0s" } else { value }) {
+            "gather" => match parse_duration(value) {
                 Ok(time) if time <= GATHER_MAX => {
                     self.gather = Some(time);
                     Ok(())
                 }
-                _ => Err(format!("gather={value}: write a time such as 500ms, at most 1m")),
+                Ok(_) => Err(format!("gather={value}: write a time such as 500ms, at most 1m")),
+                Err(error) => Err(format!("gather: {error}")),
             },
             "requests" => number(key, value).map(|n| self.requests = Some(n)),
             "parallel" => match number::<usize>(key, value) {

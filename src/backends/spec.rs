@@ -1,7 +1,6 @@
 //! [`BackendSpec`]: a backend's ID and URL as stored in the volume configuration, and edits to that
 //! URL.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,6 +12,7 @@ use super::open::{InvalidBackendUrl, kind_of, parse};
 use super::registry::setting::{Setting, SettingRole};
 use super::registry::table::kind_for_scheme;
 use super::settings::PlaceSettings;
+use super::url_input::{self, parse_input};
 use crate::types::BackendId;
 
 /// Keys that are treated as credential settings in any URL, even if this process does not know its
@@ -44,7 +44,8 @@ pub struct BackendSpec {
 }
 
 impl BackendSpec {
-    /// Parses a URL or path entered by the user. Relative paths are made absolute.
+    /// Parses a URL or path entered by the user. A path may be relative, start with `~`, and end in
+    /// `?settings`.
     ///
     /// Without `id=`, the ID is derived from the URL, with a numeric suffix if it is in `taken`.
     ///
@@ -52,19 +53,7 @@ impl BackendSpec {
     /// [`InvalidBackendUrl`] for an unknown scheme, or an invalid parameter or ID.
     pub fn parse(text: &str, taken: &[BackendId]) -> Result<Self, InvalidBackendUrl> {
         let invalid = |reason: String| InvalidBackendUrl::new(text, reason);
-        if text.is_empty() {
-            return Err(invalid("it is empty: write /path or file:///path".into()));
-        }
-        let is_relative_path =
-            !text.starts_with('/') && (text.starts_with('.') || !text.contains(':'));
-        let absolute: Cow<'_, str> = if is_relative_path {
-            let path = std::path::absolute(text).map_err(|error| invalid(error.to_string()))?;
-            let path = path.into_os_string().into_string();
-            path.map_err(|_| invalid("write a non-UTF-8 path as a file:// URL".into()))?.into()
-        } else {
-            text.into()
-        };
-        let parsed = parse(&absolute)?;
+        let parsed = parse_input(text)?;
         let base =
             parsed.id.as_ref().map_or_else(|| parsed.default_id(), |id| id.as_str().to_owned());
         let (mut url, id) = (parsed.url, parsed.id);
@@ -102,8 +91,39 @@ impl BackendSpec {
     /// As [`BackendSpec::parse`].
     pub fn given_id(text: &str) -> Result<Option<BackendId>, InvalidBackendUrl> {
         Self::parse(text, &[])?;
-        // Input that is not a URL is a path, which has no parameters.
-        Ok(parse(text).ok().and_then(|parsed| parsed.id))
+        Ok(parse_input(text)?.id)
+    }
+
+    /// Resolves what depends on the caller, which is a relative path or `~`, so that the daemon
+    /// reads the same address. An explicit `id=` is kept.
+    pub(crate) fn absolute_url(text: &str) -> Result<String, InvalidBackendUrl> {
+        Self::parse(text, &[])?;
+        Ok(parse_input(text)?.url.into())
+    }
+
+    /// Validates the `url` of a backend in `cairn.toml`, and returns the form to use.
+    pub(crate) fn configured_url(text: &str) -> Result<String, InvalidBackendUrl> {
+        if parse(text).is_ok() {
+            return Ok(text.to_owned());
+        }
+        let url = Self::absolute_url(text)?;
+        let start = text.trim_start();
+        if !start.starts_with(['/', '~']) && Url::parse(start).is_err() {
+            return Err(InvalidBackendUrl::new(
+                text,
+                "write an absolute path, such as /mnt/b/cairn",
+            ));
+        }
+        Ok(url)
+    }
+
+    /// Fails if creating this backend would also create the mount directory of an absent disk.
+    pub(crate) fn check_parent(&self) -> Result<(), InvalidBackendUrl> {
+        let Some(path) = self.path().filter(|_| !self.is_read_only()) else { return Ok(()) };
+        let has_domain = Url::parse(&self.url)
+            .is_ok_and(|url| url.query_pairs().any(|(key, _)| key == "domain"));
+        url_input::refuse_missing_parent(&path, has_domain)
+            .map_err(|reason| InvalidBackendUrl::new(&path.to_string_lossy(), reason))
     }
 
     /// Returns a copy with `read_only=1` set.
@@ -219,6 +239,15 @@ impl BackendSpec {
     /// [`InvalidBackendUrl`] for an unknown setting, an invalid value, or a change that would
     /// address different storage.
     pub fn with(&self, settings: &BTreeMap<String, String>) -> Result<Self, InvalidBackendUrl> {
+        self.with_exactly(settings).or_else(|error| {
+            let stored: BTreeMap<String, String> =
+                settings.iter().map(|(key, value)| url_input::setting(key, value)).collect();
+            // Two spellings of one key must not hide each other.
+            if stored.len() == settings.len() { self.with_exactly(&stored) } else { Err(error) }
+        })
+    }
+
+    fn with_exactly(&self, settings: &BTreeMap<String, String>) -> Result<Self, InvalidBackendUrl> {
         let invalid = |reason: String| InvalidBackendUrl::new(&self.url, reason);
         if settings.contains_key("id") {
             return Err(invalid(

@@ -575,7 +575,7 @@ fn a_bad_url_says_what_to_write_on_one_line_and_without_secrets() {
             "file:///a?colour=red",
             "use id, domain, capacity, read_only, packs, pack_size, as_is, tier",
         ),
-        ("file:///a?packs=no", "packs=no: write 1 or 0"),
+        ("file:///a?packs=few", "packs=few: write 1 or 0"),
         ("file:///a?pack_size=1kB", "from 1MiB to 64MiB"),
         ("file:///a\nb", "newline"),
         ("file:///a%0Ab", "newline"),

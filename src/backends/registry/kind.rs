@@ -4,6 +4,7 @@ use url::Url;
 
 use super::config::BackendConfig;
 use super::setting::{GENERAL, POLICY, Setting};
+use crate::types::input::word::closest;
 use crate::types::printable;
 
 /// Parses the part of a URL before the query. The error says what to write instead.
@@ -113,7 +114,9 @@ impl BackendKind {
     /// Returns the error message for an unknown setting, which lists the valid ones.
     pub(crate) fn unknown_setting_error(&self, key: &str) -> String {
         let keys = GENERAL.iter().chain(self.settings).chain(POLICY).map(|setting| setting.key);
-        format!("`{}` is not a setting: use {}", printable(key), alternatives(keys))
+        let guess = closest(key, keys.clone()).map(|key| format!(" (did you mean `{key}`?)"));
+        let guess = guess.unwrap_or_default();
+        format!("`{}` is not a setting{guess}: use {}", printable(key), alternatives(keys))
     }
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn parse_backends(
 /// hangs.
 ///
 /// # Errors
-/// `Usage` for an overlap or an invalid path.
+/// `Usage` for an overlap, an invalid path, or a new backend whose parent directory is missing.
 pub(crate) fn open_backend(
     spec: &BackendSpec,
     volume: &Path,
@@ -47,6 +47,9 @@ pub(crate) fn open_backend(
     let (wanted, volume) = (spec.clone(), volume.to_owned());
     let mountpoint = mountpoint.map(Path::to_owned);
     let work = move || {
+        if create {
+            wanted.check_parent().map_err(usage)?;
+        }
         if let Some(path) = wanted.path() {
             match refuse_overlap(&path, &volume, mountpoint.as_deref()) {
                 // A failed disk is no evidence of an overlap and must not block the other backends.

@@ -142,7 +142,7 @@ fn backend_settings_change_while_in_use() {
     set(&["tear="]).fails(2, &["`tear` is not a setting"]);
     set(&["id=x"]).fails(2, &["id cannot be changed"]);
     set(&["as_is=1"]).fails(2, &["add a separate backend"]);
-    set(&["bandwidth=fast"]).fails(2, &["is not a size"]);
+    set(&["bandwidth=fast"]).fails(2, &["is not a rate"]);
     set(&["bandwidth"]).fails(2, &["KEY=VALUE"]);
     assert_eq!(volume.cairn(&["config", "show"]).ok().stdout, before);
     // A backend known to be offline can be reconfigured, and keeps its settings when it returns.

@@ -10,6 +10,7 @@ use crate::backends::http::address::{AUTH_HELP, Address, Scheme};
 use crate::backends::http::client;
 use crate::backends::kinds::kubo::KUBO;
 use crate::runtime::SecretSource;
+use crate::types::input::duration::parse_duration;
 
 /// URL scheme and defaults of the cluster's REST API.
 static CLUSTER: Scheme = Scheme {
@@ -244,7 +245,7 @@ fn pairs(value: &str) -> Result<BTreeMap<String, String>, String> {
 }
 
 fn expiry(value: &str) -> Result<Duration, String> {
-    let time = humantime::parse_duration(value).ok();
+    let time = parse_duration(value).ok();
     time.filter(|time| *time >= Duration::from_mins(1))
         .ok_or_else(|| format!("expire_in={value}: write a duration of at least 1m, such as 30d"))
 }

@@ -63,7 +63,7 @@ fn invalid_s3_url_gives_hint() {
         ("s3://bucket?auth=file:keys", "use an absolute path"),
         ("s3://bucket?profile=", "name of a profile"),
         ("s3://bucket?storage_class=GLACIER", "cannot be read"),
-        ("s3://bucket?storage_class=standard", "write one of STANDARD"),
+        ("s3://bucket?storage_class=fast", "write one of STANDARD"),
         ("s3://bucket?sse=rot13", "AES256 or aws:kms"),
         ("s3://bucket?sse_key=k", "sse=aws:kms"),
         ("s3://bucket?checksum=sha1", "crc32c, md5 or none"),

@@ -59,7 +59,7 @@ const SIZES: std::ops::RangeInclusive<usize> = 1 << 20..=64 << 20;
 
 /// Parses the value of [`PACK_SIZE`].
 pub(crate) fn size(value: &str) -> Result<usize, String> {
-    let size = value.parse::<ByteSize>().ok().and_then(|size| usize::try_from(size.0).ok());
-    size.filter(|size| SIZES.contains(size))
-        .ok_or_else(|| format!("{PACK_SIZE}={value}: write a size from 1MiB to 64MiB"))
+    let expected = || format!("{PACK_SIZE}={value}: write a size from 1MiB to 64MiB");
+    let size = value.parse::<ByteSize>().map_err(|error| format!("{} ({error})", expected()))?;
+    usize::try_from(size.0).ok().filter(|size| SIZES.contains(size)).ok_or_else(expected)
 }

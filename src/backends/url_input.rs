@@ -1,0 +1,201 @@
+//! Converts a backend address as a user types it into the URL that is stored.
+//!
+//! Stored URLs are never reinterpreted: a path or URL that is already valid keeps its meaning, and
+//! the settings are rewritten only if they do not parse as they are.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use url::Url;
+
+use super::open::{InvalidBackendUrl, Parsed, parse};
+use super::settings::CONTROL_CHARACTER;
+use crate::types::input::path::parse_path;
+use crate::types::input::word::{keyword, parse_bool};
+
+/// Settings that are stored as `1` or `0`.
+const FLAGS: [&str; 11] = [
+    "anonymous",
+    "as_is",
+    "collect",
+    "complete",
+    "conditional",
+    "durable",
+    "fetch",
+    "keep",
+    "packs",
+    "public",
+    "read_only",
+];
+/// Settings whose value is a local path.
+const PATHS: [&str; 4] = ["ca", "config", "identity", "known_hosts"];
+/// Directories in which disks are mounted, so that a missing subdirectory is a missing disk.
+const MOUNT_ROOTS: [&str; 3] = ["/mnt", "/media", "/run/media"];
+
+/// Parses a URL, or a path with optional `?settings`. A path may be relative or start with `~`.
+pub(super) fn parse_input(text: &str) -> Result<Parsed, InvalidBackendUrl> {
+    // The settings are left out of this error, because they may hold a credential.
+    let address = text.split('?').next().unwrap_or(text);
+    let url = as_url(text).map_err(|reason| InvalidBackendUrl::new(address, reason))?;
+    parse(&url).or_else(|error| {
+        let Some(mut changed) = Url::parse(&url).ok().filter(|url| url.query().is_some()) else {
+            return Err(error);
+        };
+        let typed: Vec<_> =
+            changed.query_pairs().map(|(key, value)| setting(&key, &value)).collect();
+        changed.query_pairs_mut().clear().extend_pairs(typed);
+        parse(changed.as_str()).map_err(|later| InvalidBackendUrl { url: error.url, ..later })
+    })
+}
+
+fn as_url(typed: &str) -> Result<String, String> {
+    let text = typed.trim();
+    if text.is_empty() {
+        return Err("it is empty: write /path or file:///path".into());
+    }
+    if text.contains(|c: char| c.is_ascii_control()) {
+        return Err(CONTROL_CHARACTER.into());
+    }
+    let (address, query) = match text.split_once('?') {
+        Some((address, query)) if looks_like_settings(query) => (address, Some(query)),
+        _ => (text, None),
+    };
+    let in_home = address.split_once("://").filter(|(scheme, path)| {
+        path.starts_with('~') && matches!(keyword(scheme).as_str(), "file" | "car" | "parquet")
+    });
+    let is_path = address.starts_with(['/', '.', '~']) || !address.contains(':');
+    let (scheme, path, query) = match in_home {
+        Some((scheme, path)) => (scheme, parse_path(path)?, query),
+        None if !is_path => return Ok(text.to_owned()),
+        // An existing directory is meant, whatever characters its name has.
+        None if !text.starts_with('~') && typed != address && Path::new(typed).is_dir() => {
+            ("file", typed.into(), None)
+        }
+        None => ("file", parse_path(address)?, query),
+    };
+    let path = std::path::absolute(path).map_err(|error| error.to_string())?;
+    let mut url = Url::from_file_path(path).map_err(|()| "it is not a valid path".to_owned())?;
+    url.set_query(query);
+    Ok(format!("{scheme}{}", &url.as_str()["file".len()..]))
+}
+
+/// Whether the text after `?` starts with `KEY=`. Otherwise the `?` is part of a name.
+fn looks_like_settings(query: &str) -> bool {
+    let is_key_character = |c: char| c.is_ascii_alphabetic() || matches!(c, '_' | '-' | ' ');
+    query
+        .split_once('=')
+        .is_some_and(|(key, _)| !key.is_empty() && key.chars().all(is_key_character))
+}
+
+/// Returns the stored form of a setting. An invalid value is kept, for the parser to reject.
+pub(super) fn setting(key: &str, value: &str) -> (String, String) {
+    let (key, value) = (keyword(key), value.trim());
+    let expanded = |path: &str| Some(parse_path(path).ok()?.to_str()?.to_owned());
+    let stored = match key.as_str() {
+        key if FLAGS.contains(&key) => parse_bool(value).ok().map(|on| u8::from(on).to_string()),
+        key if PATHS.contains(&key) => expanded(value),
+        "checksum" | "scrub" | "style" => Some(value.to_ascii_lowercase()),
+        "storage_class" => Some(value.to_ascii_uppercase()),
+        key if key.ends_with("auth") => {
+            value.split_once(':').and_then(|(source, rest)| match keyword(source).as_str() {
+                "file" => expanded(rest).map(|path| format!("file:{path}")),
+                source @ ("env" | "command") => Some(format!("{source}:{}", rest.trim())),
+                _ => None,
+            })
+        }
+        _ => None,
+    };
+    (key, stored.unwrap_or_else(|| value.to_owned()))
+}
+
+/// Refuses to create a backend at `path` if its parent is missing, which usually means that a disk
+/// is not mounted.
+///
+/// With `has_domain`, one missing level is allowed outside the usual mount directories: trials and
+/// tests simulate disks as `DIR/disk-b/cairn?domain=b`.
+pub(super) fn refuse_missing_parent(path: &Path, has_domain: bool) -> Result<(), String> {
+    let is_missing = |dir: &&Path| dir.metadata().is_err_and(|e| e.kind() == ErrorKind::NotFound);
+    let missing: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();
+    let (Some(parent), Some(topmost)) = (missing.first(), missing.last()) else { return Ok(()) };
+    let may_be_disk = topmost.parent() == Some(Path::new("/"))
+        || MOUNT_ROOTS.iter().any(|root| topmost.starts_with(root));
+    if has_domain && missing.len() == 1 && !may_be_disk {
+        return Ok(());
+    }
+    Err(format!(
+        "the directory {} does not exist; mount the disk if it is not mounted, or create {} first",
+        topmost.display(),
+        parent.display()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::backends::spec::BackendSpec;
+
+    fn spec(text: &str) -> BackendSpec {
+        BackendSpec::parse(text, &[]).unwrap()
+    }
+
+    #[test]
+    fn typed_addresses_equal_their_urls() {
+        let home = std::env::home_dir().unwrap();
+        let home = home.to_str().unwrap().trim_end_matches('/');
+        for (typed, url) in [
+            ("/mnt/x?domain=z&id=y", "file:///mnt/x?domain=z&id=y".to_owned()),
+            (" /mnt/x\n", "file:///mnt/x".to_owned()),
+            (
+                " FILE:///mnt/x?Read-Only=Yes&packs=off",
+                "file:///mnt/x?read_only=1&packs=0".to_owned(),
+            ),
+            ("~/u3", format!("{home}/u3")),
+            ("car://~/u3?domain=a:b", format!("car://{home}/u3?domain=a:b")),
+            ("IPFS://h?auth=file:~/key", format!("ipfs://h?auth=file:{home}/key")),
+        ] {
+            assert_eq!(spec(typed), spec(&url), "{typed}");
+        }
+        assert_eq!(BackendSpec::given_id("/mnt/x?id=y").unwrap().unwrap().as_str(), "y");
+        let limited = spec("/x?bandwidth=1.5 MiB/s&stop=1.5TB&gather=2S").settings();
+        assert_eq!(
+            (limited.bandwidth, limited.stop_bytes),
+            (Some(3 << 19), Some(1_500_000_000_000))
+        );
+        let change = BTreeMap::from([("Collect".to_owned(), "No".to_owned())]);
+        assert_eq!(spec("/x?collect=1").with(&change).unwrap().url, "file:///x?collect=0");
+        for (text, cause) in [
+            ("/mnt/x?domian=z", "did you mean `domain`?"),
+            ("/mnt/x?stop=1,5TB", "comma is ambiguous"),
+            ("/mnt/x?token=hidden", "not allowed in a URL"),
+            ("~you/x", "full path"),
+        ] {
+            let error = BackendSpec::parse(text, &[]).unwrap_err().to_string();
+            assert!(error.contains(cause) && !error.contains("hidden"), "{error}");
+        }
+    }
+
+    #[test]
+    fn existing_and_configured_paths_keep_their_meaning() {
+        let dir = tempfile::tempdir().unwrap();
+        let odd = dir.path().join("x?domain=z");
+        let text = odd.to_str().unwrap();
+        let url = BackendSpec::configured_url(text).unwrap();
+        assert_eq!(BackendSpec { url, ..spec("/x") }.path().unwrap(), odd);
+        std::fs::create_dir(&odd).unwrap();
+        assert_eq!(spec(text).path().unwrap(), odd);
+        assert!(BackendSpec::configured_url("disk-b").unwrap_err().reason.contains("absolute"));
+    }
+
+    #[test]
+    fn a_missing_parent_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let check = |path: &str, domain| refuse_missing_parent(&dir.path().join(path), domain);
+        check("cairn", false).unwrap();
+        check("disk/cairn", true).unwrap();
+        assert!(check("disk/cairn", false).unwrap_err().contains("mount the disk"));
+        assert!(check("not/mounted/cairn", true).is_err());
+        assert!(check("/media/no-such-disk/cairn", true).is_err());
+    }
+}
