@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
@@ -28,10 +29,10 @@ impl FromStr for LogFormat {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text {
+        match text.trim().to_ascii_lowercase().as_str() {
             "text" => Ok(Self::Text),
             "json" => Ok(Self::Json),
-            other => Err(format!("`{other}` is not a log format: use text or json")),
+            _ => Err(format!("`{text}` is not a log format: use text or json")),
         }
     }
 }
@@ -49,6 +50,41 @@ pub enum LogTarget {
 /// These libraries log signing credentials at verbose levels, so they are always capped at warn.
 const QUIET: &str = "reqsign_core=warn,reqsign_aws_core=warn,reqsign_aws_v4=warn";
 
+/// Validates a level or a filter, and returns it with the standard level names.
+///
+/// `EnvFilter` takes any unknown word for a module name, so `warning` would silence the log.
+pub(crate) fn parse_log_filter(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    let invalid = |word: &str| {
+        format!(
+            "`{word}` is not a log level: use error, warn, info, debug, trace or off, or a filter \
+             such as info,cairnfs::backends=debug"
+        )
+    };
+    let level = |word: &str| match word.trim().to_ascii_lowercase().as_str() {
+        "warning" => Some("warn".to_owned()),
+        "err" => Some("error".to_owned()),
+        "none" => Some("off".to_owned()),
+        word => (!word.is_empty() && word.parse::<LevelFilter>().is_ok()).then(|| word.to_owned()),
+    };
+    // Span filters have their own commas and equals signs.
+    let filter = if text.contains('[') {
+        text.to_owned()
+    } else {
+        let directives = text.split(',').map(str::trim).filter(|directive| !directive.is_empty());
+        let checked = directives.map(|directive| match directive.split_once('=') {
+            Some((module, word)) => level(word)
+                .map(|level| format!("{}={level}", module.trim()))
+                .ok_or_else(|| invalid(word)),
+            None if directive == "cairnfs" || directive.contains("::") => Ok(directive.to_owned()),
+            None => level(directive).ok_or_else(|| invalid(directive)),
+        });
+        checked.collect::<Result<Vec<_>, _>>()?.join(",")
+    };
+    EnvFilter::try_new(&filter).map_err(|_| invalid(text))?;
+    Ok(filter)
+}
+
 /// Calls [`init_logging_to`] with standard error as the target.
 ///
 /// # Errors
@@ -63,6 +99,7 @@ pub fn init_logging(filter: &str, format: LogFormat) -> Result<(), String> {
 /// # Errors
 /// Fails if `filter` does not parse or the file cannot be opened.
 pub fn init_logging_to(filter: &str, format: LogFormat, target: &LogTarget) -> Result<(), String> {
+    let filter = &parse_log_filter(filter)?;
     // A plain level applies only to Cairn; libraries log warnings and errors.
     let is_level = filter.parse::<tracing::Level>().is_ok();
     // `fuser::reply` logs an error when the kernel rejects a reply because the caller was killed,
@@ -70,7 +107,7 @@ pub fn init_logging_to(filter: &str, format: LogFormat, target: &LogTarget) -> R
     let full = if is_level {
         format!("warn,fuser=error,fuser::reply=off,russh_sftp=error,cairnfs={filter}")
     } else {
-        filter.to_owned()
+        filter.clone()
     };
     let filter = EnvFilter::try_new(format!("{full},{QUIET}")).map_err(|error| {
         format!("log level `{filter}`: {error}; use error, warn, info, debug or trace")
@@ -99,6 +136,20 @@ pub fn init_logging_to(filter: &str, format: LogFormat, target: &LogTarget) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn levels_are_normalized_or_refused() {
+        for (typed, filter) in [
+            (" Warning ", "warn"),
+            ("INFO, cairnfs::vfs = warning", "info,cairnfs::vfs=warn"),
+            ("cairnfs::backends", "cairnfs::backends"),
+        ] {
+            assert_eq!(parse_log_filter(typed).unwrap(), filter);
+        }
+        for typed in ["verbose", "inf", "info,degub"] {
+            assert!(parse_log_filter(typed).unwrap_err().contains("not a log level"), "{typed}");
+        }
+    }
 
     #[test]
     fn logging_initializes_once_and_rejects_bad_level() {

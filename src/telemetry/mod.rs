@@ -5,6 +5,7 @@ mod logging;
 pub(crate) mod metrics;
 mod resident;
 
+pub(crate) use self::logging::parse_log_filter;
 pub use self::logging::{LogFormat, LogTarget, init_logging, init_logging_to};
 pub use self::metrics::{Metrics, metrics};
 pub use self::resident::resident_bytes;
