@@ -1,5 +1,5 @@
-//! Changes `cairn.toml` in place. An edit keeps comments and key order, and replaces the file
-//! atomically.
+//! Changes `cairn.toml` in place. An edit keeps comments, key order and CRLF line ends, and
+//! atomically replaces the file with UTF-8 text.
 
 use std::path::Path;
 
@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use super::error::ConfigError;
 use super::local_role::LocalChange;
 use super::sections::Config;
+use super::source::{Source, decode};
 use crate::backends::BackendSpec;
 use crate::replication::Policy;
 
@@ -37,15 +38,13 @@ impl Config {
         let _one = EDIT_LOCK.lock();
         let path = Self::path(volume);
         let io = |source| ConfigError::Io { path: path.clone(), source };
-        let text = std::fs::read_to_string(&path).map_err(io)?;
-        let mut document: toml_edit::DocumentMut =
-            text.parse().map_err(|e: toml_edit::TomlError| ConfigError::Invalid {
-                path: path.clone(),
-                reason: e.to_string(),
-            })?;
+        let bytes = std::fs::read(&path).map_err(io)?;
+        let text = decode(&path, &bytes)?;
+        let mut document = Source::parse(&path, &text)?.into_document();
         change(&mut document)?;
+        let line_end = if bytes.contains(&b'\r') { "\r\n" } else { "\n" };
         let temporary = path.with_extension("toml.tmp");
-        std::fs::write(&temporary, document.to_string())
+        std::fs::write(&temporary, document.to_string().replace('\n', line_end))
             .and_then(|()| std::fs::File::open(&temporary)?.sync_all())
             .and_then(|()| std::fs::rename(&temporary, &path))
             .and_then(|()| std::fs::File::open(volume)?.sync_all())

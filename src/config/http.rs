@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::types::input::address::parse_listen_address;
+
 /// `[http]`: the API and the dashboard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -49,10 +51,7 @@ impl HttpConfig {
         if text.is_empty() {
             return Ok(None);
         }
-        let wrong = |error| {
-            format!("http.listen = \"{text}\": {error}; use ADDRESS:PORT, such as 127.0.0.1:7182")
-        };
-        text.parse().map(Some).map_err(wrong)
+        parse_listen_address(text).map(Some).map_err(|error| format!("http.listen: {error}"))
     }
 
     /// Returns the certificate and key paths, if TLS is configured.
@@ -97,7 +96,7 @@ mod tests {
         }
         for (bad, hint) in [
             ("listen = \"7182\"", "127.0.0.1:7182"),
-            ("listen = \"localhost:7182\"", "ADDRESS:PORT"),
+            ("listen = \"nas.lan:7182\"", "ADDRESS:PORT"),
             ("cert = \"a\"", "set both"),
             ("hosts = [\"nas.lan:7182\"]", "without a port"),
         ] {

@@ -5,15 +5,19 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::commit;
 use super::commit::CommitConfig;
 use super::error::ConfigError;
+use super::hooks::HookConfig;
+use super::keys::KEYS;
 use super::local_role::{LEAST_CACHE, LocalRole};
 use super::memory::MemoryPlan;
+use super::normalize::normalize;
 use super::sections::Config;
-use crate::backends::BackendSpec;
-use crate::replication::{InvalidPolicy, Policy, check_definition};
+use super::source::{Source, decode};
+use crate::replication::{Policy, check_definition};
 use crate::types::ByteSize;
 
 /// The source of a setting's value.
@@ -73,8 +77,8 @@ impl Config {
         environment: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(Settings, Origins), ConfigError> {
         let path = Self::path(volume);
-        let text = match std::fs::read_to_string(&path) {
-            Ok(text) => text,
+        let text = match std::fs::read(&path) {
+            Ok(bytes) => decode(&path, &bytes)?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
             Err(source) => return Err(ConfigError::Io { path, source }),
         };
@@ -87,55 +91,42 @@ impl Config {
         text: &str,
         environment: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(Settings, Origins), ConfigError> {
-        let invalid = |reason: String| ConfigError::Invalid { path: path.to_owned(), reason };
-        let mut table: toml::Table = toml::from_str(text).map_err(|e| invalid(e.to_string()))?;
-        let defaults =
-            toml::Table::try_from(Settings::default()).map_err(|e| invalid(e.to_string()))?;
-        let mut origins = BTreeMap::new();
-        for (section, keys) in &defaults {
-            for (key, default) in keys.as_table().into_iter().flatten() {
-                let full = format!("{section}.{key}");
-                let in_file = table.get(section).and_then(|s| s.get(key)).is_some();
-                origins.insert(full.clone(), if in_file { Origin::File } else { Origin::Default });
-                let name = env_name(section, key);
-                if let Some(value) = environment(&name) {
-                    let value = parse_like_default(&value, default)
-                        .map_err(|reason| ConfigError::Environment { name, reason })?;
-                    let entry =
-                        table.entry(section.clone()).or_insert_with(|| toml::Table::new().into());
-                    if let Some(section) = entry.as_table_mut() {
-                        section.insert(key.clone(), value);
-                    }
-                    origins.insert(full, Origin::Environment);
-                }
+        let source = Source::parse(path, text)?;
+        let undecodable = |e: toml::de::Error| source.error(&[], e.message());
+        let mut table: toml::Table = toml::from_str(text).map_err(undecodable)?;
+        normalize(&mut table, &source)?;
+        let origins = apply_environment(&mut table, environment)?;
+        // A check's message names its keys, and the first that is not a default is the culprit.
+        let invalid = |reason: String| {
+            let named = KEYS.iter().filter(|key| reason.contains(&key.full_name()));
+            let mut set = named.filter_map(|key| Some((key, *origins.get(&key.full_name())?)));
+            match set.find(|(_, origin)| *origin != Origin::Default) {
+                Some((key, Origin::File)) => source.error(&[key.section, key.name], reason),
+                Some((key, _)) => ConfigError::Environment { name: key.variable(), reason },
+                None => source.error(&[], reason),
             }
-        }
-        let undecodable = |e: toml::de::Error| invalid(hint(e.message(), &defaults));
+        };
         let commit = table.remove(commit::SECTION).map(toml::Value::try_into).transpose();
         let commit: CommitConfig = commit.map_err(undecodable)?.unwrap_or_default();
-        commit.check().map_err(&invalid)?;
-        let config: Self = table.try_into().map_err(undecodable)?;
-        let policy: Policy =
-            config.volume.policy.parse().map_err(|e: InvalidPolicy| invalid(e.to_string()))?;
+        commit.check().map_err(invalid)?;
+        let hooks = parse_entries(&mut table, "hooks", &source, HookConfig::check)?;
+        let config = Self { hooks, ..table.try_into().map_err(undecodable)? };
+        let policy = config.volume.policy.parse::<Policy>();
+        let policy = policy.map_err(|e| invalid(format!("volume.policy: {e}")))?;
         for (name, text) in &config.policies {
-            check_definition(&policy, name, text)
-                .map_err(|e| invalid(format!("[policies] {name}: {e}")))?;
+            check_definition(&policy, name, text).map_err(|e| {
+                source.error(&["policies", name], format!("[policies] {name}: {e}"))
+            })?;
         }
-        MemoryPlan::of(&config).map_err(&invalid)?;
+        MemoryPlan::of(&config).map_err(invalid)?;
         let size = config.store.cache_bytes;
         if config.store.role == LocalRole::Cache && size.0 < LEAST_CACHE {
             let minimum = ByteSize(LEAST_CACHE);
             return Err(invalid(format!("store.cache_bytes = {size}: must be at least {minimum}")));
         }
-        config.replication.check().map_err(&invalid)?;
-        config.capacity.ceiling().map_err(&invalid)?;
-        config.http.check().map_err(&invalid)?;
-        for hook in &config.hooks {
-            hook.check().map_err(&invalid)?;
-        }
-        for spec in &config.backends {
-            BackendSpec::parse(&spec.url, &[]).map_err(|e| invalid(e.to_string()))?;
-        }
+        config.replication.check().map_err(invalid)?;
+        config.capacity.ceiling().map_err(invalid)?;
+        config.http.check().map_err(invalid)?;
         Ok((Settings { config, commit }, origins))
     }
 
@@ -147,67 +138,57 @@ impl Config {
     }
 }
 
-/// Returns the name of the environment variable that overrides a key.
-pub(super) fn env_name(section: &str, key: &str) -> String {
-    format!("CAIRN_{}_{}", section.to_uppercase(), key.to_uppercase())
+/// Overrides the values in `table` with those of environment variables, and returns each origin.
+fn apply_environment(
+    table: &mut toml::Table,
+    environment: &dyn Fn(&str) -> Option<String>,
+) -> Result<Origins, ConfigError> {
+    let mut origins = Origins::new();
+    for key in KEYS {
+        let name = key.variable();
+        let origin = if let Some(text) = environment(&name) {
+            let value = key.kind.parse(&text);
+            let value = value.map_err(|reason| ConfigError::Environment { name, reason })?;
+            let section = table.entry(key.section).or_insert_with(|| toml::Table::new().into());
+            if let Some(section) = section.as_table_mut() {
+                section.insert(key.name.to_owned(), value);
+            }
+            Origin::Environment
+        } else if table.get(key.section).and_then(|keys| keys.get(key.name)).is_some() {
+            Origin::File
+        } else {
+            Origin::Default
+        };
+        origins.insert(key.full_name(), origin);
+    }
+    Ok(origins)
 }
 
-/// Parses `text` as a value of the same type as `default`.
-pub(super) fn parse_like_default(text: &str, default: &toml::Value) -> Result<toml::Value, String> {
-    Ok(match default {
-        toml::Value::Integer(_) => match text.parse::<ByteSize>() {
-            Ok(size) => toml::Value::Integer(i64::try_from(size.0).map_err(|e| e.to_string())?),
-            Err(error) => return Err(error.to_string()),
-        },
-        toml::Value::Array(_) => {
-            let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-            toml::Value::Array(parts.map(|part| toml::Value::String(part.to_owned())).collect())
-        }
-        toml::Value::Boolean(_) => {
-            toml::Value::Boolean(text.parse().map_err(|_| "expected true or false".to_owned())?)
-        }
-        _ => toml::Value::String(text.to_owned()),
-    })
-}
-
-/// Adds the nearest known key to an error about an unknown one.
-pub(super) fn hint(message: &str, defaults: &toml::Table) -> String {
-    let message = message.trim();
-    let Some(unknown) = message.split('`').nth(1).filter(|_| message.contains("unknown field"))
-    else {
-        return message.to_owned();
+/// Takes the `[[section]]` entries out of `table` and decodes each, so that an error has its line.
+fn parse_entries<T: DeserializeOwned>(
+    table: &mut toml::Table,
+    section: &str,
+    source: &Source<'_>,
+    check: impl Fn(&T) -> Result<(), String>,
+) -> Result<Vec<T>, ConfigError> {
+    let Some(toml::Value::Array(entries)) = table.remove(section) else { return Ok(Vec::new()) };
+    let parse = |(index, entry): (usize, toml::Value)| {
+        let fail = |key: &str, reason: String| {
+            source.error(&[section, &index.to_string(), key], format!("[[{section}]]: {reason}"))
+        };
+        let entry: T = entry.try_into().map_err(|error: toml::de::Error| {
+            // The text ends with "in `KEY`" for a bad value, and quotes an unknown key first.
+            let (text, cause) = (error.to_string(), error.message());
+            let first_quoted = cause.split('`').nth(1).unwrap_or_default();
+            match text.rsplit_once("\nin `").and_then(|(_, rest)| rest.split(['`', '.']).next()) {
+                Some(key) => fail(key, format!("{key}: {cause}")),
+                None => fail(first_quoted, cause.replace(" field `", " key `")),
+            }
+        })?;
+        check(&entry).map_err(|reason| fail("", reason))?;
+        Ok(entry)
     };
-    let mut known: Vec<&str> = defaults.keys().map(String::as_str).collect();
-    known.extend(
-        defaults
-            .values()
-            .filter_map(toml::Value::as_table)
-            .flat_map(|t| t.keys().map(String::as_str)),
-    );
-    match known
-        .into_iter()
-        .min_by_key(|key| edit_distance(key, unknown))
-        .filter(|key| edit_distance(key, unknown) <= 3)
-    {
-        Some(suggestion) => format!("unknown key `{unknown}`; did you mean `{suggestion}`?"),
-        None => format!("unknown key `{unknown}`; `cairn config show` lists the known ones"),
-    }
-}
-
-/// Levenshtein distance.
-fn edit_distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.chars().enumerate() {
-        let mut before = row[0];
-        row[0] = i + 1;
-        for (j, y) in b.iter().enumerate() {
-            let cost = if x == *y { before } else { 1 + before.min(row[j]).min(row[j + 1]) };
-            before = row[j + 1];
-            row[j + 1] = cost;
-        }
-    }
-    row[b.len()]
+    entries.into_iter().enumerate().map(parse).collect()
 }
 
 /// Every section of `cairn.toml`.
@@ -228,6 +209,7 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backends::BackendSpec;
     use crate::config::TEMPLATE;
 
     fn load(

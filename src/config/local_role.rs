@@ -24,10 +24,10 @@ impl FromStr for LocalRole {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text {
+        match text.trim().to_ascii_lowercase().as_str() {
             "replica" => Ok(Self::Replica),
             "cache" => Ok(Self::Cache),
-            other => Err(format!("`{other}` is not a role: use replica or cache")),
+            _ => Err(format!("`{text}` is not a role: use replica or cache")),
         }
     }
 }

@@ -9,13 +9,21 @@ mod edit;
 mod error;
 mod hooks;
 mod http;
+#[cfg(test)]
+mod input_tests;
+mod keys;
 mod load;
 mod local_role;
 mod memory;
+mod normalize;
+#[cfg(test)]
+mod reference;
 mod runtime_settings;
 mod sections;
 mod set;
+mod source;
 mod template;
+mod value;
 
 pub use self::error::ConfigError;
 pub use self::hooks::HookConfig;

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backends::Micros;
 use crate::types::ByteSize;
+use crate::types::input::word::keyword;
 
 /// Ten years. Longer durations are mistakes, and could overflow in time arithmetic.
 const MAX_SECONDS: u64 = 10 * 366 * 86_400;
@@ -150,6 +151,7 @@ impl Upkeep {
     /// Returns whether `key`, given as `section.key`, can change without a remount.
     #[must_use]
     pub fn has(key: &str) -> bool {
+        let key = keyword(key);
         let deadline = key.ends_with("_deadline_s");
         (key.starts_with("replication.") && !deadline) || key.starts_with("capacity.")
     }

@@ -3,24 +3,37 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use toml_edit::Value;
-
 use super::error::ConfigError;
-use super::load::{Settings, env_name, hint, parse_like_default};
+use super::keys::{KEYS, Key, unknown_key, unknown_section};
+use super::load::Settings;
 use super::runtime_settings::Upkeep;
 use super::sections::Config;
+use crate::types::input::word::keyword;
 
-/// Converts `text` to a TOML value, leaving integers and booleans unquoted.
-fn value(text: &str, default: &toml::Value) -> Value {
-    match (default, text.parse::<i64>(), text.parse::<bool>()) {
-        (toml::Value::Integer(_), Ok(number), _) => number.into(),
-        (toml::Value::Boolean(_), _, Ok(truth)) => truth.into(),
-        (toml::Value::Array(_), ..) => {
-            let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-            Value::Array(parts.collect())
+/// Returns the setting that `name`, a `section.key` in any letter case, refers to.
+fn settable(name: &str) -> Result<&'static Key, String> {
+    let name = keyword(name);
+    let Some((section, key)) = name.split_once('.') else {
+        let unknown = unknown_key("", &name);
+        return Err(format!("expected SECTION.KEY, such as replication.grace_s: {unknown}"));
+    };
+    match (section, key) {
+        ("volume", "policy") => {
+            Err("change the policy with `cairn policy set`, which also applies it".into())
         }
-        _ => text.into(),
+        ("policies", _) => Err("define a named policy with `cairn policy define`".into()),
+        ("backends", _) => Err("change a backend with `cairn backend set`".into()),
+        ("hooks", _) => Err("edit [[hooks]] in the file".into()),
+        _ if KEYS.iter().all(|known| known.section != section) => Err(unknown_section(section)),
+        _ => Key::find(section, key),
     }
+}
+
+/// Removes the line number from an error about text that was never written to the file.
+fn without_line(error: ConfigError) -> ConfigError {
+    let ConfigError::Invalid { path, reason } = error else { return error };
+    let cause = reason.strip_prefix("line ").and_then(|rest| rest.split_once(": "));
+    ConfigError::Invalid { path, reason: cause.map_or(&*reason, |(_, cause)| cause).to_owned() }
 }
 
 impl Config {
@@ -44,49 +57,40 @@ impl Config {
     ) -> Result<(Self, Vec<String>), ConfigError> {
         let path = Self::path(volume);
         let invalid = |reason: String| ConfigError::Invalid { path: path.clone(), reason };
-        let defaults =
-            toml::Table::try_from(Settings::default()).map_err(|e| invalid(e.to_string()))?;
         let (mut settings, mut changed) = (Settings::default(), Vec::new());
         Self::edit_checked(volume, |document| {
             let read = |text: &str| Self::parse(&path, text, environment).map(|(config, _)| config);
             settings = read(&document.to_string())?;
             let now = toml::Table::try_from(&settings).map_err(|e| invalid(e.to_string()))?;
+            let mut seen = Vec::new();
             for (name, text) in values {
-                let Some((section, key)) = name.split_once('.') else {
-                    let text =
-                        format!("`{name}`: expected SECTION.KEY, such as replication.grace_s");
-                    return Err(invalid(text));
-                };
-                let Some(default) = defaults.get(section).and_then(|keys| keys.get(key)) else {
-                    let known_keys = defaults.get(section).and_then(toml::Value::as_table);
-                    let text = format!("unknown field `{key}`");
-                    return Err(invalid(hint(&text, known_keys.unwrap_or(&defaults))));
-                };
-                if name == "volume.policy" {
-                    let text = "change the policy with `cairn policy set`, which also applies it";
-                    return Err(invalid(text.into()));
+                let key = settable(name).map_err(invalid)?;
+                let full_name = key.full_name();
+                if seen.contains(&full_name) {
+                    return Err(invalid(format!("{full_name} is set twice")));
                 }
-                let wanted = parse_like_default(text, default)
-                    .map_err(|e| invalid(format!("{name}: {e}")))?;
-                if now.get(section).and_then(|keys| keys.get(key)) == Some(&wanted) {
+                let wanted =
+                    key.kind.parse(text).map_err(|e| invalid(format!("{full_name}: {e}")))?;
+                seen.push(full_name);
+                if now.get(key.section).and_then(|keys| keys.get(key.name)) == Some(&wanted) {
                     // The value is unchanged, so keep the user's notation.
                     continue;
                 }
-                let variable = env_name(section, key);
+                let variable = key.variable();
                 if environment(&variable).is_some() {
                     let reason = format!("it overrides {name} in cairn.toml; unset it first");
                     return Err(ConfigError::Environment { name: variable, reason });
                 }
-                let table = document.entry(section).or_insert_with(toml_edit::table);
-                let mut value = value(text, default);
+                let table = document.entry(key.section).or_insert_with(toml_edit::table);
+                let mut value = key.kind.notation(&wanted);
                 // Preserve the old value's trailing comment.
-                if let Some(before) = table.get(key).and_then(toml_edit::Item::as_value) {
+                if let Some(before) = table.get(key.name).and_then(toml_edit::Item::as_value) {
                     *value.decor_mut() = before.decor().clone();
                 }
-                table[key] = toml_edit::Item::Value(value);
+                table[key.name] = toml_edit::Item::Value(value);
                 changed.push(name.clone());
             }
-            settings = read(&document.to_string())?;
+            settings = read(&document.to_string()).map_err(without_line)?;
             Ok(())
         })?;
         Ok((settings.config, changed))

@@ -3,7 +3,8 @@
 /// The initial content of `cairn.toml`, with every value at its default.
 pub const TEMPLATE: &str = "\
 # Cairn volume settings. Flags and CAIRN_<SECTION>_<KEY> variables override this file.
-# Sizes: 4096, \"512MiB\", \"10GB\". Keys that hold a time end in its unit, such as _s.
+# Sizes: 4096, \"512MiB\", \"1.5TB\". Durations: \"90s\", \"15m\", \"7d\", or a bare number in the
+# unit that the key ends in (_s is seconds). `cairn config show` lists the effective values.
 
 [volume]
 # Number of copies, and what an acknowledgement waits for. The local store counts as one copy.
@@ -45,9 +46,9 @@ role = \"replica\"
 cache_bytes = \"20GiB\"
 # A pack is sealed at this size.
 pack_bytes = \"64MiB\"
-# Cache of the metadata engine.
+# Memory for the metadata engine's block cache.
 engine_cache_bytes = \"64MiB\"
-# Cache of inner nodes of files and directories.
+# Memory for cached DAG nodes and small blocks.
 node_cache_bytes = \"32MiB\"
 # Garbage collection reclaims the space of deleted and overwritten files at this interval, soon
 # after collect_bytes of garbage accumulate, and when the disk is nearly full.
@@ -55,6 +56,7 @@ collect_interval_s = 3600
 collect_bytes = \"256MiB\"
 
 [checkpoint]
+# A checkpoint is a copy of the metadata: a full base, followed by deltas with the changes.
 # Write a delta at least this often while there are changes.
 delta_interval_s = 30
 # Write a new base after this long, if there are changes.
@@ -100,7 +102,7 @@ collect_grace_s = 86400
 # Retention period and size limit of the log that `cairn events` shows.
 keep_days = 90
 keep_bytes = \"256MiB\"
-# Raise an alarm when a backend is down, or files are below their min, for this long.
+# Raise an alarm when a backend is down, or files have fewer copies than min, for this long.
 alarm_after_s = 60
 # Raise an alarm when a backend or the local store is this full.
 full_percent = 90
@@ -133,9 +135,9 @@ rate = 1000
 gateway = \"https://dweb.link\"
 
 [log]
-# error, warn, info, debug, trace, or a filter as in RUST_LOG.
+# Log level: error, warn, info, debug, trace, off, or a filter as in RUST_LOG.
 level = \"info\"
-# text or json
+# Format of log lines: text or json.
 format = \"text\"
 
 # Alarm hooks. The alarms are below_min, corrupt, backend_down, capacity and cost. A command gets

@@ -1,0 +1,121 @@
+//! Checks the structure of `cairn.toml`, and converts each value from the form that was typed to
+//! the form that its field deserializes from.
+
+use toml::{Table, Value};
+
+use super::error::ConfigError;
+use super::keys::{KEYS, Key, OTHER_SECTIONS, SECONDS, unknown_key, unknown_section};
+use super::source::Source;
+use super::value::Kind;
+use crate::backends::BackendSpec;
+use crate::replication::canonical_rule;
+use crate::types::BackendId;
+use crate::types::input::word::{closest, keyword};
+
+pub(super) fn normalize(table: &mut Table, source: &Source<'_>) -> Result<(), ConfigError> {
+    for (section, value) in table.iter_mut() {
+        let section = section.as_str();
+        let fail = |reason: String| Err(source.error(&[section], reason));
+        let is_known =
+            OTHER_SECTIONS.contains(&section) || KEYS.iter().any(|key| key.section == section);
+        match (section, value) {
+            ("backends", Value::Array(entries)) => backends(entries, source)?,
+            ("hooks", Value::Array(entries)) => hooks(entries, source)?,
+            ("backends" | "hooks", _) => {
+                return fail(format!("start each entry with [[{section}]], in double brackets"));
+            }
+            ("policies", Value::Table(policies)) => named_policies(policies, source)?,
+            (_, Value::Table(keys)) if is_known => settings(section, keys, source)?,
+            _ if is_known => {
+                return fail(format!(
+                    "`{section}` is a section: write [{section}] on its own line"
+                ));
+            }
+            (_, Value::Table(_) | Value::Array(_)) => return fail(unknown_section(section)),
+            _ => return fail(unknown_key("", section)),
+        }
+    }
+    Ok(())
+}
+
+fn settings(section: &str, keys: &mut Table, source: &Source<'_>) -> Result<(), ConfigError> {
+    for (name, value) in keys.iter_mut() {
+        let fail = |reason: String| source.error(&[section, name], reason);
+        let key = Key::find(section, name).map_err(fail)?;
+        *value =
+            key.kind.convert(value).map_err(|cause| fail(format!("{section}.{name}: {cause}")))?;
+    }
+    Ok(())
+}
+
+fn named_policies(policies: &mut Table, source: &Source<'_>) -> Result<(), ConfigError> {
+    for (name, value) in policies.iter_mut() {
+        let text = value.as_str().ok_or_else(|| {
+            let reason = format!("[policies] {name}: expected text such as \"min=3,target=3\"");
+            source.error(&["policies", name], reason)
+        })?;
+        *value = canonical_rule(text).into();
+    }
+    Ok(())
+}
+
+fn hooks(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigError> {
+    for (index, entry) in entries.iter_mut().enumerate() {
+        for (name, value) in entry.as_table_mut().into_iter().flat_map(Table::iter_mut) {
+            let fail = |cause: String| {
+                source.error(&["hooks", &index.to_string(), name], format!("hooks.{name}: {cause}"))
+            };
+            if name.ends_with("_s") {
+                *value = SECONDS.convert(value).map_err(fail)?;
+            } else if name == "on" {
+                let alarms = Kind::List.convert(value).map_err(fail)?;
+                let alarms = alarms.as_array().into_iter().flatten().filter_map(Value::as_str);
+                *value = alarms.map(keyword).collect::<Vec<_>>().into();
+            } else if name == "command" && value.is_str() {
+                let cause =
+                    "write the program and its arguments as a list: [\"/path\", \"argument\"]";
+                return Err(fail(cause.to_owned()));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn backends(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigError> {
+    let mut ids: Vec<BackendId> = Vec::new();
+    for (index, entry) in entries.iter_mut().enumerate() {
+        let fail = |name: &str, reason: String| {
+            source.error(&["backends", &index.to_string(), name], reason)
+        };
+        let Some(keys) = entry.as_table_mut() else {
+            return Err(fail("", "start each backend with [[backends]], then id and url".into()));
+        };
+        if let Some(name) = keys.keys().find(|name| !matches!(name.as_str(), "id" | "url")) {
+            let hint = match closest(name, ["id", "url"]) {
+                Some(meant) => format!("did you mean `{meant}`?"),
+                None => {
+                    format!("a backend has `id` and `url`, and settings go in the URL (?{name}=)")
+                }
+            };
+            return Err(fail(name, format!("unknown key `{name}` in [[backends]]; {hint}")));
+        }
+        let text = |name: &str, example: &str| {
+            keys.get(name).and_then(Value::as_str).ok_or_else(|| {
+                let cause = if keys.contains_key(name) { "must be text" } else { "is missing" };
+                fail(name, format!("backends.{name} {cause}; write {name} = \"{example}\""))
+            })
+        };
+        let (id, url) = (text("id", "disk-b")?, text("url", "file:///mnt/disk-b/cairn")?);
+        let id: BackendId =
+            id.trim().parse().map_err(|e| fail("id", format!("backends.id: {e}")))?;
+        let url = BackendSpec::configured_url(url)
+            .map_err(|e| fail("url", format!("backends.url: {e}")))?;
+        if ids.contains(&id) {
+            return Err(fail("id", format!("backends.id: two backends have the id `{id}`")));
+        }
+        keys.insert("id".into(), id.as_str().into());
+        keys.insert("url".into(), url.into());
+        ids.push(id);
+    }
+    Ok(())
+}

@@ -1,0 +1,101 @@
+//! The text of `cairn.toml`: decodes it, and finds the line of a key for error messages.
+
+use std::path::Path;
+
+use toml_edit::{Document, DocumentMut, Item};
+
+use super::error::ConfigError;
+use crate::types::input::encoding::decode_text;
+use crate::types::input::word::parse_bool;
+
+/// Decodes the bytes of the file at `path`.
+pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<String, ConfigError> {
+    decode_text(bytes).map_err(|reason| ConfigError::Invalid { path: path.to_owned(), reason })
+}
+
+/// A file that is valid TOML.
+pub(super) struct Source<'a> {
+    path: &'a Path,
+    document: Document<&'a str>,
+}
+
+impl<'a> Source<'a> {
+    pub(super) fn parse(path: &'a Path, text: &'a str) -> Result<Self, ConfigError> {
+        match Document::parse(text) {
+            Ok(document) => Ok(Self { path, document }),
+            Err(error) => Err(ConfigError::Invalid {
+                path: path.to_owned(),
+                reason: syntax_error(text, &error),
+            }),
+        }
+    }
+
+    pub(super) fn into_document(self) -> DocumentMut {
+        self.document.into_mut()
+    }
+
+    /// Returns an error at the line of `key`, whose parts are names or array indexes. If the file
+    /// has only the start of `key`, the error has that line.
+    pub(super) fn error(&self, key: &[&str], reason: impl Into<String>) -> ConfigError {
+        let (mut item, mut offset) = (Some(self.document.as_item()), None);
+        for part in key {
+            let named = item.and_then(Item::as_table_like).and_then(|t| t.get_key_value(part));
+            item = match named {
+                Some((_, value)) => Some(value),
+                None => part.parse::<usize>().ok().and_then(|index| item?.get(index)),
+            };
+            let span = named.and_then(|(key, _)| key.span()).or_else(|| item?.span());
+            offset = span.map(|span| span.start).or(offset);
+        }
+        let reason = match offset {
+            Some(offset) => {
+                format!("line {}: {}", line_at(self.document.raw(), offset), reason.into())
+            }
+            None => reason.into(),
+        };
+        ConfigError::Invalid { path: self.path.to_owned(), reason }
+    }
+}
+
+fn line_at(text: &str, offset: usize) -> usize {
+    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
+}
+
+/// Describes a TOML syntax error by line and key. It does not quote the value, which may be a
+/// webhook's private URL.
+fn syntax_error(text: &str, error: &toml_edit::TomlError) -> String {
+    let cause = error.message().trim().replace('\n', "; ");
+    let Some(span) = error.span() else { return cause };
+    let number = line_at(text, span.start);
+    let line = text.lines().nth(number - 1).unwrap_or_default().trim();
+    let is_key = |key: &str| key.chars().all(|c| c.is_alphanumeric() || "_-.".contains(c));
+    if let Some((key, value)) = line.split_once('=').filter(|(key, _)| is_key(key.trim())) {
+        let (key, value) = (key.trim(), value.split('#').next().unwrap_or_default().trim());
+        let cause = if cause.contains("duplicate") {
+            "the key is set twice; keep one".to_owned()
+        } else if line.contains(['\u{201c}', '\u{201d}', '\u{2018}', '\u{2019}', '\u{201e}']) {
+            "the value has typographic quotes; use straight ones (\")".to_owned()
+        } else if line.contains('\u{a0}') {
+            "the line has a no-break space; type it again with ordinary spaces".to_owned()
+        } else if value.is_empty() {
+            "the value is missing".to_owned()
+        } else if let (Ok(truth), true) = (parse_bool(value), value.len() > 1) {
+            format!("write {truth}, in lower case")
+        } else if value.starts_with(['"', '\'', '[', '{']) {
+            cause
+        } else {
+            format!("a value that is not a plain number needs quotes, as in {key} = \"...\"")
+        };
+        return format!("line {number}: {key}: {cause}");
+    }
+    let hint = if line.starts_with('[') && cause.contains("duplicate") {
+        "; this section appears twice, so move its keys into the first one"
+    } else if line.starts_with([';', '/']) {
+        "; start a comment with #"
+    } else if line.starts_with('[') {
+        ""
+    } else {
+        "; write key = value"
+    };
+    format!("line {number}: {cause}{hint}")
+}
