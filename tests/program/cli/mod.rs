@@ -4,4 +4,5 @@ mod bad_input;
 mod events;
 mod readme;
 mod snapshots;
+mod typed_input;
 mod verbs;
