@@ -10,6 +10,7 @@ use super::unmount::{remount, umount};
 use crate::admin::as_user;
 use crate::admin::dispatch::dispatch;
 use crate::admin::files::access::may_reach;
+use crate::admin::files::edit::edit;
 use crate::admin::files::upload::{ArchiveUpload, FileUpload, remove};
 use crate::admin::operation::Context;
 use crate::metadata::EventKind;
@@ -19,6 +20,7 @@ use crate::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
 use crate::protocol::operations::daemon::{
     OpenDashboard, Remount, ServeGateway, ServeHttp, Unmount,
 };
+use crate::protocol::operations::files::EditFiles;
 use crate::protocol::operations::pin_requests::{
     AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, RemovePinRequest,
 };
@@ -48,6 +50,9 @@ impl DaemonState {
             AddPinRequests::NAME => message.serve(|request| requests.add_all(&volume, request)),
             RemovePinRequest::NAME => {
                 message.serve(|RemovePinRequest { id }| requests.remove(&volume, name_editor, &id))
+            }
+            EditFiles::NAME => {
+                message.serve(|request| edit(&volume, name_editor, request, progress))
             }
             ServeGateway::NAME | ServeHttp::NAME => {
                 Err(failed("this request must be sent as a stream"))

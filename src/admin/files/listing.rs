@@ -1,5 +1,6 @@
 //! Lists directories and searches by name, with the attributes and replication state of each entry.
 
+use super::sorted::sorted_page;
 use super::tree_walk::TreeWalk;
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -36,11 +37,28 @@ fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing, Error> {
     let limit = usize::from(request.limit.max(1));
     let path = path.strip_prefix(b"/").unwrap_or(path);
     let path = path.strip_suffix(b"/").unwrap_or(path);
-    let (rows, next) = match request.name.as_deref().filter(|name| !name.is_empty()) {
-        None => entries(volume, (ino, path), limit, after)?,
-        Some(name) => search(volume, (ino, path), name, limit, after)?,
-    };
-    Ok(FileListing { path: display_path(path), entries: describe_entries(volume, rows)?, next })
+    let mut total = None;
+    let (rows, next) =
+        match (request.name.as_deref().filter(|name| !name.is_empty()), request.order) {
+            (Some(name), _) => search(volume, (ino, path), name, limit, after)?,
+            (None, None) => entries(volume, (ino, path), limit, after)?,
+            (None, Some(order)) => {
+                let page = sorted_page(volume, ino, order, limit, after)?;
+                total = Some(page.total);
+                let rows = page.entries.into_iter().map(|(name, ino)| (join(path, &name), ino));
+                (rows.collect(), page.next)
+            }
+        };
+    Ok(FileListing {
+        path: display_path(path),
+        entries: describe_entries(volume, rows)?,
+        next,
+        total,
+    })
+}
+
+fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
+    if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() }
 }
 
 fn entries(
@@ -58,11 +76,8 @@ fn entries(
     let page = volume.namespace.read_directory(ino, cookie, limit).map_err(failed)?;
     let next =
         page.entries.last().filter(|_| !page.last).map(|(_, last)| format!("d{}", last.cookie));
-    let folder = if path.is_empty() { Vec::new() } else { [path, b"/"].concat() };
-    let rows = page
-        .entries
-        .into_iter()
-        .map(|(name, dentry)| ([&folder, name.as_bytes()].concat(), dentry.ino));
+    let rows =
+        page.entries.into_iter().map(|(name, dentry)| (join(path, name.as_bytes()), dentry.ino));
     Ok((rows.collect(), next))
 }
 

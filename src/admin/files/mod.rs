@@ -1,10 +1,12 @@
 //! Operations on files and directories, and the permission checks for remote callers.
 
 pub(crate) mod access;
+pub(crate) mod edit;
 pub(crate) mod info;
 pub(crate) mod listing;
 pub(crate) mod names;
 pub(super) mod removal_check;
+mod sorted;
 pub(super) mod tree;
 pub(super) mod tree_walk;
 pub(crate) mod upload;

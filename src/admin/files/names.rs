@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use parking_lot::{Mutex, MutexGuard};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, RenameFlags, ResolveFlags};
 use rustix::io::Errno;
 
 use crate::metadata::{InodeRecord, MetadataError, RenameMode};
@@ -22,6 +22,10 @@ use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
+
+/// The advice that follows "already exists" when an upload is refused.
+pub(crate) const HOW_TO_REPLACE: &str =
+    "send its ETag as If-Match to replace it, or use `replace=true`";
 
 /// Changes directory entries for HTTP requests, through the mount if there is one.
 pub(crate) struct NameEditor {
@@ -50,7 +54,10 @@ fn refused(errno: Errno, what: &str) -> Failure {
             (ErrorCode::Busy, "directory not empty; remove its entries first".into())
         }
         Errno::NOENT => (ErrorCode::NotFound, "no such file".into()),
-        Errno::ROFS => (ErrorCode::Busy, "the volume is mounted read-only".into()),
+        Errno::EXIST => (ErrorCode::Busy, "already exists".into()),
+        Errno::ROFS => {
+            (ErrorCode::Busy, "it is in a snapshot, or the volume is mounted read-only".into())
+        }
         errno => (ErrorCode::Failed, errno.to_string()),
     };
     Failure::new(code, format!("{what}: {why}"))
@@ -77,10 +84,7 @@ impl EntryPath {
             | (Some(_), Expected::Something | Expected::Whatever) => Ok(existing),
             (None, _) => changed("does not exist"),
             (Some(_), Expected::Nothing) => {
-                let text = format!(
-                    "{what} already exists; send its ETag as If-Match to replace it, or use \
-                     `replace=true`"
-                );
+                let text = format!("{what} already exists; {HOW_TO_REPLACE}");
                 Err(Failure::new(ErrorCode::Busy, text))
             }
             (Some((ino, row)), Expected::Tagged(tags)) => {
@@ -134,6 +138,18 @@ impl NameEditor {
             volume.vfs.rename(from, to, RenameMode::Replace).map_err(errno)
         };
         renamed.map_err(|errno| refused(errno, &entry.what))
+    }
+
+    /// Moves `from` to `to`, which must not exist.
+    pub fn rename(&self, volume: &Volume, from: &EntryPath, to: &EntryPath) -> Result<(), Failure> {
+        let renamed = if let Some((old, new)) = self.directory(from)?.zip(self.directory(to)?) {
+            let (old_name, new_name) = (from.name.as_bytes(), to.name.as_bytes());
+            rustix::fs::renameat_with(old, old_name, new, new_name, RenameFlags::NOREPLACE)
+        } else {
+            let (old, new) = ((from.parent, &from.name), (to.parent, &to.name));
+            volume.vfs.rename(old, new, RenameMode::NoReplace).map_err(errno)
+        };
+        renamed.map_err(|errno| refused(errno, &format!("{} to {}", from.what, to.what)))
     }
 
     /// Recursively removes a file or directory. Symbolic links are removed, not followed.

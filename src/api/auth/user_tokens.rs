@@ -31,7 +31,7 @@ const READS: [&str; 18] = [
 const READS_BELOW: [&str; 2] = ["/api/jobs/", "/api/replication/backends/"];
 /// Routes allowed for every method. [`check_change`] further restricts the operations.
 const ALL_METHODS: [&str; 3] = ["/api/replication/operation", "/api/uploads", "/files"];
-const ALL_METHODS_BELOW: [&str; 2] = ["/api/files/", "/api/uploads/"];
+const ALL_METHODS_BELOW: [&str; 3] = ["/api/files/", "/api/uploads/", "/files/"];
 
 fn check(caller: &Caller, allowed: bool) -> Result<(), Problem> {
     let Some(user) = caller.user.as_ref().filter(|_| !allowed) else { return Ok(()) };

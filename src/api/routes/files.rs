@@ -75,7 +75,7 @@ pub(super) async fn tree(
 ) -> Result<Json<FileListing>, Problem> {
     let limit = page_size(limit)?;
     let path = path.unwrap_or_default();
-    provider.call_as(&caller, ListFiles { path, name, limit, after }).await.map(Json)
+    provider.call_as(&caller, ListFiles { path, name, limit, after, order: None }).await.map(Json)
 }
 
 /// The body of an error response of the file router.

@@ -1,4 +1,4 @@
-//! Requests and responses that list directories, return CIDs and wait for replication.
+//! Requests and responses that list and edit directories, return CIDs and wait for replication.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -20,6 +20,25 @@ pub(crate) struct ListFiles {
     pub limit: u16,
     /// The cursor returned with the previous page.
     pub after: Option<String>,
+    /// The order of a directory's entries, or `None` for creation order. A search is in tree order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub order: Option<FileOrder>,
+}
+
+/// The order of a listing. Directories always come first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FileOrder {
+    pub by: SortBy,
+    pub descending: bool,
+}
+
+/// The attribute by which a listing is sorted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SortBy {
+    Name,
+    Size,
+    Modified,
 }
 
 impl Request for ListFiles {
@@ -29,6 +48,45 @@ impl Request for ListFiles {
     fn is_read_only(&self) -> bool {
         true
     }
+}
+
+/// Creates, renames or deletes a directory entry.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct EditFiles {
+    pub path: Vec<u8>,
+    pub edit: FileEdit,
+    /// The local user whose permissions apply, or `None` for the volume's owner.
+    pub user: Option<String>,
+}
+
+impl Request for EditFiles {
+    const NAME: &'static str = "edit_files";
+    type Response = EditedFiles;
+
+    /// The operation checks the permissions of `user` itself.
+    fn is_open_to_user_tokens(&self) -> bool {
+        self.user.is_some()
+    }
+}
+
+/// A change to a directory entry. None of them replaces an existing entry.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum FileEdit {
+    CreateDirectory,
+    Rename { to: Vec<u8> },
+    Delete { recursive: bool },
+}
+
+/// The response to [`EditFiles`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct EditedFiles {
+    pub path: String,
+    /// The new path of a renamed entry.
+    pub to: Option<String>,
+    /// Number of entries changed, including those below a deleted directory.
+    pub entries: u64,
 }
 
 /// Returns the CID of a path.
@@ -83,6 +141,9 @@ pub(crate) struct FileListing {
     pub entries: Vec<ListedEntry>,
     /// Pass this as `after` to get the next page. Null on the last page.
     pub next: Option<String>,
+    /// Number of entries in the directory. Only a sorted listing counts them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub total: Option<u64>,
 }
 
 /// An [`Entry`] as the response encodes it, with the keys of [`ListedPin`] in `pin`.
@@ -98,7 +159,7 @@ pub(crate) struct ListedEntry {
 }
 
 impl From<FileListing> for Tree {
-    fn from(FileListing { path, entries, next }: FileListing) -> Self {
+    fn from(FileListing { path, entries, next, .. }: FileListing) -> Self {
         Self { path, entries: entries.into_iter().map(Entry::from).collect(), next }
     }
 }

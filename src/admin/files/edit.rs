@@ -1,0 +1,170 @@
+//! Creates directories, and renames and deletes entries, with the permissions of an HTTP caller.
+
+use super::access::{denied, may_change, may_reach, principal};
+use super::names::{EntryPath, NameEditor};
+use super::upload::resolve_entry;
+use crate::admin::pin::format::display_path;
+use crate::metadata::{InodeRecord, Principal};
+use crate::protocol::auth::Access;
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::handler::{Expected, Progress, ProgressReport};
+use crate::protocol::operations::files::{EditFiles, EditedFiles, FileEdit};
+use crate::types::{FileKind, Ino, printable_path};
+use crate::vfs::HIDDEN;
+use crate::volume::Volume;
+use crate::volume::lookup::vfs_failure;
+
+/// Applies one edit and makes it durable.
+pub(crate) fn edit(
+    volume: &Volume,
+    names: &NameEditor,
+    EditFiles { path, edit, user }: EditFiles,
+    progress: Progress<'_>,
+) -> Result<EditedFiles, Failure> {
+    let editor = Editor { volume, names, access: user.map_or(Access::All, Access::User) };
+    let entry = editor.resolve(&path)?;
+    let mut edited = EditedFiles { path: display_path(&path), to: None, entries: 1 };
+    match edit {
+        FileEdit::CreateDirectory => editor.create_directory(&entry)?,
+        FileEdit::Rename { to } => {
+            editor.rename(&entry, &editor.resolve(&to)?)?;
+            edited.to = Some(display_path(&to));
+        }
+        FileEdit::Delete { recursive: false } => editor.delete(&entry)?,
+        FileEdit::Delete { recursive: true } => {
+            edited.entries = editor.delete_tree(entry, progress)?;
+        }
+    }
+    volume.namespace.engine().persist().map_err(failed)?;
+    Ok(edited)
+}
+
+struct Editor<'e> {
+    volume: &'e Volume,
+    names: &'e NameEditor,
+    access: Access,
+}
+
+/// A directory that is being emptied.
+struct OpenDirectory {
+    entry: EntryPath,
+    ino: Ino,
+    /// Cookie of the last entry visited.
+    after: u64,
+}
+
+impl Editor<'_> {
+    fn resolve(&self, path: &[u8]) -> Result<EntryPath, Failure> {
+        may_reach(self.volume, &self.access, path)?;
+        resolve_entry(self.volume, path)
+    }
+
+    /// Returns an entry that exists and that the caller may rename or remove.
+    fn existing(&self, entry: &EntryPath) -> Result<(Ino, InodeRecord), Failure> {
+        may_change(self.volume, &self.access, entry)?;
+        let missing =
+            || Failure::new(ErrorCode::NotFound, format!("{} does not exist", entry.what));
+        entry.check(self.volume, &Expected::Whatever)?.ok_or_else(missing)
+    }
+
+    /// Checks that the caller may create the entry. Returns the owner, as [`may_change`] does.
+    fn vacant(&self, entry: &EntryPath) -> Result<Option<(u32, u32)>, Failure> {
+        let owner = may_change(self.volume, &self.access, entry)?;
+        if entry.check(self.volume, &Expected::Whatever)?.is_some() {
+            let text = format!("{} already exists; choose another name", entry.what);
+            return Err(Failure::new(ErrorCode::Busy, text));
+        }
+        Ok(owner)
+    }
+
+    fn require(&self, inode: (Ino, &InodeRecord), wanted: u32, what: &str) -> Result<(), Failure> {
+        let allowed = principal(&self.access)?.may(&self.volume.namespace, inode, wanted);
+        if allowed.map_err(failed)? { Ok(()) } else { Err(denied(what)) }
+    }
+
+    fn create_directory(&self, entry: &EntryPath) -> Result<(), Failure> {
+        let vfs = &self.volume.vfs;
+        let _making = vfs.begin_making(entry.parent, &entry.name);
+        let _lock = self.names.lock();
+        let daemon = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        let owner = self.vacant(entry)?.unwrap_or_else(daemon);
+        let mode = (0o777, 0o022, 0);
+        let made =
+            vfs.make_masked(entry.parent, &entry.name, FileKind::Directory, mode, owner, b"");
+        made.map(drop).map_err(|error| vfs_failure(error, &entry.what))
+    }
+
+    fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<(), Failure> {
+        let _lock = self.names.lock();
+        let (ino, record) = self.existing(from)?;
+        self.vacant(to)?;
+        if record.kind == FileKind::Directory && from.parent != to.parent {
+            let depth = from.parents.len();
+            if to.parents.starts_with(&from.parents) && to.parents.get(depth) == Some(&from.name) {
+                return Err(usage(format!("{} cannot be moved into itself", from.what)));
+            }
+            // Moving a directory changes its `..` entry.
+            self.require((ino, &record), Principal::WRITE, &from.what)?;
+        }
+        self.names.rename(self.volume, from, to)
+    }
+
+    fn delete(&self, entry: &EntryPath) -> Result<(), Failure> {
+        let _lock = self.names.lock();
+        let (_, record) = self.existing(entry)?;
+        self.names.remove(self.volume, entry, record.kind)
+    }
+
+    /// Deletes a tree like `rm -r`, with a permission check for each entry, and returns the number
+    /// of entries. It stops at the first error and never enters another mounted filesystem.
+    fn delete_tree(&self, top: EntryPath, progress: Progress<'_>) -> Result<u64, Failure> {
+        let mut deleted = 0;
+        self.delete_entries(top, &mut || {
+            deleted += 1;
+            progress(ProgressReport { what: "entries deleted".into(), done: deleted, total: None });
+        })
+        .map_err(|mut failure| {
+            if deleted > 0 {
+                failure.message =
+                    format!("{}; entries already deleted: {deleted}", failure.message);
+            }
+            failure
+        })?;
+        Ok(deleted)
+    }
+
+    fn delete_entries(&self, top: EntryPath, on_delete: &mut dyn FnMut()) -> Result<(), Failure> {
+        let (mut open, mut next) = (Vec::new(), Some(top));
+        loop {
+            if self.volume.shutdown.is_triggered() {
+                return Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
+            }
+            if let Some(entry) = next.take() {
+                let (ino, record) = self.existing(&entry)?;
+                if record.kind == FileKind::Directory {
+                    self.require((ino, &record), Principal::READ, &entry.what)?;
+                    open.push(OpenDirectory { entry, ino, after: 0 });
+                } else {
+                    self.delete(&entry)?;
+                    on_delete();
+                }
+            }
+            let Some(directory) = open.last_mut() else { return Ok(()) };
+            let page = self.volume.namespace.read_directory(directory.ino, directory.after, 1);
+            let Some((name, child)) = page.map_err(failed)?.entries.pop() else {
+                self.delete(&directory.entry)?;
+                on_delete();
+                open.pop();
+                continue;
+            };
+            directory.after = child.cookie;
+            // A hidden entry belongs to an upload in progress, which keeps its directory.
+            if !name.as_bytes().starts_with(HIDDEN.as_bytes()) {
+                let above = &directory.entry;
+                let what = format!("{}/{}", above.what, printable_path(name.as_bytes()));
+                let parents = above.parents.iter().chain([&above.name]).cloned().collect();
+                next = Some(EntryPath { parents, parent: directory.ino, name, what });
+            }
+        }
+    }
+}

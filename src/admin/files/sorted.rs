@@ -1,0 +1,181 @@
+//! Lists a directory in sorted order, one page at a time.
+//!
+//! Directories are stored in creation order, so each page reads the whole directory and keeps only
+//! the first entries after the cursor. Memory is bounded by the page size. The cursor is the sort
+//! key of the last entry, so it stays valid when entries are added or removed.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use percent_encoding::percent_decode_str;
+
+use crate::admin::error::{Error, failed};
+use crate::admin::pin::cursor::cursor_error;
+use crate::metadata::MetadataError;
+use crate::protocol::failure::ErrorCode;
+use crate::protocol::operations::files::{FileOrder, SortBy};
+use crate::types::{FileKind, Ino, path_in_url};
+use crate::vfs::{HIDDEN, VfsError};
+use crate::volume::Volume;
+
+/// Number of entries read from the metadata at once.
+const BATCH: usize = 4096;
+
+/// The fields by which entries are compared, in order of precedence.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SortFields {
+    /// The size or the modification time; 0 when sorting by name.
+    number: i128,
+    collated: Vec<u8>,
+    name: Vec<u8>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Directed {
+    Ascending(SortFields),
+    Descending(Reverse<SortFields>),
+}
+
+/// An entry's position in a listing. Directories come first in both directions.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SortKey {
+    is_file: bool,
+    fields: Directed,
+}
+
+impl SortKey {
+    fn new(order: FileOrder, is_file: bool, number: i128, name: Vec<u8>) -> Self {
+        let fields = SortFields { number, collated: collate(&name), name };
+        let fields = if order.descending {
+            Directed::Descending(Reverse(fields))
+        } else {
+            Directed::Ascending(fields)
+        };
+        Self { is_file, fields }
+    }
+
+    fn fields(&self) -> &SortFields {
+        let (Directed::Ascending(fields) | Directed::Descending(Reverse(fields))) = &self.fields;
+        fields
+    }
+
+    fn to_cursor(&self) -> String {
+        let SortFields { number, name, .. } = self.fields();
+        format!("{}{number}.{}", if self.is_file { 'f' } else { 's' }, path_in_url(name))
+    }
+
+    fn from_cursor(order: FileOrder, cursor: &str) -> Option<Self> {
+        let (number, name) = cursor.strip_prefix(['f', 's'])?.split_once('.')?;
+        let name = percent_decode_str(name).collect();
+        Some(Self::new(order, cursor.starts_with('f'), number.parse().ok()?, name))
+    }
+}
+
+/// Returns bytes that sort like a file manager: ignoring case, and with `2` before `10`.
+fn collate(name: &[u8]) -> Vec<u8> {
+    let lower = String::from_utf8_lossy(name).to_lowercase();
+    let mut key = Vec::with_capacity(lower.len() + 4);
+    for run in lower.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
+        if run[0].is_ascii_digit() {
+            let digits = &run[run.iter().take_while(|digit| **digit == b'0').count()..];
+            key.extend([b'0', u8::try_from(digits.len()).unwrap_or(u8::MAX)]);
+            key.extend(digits);
+        } else {
+            key.extend(run);
+        }
+    }
+    key
+}
+
+/// One page of a sorted directory.
+pub(super) struct SortedPage {
+    pub entries: Vec<(Vec<u8>, Ino)>,
+    pub next: Option<String>,
+    /// Number of entries in the whole directory.
+    pub total: u64,
+}
+
+/// Returns the number by which an entry is sorted, or `None` if it was removed concurrently.
+fn sort_number(
+    volume: &Volume,
+    by: SortBy,
+    ino: Ino,
+    is_file: bool,
+) -> Result<Option<i128>, Error> {
+    if by == SortBy::Name || (by == SortBy::Size && !is_file) {
+        return Ok(Some(0));
+    }
+    let inode = match volume.vfs.attributes(ino) {
+        Err(VfsError::Metadata(MetadataError::NotFound)) => return Ok(None),
+        inode => inode.map_err(failed)?,
+    };
+    Ok(Some(if by == SortBy::Size {
+        i128::from(inode.size)
+    } else {
+        i128::from(inode.mtime.seconds) * 1_000_000_000 + i128::from(inode.mtime.nanoseconds)
+    }))
+}
+
+/// Returns the first `limit` entries of `directory` that follow the cursor `after`.
+pub(super) fn sorted_page(
+    volume: &Volume,
+    directory: Ino,
+    order: FileOrder,
+    limit: usize,
+    after: Option<&str>,
+) -> Result<SortedPage, Error> {
+    let after = after.map(|cursor| SortKey::from_cursor(order, cursor).ok_or_else(cursor_error));
+    let after = after.transpose()?;
+    let mut first = BinaryHeap::with_capacity(limit + 1);
+    let (mut cookie, mut total, mut has_more) = (0, 0, false);
+    loop {
+        if volume.shutdown.is_triggered() {
+            return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
+        }
+        let batch = volume.namespace.read_directory(directory, cookie, BATCH).map_err(failed)?;
+        for (name, entry) in batch.entries {
+            cookie = entry.cookie;
+            if name.as_bytes().starts_with(HIDDEN.as_bytes()) {
+                continue;
+            }
+            let is_file = entry.kind != FileKind::Directory;
+            let Some(number) = sort_number(volume, order.by, entry.ino, is_file)? else { continue };
+            total += 1;
+            let key = SortKey::new(order, is_file, number, name.into_bytes());
+            if after.as_ref().is_some_and(|after| key <= *after) {
+                continue;
+            }
+            first.push((key, entry.ino));
+            if first.len() > limit {
+                first.pop();
+                has_more = true;
+            }
+        }
+        if batch.last {
+            break;
+        }
+    }
+    let first = first.into_sorted_vec();
+    let next = first.last().filter(|_| has_more).map(|(key, _)| key.to_cursor());
+    let entries = first.iter().map(|(key, ino)| (key.fields().name.clone(), *ino)).collect();
+    Ok(SortedPage { entries, next, total })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_sort_naturally() {
+        let names = ["1", "02", "10", "a", "B", "img2.png", "IMG10.png", "Ä"];
+        assert!(names.is_sorted_by_key(|name| collate(name.as_bytes())));
+    }
+
+    #[test]
+    fn cursor_round_trips_any_name() {
+        let order = FileOrder { by: SortBy::Modified, descending: true };
+        let key = SortKey::new(order, true, -5, b"a.b &%41\xff".to_vec());
+        assert!(SortKey::from_cursor(order, &key.to_cursor()) == Some(key));
+        assert!(SortKey::from_cursor(order, "d12").is_none());
+    }
+}
