@@ -5,30 +5,29 @@ use std::collections::BTreeMap;
 use maud::{Markup, html};
 use url::Url;
 
-use super::components::button;
+use super::components::primary_button;
 use super::fields::Fields;
-use crate::backends::Setting;
+use super::input::Input;
+use crate::backends::{BackendSpec, Setting};
 
-/// The keys of the settings common to all kinds that the form offers.
-const KEYS: [&str; 14] = [
+/// The keys of the common settings that most users need.
+const BASIC: [&str; 4] = ["domain", "capacity", "alarm", "bandwidth"];
+const ADVANCED: [&str; 10] = [
     "tier",
-    "domain",
     "host",
     "site",
     "provider",
     "priority",
-    "capacity",
-    "alarm",
     "stop",
-    "bandwidth",
     "requests",
     "price_gb_month",
     "price_gb_out",
     "price_request",
 ];
 
-fn settings() -> impl Iterator<Item = &'static Setting> {
-    KEYS.into_iter().filter_map(Setting::common)
+/// Returns the names of the form's fields.
+pub(super) fn names() -> impl Iterator<Item = &'static str> {
+    BASIC.into_iter().chain(ADVANCED)
 }
 
 fn url_setting(url: &str, key: &str) -> String {
@@ -37,50 +36,62 @@ fn url_setting(url: &str, key: &str) -> String {
     pairs.find(|(known, _)| known == key).map_or_else(String::new, |(_, value)| value.into_owned())
 }
 
-/// Renders the form with the current settings from `url`.
-pub(super) fn form(id: &str, url: &str) -> Markup {
-    html! {
-        details {
-            summary { "Settings" }
-            form.grid method="post" action={ "/backends/" (id) } {
-                @for Setting { key, label, example, help, .. } in settings() {
-                    div {
-                        label for=(key) { (label) }
-                        input id=(key) name=(key) value=(url_setting(url, key)) placeholder=(example) title=(help) autocomplete="off";
-                    }
-                }
-                p.actions { (button("set", "Apply")) }
+/// Returns the form's values for the settings in `url`.
+pub(super) fn values(url: &str) -> Fields {
+    Fields::of(names().map(|key| (key, url_setting(url, key))))
+}
+
+pub(super) fn form(id: &str, fields: &Fields) -> Markup {
+    let controls = |keys: &[&str]| {
+        html! {
+            div.grid {
+                @for setting in keys.iter().filter_map(|key| Setting::common(key)) { (Input::of(setting).text(fields)) }
             }
-            p.quiet { "Changes apply immediately. An empty field restores the default." }
+        }
+    };
+    html! {
+        h2 { "Settings" }
+        p.quiet { "Changes apply immediately. An empty field restores the default." }
+        form method="post" action={ "/backends/" (id) } {
+            (controls(&BASIC))
+            details open[fields.has_error_in(ADVANCED)] { summary { "Advanced settings" } (controls(&ADVANCED)) }
+            p.actions { (primary_button("set", "Save settings")) }
         }
     }
 }
 
-/// Returns the submitted settings that differ from those in `url`.
-pub(super) fn parse_form(url: &str, fields: &Fields) -> BTreeMap<String, String> {
-    let values = settings()
-        .map(|setting| setting.key)
-        .map(|key| (key.to_owned(), fields.one(key).to_owned()));
-    values.filter(|(key, value)| *value != url_setting(url, key)).collect()
+/// Returns the submitted settings that differ from those in `url`, and marks the invalid ones.
+pub(super) fn parse_form(url: &str, fields: &mut Fields) -> BTreeMap<String, String> {
+    let submitted = names().map(|key| (key.to_owned(), fields.one(key).to_owned()));
+    let changes: BTreeMap<_, _> =
+        submitted.filter(|(key, value)| *value != url_setting(url, key)).collect();
+    // Settings can depend on each other, so try them one by one only to locate an error.
+    if let Ok(spec) = BackendSpec::parse(url, &[])
+        && spec.with(&changes).is_err()
+    {
+        for (key, value) in &changes {
+            if let Err(error) = spec.with(&BTreeMap::from([(key.clone(), value.clone())])) {
+                fields.reject(key, error.to_string());
+            }
+        }
+    }
+    changes
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backends::BackendSpec;
 
     #[test]
     fn form_submits_only_changes_and_examples_parse() {
         let spec = BackendSpec::parse("file:///mnt/b?tier=disk&stop=5GB", &[]).unwrap();
-        let keep = |key: &str| (key.to_owned(), url_setting(&spec.url, key));
-        let fields = Fields::of(vec![keep("tier"), ("bandwidth".into(), " 1MiB ".into())]);
-        let changes = parse_form(&spec.url, &fields);
+        let mut fields = Fields::of([("tier", "disk".into()), ("bandwidth", " 1MiB ".into())]);
+        let changes = parse_form(&spec.url, &mut fields);
         let wanted = [("bandwidth".to_owned(), "1MiB".to_owned()), ("stop".into(), String::new())];
         assert_eq!(changes, BTreeMap::from(wanted));
         let changed = spec.with(&changes).unwrap();
         assert_eq!(changed.url, "file:///mnt/b?tier=disk&bandwidth=1MiB");
-        assert_eq!(settings().count(), KEYS.len());
-        let all = settings().map(|setting| (setting.key.into(), setting.example.into()));
+        let all = names().map(|key| (key.into(), Setting::common(key).unwrap().example.into()));
         spec.with(&all.collect()).unwrap();
     }
 }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use maud::{Markup, html};
 
-use super::components::format_time;
+use super::components::unix_moment;
 
 /// Width and height of the drawing, which is scaled to fit its container.
 const SIZE: (f64, f64) = (1000.0, 200.0);
@@ -14,6 +14,8 @@ const COLOURS: usize = 6;
 /// A named series of (Unix time in seconds, value) points.
 pub(super) struct Line<'a> {
     pub name: &'a str,
+    /// Selects the colour. A backend has the same number in every chart.
+    pub colour: usize,
     /// Most recent value.
     pub newest: f64,
     pub points: &'a [(i64, f64)],
@@ -67,15 +69,15 @@ impl Frame {
                 p.scale { (shown(most)) }
                 svg viewBox="0 -4 1000 208" preserveAspectRatio="none" aria-hidden="true" {
                     path.grid d="M0 0H1000M0 100H1000M0 200H1000" {}
-                    @for (number, line) in lines.iter().enumerate() {
-                        path class=(class(number)) d=(self.path(line.points, scale)) {}
+                    @for line in lines {
+                        path class=(class(line.colour)) d=(self.path(line.points, scale)) {}
                     }
                 }
-                p.scale { (format_time(self.from)) span { (format_time(self.to)) } }
+                p.scale { (unix_moment(self.from)) (unix_moment(self.to)) }
                 ul.legend {
-                    @for (number, line) in lines.iter().enumerate() {
+                    @for line in lines {
                         li {
-                            span class={ "dot " (class(number)) } {}
+                            span class={ "dot " (class(line.colour)) } {}
                             (line.name) ": " (shown(line.newest))
                         }
                     }

@@ -5,11 +5,11 @@ use std::time::SystemTime;
 use maud::{Markup, Render, html};
 
 use crate::metadata::{PinState, Severity};
-use crate::protocol::operations::pins::{Copy, Pin};
+use crate::protocol::operations::pins::Pin;
 use crate::protocol::operations::status::events::Event;
 use crate::protocol::operations::status::report::{Backend, VolumeState};
-use crate::replication::{BackendState, CopyStatus};
-use crate::types::{ByteSize, Cid, Timestamp, grouped};
+use crate::replication::BackendState;
+use crate::types::{ByteSize, Cid, Timestamp, grouped, path_in_url};
 
 /// Number of characters of an event detail shown before it is collapsed.
 const DETAIL: usize = 120;
@@ -31,24 +31,26 @@ pub(super) fn format_duration(seconds: u64) -> String {
     }
 }
 
-/// Renders an RFC 3339 time with second precision.
+/// Renders an RFC 3339 time in UTC. `live.js` converts it to the browser's time zone.
 pub(super) fn moment(at: &str) -> Markup {
-    let shown = at.get(..19).unwrap_or(at).replace('T', " ");
-    html! { time datetime=(at) { (shown) " UTC" } }
+    html! { time datetime=(at) data-local { (moment_text(at)) } }
 }
 
-/// Formats a Unix time with minute precision.
-pub(super) fn format_time(seconds: i64) -> String {
+fn moment_text(at: &str) -> String {
+    format!("{} UTC", at.get(..19).unwrap_or(at).replace('T', " "))
+}
+
+/// Like [`moment`], for a Unix time.
+pub(super) fn unix_moment(seconds: i64) -> Markup {
     let at = Timestamp { seconds, nanoseconds: 0 }.to_system();
-    let at = humantime::format_rfc3339_seconds(at).to_string();
-    at.get(..16).unwrap_or(&at).replace('T', " ")
+    moment(&humantime::format_rfc3339_seconds(at).to_string())
 }
 
 /// Renders the age of an RFC 3339 time.
 pub(super) fn ago(at: &str) -> Markup {
     let past = humantime::parse_rfc3339_weak(at).ok();
     let past = past.and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
-    html! { time datetime=(at) title=(at) { (format_duration(past.as_secs())) " ago" } }
+    html! { time datetime=(at) title=(moment_text(at)) { (format_duration(past.as_secs())) " ago" } }
 }
 
 /// Renders a state label.
@@ -94,11 +96,67 @@ pub(super) fn words(text: &str) -> Markup {
     }
 }
 
+/// Capitalizes `text`, unless its first word contains non-letters and may be a name.
+pub(super) fn capital(text: &str) -> String {
+    let first = text.split(' ').next().unwrap_or_default();
+    if !first.chars().all(char::is_alphabetic) {
+        return text.to_owned();
+    }
+    let mut letters = text.chars();
+    letters.next().map_or_else(String::new, |first| first.to_uppercase().chain(letters).collect())
+}
+
+/// Renders a hint as a sentence, with a capital letter and a full stop.
+pub(super) fn sentence(text: &str) -> Markup {
+    // A leading backticked command keeps its case.
+    html! { (words(&capital(text))) @if !text.ends_with(['.', '?']) { "." } }
+}
+
+/// Renders a path from a response as a link to its page. A path with escapes or replacement
+/// characters does not identify the file, so it stays text.
+pub(super) fn file_link(path: &str) -> Markup {
+    html! {
+        @if path.contains(['\\', char::REPLACEMENT_CHARACTER]) {
+            (path)
+        } @else {
+            a href={ "/file?path=" (path_in_url(path.trim_start_matches('/').as_bytes())) } { (path) }
+        }
+    }
+}
+
+/// Renders the name of a pin: a file that has it, and its CID. Both are links.
+pub(super) fn pin_name(pin: &Pin) -> Markup {
+    let id = pin.cid.as_deref().unwrap_or_default();
+    html! {
+        @if let Some(path) = &pin.path {
+            (file_link(path))
+            @if pin.files > 1 { span.quiet { " and " (grouped(pin.files - 1)) " more" } }
+            " "
+        }
+        a.pin href={ "/pins/" (id) } { (cid(id)) }
+    }
+}
+
+/// Renders a backend's failure domain, with a warning if others in `all` share it.
+pub(super) fn failure_domain(backend: &Backend, all: &[Backend]) -> Markup {
+    let Some(domain) = &backend.domain else { return html! { "–" } };
+    let others =
+        all.iter().filter(|other| other.id != backend.id && other.domain == backend.domain);
+    let others: Vec<&str> = others.map(|other| other.id.as_str()).collect();
+    html! {
+        @if let Some(device) = domain.strip_prefix("device:") { "Disk " (device) } @else { (domain) }
+        @if !others.is_empty() {
+            small.warn { "Shared with " (others.join(", ")) ": their copies count as one." }
+        }
+    }
+}
+
 /// Renders an event's detail, collapsed if it is long.
 pub(super) fn detail(text: &str) -> Markup {
     // Summarize a list of CIDs by its count.
     let listed = text.split_once(": ").map(|(first, _)| first);
-    let listed = listed.filter(|first| first.ends_with(" contents"));
+    let listed = listed
+        .filter(|first| [" contents", " pins", " files"].iter().any(|noun| first.ends_with(noun)));
     let long = || text.char_indices().nth(DETAIL).and_then(|(end, _)| text.get(..end));
     html! {
         @if let Some(first) = listed.or_else(long) {
@@ -117,6 +175,11 @@ pub(super) fn price(amount: Option<&str>) -> &str {
 /// Renders a labelled value in a definition list.
 pub(super) fn fact(name: &str, value: impl Render) -> Markup {
     html! { div { dt { (name) } dd { (value) } } }
+}
+
+/// Like [`fact`], with a line of help below the value.
+pub(super) fn explained_fact(name: &str, value: impl Render, help: &str) -> Markup {
+    fact(name, html! { (value) small.quiet { (help) } })
 }
 
 /// Renders a table header. A leading `#` marks a numeric column.
@@ -149,6 +212,26 @@ pub(super) fn button(action: &str, words: &str) -> Markup {
     html! { button type="submit" name="do" value=(action) { (words) } }
 }
 
+/// Like [`button`], for the main action of a form.
+pub(super) fn primary_button(action: &str, words: &str) -> Markup {
+    html! { button.first type="submit" name="do" value=(action) { (words) } }
+}
+
+/// Like [`button`], for an action that deletes data or reduces its protection.
+pub(super) fn danger_button(action: &str, words: &str) -> Markup {
+    html! { button.danger type="submit" name="do" value=(action) { (words) } }
+}
+
+/// Renders the buttons of a confirmation page.
+pub(super) fn confirm_or_cancel(action: &str, words: &str, back: &str) -> Markup {
+    html! {
+        p.actions {
+            button.danger.first type="submit" name="do" value=(action) { (words) }
+            a.button href=(back) { "Cancel" }
+        }
+    }
+}
+
 /// Returns the CSS class and label for a volume state.
 pub(super) fn volume_style(state: VolumeState) -> (&'static str, &'static str) {
     match state {
@@ -162,7 +245,7 @@ pub(super) fn volume_style(state: VolumeState) -> (&'static str, &'static str) {
 /// health, unless it is down.
 pub(super) fn backend_style(backend: &Backend) -> (&'static str, &'static str) {
     match backend.state {
-        BackendState::Down => ("bad", "down"),
+        BackendState::Down => ("bad", "unreachable"),
         _ if backend.draining => ("warn", "draining"),
         _ if backend.paused => ("warn", "paused"),
         BackendState::ReadOnly => ("warn", "read-only"),
@@ -191,51 +274,6 @@ pub(super) fn event_style(severity: Severity) -> (&'static str, &'static str) {
         Severity::Warning => ("warn", "warning"),
         Severity::Alarm => ("bad", "alarm"),
     }
-}
-
-/// Returns the CSS class, symbol and label for a replica state.
-fn replica_style(state: CopyStatus) -> (&'static str, &'static str, &'static str) {
-    match state {
-        CopyStatus::Verified => ("good", "✓", "verified"),
-        CopyStatus::Claimed => ("plain", "✓", "reported by the backend"),
-        CopyStatus::Wanted => ("plain", "…", "wanted"),
-        CopyStatus::Queued => ("plain", "…", "queued"),
-        CopyStatus::Sending => ("plain", "…", "uploading"),
-        CopyStatus::Stale => ("warn", "?", "verification overdue"),
-        CopyStatus::Corrupt => ("bad", "✕", "corrupt"),
-        CopyStatus::Lost => ("bad", "✕", "lost"),
-        CopyStatus::Draining => ("warn", "→", "draining"),
-        CopyStatus::Blocked => ("warn", "!", "blocked"),
-    }
-}
-
-/// Renders a replica state as a badge.
-pub(super) fn copy_state(state: CopyStatus) -> Markup {
-    let (class, _, word) = replica_style(state);
-    badge(class, word)
-}
-
-/// Renders one badge per replica.
-pub(super) fn copies(all: &[Copy]) -> Markup {
-    html! {
-        ul.copies {
-            @for copy in all {
-                @let (class, sign, word) = replica_style(copy.state);
-                @let backend = copy.backend.as_deref().unwrap_or("no backend");
-                li class={ "badge " (class) } title={ (backend) ": " (word) } {
-                    span aria-hidden="true" { (sign) " " }
-                    (backend)
-                    span.hidden { ", " (word) }
-                }
-            }
-        }
-    }
-}
-
-/// Renders a pin's replica count against its target.
-pub(super) fn have(pin: &Pin) -> Markup {
-    let class = pin.pin.map_or("plain", |state| pin_style(state).0);
-    html! { span class=(class) { (pin.have) " of " (pin.target) } }
 }
 
 /// Renders a stacked bar with a legend. Each part is (CSS class, label, count, link).

@@ -1,40 +1,48 @@
-//! Extractor for URL-encoded form bodies.
+//! The values of a form, and the errors found in them.
 
 use axum::Form;
 use axum::extract::{FromRequest, Request};
 use percent_encoding::percent_decode_str;
+use url::form_urlencoded::Serializer;
 
 use super::response::ErrorPage;
 use crate::api::error::{Problem, ProblemCode};
 
-/// Submitted name-value pairs in form order. Names may repeat.
-pub(super) struct Fields(Vec<(String, String)>);
+/// Name-value pairs in form order, from the body of a `POST` or the query of a `GET`. Names may
+/// repeat.
+#[derive(Default)]
+pub(super) struct Fields {
+    values: Vec<(String, String)>,
+    /// Error messages by field name.
+    errors: Vec<(String, String)>,
+}
 
 impl<S: Send + Sync> FromRequest<S> for Fields {
     type Rejection = ErrorPage;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ErrorPage> {
-        let Form(fields) = Form::from_request(request, state)
+        let Form(values) = Form::from_request(request, state)
             .await
             .map_err(|error| Problem::new(ProblemCode::Usage, error.body_text()))?;
-        Ok(Self(fields))
+        Ok(Self { values, errors: Vec::new() })
     }
 }
 
 impl Fields {
-    /// Returns an empty form.
-    pub fn empty() -> Self {
-        Self(Vec::new())
+    /// Creates a form with these values.
+    pub fn of<'n>(values: impl IntoIterator<Item = (&'n str, String)>) -> Self {
+        let values = values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        Self { values, errors: Vec::new() }
     }
 
-    #[cfg(test)]
-    pub fn of(fields: Vec<(String, String)>) -> Self {
-        Self(fields)
+    /// Returns the first value of `name` as it was typed.
+    pub fn raw(&self, name: &str) -> Option<&str> {
+        self.values.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
     /// Returns the first value of `name`, trimmed, or an empty string if it is absent.
     pub fn one(&self, name: &str) -> &str {
-        self.0.iter().find(|(known, _)| known == name).map_or("", |(_, value)| value.trim())
+        self.raw(name).map_or("", str::trim)
     }
 
     /// Like [`Fields::one`], but returns `None` for an empty value.
@@ -44,12 +52,67 @@ impl Fields {
 
     /// Returns all values of `name`.
     pub fn all(&self, name: &str) -> Vec<String> {
-        self.0.iter().filter(|(known, _)| known == name).map(|(_, value)| value.clone()).collect()
+        let named = self.values.iter().filter(|(known, _)| known == name);
+        named.map(|(_, value)| value.clone()).collect()
     }
 
-    /// Returns the percent-decoded bytes of a path field.
+    /// Returns the percent-decoded bytes of a hidden path field.
     pub fn path(&self, name: &str) -> Vec<u8> {
         percent_decode_str(self.one(name)).collect()
+    }
+
+    /// Encodes the non-empty values of `names` as a query string.
+    pub fn query(&self, names: &[&str]) -> String {
+        let filled = names.iter().filter_map(|name| Some((name, self.some(name)?)));
+        Serializer::new(String::new()).extend_pairs(filled).finish()
+    }
+
+    /// Parses an optional field. An invalid value marks the field and yields `None`.
+    pub fn parse<T, E: ToString>(
+        &mut self,
+        name: &str,
+        parser: impl FnOnce(&str) -> Result<T, E>,
+    ) -> Option<T> {
+        parser(&self.some(name)?).map_err(|error| self.reject(name, error.to_string())).ok()
+    }
+
+    /// Marks a field as invalid.
+    pub fn reject(&mut self, name: &str, message: impl Into<String>) {
+        self.errors.push((name.to_owned(), message.into()));
+    }
+
+    /// Marks the first of `names` that `message` mentions, ignoring a `section.` prefix. Returns
+    /// whether there was one.
+    pub fn reject_mentioned<'n>(
+        &mut self,
+        names: impl IntoIterator<Item = &'n str>,
+        message: &str,
+    ) -> bool {
+        let words: Vec<&str> = message.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
+        let mentioned = names.into_iter().filter_map(|name| {
+            let key = name.rsplit('.').next()?;
+            Some((words.iter().position(|word| *word == key)?, name))
+        });
+        mentioned.min().map(|(_, name)| self.reject(name, message)).is_some()
+    }
+
+    /// Returns the error of a field.
+    pub fn error(&self, name: &str) -> Option<&str> {
+        self.errors.iter().find(|(known, _)| known == name).map(|(_, message)| message.as_str())
+    }
+
+    /// Returns whether any of `names` is marked, so that a folded section must be open.
+    pub fn has_error_in<'n>(&self, names: impl IntoIterator<Item = &'n str>) -> bool {
+        names.into_iter().any(|name| self.error(name).is_some())
+    }
+
+    /// Returns the name of the first marked field.
+    pub fn first_invalid(&self) -> Option<&str> {
+        self.errors.first().map(|(name, _)| name.as_str())
+    }
+
+    pub fn is_valid(&self) -> bool {
+        self.errors.is_empty()
     }
 
     /// Returns the error page for an unknown `do` action.

@@ -1,206 +1,318 @@
-//! Renders the result of a job on the page that started it.
+//! Describes the result of a job in sentences, on the page that started it.
 
 use maud::{Markup, html};
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde::de::DeserializeOwned;
 
-use super::components::{bytes, counted, fact, format_duration, head, progress, words};
+use super::action::Action;
+use super::components::{bytes, capital, counted, format_duration, progress, sentence, words};
+use super::reports;
 use crate::api::jobs::{Job, JobState};
-use crate::protocol::operations::backend::heal::{LossReport, LossTally};
-use crate::protocol::operations::backend::membership::BackendTestReport;
-use crate::protocol::operations::pins::PinMap;
-use crate::protocol::operations::policy::PolicyPreview;
-use crate::types::{grouped, path_in_url};
+use crate::protocol::operations::backend::heal::HealReport;
+use crate::protocol::operations::backend::membership::{
+    AddedBackend, BackendTestReport, ChangedBackend, ReadOnlyState, RecoveredBackend,
+    RemovedBackend,
+};
+use crate::protocol::operations::backend::migration::{DrainReport, RebalanceReport};
+use crate::protocol::operations::files::EditedFiles;
+use crate::protocol::operations::pins::{PinsReplicated, PinsUnpinned, PinsVerified};
+use crate::protocol::operations::policy::{DefinedPolicy, PolicyChange, RemovedPolicy};
+use crate::protocol::operations::queue::{PinsCancelled, PinsRetried, QueuePauses};
+use crate::protocol::operations::settings::ChangedSettings;
+use crate::protocol::operations::snapshot::{RemovedSnapshot, RestoredTree, Snapshot};
+use crate::replication::{BackendState, CheckpointStatus};
+use crate::types::grouped;
+
+/// What a finished job did, and anything that needs attention.
+struct Outcome {
+    body: Markup,
+    warnings: Vec<String>,
+}
+
+impl From<Markup> for Outcome {
+    fn from(body: Markup) -> Self {
+        Self { body, warnings: Vec::new() }
+    }
+}
+
+impl From<String> for Outcome {
+    fn from(text: String) -> Self {
+        html! { p { (text) } }.into()
+    }
+}
+
+impl Outcome {
+    fn warn(mut self, warnings: impl IntoIterator<Item = String>) -> Self {
+        self.warnings.extend(warnings);
+        self
+    }
+}
 
 /// Renders a job as a notice, which refreshes while the job is running.
 pub(super) fn notice(job: &Job) -> Markup {
-    let (class, word) = match job.state {
-        JobState::Running => ("warn", "running"),
-        JobState::Done => ("good", "done"),
-        JobState::Failed => ("bad", "failed"),
-    };
-    let runs = job.state == JobState::Running;
-    html! {
-        div #outcome class={ "notice " (class) } role="status" data-live[runs] {
-            p { strong { (capital(&job.what)) ": " (word) } }
-            @if runs {
-                p {
-                    @if let Some(report) = &job.progress {
-                        (capital(&report.what)) ": " (progress(&report.what, report.done, report.total)) ". "
-                    }
-                    a href="/activity" { "The job continues if you leave this page." }
-                }
-            }
-            @if let Some(problem) = &job.problem { p.lines { (words(problem)) } }
-            @if let Some(answer) = &job.answer { (describe_result(answer)) }
+    let (class, body) = match job.state {
+        JobState::Running => ("warn", running(job)),
+        JobState::Failed => ("bad", failure(job)),
+        JobState::Done => {
+            let unknown = || format!("Finished: {}.", job.what).into();
+            let Outcome { body, warnings } = describe(job).unwrap_or_else(unknown);
+            let class = if warnings.is_empty() { "good" } else { "warn" };
+            let warnings = html! {
+                @for warning in &warnings { p { strong { "Warning: " } (words(warning)) } }
+            };
+            (class, html! { (body) (warnings) })
         }
-    }
-}
-
-/// Capitalizes `text`, unless its first word contains non-letters and may be a name.
-pub(super) fn capital(text: &str) -> String {
-    let first = text.split(' ').next().unwrap_or_default();
-    if !first.chars().all(char::is_alphabetic) {
-        return text.to_owned();
-    }
-    let mut letters = text.chars();
-    letters.next().map_or_else(String::new, |first| first.to_uppercase().chain(letters).collect())
-}
-
-/// Renders a hint as a sentence, with a capital letter and a full stop.
-pub(super) fn sentence(text: &str) -> Markup {
-    // A leading backticked command keeps its case.
-    html! { (words(&capital(text))) @if !text.ends_with('.') { "." } }
-}
-
-/// The responses that have their own layout. A job stores its response as JSON.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum JobResponse {
-    Loss(Box<LossReport>),
-    Preview(PolicyPreview),
-    Test(BackendTestReport),
-    Map(PinMap),
-    Other(Map<String, Value>),
-}
-
-fn describe_result(response: &Value) -> Markup {
-    match JobResponse::deserialize(response) {
-        Ok(JobResponse::Loss(report)) => loss(&report),
-        Ok(JobResponse::Preview(report)) => preview(&report),
-        Ok(JobResponse::Test(report)) => steps(&report),
-        Ok(JobResponse::Map(report)) => map(&report),
-        Ok(JobResponse::Other(fields)) => facts(&fields),
-        Err(_) => html! {},
-    }
-}
-
-/// Renders the scalar fields of a response.
-fn facts(fields: &Map<String, Value>) -> Markup {
-    let shown = |name: &str, value: &Value| match value {
-        Value::Number(number) => match number.as_u64() {
-            Some(number) if name.ends_with("bytes") => Some(bytes(number)),
-            Some(seconds) if name.ends_with("_s") => Some(format_duration(seconds)),
-            Some(number) => Some(grouped(number)),
-            None => Some(number.to_string()),
-        },
-        Value::String(text) if !text.is_empty() => Some(text.clone()),
-        Value::Bool(true) => Some("yes".to_owned()),
-        _ => None,
     };
     html! {
-        dl.said {
-            @for (name, value) in fields {
-                @if let Some(value) = shown(name, value) {
-                    (fact(&capital(&name.trim_end_matches("_s").replace('_', " ")), value))
-                }
-            }
-        }
+        div id={ "job-" (job.id) } class={ "outcome notice " (class) } role="status"
+            data-live[job.state == JobState::Running] data-job=(job.id) { (body) }
     }
 }
 
-fn steps(report: &BackendTestReport) -> Markup {
+fn running(job: &Job) -> Markup {
     html! {
-        ul.copies {
-            @for step in &report.steps {
-                li.badge.good {
-                    (step.step) " "
-                    (format!("{:.1} ms", step.ms))
-                }
+        p { strong { "In progress: " (job.what) "." } }
+        p {
+            @if let Some(report) = &job.progress {
+                (capital(&report.what)) ": " (progress(&report.what, report.done, report.total)) ". "
             }
+            a href="/activity" { "The job continues if you leave this page." }
         }
     }
 }
 
-/// Renders `cairn pin map` as a heat map. A cell's intensity is its share of the row's files.
-fn map(report: &PinMap) -> Markup {
-    const COLUMNS: [(&str, &str); 6] = [
-        ("#Below minimum", "bad"),
-        ("#Below target", "warn"),
-        ("#Verified today", "good"),
-        ("#Within a week", "good"),
-        ("#Within a month", "good"),
-        ("#Older", "warn"),
-    ];
-    let strength = |part: u64, all: u64| match part * 10 / all.max(1) {
-        _ if part == 0 => "",
-        0..=2 => "faint",
-        3..=7 => "half",
-        _ => "full",
+fn failure(job: &Job) -> Markup {
+    html! {
+        p { strong { "Could not " (job.what) "." } }
+        @if let Some(problem) = &job.problem { p.lines { (sentence(problem)) } }
+    }
+}
+
+/// Decodes the job's response as the type that `describe` takes.
+fn with<R: DeserializeOwned, O: Into<Outcome>>(
+    job: &Job,
+    describe: impl FnOnce(&R) -> O,
+) -> Option<Outcome> {
+    Some(describe(&R::deserialize(job.answer.as_ref()?).ok()?).into())
+}
+
+/// Returns `None` for a job that the dashboard did not start.
+fn describe(job: &Job) -> Option<Outcome> {
+    match Action::from_label(&job.what)? {
+        Action::CreateFolder => {
+            with(job, |done: &EditedFiles| format!("Created the folder {}.", done.path))
+        }
+        Action::Rename => with(job, |done: &EditedFiles| {
+            format!("Renamed {} to {}.", done.path, done.to.as_deref().unwrap_or_default())
+        }),
+        Action::Delete => with(job, deleted),
+        Action::Replicate => with(job, replicated),
+        Action::Verify => with(job, verified),
+        Action::Retry => with(job, |done: &PinsRetried| match done.contents {
+            0 => "Nothing was waiting for a retry.".to_owned(),
+            count => format!("Retrying {} now.", pins(count)),
+        }),
+        Action::Postpone => with(job, |done: &PinsCancelled| match done.cancelled {
+            0 => "Nothing was postponed: no selected pin is waiting for copies.".to_owned(),
+            count => format!("Postponed the replication of {} for a day.", pins(count)),
+        }),
+        Action::Unpin => with(job, unpinned),
+        Action::CountFiles => with(job, reports::map),
+        Action::Pause => with(job, |done: &QueuePauses| format!("Paused {}.", scope(done))),
+        Action::Resume => with(job, |done: &QueuePauses| format!("Resumed {}.", scope(done))),
+        Action::Heal => with(job, healed),
+        Action::Checkpoint => with(job, checkpointed),
+        Action::TestBackend => with(job, tested),
+        Action::AddBackend => with(job, added),
+        Action::SetBackend => with(job, |done: &ChangedBackend| match done.changed.len() {
+            0 => format!("The settings of {} are unchanged.", done.id),
+            _ => format!("Saved the settings of {}.", done.id),
+        }),
+        Action::RecoverBackend => with(job, recovered),
+        Action::SetReadOnly => with(job, |done: &ReadOnlyState| {
+            format!("{} is now {}.", done.id, if done.read_only { "read-only" } else { "writable" })
+        }),
+        Action::Drain => with(job, drained),
+        Action::RemoveBackend => with(job, removed),
+        Action::SimulateLoss => with(job, reports::loss),
+        Action::Rebalance => with(job, rebalanced),
+        Action::SetPolicy | Action::PreviewPolicy => with(job, policy_set),
+        Action::DefinePolicy => with(job, |done: &DefinedPolicy| {
+            Outcome::from(format!("Saved the policy {}.", done.name))
+                .warn(unknown_backends(&done.unknown_backends))
+        }),
+        Action::RemovePolicy => {
+            with(job, |done: &RemovedPolicy| format!("Removed the policy {}.", done.name))
+        }
+        Action::SetSettings => with(job, |done: &ChangedSettings| {
+            let later = done.at_next_mount.iter();
+            Outcome::from("Saved the settings.".to_owned())
+                .warn(later.map(|key| format!("`{key}` takes effect at the next mount.")))
+        }),
+        Action::CreateSnapshot => with(job, |done: &Snapshot| {
+            format!("Created the snapshot {} with {}.", done.name, files(done.files))
+        }),
+        Action::RestoreSnapshot => with(job, |done: &RestoredTree| {
+            format!("Restored {} ({}) to {}.", files(done.files), bytes(done.bytes), done.path)
+        }),
+        Action::RemoveSnapshot => {
+            with(job, |done: &RemovedSnapshot| format!("Deleted the snapshot {}.", done.removed))
+        }
+    }
+}
+
+fn pins(count: u64) -> String {
+    counted(count, "pin", "pins")
+}
+
+fn files(count: u64) -> String {
+    counted(count, "file", "files")
+}
+
+fn copies(count: u64) -> String {
+    counted(count, "copy", "copies")
+}
+
+fn deleted(done: &EditedFiles) -> String {
+    match done.entries.saturating_sub(1) {
+        0 => format!("Deleted {}.", done.path),
+        inside => {
+            format!("Deleted {} and {} in it.", done.path, counted(inside, "entry", "entries"))
+        }
+    }
+}
+
+fn replicated(done: &PinsReplicated) -> Outcome {
+    let complete = done.complete.unwrap_or_default();
+    let have = counted(complete, "pin has", "pins have");
+    let text = match &done.to {
+        Some(backend) => format!("{have} a copy on {backend}."),
+        None => format!("{have} the target number of copies."),
     };
-    let path = report.path.trim_end_matches('/');
-    let head_of: Vec<&str> =
-        ["Name", "#Files"].into_iter().chain(COLUMNS.iter().map(|column| column.0)).collect();
-    html! {
-        table.heat {
-            (head(&head_of))
-            tbody {
-                @for row in &report.rows {
-                    @let (name, files) = (&row.name, row.files);
-                    @let to = path_in_url(format!("{path}/{name}").as_bytes());
-                    tr {
-                        th scope="row" {
-                            @if row.directory { a href={ "/files?path=" (to) } { (name) "/" } }
-                            @else { (name) }
-                        }
-                        td.number data-column="Files" { div { (grouped(files)) } }
-                        @for (&count, (title, class)) in row.counts.iter().zip(COLUMNS) {
-                            td class={ "number " (class) " " (strength(count, files)) } data-column=(title.trim_start_matches('#')) {
-                                div { (grouped(count)) }
-                            }
-                        }
-                    }
-                }
-            }
+    let left = done.contents.saturating_sub(complete);
+    let warning = || format!("{} could not be copied yet; Activity shows why.", pins(left));
+    Outcome::from(text).warn((left > 0).then(warning))
+}
+
+fn verified(done: &PinsVerified) -> Outcome {
+    let intact = copies(done.verified + done.audited);
+    let repaired =
+        || format!("{} failed verification and had to be repaired.", copies(done.repaired));
+    Outcome::from(format!("Verified {intact} of {}.", pins(done.contents)))
+        .warn((done.repaired > 0).then(repaired))
+}
+
+fn unpinned(done: &PinsUnpinned) -> String {
+    let what = match done.unpinned.as_slice() {
+        [only] => only.path.clone(),
+        all => files(all.len() as u64),
+    };
+    format!("Unpinned {what}. One copy is kept; to undo this, clear the file's policy override.")
+}
+
+fn scope(done: &QueuePauses) -> String {
+    done.backend.as_ref().map_or_else(|| "replication".into(), |id| format!("replication to {id}"))
+}
+
+fn healed(done: &HealReport) -> Outcome {
+    let text = if done.healed == 0 && done.left == 0 && done.cannot.is_empty() {
+        "No pin needed repair.".to_owned()
+    } else {
+        format!(
+            "Repaired {}; {} still need copies.",
+            pins(done.healed),
+            grouped(done.below_min + done.below_target)
+        )
+    };
+    let blocked = done.cannot.iter();
+    Outcome::from(text).warn(
+        blocked.map(|one| format!("{} cannot be repaired: {}.", pins(one.contents), one.reason)),
+    )
+}
+
+fn checkpointed(done: &CheckpointStatus) -> Outcome {
+    let locations: Vec<String> = done.places.iter().map(ToString::to_string).collect();
+    Outcome::from(format!("Checkpoint {} is stored on {}.", done.sequence, locations.join(", ")))
+        .warn(done.refused.iter().cloned())
+}
+
+fn tested(done: &BackendTestReport) -> String {
+    let total: f64 = done.steps.iter().map(|step| step.ms).sum();
+    format!("The backend passed all {} steps of the test in {total:.0} ms.", done.steps.len())
+}
+
+fn added(done: &AddedBackend) -> Outcome {
+    let id = &done.id;
+    let text = if done.moved {
+        format!("Found the backend {id} at its new address.")
+    } else {
+        format!("Added the backend {id}. Copies are uploaded in the background.")
+    };
+    let shared = done.same_place_as.as_ref().map(|other| {
+        format!(
+            "{id} is on the same disk or in the same failure domain as {other}. One failure can \
+             destroy both, so their copies count as one."
+        )
+    });
+    Outcome::from(text).warn(shared).warn(done.warning.clone())
+}
+
+fn recovered(done: &RecoveredBackend) -> Outcome {
+    let id = &done.id;
+    if done.state == Some(BackendState::Down) {
+        return Outcome::from(html! {}).warn([format!("{id} is still unreachable.")]);
+    }
+    let (verified, waiting) = (copies(done.proven), grouped(done.waiting));
+    Outcome::from(format!("{id} is reachable: {verified} verified, {waiting} still to verify."))
+        .warn((done.bad > 0).then(|| format!("{} failed verification.", copies(done.bad))))
+}
+
+fn drained(done: &DrainReport) -> String {
+    let id = &done.id;
+    if !done.draining {
+        return format!("Stopped draining {id}. It accepts new copies again.");
+    }
+    if done.copies_left == 0 {
+        return format!("{id} is empty and can be removed.");
+    }
+    let eta = done.eta_s.filter(|seconds| *seconds > 0);
+    let eta = eta.map_or_else(String::new, |eta| format!(", about {}", format_duration(eta)));
+    format!("Started draining {id}: {} left to move{eta}.", copies(done.copies_left))
+}
+
+fn removed(done: &RemovedBackend) -> Outcome {
+    let lost = done.last_copies_given_up;
+    let warning = || {
+        format!(
+            "it held the last verified copy of {}: {}.",
+            pins(lost),
+            done.given_up_paths.join(", ")
+        )
+    };
+    Outcome::from(format!("Removed the backend {}.", done.id)).warn((lost > 0).then(warning))
+}
+
+fn rebalanced(done: &RebalanceReport) -> Outcome {
+    let job = &done.migration.job;
+    let text = match job.left + job.moved {
+        0 => "No copies need to move.".to_owned(),
+        count => format!("Moving {} ({}).", copies(count), bytes(job.left_bytes + job.moved_bytes)),
+    };
+    let skipped = done.room_not_known.iter();
+    Outcome::from(text)
+        .warn(skipped.map(|id| format!("{id} was skipped: its free space is unknown.")))
+}
+
+fn policy_set(done: &PolicyChange) -> Outcome {
+    match done {
+        PolicyChange::Preview(preview) => reports::preview(preview).into(),
+        PolicyChange::Volume(_) => "Saved the volume policy.".to_owned().into(),
+        PolicyChange::Path(change) => {
+            Outcome::from(format!("Saved the policy of {}.", change.path))
+                .warn(unknown_backends(&change.unknown_backends))
         }
     }
 }
 
-fn tally(part: &LossTally) -> String {
-    format!("{}, {}", counted(part.contents, "pin", "pins"), bytes(part.bytes))
-}
-
-/// Renders the result of a loss simulation.
-pub(super) fn loss(report: &LossReport) -> Markup {
-    let heal = &report.heal;
-    let time = heal.seconds.map_or_else(|| "not measured yet".to_owned(), format_duration);
-    let ids = report.gone.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    html! {
-        p { "Without " strong { (ids) } ":" }
-        dl.said {
-            (fact("Permanently lost", tally(&report.lost)))
-            (fact("Below minimum", tally(&report.below_min)))
-            (fact("Below target", tally(&report.below_target)))
-            (fact("To upload", format!("{}, {}", counted(heal.copies, "copy", "copies"), bytes(heal.bytes))))
-            (fact("Time to heal", time))
-            (fact("No backend available for", counted(heal.unplaced_copies, "copy", "copies")))
-            (fact("One-time cost", report.cost.once.clone()))
-        }
-        @if !report.paths.is_empty() {
-            details {
-                summary { "Most affected files" }
-                ul {
-                    @for file in &report.paths {
-                        li { (file.path) " " span.quiet { (file.harm.replace('_', " ")) } }
-                    }
-                }
-            }
-        }
-    }
-}
-
-/// Renders the result of a policy dry run.
-pub(super) fn preview(report: &PolicyPreview) -> Markup {
-    let PolicyPreview { before, after, .. } = report;
-    let change = |before: u64, after: u64| format!("{} (now {})", grouped(after), grouped(before));
-    html! {
-        dl.said {
-            (fact("Below minimum", change(before.below_min, after.below_min)))
-            (fact("Below target", change(before.below_target, after.below_target)))
-            (fact("At target", change(before.at_target, after.at_target)))
-            (fact("Above maximum", change(before.over_max, after.over_max)))
-            (fact("To upload", format!("{}, {}", counted(report.copies_to_make, "copy", "copies"), bytes(report.bytes_to_send))))
-            (fact("To release", counted(report.copies_to_give_up, "copy", "copies")))
-        }
-    }
+fn unknown_backends(ids: &[String]) -> impl Iterator<Item = String> {
+    ids.iter().map(|id| format!("the policy names {id}, which is not a backend of this volume."))
 }

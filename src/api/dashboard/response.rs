@@ -1,9 +1,10 @@
 //! The result types of the page handlers.
 
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 
-use super::components::words;
+use super::components::{capital, sentence, words};
 use super::view::frame;
 use crate::api::error::{Problem, ProblemCode};
 use crate::protocol::failure::Failure;
@@ -13,6 +14,11 @@ pub(super) type Page = Result<Markup, ErrorPage>;
 
 /// The response to a form submission.
 pub(super) type FormResult = Result<Response, ErrorPage>;
+
+/// Responds with a page whose form was rejected and is shown again.
+pub(super) fn rejected(page: Markup) -> Response {
+    (StatusCode::BAD_REQUEST, page).into_response()
+}
 
 /// A [`Problem`] rendered as HTML.
 pub(super) struct ErrorPage(pub Problem);
@@ -32,9 +38,17 @@ impl From<Failure> for ErrorPage {
 impl IntoResponse for ErrorPage {
     fn into_response(self) -> Response {
         let Self(problem) = self;
+        // The default hints of these codes address API clients.
+        let hint = match problem.code {
+            code if problem.hint != code.hint() => problem.hint.as_str(),
+            ProblemCode::Usage | ProblemCode::MediaType => "go back and check your input",
+            ProblemCode::NotFound => "it may have been renamed or deleted",
+            ProblemCode::Degraded => "the Backends page shows which backend is unavailable",
+            _ => problem.hint.as_str(),
+        };
         let body = html! {
-            h1 { (words(&super::outcome::capital(&problem.detail))) }
-            p { (super::outcome::sentence(&problem.hint)) }
+            h1 { (words(&capital(&problem.detail))) }
+            p { (sentence(hint)) }
             p { a href="/" { "Go to the overview" } }
         };
         let is_known = problem.code != ProblemCode::Unauthenticated;

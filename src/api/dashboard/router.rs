@@ -7,6 +7,10 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 
+use super::pages::{
+    activity, add_backend, backend, backends, drain, events, file, file_edits, files, overview,
+    pin, pins, policies, reference, sign_in, snapshots, trends,
+};
 use super::response::ErrorPage;
 use crate::api::auth::middleware::wants_page;
 use crate::api::error::{Problem, ProblemCode};
@@ -24,36 +28,26 @@ pub(crate) async fn nothing(uri: Uri, headers: HeaderMap) -> Response {
 /// Returns the router for the dashboard's pages and assets.
 pub(crate) fn router() -> Router<Arc<Provider>> {
     Router::new()
-        .route("/", get(super::pages::overview::overview))
-        .route("/files", get(super::pages::files::files).post(super::pages::files::send))
-        .route("/file", get(super::pages::file::file).post(super::pages::file::change))
-        .route("/pins", get(super::pages::pins::pins).post(super::pages::pins::change))
-        .route("/pins/{cid}", get(super::pages::pins::pin))
-        .route(
-            "/backends",
-            get(super::pages::backends::backends).post(super::pages::backends::change),
-        )
-        .route(
-            "/backends/add",
-            get(super::pages::add_backend::choose).post(super::pages::add_backend::add),
-        )
-        .route(
-            "/backends/{id}",
-            get(super::pages::backend::backend).post(super::pages::backend::change),
-        )
-        .route("/backends/{id}/remove", get(super::pages::backend::removal))
-        .route(
-            "/policies",
-            get(super::pages::policies::policies).post(super::pages::policies::change),
-        )
-        .route(
-            "/activity",
-            get(super::pages::activity::activity).post(super::pages::activity::change),
-        )
-        .route("/events", get(super::pages::activity::events))
-        .route("/trends", get(super::pages::trends::trends).post(super::pages::trends::change))
-        .route("/api", get(super::pages::reference::reference))
-        .route("/sign-in", get(super::pages::sign_in::ask).post(super::pages::sign_in::begin))
-        .route("/sign-out", post(super::pages::sign_in::end))
+        .route("/", get(overview::overview))
+        .route("/files", get(files::files).post(files::upload))
+        .route("/files/folder", get(file_edits::ask_folder).post(file_edits::create_folder))
+        .route("/files/rename", get(file_edits::ask_rename).post(file_edits::rename))
+        .route("/files/delete", get(file_edits::ask_delete).post(file_edits::delete))
+        .route("/file", get(file::file).post(file::change))
+        .route("/pins", get(pins::pins).post(pin::change))
+        .route("/pins/{cid}", get(pin::pin))
+        .route("/snapshots", get(snapshots::snapshots).post(snapshots::change))
+        .route("/backends", get(backends::backends).post(backends::change))
+        .route("/backends/add", get(add_backend::choose).post(add_backend::add))
+        .route("/backends/{id}", get(backend::backend).post(backend::change))
+        .route("/backends/{id}/drain", get(drain::ask))
+        .route("/backends/{id}/remove", get(backend::removal))
+        .route("/policies", get(policies::policies).post(policies::change))
+        .route("/activity", get(activity::activity).post(activity::change))
+        .route("/events", get(events::events))
+        .route("/trends", get(trends::trends).post(trends::change))
+        .route("/api", get(reference::reference))
+        .route("/sign-in", get(sign_in::ask).post(sign_in::begin))
+        .route("/sign-out", post(sign_in::end))
         .route("/assets/{name}", get(super::assets::asset))
 }

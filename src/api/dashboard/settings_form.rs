@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use maud::{Markup, html};
 
-use super::components::button;
+use super::components::primary_button;
 use super::fields::Fields;
-use crate::api::error::{Problem, ProblemCode};
+use super::input::Input;
 use crate::protocol::operations::settings::{SetSettings, VolumeSettings};
 use crate::types::ByteSize;
+use crate::types::input::duration::{format_duration, parse_seconds};
 
 /// How a setting is read, formatted and parsed.
 #[derive(Clone, Copy)]
@@ -18,96 +19,173 @@ enum Kind {
     Time(fn(&VolumeSettings) -> u64),
     /// Stored in bytes and shown like `64MiB`.
     Size(fn(&VolumeSettings) -> u64),
-    /// Passed through unchanged.
+    Count(fn(&VolumeSettings) -> u64),
+    /// Passed through unchanged. It may be empty.
     Text(fn(&VolumeSettings) -> String),
+    /// A choice between automatic and manual operation.
+    Mode(fn(&VolumeSettings) -> bool),
 }
 
-/// Key (`section.key`), label and kind of each setting.
-const VALUES: &[(&str, &str, Kind)] = &[
-    (
+/// A control, whose name is the setting's `section.key`, and its kind.
+type Setting = (Input<'static>, Kind);
+
+const fn setting(
+    key: &'static str,
+    label: &'static str,
+    help: &'static str,
+    kind: Kind,
+) -> Setting {
+    (Input::new(key, label, help), kind)
+}
+
+const BASIC: &[Setting] = &[
+    setting(
+        "replication.automatic",
+        "Repair",
+        "Whether lost and damaged copies are found and replaced without a command.",
+        Kind::Mode(|s| s.replication.automatic),
+    ),
+    setting(
         "replication.grace_s",
-        "Re-replicate after a backend is offline for",
+        "Outage grace period",
+        "How long a backend may be unreachable before its copies are replaced.",
         Kind::Time(|s| s.replication.grace_s),
     ),
-    (
-        "replication.check_interval_s",
-        "Policy check interval",
-        Kind::Time(|s| s.replication.check_interval_s),
-    ),
-    (
-        "replication.probe_interval_s",
-        "Health probe interval",
-        Kind::Time(|s| s.replication.probe_interval_s),
-    ),
-    (
-        "replication.retry_interval_s",
-        "Retry interval for offline backends",
-        Kind::Time(|s| s.replication.retry_interval_s),
-    ),
-    (
-        "replication.scrub_days",
-        "Scrub period (days)",
-        Kind::Text(|s| s.replication.scrub_days.to_string()),
-    ),
-    (
-        "replication.scrub_bytes_per_second",
-        "Scrub rate limit (per second)",
-        Kind::Size(|s| s.replication.scrub_bytes_per_second),
-    ),
-    (
-        "replication.sample_contents",
-        "Extra pins verified daily per backend",
-        Kind::Text(|s| s.replication.sample_contents.to_string()),
-    ),
-    (
-        "replication.proof_age_s",
-        "Maximum verification age to release another copy",
-        Kind::Time(|s| s.replication.proof_age_s),
-    ),
-    (
-        "replication.dedup_proof_s",
-        "Maximum verification age for deduplication",
-        Kind::Time(|s| s.replication.dedup_proof_s),
-    ),
-    (
-        "replication.collect_interval_s",
-        "Garbage collection interval",
-        Kind::Time(|s| s.replication.collect_interval_s),
-    ),
-    (
-        "replication.collect_grace_s",
-        "Garbage collection grace period on backends",
-        Kind::Time(|s| s.replication.collect_grace_s),
-    ),
-    (
+    setting(
         "capacity.alarm_bytes",
-        "Alarm threshold for total file size",
+        "Volume size alarm",
+        "Total size of all files that raises an alarm.",
         Kind::Size(|s| s.capacity.alarm_bytes),
     ),
-    (
+    setting(
         "capacity.local_alarm_bytes",
-        "Alarm threshold for the local store",
+        "Local store alarm",
+        "Size of the local store that raises an alarm.",
         Kind::Size(|s| s.capacity.local_alarm_bytes),
     ),
-    (
+];
+
+const ADVANCED: &[Setting] = &[
+    setting(
+        "replication.check_interval_s",
+        "Policy check interval",
+        "How often all files are checked against their policies.",
+        Kind::Time(|s| s.replication.check_interval_s),
+    ),
+    setting(
+        "replication.probe_interval_s",
+        "Health check interval",
+        "How often a reachable backend is probed.",
+        Kind::Time(|s| s.replication.probe_interval_s),
+    ),
+    setting(
+        "replication.retry_interval_s",
+        "Reconnect interval",
+        "How often an unreachable backend is probed.",
+        Kind::Time(|s| s.replication.retry_interval_s),
+    ),
+    setting(
+        "replication.scrub_days",
+        "Scrub period in days",
+        "Every copy is verified once in this period.",
+        Kind::Count(|s| s.replication.scrub_days),
+    ),
+    setting(
+        "replication.scrub_bytes_per_second",
+        "Scrub rate limit",
+        "Maximum data read per second for verification.",
+        Kind::Size(|s| s.replication.scrub_bytes_per_second),
+    ),
+    setting(
+        "replication.sample_contents",
+        "Daily spot checks",
+        "Extra copies verified on each backend per day.",
+        Kind::Count(|s| s.replication.sample_contents),
+    ),
+    setting(
+        "replication.proof_age_s",
+        "Verification stays valid for",
+        "A copy is released only if the others were verified this recently.",
+        Kind::Time(|s| s.replication.proof_age_s),
+    ),
+    setting(
+        "replication.dedup_proof_s",
+        "Deduplication trust period",
+        "Data that is written again relies on a verification this recent.",
+        Kind::Time(|s| s.replication.dedup_proof_s),
+    ),
+    setting(
+        "replication.collect_interval_s",
+        "Garbage collection interval",
+        "How often unused data is deleted from a backend.",
+        Kind::Time(|s| s.replication.collect_interval_s),
+    ),
+    setting(
+        "replication.collect_grace_s",
+        "Garbage retention",
+        "How long unused data stays on a backend.",
+        Kind::Time(|s| s.replication.collect_grace_s),
+    ),
+    setting(
         "capacity.cost_ceiling",
-        "Alarm threshold for monthly cost (empty: none)",
+        "Monthly cost ceiling",
+        "Limit for the cost of all copies. Leave empty for none.",
         Kind::Text(|s| s.capacity.cost_ceiling.clone()),
     ),
 ];
 
-fn field_text(kind: Kind, settings: &VolumeSettings) -> String {
-    match kind {
-        Kind::Time(get) => {
-            humantime::format_duration(Duration::from_secs(get(settings))).to_string()
+fn settings() -> impl Iterator<Item = &'static Setting> {
+    BASIC.iter().chain(ADVANCED)
+}
+
+/// Returns the names of the form's fields.
+pub(super) fn names() -> impl Iterator<Item = &'static str> {
+    settings().map(|(input, _)| input.name)
+}
+
+impl Kind {
+    /// Formats the current value without rounding, so that it parses to the same value.
+    fn text(self, settings: &VolumeSettings) -> String {
+        match self {
+            Self::Time(get) => {
+                let duration = Duration::from_secs(get(settings));
+                let short = format_duration(duration);
+                if parse_seconds(&short) == Ok(duration) {
+                    short
+                } else {
+                    format!("{}s", duration.as_secs())
+                }
+            }
+            Self::Size(get) => exact_size(get(settings)),
+            Self::Count(get) => get(settings).to_string(),
+            Self::Text(get) => get(settings),
+            Self::Mode(get) => get(settings).to_string(),
         }
-        Kind::Size(get) => exact(get(settings)),
-        Kind::Text(get) => get(settings),
+    }
+
+    /// Converts typed text to the value for `cairn.toml`.
+    fn parse(self, text: &str) -> Result<String, String> {
+        match self {
+            Self::Text(_) | Self::Mode(_) => Ok(text.to_owned()),
+            _ if text.is_empty() => Err("enter a value".to_owned()),
+            Self::Time(_) => match parse_seconds(text)? {
+                duration if duration.subsec_nanos() == 0 => Ok(duration.as_secs().to_string()),
+                _ => Err(format!("`{text}` is not a whole number of seconds")),
+            },
+            Self::Size(_) => text
+                .parse::<ByteSize>()
+                .map(|size| size.0.to_string())
+                .map_err(|error| error.to_string()),
+            Self::Count(_) => text
+                .parse::<u64>()
+                .map(|count| count.to_string())
+                .map_err(|_| format!("`{text}` is not a whole number")),
+        }
     }
 }
 
 /// Formats a size in the largest unit that divides it exactly.
-fn exact(bytes: u64) -> String {
+fn exact_size(bytes: u64) -> String {
     let units =
         [("TiB", 1 << 40), ("TB", 1_000_000_000_000), ("GiB", 1 << 30), ("GB", 1_000_000_000)];
     let units = units.into_iter().chain([("MiB", 1 << 20), ("MB", 1_000_000), ("KiB", 1 << 10)]);
@@ -115,50 +193,52 @@ fn exact(bytes: u64) -> String {
     whole.map_or_else(|| bytes.to_string(), |(name, unit)| format!("{}{name}", bytes / unit))
 }
 
-/// Renders the form with the current settings.
-pub(super) fn form(settings: &VolumeSettings) -> Markup {
-    let automatic = settings.replication.automatic;
-    html! {
-        form.grid method="post" action="/policies" {
-            div {
-                label for="automatic" { "Detect and repair lost or damaged copies" }
-                select #automatic name="replication.automatic" {
-                    option value="true" selected[automatic] { "automatically" }
-                    option value="false" selected[!automatic] { "on request" }
+/// Returns the form's values for the current settings.
+pub(super) fn values(current: &VolumeSettings) -> Fields {
+    Fields::of(settings().map(|(input, kind)| (input.name, kind.text(current))))
+}
+
+pub(super) fn form(fields: &Fields) -> Markup {
+    let controls = |settings: &[Setting]| {
+        html! {
+            div.grid {
+                @for (input, kind) in settings {
+                    @if matches!(kind, Kind::Mode(_)) {
+                        (input.select(fields, &[("true", "Automatic"), ("false", "Manual")]))
+                    } @else {
+                        (input.text(fields))
+                    }
                 }
             }
-            @for (key, label, kind) in VALUES {
-                div {
-                    label for=(key) { (label) }
-                    input id=(key) name=(key) value=(field_text(*kind, settings)) autocomplete="off";
-                }
-            }
-            p.actions { (button("keep", "Apply")) }
         }
-        p.quiet { "Enter durations as 90s, 15m, 12h or 30days, and sizes as 500GB or 64MiB." }
+    };
+    html! {
+        p.quiet { "Enter durations like 90s, 15m or 7d, and sizes like 500 GB or 1.5 TiB." }
+        form method="post" action="/policies" {
+            (controls(BASIC))
+            details open[fields.has_error_in(ADVANCED.iter().map(|(input, _)| input.name))] {
+                summary { "Advanced settings" }
+                (controls(ADVANCED))
+            }
+            p.actions { (primary_button("settings", "Save settings")) }
+        }
     }
 }
 
-/// Converts the submitted form to the request that applies it.
-pub(super) fn parse_form(fields: &Fields) -> Result<SetSettings, Problem> {
+/// Returns the request that applies the changed values, and marks the invalid ones.
+pub(super) fn parse_form(fields: &mut Fields, current: &VolumeSettings) -> SetSettings {
     let mut values = BTreeMap::new();
-    values
-        .insert("replication.automatic".to_owned(), fields.one("replication.automatic").to_owned());
-    for (key, label, kind) in VALUES {
-        let text = fields.one(key);
-        let invalid = |error: &dyn std::fmt::Display| {
-            Problem::new(ProblemCode::Usage, format!("{label} `{text}`: {error}"))
-        };
-        let value = match kind {
-            Kind::Time(_) => {
-                humantime::parse_duration(text).map_err(|e| invalid(&e))?.as_secs().to_string()
-            }
-            Kind::Size(_) => text.parse::<ByteSize>().map_err(|e| invalid(&e))?.0.to_string(),
-            Kind::Text(_) => text.to_owned(),
-        };
-        values.insert((*key).to_owned(), value);
+    for (input, kind) in settings() {
+        let Some(text) = fields.raw(input.name).map(str::trim) else { continue };
+        if text == kind.text(current) {
+            continue;
+        }
+        match kind.parse(text) {
+            Ok(value) => values.extend([(input.name.to_owned(), value)]),
+            Err(error) => fields.reject(input.name, error),
+        }
     }
-    Ok(SetSettings { values, policy: String::new() })
+    SetSettings { values, policy: String::new() }
 }
 
 #[cfg(test)]
@@ -169,34 +249,29 @@ mod tests {
 
     #[test]
     fn form_values_round_trip() {
-        let settings = json!({
+        let stored = json!({
             "policy": "", "values": {},
             "replication": {
                 "call_deadline_s": 60, "level_deadline_s": 60,
                 "automatic": true, "grace_s": 900, "check_interval_s": 901, "probe_interval_s": 300,
                 "retry_interval_s": 5, "scrub_days": 30, "scrub_bytes_per_second": 64 << 20,
-                "sample_contents": 64, "proof_age_s": 86_400, "dedup_proof_s": 604_800,
+                "sample_contents": 64, "proof_age_s": 90_061, "dedup_proof_s": 604_800,
                 "collect_interval_s": 86_400, "collect_grace_s": 0,
             },
             "capacity": {
                 "alarm_bytes": 50_000_000_000_u64, "local_alarm_bytes": 1001, "cost_ceiling": "2.5",
             },
         });
-        let typed: VolumeSettings = serde_json::from_value(settings.clone()).unwrap();
-        let shown =
-            VALUES.iter().map(|(key, _, kind)| ((*key).to_owned(), field_text(*kind, &typed)));
-        let automatic = ("replication.automatic".to_owned(), "true".to_owned());
-        let fields: Vec<_> = shown.chain([automatic]).collect();
-        assert!(fields.contains(&("replication.grace_s".into(), "15m".into())), "{fields:?}");
-        assert!(fields.contains(&("capacity.alarm_bytes".into(), "50GB".into())), "{fields:?}");
-        let Ok(SetSettings { values, .. }) = parse_form(&Fields::of(fields)) else {
-            panic!("none")
-        };
-        for (key, value) in &values {
-            let (section, name) = key.split_once('.').unwrap();
-            let known = &settings[section][name];
+        let current: VolumeSettings = serde_json::from_value(stored.clone()).unwrap();
+        let mut fields = values(&current);
+        assert_eq!(fields.one("replication.grace_s"), "15m");
+        assert_eq!(fields.one("capacity.alarm_bytes"), "50GB");
+        for (input, kind) in settings() {
+            let (section, name) = input.name.split_once('.').unwrap();
+            let known = &stored[section][name];
             let known = known.as_str().map_or_else(|| known.to_string(), str::to_owned);
-            assert_eq!(*value, known, "{key}");
+            assert_eq!(kind.parse(fields.one(input.name)), Ok(known), "{name}");
         }
+        assert!(parse_form(&mut fields, &current).values.is_empty() && fields.is_valid());
     }
 }

@@ -9,12 +9,16 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
 
+use super::action::Action;
+use super::components::unix_moment;
+use super::copies::Outages;
 use super::response::{ErrorPage, FormResult};
 use super::{assets, outcome};
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
+use crate::protocol::operations::status::report::ListBackends;
 use crate::protocol::request::{IntoMessage, Request};
 use crate::types::Timestamp;
 
@@ -23,18 +27,22 @@ const PAGES: &[(&str, &str)] = &[
     ("/", "Overview"),
     ("/files", "Files"),
     ("/pins", "Pins"),
+    ("/snapshots", "Snapshots"),
     ("/backends", "Backends"),
     ("/policies", "Policies"),
     ("/activity", "Activity"),
     ("/trends", "Trends"),
 ];
 
+/// Maximum number of job results shown on one page.
+const MAX_NOTICES: usize = 64;
+
 /// The context of one page request.
 pub(super) struct View {
     pub provider: Arc<Provider>,
     pub caller: Caller,
-    /// The job named by the `job` query parameter, whose result the page shows.
-    job: Option<Job>,
+    /// The jobs named by `job` query parameters, whose results the page shows.
+    jobs: Vec<Job>,
 }
 
 impl FromRequestParts<Arc<Provider>> for View {
@@ -48,10 +56,13 @@ impl FromRequestParts<Arc<Provider>> for View {
         let anonymous = || Problem::new(ProblemCode::Unauthenticated, "authentication required");
         let caller = caller.ok_or_else(anonymous)?;
         let query = parts.uri.query().unwrap_or_default();
-        let job = query.split('&').find_map(|part| part.strip_prefix("job="));
+        let ids = query.split('&').filter_map(|part| part.strip_prefix("job="));
         // Ignore a job that is no longer retained.
-        let job = job.and_then(|id| provider.jobs.get_for(&caller, id).ok());
-        Ok(Self { provider: Arc::clone(provider), caller, job })
+        let jobs = ids
+            .take(MAX_NOTICES)
+            .filter_map(|id| provider.jobs.get_for(&caller, id).ok())
+            .collect();
+        Ok(Self { provider: Arc::clone(provider), caller, jobs })
     }
 }
 
@@ -66,29 +77,41 @@ impl View {
         self.caller.role >= role
     }
 
-    /// Runs a change as a job and redirects to `back`, which shows the result.
-    pub async fn change(
-        &self,
-        role: Role,
-        what: (&str, impl IntoMessage),
-        back: &str,
-    ) -> FormResult {
-        self.caller.need(role)?;
-        let job = self.provider.run_job(&self.caller, what).await?;
-        Ok(Self::to(back, &job))
+    /// Returns the backends that are unreachable.
+    pub async fn outages(&self) -> Result<Outages, Problem> {
+        Ok(Outages::of(&self.call(ListBackends {}).await?))
     }
 
-    /// Redirects to `page`, which shows the result of `job`.
-    pub fn to(page: &str, job: &Job) -> Response {
-        let and = if page.contains('?') { '&' } else { '?' };
-        let to = format!("{page}{and}job={}", job.id);
+    /// Starts a change as a job, if the caller's role allows it. The job may still be running.
+    pub async fn run(&self, action: Action, request: impl IntoMessage) -> Result<Job, Problem> {
+        self.caller.need(action.role())?;
+        self.provider.run_job(&self.caller, (action.label(), request)).await
+    }
+
+    /// Runs a change and redirects to `back`, which shows the result.
+    pub async fn change(
+        &self,
+        action: Action,
+        request: impl IntoMessage,
+        back: &str,
+    ) -> FormResult {
+        Ok(Self::redirect(back, &[self.run(action, request).await?]))
+    }
+
+    /// Redirects to `page`, which shows the results of `jobs`.
+    pub fn redirect(page: &str, jobs: &[Job]) -> Response {
+        let mut to = page.to_owned();
+        for job in jobs {
+            let separator = if to.contains('?') { "&" } else { "?" };
+            to.extend([separator, "job=", &job.id]);
+        }
         (StatusCode::SEE_OTHER, [(LOCATION, to)]).into_response()
     }
 
-    /// Wraps `body` in the layout, preceded by the notice of the requested job.
+    /// Wraps `body` in the layout, preceded by the results of the requested jobs.
     pub fn page(&self, title: &str, body: &Markup) -> Markup {
         let body = html! {
-            @if let Some(job) = &self.job { (outcome::notice(job)) }
+            @for job in &self.jobs { (outcome::notice(job)) }
             (body)
         };
         layout(title, Some(&self.caller), &body)
@@ -147,12 +170,10 @@ fn navigation(title: &str) -> Markup {
 
 /// Renders the footer with the page's timestamp and the refresh interval selector.
 fn footer() -> Markup {
-    let now = Timestamp::from_system(std::time::SystemTime::now()).to_system();
-    let now = humantime::format_rfc3339_seconds(now).to_string();
-    let shown = now.replace('T', " ").replace('Z', " UTC");
+    let now = Timestamp::from_system(std::time::SystemTime::now());
     html! {
         footer {
-            p { "As of " time #age datetime=(now) { (shown) } }
+            p { "As of " span #age { (unix_moment(now.seconds)) } }
             label #refresh hidden {
                 "Refresh "
                 select {

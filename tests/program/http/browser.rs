@@ -42,6 +42,7 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
         fs::write(site.mount.path(&format!("a/b/{number}.txt")), format!("{number}")).unwrap();
     }
     volume.cairn(&["sync"]).ok();
+    volume.cairn(&["snapshot", "create", "monday"]).ok();
     let pin = volume.cairn(&["--json", "pin", "ls"]).ok().json();
     let pin = format!("/pins/{}", pin["pins"][0]["cid"].as_str().unwrap());
     enter(&browser, &volume);
@@ -52,7 +53,12 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
         ("found", "/files?name=txt"),
         ("file", &file),
         ("directory", "/file?path=a"),
+        ("rename", "/files/rename?path=a/b"),
+        ("delete", "/files/delete?path=a/b"),
         ("pins", "/pins"),
+        ("invalid", "/pins?min_size=huge"),
+        ("snapshots", "/snapshots"),
+        ("drain", "/backends/b/drain"),
         ("pin", &pin),
         ("backends", "/backends"),
         ("backend", "/backends/b"),
@@ -76,6 +82,11 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
             let wide = browser.run("return document.documentElement.scrollWidth - innerWidth");
             if wide.as_i64().unwrap() > 0 {
                 wrong.push(format!("{at}: {wide} px wider than its window"));
+            }
+            let clipped = "return [...document.querySelectorAll('header nav a')]
+                .some((link) => link.getBoundingClientRect().right > innerWidth)";
+            if browser.run(clipped) == true {
+                wrong.push(format!("{at}: a navigation link is off the screen"));
             }
             // Dark mode changes only colours, and the phone viewport only layout.
             let asked = match viewport.name {
@@ -111,7 +122,7 @@ fn browser_uploads_replicates_and_shows_outage() {
     let sent = world.path("holiday.txt");
     fs::write(&sent, "sun and sea").unwrap();
     browser.write("#chosen", sent.to_str().unwrap());
-    browser.wait_for("holiday.txt: sent");
+    browser.wait_for("holiday.txt: uploaded");
     wait_until("the file is listed", || {
         browser
             .run("return document.querySelector('#entries').innerText")
@@ -120,11 +131,18 @@ fn browser_uploads_replicates_and_shows_outage() {
             .contains("holiday.txt")
     });
     assert_eq!(fs::read_to_string(site.mount.path("holiday.txt")).unwrap(), "sun and sea");
+    // An existing file is replaced only on request.
+    fs::write(&sent, "rain").unwrap();
+    browser.write("#chosen", sent.to_str().unwrap());
+    browser.wait_for("already exists");
+    browser.click("#sent button");
+    browser.wait_for("holiday.txt: replaced");
+    assert_eq!(fs::read_to_string(site.mount.path("holiday.txt")).unwrap(), "rain");
     // A large file is uploaded in chunks.
     let large: Vec<u8> = (0..40_000_000u32).map(|n| (n >> 7) as u8).collect();
     fs::write(world.path("film é.bin"), &large).unwrap();
     browser.write("#chosen", world.path("film é.bin").to_str().unwrap());
-    browser.wait_for("film é.bin: sent");
+    browser.wait_for("film é.bin: uploaded");
     assert!(fs::read(site.mount.path("film é.bin")).unwrap() == large);
     fs::remove_file(site.mount.path("film é.bin")).unwrap();
     // Drag a row onto the backend that has no replica.
@@ -143,18 +161,25 @@ fn browser_uploads_replicates_and_shows_outage() {
              at.dispatchEvent(new DragEvent(type, {{ bubbles: true, cancelable: true, dataTransfer }}));
          }}"
     ));
-    browser.wait_for("Copy to a backend: done");
+    browser.wait_for("1 pin has a copy on");
     assert!(copies().contains(&other.to_owned()));
     // The page updates by itself when a disk is disconnected and reconnected.
     open("/backends");
     fs::rename(world.path("b"), world.path("gone")).unwrap();
-    browser.wait_for("down");
+    browser.wait_for("unreachable");
+    open("/files");
+    browser.wait_for("b unreachable");
     fs::rename(world.path("gone"), world.path("b")).unwrap();
     open("/backends/b");
     browser.click("button[value=recover]");
-    browser.wait_for("Recover: done");
+    browser.wait_for("b is reachable");
     open("/backends");
-    wait_until("the backend is up", || !browser.text().contains("down"));
+    wait_until("the backend is up", || !browser.text().contains("unreachable"));
+    // Times are in the browser's zone.
+    browser.devtools("Emulation.setTimezoneOverride", &json!({ "timezoneId": "Asia/Kolkata" }));
+    open("/events");
+    browser.wait_for("+05:30");
+    assert!(!browser.text().contains("UTC"));
 }
 
 #[test]
@@ -177,16 +202,18 @@ fn browser_edits_settings_bulk_copies_and_drains() {
     assert_eq!((copies("b"), copies("c")), (Some(5), Some(0)));
     enter(&browser, &volume);
     open("/policies");
-    browser.run("document.querySelector('#automatic').value = 'false'");
-    browser.click("button[value=keep]");
+    browser.run("document.getElementById('replication.automatic').value = 'false'");
+    browser.click("button[value=settings]");
     wait_until("the setting is saved", || volume.status()["queue"]["automatic"] == false);
     open("/pins");
     browser.click("[data-all] input");
     browser.click("[data-drop][value=c]");
-    browser.wait_for("Copy to a backend: done");
+    browser.wait_for("5 pins have a copy on c.");
     assert_eq!(copies("c"), Some(5));
     open("/backends/b");
-    browser.click("button[value=drain]");
+    browser.click("a[href$=drain]");
+    browser.wait_for("b holds 5 copies");
+    browser.click("button[value=confirm_drain]");
     wait_until("the backend is drained", || copies("b") == Some(0));
     open("/backends/b/remove");
     browser.click("button[value=remove]");

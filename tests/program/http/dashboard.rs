@@ -1,12 +1,14 @@
 //! Tests of the dashboard's pages without JavaScript.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::time::{Duration, SystemTime};
 
 use reqwest::Method;
 use reqwest::header::LOCATION;
 use serde_json::Value;
 
-use crate::support::{HttpMount, HttpResponse, World, token};
+use crate::support::{HttpMount, HttpResponse, World, token, wait_until};
 
 /// A signed-in client.
 struct Browser<'s> {
@@ -40,6 +42,50 @@ impl Browser<'_> {
         assert_eq!(got.status, 303, "{path} {form}: {}", got.body);
         self.page(got.head[LOCATION].to_str().unwrap())
     }
+
+    /// Uploads an empty file named `name`, as a browser without JavaScript does.
+    fn upload(&self, path: &str, name: &str) -> HttpResponse {
+        let head = [
+            ("cookie", self.cookie.as_str()),
+            ("origin", self.site.url.as_str()),
+            ("content-type", "multipart/form-data; boundary=x"),
+        ];
+        let part = format!("Content-Disposition: form-data; name=\"file\"; filename=\"{name}\"");
+        self.site.ask(Method::POST, path, &head, &format!("--x\r\n{part}\r\n\r\n\r\n--x--\r\n"))
+    }
+
+    /// Returns the paths in a listing, following its pages.
+    fn listing(&self, path: &str) -> Vec<String> {
+        let page = self.page(path);
+        let rows = page.split("<th scope=\"row\">").skip(1);
+        let mut paths: Vec<String> = rows.map(|row| quoted_after(row, "?path=").unwrap()).collect();
+        if let Some(next) = quoted_after(&page, "rel=\"next\" href=\"") {
+            paths.extend(self.listing(&next.replace("&amp;", "&")));
+        }
+        paths
+    }
+}
+
+/// Returns the text between `start` and the next quotation mark.
+fn quoted_after(text: &str, start: &str) -> Option<String> {
+    Some(text.split_once(start)?.1.split_once('"')?.0.to_owned())
+}
+
+#[track_caller]
+fn assert_has(page: &str, text: &str) {
+    let main = page.split_once("<main").map_or(page, |(_, main)| main);
+    assert!(page.contains(text), "no `{text}` in {main}");
+}
+
+/// Asserts that the form came back with `value` in the field `name`, which is marked as invalid.
+#[track_caller]
+fn assert_marked(response: &HttpResponse, name: &str, value: &str) {
+    assert_eq!(response.status, 400, "{}", response.body);
+    assert_has(&response.body, &format!("id=\"{name}-error\""));
+    let input = response.body.split_once(&format!("<input id=\"{name}\"")).unwrap().1;
+    let input = input.split_once('>').unwrap().0;
+    assert_has(input, "aria-invalid=\"true\"");
+    assert_has(input, &format!("value=\"{value}\""));
 }
 
 #[test]
@@ -51,7 +97,7 @@ fn pages_render_without_scripts_and_respect_roles() {
     let admin = token(&volume, "ann", "admin");
     let admin = Browser { site: &site, cookie: site.sign_in(&admin) };
     assert!(viewer.page("/").contains("There are no files yet"));
-    assert!(viewer.page("/files").contains("This directory is empty"));
+    assert!(viewer.page("/files").contains("This folder is empty"));
     assert!(viewer.page("/pins").contains("No pins yet"));
     fs::create_dir(site.mount.path("d")).unwrap();
     fs::write(site.mount.path("d/<i>file & more"), "some text").unwrap();
@@ -70,6 +116,7 @@ fn pages_render_without_scripts_and_respect_roles() {
         "/pins",
         &pin,
         "/pins?state=at_target&backend=b&find=/d",
+        "/snapshots",
         "/backends",
         "/backends/b",
         "/backends/local",
@@ -90,7 +137,14 @@ fn pages_render_without_scripts_and_respect_roles() {
         assert!(!seen.contains("name=\"do\""), "{path} should offer a viewer no actions");
     }
     assert!(viewer.page("/files?name=FILE").contains("/d/&lt;i&gt;file"));
-    for path in ["/backends/add", "/backends/b/remove"] {
+    for path in [
+        "/backends/add",
+        "/backends/b/remove",
+        "/backends/b/drain",
+        "/files/folder",
+        "/files/rename?path=d",
+        "/files/delete?path=d",
+    ] {
         assert_eq!(viewer.get(path).status, 403);
         admin.page(path);
     }
@@ -98,9 +152,31 @@ fn pages_render_without_scripts_and_respect_roles() {
         let got = admin.get(path);
         assert!(got.status == 404 && got.body.contains("Go to the overview"), "{path}");
     }
-    assert_eq!(admin.get("/events?since=soon").status, 400);
+    assert_marked(&admin.get("/events?since=soon"), "since", "soon");
+    assert_marked(&admin.get("/pins?min_size=huge"), "min_size", "huge");
+    assert_marked(&admin.get("/pins?find=/none"), "find", "/none");
+    assert!(!admin.page("/file?path=d").contains("block"));
+    assert_has(&viewer.page("/"), "<dt>Replication efficiency</dt><dd>100%");
+    // Pins are found by name and size, and link to their files.
+    let link = format!("href=\"{file}\"");
+    for path in ["/pins", "/pins?find=FILE", "/pins?find=more&min_size=9&max_size=1KB", &pin] {
+        assert_has(&viewer.page(path), &link);
+    }
+    for path in ["/pins?min_size=10", "/pins?find=more&max_size=8", "/pins?find=big.bin"] {
+        assert_has(&viewer.page(path), "No files match");
+    }
+    assert_eq!(viewer.get("/pins?find=d").head[LOCATION], "/pins?find=/d&");
+    assert_has(&viewer.page("/events?subject=/d/%3Ci%3Efile%20%26%20more"), "Copy placed");
+    wait_until("the trends count the file", || viewer.page("/trends").contains("Files: 1<"));
     assert_eq!(viewer.post("/activity", "do=pause").status, 403);
     assert_eq!(admin.post("/activity", "do=explode").status, 400);
+    // HTTP requests are in the audit log, but not among the recent events.
+    assert_has(&viewer.page("/events?kind=http_change"), "POST /activity");
+    assert!(!viewer.page("/").contains("POST /") && !viewer.page("/events").contains("POST /"));
+    // An empty queue does not hide missing copies.
+    volume.cairn(&["policy", "set", "target=3"]).ok();
+    wait_until("a copy is missing", || viewer.page("/").contains("efficiency</dt><dd>0%"));
+    assert!(!viewer.page("/activity").contains("every file has the copies"));
 }
 
 #[test]
@@ -115,13 +191,7 @@ fn forms_match_cli_and_report_outcome() {
     let pin = || volume.cairn(&["--json", "pin", "ls"]).ok().json()["pins"][0].clone();
     let cid = pin()["cid"].as_str().unwrap().to_owned();
     // Uploads also work without JavaScript.
-    let head = [
-        ("cookie", admin.cookie.as_str()),
-        ("origin", site.url.as_str()),
-        ("content-type", "multipart/form-data; boundary=x"),
-    ];
-    let form = "--x\r\nContent-Disposition: form-data; name=\"file\"; filename=\"empty\"\r\n\r\n\r\n--x--\r\n";
-    let sent = site.ask(Method::POST, "/files?path=", &head, form);
+    let sent = admin.upload("/files?path=", "empty");
     assert_eq!((sent.status, &sent.head[LOCATION]), (303, &"/files?path=".parse().unwrap()));
     assert!(admin.page("/files").contains("href=\"/file?path=empty\""));
     // Add a replica that the policy does not require.
@@ -130,18 +200,31 @@ fn forms_match_cli_and_report_outcome() {
     let other = if has("b") { "c" } else { "b" };
     assert!(!has(other));
     let page = admin.after("/pins", &format!("back=/pins&cid={cid}&to={other}"));
-    assert!(page.contains("Copy to a backend: done") && has(other), "{page}");
+    assert!(page.contains(&format!("1 pin has a copy on {other}.")) && has(other), "{page}");
     assert!(admin.after("/pins", &format!("cid={cid}&do=verify")).contains("Verified"));
     assert!(admin.post("/pins", "do=verify").body.contains("No pins selected"));
-    assert!(admin.after("/pins", &format!("cid={cid}&do=look")).contains("(dry run)"));
+    // Unpinning shows its effect and changes nothing until it is confirmed.
+    let preview = admin.post("/pins", &format!("cid={cid}&do=unpin")).body;
+    for text in ["Unpin 1 file?", "Copies that will be released", ">/file</a>", "confirm_unpin"] {
+        assert_has(&preview, text);
+    }
+    assert_eq!(pin()["target"], 2);
+    assert_has(&admin.after("/pins", &format!("cid={cid}&do=confirm_unpin")), "Unpinned /file.");
+    assert_eq!(pin()["target"], 1);
+    admin.after("/file", "do=policy&path=file&text=");
     // Preview policy settings before applying them.
     let settings = "min=1&target=3&max=3&level=QUORUM&wait_on=close&on_degraded=queue&\
                     distinct=device&strategy=balanced&exclude=b";
-    let looked = admin.post("/policies", &format!("do=look&{settings}"));
+    let looked = admin.post("/policies", &format!("do=preview&{settings}"));
     assert!(looked.status == 200 && looked.body.contains("Below target"), "{}", looked.body);
     assert!(looked.body.contains("value=\"3\""), "the form should keep the selected values");
     assert!(volume.status()["policy"].as_str().unwrap().contains("target=2"));
-    assert!(admin.after("/policies", &format!("do=apply&{settings}")).contains(": done"));
+    let unordered = settings.replace("max=3", "max=2");
+    assert_marked(&admin.post("/policies", &format!("do=apply&{unordered}")), "max", "2");
+    assert_has(
+        &admin.after("/policies", &format!("do=apply&{settings}")),
+        "Saved the volume policy.",
+    );
     assert!(volume.status()["policy"].as_str().unwrap().contains("target=3"));
     // Change the replica maintenance settings.
     let kept = |grace: &str| {
@@ -160,19 +243,20 @@ fn forms_match_cli_and_report_outcome() {
         ];
         let times = times.map(|(name, value)| format!("&replication.{name}={value}")).concat();
         format!(
-            "do=keep&replication.automatic=false{times}&capacity.alarm_bytes=2TB&\
+            "do=settings&replication.automatic=false{times}&capacity.alarm_bytes=2TB&\
              capacity.local_alarm_bytes=100GB&capacity.cost_ceiling="
         )
     };
-    let refused = admin.post("/policies", &kept("soon")).body;
-    assert!(refused.contains("is offline for <code>soon</code>"), "{refused}");
-    assert!(admin.after("/policies", &kept("20m")).contains(": done"));
+    let refused = admin.post("/policies", &kept("soon"));
+    assert_marked(&refused, "replication.grace_s", "soon");
+    assert_has(&refused.body, "value=\"2TB\"");
+    assert_has(&admin.after("/policies", &kept("1200")), "Saved the settings.");
     assert!(admin.page("/policies").contains("value=\"20m\""));
     assert!(admin.page("/").contains("manual repair"));
     assert_eq!(volume.status()["capacity"]["alarm_bytes"], 2_000_000_000_000_u64);
     admin.after("/policies", &kept("20m").replace("automatic=false", "automatic=true"));
-    let failed = admin.after("/policies", "do=define&name=archive&text=min%3D9");
-    assert!(failed.contains(": failed") && failed.contains("min"), "{failed}");
+    assert_marked(&admin.post("/policies", "do=define&name=archive&text=min%3D9"), "text", "min=9");
+    assert_marked(&admin.post("/file", "do=policy&path=file&text=min%3Dx"), "text", "min=x");
     admin.after("/policies", "do=define&name=archive&text=min%3D1");
     admin.after("/file", "do=policy&path=file&text=archive");
     assert!(admin.page("/file?path=file").contains("archive"));
@@ -182,18 +266,115 @@ fn forms_match_cli_and_report_outcome() {
     let add =
         |action: &str| format!("do={action}&kind=file&id=d&domain=d&place={}", place.display());
     let tested = admin.post("/backends/add", &add("test"));
-    assert!(tested.status == 200 && tested.body.contains("Test: done"), "{}", tested.body);
+    assert!(tested.status == 200 && tested.body.contains("passed all"), "{}", tested.body);
     assert!(tested.body.contains("new place"), "the form should keep the entered text");
     assert!(admin.after("/backends/add", &add("add")).contains("/backends/d"));
-    assert!(admin.after("/backends/d", "do=set&tier=cellar&domain=d").contains(": done"));
+    assert_marked(&admin.post("/backends/d", "do=set&domain=d&alarm=lots"), "alarm", "lots");
+    assert_has(
+        &admin.after("/backends/d", "do=set&tier=cellar&domain=d"),
+        "Saved the settings of d.",
+    );
     assert!(admin.page("/backends/d").contains("value=\"cellar\""));
     assert!(admin.after("/backends", "do=loss&id=b&id=d").contains("Permanently lost"));
-    assert!(admin.after("/backends/d", "do=drain").contains("draining"));
-    assert!(admin.after("/backends/d", "do=remove&force=1").contains(": done"));
-    let bad = admin.post("/backends/add", "do=add&kind=s3&place=x&auth=secret");
-    assert!(bad.status == 200 && bad.body.contains(": failed"), "{}", bad.body);
+    let preview = admin.post("/backends", "do=drain&id=c&id=d").body;
+    assert!(preview.contains("Drain c, d?") && preview.contains("c holds"), "{preview}");
+    assert!(!admin.page("/backends").contains(">draining<"));
+    assert_has(&admin.after("/backends", "do=confirm_drain&id=d"), ">draining<");
+    assert_has(&admin.after("/backends/d", "do=remove&force=1"), "Removed the backend d.");
+    let same_disk = format!("do=add&kind=file&id=e&place={}", world.path("e").display());
+    assert_has(&admin.after("/backends/add", &same_disk), "e is on the same disk");
+    let bad = admin.post("/backends/add", "do=add&kind=s3&place=bucket&auth=secret");
+    assert_marked(&bad, "auth", "secret");
     assert!(admin.after("/activity", "do=pause").contains("replication queue is paused"));
     admin.after("/activity", "do=resume");
     let status: Value = volume.status();
     assert_eq!(status["queue"]["paused"], false);
+}
+
+#[test]
+fn files_are_sorted_edited_and_restored() {
+    let Some(world) = World::mountable("dashboard::files") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2,wait_on=fsync");
+    let site = HttpMount::new(&volume);
+    let at = |path: &str| site.mount.path(path);
+    let admin = Browser { site: &site, cookie: site.sign_in(&token(&volume, "ann", "admin")) };
+    // The directory spans two pages, and its creation order matches no sort order.
+    fs::create_dir_all(at("many/z")).unwrap();
+    for number in (0..110).map(|step| step * 7 % 110) {
+        let file = fs::File::create(at(&format!("many/f{number}"))).unwrap();
+        file.set_len(110 - number).unwrap();
+        file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(number)).unwrap();
+    }
+    let up: Vec<String> = (0..110).map(|number| format!("many/f{number}")).collect();
+    let down: Vec<String> = up.iter().rev().cloned().collect();
+    for (sort, files) in
+        [("", &up), ("-name", &down), ("-size", &up), ("size", &down), ("-modified", &down)]
+    {
+        let listed = admin.listing(&format!("/files?path=many&sort={sort}"));
+        assert_eq!((listed[0].as_str(), &listed[1..]), ("many/z", &files[..]), "{sort}");
+    }
+    // Create a folder and move a file into it, which the mount sees at once.
+    fs::write(at("a.txt"), "text").unwrap();
+    assert!(!at("new").exists());
+    assert_has(&admin.after("/files/folder?path=", "name=new"), "Created the folder /new.");
+    assert_marked(&admin.post("/files/folder?path=", "name=new"), "name", "new");
+    assert_marked(&admin.post("/files/folder?path=", "name=x/y"), "name", "x/y");
+    let rename = |form: &str| admin.post("/files/rename?path=a.txt", form);
+    assert_marked(&rename("name=a.txt&folder=/none"), "folder", "/none");
+    assert_marked(&rename("name=f1&folder=/many"), "name", "f1");
+    assert_marked(&admin.post("/files/rename?path=many", "folder=/many/z"), "folder", "/many/z");
+    let renamed = admin.after("/files/rename?path=a.txt", "name=b.txt&folder=/new/");
+    assert_has(&renamed, "Renamed /a.txt to /new/b.txt.");
+    assert!(!at("a.txt").exists());
+    assert_eq!(fs::read_to_string(at("new/b.txt")).unwrap(), "text");
+    assert_has(&admin.page("/events?subject=a.txt"), "rename to /new/b.txt");
+    // An upload replaces a file only on request.
+    assert_has(&admin.after("/snapshots", "do=create&name=before&folder=/new"), "with 1 file.");
+    assert_marked(&admin.post("/snapshots", "do=create&name=before"), "name", "before");
+    assert_marked(&admin.post("/snapshots", "do=create&folder=/none"), "folder", "/none");
+    let refused = admin.upload("/files?path=new", "b.txt");
+    assert!(refused.status == 400 && !refused.body.contains("ETag"), "{}", refused.body);
+    assert_eq!(admin.upload("/files?path=new&replace=true", "b.txt").status, 303);
+    assert_eq!(fs::read_to_string(at("new/b.txt")).unwrap(), "");
+    // The snapshot has the old version.
+    assert_eq!(admin.listing("/files?path=.snapshots/before"), [".snapshots/before/b.txt"]);
+    let restore =
+        |form: &str| admin.post("/snapshots", &format!("do=restore&snapshot=before&{form}"));
+    assert_marked(&restore("to=/new"), "to", "/new");
+    assert_marked(&restore("source=none&to=/old"), "source", "none");
+    assert_eq!(restore("source=b.txt&to=/old").status, 303);
+    assert_eq!(fs::read_to_string(at("old")).unwrap(), "text");
+    assert_has(&admin.after("/snapshots", "do=delete&snapshot=before"), "No snapshots yet");
+    // Only an admin can edit, from the dashboard's origin and with the permissions of its user.
+    let operator = Browser { site: &site, cookie: site.sign_in(&token(&volume, "op", "operator")) };
+    for path in ["/files/folder?path=", "/files/rename?path=old", "/files/delete?path=old"] {
+        assert_eq!(operator.post(path, "do=delete&name=x").status, 403, "{path}");
+        let foreign = [("cookie", admin.cookie.as_str()), ("origin", "http://other.example")];
+        assert_eq!(
+            site.ask(Method::POST, path, &foreign, "do=delete&name=x").status,
+            403,
+            "{path}"
+        );
+    }
+    let words = ["--json", "token", "create", "n", "--role", "admin", "--user", "nobody"];
+    let user = volume.cairn(&words).ok().json();
+    let user = Browser { site: &site, cookie: site.sign_in(user["token"].as_str().unwrap()) };
+    fs::set_permissions(at("new"), fs::Permissions::from_mode(0o777)).unwrap();
+    fs::create_dir(at("new/theirs")).unwrap();
+    fs::write(at("new/theirs/kept"), "").unwrap();
+    assert_has(&user.after("/files/folder?path=new", "name=mine"), "Created the folder");
+    assert_marked(&user.post("/files/folder?path=many", "name=mine"), "name", "mine");
+    assert_marked(&user.post("/files/rename?path=old", "folder=/new"), "folder", "/new");
+    assert_marked(&user.post("/files/rename?path=new/mine", "folder=/many"), "folder", "/many");
+    assert_has(
+        &user.after("/files/delete?path=new/theirs", "do=delete_all"),
+        "lacks write permission",
+    );
+    assert!(at("new/theirs/kept").exists() && at("old").exists());
+    assert_has(&user.after("/files/delete?path=new/mine", "do=delete"), "Deleted /new/mine.");
+    // Deleting asks first, and removes a folder's contents only if the question named them.
+    assert_has(&admin.page("/files/delete?path=many"), "contains 111 entries");
+    assert_has(&admin.after("/files/delete?path=many", "do=delete"), "not empty");
+    assert_has(&admin.after("/files/delete?path=many", "do=delete_all"), "and 111 entries in it");
+    assert!(!at("many").exists());
 }

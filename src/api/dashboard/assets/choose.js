@@ -10,6 +10,7 @@ if (form) {
   const tell = () => {
     const number = chosen().length;
     count.textContent = number === 0 ? 'Select pins, then:' : `${number} selected:`;
+    for (const button of form.querySelectorAll('button:not([data-drop])')) button.disabled = number === 0;
     const box = all.querySelector('input');
     box.checked = number === boxes.length;
     box.indeterminate = number > 0 && number < boxes.length;

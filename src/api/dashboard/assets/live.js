@@ -7,25 +7,52 @@ let taken = Date.now();
 let busy = false;
 let problem = '';
 
+// Formats a time in the browser's zone, in a form that Cairn's time fields accept.
+function localTime(date) {
+  const minutes = -date.getTimezoneOffset();
+  const text = new Date(date.getTime() + minutes * 60000).toISOString().slice(0, 19).replace('T', ' ');
+  if (minutes === 0) return `${text} UTC`;
+  const offset = new Date(Math.abs(minutes) * 60000).toISOString().slice(11, 16);
+  return `${text} ${minutes > 0 ? '+' : '-'}${offset}`;
+}
+
+// The server renders times in UTC.
+function localize(page) {
+  for (const time of page.querySelectorAll('time[datetime]')) {
+    const date = new Date(time.dateTime);
+    if (Number.isNaN(date.getTime())) continue;
+    if (time.hasAttribute('data-local')) time.textContent = localTime(date);
+    else time.title = localTime(date);
+  }
+}
+localize(document);
+
+const runningJobs = () => [...document.querySelectorAll('.outcome[data-live]')];
+
 function tell() {
   const seconds = Math.round((Date.now() - taken) / 1000);
-  const time = new Date(taken).toISOString().slice(0, 19).replace('T', ' ');
-  age.textContent = `${time} UTC, ${seconds} s ago${problem}`;
+  age.textContent = `${localTime(new Date(taken))}, ${seconds} s ago${problem}`;
 }
 
 async function refresh() {
   if (busy || document.hidden) return;
   busy = true;
   try {
-    const answer = await fetch(location.href, { headers: { accept: 'text/html' } });
+    // A page that shows a submitted form does not have its job in the address.
+    const url = new URL(location.href);
+    url.searchParams.delete('job');
+    for (const job of runningJobs()) url.searchParams.append('job', job.dataset.job);
+    const answer = await fetch(url, { headers: { accept: 'text/html' } });
     if (answer.redirected || !answer.ok) throw new Error(`status ${answer.status}`);
     const page = new DOMParser().parseFromString(await answer.text(), 'text/html');
+    localize(page);
     for (const part of parts()) {
       const next = page.getElementById(part.id);
       // Do not replace an element that the user is interacting with.
       const used = part.contains(document.activeElement) || part.querySelector('input:checked, details[open]');
       if (next && !used && next.innerHTML !== part.innerHTML) {
         part.className = next.className;
+        part.toggleAttribute('data-live', next.hasAttribute('data-live'));
         part.replaceChildren(...next.childNodes);
       }
     }
@@ -46,7 +73,7 @@ if (control && parts().length > 0) {
   setInterval(() => {
     tell();
     // Refresh more often while a job is running.
-    const every = document.querySelector('#outcome[data-live]') ? 1 : Number(choice.value);
+    const every = runningJobs().length > 0 ? 1 : Number(choice.value);
     if (every > 0 && Date.now() - taken >= every * 1000) refresh();
   }, 1000);
   document.addEventListener('refresh', refresh);
@@ -69,12 +96,9 @@ if (control && parts().length > 0) {
   follow();
 }
 
-// On a narrow screen, the current page's navigation link may be scrolled out of view.
-document.querySelector('header [aria-current]')?.scrollIntoView({ block: 'nearest', inline: 'center' });
-
 // Show a job's result once, not on every reload.
 const address = new URL(location.href);
-if (address.searchParams.has('job') && !document.querySelector('#outcome[data-live]')) {
+if (address.searchParams.has('job') && runningJobs().length === 0) {
   address.searchParams.delete('job');
   history.replaceState(null, '', address);
 }

@@ -18,25 +18,27 @@ const ask = (method, url, headers, body, sent) => new Promise((done, fail) => {
 const refusal = (request) => {
   try {
     const problem = JSON.parse(request.responseText);
-    return new Error(`${problem.detail}. ${problem.hint}`);
+    const exists = problem.code === 'busy' && problem.detail.includes('already exists');
+    return Object.assign(new Error(exists ? 'a file with this name already exists' : problem.detail), { exists });
   } catch {
     return new Error(`upload failed with status ${request.status}; try again`);
   }
 };
 
-const whole = async (url, file, sent) => {
-  const request = await ask('PUT', url, {}, file, sent).catch((error) => {
+const whole = async (url, file, replace, sent) => {
+  const request = await ask('PUT', replace ? `${url}?replace=true` : url, {}, file, sent).catch((error) => {
     throw new Error(`${error.message}: the upload was discarded; try again`);
   });
   if (request.status >= 300) throw refusal(request);
 };
 
-const inPieces = async (url, file, sent) => {
+const inPieces = async (url, file, replace, sent) => {
   const tusHeaders = { 'Tus-Resumable': '1.0.0' };
   // Encode the path's bytes, which need not be UTF-8, as tus requires.
   const path = url.slice('/api/files/'.length)
     .replace(/%([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(parseInt(digits, 16)));
-  const metadata = { ...tusHeaders, 'Upload-Length': file.size, 'Upload-Metadata': `path ${btoa(path)}` };
+  const pairs = `path ${btoa(path)}${replace ? `,replace ${btoa('true')}` : ''}`;
+  const metadata = { ...tusHeaders, 'Upload-Length': file.size, 'Upload-Metadata': pairs };
   const created = await ask('POST', '/api/uploads', metadata, null, () => {});
   if (created.status !== 201) throw refusal(created);
   const at = created.getResponseHeader('Location');
@@ -74,31 +76,38 @@ if (form) {
   const list = form.querySelector('ul');
   form.hidden = false;
 
-  const send = async (file) => {
-    const line = list.appendChild(document.createElement('li'));
+  const send = async (file, line, replace) => {
     const progress = document.createElement('progress');
     progress.max = Math.max(file.size, 1);
     progress.value = 0;
     progress.setAttribute('aria-label', file.name);
     const words = document.createElement('span');
     words.textContent = ` ${file.name}`;
-    line.append(progress, words);
+    line.className = '';
+    line.replaceChildren(progress, words);
     const sent = (bytes, all) => {
       progress.value = bytes;
       if (all) words.textContent = ` ${file.name}: waiting for replication`;
     };
     const url = form.dataset.to + encodeURIComponent(file.name);
-    const [text, state] = await (file.size > PIECE ? inPieces : whole)(url, file, sent)
-      .then(() => ['sent', 'good'], (error) => [error.message, 'bad']);
+    const error = await (file.size > PIECE ? inPieces : whole)(url, file, replace, sent).catch((caught) => caught);
     progress.remove();
-    line.className = state;
-    words.textContent = `${file.name}: ${text}`;
+    line.className = error ? 'bad' : 'good';
+    words.textContent = `${file.name}: ${error?.message ?? (replace ? 'replaced' : 'uploaded')} `;
+    if (!error?.exists) return;
+    const button = Object.assign(document.createElement('button'), { type: 'button', className: 'danger', textContent: 'Replace' });
+    button.setAttribute('aria-label', `Replace ${file.name}`);
+    button.addEventListener('click', async () => {
+      await send(file, line, true);
+      document.dispatchEvent(new Event('refresh'));
+    });
+    line.append(button);
   };
 
   input.addEventListener('change', async () => {
     const files = [...input.files];
     input.disabled = true;
-    for (const file of files) await send(file);
+    for (const file of files) await send(file, list.appendChild(document.createElement('li')), false);
     input.value = '';
     input.disabled = false;
     document.dispatchEvent(new Event('refresh'));

@@ -7,16 +7,16 @@ use serde::Deserialize;
 use url::form_urlencoded::Serializer;
 
 use crate::api::auth::Role;
-use crate::api::dashboard::components::button;
+use crate::api::dashboard::action::Action;
+use crate::api::dashboard::components::{button, primary_button};
 use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::input::Input;
 use crate::api::dashboard::outcome;
-use crate::api::dashboard::response::{FormResult, Page};
+use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::jobs::JobState;
-use crate::backends::{BackendKind, Setting, all_kinds};
+use crate::backends::{BackendKind, BackendSpec, Setting, all_kinds};
 use crate::protocol::operations::backend::membership::{AddBackend, TestBackend};
-use crate::protocol::request::IntoMessage;
 use crate::types::path_in_url;
 
 /// The keys of the settings common to all kinds that the form offers.
@@ -65,8 +65,35 @@ impl KindForm {
         })
     }
 
+    /// Returns the settings that are folded away.
+    fn advanced(&self) -> impl Iterator<Item = &'static Setting> {
+        common_settings().chain(self.settings(true))
+    }
+
+    /// Marks the field that makes the URL invalid: the setting without which the error disappears,
+    /// or else one that the error names, or else the address.
+    fn validate(&self, fields: &mut Fields) {
+        let error_without = |key: &str| {
+            BackendSpec::parse(&self.url_without(fields, key), &[])
+                .err()
+                .map(|error| error.to_string())
+        };
+        let Some(error) = error_without("") else { return };
+        let keys: Vec<&str> =
+            self.settings(false).chain(self.advanced()).map(|setting| setting.key).collect();
+        if let Some(key) = keys.iter().find(|key| error_without(key).is_none()) {
+            fields.reject(key, error);
+        } else if !fields.reject_mentioned(keys.iter().copied(), &error) {
+            fields.reject("place", error);
+        }
+    }
+
     /// Builds the backend URL from the submitted fields.
     fn url(&self, fields: &Fields) -> String {
+        self.url_without(fields, "")
+    }
+
+    fn url_without(&self, fields: &Fields, omitted: &str) -> String {
         let chosen = fields.one("scheme");
         let scheme = self.schemes.iter().find(|(scheme, _)| *scheme == chosen);
         let scheme = scheme.map_or(self.name(), |(scheme, _)| scheme);
@@ -74,8 +101,8 @@ impl KindForm {
         let place =
             if place.starts_with('/') { path_in_url(place.as_bytes()) } else { place.into() };
         let mut query = Serializer::new(String::new());
-        for setting in self.settings(false).chain(common_settings()).chain(self.settings(true)) {
-            if let Some(value) = fields.some(setting.key) {
+        for setting in self.settings(false).chain(self.advanced()) {
+            if let Some(value) = fields.some(setting.key).filter(|_| setting.key != omitted) {
                 query.append_pair(setting.key, &value);
             }
         }
@@ -99,7 +126,7 @@ pub(crate) struct KindParams {
 pub(crate) async fn choose(view: View, Query(params): Query<KindParams>) -> Page {
     view.caller.need(Role::Admin)?;
     if let Some(name) = params.kind {
-        return Ok(page(&view, &KindForm::find(&name)?, &Fields::empty(), &html! {}));
+        return Ok(page(&view, &KindForm::find(&name)?, &Fields::default(), &html! {}));
     }
     let body = html! {
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } }
@@ -114,21 +141,21 @@ pub(crate) async fn choose(view: View, Query(params): Query<KindParams>) -> Page
     Ok(view.page("Backends", &body))
 }
 
-fn input(setting: &Setting, fields: &Fields, required: bool) -> Markup {
-    let Setting { key, label, example, help, .. } = *setting;
-    html! {
-        label for=(key) {
-            (label)
-            @if !help.is_empty() { br; span.quiet { (help) } }
-        }
-        input id=(key) name=(key) value=(fields.one(key)) placeholder=(example) required[required] autocomplete="off";
+fn input(kind: &BackendKind, setting: &Setting, fields: &Fields) -> Markup {
+    if setting.key != Setting::AUTH.key {
+        return Input::of(setting).text(fields);
     }
+    let help = format!(
+        "A file or variable on the volume's host, never the secret itself. It must hold {}.",
+        kind.auth_help
+    );
+    Input::of(setting).help(&help).text(fields)
 }
 
 /// Renders the form with the submitted values and the result of the last action.
 fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Markup {
     let kind = form.kind;
-    let address = Setting::new("place", kind.address_label, kind.address_example);
+    let address = Input::new("place", kind.address_label, "Where this backend stores the copies.");
     let body = html! {
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } " / " a href="/backends/add" { "Add" } }
         h1 { (kind.title) }
@@ -137,20 +164,15 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
         form.stack method="post" action="/backends/add" {
             input type="hidden" name="kind" value=(form.name());
             @if form.schemes.len() > 1 {
-                label for="scheme" { "Type" }
-                select #scheme name="scheme" {
-                    @for (scheme, label) in &form.schemes {
-                        option value=(scheme) selected[fields.one("scheme") == *scheme] { (label) }
-                    }
-                }
+                (Input::new("scheme", "Type", "The protocol or storage layout.").select(fields, &form.schemes))
             }
-            (input(&address, fields, true))
-            @for setting in form.settings(false) { (input(setting, fields, false)) }
-            details {
-                summary { "More settings" }
-                @for setting in common_settings().chain(form.settings(true)) { (input(setting, fields, false)) }
+            (address.example(kind.address_example).required().text(fields))
+            @for setting in form.settings(false) { (input(kind, setting, fields)) }
+            details open[form.advanced().any(|setting| fields.some(setting.key).is_some() || fields.error(setting.key).is_some())] {
+                summary { "Advanced settings" }
+                @for setting in form.advanced() { (input(kind, setting, fields)) }
             }
-            p.actions { (button("test", "Test")) (button("add", "Add")) }
+            p.actions { (button("test", "Test")) (primary_button("add", "Add backend")) }
             p.quiet { "The test writes 1 MiB, reads it back and deletes it. A missing directory is created." }
         }
     };
@@ -158,22 +180,24 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
 }
 
 /// Handles `POST /backends/add`: tests or adds the backend.
-pub(crate) async fn add(view: View, fields: Fields) -> FormResult {
+pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
     view.caller.need(Role::Admin)?;
     let form = KindForm::find(fields.one("kind"))?;
+    form.validate(&mut fields);
+    if !fields.is_valid() {
+        return Ok(rejected(page(&view, &form, &fields, &html! {})));
+    }
     let url = form.url(&fields);
-    let what = match fields.one("do") {
-        "test" => ("test", TestBackend { url, make: true }.into_message()?),
-        "add" => ("add a backend", AddBackend { url }.into_message()?),
+    let job = match fields.one("do") {
+        "test" => view.run(Action::TestBackend, TestBackend { url, make: true }).await?,
+        "add" => view.run(Action::AddBackend, AddBackend { url }).await?,
         _ => return Err(fields.unknown()),
     };
-    let is_added = what.0 != "test";
-    let job = view.provider.run_job(&view.caller, what).await?;
-    if is_added && job.state != JobState::Failed {
-        return Ok(View::to("/backends", &job));
+    if job.problem.is_none() && fields.one("do") == "add" {
+        return Ok(View::redirect("/backends", &[job]));
     }
-    // Show the form again with the submitted values.
-    Ok(page(&view, &form, &fields, &outcome::notice(&job)).into_response())
+    let page = page(&view, &form, &fields, &outcome::notice(&job));
+    Ok(if job.problem.is_some() { rejected(page) } else { page.into_response() })
 }
 
 #[cfg(test)]
@@ -184,13 +208,13 @@ mod tests {
     #[test]
     fn form_examples_are_valid_backends() {
         for form in KindForm::all() {
-            let mut fields = vec![("place".to_owned(), form.kind.address_example.to_owned())];
+            let mut fields = vec![("place", form.kind.address_example.to_owned())];
             // The `ca` setting is valid only with TLS.
             let by_tls = form.schemes.iter().find(|(scheme, _)| scheme.ends_with("https"));
-            fields.extend(by_tls.map(|(scheme, _)| ("scheme".to_owned(), (*scheme).to_owned())));
+            fields.extend(by_tls.map(|(scheme, _)| ("scheme", (*scheme).to_owned())));
             for setting in form.settings(false).chain(common_settings()) {
                 let example = setting.example.split(" or ").next().unwrap();
-                fields.push((setting.key.to_owned(), example.to_owned()));
+                fields.push((setting.key, example.to_owned()));
             }
             let url = form.url(&Fields::of(fields));
             BackendSpec::parse(&url, &[]).unwrap_or_else(|error| panic!("{url}: {error}"));
@@ -206,13 +230,13 @@ mod tests {
         }
         assert_eq!(KindForm::find("cairn https").unwrap().name(), "cairn+https");
         assert_eq!(common_settings().count(), COMMON_KEYS.len());
-        let fields = vec![("place".into(), "/x".into()), ("scheme".into(), "car".into())];
+        let fields = [("place", "/x".into()), ("scheme", "car".into())];
         assert_eq!(KindForm::find("file").unwrap().url(&Fields::of(fields)), "car:///x");
     }
 
     #[test]
     fn directory_path_is_percent_encoded() {
-        let fields = Fields::of(vec![("place".into(), "/mnt/My Disk?#1".into())]);
+        let fields = Fields::of([("place", "/mnt/My Disk?#1".into())]);
         let url = KindForm::find("file").unwrap().url(&fields);
         assert_eq!(url, "file:///mnt/My%20Disk%3F%231");
     }

@@ -3,13 +3,15 @@
 use maud::{Markup, html};
 
 use crate::api::auth::Role;
+use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
-    backend_style, badge, button, bytes, counted, fact, price, read_time, used, words,
+    backend_style, badge, button, bytes, confirm_or_cancel, counted, explained_fact, fact,
+    failure_domain, price, read_time, sentence, used,
 };
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::response::{FormResult, Page};
+use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
-use crate::api::dashboard::{backend_form, outcome};
+use crate::api::dashboard::{backend_form, outcome, reports};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::PathParam;
 use crate::protocol::operations::backend::heal::SimulateLoss;
@@ -21,7 +23,7 @@ use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
 use crate::protocol::operations::status::report::{Backend, ListBackends};
 use crate::protocol::operations::status::volume::as_backends;
 use crate::protocol::request::IntoMessage;
-use crate::types::grouped;
+use crate::types::{grouped, readable_url};
 
 async fn find(view: &View, id: &str) -> Result<Backend, Problem> {
     let all = as_backends(&view.call(ListBackends {}).await?);
@@ -34,43 +36,50 @@ async fn find(view: &View, id: &str) -> Result<Backend, Problem> {
 /// Serves `GET /backends/ID`.
 pub(crate) async fn backend(view: View, PathParam(id): PathParam) -> Page {
     let backend = find(&view, &id).await?;
-    let (class, word) = backend_style(&backend);
+    page(&view, &backend, &backend_form::values(&backend.url), &html! {}).await
+}
+
+async fn page(view: &View, backend: &Backend, settings: &Fields, notice: &Markup) -> Page {
+    let all = as_backends(&view.call(ListBackends {}).await?);
+    let id = &backend.id;
+    let (class, word) = backend_style(backend);
     let body = html! {
+        (notice)
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } }
         h1 { (id) }
         div #state data-live {
-            p { (badge(class, word)) " " code.whole { (backend.url) } }
-            @if !backend.last_error.is_empty() { p.notice.bad.lines { (words(&backend.last_error)) } }
+            p { (badge(class, word)) " " code.whole { (readable_url(&backend.url)) } }
+            @if !backend.last_error.is_empty() { p.notice.bad.lines { (sentence(&backend.last_error)) } }
             @if backend.draining {
                 p.notice.warn {
                     (counted(backend.copies, "pin is", "pins are")) " still on this backend. Copies move automatically; "
                     "you can remove the backend once it is empty."
                 }
             }
-            (facts(&backend))
-        }
-        @if id == "local" {
-            p.quiet { "This is the volume's local store, on this machine's disk." }
-        } @else if view.may(Role::Operator) {
-            (actions(&view, &backend))
-            @if view.may(Role::Admin) { (backend_form::form(&id, &backend.url)) }
+            (facts(backend, &all))
         }
         p { a href={ "/pins?backend=" (id) } { "Pins on this backend" } " · "
             a href={ "/events?backend=" (id) } { "Events for this backend" } }
+        @if id == "local" {
+            p.quiet { "This is the volume's local store, on this machine's disk." }
+        } @else if view.may(Role::Operator) {
+            (actions(view, backend))
+            @if view.may(Role::Admin) { (backend_form::form(id, settings)) }
+        }
     };
     Ok(view.page("Backends", &body))
 }
 
-fn facts(backend: &Backend) -> Markup {
+fn facts(backend: &Backend, all: &[Backend]) -> Markup {
     let speed = |name: &str, ms: Option<u64>| {
         ms.map(|ms| fact(name, format!("{} ms", grouped(ms)))).unwrap_or_default()
     };
     let failed = backend.errors.iter().flatten().map(|(_, count)| count).sum::<u64>();
     html! {
         dl.facts {
-            (fact("Pins", grouped(backend.copies)))
+            (fact("Copies", grouped(backend.copies)))
             (fact("Used", used(backend)))
-            (fact("Failure domain", backend.domain.as_deref().unwrap_or("–")))
+            (explained_fact("Failure domain", failure_domain(backend, all), "Storage that can fail together."))
             @if let Some(tier) = &backend.tier { (fact("Tier", tier)) }
             (fact("Read latency", read_time(backend)))
             (speed("Download time per MiB", backend.read_mib_ms))
@@ -92,12 +101,16 @@ fn actions(view: &View, backend: &Backend) -> Markup {
     html! {
         form.actions method="post" action={ "/backends/" (backend.id) } {
             (button("test", "Test"))
-            (button("recover", "Recover now"))
+            (button("recover", "Reconnect and verify"))
             (either(backend.paused, ("pause", "Pause"), ("resume", "Resume")))
             @if view.may(Role::Admin) {
                 (either(backend.read_only, ("read_only", "Make read-only"), ("writable", "Make writable")))
-                (either(backend.draining, ("drain", "Drain: move all copies away"), ("stay", "Stop draining")))
-                a.button href={ "/backends/" (backend.id) "/remove" } { "Remove…" }
+                @if backend.draining {
+                    (button("stop_drain", "Stop draining"))
+                } @else {
+                    a.button.danger href={ "/backends/" (backend.id) "/drain" } { "Drain…" }
+                }
+                a.button.danger href={ "/backends/" (backend.id) "/remove" } { "Remove…" }
             }
         }
     }
@@ -112,11 +125,11 @@ pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } " / " a href={ "/backends/" (id) } { (id) } }
         h1 { "Remove " (id) "?" }
         p { (counted(backend.copies, "pin has", "pins have")) " a copy on this backend. Its data is not deleted, but no longer counts toward any policy." }
-        (outcome::loss(&loss))
+        (reports::loss(&loss))
         form.stack method="post" action={ "/backends/" (id) } {
             label { input type="checkbox" name="force" value="1"; " Force removal, losing data stored only on this backend" }
-            p.quiet { "Without this option, removal fails if the backend holds the last verified copy of any pin. Drain it first to avoid data loss." }
-            p.actions { (button("remove", "Remove backend")) a.button href={ "/backends/" (id) } { "Cancel" } }
+            p.help { "Without this option, removal fails if the backend holds the last verified copy of any pin. Drain it first to avoid data loss." }
+            (confirm_or_cancel("remove", "Remove backend", &format!("/backends/{id}")))
         }
     };
     Ok(view.page("Backends", &body))
@@ -125,38 +138,43 @@ pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
 /// Handles `POST /backends/ID`: runs the selected action on the backend.
 pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields) -> FormResult {
     let backend = find(&view, &id).await?;
-    // A removed backend has no page, so redirect to the list.
-    let back = if fields.one("do") == "remove" { String::new() } else { format!("/{id}") };
-    let (role, description, request) = match fields.one("do") {
+    let back = format!("/backends/{id}");
+    let (action, request) = match fields.one("do") {
         "test" => {
-            let request = TestBackend { url: backend.url, make: false }.into_message();
-            (Role::Operator, "test", request)
+            (Action::TestBackend, TestBackend { url: backend.url, make: false }.into_message())
         }
-        "recover" => (Role::Operator, "recover", RecoverBackend { id, wait: false }.into_message()),
-        "pause" => (Role::Operator, "pause", PauseQueue { backend: Some(id) }.into_message()),
-        "resume" => (Role::Operator, "resume", ResumeQueue { backend: Some(id) }.into_message()),
-        "read_only" => {
-            (Role::Admin, "make read-only", SetReadOnly { id, off: false }.into_message())
+        "recover" => (Action::RecoverBackend, RecoverBackend { id, wait: false }.into_message()),
+        "pause" => (Action::Pause, PauseQueue { backend: Some(id) }.into_message()),
+        "resume" => (Action::Resume, ResumeQueue { backend: Some(id) }.into_message()),
+        "read_only" => (Action::SetReadOnly, SetReadOnly { id, off: false }.into_message()),
+        "writable" => (Action::SetReadOnly, SetReadOnly { id, off: true }.into_message()),
+        "stop_drain" => {
+            (Action::Drain, DrainBackend { id, stop: true, wait: false }.into_message())
         }
-        "writable" => (Role::Admin, "make writable", SetReadOnly { id, off: true }.into_message()),
-        "drain" => {
-            (Role::Admin, "drain", DrainBackend { id, stop: false, wait: false }.into_message())
-        }
-        "stay" => (
-            Role::Admin,
-            "stop draining",
-            DrainBackend { id, stop: true, wait: false }.into_message(),
-        ),
-        "set" => {
-            let values = backend_form::parse_form(&backend.url, &fields);
-            (Role::Admin, "configure a backend", SetBackend { id, values }.into_message())
-        }
+        "set" => return configure(&view, &backend, fields).await,
         "remove" => {
-            let force = fields.one("force") == "1";
-            (Role::Admin, "remove a backend", RemoveBackend { id, force }.into_message())
+            let request = RemoveBackend { id, force: fields.one("force") == "1" };
+            return view.change(Action::RemoveBackend, request, "/backends").await;
         }
         _ => return Err(fields.unknown()),
     };
-    let request = request?;
-    view.change(role, (description, request), &format!("/backends{back}")).await
+    view.change(action, request?, &back).await
+}
+
+/// Saves the settings form, or shows it again with its errors.
+async fn configure(view: &View, backend: &Backend, mut fields: Fields) -> FormResult {
+    view.caller.need(Action::SetBackend.role())?;
+    let values = backend_form::parse_form(&backend.url, &mut fields);
+    let mut notice = html! {};
+    if fields.is_valid() {
+        let job =
+            view.run(Action::SetBackend, SetBackend { id: backend.id.clone(), values }).await?;
+        let Some(problem) = &job.problem else {
+            return Ok(View::redirect(&format!("/backends/{}", backend.id), &[job]));
+        };
+        if !fields.reject_mentioned(backend_form::names(), problem) {
+            notice = outcome::notice(&job);
+        }
+    }
+    Ok(rejected(page(view, backend, &fields, &notice).await?))
 }

@@ -1,11 +1,15 @@
 //! The page that lists all backends.
 
+use axum::response::IntoResponse;
 use maud::{Markup, html};
 
-use super::overview::moves;
+use super::drain;
+use super::overview::{backend_state, moves};
 use crate::api::auth::Role;
+use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
-    backend_style, badge, button, cell, counted, head, number, price, read_time, used, words,
+    button, cell, counted, danger_button, failure_domain, head, number, price, read_time, sentence,
+    used,
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
@@ -15,7 +19,6 @@ use crate::protocol::operations::backend::heal::SimulateLoss;
 use crate::protocol::operations::backend::migration::Rebalance;
 use crate::protocol::operations::status::report::{Backend, GetStatus};
 use crate::protocol::operations::status::volume::as_backends;
-use crate::protocol::request::IntoMessage;
 use crate::types::grouped;
 
 /// Serves `GET /backends`.
@@ -24,7 +27,7 @@ pub(crate) async fn backends(view: View) -> Page {
     let body = html! {
         h1 { "Backends" }
         div #warnings data-live {
-            @for warning in status.safety.iter().flat_map(|safety| &safety.warnings) { p.notice { (crate::api::dashboard::outcome::sentence(warning)) } }
+            @for warning in status.safety.iter().flat_map(|safety| &safety.warnings) { p.notice.warn { (sentence(warning)) } }
         }
         div.tools {
             @if view.may(Role::Admin) { a.button.first href="/backends/add" { "Add a backend" } }
@@ -39,7 +42,10 @@ pub(crate) async fn backends(view: View) -> Page {
             @if view.may(Role::Operator) {
                 p.actions {
                     (button("loss", "Simulate loss of selected"))
-                    @if view.may(Role::Admin) { (button("rebalance", "Rebalance")) }
+                    @if view.may(Role::Admin) {
+                        (button("rebalance", "Rebalance all"))
+                        (danger_button("drain", "Drain selected…"))
+                    }
                 }
             }
         }
@@ -53,10 +59,9 @@ pub(crate) async fn backends(view: View) -> Page {
 fn table(all: &[Backend], can_choose: bool) -> Markup {
     html! {
         table {
-            (head(&["Name", "State", "#Pins", "#Used", "Failure domain", "#Read latency", "#Monthly cost"]))
+            (head(&["Name", "State", "#Copies", "#Used", "Failure domain", "#Read latency", "#Monthly cost"]))
             tbody {
                 @for backend in all {
-                    @let (class, word) = backend_style(backend);
                     tr {
                         th scope="row" {
                             @if can_choose {
@@ -66,13 +71,10 @@ fn table(all: &[Backend], can_choose: bool) -> Markup {
                             a href={ "/backends/" (backend.id) } { (backend.id) }
                             @if backend.kind != backend.id { " " span.quiet { (backend.kind) } }
                         }
-                        (cell("State", html! {
-                            (badge(class, word))
-                            @if !backend.last_error.is_empty() { p.lines { (words(&backend.last_error)) } }
-                        }))
-                        (number("Pins", grouped(backend.copies)))
+                        (cell("State", backend_state(backend)))
+                        (number("Copies", grouped(backend.copies)))
                         (number("Used", used(backend)))
-                        (cell("Failure domain", backend.domain.as_deref().unwrap_or("–")))
+                        (cell("Failure domain", failure_domain(backend, all)))
                         (number("Read latency", read_time(backend)))
                         (number("Monthly cost", price(backend.cost_per_month.as_deref())))
                     }
@@ -82,23 +84,25 @@ fn table(all: &[Backend], can_choose: bool) -> Markup {
     }
 }
 
-/// Handles `POST /backends`: simulates a loss or starts a rebalance.
+/// Handles `POST /backends`: simulates a loss, drains backends or starts a rebalance.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
-    let (role, label, message) = match fields.one("do") {
-        "loss" => {
-            let ids = fields.all("id");
-            if ids.is_empty() {
-                let problem = Problem::new(ProblemCode::Usage, "no backends selected");
-                return Err(problem.hint("go back and select at least one").into());
-            }
-            (Role::Operator, "simulate loss", SimulateLoss { ids }.into_message())
-        }
+    let ids = fields.all("id");
+    match fields.one("do") {
         "rebalance" => {
             let request = Rebalance { wait: false, dry_run: false, stop: false };
-            (Role::Admin, "rebalance", request.into_message())
+            view.change(Action::Rebalance, request, "/backends").await
         }
-        _ => return Err(fields.unknown()),
-    };
-    let message = message?;
-    view.change(role, (label, message), "/backends").await
+        "loss" | "drain" | "confirm_drain" if ids.is_empty() => {
+            let problem = Problem::new(ProblemCode::Usage, "no backends selected");
+            Err(problem.hint("go back and select at least one").into())
+        }
+        "loss" => view.change(Action::SimulateLoss, SimulateLoss { ids }, "/backends").await,
+        "drain" if ids.iter().any(|id| id == "local") => {
+            let problem = Problem::new(ProblemCode::Usage, "the local store cannot be drained");
+            Err(problem.hint("go back and select only backends").into())
+        }
+        "drain" => Ok(drain::confirm(&view, &ids).await?.into_response()),
+        "confirm_drain" => drain::start(&view, ids).await,
+        _ => Err(fields.unknown()),
+    }
 }

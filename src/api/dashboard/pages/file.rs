@@ -2,13 +2,15 @@
 
 use maud::{Markup, html};
 
-use super::files::way;
+use super::files::{breadcrumbs, is_in_snapshots};
 use crate::api::auth::Role;
+use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
-    button, bytes, cell, copy_state, counted, fact, have, head, moment,
+    button, bytes, cell, explained_fact, fact, head, sentence,
 };
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::response::{FormResult, Page};
+use crate::api::dashboard::input::Input;
+use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
 use crate::api::extract::VolumePath;
@@ -17,38 +19,62 @@ use crate::protocol::operations::pins::{GetPinStatus, Pin, ReplicatePins, Verify
 use crate::protocol::operations::policy::{ExplainPolicy, PolicyExplanation, SetPolicy};
 use crate::protocol::operations::status::report::{Backend, ListBackends};
 use crate::protocol::operations::status::volume::as_backends;
-use crate::protocol::request::IntoMessage;
 use crate::replication::CopyStatus;
 use crate::types::path_in_url;
 
+const POLICY: Input = Input::new(
+    "text",
+    "Policy override",
+    "Settings such as min=3,target=4, or a policy name. Leave empty to inherit from the parent folder.",
+);
+
 /// Serves `GET /file?path=`.
 pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
-    let path = path.unwrap_or_default();
+    page(&view, path.unwrap_or_default(), None).await
+}
+
+/// Renders the page. `submitted` holds a policy form that was rejected.
+async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
+    let outages = view.outages().await?;
     let info = view.call(GetInfo { path: path.clone() }).await?;
     let explained = view.call(ExplainPolicy { path: path.clone() }).await?;
     let is_directory = info.kind == "directory";
     let pin = if info.kind == "file" {
         let status = view.call(GetPinStatus { of: vec![What::Path(path.clone())] }).await?;
-        status.into_pins().into_iter().next().map(Pin::from)
+        status.into_pins().into_iter().next().map(Pin::from).filter(|pin| pin.cid.is_some())
     } else {
         None
     };
     let name = String::from_utf8_lossy(path.rsplit(|b| *b == b'/').next().unwrap_or_default());
     let href = path_in_url(path.strip_prefix(b"/").unwrap_or(&path));
     let body = html! {
-        (way(&path))
+        (breadcrumbs(&path))
         h1 { @if name.is_empty() { "All files" } @else { (name) } }
         dl.facts {
-            (fact("Size", if is_directory { bytes(info.dag_bytes) } else { bytes(info.size) }))
-            @if let Some(pin) = &pin { (fact("Copies", have(pin))) }
-            (fact("Blocks", counted(info.blocks, "block", "blocks")))
+            @if is_directory {
+                (explained_fact("Size", bytes(info.dag_bytes), "All files and subfolders, with their metadata."))
+            } @else {
+                (fact("Size", bytes(info.size)))
+            }
+            @if let Some(pin) = &pin { (fact("Copies", outages.count(pin))) }
         }
         p { "CID " code.whole { (info.cid) } " "
-            button type="button" data-copy=(info.cid) hidden { "Copy the CID" } }
-        @if let Some(pin) = &pin { (gateway_link(&view, pin, &info.cid, &name).await?) }
-        (actions(&view, &href, &name, is_directory))
-        @if let Some(pin) = &pin { (copies(pin)) }
-        (policy(&view, &href, &explained))
+            button type="button" data-copy=(info.cid) hidden { "Copy CID" } }
+        @if let Some(pin) = &pin { (gateway_link(view, pin, &info.cid, &name).await?) }
+        (actions(view, &href, &name, is_directory))
+        @if view.caller.user.is_none() {
+            p {
+                @if is_directory {
+                    a href={ "/pins?find=/" (href) } { "Pins in this folder" }
+                } @else if pin.is_some() {
+                    a href={ "/pins/" (info.cid) } { "Pin" }
+                }
+                @if is_directory || pin.is_some() { " · " }
+                a href={ "/events?subject=/" (href) } { "Events" }
+            }
+        }
+        @if let Some(pin) = &pin { (outages.table(pin)) }
+        (policy(view, &href, &explained, submitted))
     };
     Ok(view.page("Files", &body))
 }
@@ -70,7 +96,7 @@ async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<M
     let link = format!("{gateway}/ipfs/{cid}?filename={}", path_in_url(name.as_bytes()));
     Ok(html! {
         p { "Public link: " a href=(link) rel="noreferrer" { "IPFS gateway" } " "
-            button type="button" data-copy=(link) hidden { "Copy the link" } }
+            button type="button" data-copy=(link) hidden { "Copy link" } }
     })
 }
 
@@ -90,51 +116,27 @@ fn actions(view: &View, href: &str, name: &str, is_directory: bool) -> Markup {
                 (button("replicate", "Replicate"))
                 (button("verify", "Verify copies"))
             }
-        }
-    }
-}
-
-/// Renders the replicas of a pin and the reason any are missing.
-pub(crate) fn copies(pin: &Pin) -> Markup {
-    html! {
-        h2 { "Copies" }
-        @if !pin.missing.is_empty() { p.notice.warn { (pin.missing) } }
-        @if let Some(row) = &pin.queue { p { (row.waits) } }
-        table.narrow {
-            (head(&["Backend", "State", "Since", "Verification", "Reason"]))
-            tbody {
-                @for copy in &pin.copies {
-                    tr {
-                        th scope="row" { (copy.backend.as_deref().unwrap_or("no backend")) }
-                        (cell("State", copy_state(copy.state)))
-                        (cell("Since", copy.at.as_deref().map(moment).unwrap_or_default()))
-                        (cell("Verification", copy.method.map(method).unwrap_or_default()))
-                        (cell("Reason", &copy.reason))
-                    }
-                }
+            @if view.may(Role::Admin) && !name.is_empty() && !is_in_snapshots(href.as_bytes()) {
+                a.button href={ "/files/rename?path=" (href) } { "Rename or move" }
+                a.button.danger href={ "/files/delete?path=" (href) } { "Delete…" }
             }
         }
     }
 }
 
-fn method(method: crate::metadata::VerifyMethod) -> &'static str {
-    use crate::metadata::VerifyMethod;
-    match method {
-        VerifyMethod::None => "none yet",
-        VerifyMethod::Written => "hashed on write",
-        VerifyMethod::ReadBack => "read back and hashed",
-        VerifyMethod::Service => "hashes checked by the backend",
-        VerifyMethod::Audit => "sample read back",
-    }
-}
-
-fn policy(view: &View, href: &str, explained: &PolicyExplanation) -> Markup {
+fn policy(
+    view: &View,
+    href: &str,
+    explained: &PolicyExplanation,
+    submitted: Option<&Fields>,
+) -> Markup {
     let bare = |path: &str| path.trim_matches('/').to_owned();
     let own = explained.rules.last().filter(|rule| bare(&rule.from) == bare(&explained.path));
+    let current = Fields::of(own.map(|rule| ("text", rule.text.clone())));
     html! {
         h2 { "Policy" }
         p { code.whole { (explained.policy) } }
-        p.quiet { (explained.wait.text) }
+        p.quiet { (sentence(&explained.wait.text)) }
         details {
             summary { "Source of each setting" }
             table.narrow {
@@ -153,33 +155,31 @@ fn policy(view: &View, href: &str, explained: &PolicyExplanation) -> Markup {
         @if view.may(Role::Admin) {
             form.stack method="post" action="/file" {
                 input type="hidden" name="path" value=(href);
-                label for="text" { "Policy override" }
-                input #text name="text" value=(own.map_or("", |rule| &rule.text))
-                    placeholder="min=3,target=4" aria-describedby="text-hint";
-                p.quiet #text-hint { "Comma-separated settings or a policy name. Leave empty to inherit from the parent directory." }
-                p { (button("policy", "Set the policy")) }
+                (POLICY.text(submitted.unwrap_or(&current)))
+                p.actions { (button("policy", "Save policy")) }
             }
         }
     }
 }
 
 /// Handles `POST /file`: replicates, verifies or sets the policy of a path.
-pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
+pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
     let path = fields.path("path");
     let back = format!("/file?path={}", path_in_url(&path));
     let of = vec![What::Path(path.clone())];
-    let (role, label, request) = match fields.one("do") {
+    match fields.one("do") {
         "replicate" => {
-            let request = ReplicatePins { of, to: None, wait: true };
-            (Role::Operator, "replicate", request.into_message())
+            view.change(Action::Replicate, ReplicatePins { of, to: None, wait: true }, &back).await
         }
-        "verify" => (Role::Operator, "verify copies", VerifyPins::all_replicas(of).into_message()),
+        "verify" => view.change(Action::Verify, VerifyPins::all_replicas(of), &back).await,
         "policy" => {
             let text = fields.one("text").to_owned();
-            let request = SetPolicy { path: Some(path), text, dry_run: false };
-            (Role::Admin, "set a policy", request.into_message())
+            let request = SetPolicy { path: Some(path.clone()), text, dry_run: false };
+            let job = view.run(Action::SetPolicy, request).await?;
+            let Some(problem) = job.problem else { return Ok(View::redirect(&back, &[job])) };
+            fields.reject("text", problem);
+            Ok(rejected(page(&view, path, Some(&fields)).await?))
         }
-        _ => return Err(fields.unknown()),
-    };
-    view.change(role, (label, request?), &back).await
+        _ => Err(fields.unknown()),
+    }
 }

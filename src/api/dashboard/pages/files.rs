@@ -1,107 +1,218 @@
-//! The file browser: directory listings, search by name and uploads.
+//! The file browser: sorted directory listings, search by name and uploads.
 
 use axum::body::Body;
 use axum::extract::Query;
-use axum::http::header::LOCATION;
-use axum::http::{HeaderMap, StatusCode};
-use axum::response::IntoResponse;
+use axum::http::HeaderMap;
 use maud::{Markup, html};
 use serde::Deserialize;
 
+use crate::admin::files::names::HOW_TO_REPLACE;
 use crate::api::auth::Role;
-use crate::api::dashboard::components::{ago, bytes, cell, cid, copies, have, head, number, pager};
-use crate::api::dashboard::response::{FormResult, Page};
+use crate::api::dashboard::components::{ago, bytes, cell, counted, number, pager, sentence};
+use crate::api::dashboard::copies::Outages;
+use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::VolumePath;
 use crate::api::receive::form;
+use crate::metadata::SNAPSHOTS_FOLDER;
 use crate::protocol::handler::Expected;
-use crate::protocol::operations::files::{Entry, ListFiles, Tree};
+use crate::protocol::operations::files::{Entry, FileListing, FileOrder, ListFiles, SortBy};
 use crate::types::path_in_url;
 
 /// Number of entries per page.
 const PAGE_SIZE: u16 = 100;
+/// Maximum number of requests for one page of a search. Each examines a few thousand entries.
+const SEARCH_ROUNDS: usize = 25;
+/// Larger directories are not refreshed automatically, because sorting reads all their entries.
+const MAX_LIVE_ENTRIES: u64 = 20_000;
 
-/// Search term and pagination cursor of a listing.
-#[derive(Deserialize)]
+/// Search term, order and pagination cursor of a listing.
+#[derive(Default, Deserialize)]
+#[serde(default)]
 pub(crate) struct ListingParams {
-    #[serde(default)]
     name: String,
+    /// `name`, `size` or `modified`, with a leading `-` for descending order.
+    sort: String,
     after: Option<String>,
 }
 
+impl ListingParams {
+    fn order(&self) -> FileOrder {
+        let by = match self.sort.trim_start_matches('-') {
+            "size" => SortBy::Size,
+            "modified" => SortBy::Modified,
+            _ => SortBy::Name,
+        };
+        FileOrder { by, descending: self.sort.starts_with('-') }
+    }
+}
+
+/// Splits a path into its directory and its name, without leading or trailing slashes.
+pub(super) fn split(path: &[u8]) -> (Vec<u8>, Vec<u8>) {
+    let mut parts = components(path);
+    let name = parts.pop().unwrap_or_default();
+    (parts.join(&b'/'), name.to_vec())
+}
+
+fn components(path: &[u8]) -> Vec<&[u8]> {
+    path.split(|byte| *byte == b'/').filter(|part| !part.is_empty()).collect()
+}
+
+/// Returns whether `path` is among the snapshots, which are read-only.
+pub(super) fn is_in_snapshots(path: &[u8]) -> bool {
+    components(path).first() == Some(&SNAPSHOTS_FOLDER)
+}
+
+/// Returns the address of a directory's listing.
+pub(super) fn listing_url(path: &[u8]) -> String {
+    format!("/files?path={}", path_in_url(path))
+}
+
 /// Renders breadcrumbs for `path`.
-pub(crate) fn way(path: &[u8]) -> Markup {
-    let parts: Vec<&[u8]> = path.split(|b| *b == b'/').filter(|part| !part.is_empty()).collect();
+pub(super) fn breadcrumbs(path: &[u8]) -> Markup {
+    let parts = components(path);
     html! {
-        nav.way aria-label="Directories" {
+        nav.way aria-label="Folders" {
             a href="/files" { "All files" }
             @for depth in 1..=parts.len() {
-                @let to = path_in_url(&parts[..depth].join(&b'/'));
+                @let name = String::from_utf8_lossy(parts[depth - 1]);
                 " / "
                 @if depth == parts.len() {
-                    span aria-current="page" { (String::from_utf8_lossy(parts[depth - 1])) }
+                    span aria-current="page" { (name) }
                 } @else {
-                    a href={ "/files?path=" (to) } { (String::from_utf8_lossy(parts[depth - 1])) }
+                    a href=(listing_url(&parts[..depth].join(&b'/'))) { (name) }
                 }
             }
         }
     }
 }
 
-/// Serves `GET /files?path=&name=&after=`.
+/// Searches below `path` for names that contain `name`, until a page is full or a bounded number of
+/// entries has been examined.
+pub(super) async fn search(
+    view: &View,
+    path: &[u8],
+    name: &str,
+    after: Option<String>,
+) -> Result<FileListing, Problem> {
+    let request = |limit, after| ListFiles {
+        path: path.to_vec(),
+        name: Some(name.to_owned()),
+        limit,
+        after,
+        order: None,
+    };
+    let mut found = view.call(request(PAGE_SIZE, after)).await?;
+    for _ in 1..SEARCH_ROUNDS {
+        let left = PAGE_SIZE.saturating_sub(u16::try_from(found.entries.len()).unwrap_or(u16::MAX));
+        if left == 0 || found.next.is_none() {
+            break;
+        }
+        let more = view.call(request(left, found.next.take())).await?;
+        found.entries.extend(more.entries);
+        found.next = more.next;
+    }
+    Ok(found)
+}
+
+/// Serves `GET /files?path=&name=&sort=&after=`.
 pub(crate) async fn files(
     view: View,
     VolumePath(path): VolumePath,
-    Query(ListingParams { name, after }): Query<ListingParams>,
+    Query(params): Query<ListingParams>,
 ) -> Page {
-    let path = path.unwrap_or_default();
-    let name = name.trim().to_owned();
-    let wanted = Some(name.clone()).filter(|name| !name.is_empty());
-    let is_search = wanted.is_some();
-    let request =
-        ListFiles { path: path.clone(), name: wanted, limit: PAGE_SIZE, after: after.clone() };
-    let tree = Tree::from(view.call(request).await?);
-    let here = format!("/files?path={}&name={}", path_in_url(&path), path_in_url(name.as_bytes()));
-    let next = tree.next.as_ref().map(|next| format!("{here}&after={next}"));
-    let title = String::from_utf8_lossy(path.rsplit(|b| *b == b'/').next().unwrap_or_default());
+    Ok(page(&view, &path.unwrap_or_default(), &params, &html! {}).await?)
+}
+
+async fn page(
+    view: &View,
+    path: &[u8],
+    params: &ListingParams,
+    notice: &Markup,
+) -> Result<Markup, Problem> {
+    let (name, after) = (params.name.trim(), params.after.clone());
+    let order = name.is_empty().then(|| params.order());
+    let listing = if order.is_some() {
+        view.call(ListFiles { path: path.to_vec(), name: None, limit: PAGE_SIZE, after, order })
+            .await?
+    } else {
+        search(view, path, name, after).await?
+    };
+    let outages = view.outages().await?;
+    let href = path_in_url(path);
+    let (term, sort) = (path_in_url(name.as_bytes()), path_in_url(params.sort.as_bytes()));
+    let here = format!("/files?path={href}&name={term}&sort={sort}");
+    let next =
+        listing.next.as_ref().map(|next| format!("{here}&after={}", path_in_url(next.as_bytes())));
+    let is_live = listing.total.is_some_and(|total| total <= MAX_LIVE_ENTRIES);
+    let can_edit = view.may(Role::Admin) && !is_in_snapshots(path);
+    let entries: Vec<Entry> = listing.entries.into_iter().map(Entry::from).collect();
+    let title = String::from_utf8_lossy(&split(path).1).into_owned();
     let body = html! {
-        @if !title.is_empty() { (way(&path)) }
+        (notice)
+        @if !title.is_empty() { (breadcrumbs(path)) }
         h1 { @if title.is_empty() { "Files" } @else { (title) } }
         div.tools {
             form.search method="get" action="/files" role="search" {
-                input type="hidden" name="path" value=(tree.path);
+                input type="hidden" name="path" value=(String::from_utf8_lossy(path));
                 label.hidden for="name" { "Full or partial name" }
-                input #name type="search" name="name" value=(name) placeholder="Search this directory tree by name";
-                button type="submit" { "Find" }
+                input #name type="search" name="name" value=(name) placeholder="Search this folder by name";
+                button type="submit" { "Search" }
             }
-            a.button href={ "/file?path=" (path_in_url(&path)) } { "About this directory" }
+            @if can_edit { a.button href={ "/files/folder?path=" (href) } { "New folder" } }
+            a.button href={ "/file?path=" (href) } { "Folder details" }
         }
-        @if view.may(Role::Admin) { (upload_form(&path)) }
-        div #entries data-live {
-            @if tree.entries.is_empty() {
-                (empty_state(is_search, next.is_some()))
+        @if can_edit { (upload_form(path)) }
+        div #entries data-live[is_live] {
+            @if entries.is_empty() {
+                (empty_state(order.is_none(), next.is_some()))
             } @else {
-                (entries(&tree.entries, is_search))
+                @if let Some(order) = order { (sort_links(&href, order)) }
+                table.files {
+                    (header(&href, order, can_edit))
+                    tbody { @for entry in &entries { (row(entry, order.is_none(), can_edit, &outages)) } }
+                }
+                @if let Some(total) = listing.total { p.quiet { (counted(total, "entry", "entries")) } }
             }
         }
-        (pager(after.map(|_| here.as_str()), next.as_deref()))
+        (pager(params.after.as_ref().map(|_| here.as_str()), next.as_deref()))
     };
     Ok(view.page("Files", &body))
 }
 
+/// Whether an upload replaces existing files.
+#[derive(Deserialize)]
+pub(crate) struct UploadParams {
+    #[serde(default)]
+    replace: bool,
+}
+
 /// Handles `POST /files`: the multipart upload for browsers without JavaScript.
-pub(crate) async fn send(
+pub(crate) async fn upload(
     view: View,
     VolumePath(path): VolumePath,
+    Query(UploadParams { replace }): Query<UploadParams>,
     headers: HeaderMap,
     body: Body,
 ) -> FormResult {
     view.caller.need(Role::Admin)?;
     let path = path.unwrap_or_default();
     let to = path.strip_prefix(b"/").unwrap_or(&path);
-    form(&view.provider, (to, &view.caller.access()), &Expected::Nothing, &headers, body).await?;
-    let back = format!("/files?path={}", path_in_url(&path));
-    Ok((StatusCode::SEE_OTHER, [(LOCATION, back)]).into_response())
+    let expected = if replace { Expected::Whatever } else { Expected::Nothing };
+    match form(&view.provider, (to, &view.caller.access()), &expected, &headers, body).await {
+        Ok(_) => Ok(View::redirect(&listing_url(&path), &[])),
+        Err(problem) if matches!(problem.code, ProblemCode::Busy | ProblemCode::Usage) => {
+            let text = problem
+                .detail
+                .replace(HOW_TO_REPLACE, "use \"Upload and replace\" to overwrite it");
+            let notice = html! {
+                p.notice.bad role="alert" { (sentence(&format!("upload failed: {text}"))) }
+            };
+            Ok(rejected(page(&view, &path, &ListingParams::default(), &notice).await?))
+        }
+        Err(problem) => Err(problem.into()),
+    }
 }
 
 fn empty_state(is_search: bool, more: bool) -> Markup {
@@ -110,7 +221,7 @@ fn empty_state(is_search: bool, more: bool) -> Markup {
             @match (is_search, more) {
                 (true, true) => "No matches so far. Continue on the next page.",
                 (true, false) => "No names match.",
-                (false, _) => "This directory is empty. Copy files into the mount, or upload them here.",
+                (false, _) => "This folder is empty. Copy files into the mount, or upload them here.",
             }
         }
     }
@@ -122,55 +233,103 @@ fn upload_form(path: &[u8]) -> Markup {
     let to = if to.is_empty() || to.ends_with('/') { to } else { format!("{to}/") };
     html! {
         form #upload data-to={ "/api/files/" (to.trim_start_matches('/')) } hidden {
-            label for="chosen" { "Upload files: select them, or drop them on this field" }
-            input #chosen type="file" multiple;
+            label for="chosen" { "Upload files" }
+            input #chosen type="file" multiple aria-describedby="chosen-help";
+            p.help #chosen-help { "Select files or drop them on this field. You are asked before a file is replaced." }
             ul #sent aria-live="polite" {}
         }
         noscript {
-            form method="post" enctype="multipart/form-data" action={ "/files?path=" (path_in_url(path)) } {
+            form.actions method="post" enctype="multipart/form-data" action=(listing_url(path)) {
                 label for="files" { "Upload files" }
                 input #files type="file" name="file" multiple required;
                 button type="submit" { "Upload" }
+                button.danger type="submit" formaction={ (listing_url(path)) "&replace=true" } { "Upload and replace" }
             }
         }
     }
 }
 
-fn entries(all: &[Entry], is_search: bool) -> Markup {
+/// Renders the link that sorts by a column, or reverses the current order.
+fn sort_link(href: &str, by: SortBy, current: FileOrder) -> Markup {
+    let (key, label) = match by {
+        SortBy::Name => ("name", "Name"),
+        SortBy::Size => ("size", "Size"),
+        SortBy::Modified => ("modified", "Modified"),
+    };
+    // The largest and the newest files come first.
+    let descending = if current.by == by { !current.descending } else { by != SortBy::Name };
     html! {
-        table {
-            (head(&["Name", "#Size", "#Copies", "Locations", "CID", "#Modified"]))
-            tbody {
-                @for entry in all {
-                    @let is_directory = entry.kind == "directory";
-                    @let page = if is_directory { "files" } else { "file" };
-                    tr {
-                        th scope="row" {
-                            a href={ "/" (page) "?path=" (entry.href) } {
-                                @if is_search { (entry.path) } @else { (entry.name) }
-                                @if is_directory { "/" }
-                            }
-                        }
-                        @if let Some(pin) = &entry.pin {
-                            (number("Size", bytes(entry.size)))
-                            (number("Copies", have(pin)))
-                            (cell("Locations", copies(&pin.copies)))
-                            (cell("CID", pin.cid.as_deref().map(cid).unwrap_or_default()))
-                        } @else {
-                            (number("Size", if is_directory { String::new() } else { bytes(entry.size) }))
-                            (number("Copies", ""))
-                            (cell("Locations", match entry.kind.as_str() {
-                                "directory" => "",
-                                "file" if entry.size == 0 => "empty file: nothing to replicate",
-                                "file" => "being written",
-                                "symlink" => "symbolic link",
-                                other => other,
-                            }))
-                            (cell("CID", ""))
-                        }
-                        (number("Modified", ago(&entry.modified)))
-                    }
+        a href={ "/files?path=" (href) "&sort=" (if descending { "-" } else { "" }) (key) } {
+            (label)
+            @if current.by == by { span aria-hidden="true" { (if current.descending { " ↓" } else { " ↑" }) } }
+        }
+    }
+}
+
+/// Renders the sort links for narrow screens, which show no table header.
+fn sort_links(href: &str, order: FileOrder) -> Markup {
+    html! {
+        p.sort {
+            span.quiet { "Sort by" }
+            @for by in [SortBy::Name, SortBy::Size, SortBy::Modified] { (sort_link(href, by, order)) }
+        }
+    }
+}
+
+/// Renders the table header. Search results have no `order` and cannot be sorted.
+fn header(href: &str, order: Option<FileOrder>, can_edit: bool) -> Markup {
+    let column = |by: SortBy, label: &str| {
+        let sorted = order.filter(|order| order.by == by);
+        let direction =
+            sorted.map(|order| if order.descending { "descending" } else { "ascending" });
+        html! {
+            th.number[by != SortBy::Name] scope="col" aria-sort=[direction] {
+                @if let Some(order) = order { (sort_link(href, by, order)) } @else { (label) }
+            }
+        }
+    };
+    html! {
+        thead { tr {
+            (column(SortBy::Name, "Name"))
+            (column(SortBy::Size, "Size"))
+            (column(SortBy::Modified, "Modified"))
+            th.number scope="col" { "Copies" }
+            th scope="col" { "Locations" }
+            @if can_edit { th.number scope="col" { "Actions" } }
+        } }
+    }
+}
+
+fn row(entry: &Entry, is_search: bool, can_edit: bool, outages: &Outages) -> Markup {
+    let is_directory = entry.kind == "directory";
+    let page = if is_directory { "files" } else { "file" };
+    let locations = match (&entry.pin, entry.kind.as_str()) {
+        (Some(pin), _) => outages.badges(pin),
+        (None, "directory") => html! {},
+        (None, "file") if entry.size == 0 => html! { span.quiet { "empty file" } },
+        (None, "file") => html! { span.quiet { "being written" } },
+        (None, "symlink") => html! { span.quiet { "symbolic link" } },
+        (None, other) => html! { span.quiet { (other) } },
+    };
+    html! {
+        tr {
+            th scope="row" {
+                a href={ "/" (page) "?path=" (entry.href) } {
+                    @if is_search { (entry.path) } @else { (entry.name) }
+                    @if is_directory { "/" }
                 }
+            }
+            (number("Size", if is_directory { String::new() } else { bytes(entry.size) }))
+            (number("Modified", ago(&entry.modified)))
+            (number("Copies", entry.pin.as_ref().map(|pin| outages.count(pin)).unwrap_or_default()))
+            (cell("Locations", locations))
+            @if can_edit {
+                (number("", html! {
+                    @if !is_in_snapshots(entry.href.as_bytes()) {
+                        a href={ "/files/rename?path=" (entry.href) } aria-label={ "Rename " (entry.name) } { "Rename" }
+                        a.bad href={ "/files/delete?path=" (entry.href) } aria-label={ "Delete " (entry.name) } { "Delete" }
+                    }
+                }))
             }
         }
     }

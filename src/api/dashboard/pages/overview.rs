@@ -2,15 +2,17 @@
 
 use maud::{Markup, html};
 
+use super::events::{event_list, kinds_without_requests};
 use crate::api::dashboard::components::{
-    about, ago, backend_style, badge, bytes, cell, counted, detail, event_style, fact,
-    format_duration, head, number, progress, read_time, shares, used, volume_style, words,
+    ago, backend_style, badge, bytes, capital, cell, counted, detail, explained_fact, fact,
+    format_duration, head, number, progress, read_time, sentence, shares, used, volume_style,
+    words,
 };
-use crate::api::dashboard::outcome;
+use crate::api::dashboard::copies::Outages;
 use crate::api::dashboard::response::Page;
 use crate::api::dashboard::view::View;
 use crate::metadata::{EventQuery, Severity};
-use crate::protocol::operations::status::events::{Event, ListEvents};
+use crate::protocol::operations::status::events::ListEvents;
 use crate::protocol::operations::status::report::{Alarm, Backend, GetStatus, Move, VolumeState};
 use crate::protocol::operations::status::safety::Safety;
 use crate::protocol::operations::status::volume::{VolumeStatus, as_backends};
@@ -25,6 +27,7 @@ pub(crate) async fn overview(view: View) -> Page {
     let recovery = status.safety.as_ref();
     let query = EventQuery {
         severity: Some(Severity::Notice),
+        kinds: kinds_without_requests(),
         limit: RECENT_EVENTS,
         ..EventQuery::default()
     };
@@ -38,11 +41,12 @@ pub(crate) async fn overview(view: View) -> Page {
     let body = html! {
         div #state data-live {
             p.state { (badge(class, word)) }
-            h1 { (status.summary) }
+            h1.summary { (words(&status.summary)) }
+            @if let Some(step) = &status.next_step { p.next { strong { "Next step: " } (sentence(step)) } }
             (alarms(&status.alarms))
             @if let Some(recovery) = recovery {
                 @if recovery.unreplicated.files > 0 { p { "Open files: " (recovery.unreplicated) "." } }
-                @for warning in &recovery.warnings { p.notice { (outcome::sentence(warning)) } }
+                @for warning in &recovery.warnings { p.notice.warn { (sentence(warning)) } }
             }
             @if is_empty {
                 p { "Copy files into the mount, or " a href="/files" { "upload them here" } "." }
@@ -59,9 +63,9 @@ pub(crate) async fn overview(view: View) -> Page {
             }
         }
         @if let Some(events) = &events {
-            section #lately data-live aria-labelledby="events" {
+            section #recent data-live aria-labelledby="events" {
                 h2 #events { "Recent events" }
-                (lately(&events.events))
+                (event_list(&events.events))
             }
         }
     };
@@ -69,12 +73,12 @@ pub(crate) async fn overview(view: View) -> Page {
 }
 
 /// Renders the active alarms with their advice.
-pub(crate) fn alarms(all: &[Alarm]) -> Markup {
+fn alarms(all: &[Alarm]) -> Markup {
     html! {
         @for alarm in all {
             div.notice.bad {
-                p { strong { (if alarm.subject == "volume" { "The volume" } else { &alarm.subject }) ": " (words(&alarm.detail)) } }
-                p { (outcome::sentence(&alarm.advice)) " " span.quiet { "Started " (ago(&alarm.since)) "." } }
+                p.whole { strong { "Alarm: " } (sentence(&alarm.detail)) }
+                p { (sentence(&alarm.advice)) " " span.quiet { "Started " (ago(&alarm.since)) "." } }
             }
         }
     }
@@ -95,21 +99,47 @@ fn facts(status: &VolumeStatus) -> Markup {
         dl.facts {
             (fact("Files", grouped(status.files)))
             (fact("Total size", bytes(status.bytes)))
+            @if status.pins.total > 0 { (efficiency(status)) }
             (fact("Waiting for copies", html! {
                 a href="/activity" { (counted(queue.pending, "pin", "pins")) }
                 @if queue.paused { " " (badge("warn", "paused")) }
-                @if !queue.automatic { " " a href="/policies#kept" { (badge("warn", "manual repair")) } }
+                @if !queue.automatic { " " a href="/policies#maintenance" { (badge("warn", "manual repair")) } }
             }))
             (fact("Last checkpoint", if checkpoint.sequence == 0 {
                 html! { "none yet" }
             } else {
                 html! {
                     (format_duration(checkpoint.age_s)) " ago"
-                    small.quiet { "at " (named(&checkpoint.places)) }
+                    small.quiet { "File metadata saved on " (named(&checkpoint.places)) "." }
                 }
             }))
         }
     }
+}
+
+/// Formats a share, rounded down so that only a complete one shows as 100%.
+fn percent(part: u64, all: u64) -> String {
+    let tenths = part.saturating_mul(1000) / all.max(1);
+    match tenths % 10 {
+        0 => format!("{}%", tenths / 10),
+        rest => format!("{}.{rest}%", tenths / 10),
+    }
+}
+
+fn efficiency(status: &VolumeStatus) -> Markup {
+    let pins = &status.pins;
+    let outages = Outages::of(&status.backends);
+    let still_counted = as_backends(&status.backends).into_iter().filter(|backend| {
+        backend.copies_count && backend.copies > 0 && outages.ids().contains(&backend.id)
+    });
+    let still_counted: Vec<String> = still_counted.map(|backend| backend.id).collect();
+    let value = html! {
+        (percent(pins.at_target + pins.over_max, pins.total))
+        @if !still_counted.is_empty() { small.warn { "Includes unreachable copies on " (named(&still_counted)) "." } }
+    };
+    let help =
+        "Share of files that have their target number of copies. Identical files count once.";
+    explained_fact("Replication efficiency", value, help)
 }
 
 fn safety(status: &VolumeStatus) -> Markup {
@@ -130,7 +160,7 @@ pub(crate) fn moves(all: &[Move]) -> Markup {
     html! {
         @for one in all {
             p {
-                (outcome::capital(&one.what)) ": "
+                (capital(&one.what)) ": "
                 (progress(&one.what, one.moved, Some(one.moved + one.left)))
                 " pins, " (bytes(one.left_bytes)) " remaining."
             }
@@ -141,20 +171,16 @@ pub(crate) fn moves(all: &[Move]) -> Markup {
 fn backends(all: &[Backend], recovery: Option<&Safety>) -> Markup {
     html! {
         table {
-            (head(&["Name", "State", "Standalone restore", "#Pins", "#Used", "#Read latency"]))
+            (head(&["Name", "State", "Can restore alone", "#Copies", "#Used", "#Read latency"]))
             tbody {
                 @for backend in all {
-                    @let (class, word) = backend_style(backend);
                     tr {
                         th scope="row" { a href={ "/backends/" (backend.id) } { (backend.id) } }
-                        (cell("State", html! {
-                            (badge(class, word))
-                            @if !backend.last_error.is_empty() { p.lines { (words(&backend.last_error)) } }
-                        }))
-                        (cell("Standalone restore", html! {
+                        (cell("State", backend_state(backend)))
+                        (cell("Can restore alone", html! {
                             @for coverage in recovery.iter().flat_map(|safety| &safety.backends).filter(|one| one.id == backend.id) { (coverage) }
                         }))
-                        (number("Pins", grouped(backend.copies)))
+                        (number("Copies", grouped(backend.copies)))
                         (number("Used", used(backend)))
                         (number("Read latency", read_time(backend)))
                     }
@@ -164,21 +190,23 @@ fn backends(all: &[Backend], recovery: Option<&Safety>) -> Markup {
     }
 }
 
-/// Renders events as a list, newest first.
-pub(crate) fn lately(events: &[Event]) -> Markup {
+/// Renders a backend's state and its last error.
+pub(super) fn backend_state(backend: &Backend) -> Markup {
+    let (class, word) = backend_style(backend);
     html! {
-        @if events.is_empty() { p.quiet { "No notable events." } }
-        ol.events {
-            @for event in events.iter().rev() {
-                @let (class, word) = event_style(event.severity);
-                li {
-                    (badge(class, word)) " "
-                    (outcome::capital(&event.kind.replace('_', " ")))
-                    @if !event.subject.is_empty() { " · " (about(event)) }
-                    " " span.quiet { (ago(&event.time)) }
-                    @if !event.detail.is_empty() { div { (detail(&event.detail)) } }
-                }
-            }
-        }
+        (badge(class, word))
+        @if !backend.last_error.is_empty() { div.help { (detail(&backend.last_error)) } }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn percentage_rounds_down() {
+        let shown =
+            [(0, 3), (2, 3), (99_999, 100_000), (7, 7)].map(|(part, all)| percent(part, all));
+        assert_eq!(shown, ["0%", "66.6%", "99.9%", "100%"]);
     }
 }

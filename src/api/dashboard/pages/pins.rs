@@ -1,35 +1,49 @@
-//! The pin pages: a filterable list with bulk actions, and the details of one pin.
+//! The list of pins, with filters and bulk actions.
 
-use axum::extract::Query;
+use std::cmp::Reverse;
+use std::time::SystemTime;
+
+use axum::response::IntoResponse;
 use maud::{Markup, html};
-use serde::Deserialize;
+use percent_encoding::percent_decode_str;
 
-use super::file;
-use super::overview::lately;
+use super::files;
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
-    button, bytes, cell, cid, copies, counted, fact, have, head, number, pager,
+    button, bytes, cell, danger_button, head, number, pager, pin_name,
 };
+use crate::api::dashboard::copies::Outages;
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::response::{FormResult, Page};
+use crate::api::dashboard::input::Input;
+use crate::api::dashboard::response::{FormResult, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::PathParam;
-use crate::metadata::EventQuery;
-use crate::protocol::operations::pins::{
-    GetPinStatus, ListPins, Pin, ReplicatePins, Unpin, VerifyPins, What,
-};
-use crate::protocol::operations::queue::{CancelQueued, RetryQueued};
-use crate::protocol::operations::status::events::ListEvents;
-use crate::protocol::operations::status::report::{Backend, ListBackends};
-use crate::protocol::operations::status::volume::as_backends;
-use crate::protocol::request::IntoMessage;
-use crate::types::{Timestamp, grouped, path_in_url};
+use crate::protocol::operations::pins::{ListPins, Pin, What};
+use crate::protocol::operations::status::report::ListBackends;
+use crate::protocol::operations::status::volume::Location;
+use crate::types::input::duration::parse_duration;
+use crate::types::{ByteSize, Cid, Timestamp, path_in_url};
 
 /// Number of pins per page.
 const PAGE_SIZE: u16 = 100;
-/// Number of events shown for one pin.
-const HISTORY: usize = 50;
+/// Maximum number of requests for one page. Each examines a few thousand pins.
+const ROUNDS: usize = 25;
+
+const FIND: Input = Input::new(
+    "find",
+    "Search",
+    "Part of a name, a path that starts with /, or the start of a CID.",
+);
+const STATE: Input = Input::new("state", "State", "The number or condition of the copies.");
+const BACKEND: Input = Input::new("backend", "Backend", "Only pins with a copy there.");
+const MIN_SIZE: Input = Input::new("min_size", "Minimum size", "For example, 100 MB.");
+const MAX_SIZE: Input = Input::new("max_size", "Maximum size", "For example, 1.5 GiB.");
+const OLDER: Input =
+    Input::new("older", "Older than", "Time since the data was first stored, such as 30d.");
+const SORT: Input =
+    Input::new("sort", "Sort by", "A search by name or path is sorted within each page.");
+/// The fields under "More filters".
+const FOLDED: [&str; 5] = ["backend", "min_size", "max_size", "older", "sort"];
 
 /// Value and label of each state filter.
 const STATES: &[(&str, &str)] = &[
@@ -48,135 +62,204 @@ const STATES: &[(&str, &str)] = &[
     ("blocked", "Blocked"),
     ("draining", "Draining"),
 ];
+const ORDERS: &[(&str, &str)] =
+    &[("", "No order"), ("size", "Largest first"), ("age", "Oldest first")];
 
-/// Value (minimum age in days) and label of each age filter.
-const AGES: &[(&str, &str)] = &[
-    ("", "any time"),
-    ("1", "more than a day"),
-    ("7", "more than a week"),
-    ("30", "more than a month"),
-    ("365", "more than a year"),
-];
-
-/// Query parameters that filter the pin list.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct PinFilter {
-    state: String,
-    backend: String,
-    find: String,
-    sort: String,
-    /// Minimum age in days.
-    older: String,
-    after: Option<String>,
+/// One page of results.
+#[derive(Default)]
+struct Found {
+    pins: Vec<Pin>,
+    /// Paths of the folders whose names match the search.
+    folders: Vec<String>,
+    next: Option<String>,
 }
 
-impl PinFilter {
-    fn address(&self) -> String {
-        let value = |text: &str| path_in_url(text.as_bytes());
-        let (state, backend, find) = (value(&self.state), value(&self.backend), value(&self.find));
-        let (sort, older) = (value(&self.sort), value(&self.older));
-        format!("/pins?state={state}&backend={backend}&find={find}&sort={sort}&older={older}")
-    }
+/// Returns the choices of a backend filter.
+pub(super) fn backend_choices(backends: &[Location]) -> Vec<(&str, &str)> {
+    let ids = backends.iter().map(|backend| (backend.id.as_str(), backend.id.as_str()));
+    [("", "Any backend")].into_iter().chain(ids).collect()
+}
 
-    fn request(&self) -> ListPins {
-        let some = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
-        let prefix = some(&self.find).map(|text| match text.strip_prefix('/') {
-            Some(path) => What::Path(path.as_bytes().to_vec()),
-            None => What::Cid(text),
-        });
-        let now = Timestamp::from_system(std::time::SystemTime::now()).seconds;
-        ListPins {
-            state: some(&self.state),
-            backend: some(&self.backend),
-            prefix,
-            min_size: None,
-            max_size: None,
-            since_s: None,
-            until_s: some(&self.older).map(|days| {
-                let days: i64 = days.parse().unwrap_or(0);
-                now.saturating_sub(days.saturating_mul(86_400))
-            }),
-            sort: some(&self.sort),
-            limit: PAGE_SIZE,
-            after: self.after.clone(),
+/// Returns the value of a drop-down list. A value that is not among `choices` marks the field.
+pub(super) fn choice(fields: &mut Fields, name: &str, choices: &[(&str, &str)]) -> Option<String> {
+    fields.parse(name, |text| {
+        let is_known = choices.iter().any(|(value, _)| *value == text);
+        is_known
+            .then(|| text.to_owned())
+            .ok_or_else(|| format!("`{text}` is not one of the choices"))
+    })
+}
+
+/// Converts all filters but the search term to a request.
+fn parse_filters(fields: &mut Fields, backends: &[Location]) -> ListPins {
+    let size = |text: &str| text.parse::<ByteSize>().map(|size| size.0);
+    let (min_size, max_size) = (fields.parse("min_size", size), fields.parse("max_size", size));
+    if min_size.zip(max_size).is_some_and(|(min, max)| min > max) {
+        fields.reject("max_size", "the maximum is smaller than the minimum");
+    }
+    let before = |age| SystemTime::now().checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH);
+    let until = fields.parse("older", parse_duration).map(before);
+    ListPins {
+        state: choice(fields, "state", STATES),
+        backend: choice(fields, "backend", &backend_choices(backends)),
+        prefix: None,
+        min_size,
+        max_size,
+        since_s: None,
+        until_s: until.map(|time| Timestamp::from_system(time).seconds),
+        sort: choice(fields, "sort", ORDERS),
+        limit: PAGE_SIZE,
+        after: fields.some("after"),
+    }
+}
+
+/// Returns whether `text` is a CID, or begins like the CID of a file.
+fn is_cid_prefix(text: &str) -> bool {
+    let is_base32 = text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'2'..=b'7'));
+    Cid::try_from(text).is_ok()
+        || is_base32 && (text.starts_with("bafk") || text.starts_with("bafy"))
+}
+
+/// Repeats `request` until a page is full, because each response covers a bounded number of pins.
+async fn list(view: &View, mut request: ListPins) -> Result<Found, Problem> {
+    let mut pins = Vec::new();
+    for _ in 0..ROUNDS {
+        let page = view.call(request.clone()).await?;
+        request.limit =
+            request.limit.saturating_sub(u16::try_from(page.pins.len()).unwrap_or(u16::MAX));
+        request.after = page.next;
+        pins.extend(page.pins.into_iter().map(Pin::from));
+        if request.limit == 0 || request.after.is_none() {
+            break;
         }
     }
+    Ok(Found { pins, folders: Vec::new(), next: request.after })
+}
+
+/// Finds the files whose names contain `name` and whose pins pass the filters of `request`.
+async fn list_by_name(view: &View, name: &str, request: ListPins) -> Result<Found, Problem> {
+    let listing = files::search(view, b"", name, request.after.clone()).await?;
+    let mut found = Found { next: listing.next, ..Found::default() };
+    for entry in listing.entries {
+        let path: Vec<u8> = percent_decode_str(&entry.href).collect();
+        if entry.kind == "directory" {
+            found.folders.push(format!("/{}", String::from_utf8_lossy(&path)));
+        } else if entry.pin.is_some() {
+            let one = ListPins { prefix: Some(What::Path(path)), after: None, ..request.clone() };
+            match view.call(one).await {
+                // The file was deleted during the search.
+                Err(problem) if problem.code == ProblemCode::NotFound => {}
+                page => found.pins.extend(page?.pins.into_iter().map(Pin::from)),
+            }
+        }
+    }
+    Ok(found)
+}
+
+async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Found, Problem> {
+    if term.is_empty() || is_cid_prefix(term) {
+        request.prefix = (!term.is_empty()).then(|| What::Cid(term.to_owned()));
+        return list(view, request).await;
+    }
+    // Files are found in tree order, so only the page can be sorted.
+    let sort = request.sort.take();
+    let mut found = if term.contains('/') {
+        request.prefix = Some(What::Path(term.trim_matches('/').into()));
+        list(view, request).await?
+    } else {
+        list_by_name(view, term, request).await?
+    };
+    match sort.as_deref() {
+        Some("size") => found.pins.sort_by_key(|pin| Reverse(pin.size)),
+        Some(_) => found.pins.sort_by(|a, b| a.created.cmp(&b.created)),
+        None => {}
+    }
+    Ok(found)
 }
 
 /// Serves `GET /pins`.
-pub(crate) async fn pins(view: View, Query(filter): Query<PinFilter>) -> Page {
-    let page = view.call(filter.request()).await?;
-    let pins: Vec<Pin> = page.pins.into_iter().map(Pin::from).collect();
-    let backends = as_backends(&view.call(ListBackends {}).await?);
-    let here = filter.address();
-    let next = page.next.as_ref().map(|next| format!("{here}&after={next}"));
-    let is_all = filter.state.is_empty() && filter.backend.is_empty() && filter.find.is_empty();
-    let is_all = is_all && filter.older.is_empty();
+pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
+    let backends = view.call(ListBackends {}).await?;
+    let request = parse_filters(&mut fields, &backends);
+    let term = fields.one("find").to_owned();
+    let mut found = Found::default();
+    if fields.is_valid() {
+        match find(&view, &term, request).await {
+            Ok(page) => found = page,
+            Err(problem) if problem.code == ProblemCode::NotFound => {
+                fields.reject("find", format!("there is no file or folder `{term}`"));
+            }
+            Err(problem) if problem.code == ProblemCode::Usage => {
+                fields.reject("find", problem.detail)
+            }
+            Err(problem) => return Err(problem.into()),
+        }
+    }
+    let filters = fields.query(&[&FOLDED[..], &["state"]].concat());
+    let address = |term: &str| format!("/pins?find={}&{filters}", path_in_url(term.as_bytes()));
+    let (here, is_first_page) = (address(&term), fields.some("after").is_none());
+    if let ([], [folder], None, true) =
+        (&found.pins[..], &found.folders[..], &found.next, is_first_page)
+    {
+        return Ok(View::redirect(&address(folder), &[]));
+    }
+    let next = found.next.as_ref().map(|next| format!("{here}&after={next}"));
     let body = html! {
         h1 { "Pins" }
         p.quiet { "A pin tracks the data of a file and its copies. Identical files share one pin." }
-        (search(&filter, &backends))
-        @if pins.is_empty() {
-            p.empty {
-                @if next.is_some() { "No matches among the " (grouped(page.examined)) " pins scanned. Continue on the next page." }
-                @else if is_all { "No pins yet. Each file gets one when it is written." }
-                @else { "No pins match. " a href="/pins" { "Show all" } }
-            }
-        } @else {
+        (search_form(&fields, &backends))
+        @if !found.folders.is_empty() {
+            p.whole { "Matching folders:" @for folder in &found.folders { " " a href=(address(folder)) { (folder) } } }
+        }
+        @if !found.pins.is_empty() {
             form #bulk method="post" action="/pins" {
                 input type="hidden" name="back" value=(here);
                 @if view.may(Role::Operator) { (tools(&view, &backends)) }
-                (table(&pins, view.may(Role::Operator)))
+                (table(&found.pins, view.may(Role::Operator), &Outages::of(&backends)))
+            }
+        } @else if fields.is_valid() {
+            p.empty {
+                @if next.is_some() { "No matches so far. Continue on the next page." }
+                @else if term.is_empty() && filters.is_empty() { "No pins yet. Each file gets one when it is written." }
+                @else { "No files match. " a href="/pins" { "Show all pins" } }
             }
         }
-        (pager(filter.after.as_ref().map(|_| here.as_str()), next.as_deref()))
+        (pager((!is_first_page).then_some(here.as_str()), next.as_deref()))
     };
-    Ok(view.page("Pins", &body))
+    let page = view.page("Pins", &body);
+    Ok(if fields.is_valid() { page.into_response() } else { rejected(page) })
 }
 
-fn search(filter: &PinFilter, backends: &[Backend]) -> Markup {
+fn search_form(fields: &Fields, backends: &[Location]) -> Markup {
     html! {
-        form.search method="get" action="/pins" role="search" {
-            label { "State " select name="state" {
-                @for (value, words) in STATES {
-                    option value=(value) selected[filter.state == *value] { (words) }
+        form method="get" action="/pins" role="search" {
+            div.grid { (FIND.text(fields)) (STATE.select(fields, STATES)) }
+            details open[!fields.query(&FOLDED).is_empty()] {
+                summary { "Size, age, backend and order" }
+                div.grid {
+                    (MIN_SIZE.text(fields))
+                    (MAX_SIZE.text(fields))
+                    (OLDER.text(fields))
+                    (BACKEND.select(fields, &backend_choices(backends)))
+                    (SORT.select(fields, ORDERS))
                 }
-            } }
-            label { "Backend " select name="backend" {
-                option value="" { "any backend" }
-                @for backend in backends {
-                    option value=(backend.id) selected[filter.backend == backend.id] { (backend.id) }
-                }
-            } }
-            label { "Directory or CID prefix "
-                input type="search" name="find" value=(filter.find) placeholder="/photos or bafy…"; }
-            label { "Sort by " select name="sort" {
-                @for (value, words) in [("", "default"), ("size", "size"), ("age", "age")] {
-                    option value=(value) selected[filter.sort == value] { (words) }
-                }
-            } }
-            label { "Age " select name="older" {
-                @for (value, words) in AGES {
-                    option value=(value) selected[filter.older == *value] { (words) }
-                }
-            } }
-            button type="submit" { "Find" }
+            }
+            p.actions { button.first type="submit" { "Search" } }
         }
     }
 }
 
 /// Renders the bulk actions. Each backend's button is also a drop target for dragged rows.
-fn tools(view: &View, backends: &[Backend]) -> Markup {
+fn tools(view: &View, backends: &[Location]) -> Markup {
     html! {
         div.bulk {
-            label hidden data-all { input type="checkbox"; " Select all on this page" }
+            label hidden data-all { input type="checkbox"; " Select all" }
             span data-count aria-live="polite" { "Selected pins:" }
             (button("replicate", "Replicate"))
             (button("verify", "Verify copies"))
             (button("retry", "Retry now"))
             (button("cancel", "Postpone for a day"))
-            @if view.may(Role::Admin) { (button("look", "Preview unpin")) }
+            @if view.may(Role::Admin) { (danger_button("unpin", "Unpin…")) }
             fieldset.places {
                 legend { "Copy to" }
                 @for backend in backends.iter().filter(|backend| backend.id != "local") {
@@ -189,107 +272,31 @@ fn tools(view: &View, backends: &[Backend]) -> Markup {
     }
 }
 
-fn table(pins: &[Pin], can_choose: bool) -> Markup {
+fn table(pins: &[Pin], can_choose: bool, outages: &Outages) -> Markup {
     html! {
         table {
-            (head(&["Pin", "#Size", "#Files", "#Copies", "Locations", "Missing"]))
+            (head(&["File and CID", "#Size", "#Copies", "Locations"]))
             tbody {
                 @for pin in pins {
                     @let id = pin.cid.as_deref().unwrap_or_default();
                     tr data-cid=(id) {
                         th scope="row" {
                             @if can_choose {
-                                input type="checkbox" name="cid" value=(id) aria-label={ "Select " (id) };
+                                input type="checkbox" name="cid" value=(id)
+                                    aria-label={ "Select " (pin.path.as_deref().unwrap_or(id)) };
                                 " "
                             }
-                            a href={ "/pins/" (id) } {
-                                @if let Some(path) = &pin.path { (path) } @else { (cid(id)) }
-                            }
+                            (pin_name(pin))
                         }
                         (number("Size", bytes(pin.size)))
-                        (number("Files", grouped(pin.files)))
-                        (number("Copies", have(pin)))
-                        (cell("Locations", copies(&pin.copies)))
-                        (cell("Missing", &pin.missing))
+                        (number("Copies", outages.count(pin)))
+                        (cell("Locations", html! {
+                            (outages.badges(pin))
+                            @if !pin.missing.is_empty() { p.help { (pin.missing) } }
+                        }))
                     }
                 }
             }
         }
     }
-}
-
-/// Serves `GET /pins/CID`.
-pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
-    let status = view.call(GetPinStatus { of: vec![What::Cid(id.clone())] }).await?;
-    let pin = status.into_pins().into_iter().next().map(Pin::from).ok_or_else(|| {
-        Problem::new(ProblemCode::NotFound, format!("no file in this volume has the CID {id}"))
-    })?;
-    let query = EventQuery { subject: Some(id.clone()), limit: HISTORY, ..EventQuery::default() };
-    let events = view.call(ListEvents::page(query)).await?.into_page()?;
-    let body = html! {
-        nav.way aria-label="Pins" { a href="/pins" { "All pins" } }
-        h1.whole { (id) }
-        dl.facts {
-            (fact("Size", bytes(pin.size)))
-            (fact("Copies", have(&pin)))
-            (fact("Used by", counted(pin.files, "file", "files")))
-        }
-        @if view.may(Role::Operator) {
-            form.actions method="post" action="/pins" {
-                input type="hidden" name="cid" value=(id);
-                input type="hidden" name="back" value={ "/pins/" (id) };
-                (button("replicate", "Replicate"))
-                (button("verify", "Verify copies"))
-                @if view.may(Role::Admin) { (button("look", "Preview unpin")) }
-                @if view.may(Role::Admin) { (button("unpin", "Unpin")) }
-                button type="button" data-copy=(id) hidden { "Copy the CID" }
-            }
-        }
-        div #copies data-live { (file::copies(&pin)) }
-        section #history data-live {
-            h2 { "History" }
-            @if events.events.is_empty() {
-                p.quiet {
-                    "No events for this pin. Batched replication and verification are listed under "
-                    a href="/events" { "events" } "."
-                }
-            } @else { (lately(&events.events)) }
-        }
-    };
-    Ok(view.page("Pins", &body))
-}
-
-/// Handles `POST /pins`: applies an action to the selected pins.
-pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
-    let of: Vec<What> = fields.all("cid").into_iter().map(What::Cid).collect();
-    if of.is_empty() {
-        let problem = Problem::new(ProblemCode::Usage, "no pins selected");
-        return Err(problem.hint("go back and select at least one").into());
-    }
-    let back = Some(fields.one("back")).filter(|back| back.starts_with("/pins"));
-    let back = back.unwrap_or("/pins").to_owned();
-    let (role, label, request) = match (fields.some("to"), fields.one("do")) {
-        (Some(to), _) => {
-            let request = ReplicatePins { of, to: Some(to), wait: true };
-            (Role::Operator, "copy to a backend", request.into_message())
-        }
-        (None, "replicate") => {
-            let request = ReplicatePins { of, to: None, wait: true };
-            (Role::Operator, "replicate", request.into_message())
-        }
-        (None, "verify") => {
-            (Role::Operator, "verify copies", VerifyPins::all_replicas(of).into_message())
-        }
-        (None, "retry") => (Role::Operator, "retry", RetryQueued { of }.into_message()),
-        (None, "cancel") => {
-            (Role::Operator, "postpone for a day", CancelQueued { of }.into_message())
-        }
-        (None, action @ ("look" | "unpin")) => {
-            let dry_run = action == "look";
-            let label = if dry_run { "unpin (dry run)" } else { "unpin" };
-            (Role::Admin, label, Unpin { of, files: true, dry_run }.into_message())
-        }
-        _ => return Err(fields.unknown()),
-    };
-    view.change(role, (label, request?), &back).await
 }

@@ -1,204 +1,209 @@
 //! The page that edits the volume's policy, its replication settings and named policies.
 
-use std::collections::BTreeMap;
-
 use axum::response::IntoResponse;
 use maud::{Markup, html};
 
 use crate::api::auth::Role;
-use crate::api::dashboard::components::{button, cell, head};
+use crate::api::dashboard::action::Action;
+use crate::api::dashboard::components::{button, cell, head, primary_button};
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::response::{FormResult, Page};
+use crate::api::dashboard::input::Input;
+use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::dashboard::{outcome, settings_form};
-use crate::api::error::Problem;
 use crate::protocol::operations::policy::{
     DefinePolicy, ListPolicies, Policies, RemovePolicy, SetPolicy,
 };
-use crate::protocol::operations::settings::{GetSettings, VolumeSettings};
+use crate::protocol::operations::settings::GetSettings;
 use crate::protocol::operations::status::report::ListBackends;
-use crate::protocol::operations::status::volume::Location;
-use crate::protocol::request::IntoMessage;
-use crate::replication::Policy;
+use crate::replication::{Policy, check_name};
+
+/// The highest number of copies that a policy accepts.
+const MAX_COPIES: u8 = 100;
 
 /// Value and label of a select option.
 type Choice = (&'static str, &'static str);
 
 const LEVELS: &[Choice] = &[
-    ("LOCAL_DURABILITY", "the local disk"),
-    ("SINGLE", "one backend"),
-    ("QUORUM", "more than half of the copies"),
-    ("ALL", "all copies"),
-    ("TIERED", "the copies of the first tier"),
-    ("PROGRESSIVE", "the first copy"),
+    ("LOCAL_DURABILITY", "Local disk"),
+    ("SINGLE", "One backend"),
+    ("QUORUM", "Quorum: more than half"),
+    ("ALL", "All copies"),
+    ("TIERED", "All copies of the first tier"),
+    ("PROGRESSIVE", "First copy"),
 ];
-const WAITS: &[Choice] = &[("close", "each close and fsync"), ("fsync", "fsync only")];
+const WAITS: &[Choice] = &[("close", "close and fsync"), ("fsync", "fsync only")];
 const DEGRADED: &[Choice] =
-    &[("queue", "store locally, replicate later"), ("fail", "fail the write")];
+    &[("queue", "Store locally, replicate later"), ("fail", "Fail the write")];
 const DOMAINS: &[Choice] =
-    &[("device", "disk"), ("host", "machine"), ("site", "building"), ("provider", "company")];
+    &[("device", "Disk"), ("host", "Host"), ("site", "Site"), ("provider", "Provider")];
 const STRATEGIES: &[Choice] = &[
-    ("balanced", "balanced usage"),
-    ("performance", "fastest first"),
-    ("cost", "cheapest first"),
-    ("priority", "by priority"),
-    ("size", "by file size"),
-    ("custom", "custom weights"),
+    ("balanced", "Balanced usage"),
+    ("performance", "Fastest first"),
+    ("cost", "Cheapest first"),
+    ("priority", "By priority"),
+    ("size", "By file size"),
+    ("custom", "Custom weights"),
 ];
 
-/// The volume's policy as form values.
-struct PolicyForm {
-    numbers: [String; 3],
-    level: String,
-    wait_on: String,
-    on_degraded: String,
-    distinct: String,
-    strategy: String,
-    prefer: Vec<String>,
-    exclude: Vec<String>,
+const COUNTS: [Input; 3] = [
+    Input::new("min", "Minimum copies", "Fewer copies raise an alarm.").required(),
+    Input::new("target", "Target copies", "Cairn creates copies until it has this many.")
+        .required(),
+    Input::new("max", "Maximum copies", "Copies beyond this number are released.").required(),
+];
+const SELECTS: [(Input, &[Choice]); 5] = [
+    (
+        Input::new(
+            "level",
+            "Write durability",
+            "Where data must be stored before a write succeeds.",
+        ),
+        LEVELS,
+    ),
+    (Input::new("wait_on", "Wait on", "The system calls that wait for that durability."), WAITS),
+    (
+        Input::new(
+            "on_degraded",
+            "During an outage",
+            "What a write does if too few backends are reachable.",
+        ),
+        DEGRADED,
+    ),
+    (
+        Input::new("distinct", "Failure domain", "Copies that share one count as a single copy."),
+        DOMAINS,
+    ),
+    (
+        Input::new("strategy", "Placement strategy", "How backends are chosen for new copies."),
+        STRATEGIES,
+    ),
+];
+const BACKEND_LISTS: [Input; 2] = [
+    Input::new("prefer", "Preferred backends", "These receive copies first."),
+    Input::new("exclude", "Excluded backends", "These receive no copies."),
+];
+const NAME: Input =
+    Input::new("name", "Name", "Lower-case letters, digits, dots, dashes and underscores.")
+        .example("archive")
+        .required();
+const DEFINITION: Input =
+    Input::new("text", "Definition", "Comma-separated settings. The others are inherited.")
+        .example("min=3,target=3,distinct=site")
+        .required();
+
+/// Returns the names of the policy's fields that have one value.
+fn single_names() -> impl Iterator<Item = &'static str> {
+    COUNTS.into_iter().chain(SELECTS.map(|(input, _)| input)).map(|input| input.name)
 }
 
-impl PolicyForm {
-    /// Builds the form from a policy.
-    fn of(policy: &Policy) -> Self {
-        let parts = BTreeMap::from(policy.parts());
-        let text = |name: &str| parts.get(name).cloned().unwrap_or_default();
-        Self {
-            numbers: ["min", "target", "max"].map(text),
-            level: text("level"),
-            wait_on: text("wait_on"),
-            on_degraded: text("on_degraded"),
-            distinct: text("distinct"),
-            strategy: text("strategy"),
-            prefer: policy.prefer.iter().map(ToString::to_string).collect(),
-            exclude: policy.exclude.iter().map(ToString::to_string).collect(),
+fn advanced_names() -> impl Iterator<Item = &'static str> {
+    SELECTS.map(|(input, _)| input).into_iter().chain(BACKEND_LISTS).map(|input| input.name)
+}
+
+/// Returns the form's values for a policy.
+fn policy_values(policy: &Policy) -> Fields {
+    let singles =
+        policy.parts().into_iter().filter(|(key, _)| single_names().any(|name| name == *key));
+    let prefer = policy.prefer.iter().map(|id| ("prefer", id.to_string()));
+    let exclude = policy.exclude.iter().map(|id| ("exclude", id.to_string()));
+    Fields::of(singles.chain(prefer).chain(exclude))
+}
+
+/// Converts the form to policy text, and marks invalid numbers of copies.
+fn policy_text(fields: &mut Fields) -> String {
+    let mut previous = None;
+    for (Input { name, .. }, noun) in COUNTS.into_iter().zip(["minimum", "target", "maximum"]) {
+        let count =
+            fields.one(name).parse::<u8>().ok().filter(|count| (1..=MAX_COPIES).contains(count));
+        match (count, previous) {
+            (None, _) => {
+                fields.reject(name, format!("enter a whole number from 1 to {MAX_COPIES}"))
+            }
+            (Some(count), Some((lower, lower_noun))) if count < lower => {
+                fields
+                    .reject(name, format!("the {noun} must be at least the {lower_noun}, {lower}"));
+            }
+            (Some(count), _) => previous = Some((count, noun)),
         }
     }
+    let singles = single_names().map(|name| format!("{name}={}", fields.one(name)));
+    let lists =
+        BACKEND_LISTS.map(|Input { name, .. }| format!("{name}={}", fields.all(name).join("/")));
+    singles.chain(lists).collect::<Vec<_>>().join(",")
+}
 
-    fn parse_form(fields: &Fields) -> Self {
-        let text = |name: &str| fields.one(name).to_owned();
-        Self {
-            numbers: ["min", "target", "max"].map(text),
-            level: text("level"),
-            wait_on: text("wait_on"),
-            on_degraded: text("on_degraded"),
-            distinct: text("distinct"),
-            strategy: text("strategy"),
-            prefer: fields.all("prefer"),
-            exclude: fields.all("exclude"),
-        }
-    }
-
-    /// Formats the form as policy text.
-    fn text(&self) -> String {
-        let [min, target, max] = &self.numbers;
-        let Self { level, wait_on, on_degraded, distinct, strategy, prefer, exclude, .. } = self;
-        let (prefer, exclude) = (prefer.join("/"), exclude.join("/"));
-        format!(
-            "min={min},target={target},max={max},level={level},wait_on={wait_on},\
-             on_degraded={on_degraded},distinct={distinct},strategy={strategy},\
-             prefer={prefer},exclude={exclude}"
-        )
-    }
+/// The form that was submitted and is shown again. The others show the current values.
+#[derive(Default)]
+struct Submitted {
+    policy: Option<Fields>,
+    settings: Option<Fields>,
+    named: Fields,
+    notice: Markup,
 }
 
 /// Serves `GET /policies`.
 pub(crate) async fn policies(view: View) -> Page {
-    let current = view.call(GetSettings {}).await?;
-    Ok(page(&view, &PolicyForm::of(&current.values), &current, &html! {}).await?)
+    page(&view, Submitted::default()).await
 }
 
-async fn page(
-    view: &View,
-    settings: &PolicyForm,
-    current: &VolumeSettings,
-    notice: &Markup,
-) -> Result<Markup, Problem> {
+async fn page(view: &View, submitted: Submitted) -> Page {
+    let current = view.call(GetSettings {}).await?;
     let policies = view.call(ListPolicies {}).await?;
     let backends = view.call(ListBackends {}).await?;
+    let ids: Vec<&str> =
+        backends.iter().map(|backend| backend.id.as_str()).filter(|id| *id != "local").collect();
+    let saved = policy_values(&current.values);
+    let policy = submitted.policy.as_ref().unwrap_or(&saved);
+    let is_open = policy.has_error_in(advanced_names())
+        || advanced_names().any(|name| policy.all(name) != saved.all(name));
+    let settings = submitted.settings.unwrap_or_else(|| settings_form::values(&current));
     let is_admin = view.may(Role::Admin);
     let body = html! {
         h1 { "Policies" }
-        (notice)
+        (submitted.notice)
         section aria-labelledby="own" {
             h2 #own { "Volume policy" }
-            @if is_admin { (form(settings, &backends)) } @else { p { code.whole { (policies.volume) } } }
+            @if is_admin { (form(policy, &ids, is_open)) } @else { p { code.whole { (policies.volume) } } }
         }
         @if is_admin {
-            section aria-labelledby="kept" {
-                h2 #kept { "Maintenance settings" }
-                (settings_form::form(current))
+            section aria-labelledby="maintenance" {
+                h2 #maintenance { "Maintenance and alarms" }
+                (settings_form::form(&settings))
             }
         }
         section aria-labelledby="named" {
             h2 #named { "Named policies" }
-            p.quiet { "To assign one, open a file or directory under " a href="/files" { "Files" } "." }
-            (named(&policies, is_admin))
+            p.quiet { "To assign one, open a file or folder under " a href="/files" { "Files" } "." }
+            (named(&policies, is_admin.then_some(&submitted.named)))
         }
     };
     Ok(view.page("Policies", &body))
 }
 
-fn select(name: &str, label: &str, choices: &[Choice], now: &str) -> Markup {
+fn form(fields: &Fields, backends: &[&str], is_open: bool) -> Markup {
     html! {
-        div {
-            label for=(name) { (label) }
-            select id=(name) name=(name) {
-                @for (value, words) in choices {
-                    option value=(value) selected[*value == now] { (words) }
-                }
+        form method="post" action="/policies" {
+            div.grid { @for input in COUNTS { (input.count(fields, MAX_COPIES)) } }
+            details open[is_open] {
+                summary { "Advanced policy settings" }
+                div.grid { @for (input, choices) in SELECTS { (input.select(fields, choices)) } }
+                @if !backends.is_empty() { @for input in BACKEND_LISTS { (input.checkboxes(fields, backends)) } }
             }
+            p.actions { (button("preview", "Preview changes")) (primary_button("apply", "Save policy")) }
         }
     }
 }
 
-fn choose(name: &str, legend: &str, backends: &[Location], chosen: &[String]) -> Markup {
-    html! {
-        fieldset {
-            legend { (legend) }
-            @for backend in backends.iter().filter(|backend| backend.id != "local") {
-                label.choice {
-                    input type="checkbox" name=(name) value=(backend.id) checked[chosen.contains(&backend.id)];
-                    " " (backend.id)
-                }
-            }
-        }
-    }
-}
-
-fn form(settings: &PolicyForm, backends: &[Location]) -> Markup {
-    let numbers =
-        [("min", "Minimum copies"), ("target", "Target copies"), ("max", "Maximum copies")];
-    html! {
-        form.grid method="post" action="/policies" {
-            @for ((name, label), value) in numbers.iter().zip(&settings.numbers) {
-                div {
-                    label for=(name) { (label) }
-                    input id=(name) name=(name) type="number" min="1" max="32" value=(value) required;
-                }
-            }
-            (select("level", "Acknowledge a write once it reaches", LEVELS, &settings.level))
-            (select("wait_on", "Applications wait on", WAITS, &settings.wait_on))
-            (select("on_degraded", "When too few backends are reachable", DEGRADED, &settings.on_degraded))
-            (select("distinct", "No two copies on the same", DOMAINS, &settings.distinct))
-            (select("strategy", "Placement strategy", STRATEGIES, &settings.strategy))
-            @if backends.len() > 1 {
-                (choose("prefer", "Preferred backends", backends, &settings.prefer))
-                (choose("exclude", "Excluded backends", backends, &settings.exclude))
-            }
-            p.actions { (button("look", "Preview changes")) (button("apply", "Apply")) }
-        }
-    }
-}
-
-fn named(policies: &Policies, is_admin: bool) -> Markup {
+/// Renders the named policies and, for an admin, the `form` that defines one.
+fn named(policies: &Policies, form: Option<&Fields>) -> Markup {
     html! {
         @for name in &policies.undefined {
-            p.notice.warn { "`" (name) "` is in use but not defined, so the inherited policy applies. Define it below." }
+            p.notice.warn { code { (name) } " is in use but not defined, so the inherited policy applies. Define it below." }
         }
         @if policies.policies.is_empty() { p.empty { "No named policies yet." } } @else {
             table {
-                (head(&["Name", "Definition", "Effective policy", "Change"]))
+                (head(&["Name", "Definition", "Effective policy", "Actions"]))
                 tbody {
                     @for policy in &policies.policies {
                         tr {
@@ -206,10 +211,10 @@ fn named(policies: &Policies, is_admin: bool) -> Markup {
                             (cell("Definition", html! { code { (policy.text) } }))
                             (cell("Effective policy", html! { code { (policy.policy) } }))
                             (cell("", html! {
-                                @if is_admin {
+                                @if form.is_some() {
                                     form method="post" action="/policies" {
                                         input type="hidden" name="name" value=(policy.name);
-                                        button type="submit" name="do" value="remove" aria-label={ "Remove " (policy.name) } { "Remove" }
+                                        button.danger type="submit" name="do" value="remove" aria-label={ "Remove " (policy.name) } { "Remove" }
                                     }
                                 }
                             }))
@@ -218,13 +223,10 @@ fn named(policies: &Policies, is_admin: bool) -> Markup {
                 }
             }
         }
-        @if is_admin {
-            form.stack method="post" action="/policies" {
-                label for="name" { "Name" }
-                input #name name="name" placeholder="archive" required pattern="[a-z][a-z0-9._\\-]*" autocomplete="off";
-                label for="text" { "Definition" }
-                input #text name="text" placeholder="min=3,target=3,distinct=site" required autocomplete="off";
-                p { (button("define", "Define policy")) }
+        @if let Some(fields) = form {
+            form method="post" action="/policies" {
+                div.grid { (NAME.text(fields)) (DEFINITION.text(fields)) }
+                p.actions { (button("define", "Define policy")) }
             }
         }
     }
@@ -232,33 +234,65 @@ fn named(policies: &Policies, is_admin: bool) -> Markup {
 
 /// Handles `POST /policies`: previews or applies changes to policies and settings.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
-    let name = fields.one("name").to_owned();
-    let (label, message) = match fields.one("do") {
-        "look" => {
-            view.caller.need(Role::Admin)?;
-            let settings = PolicyForm::parse_form(&fields);
-            let request = SetPolicy { path: None, text: settings.text(), dry_run: true };
-            let job = view.provider.run_job(&view.caller, ("preview a policy", request)).await?;
-            let current = view.call(GetSettings {}).await?;
-            // Show the form again with the submitted values.
-            let page = page(&view, &settings, &current, &outcome::notice(&job)).await?;
-            return Ok(page.into_response());
+    view.caller.need(Role::Admin)?;
+    match fields.one("do") {
+        "preview" => set_policy(&view, Action::PreviewPolicy, fields).await,
+        "apply" => set_policy(&view, Action::SetPolicy, fields).await,
+        "settings" => set_settings(&view, fields).await,
+        "define" => define(&view, fields).await,
+        "remove" => {
+            let request = RemovePolicy { name: fields.one("name").to_owned() };
+            view.change(Action::RemovePolicy, request, "/policies").await
         }
-        "apply" => {
-            let text = PolicyForm::parse_form(&fields).text();
-            let request = SetPolicy { path: None, text, dry_run: false };
-            ("change the volume's policy", request.into_message())
+        _ => Err(fields.unknown()),
+    }
+}
+
+async fn set_policy(view: &View, action: Action, mut fields: Fields) -> FormResult {
+    let (text, dry_run) = (policy_text(&mut fields), action == Action::PreviewPolicy);
+    let (mut notice, mut is_accepted) = (html! {}, false);
+    if fields.is_valid() {
+        let job = view.run(action, SetPolicy { path: None, text, dry_run }).await?;
+        is_accepted = job.problem.is_none();
+        if is_accepted && !dry_run {
+            return Ok(View::redirect("/policies", &[job]));
         }
-        "keep" => ("change settings", settings_form::parse_form(&fields)?.into_message()),
-        "define" => {
-            let text = fields.one("text").to_owned();
-            ("define a policy", DefinePolicy { name, text }.into_message())
+        let names = single_names().chain(advanced_names());
+        if !job.problem.as_ref().is_some_and(|problem| fields.reject_mentioned(names, problem)) {
+            notice = outcome::notice(&job);
         }
-        "remove" => ("remove a policy", RemovePolicy { name }.into_message()),
-        _ => return Err(fields.unknown()),
-    };
-    let message = message?;
-    view.change(Role::Admin, (label, message), "/policies").await
+    }
+    let page =
+        page(view, Submitted { policy: Some(fields), notice, ..Submitted::default() }).await?;
+    Ok(if is_accepted { page.into_response() } else { rejected(page) })
+}
+
+async fn set_settings(view: &View, mut fields: Fields) -> FormResult {
+    let current = view.call(GetSettings {}).await?;
+    let request = settings_form::parse_form(&mut fields, &current);
+    let mut notice = html! {};
+    if fields.is_valid() {
+        let job = view.run(Action::SetSettings, request).await?;
+        let Some(problem) = &job.problem else { return Ok(View::redirect("/policies", &[job])) };
+        if !fields.reject_mentioned(settings_form::names(), problem) {
+            notice = outcome::notice(&job);
+        }
+    }
+    Ok(rejected(
+        page(view, Submitted { settings: Some(fields), notice, ..Submitted::default() }).await?,
+    ))
+}
+
+async fn define(view: &View, mut fields: Fields) -> FormResult {
+    let (name, text) = (fields.one("name").to_owned(), fields.one("text").to_owned());
+    if let Err(error) = check_name(&name) {
+        fields.reject("name", error.to_string());
+    } else {
+        let job = view.run(Action::DefinePolicy, DefinePolicy { name, text }).await?;
+        let Some(problem) = job.problem else { return Ok(View::redirect("/policies", &[job])) };
+        fields.reject("text", problem);
+    }
+    Ok(rejected(page(view, Submitted { named: fields, ..Submitted::default() }).await?))
 }
 
 #[cfg(test)]
@@ -266,11 +300,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn copies_limit_matches_the_policy_parser() {
+        assert!(format!("max={MAX_COPIES}").parse::<Policy>().is_ok());
+        assert!(format!("max={}", MAX_COPIES + 1).parse::<Policy>().is_err());
+    }
+
+    #[test]
     fn form_values_round_trip() {
         let mut policy: Policy = "min=1,target=4,max=6,level=ALL,distinct=site".parse().unwrap();
         policy.exclude.insert("b".parse().unwrap());
         policy.exclude.insert("c".parse().unwrap());
-        let text = PolicyForm::of(&policy).text();
+        let text = policy_text(&mut policy_values(&policy));
         assert_eq!(text.parse::<Policy>().unwrap(), policy, "{text}");
         let shown = serde_json::to_value(&policy).unwrap();
         for (name, choices) in [

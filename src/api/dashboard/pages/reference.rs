@@ -1,11 +1,13 @@
 //! Renders the `OpenAPI` document as an HTML reference of routes and types.
 
+use std::collections::BTreeMap;
+
 use axum::Extension;
 use maud::{Markup, html};
 use serde_json::Value;
 
 use crate::api::auth::Caller;
-use crate::api::dashboard::components::words;
+use crate::api::dashboard::components::{capital, words};
 use crate::api::dashboard::view::layout;
 use crate::api::routes::document;
 
@@ -32,14 +34,15 @@ fn kind(schema: &Value) -> String {
 }
 
 fn body_of(content: &Value) -> Option<String> {
-    content.as_object()?.values().next().map(|media| kind(&media["schema"]))
+    let (media_type, media) = content.as_object()?.iter().next()?;
+    Some(if media_type.ends_with("json") { kind(&media["schema"]) } else { media_type.clone() })
 }
 
 fn operation(method: &str, path: &str, operation: &Value) -> Markup {
     let parameters = operation["parameters"].as_array().map_or(&[][..], Vec::as_slice);
     html! {
-        section {
-            h3 { code { (method.to_uppercase()) " " (path) } }
+        details {
+            summary { code { (method.to_uppercase()) " " (path) } }
             p { (words(text(operation, "summary"))) " " (words(text(operation, "description"))) }
             @if !parameters.is_empty() {
                 dl {
@@ -62,27 +65,37 @@ fn operation(method: &str, path: &str, operation: &Value) -> Markup {
 /// Serves `GET /api`.
 pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
     let document = document();
-    let paths = document["paths"].as_object();
+    let mut groups: BTreeMap<&str, Vec<Markup>> = BTreeMap::new();
+    for (path, item) in document["paths"].as_object().into_iter().flatten() {
+        for (method, one) in item.as_object().into_iter().flatten() {
+            let tag = one["tags"][0].as_str().unwrap_or("other");
+            groups.entry(tag).or_default().push(operation(method, path, one));
+        }
+    }
     let schemas = document["components"]["schemas"].as_object();
     let body = html! {
         h1 { "API reference" }
         p { (words(text(&document["info"], "description"))) }
         p { a href="/api/openapi.json" { "openapi.json" } " is the machine-readable version." }
         h2 { "Requests" }
-        @for (path, item) in paths.into_iter().flatten() {
-            @for (method, one) in item.as_object().into_iter().flatten() {
-                (operation(method, path, one))
+        @for (tag, operations) in &groups {
+            details.reference {
+                summary { (capital(tag)) " " span.quiet { "(" (operations.len()) ")" } }
+                @for one in operations { (one) }
             }
         }
         h2 { "Types" }
-        @for (name, schema) in schemas.into_iter().flatten() {
-            section id=(name) {
-                h3 { code { (name) } }
-                p { (words(text(schema, "description"))) }
-                dl {
-                    @for (field, of) in schema["properties"].as_object().into_iter().flatten() {
-                        dt { code { (field) } " " span.quiet { (kind(of)) } }
-                        dd { (words(text(of, "description"))) }
+        details.reference {
+            summary { "Request and response bodies" }
+            @for (name, schema) in schemas.into_iter().flatten() {
+                details {
+                    summary { code { (name) } }
+                    p { (words(text(schema, "description"))) }
+                    dl {
+                        @for (field, of) in schema["properties"].as_object().into_iter().flatten() {
+                            dt { code { (field) } " " span.quiet { (kind(of)) } }
+                            dd { (words(text(of, "description"))) }
+                        }
                     }
                 }
             }

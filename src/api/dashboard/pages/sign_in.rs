@@ -33,12 +33,13 @@ pub(crate) struct SignInForm {
 fn form(error_text: Option<&str>) -> Markup {
     let body = html! {
         h1 { "Sign in" }
-        @if let Some(error_text) = error_text { p.bad role="alert" { (error_text) } }
         form method="post" action="/sign-in" {
             label for="token" { "Token" }
-            input #token name="token" type="password" autocomplete="current-password" required;
+            input #token name="token" type="password" autocomplete="current-password" required
+                aria-invalid=[error_text.map(|_| "true")] aria-describedby=[error_text.map(|_| "token-error")];
             " "
-            button type="submit" { "Sign in" }
+            button.first type="submit" { "Sign in" }
+            @if let Some(error_text) = error_text { p.error #token-error role="alert" { (error_text) } }
         }
         p { "On the volume's host, " code { "cairn open" } " prints a sign-in link. "
             code { "cairn token create NAME --role viewer" } " creates a token for other users." }

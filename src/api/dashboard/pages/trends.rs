@@ -7,6 +7,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use crate::api::auth::Role;
+use crate::api::dashboard::action::Action;
 use crate::api::dashboard::chart::{Frame, Line, slope};
 use crate::api::dashboard::components::{button, bytes, format_duration};
 use crate::api::dashboard::fields::Fields;
@@ -92,8 +93,9 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
         to: Some(now),
         points: HISTORY_POINTS,
     };
-    let history = view.call(request).await?;
+    let mut history = view.call(request).await?;
     let status = view.call(GetStatus {}).await?;
+    add_current_values(&mut history, &status);
     let body = html! {
         h1 { "Trends" }
         nav.tabs aria-label="Time" {
@@ -107,18 +109,18 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
             } @else {
                 (forecasts(&history, &status, chosen.1))
                 div.charts {
-                    @for chart in CHARTS { (render_chart(&history, chart)) }
+                    @for chart in CHARTS { (render_chart(&history, &status, chart)) }
                     @if let Some((newest, points)) = stored(&history) {
-                        @let line = Line { name: "All backends", newest, points: &points };
+                        @let line = Line { name: "All backends", colour: 0, newest, points: &points };
                         (frame(&history).chart("Bytes stored per byte of file data", &[line], |value| format!("{value:.2} bytes")))
                     }
                 }
             }
         }
         @if view.may(Role::Operator) {
-            h2 { "By directory" }
+            h2 { "By folder" }
             form method="post" action="/trends" {
-                p { "Count the under-replicated files in each directory, and show when the others were last verified. "
+                p { "Count the under-replicated files in each folder, and show when the others were last verified. "
                     (button("map", "Count files")) }
             }
         }
@@ -132,7 +134,39 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         return Err(fields.unknown());
     }
     let request = MapPins { path: fields.path("path") };
-    view.change(Role::Operator, ("count files by directory", request), "/trends").await
+    view.change(Action::CountFiles, request, "/trends").await
+}
+
+/// Extends each series to the present, because the latest sample can be a minute old.
+#[expect(clippy::cast_precision_loss, reason = "a chart needs no more than 15 digits")]
+fn add_current_values(history: &mut History, status: &VolumeStatus) {
+    for series in &mut history.series {
+        let backend = status.backends.iter().find(|one| series.backend.as_ref() == Some(&one.id));
+        let current = match (series.metric.as_str(), backend) {
+            ("files", _) => status.files,
+            ("file_bytes", _) => status.bytes,
+            ("below_min", _) => status.pins.below_min,
+            ("below_target", _) => status.pins.below_target,
+            ("queue", _) => status.queue.pending,
+            ("backend_bytes", Some(backend)) => backend.used_bytes,
+            _ => continue,
+        };
+        series.newest = current as f64;
+        series.points.retain(|(at, _)| *at < history.to);
+        series.points.push((history.to, series.newest));
+    }
+}
+
+/// Returns the colour of a backend: its position among the current backends, which are followed by
+/// the removed ones that the history still has.
+fn backend_colour(history: &History, status: &VolumeStatus, id: &str) -> usize {
+    let mut ids: Vec<&str> = status.backends.iter().map(|backend| backend.id.as_str()).collect();
+    for recorded in history.series.iter().filter_map(|series| series.backend.as_deref()) {
+        if !ids.contains(&recorded) {
+            ids.push(recorded);
+        }
+    }
+    ids.iter().position(|known| *known == id).unwrap_or_default()
 }
 
 /// Returns the time axis. It starts at the first sample, so a short history fills the chart.
@@ -159,12 +193,20 @@ fn stored(history: &History) -> Option<(f64, Vec<(i64, f64)>)> {
     Some((newest, points.collect()))
 }
 
-fn render_chart(history: &History, (title, metrics, shown): &Chart) -> Markup {
+fn render_chart(
+    history: &History,
+    status: &VolumeStatus,
+    (title, metrics, shown): &Chart,
+) -> Markup {
     let mut lines = Vec::new();
     for (metric, name) in *metrics {
         for series in history.series.iter().filter(|series| series.metric == *metric) {
             let name = series.backend.as_deref().unwrap_or(name);
-            lines.push(Line { name, newest: series.newest, points: &series.points });
+            let colour = series
+                .backend
+                .as_ref()
+                .map_or(lines.len(), |id| backend_colour(history, status, id));
+            lines.push(Line { name, colour, newest: series.newest, points: &series.points });
         }
     }
     if lines.is_empty() {

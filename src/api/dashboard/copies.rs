@@ -1,0 +1,128 @@
+//! Renders the copies of a pin, taking into account which backends are reachable.
+
+use maud::{Markup, html};
+
+use super::components::{badge, cell, head, moment, pin_style, sentence};
+use crate::metadata::VerifyMethod;
+use crate::protocol::operations::pins::{Copy, Pin};
+use crate::protocol::operations::status::volume::Location;
+use crate::replication::{BackendState, CopyStatus};
+
+/// The ids of the unreachable backends. Their copies keep their recorded state, and count toward
+/// policies during the grace period, but cannot be read.
+pub(super) struct Outages(Vec<String>);
+
+/// How the state of a copy is shown.
+struct Style {
+    class: &'static str,
+    symbol: &'static str,
+    label: &'static str,
+}
+
+fn is_stored(copy: &Copy) -> bool {
+    use CopyStatus::{Claimed, Draining, Stale, Verified};
+    matches!(copy.state, Verified | Claimed | Stale | Draining)
+}
+
+impl Outages {
+    pub fn of(backends: &[Location]) -> Self {
+        let down = backends.iter().filter(|backend| backend.state == BackendState::Down);
+        Self(down.map(|backend| backend.id.clone()).collect())
+    }
+
+    pub fn ids(&self) -> &[String] {
+        &self.0
+    }
+
+    fn affects(&self, copy: &Copy) -> bool {
+        is_stored(copy) && copy.backend.as_ref().is_some_and(|id| self.0.contains(id))
+    }
+
+    fn style(&self, copy: &Copy) -> Style {
+        let (class, symbol, label) = match copy.state {
+            _ if self.affects(copy) => ("warn", "!", "unreachable"),
+            CopyStatus::Verified => ("good", "✓", "verified"),
+            CopyStatus::Claimed => ("plain", "✓", "not verified yet"),
+            CopyStatus::Wanted => ("plain", "…", "planned"),
+            CopyStatus::Queued => ("plain", "…", "queued"),
+            CopyStatus::Sending => ("plain", "…", "uploading"),
+            CopyStatus::Stale => ("warn", "?", "verification overdue"),
+            CopyStatus::Corrupt => ("bad", "✕", "corrupt"),
+            CopyStatus::Lost => ("bad", "✕", "lost"),
+            CopyStatus::Draining => ("warn", "→", "draining"),
+            CopyStatus::Blocked => ("warn", "!", "blocked"),
+        };
+        Style { class, symbol, label }
+    }
+
+    /// Renders one badge per copy.
+    pub fn badges(&self, pin: &Pin) -> Markup {
+        html! {
+            ul.copies {
+                @for copy in &pin.copies {
+                    @let Style { class, symbol, label } = self.style(copy);
+                    @let backend = copy.backend.as_deref().unwrap_or("no backend");
+                    li class={ "badge " (class) } title={ (backend) ": " (label) } {
+                        span aria-hidden="true" { (symbol) " " }
+                        (backend)
+                        @if self.affects(copy) { " " (label) } @else { span.hidden { ", " (label) } }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Renders the number of reachable copies against the target.
+    pub fn count(&self, pin: &Pin) -> Markup {
+        let mut class = pin.pin.map_or("plain", |state| pin_style(state).0);
+        let mut have = pin.have;
+        if pin.copies.iter().any(|copy| self.affects(copy)) {
+            let reachable = pin.copies.iter().filter(|copy| is_stored(copy) && !self.affects(copy));
+            have = have.min(reachable.count() as u64);
+            if have == 0 {
+                class = "bad";
+            } else if class == "good" && have < pin.target {
+                class = "warn";
+            }
+        }
+        html! { span class=(class) { (have) " of " (pin.target) } }
+    }
+
+    /// Renders each copy in detail, and the reason that any are missing.
+    pub fn table(&self, pin: &Pin) -> Markup {
+        let has_reasons = pin.copies.iter().any(|copy| !copy.reason.is_empty());
+        let columns = ["Backend", "State", "Last checked", "Verification", "Reason"];
+        html! {
+            h2 { "Copies" }
+            @if !pin.missing.is_empty() { p.notice.warn { (sentence(&pin.missing)) } }
+            @if let Some(row) = pin.queue.as_ref().filter(|row| !row.waits.is_empty()) {
+                p { (sentence(&row.waits)) }
+            }
+            table.narrow {
+                (head(&columns[..if has_reasons { 5 } else { 4 }]))
+                tbody {
+                    @for copy in &pin.copies {
+                        @let Style { class, label, .. } = self.style(copy);
+                        tr {
+                            th scope="row" { (copy.backend.as_deref().unwrap_or("no backend")) }
+                            (cell("State", badge(class, label)))
+                            (cell("Last checked", copy.at.as_deref().map(moment).unwrap_or_default()))
+                            (cell("Verification", copy.method.map(method).unwrap_or_default()))
+                            @if has_reasons { (cell("Reason", &copy.reason)) }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn method(method: VerifyMethod) -> &'static str {
+    match method {
+        VerifyMethod::None => "none yet",
+        VerifyMethod::Written => "hashed on write",
+        VerifyMethod::ReadBack => "read back and hashed",
+        VerifyMethod::Service => "hashes checked by the backend",
+        VerifyMethod::Audit => "sample read back",
+    }
+}

@@ -1,0 +1,99 @@
+//! Previews the drain of one or more backends, and starts it once confirmed.
+
+use maud::{Markup, html};
+
+use crate::api::dashboard::action::Action;
+use crate::api::dashboard::components::{
+    bytes, confirm_or_cancel, counted, file_link, head, number, sentence,
+};
+use crate::api::dashboard::response::{FormResult, Page};
+use crate::api::dashboard::view::View;
+use crate::api::extract::PathParam;
+use crate::protocol::operations::backend::heal::SimulateLoss;
+use crate::protocol::operations::backend::migration::{DrainBackend, DrainPreview, PreviewDrain};
+use crate::types::grouped;
+
+/// Serves `GET /backends/ID/drain`.
+pub(crate) async fn ask(view: View, PathParam(id): PathParam) -> Page {
+    confirm(&view, &[id]).await
+}
+
+/// Renders what draining `ids` would move, and asks for confirmation.
+pub(super) async fn confirm(view: &View, ids: &[String]) -> Page {
+    view.caller.need(Action::Drain.role())?;
+    let mut previews = Vec::new();
+    for id in ids {
+        previews.push(view.call(PreviewDrain { id: id.clone() }).await?);
+    }
+    // Each preview assumes that the other backends stay in service.
+    let together = match ids {
+        [_] => None,
+        _ => Some(view.call(SimulateLoss { ids: ids.to_vec() }).await?.heal),
+    };
+    let names = ids.join(", ");
+    let body = html! {
+        nav.way aria-label="Backends" { a href="/backends" { "All backends" } }
+        h1 { "Drain " (names) "?" }
+        p {
+            "A draining backend receives no new copies. Each of its copies is released once another "
+            "backend has a verified replacement. You can stop the drain, but moved copies do not return."
+        }
+        @if let Some(heal) = &together {
+            p.notice.warn[heal.unplaced_copies > 0] {
+                "Draining them together uploads " (counted(heal.copies, "copy", "copies")) " (" (bytes(heal.bytes)) "). "
+                @if heal.unplaced_copies > 0 {
+                    "No other backend can take " (counted(heal.unplaced_copies, "copy", "copies")) ". "
+                }
+                "The figures below are for each backend alone."
+            }
+        }
+        @for preview in &previews {
+            @if together.is_some() { h2 { (preview.id) } }
+            (effect(preview))
+        }
+        form method="post" action="/backends" {
+            @for id in ids { input type="hidden" name="id" value=(id); }
+            (confirm_or_cancel("confirm_drain", &format!("Drain {names}"), "/backends"))
+        }
+    };
+    Ok(view.page("Backends", &body))
+}
+
+fn effect(preview: &DrainPreview) -> Markup {
+    html! {
+        p { (preview.id) " holds " (counted(preview.copies, "copy", "copies")) " (" (bytes(preview.bytes)) ")." }
+        @if !preview.destinations.is_empty() {
+            table.narrow {
+                (head(&["Destination", "#Copies", "#To upload"]))
+                tbody {
+                    @for backend in &preview.destinations {
+                        tr {
+                            th scope="row" { (backend.id) }
+                            (number("Copies", grouped(backend.copies)))
+                            (number("To upload", bytes(backend.bytes)))
+                        }
+                    }
+                }
+            }
+        }
+        @if preview.blocked_copies > 0 {
+            div.notice.warn {
+                p {
+                    strong { (counted(preview.blocked_copies, "copy", "copies")) " (" (bytes(preview.blocked_bytes)) ") cannot move yet. " }
+                    (sentence(&preview.blocked_reason)) " "
+                    a href="/backends/add" { "Add a backend" } " to let the drain finish."
+                }
+                ul.whole { @for path in &preview.blocked_paths { li { (file_link(path)) } } }
+            }
+        }
+    }
+}
+
+/// Starts draining each of `ids`.
+pub(super) async fn start(view: &View, ids: Vec<String>) -> FormResult {
+    let mut jobs = Vec::new();
+    for id in ids {
+        jobs.push(view.run(Action::Drain, DrainBackend { id, stop: false, wait: false }).await?);
+    }
+    Ok(View::redirect("/backends", &jobs))
+}

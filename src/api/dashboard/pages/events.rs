@@ -1,0 +1,228 @@
+//! The event log, with its filters.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use axum::response::IntoResponse;
+use maud::{Markup, html};
+
+use super::activity::tabs;
+use super::pins::{backend_choices, choice};
+use crate::api::dashboard::components::{
+    about, ago, badge, capital, cell, counted, detail, event_style, head, moment,
+};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::input::Input;
+use crate::api::dashboard::response::{FormResult, rejected};
+use crate::api::dashboard::view::View;
+use crate::api::error::{Problem, ProblemCode};
+use crate::metadata::{EventKind, EventQuery, Severity};
+use crate::protocol::operations::pins::{ListPins, What};
+use crate::protocol::operations::status::events::{Event, ListEvents};
+use crate::protocol::operations::status::report::ListBackends;
+use crate::types::input::time::parse_time;
+use crate::types::{Timestamp, grouped};
+
+/// Number of events per page.
+const PAGE_SIZE: usize = 100;
+/// Number of recent events whose full text is searched. Older ones are found by their subject.
+const TEXT_SEARCH_WINDOW: usize = 2000;
+
+const SUBJECT: Input =
+    Input::new("subject", "Search", "A file's path or name, a CID, or other text.");
+const SEVERITY: Input = Input::new("severity", "Minimum severity", "Hides less serious events.");
+const KIND: Input = Input::new("kind", "Type", "HTTP requests form the audit log.");
+const BACKEND: Input = Input::new("backend", "Backend", "Only events on this backend.");
+const SINCE: Input = Input::new("since", "Since", "An age such as 2h, or a date and time.");
+const FOLDED: [&str; 3] = ["kind", "backend", "since"];
+
+const SEVERITIES: &[(&str, &str)] =
+    &[("", "Info"), ("notice", "Notice"), ("warning", "Warning"), ("alarm", "Alarm")];
+
+/// Returns all event kinds but the audit records of HTTP requests, which would crowd out the rest.
+pub(super) fn kinds_without_requests() -> Vec<String> {
+    let kinds = EventKind::ALL.iter().filter(|kind| **kind != EventKind::HttpChange);
+    kinds.map(|kind| kind.as_str().to_owned()).collect()
+}
+
+fn title(kind: &str) -> String {
+    match kind {
+        "http_change" => "HTTP request".to_owned(),
+        "round_failed" => "Upload failed".to_owned(),
+        "backend_down" => "Backend unreachable".to_owned(),
+        "backend_back" => "Backend recovered".to_owned(),
+        "content_at_risk" => "File at risk".to_owned(),
+        _ => capital(&kind.replace('_', " ")),
+    }
+}
+
+/// Events, oldest first, and whether older ones may match.
+#[derive(Default)]
+struct Found {
+    events: Vec<Event>,
+    more: bool,
+}
+
+async fn list(view: &View, query: EventQuery) -> Result<Found, Problem> {
+    let page = view.call(ListEvents::page(query)).await?.into_page()?;
+    Ok(Found { events: page.events, more: page.more })
+}
+
+/// Returns the CID of the file at `path`, under which the events of its copies are recorded.
+async fn cid_of(view: &View, path: &str) -> Result<Option<String>, Problem> {
+    let request = ListPins {
+        state: None,
+        backend: None,
+        prefix: Some(What::Path(path.trim_matches('/').into())),
+        min_size: None,
+        max_size: None,
+        since_s: None,
+        until_s: None,
+        sort: None,
+        limit: 1,
+        after: None,
+    };
+    let pin = match view.call(request).await {
+        Ok(page) => page.pins.into_iter().next(),
+        // The file may have been deleted, or the text may not be a path.
+        Err(problem) if matches!(problem.code, ProblemCode::NotFound | ProblemCode::Usage) => None,
+        Err(problem) => return Err(problem),
+    };
+    let is_that_file = |found: &str| found.trim_matches('/') == path.trim_matches('/');
+    Ok(pin.filter(|pin| pin.path.as_deref().is_some_and(is_that_file)).map(|pin| pin.details.cid))
+}
+
+/// Finds the events that mention `term`, or that concern the file whose path it is.
+async fn search(view: &View, term: &str, query: EventQuery) -> Result<Found, Problem> {
+    let cid = cid_of(view, term).await?;
+    let lower = term.to_lowercase();
+    let mentions = |text: &str| {
+        text.to_lowercase().contains(&lower) || cid.as_ref().is_some_and(|cid| text.contains(cid))
+    };
+    let recent =
+        list(view, EventQuery { limit: TEXT_SEARCH_WINDOW, ..query.clone() }).await?.events;
+    let matching =
+        recent.into_iter().filter(|event| mentions(&event.subject) || mentions(&event.detail));
+    let mut by_number: BTreeMap<u64, Event> = matching.map(|event| (event.number, event)).collect();
+    let mut more = false;
+    for subject in [Some(term.to_owned()), cid].into_iter().flatten() {
+        let found = list(view, EventQuery { subject: Some(subject), ..query.clone() }).await?;
+        more |= found.more;
+        by_number.extend(found.events.into_iter().map(|event| (event.number, event)));
+    }
+    let older = by_number.len().saturating_sub(PAGE_SIZE);
+    Ok(Found { events: by_number.into_values().skip(older).collect(), more: more || older > 0 })
+}
+
+/// Serves `GET /events`.
+pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
+    let backends = view.call(ListBackends {}).await?;
+    let backends = backend_choices(&backends);
+    let titles: BTreeMap<String, &str> =
+        EventKind::ALL.iter().map(|kind| (title(kind.as_str()), kind.as_str())).collect();
+    let mut kinds = vec![("", "All but HTTP requests"), ("all", "All")];
+    kinds.extend(titles.iter().map(|(title, kind)| (*kind, title.as_str())));
+    let (term, now) = (fields.some("subject"), Timestamp::from_system(SystemTime::now()));
+    let query = EventQuery {
+        since: fields.parse("since", |text| parse_time(text, now)),
+        until: fields.parse("until", |text| parse_time(text, now)),
+        kinds: match choice(&mut fields, "kind", &kinds) {
+            // A search also covers the audit log, which records renamed and deleted files.
+            None if term.is_none() => kinds_without_requests(),
+            kind => kind.into_iter().filter(|kind| kind != "all").collect(),
+        },
+        severity: fields
+            .parse("severity", |text| Severity::from_name(text).ok_or("unknown severity")),
+        backend: fields.some("backend"),
+        limit: PAGE_SIZE,
+        ..EventQuery::default()
+    };
+    let found = match &term {
+        _ if !fields.is_valid() => Found::default(),
+        Some(term) => search(&view, term, query).await?,
+        None => list(&view, query).await?,
+    };
+    let here =
+        format!("/events?{}", fields.query(&["subject", "severity", "kind", "backend", "since"]));
+    let export = fields.query(&["severity", "backend", "since"]);
+    let body = html! {
+        h1 { "Activity" }
+        (tabs("/events"))
+        form method="get" action="/events" role="search" {
+            div.grid { (SUBJECT.text(&fields)) (SEVERITY.select(&fields, SEVERITIES)) }
+            details open[!fields.query(&FOLDED).is_empty() || !fields.is_valid()] {
+                summary { "Type, backend and time" }
+                div.grid {
+                    (KIND.select(&fields, &kinds))
+                    (BACKEND.select(&fields, &backends))
+                    (SINCE.text(&fields))
+                    @if fields.error("until").is_some() {
+                        (Input::new("until", "Until", "An age such as 2h, or a date and time.").text(&fields))
+                    }
+                }
+            }
+            p.actions { button.first type="submit" { "Search" } }
+        }
+        @if fields.is_valid() {
+            div #events data-live[term.is_none()] {
+                @if found.events.is_empty() { p.empty { "No events match." } } @else { (table(&found.events)) }
+            }
+            @if term.is_some() {
+                p.help { "Beyond the latest " (grouped(TEXT_SEARCH_WINDOW as u64)) " events, only a full path or a CID matches." }
+            }
+            p.pager {
+                @if fields.some("until").is_some() { a href=(here) { "Newest" } }
+                @if let Some(oldest) = found.events.first().filter(|_| found.more) {
+                    a rel="next" href={ (here) "&until=" (oldest.time) } { "Older" }
+                }
+                @if term.is_none() {
+                    a href={ "/api/events?limit=10000&" (export) } download="events.json" { "Export as JSON" }
+                }
+            }
+        }
+    };
+    let page = view.page("Activity", &body);
+    Ok(if fields.is_valid() { page.into_response() } else { rejected(page) })
+}
+
+/// Renders events as a table, newest first.
+fn table(events: &[Event]) -> Markup {
+    html! {
+        table.log {
+            (head(&["Time", "Severity", "Event", "Subject", "Details"]))
+            tbody {
+                @for event in events.iter().rev() {
+                    @let (class, word) = event_style(event.severity);
+                    tr {
+                        th scope="row" { (moment(&event.time)) }
+                        (cell("Severity", badge(class, word)))
+                        (cell("Event", html! {
+                            (title(&event.kind))
+                            @if event.count > 1 { " (" (counted(event.count, "time", "times")) ")" }
+                        }))
+                        (cell("Subject", about(event)))
+                        (cell("Details", detail(&event.detail)))
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Renders events as a list, newest first.
+pub(super) fn event_list(events: &[Event]) -> Markup {
+    html! {
+        @if events.is_empty() { p.quiet { "No notable events." } }
+        ol.events {
+            @for event in events.iter().rev() {
+                @let (class, word) = event_style(event.severity);
+                li {
+                    (badge(class, word)) " " (title(&event.kind))
+                    @if !event.subject.is_empty() { " · " (about(event)) }
+                    " " span.quiet { (ago(&event.time)) }
+                    @if !event.detail.is_empty() { div { (detail(&event.detail)) } }
+                }
+            }
+        }
+    }
+}

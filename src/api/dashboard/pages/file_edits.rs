@@ -1,0 +1,226 @@
+//! The pages that create a folder, and rename, move or delete an entry.
+
+use maud::{Markup, html};
+
+use super::files::{breadcrumbs, listing_url, split};
+use crate::api::auth::Role;
+use crate::api::dashboard::action::Action;
+use crate::api::dashboard::components::{confirm_or_cancel, counted, primary_button};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::input::Input;
+use crate::api::dashboard::response::{FormResult, Page, rejected};
+use crate::api::dashboard::view::View;
+use crate::api::error::{Problem, ProblemCode};
+use crate::api::extract::VolumePath;
+use crate::api::jobs::Job;
+use crate::protocol::operations::files::{EditFiles, FileEdit, FileOrder, ListFiles, SortBy};
+use crate::types::{Name, grouped, path_in_url, printable_path};
+
+/// Number of entries named before a folder is deleted.
+const PREVIEW_ENTRIES: u16 = 10;
+
+const NAME: Input = Input::new("name", "Name", "Up to 255 bytes, without a slash.").required();
+const FOLDER: Input = Input::new(
+    "folder",
+    "Folder",
+    "Enter another existing folder, such as /photos/2026, to move it there.",
+);
+
+fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
+    if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() }
+}
+
+/// Returns how a text field shows `bytes`: as UTF-8, without line breaks.
+fn as_text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).replace(['\r', '\n'], "")
+}
+
+/// Returns the bytes of a field. An unedited field yields `original`, which it may be unable to show.
+fn edited(fields: &Fields, name: &str, original: &[u8]) -> Vec<u8> {
+    let is_unchanged = fields.raw(name).is_none_or(|text| text == as_text(original));
+    if is_unchanged { original.to_vec() } else { fields.one(name).into() }
+}
+
+/// Runs an edit with the caller's permissions, and records its path in the audit log.
+async fn run(view: &View, action: Action, path: &[u8], edit: FileEdit) -> Result<Job, Problem> {
+    let what = match &edit {
+        FileEdit::CreateDirectory => "create folder".to_owned(),
+        FileEdit::Rename { to } => format!("rename to /{}", printable_path(to)),
+        FileEdit::Delete { .. } => "delete".to_owned(),
+    };
+    let request = EditFiles { path: path.to_vec(), edit, user: view.caller.user.clone() };
+    let job = view.run(action, request).await?;
+    let outcome = if job.problem.is_some() { format!("{what} (failed)") } else { what };
+    let subject = format!("/{}", printable_path(path).trim_start_matches('/'));
+    view.provider.audit(view.caller.name.clone(), subject, outcome).await;
+    Ok(job)
+}
+
+fn folder_page(view: &View, directory: &[u8], fields: &Fields) -> Markup {
+    let body = html! {
+        (breadcrumbs(directory))
+        h1 { "New folder" }
+        form.stack method="post" action={ "/files/folder?path=" (path_in_url(directory)) } {
+            (NAME.text(fields))
+            p.actions {
+                (primary_button("create", "Create folder"))
+                a.button href=(listing_url(directory)) { "Cancel" }
+            }
+        }
+    };
+    view.page("Files", &body)
+}
+
+/// Serves `GET /files/folder?path=`.
+pub(crate) async fn ask_folder(view: View, VolumePath(path): VolumePath) -> Page {
+    view.caller.need(Role::Admin)?;
+    Ok(folder_page(&view, &path.unwrap_or_default(), &Fields::default()))
+}
+
+/// Handles `POST /files/folder?path=`.
+pub(crate) async fn create_folder(
+    view: View,
+    VolumePath(path): VolumePath,
+    mut fields: Fields,
+) -> FormResult {
+    view.caller.need(Role::Admin)?;
+    let directory = path.unwrap_or_default();
+    let problem = match Name::new(fields.one("name")) {
+        Err(invalid) => invalid.to_string(),
+        Ok(name) => {
+            let path = join(&directory, name.as_bytes());
+            let job = run(&view, Action::CreateFolder, &path, FileEdit::CreateDirectory).await?;
+            match job.problem {
+                Some(problem) => format!("cannot create the folder: {problem}"),
+                None => return Ok(View::redirect(&listing_url(&directory), &[job])),
+            }
+        }
+    };
+    fields.reject("name", problem);
+    Ok(rejected(folder_page(&view, &directory, &fields)))
+}
+
+fn rename_page(view: &View, path: &[u8], fields: &Fields) -> Markup {
+    let (directory, name) = split(path);
+    let body = html! {
+        (breadcrumbs(path))
+        h1 { "Rename or move " (printable_path(&name)) }
+        form.stack method="post" action={ "/files/rename?path=" (path_in_url(path)) } {
+            (NAME.text(fields))
+            (FOLDER.text(fields))
+            p.actions {
+                (primary_button("rename", "Save"))
+                a.button href=(listing_url(&directory)) { "Cancel" }
+            }
+        }
+    };
+    view.page("Files", &body)
+}
+
+/// Serves `GET /files/rename?path=`.
+pub(crate) async fn ask_rename(view: View, VolumePath(path): VolumePath) -> Page {
+    view.caller.need(Role::Admin)?;
+    let path = path.unwrap_or_default();
+    let (directory, name) = split(&path);
+    let fields =
+        Fields::of([("name", as_text(&name)), ("folder", format!("/{}", as_text(&directory)))]);
+    Ok(rename_page(&view, &path, &fields))
+}
+
+/// Handles `POST /files/rename?path=`.
+pub(crate) async fn rename(
+    view: View,
+    VolumePath(path): VolumePath,
+    mut fields: Fields,
+) -> FormResult {
+    view.caller.need(Role::Admin)?;
+    let path = path.unwrap_or_default();
+    let (old_directory, old_name) = split(&path);
+    let name = edited(&fields, "name", &old_name);
+    let folder = edited(&fields, "folder", &[b"/", old_directory.as_slice()].concat());
+    let (above, last) = split(&folder);
+    let directory = join(&above, &last);
+    if let Err(invalid) = Name::new(name.clone()) {
+        fields.reject("name", invalid.to_string());
+    }
+    if directory != old_directory {
+        let probe =
+            ListFiles { path: directory.clone(), name: None, limit: 1, after: None, order: None };
+        match view.call(probe).await.map_err(|problem| problem.code) {
+            Err(ProblemCode::NotFound | ProblemCode::Usage) => {
+                fields.reject(
+                    "folder",
+                    format!("there is no folder /{}", printable_path(&directory)),
+                );
+            }
+            // The rename itself reports any other problem. It needs no permission to list.
+            Ok(_) | Err(_) => {}
+        }
+    } else if name == old_name {
+        return Ok(View::redirect(&listing_url(&directory), &[]));
+    }
+    if fields.is_valid() {
+        let edit = FileEdit::Rename { to: join(&directory, &name) };
+        let job = run(&view, Action::Rename, &path, edit).await?;
+        let Some(problem) = &job.problem else {
+            return Ok(View::redirect(&listing_url(&directory), &[job]));
+        };
+        let field = if name == old_name { "folder" } else { "name" };
+        fields.reject(field, format!("cannot rename it: {problem}"));
+    }
+    Ok(rejected(rename_page(&view, &path, &fields)))
+}
+
+/// Serves `GET /files/delete?path=`: a confirmation that shows what a folder contains.
+pub(crate) async fn ask_delete(view: View, VolumePath(path): VolumePath) -> Page {
+    view.caller.need(Role::Admin)?;
+    let path = path.unwrap_or_default();
+    let (directory, name) = split(&path);
+    if name.is_empty() {
+        return Err(Problem::new(ProblemCode::Usage, "the root folder cannot be deleted").into());
+    }
+    let order = Some(FileOrder { by: SortBy::Name, descending: false });
+    let request =
+        ListFiles { path: path.clone(), name: None, limit: PREVIEW_ENTRIES, after: None, order };
+    let contents = match view.call(request).await {
+        Ok(listing) => Some(listing).filter(|listing| !listing.entries.is_empty()),
+        // The entry is not a directory.
+        Err(problem) if problem.code == ProblemCode::Usage => None,
+        Err(problem) => return Err(problem.into()),
+    };
+    let (action, label) = if contents.is_some() {
+        ("delete_all", "Delete folder and contents")
+    } else {
+        ("delete", "Delete")
+    };
+    let body = html! {
+        (breadcrumbs(&path))
+        h1 { "Delete " (printable_path(&name)) "?" }
+        @if let Some(contents) = &contents {
+            @let total = contents.total.unwrap_or_default();
+            @let unnamed = total.saturating_sub(contents.entries.len() as u64);
+            p { "This folder contains " (counted(total, "entry", "entries")) ". Everything in it is deleted too, including subfolders:" }
+            ul.whole {
+                @for entry in &contents.entries { li { (entry.name) @if entry.kind == "directory" { "/" } } }
+                @if unnamed > 0 { li { "and " (grouped(unnamed)) " more" } }
+            }
+        }
+        p.notice.bad { "This cannot be undone here. Snapshots that contain it keep their copy." }
+        form method="post" action={ "/files/delete?path=" (path_in_url(&path)) } {
+            (confirm_or_cancel(action, label, &listing_url(&directory)))
+        }
+    };
+    Ok(view.page("Files", &body))
+}
+
+/// Handles `POST /files/delete?path=`.
+pub(crate) async fn delete(view: View, VolumePath(path): VolumePath, fields: Fields) -> FormResult {
+    let path = path.unwrap_or_default();
+    let recursive = match fields.one("do") {
+        "delete" => false,
+        "delete_all" => true,
+        _ => return Err(fields.unknown()),
+    };
+    let job = run(&view, Action::Delete, &path, FileEdit::Delete { recursive }).await?;
+    Ok(View::redirect(&listing_url(&split(&path).0), &[job]))
+}

@@ -1,0 +1,147 @@
+//! The detail page of a pin, and the actions on one or more pins.
+
+use axum::response::IntoResponse;
+use maud::{Markup, html};
+
+use super::events::event_list;
+use crate::api::auth::Role;
+use crate::api::dashboard::action::Action;
+use crate::api::dashboard::components::{
+    button, bytes, confirm_or_cancel, counted, danger_button, fact, file_link, head, number,
+};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::response::{FormResult, Page};
+use crate::api::dashboard::view::View;
+use crate::api::error::{Problem, ProblemCode};
+use crate::api::extract::PathParam;
+use crate::metadata::EventQuery;
+use crate::protocol::operations::pins::{
+    GetPinStatus, Pin, PinsUnpinned, ReplicatePins, SelectedPin, Unpin, VerifyPins, What,
+};
+use crate::protocol::operations::queue::{CancelQueued, RetryQueued};
+use crate::protocol::operations::status::events::ListEvents;
+use crate::types::grouped;
+
+/// Number of events shown for one pin.
+const HISTORY: usize = 50;
+/// Number of files named in the preview of an unpin.
+const PREVIEW_FILES: usize = 100;
+
+/// Serves `GET /pins/CID`.
+pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
+    let status = view.call(GetPinStatus { of: vec![What::Cid(id.clone())] }).await?;
+    let Some(SelectedPin::Stored(stored)) = status.into_pins().into_iter().next() else {
+        let text = format!("no file in this volume has the CID {id}");
+        return Err(Problem::new(ProblemCode::NotFound, text).into());
+    };
+    let paths = stored.details.paths.clone();
+    let pin = Pin::from(*stored);
+    let unnamed = pin.files.saturating_sub(paths.len() as u64);
+    let query = EventQuery { subject: Some(id.clone()), limit: HISTORY, ..EventQuery::default() };
+    let events = view.call(ListEvents::page(query)).await?.into_page()?;
+    let outages = view.outages().await?;
+    let body = html! {
+        nav.way aria-label="Pins" { a href="/pins" { "All pins" } }
+        h1 { "Pin of " (paths.first().and_then(|path| path.rsplit('/').next()).unwrap_or("an unnamed file")) }
+        p { "CID " code.whole { (id) } " " button type="button" data-copy=(id) hidden { "Copy CID" } }
+        dl.facts {
+            (fact("Size", bytes(pin.size)))
+            (fact("Copies", outages.count(&pin)))
+            (fact("Used by", counted(pin.files, "file", "files")))
+        }
+        @if !paths.is_empty() {
+            ul.whole {
+                @for path in &paths { li { (file_link(path)) } }
+                @if unnamed > 0 { li { "and " (grouped(unnamed)) " more" } }
+            }
+        }
+        @if view.may(Role::Operator) {
+            form.actions method="post" action="/pins" {
+                input type="hidden" name="cid" value=(id);
+                input type="hidden" name="back" value={ "/pins/" (id) };
+                (button("replicate", "Replicate"))
+                (button("verify", "Verify copies"))
+                @if view.may(Role::Admin) { (danger_button("unpin", "Unpin…")) }
+            }
+        }
+        div #copies data-live { (outages.table(&pin)) }
+        section #history data-live {
+            h2 { "History" }
+            @if events.events.is_empty() {
+                p.quiet {
+                    "No events for this pin. Batched replication and verification are listed under "
+                    a href="/events" { "events" } "."
+                }
+            } @else { (event_list(&events.events)) }
+        }
+    };
+    Ok(view.page("Pins", &body))
+}
+
+/// Handles `POST /pins`: applies an action to the selected pins.
+pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
+    let cids = fields.all("cid");
+    if cids.is_empty() {
+        let problem = Problem::new(ProblemCode::Usage, "no pins selected");
+        return Err(problem.hint("go back and select at least one").into());
+    }
+    let of: Vec<What> = cids.iter().cloned().map(What::Cid).collect();
+    let back = Some(fields.one("back")).filter(|back| back.starts_with("/pins")).unwrap_or("/pins");
+    match (fields.some("to"), fields.one("do")) {
+        (to @ Some(_), _) | (to, "replicate") => {
+            view.change(Action::Replicate, ReplicatePins { of, to, wait: true }, back).await
+        }
+        (None, "verify") => view.change(Action::Verify, VerifyPins::all_replicas(of), back).await,
+        (None, "retry") => view.change(Action::Retry, RetryQueued { of }, back).await,
+        (None, "cancel") => view.change(Action::Postpone, CancelQueued { of }, back).await,
+        (None, "unpin") => {
+            view.caller.need(Action::Unpin.role())?;
+            let preview = view.call(Unpin { of, files: true, dry_run: true }).await?;
+            Ok(view.page("Pins", &confirm_unpin(&preview, &cids, back)).into_response())
+        }
+        (None, "confirm_unpin") => {
+            view.change(Action::Unpin, Unpin { of, files: true, dry_run: false }, back).await
+        }
+        _ => Err(fields.unknown()),
+    }
+}
+
+/// Renders what unpinning would release, and asks for confirmation.
+fn confirm_unpin(preview: &PinsUnpinned, cids: &[String], back: &str) -> Markup {
+    let files = counted(preview.unpinned.len() as u64, "file", "files");
+    let unnamed = preview.unpinned.len().saturating_sub(PREVIEW_FILES) as u64;
+    html! {
+        nav.way aria-label="Pins" { a href="/pins" { "All pins" } }
+        h1 { "Unpin " (files) "?" }
+        p.notice.bad {
+            "An unpinned file keeps only one copy. If that copy is lost or damaged, the file cannot be recovered."
+        }
+        @if preview.released.is_empty() {
+            p { "No copies would be released now, and no new ones would be made." }
+        } @else {
+            h2 { "Copies that will be released" }
+            table.narrow {
+                (head(&["Backend", "#Copies", "#Size"]))
+                tbody {
+                    @for backend in &preview.released {
+                        tr {
+                            th scope="row" { (backend.id) }
+                            (number("Copies", grouped(backend.copies)))
+                            (number("Size", bytes(backend.bytes)))
+                        }
+                    }
+                }
+            }
+        }
+        h2 { "Files" }
+        ul.whole {
+            @for file in preview.unpinned.iter().take(PREVIEW_FILES) { li { (file_link(&file.path)) } }
+            @if unnamed > 0 { li { "and " (grouped(unnamed)) " more" } }
+        }
+        form method="post" action="/pins" {
+            input type="hidden" name="back" value=(back);
+            @for cid in cids { input type="hidden" name="cid" value=(cid); }
+            (confirm_or_cancel("confirm_unpin", &format!("Unpin {files}"), back))
+        }
+    }
+}

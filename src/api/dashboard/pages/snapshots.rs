@@ -1,0 +1,188 @@
+//! The page that lists, creates, restores and deletes snapshots.
+
+use maud::{Markup, html};
+
+use super::files::listing_url;
+use crate::api::auth::Role;
+use crate::api::dashboard::action::Action;
+use crate::api::dashboard::components::{
+    bytes, cell, confirm_or_cancel, counted, head, moment, number, primary_button,
+};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::input::Input;
+use crate::api::dashboard::response::{FormResult, Page, rejected};
+use crate::api::dashboard::view::View;
+use crate::api::error::{Problem, ProblemCode};
+use crate::metadata::SNAPSHOTS_FOLDER;
+use crate::protocol::operations::snapshot::{
+    CreateSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, Snapshot,
+};
+use crate::types::{grouped, path_in_url};
+
+const NAME: Input = Input::new("name", "Name", "Leave empty to use the current time.");
+const FOLDER: Input = Input::new("folder", "Folder", "Leave empty for the whole volume.");
+const SOURCE: Input = Input::new(
+    "source",
+    "File or folder",
+    "A path inside the snapshot. Leave empty to restore everything.",
+);
+const DESTINATION: Input =
+    Input::new("to", "Restore to", "A path that does not exist yet. Nothing is overwritten.")
+        .required();
+
+fn path(fields: &Fields, name: &str) -> Vec<u8> {
+    fields.one(name).trim_matches('/').into()
+}
+
+async fn find(view: &View, name: &str) -> Result<Snapshot, Problem> {
+    let all = view.call(ListSnapshots {}).await?.snapshots;
+    let found = all.into_iter().find(|snapshot| snapshot.name == name);
+    found.ok_or_else(|| {
+        Problem::new(ProblemCode::NotFound, format!("there is no snapshot `{name}`"))
+    })
+}
+
+/// Serves `GET /snapshots`, or with `restore=NAME` or `delete=NAME` the form for that action.
+pub(crate) async fn snapshots(view: View, query: Fields) -> Page {
+    if let Some(name) = query.raw("restore") {
+        let fields = Fields::of([("to", format!("/restored-{name}"))]);
+        return restore_page(&view, name, &fields).await;
+    }
+    if let Some(name) = query.raw("delete") {
+        return delete_page(&view, name).await;
+    }
+    list_page(&view, &Fields::default()).await
+}
+
+async fn list_page(view: &View, fields: &Fields) -> Page {
+    let all = view.call(ListSnapshots {}).await?.snapshots;
+    let body = html! {
+        h1 { "Snapshots" }
+        p.quiet { "A snapshot is a read-only copy of a folder at one moment. It shares unchanged data with the current files." }
+        div #snapshots data-live {
+            @if all.is_empty() { p.empty { "No snapshots yet." } } @else { (table(&all, view.may(Role::Admin))) }
+        }
+        @if view.may(Role::Admin) {
+            h2 { "New snapshot" }
+            form method="post" action="/snapshots" {
+                div.grid { (NAME.text(fields)) (FOLDER.text(fields)) }
+                p.actions { (primary_button("create", "Create snapshot")) }
+            }
+        }
+    };
+    Ok(view.page("Snapshots", &body))
+}
+
+fn table(all: &[Snapshot], can_change: bool) -> Markup {
+    let columns = ["Name", "Created", "Folder", "#Files", "#Size", "#Actions"];
+    html! {
+        table.files {
+            (head(&columns[..if can_change { 6 } else { 5 }]))
+            tbody {
+                @for snapshot in all.iter().rev() {
+                    @let name = &snapshot.name;
+                    @let encoded = path_in_url(name.as_bytes());
+                    tr {
+                        th scope="row" {
+                            a href=(listing_url(&[SNAPSHOTS_FOLDER, b"/", name.as_bytes()].concat())) { (name) }
+                        }
+                        (cell("Created", moment(&snapshot.created)))
+                        (cell("Folder", &snapshot.path))
+                        (number("Files", grouped(snapshot.files)))
+                        (number("Size", bytes(snapshot.bytes)))
+                        @if can_change {
+                            (number("", html! {
+                                a href={ "/snapshots?restore=" (encoded) } aria-label={ "Restore " (name) } { "Restore" }
+                                a.bad href={ "/snapshots?delete=" (encoded) } aria-label={ "Delete " (name) } { "Delete" }
+                            }))
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn introduction(verb: &str, snapshot: &Snapshot) -> Markup {
+    html! {
+        nav.way aria-label="Snapshots" { a href="/snapshots" { "All snapshots" } }
+        h1 { (verb) " " (snapshot.name) "?" }
+        p {
+            "This snapshot holds " (counted(snapshot.files, "file", "files")) " (" (bytes(snapshot.bytes))
+            ") from " (snapshot.path) ", as of " (moment(&snapshot.created)) "."
+        }
+    }
+}
+
+async fn restore_page(view: &View, name: &str, fields: &Fields) -> Page {
+    view.caller.need(Action::RestoreSnapshot.role())?;
+    let snapshot = find(view, name).await?;
+    let body = html! {
+        (introduction("Restore", &snapshot))
+        form.stack method="post" action="/snapshots" {
+            input type="hidden" name="snapshot" value=(name);
+            (SOURCE.text(fields))
+            (DESTINATION.text(fields))
+            p.actions { (primary_button("restore", "Restore")) a.button href="/snapshots" { "Cancel" } }
+        }
+    };
+    Ok(view.page("Snapshots", &body))
+}
+
+async fn delete_page(view: &View, name: &str) -> Page {
+    view.caller.need(Action::RemoveSnapshot.role())?;
+    let snapshot = find(view, name).await?;
+    let body = html! {
+        (introduction("Delete", &snapshot))
+        p.notice.bad { "Files and versions that exist only in this snapshot are lost. The current files are not affected." }
+        form method="post" action="/snapshots" {
+            input type="hidden" name="snapshot" value=(name);
+            (confirm_or_cancel("delete", "Delete snapshot", "/snapshots"))
+        }
+    };
+    Ok(view.page("Snapshots", &body))
+}
+
+/// Handles `POST /snapshots`.
+pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
+    let name = fields.raw("snapshot").unwrap_or_default().to_owned();
+    match fields.one("do") {
+        "create" => {
+            let request =
+                CreateSnapshot { name: fields.some("name"), path: path(&fields, "folder") };
+            let job = view.run(Action::CreateSnapshot, request).await?;
+            let Some(problem) = job.problem else {
+                return Ok(View::redirect("/snapshots", &[job]));
+            };
+            let is_about_folder = fields
+                .some("folder")
+                .is_some_and(|folder| problem.starts_with(folder.trim_matches('/')));
+            fields.reject(
+                if is_about_folder { "folder" } else { "name" },
+                format!("cannot create the snapshot: {problem}"),
+            );
+            Ok(rejected(list_page(&view, &fields).await?))
+        }
+        "restore" => {
+            let request = RestoreSnapshot {
+                name: name.clone(),
+                path: path(&fields, "source"),
+                to: path(&fields, "to"),
+            };
+            let job = view.run(Action::RestoreSnapshot, request).await?;
+            let Some(problem) = job.problem else {
+                return Ok(View::redirect("/snapshots", &[job]));
+            };
+            let is_about_source = problem.contains(&format!("`{name}`"));
+            fields.reject(
+                if is_about_source { "source" } else { "to" },
+                format!("cannot restore it: {problem}"),
+            );
+            Ok(rejected(restore_page(&view, &name, &fields).await?))
+        }
+        "delete" => {
+            view.change(Action::RemoveSnapshot, RemoveSnapshot { name }, "/snapshots").await
+        }
+        _ => Err(fields.unknown()),
+    }
+}
