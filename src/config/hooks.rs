@@ -4,29 +4,135 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::email::{EmailConfig, RECIPIENT_SEPARATOR, SMTP_URL_FORM};
 use crate::replication::AlarmKind;
 
-/// `[[hooks]]`: a command or webhook that receives alerts.
+/// `[[hooks]]`: a command, a webhook or the e-mail recipients that receive alerts.
+///
+/// An e-mail hook has its `smtp://` or `smtps://` URL in `webhook`, and its other keys in `headers`,
+/// with one recipient per line of `to`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(try_from = "HookTable", into = "HookTable")]
 pub struct HookConfig {
     /// The kinds of alert to deliver.
     pub on: Vec<AlarmKind>,
     /// A program and its arguments. It receives the alert as JSON on standard input.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
     /// URL to which the alert is posted as JSON. Use `env:NAME` or `file:PATH` for a secret URL.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub webhook: String,
     /// HTTP headers for the webhook. Use `env:NAME` or `file:PATH` for secret values.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, String>,
     /// Minimum seconds between deliveries of alerts with the same kind and subject.
-    #[serde(default = "an_hour")]
     pub interval_s: u64,
     /// Timeout for one delivery, in seconds.
-    #[serde(default = "half_a_minute")]
     pub deadline_s: u64,
+}
+
+/// A hook as `cairn.toml` spells it. [`HookConfig`] is released and cannot gain fields.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct HookTable {
+    on: Vec<AlarmKind>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    command: Vec<String>,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    webhook: String,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    headers: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    smtp: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    from: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    to: Option<Recipients>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    password: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ca: Option<String>,
+    #[serde(default = "an_hour")]
+    interval_s: u64,
+    #[serde(default = "half_a_minute")]
+    deadline_s: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(untagged, expecting = "`to` must be an e-mail address or a list of them")]
+enum Recipients {
+    One(String),
+    Many(Vec<String>),
+}
+
+impl TryFrom<HookTable> for HookConfig {
+    type Error = String;
+
+    fn try_from(table: HookTable) -> Result<Self, String> {
+        let HookTable { on, command, mut webhook, mut headers, interval_s, deadline_s, .. } = table;
+        let to = table.to.map(|to| match to {
+            Recipients::One(address) => address,
+            Recipients::Many(addresses) => addresses.join(RECIPIENT_SEPARATOR),
+        });
+        let email = [
+            ("from", table.from),
+            ("to", to),
+            ("user", table.user),
+            ("password", table.password),
+            ("tls", table.tls),
+            ("ca", table.ca),
+        ];
+        let mut email = email.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
+        if let Some(server) = table.smtp {
+            if !command.is_empty() || !webhook.is_empty() {
+                return Err("a hook has only one of `command`, `webhook` and `smtp`".into());
+            }
+            if !headers.is_empty() {
+                return Err("a hook's `headers` require a webhook".into());
+            }
+            let server = server.trim();
+            let (scheme, address) = server.split_once("://").unwrap_or(("smtp", server));
+            webhook = format!("{}://{address}", scheme.to_ascii_lowercase());
+            if !is_smtp_url(&webhook) {
+                return Err(SMTP_URL_FORM.into());
+            }
+            headers = email.collect();
+        } else if is_smtp_url(&webhook) {
+            return Err("an SMTP server goes in a hook's `smtp` key, not in `webhook`".into());
+        } else if let Some((key, _)) = email.next() {
+            return Err(format!("a hook's `{key}` requires `smtp`, the server that sends e-mail"));
+        }
+        Ok(Self { on, command, webhook, headers, interval_s, deadline_s })
+    }
+}
+
+impl From<HookConfig> for HookTable {
+    fn from(hook: HookConfig) -> Self {
+        let HookConfig { on, command, mut webhook, mut headers, interval_s, deadline_s } = hook;
+        let smtp = is_smtp_url(&webhook).then(|| std::mem::take(&mut webhook));
+        let mut email = if smtp.is_some() { std::mem::take(&mut headers) } else { BTreeMap::new() };
+        let list = |to: String| to.split(RECIPIENT_SEPARATOR).map(str::to_owned).collect();
+        Self {
+            on,
+            command,
+            webhook,
+            headers,
+            smtp,
+            from: email.remove("from"),
+            to: email.remove("to").map(list).map(Recipients::Many),
+            user: email.remove("user"),
+            password: email.remove("password"),
+            tls: email.remove("tls"),
+            ca: email.remove("ca"),
+            interval_s,
+            deadline_s,
+        }
+    }
+}
+
+fn is_smtp_url(url: &str) -> bool {
+    url.starts_with("smtp://") || url.starts_with("smtps://")
 }
 
 fn an_hour() -> u64 {
@@ -38,6 +144,11 @@ fn half_a_minute() -> u64 {
 }
 
 impl HookConfig {
+    /// Returns the settings of an e-mail hook, or `None` for another kind of hook.
+    pub(crate) fn email(&self) -> Option<Result<EmailConfig, String>> {
+        is_smtp_url(&self.webhook).then(|| EmailConfig::parse(&self.webhook, &self.headers))
+    }
+
     /// Validates the hook.
     ///
     /// # Errors
@@ -51,13 +162,15 @@ impl HookConfig {
         }
         match (self.command.first(), self.webhook.is_empty()) {
             (Some(_), false) => return Err("a hook has a command or a webhook, not both".into()),
-            (None, true) => return Err("a hook needs a `command` or a `webhook`".into()),
+            (None, true) => {
+                return Err("a hook needs a `command`, a `webhook`, or `smtp` for e-mail".into());
+            }
             (Some(program), true) if !program.starts_with('/') => {
                 return Err(format!(
                     "hook command `{program}` must be an absolute path, because hooks run in /"
                 ));
             }
-            (None, false) => {
+            (None, false) if self.email().transpose()?.is_none() => {
                 let schemes = ["https://", "http://", "env:", "file:/"];
                 if !schemes.iter().any(|scheme| self.webhook.starts_with(scheme)) {
                     return Err(
@@ -65,7 +178,7 @@ impl HookConfig {
                     );
                 }
             }
-            (Some(_), true) => {}
+            (Some(_), true) | (None, false) => {}
         }
         if !self.command.is_empty() && !self.headers.is_empty() {
             return Err("a hook's `headers` require a webhook".into());

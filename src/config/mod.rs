@@ -6,6 +6,7 @@
 
 mod commit;
 mod edit;
+mod email;
 mod error;
 mod hooks;
 mod http;
@@ -25,6 +26,7 @@ mod source;
 mod template;
 mod value;
 
+pub(crate) use self::email::{EmailConfig, SmtpTls};
 pub use self::error::ConfigError;
 pub use self::hooks::HookConfig;
 pub use self::http::HttpConfig;

@@ -141,7 +141,8 @@ level = \"info\"
 format = \"text\"
 
 # Alarm hooks. The alarms are below_min, corrupt, backend_down, capacity and cost. A command gets
-# JSON on standard input, and a webhook gets a POST. `cairn hooks test` sends a test alert.
+# JSON on standard input, a webhook gets a POST, and `smtp` sends e-mail. `cairn hooks test` sends
+# a test alert.
 # [[hooks]]
 # on = [\"below_min\", \"corrupt\", \"backend_down\"]
 # command = [\"/usr/local/bin/send-alert\"]
@@ -151,6 +152,13 @@ format = \"text\"
 # on = [\"corrupt\"]
 # webhook = \"https://example.org/alarm\"
 # headers = { Authorization = \"file:/etc/cairn/token\" }      # or env:NAME
+# [[hooks]]
+# on = [\"below_min\", \"corrupt\", \"backend_down\"]
+# smtp = \"smtp://mail.example.org:587\"      # STARTTLS; smtps:// for implicit TLS
+# from = \"cairn@example.org\"
+# to = [\"me@example.org\"]
+# user = \"cairn@example.org\"
+# password = \"file:/etc/cairn/smtp-password\"      # or env:NAME
 
 # Backends other than the local store. Add them with `cairn backend add URL`.
 # [[backends]]

@@ -138,7 +138,7 @@ metrics! {
     pub replication_alarms_active: Gauge = Gauge::default(),
         "cairn_replication_active_alarms", "Active alarms";
     daemon_hooks: Family<HookRun, Counter> = Family::default(),
-        "cairn_daemon_hook_runs", "Alarm hook runs, by type (command or webhook) and outcome";
+        "cairn_daemon_hook_runs", "Alarm hook runs, by type (command, webhook or email) and outcome";
 
     pub fuse_passthrough_opens: Counter = Counter::default(),
         "cairn_fuse_passthrough_opens", "Opens in passthrough mode, where reads are not verified";

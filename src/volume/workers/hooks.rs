@@ -1,6 +1,6 @@
-//! Delivers alarms to commands and webhooks.
+//! Delivers alarms to commands, webhooks and e-mail recipients.
 //!
-//! Each alarm is sent as JSON. A per-hook rate limit decides whether it is sent immediately,
+//! A per-hook rate limit decides whether an alarm is sent immediately,
 //! deferred or only counted. Each delivery runs as a separate task with a timeout. Its outcome is
 //! logged and counted in the metrics, and a failure also emits an event. Secrets are read at
 //! delivery time and never appear in logs, metrics or events.
@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 
-use super::webhook;
-use crate::config::HookConfig;
+use super::delivery::{HookResult, Payload};
+use super::{email, webhook};
+use crate::config::{Config, ConfigError, HookConfig};
 use crate::metadata::{EventKind, PathFinder};
 use crate::protocol::operations::status::events::{HookTest, HookTests};
 use crate::replication::{Alarm, AlarmKind, Events, Fire, Notice, RateLimit};
@@ -33,47 +33,6 @@ const MAX_OUTPUT_BYTES: usize = 4096;
 const OUTPUT_DEADLINE: Duration = Duration::from_millis(500);
 /// Environment variables that a command inherits from the daemon.
 const INHERITED_VARIABLES: &[&str] = &["PATH", "HOME", "LANG", "LC_ALL", "TZ", "USER", "LOGNAME"];
-
-/// The result of running a hook.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct HookResult {
-    /// `ok`, `failed` or `timeout`.
-    pub outcome: &'static str,
-    /// Human-readable detail: the exit code and output, or the HTTP status.
-    pub answer: String,
-}
-
-impl HookResult {
-    pub fn ok(answer: impl Into<String>) -> Self {
-        Self { outcome: "ok", answer: answer.into() }
-    }
-
-    pub fn failed(answer: impl Into<String>) -> Self {
-        Self { outcome: "failed", answer: answer.into() }
-    }
-
-    pub fn timeout(answer: impl Into<String>) -> Self {
-        Self { outcome: "timeout", answer: answer.into() }
-    }
-}
-
-/// The JSON document that a hook receives.
-#[derive(Serialize)]
-struct Payload {
-    advice: String,
-    alarm: AlarmKind,
-    detail: String,
-    /// Number of earlier changes that the rate limit suppressed.
-    held_back: u64,
-    paths: Vec<String>,
-    since: String,
-    /// `raised` or `cleared`.
-    state: &'static str,
-    subject: String,
-    version: u32,
-    volume: VolumeId,
-    volume_dir: String,
-}
 
 /// Builds the payload for a hook.
 fn message(volume: &VolumeId, name: &str, notice: &Notice, finder: &PathFinder) -> Payload {
@@ -98,20 +57,29 @@ fn message(volume: &VolumeId, name: &str, notice: &Notice, finder: &PathFinder) 
 /// Returns a hook's name for messages. It never contains secrets.
 #[must_use]
 pub fn hook_name(hook: &HookConfig) -> String {
-    match hook.command.first() {
-        Some(program) => format!("command {program}"),
-        None => format!("webhook {}", webhook::redacted_url(&hook.webhook)),
+    match (hook.command.first(), hook.email()) {
+        (Some(program), _) => format!("command {program}"),
+        (None, Some(Ok(email))) => format!("e-mail via {}", email.server()),
+        (None, Some(Err(_))) => "e-mail".to_owned(),
+        (None, None) => format!("webhook {}", webhook::redacted_url(&hook.webhook)),
     }
 }
 
 /// Runs a hook once and records the outcome in the metrics.
 async fn run(hook: &HookConfig, message: &Payload) -> HookResult {
     let deadline = Duration::from_secs(hook.deadline_s);
-    let transport = if hook.command.is_empty() { "webhook" } else { "command" };
-    let result = match serde_json::to_value(message) {
-        Err(error) => HookResult::failed(format!("cannot encode the alarm: {error}")),
-        Ok(body) if hook.command.is_empty() => webhook::post(hook, &body, deadline).await,
-        Ok(body) => run_command(hook, message, format!("{body}\n"), deadline).await,
+    let (transport, result) = match (hook.email(), serde_json::to_value(message)) {
+        (Some(Ok(config)), _) => ("email", email::send(config, message, deadline).await),
+        (Some(Err(reason)), _) => ("email", HookResult::failed(reason)),
+        (None, Err(error)) => {
+            return HookResult::failed(format!("cannot encode the alarm: {error}"));
+        }
+        (None, Ok(body)) if hook.command.is_empty() => {
+            ("webhook", webhook::post(hook, &body, deadline).await)
+        }
+        (None, Ok(body)) => {
+            ("command", run_command(hook, message, format!("{body}\n"), deadline).await)
+        }
     };
     metrics().hook_run(transport, result.outcome);
     result
@@ -328,20 +296,20 @@ impl Hooks {
 }
 
 /// Implements `cairn hooks test`: sends a test alarm to each hook and waits for the results.
-pub(crate) fn test(volume: &Volume) -> HookTests {
+/// It tests the hooks that `cairn.toml` has now, so that they can be corrected without a remount.
+pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
+    let configured = Config::load(&volume.dir)?.0.hooks;
     let alarm = Alarm {
         kind: AlarmKind::Test,
         subject: "volume".into(),
-        detail: "a test of the hooks".into(),
+        detail: "this is a test of the alert hooks".into(),
         since: Timestamp { nanoseconds: 0, ..volume.clock.now() },
         told: false,
     };
     let notice = Notice { fire: Fire { alarm, cleared: false }, held_back: 0 };
     let message =
         message(&volume.identity.id, &volume.dir.display().to_string(), &notice, &volume.paths);
-    let hooks = volume
-        .config
-        .hooks
+    let hooks = configured
         .iter()
         .map(|hook| {
             let start = Instant::now();
@@ -355,5 +323,5 @@ pub(crate) fn test(volume: &Volume) -> HookTests {
             }
         })
         .collect();
-    HookTests { hooks }
+    Ok(HookTests { hooks, needs_remount: configured != volume.config.hooks })
 }

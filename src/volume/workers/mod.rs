@@ -5,6 +5,8 @@
 //! holds the components it needs instead of the `Volume`, and ends on the volume's shutdown signal.
 
 pub(crate) mod backend_gc;
+mod delivery;
+mod email;
 pub(super) mod event_log;
 pub(crate) mod eviction;
 pub(crate) mod hooks;

@@ -9,16 +9,11 @@ use std::time::Duration;
 use reqwest::header::{HeaderName, HeaderValue};
 use reqwest::{Client, StatusCode, Url};
 use serde_json::Value;
-use tokio::time::Instant;
 
-use super::hooks::HookResult;
+use super::delivery::{Attempt, HookResult, with_retries};
 use crate::config::HookConfig;
 use crate::runtime::SecretSource;
 use crate::types::Secret;
-
-/// Delays before the second, third and fourth attempts.
-const RETRY_DELAYS: [Duration; 3] =
-    [Duration::from_millis(500), Duration::from_secs(2), Duration::from_secs(8)];
 
 /// Returns the webhook URL without its potentially secret parts.
 pub(crate) fn redacted_url(webhook: &str) -> String {
@@ -87,43 +82,29 @@ fn is_temporary(status: StatusCode) -> bool {
 }
 
 /// Posts `message`, retrying transient failures until the deadline.
-pub(crate) async fn post(hook: &HookConfig, message: &Value, deadline: Duration) -> HookResult {
-    let end = Instant::now() + deadline;
+pub(super) async fn post(hook: &HookConfig, message: &Value, deadline: Duration) -> HookResult {
     let (client, url, headers) = match prepare(hook) {
         Ok(prepared) => prepared,
         Err(reason) => return HookResult::failed(reason),
     };
     let body = message.to_string();
-    let mut tries = 0;
-    loop {
+    with_retries(deadline, || {
         let sent = client
             .post(url.clone())
             .headers(headers.clone())
             .header(reqwest::header::CONTENT_TYPE, "application/json")
             .body(body.clone())
             .send();
-        tries += 1;
-        let last_failure = match tokio::time::timeout_at(end, sent).await {
-            Err(_) => {
-                return HookResult::timeout(format!(
-                    "no response within {deadline:?}, {tries} tries"
-                ));
+        async move {
+            match sent.await.map(|response| response.status()) {
+                Ok(status) if status.is_success() => Attempt::Delivered(status.to_string()),
+                Ok(status) if is_temporary(status) => Attempt::Transient(status.to_string()),
+                Ok(status) => Attempt::Rejected(status.to_string()),
+                Err(error) => Attempt::Transient(describe_error(error)),
             }
-            Ok(Ok(response)) if response.status().is_success() => {
-                return HookResult::ok(format!("{}, {tries} tries", response.status()));
-            }
-            Ok(Ok(response)) if !is_temporary(response.status()) => {
-                return HookResult::failed(format!("{}, {tries} tries", response.status()));
-            }
-            Ok(Ok(response)) => response.status().to_string(),
-            Ok(Err(error)) => describe_error(error),
-        };
-        let pause = RETRY_DELAYS.get(tries - 1).copied();
-        match pause.filter(|pause| Instant::now() + *pause < end) {
-            Some(pause) => tokio::time::sleep(pause).await,
-            None => return HookResult::failed(format!("{last_failure}, {tries} tries")),
         }
-    }
+    })
+    .await
 }
 
 #[cfg(test)]

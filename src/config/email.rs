@@ -1,0 +1,234 @@
+//! The settings of a `[[hooks]]` table that sends e-mail.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use lettre::message::Mailbox;
+use reqwest::Url;
+
+use crate::runtime::SecretSource;
+use crate::types::input::path::parse_path;
+use crate::types::printable;
+
+/// Separates the recipients in the value of the `to` setting. No address contains it.
+pub(super) const RECIPIENT_SEPARATOR: &str = "\n";
+/// RFC 5321 requires every server to accept this many recipients.
+const MAX_RECIPIENTS: usize = 100;
+const IMPLICIT_TLS_PORT: u16 = 465;
+
+/// How the connection to the SMTP server is encrypted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SmtpTls {
+    /// TLS from the first byte.
+    Implicit,
+    /// STARTTLS. Nothing is sent if the server does not offer it.
+    StartTls,
+    /// No encryption.
+    None,
+}
+
+/// A validated e-mail hook.
+#[derive(Debug, Clone)]
+pub(crate) struct EmailConfig {
+    /// Host name or IP address, without brackets.
+    pub host: String,
+    pub port: u16,
+    pub tls: SmtpTls,
+    /// A PEM file of certificate authorities to trust instead of the system's.
+    pub ca: Option<PathBuf>,
+    pub login: Option<SmtpLogin>,
+    pub from: Mailbox,
+    pub to: Vec<Mailbox>,
+}
+
+/// The credentials for the SMTP server.
+#[derive(Debug, Clone)]
+pub(crate) struct SmtpLogin {
+    pub user: String,
+    pub password: SecretSource,
+}
+
+impl EmailConfig {
+    /// Validates an SMTP URL and the settings beside it. Errors never repeat the URL or the
+    /// password, either of which may hold a secret by mistake.
+    pub(super) fn parse(url: &str, settings: &BTreeMap<String, String>) -> Result<Self, String> {
+        let get = |key: &str| settings.get(key).map(|value| value.trim());
+        let url = parse_url(url)?;
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+        let is_loopback = host.eq_ignore_ascii_case("localhost")
+            || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+        let login = parse_login(get("user"), get("password"))?;
+        let ca = get("ca").map(parse_path).transpose();
+        let ca = ca.map_err(|cause| format!("a hook's `ca`: {cause}"))?;
+        if ca.as_ref().is_some_and(|path| !path.is_absolute()) {
+            return Err("a hook's `ca` must be the absolute path of a PEM file".into());
+        }
+
+        let is_smtps = url.scheme() == "smtps";
+        let tls = match get("tls").map(str::to_ascii_lowercase).as_deref() {
+            Some("implicit") => SmtpTls::Implicit,
+            Some("starttls" | "none") if is_smtps => {
+                return Err("smtps:// means implicit TLS; remove `tls`, or use smtp://".into());
+            }
+            Some("starttls") => SmtpTls::StartTls,
+            Some("none") => SmtpTls::None,
+            Some(_) => {
+                return Err("a hook's `tls` must be \"starttls\", \"implicit\" or \"none\"".into());
+            }
+            None if is_smtps || url.port() == Some(IMPLICIT_TLS_PORT) => SmtpTls::Implicit,
+            None if is_loopback && login.is_none() && ca.is_none() => SmtpTls::None,
+            None => SmtpTls::StartTls,
+        };
+        if tls == SmtpTls::None && login.is_some() && !is_loopback {
+            return Err(format!(
+                "tls = \"none\" would send the password to {host} unencrypted; remove `tls`"
+            ));
+        }
+        if tls == SmtpTls::None && ca.is_some() {
+            return Err("a hook's `ca` has no effect with tls = \"none\"; remove one".into());
+        }
+        let port = url.port().unwrap_or(match tls {
+            SmtpTls::Implicit => IMPLICIT_TLS_PORT,
+            SmtpTls::StartTls => 587,
+            SmtpTls::None => 25,
+        });
+
+        let from = get("from").ok_or("an e-mail hook needs `from`, the sender's address")?;
+        let to = get("to").filter(|to| !to.is_empty());
+        let to = to.ok_or("an e-mail hook needs `to`, a list of recipients")?;
+        let to = to.split(RECIPIENT_SEPARATOR).map(|text| parse_mailbox("to", text));
+        let to: Vec<Mailbox> = to.collect::<Result<_, _>>()?;
+        if to.len() > MAX_RECIPIENTS {
+            return Err(format!("a hook's `to` can have at most {MAX_RECIPIENTS} recipients"));
+        }
+        Ok(Self { host, port, tls, ca, login, from: parse_mailbox("from", from)?, to })
+    }
+
+    /// Returns `HOST:PORT`, for messages.
+    pub fn server(&self) -> String {
+        let Self { host, port, .. } = self;
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    }
+}
+
+fn parse_url(text: &str) -> Result<Url, String> {
+    if text.contains('@') {
+        return Err(
+            "a hook's `smtp` must not contain credentials; use `user` and `password`".into()
+        );
+    }
+    let is_server = |url: &Url| {
+        url.host_str().is_some_and(|host| !host.is_empty())
+            && matches!(url.path(), "" | "/")
+            && url.query().is_none()
+            && url.fragment().is_none()
+            && url.port() != Some(0)
+    };
+    Url::parse(text).ok().filter(is_server).ok_or_else(|| SMTP_URL_FORM.into())
+}
+
+/// The error for a value of `smtp` that names no server.
+pub(super) const SMTP_URL_FORM: &str =
+    "a hook's `smtp` must be smtp://HOST[:PORT] or smtps://HOST[:PORT]";
+
+fn parse_login(user: Option<&str>, password: Option<&str>) -> Result<Option<SmtpLogin>, String> {
+    let (user, password) = match (user, password) {
+        (None, None) => return Ok(None),
+        (Some(user), Some(password)) if !user.is_empty() => (user, password),
+        _ => return Err("an e-mail hook needs both `user` and `password`, or neither".into()),
+    };
+    let source = SecretSource::parse(password).ok_or(
+        "keep the SMTP password out of cairn.toml; use file:/PATH, env:NAME or command:TEXT",
+    )?;
+    let password = match source {
+        SecretSource::File(path) => {
+            let path = parse_path(&path.to_string_lossy()).ok().filter(|path| path.is_absolute());
+            SecretSource::File(
+                path.ok_or("a hook's password file needs an absolute path: file:/PATH")?,
+            )
+        }
+        other => other,
+    };
+    Ok(Some(SmtpLogin { user: user.to_owned(), password }))
+}
+
+fn parse_mailbox(key: &str, text: &str) -> Result<Mailbox, String> {
+    let mailbox = text.trim().parse::<Mailbox>().ok();
+    // Addresses outside ASCII need the SMTPUTF8 extension, which many relays lack.
+    let is_plain = |mailbox: &Mailbox| {
+        mailbox.email.to_string().is_ascii() && !text.trim().contains(char::is_control)
+    };
+    mailbox.filter(is_plain).ok_or_else(|| {
+        format!(
+            "a hook's `{key}` has `{}`, which is not one ASCII e-mail address; write \
+             \"me@example.org\" or \"Name <me@example.org>\", and several recipients as a list",
+            printable(text)
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::hooks::HookConfig;
+
+    const ADDRESSES: &str =
+        "from = 'Cairn <c@example.org>'\nto = ['a@example.org', 'b@example.org']";
+    const LOGIN: &str = "user = 'me'\npassword = 'env:PASSWORD'";
+
+    fn parse(keys: &str) -> Result<EmailConfig, String> {
+        let hook: HookConfig = toml::from_str(&format!("on = ['cost']\n{keys}"))
+            .map_err(|error: toml::de::Error| error.message().to_owned())?;
+        hook.check()?;
+        assert_eq!(toml::from_str::<HookConfig>(&toml::to_string(&hook).unwrap()).unwrap(), hook);
+        hook.email().unwrap()
+    }
+
+    #[test]
+    fn only_loopback_is_unencrypted_by_default() {
+        for (smtp, more, tls, server) in [
+            ("smtp://mail.example.org", "", SmtpTls::StartTls, "mail.example.org:587"),
+            (" mail.example.org:25 ", "", SmtpTls::StartTls, "mail.example.org:25"),
+            ("mail.example.org:465", "", SmtpTls::Implicit, "mail.example.org:465"),
+            ("SMTPS://mail.example.org/", LOGIN, SmtpTls::Implicit, "mail.example.org:465"),
+            ("smtp://mail.example.org", "tls = 'None'", SmtpTls::None, "mail.example.org:25"),
+            ("localhost", "", SmtpTls::None, "localhost:25"),
+            ("smtp://[::1]:2525", "", SmtpTls::None, "[::1]:2525"),
+            ("smtp://127.0.0.1", LOGIN, SmtpTls::StartTls, "127.0.0.1:587"),
+            ("smtp://localhost.example.org", "", SmtpTls::StartTls, "localhost.example.org:587"),
+        ] {
+            let email = parse(&format!("smtp = '{smtp}'\n{ADDRESSES}\n{more}")).unwrap();
+            assert_eq!((email.tls, email.server().as_str(), email.to.len()), (tls, server, 2));
+        }
+    }
+
+    #[test]
+    fn invalid_settings_are_rejected_without_secrets() {
+        let remote = format!("smtp = 'smtp://mail.example.org'\n{ADDRESSES}");
+        for (keys, wanted) in [
+            (
+                format!("smtp = 'smtp://me:hidden@host'\n{ADDRESSES}"),
+                "must not contain credentials",
+            ),
+            (format!("smtp = 'smtp://host?password=hidden'\n{ADDRESSES}"), "smtp://HOST[:PORT]"),
+            (format!("smtp = 'https://host'\n{ADDRESSES}"), "smtp://HOST[:PORT]"),
+            (format!("smtp = 'smtps://host'\ntls = 'none'\n{ADDRESSES}"), "implicit TLS"),
+            (format!("{remote}\nuser = 'me'\npassword = 'hidden'"), "file:/PATH"),
+            (format!("{remote}\nuser = 'me'"), "both `user` and `password`"),
+            (format!("{remote}\n{LOGIN}\ntls = 'none'"), "unencrypted"),
+            (format!("{remote}\ntls = 'opportunistic'"), "\"starttls\""),
+            (format!("{remote}\nca = 'ca.pem'"), "absolute path"),
+            (format!("{remote}\ncommand = ['/x']"), "only one of"),
+            (format!("{remote}\nheaders = {{ A = 'b' }}"), "require a webhook"),
+            (ADDRESSES.to_owned(), "requires `smtp`"),
+            ("smtp = 'host'\nto = 'a@example.org'".to_owned(), "needs `from`"),
+            ("smtp = 'host'\nfrom = 'a@example.org'\nto = []".to_owned(), "needs `to`"),
+            ("smtp = 'host'\nfrom = 'a@example.org'\nto = 'root'".to_owned(), "`root`"),
+            ("smtp = 'host'\nfrom = 'a@x.org'\nto = 'a@x.org, b@x.org'".to_owned(), "as a list"),
+        ] {
+            let error = parse(&keys).unwrap_err();
+            assert!(error.contains(wanted) && !error.contains("hidden"), "{keys}: {error}");
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! Sends an alert by e-mail over SMTP.
+//!
+//! The SMTP client blocks, so each attempt runs on its own thread, and every read and write times
+//! out at the delivery's deadline. The password is read for each attempt, and is removed from
+//! whatever the server responds.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use lettre::Message;
+use lettre::message::header::{ContentType, HeaderName, HeaderValue};
+use lettre::transport::smtp::Error as SmtpError;
+use lettre::transport::smtp::authentication::{Credentials, Mechanism};
+use lettre::transport::smtp::client::{
+    Certificate, CertificateStore, SmtpConnection, TlsParameters,
+};
+use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
+use lettre::transport::smtp::extension::ClientId;
+
+use super::delivery::{Attempt, HookResult, Payload, with_retries};
+use crate::config::{EmailConfig, SmtpTls};
+use crate::replication::AlarmKind;
+use crate::runtime::Worker;
+use crate::types::input::time::local_time;
+use crate::types::{Secret, Timestamp, counted};
+use crate::volume::file_names::printable_once;
+
+/// Maximum length of the alarm's text in the subject line, in characters.
+const MAX_HEADLINE_CHARS: usize = 100;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Sends `alert` to every recipient, retrying transient failures until the deadline.
+pub(super) async fn send(config: EmailConfig, alert: &Payload, deadline: Duration) -> HookResult {
+    let host = host_name();
+    let message = match compose(&config, alert, &host) {
+        Ok(message) => message.formatted(),
+        Err(error) => return HookResult::failed(format!("cannot compose the e-mail: {error}")),
+    };
+    let (is_test, end) = (alert.alarm == AlarmKind::Test, Instant::now() + deadline);
+    let submission = Arc::new(Submission { config, host, message, is_test, end });
+    with_retries(deadline, || {
+        let submission = Arc::clone(&submission);
+        async move {
+            let (sender, receiver) = tokio::sync::oneshot::channel();
+            // The receiver is gone once the deadline has passed.
+            let work = move || drop(sender.send(submission.attempt()));
+            if let Err(error) = Worker::new("cairn-smtp").run(work) {
+                return Attempt::Transient(format!("cannot start a thread: {error}"));
+            }
+            receiver.await.unwrap_or_else(|_| Attempt::Rejected("the SMTP client crashed".into()))
+        }
+    })
+    .await
+}
+
+/// Returns this machine's name, restricted to the characters of a domain name.
+fn host_name() -> String {
+    let mut name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    name.retain(|letter| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '.'));
+    if name.is_empty() { "localhost".into() } else { name }
+}
+
+fn compose(
+    config: &EmailConfig,
+    alert: &Payload,
+    host: &str,
+) -> Result<Message, lettre::error::Error> {
+    let nanos = Timestamp::from_system(SystemTime::now()).as_nanos();
+    let id = format!("<{nanos}.{}@{}>", alert.volume, config.from.email.domain());
+    // RFC 3834: suppresses automatic replies.
+    let automatic = HeaderName::new_from_ascii_str("Auto-Submitted");
+    let builder = Message::builder()
+        .from(config.from.clone())
+        .subject(subject(alert, host))
+        .message_id(Some(id))
+        .raw_header(HeaderValue::new(automatic, "auto-generated".into()))
+        .header(ContentType::TEXT_PLAIN);
+    let builder = config.to.iter().fold(builder, |builder, to| builder.to(to.clone()));
+    builder.body(body(alert, host))
+}
+
+fn subject(alert: &Payload, host: &str) -> String {
+    let label = match (alert.alarm, alert.state) {
+        (AlarmKind::Test, _) => "Test",
+        (_, "cleared") => "Cleared",
+        _ => "ALARM",
+    };
+    let detail = printable_once(&alert.detail);
+    let clause = detail.split_once("; ").map_or(detail.as_str(), |(clause, _)| clause);
+    let headline: String = clause.chars().take(MAX_HEADLINE_CHARS).collect();
+    // These details give only a figure, and not what it measures.
+    let about = match alert.alarm {
+        AlarmKind::Capacity | AlarmKind::Cost => format!("{}: ", printable_once(&alert.subject)),
+        _ => String::new(),
+    };
+    format!("[cairn] {label} on {host}: {about}{headline}")
+}
+
+fn body(alert: &Payload, host: &str) -> String {
+    let is_cleared = alert.state == "cleared";
+    let mut lines = vec![
+        if is_cleared {
+            format!("This Cairn alarm on {host} has been cleared:")
+        } else {
+            format!("Cairn raised an alarm on {host}:")
+        },
+        String::new(),
+        format!("  {}", alert.detail),
+        String::new(),
+    ];
+    if !alert.paths.is_empty() {
+        lines.push("Files:".into());
+        lines.extend(alert.paths.iter().map(|path| format!("  {path}")));
+        lines.push(String::new());
+    }
+    let advice = if is_cleared { "none; `cairn status` shows the state" } else { &alert.advice };
+    lines.extend([
+        format!("Next step: {advice}"),
+        String::new(),
+        format!("Alarm:   {} ({})", alert.alarm.as_str(), alert.subject),
+        format!("Since:   {}", local_time(&alert.since)),
+        format!("Volume:  {} ({})", alert.volume_dir, alert.volume),
+    ]);
+    if alert.held_back > 0 {
+        let times = counted(alert.held_back, "more time", "more times");
+        lines.push(format!("Repeats: raised {times} since the last e-mail"));
+    }
+    lines.iter().map(|line| printable_once(line) + "\n").collect()
+}
+
+/// One message and the server that it is submitted to.
+struct Submission {
+    config: EmailConfig,
+    /// This machine's name, for `EHLO`.
+    host: String,
+    message: Vec<u8>,
+    /// A test fails if any recipient is rejected. A real alarm fails only if all are.
+    is_test: bool,
+    end: Instant,
+}
+
+impl Submission {
+    fn attempt(&self) -> Attempt {
+        let password = self.config.login.as_ref().map(|login| login.password.read());
+        let password = match password.transpose() {
+            Ok(password) => password,
+            Err(reason) => return Attempt::Rejected(format!("cannot read the password: {reason}")),
+        };
+        let mut attempt = self.submit(password.as_ref()).unwrap_or_else(|failure| failure);
+        let (Attempt::Delivered(text) | Attempt::Rejected(text) | Attempt::Transient(text)) =
+            &mut attempt;
+        if let Some(password) = &password {
+            *text = text.replace(password.expose(), "[password]");
+        }
+        attempt
+    }
+
+    fn submit(&self, password: Option<&Secret>) -> Result<Attempt, Attempt> {
+        let mut connection = self.connect()?;
+        if let Some((login, password)) = self.config.login.as_ref().zip(password) {
+            let credentials = Credentials::new(login.user.clone(), password.expose().to_owned());
+            let action = format!("cannot log in as {}", login.user);
+            self.step(&mut connection, &action, |connection| {
+                connection.auth(&[Mechanism::Plain, Mechanism::Login], &credentials)
+            })
+            .map_err(|failure| with_hint(failure, "check `user` and `password`"))?;
+        }
+        let sender = &self.config.from.email;
+        self.step(&mut connection, &format!("cannot send from {sender}"), |connection| {
+            connection.command(Mail::new(Some(sender.clone()), Vec::new()))
+        })?;
+        // One wrong address must not keep an alarm from the other recipients.
+        let (mut accepted, mut rejections) = (Vec::new(), Vec::new());
+        for to in self.config.to.iter().map(|mailbox| &mailbox.email) {
+            match self.step(&mut connection, &format!("cannot send to {to}"), |connection| {
+                connection.command(Rcpt::new(to.clone(), Vec::new()))
+            }) {
+                Ok(_) => accepted.push(to.to_string()),
+                Err(Attempt::Rejected(reason)) => rejections.push(reason),
+                Err(failure) => return Err(failure),
+            }
+        }
+        if accepted.is_empty() {
+            return Err(Attempt::Rejected(rejections.join("; ")));
+        }
+        let action = "cannot send the message";
+        self.step(&mut connection, action, |connection| connection.command(Data))?;
+        self.step(&mut connection, action, |connection| connection.message(&self.message))?;
+        // The server has accepted the message, so do not wait long for its goodbye.
+        if connection.set_timeout(Some(Duration::from_millis(200))).is_ok() {
+            connection.abort();
+        }
+        let sent = format!("sent to {}", accepted.join(", "));
+        if rejections.is_empty() {
+            return Ok(Attempt::Delivered(sent));
+        }
+        let answer = format!("{sent}; {}", rejections.join("; "));
+        if self.is_test {
+            return Err(Attempt::Rejected(answer));
+        }
+        tracing::error!(server = self.config.server(), "the SMTP server rejected a recipient");
+        Ok(Attempt::Delivered(answer))
+    }
+
+    /// Connects and, unless the hook is unencrypted, completes the TLS handshake.
+    fn connect(&self) -> Result<SmtpConnection, Attempt> {
+        let config = &self.config;
+        let tls = (config.tls != SmtpTls::None).then(|| self.tls_parameters()).transpose();
+        let tls = tls.map_err(Attempt::Rejected)?;
+        let hello = ClientId::Domain(self.host.clone());
+        let mut connection = SmtpConnection::connect(
+            (config.host.as_str(), config.port),
+            Some(self.remaining()?.min(CONNECT_TIMEOUT)),
+            &hello,
+            tls.as_ref().filter(|_| config.tls == SmtpTls::Implicit),
+            None,
+        )
+        .map_err(|error| failure(&format!("cannot connect to {}", config.server()), &error))?;
+        let Some(tls) = tls.filter(|_| config.tls == SmtpTls::StartTls) else {
+            return Ok(connection);
+        };
+        if !connection.can_starttls() {
+            return Err(Attempt::Rejected(format!(
+                "{} does not offer STARTTLS, so nothing was sent; use smtps:// with its TLS port, \
+                 or allow unencrypted mail with tls = \"none\"",
+                config.server()
+            )));
+        }
+        let action = format!("cannot start TLS with {}", config.server());
+        self.step(&mut connection, &action, |connection| connection.starttls(&tls, &hello))?;
+        Ok(connection)
+    }
+
+    fn tls_parameters(&self) -> Result<TlsParameters, String> {
+        // The provider is process-wide. An error means that it is already installed.
+        drop(rustls::crypto::ring::default_provider().install_default());
+        let mut builder = TlsParameters::builder(self.config.host.clone());
+        if let Some(path) = &self.config.ca {
+            let unusable = |cause: String| format!("cannot use `ca` {}: {cause}", path.display());
+            let pem = std::fs::read(path).map_err(|error| unusable(error.to_string()))?;
+            let authorities =
+                Certificate::from_pem(&pem).map_err(|error| unusable(cause(&error)))?;
+            builder =
+                builder.certificate_store(CertificateStore::None).add_root_certificate(authorities);
+        }
+        builder.build().map_err(|error| format!("cannot set up TLS: {}", cause(&error)))
+    }
+
+    /// Runs one exchange with the server in the time that is left.
+    fn step<T>(
+        &self,
+        connection: &mut SmtpConnection,
+        action: &str,
+        exchange: impl FnOnce(&mut SmtpConnection) -> Result<T, SmtpError>,
+    ) -> Result<T, Attempt> {
+        connection
+            .set_timeout(Some(self.remaining()?))
+            .map_err(|error| Attempt::Transient(format!("{action}: {error}")))?;
+        exchange(connection).map_err(|error| failure(action, &error))
+    }
+
+    fn remaining(&self) -> Result<Duration, Attempt> {
+        let left = self.end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero());
+        left.ok_or_else(|| Attempt::Transient("the deadline has passed".into()))
+    }
+}
+
+/// Returns the server's response or the underlying error, without the client's own prefix.
+fn cause(error: &SmtpError) -> String {
+    let text = std::error::Error::source(error).map_or(error.to_string(), ToString::to_string);
+    match error.status() {
+        Some(code) => format!("{code} {text}"),
+        None => text,
+    }
+}
+
+/// Classifies an error. Network errors and 4xx responses are transient.
+fn failure(action: &str, error: &SmtpError) -> Attempt {
+    let cause = cause(error);
+    let is_reply = error.status().is_some();
+    // The client reports the failures of a handshake as network errors, so only their text differs.
+    if !is_reply && cause.contains("invalid peer certificate") {
+        let hint = "check the host name, or set `ca` to the PEM file of the server's authority";
+        Attempt::Rejected(format!("{action}: {cause}; {hint}"))
+    } else if !is_reply && cause.contains("corrupt message") {
+        Attempt::Rejected(format!("{action}: the port does not use implicit TLS; use smtp://"))
+    } else if !is_reply && (error.is_timeout() || cause.contains("temporarily unavailable")) {
+        let hint = "if the port uses implicit TLS, use smtps://";
+        Attempt::Transient(format!("{action}: the server did not respond; {hint}"))
+    } else if error.is_permanent() || error.is_client() || error.is_tls() {
+        Attempt::Rejected(format!("{action}: {cause}"))
+    } else {
+        Attempt::Transient(format!("{action}: {cause}"))
+    }
+}
+
+fn with_hint(failure: Attempt, hint: &str) -> Attempt {
+    match failure {
+        Attempt::Rejected(text) => Attempt::Rejected(format!("{text}; {hint}")),
+        other => other,
+    }
+}
