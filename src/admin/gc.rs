@@ -1,6 +1,7 @@
 //! `cairn gc` and `cairn trash`: on-demand garbage collection, and the restoration of deleted
 //! files.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use crate::admin::error::{Error, failed, usage};
@@ -13,11 +14,12 @@ use crate::protocol::operations::gc::{
     CollectGarbage, GcPass, GcReport, ListTrash, LocalGcPass, RestoreTrash, RestoredFile,
     TrashEntry, TrashPage,
 };
-use crate::replication::CollectMode;
+use crate::replication::{CollectMode, Collected};
 use crate::store::CollectReport;
 use crate::types::{BackendId, Cid, FileKind, printable};
 use crate::vfs::GraftContent;
 use crate::volume::Volume;
+use crate::volume::file_names::{DeletedFiles, find_deleted};
 use crate::volume::lookup::{known_backend, split_path, vfs_failure};
 use crate::volume::workers::backend_gc::report_pass;
 use crate::volume::workers::local_gc::Collector;
@@ -54,14 +56,15 @@ pub(crate) fn gc(
             std::iter::once(BackendId::local()).chain(all).collect()
         }
     };
-    let mut locations = Vec::new();
+    let (mut locations, progress) = (Vec::new(), RefCell::new(progress));
     for (done, id) in ids.iter().enumerate() {
-        let what = format!("scanning {id}");
-        progress(ProgressReport { what, done: done as u64, total: Some(ids.len() as u64) });
+        let report = |report: ProgressReport| (progress.borrow_mut())(report);
+        let (done, total) = (done as u64, Some(ids.len() as u64));
+        report(ProgressReport { what: "locations scanned".into(), done, total });
         let pass = if id.is_local() {
             collect_local(volume, run)
         } else {
-            collect_backend(volume, id, request)
+            collect_backend(volume, id, request, &|counts| report(progress_of(id, counts)))
         };
         match pass {
             Ok(pass) => locations.push(pass),
@@ -73,6 +76,22 @@ pub(crate) fn gc(
         }
     }
     Ok(GcReport { dry_run: !run, grace_s: grace_s(volume, request), locations })
+}
+
+/// Reports the listing of a backend, and then the deletions there.
+fn progress_of(id: &BackendId, counts: &Collected) -> ProgressReport {
+    match counts.deleted_blocks {
+        0 => ProgressReport {
+            what: format!("blocks listed on {id}"),
+            done: counts.listed_blocks,
+            total: None,
+        },
+        done => ProgressReport {
+            what: format!("blocks deleted from {id}"),
+            done,
+            total: Some(counts.due_blocks).filter(|due| *due >= done),
+        },
+    }
 }
 
 fn grace_s(volume: &Volume, request: &CollectGarbage) -> u64 {
@@ -110,15 +129,17 @@ fn collect_backend(
     volume: &Volume,
     id: &BackendId,
     request: &CollectGarbage,
+    progress: &dyn Fn(&Collected),
 ) -> Result<GcPass, Error> {
     let CollectGarbage { run, no_grace, .. } = *request;
     let grace = Duration::from_secs(grace_s(volume, request));
     let mode = if run { CollectMode::Delete(grace) } else { CollectMode::Look(grace) };
-    let mut report = volume.collector.collect(id, mode).map_err(failed)?;
+    let collect = || volume.collector.collect_with_progress(id, mode, progress).map_err(failed);
+    let mut report = collect()?;
     if no_grace && report.dead_blocks > report.due_blocks {
         // Blocks that this pass found dead for the first time need a second pass to be deleted.
         let first = report;
-        report = volume.collector.collect(id, mode).map_err(failed)?;
+        report = collect()?;
         report.deleted_blocks += first.deleted_blocks;
         report.deleted_bytes += first.deleted_bytes;
         report.released_copies += first.released_copies;
@@ -129,12 +150,14 @@ fn collect_backend(
     Ok(GcPass::Backend { backend: id.to_string(), collected: report })
 }
 
-fn trash_entry(cid: &Cid, record: &ContentRecord) -> TrashEntry {
+fn trash_entry(cid: &Cid, record: &ContentRecord, deleted: &DeletedFiles) -> TrashEntry {
     TrashEntry {
+        path: deleted.paths.get(cid).cloned(),
         cid: cid.to_string(),
         size: record.size,
         copies: record.good_copies().map(|copy| copy.backend.to_string()).collect(),
         last_used_s: record.accessed_s,
+        deleted_s: deleted.times.get(cid).copied().unwrap_or(record.accessed_s),
     }
 }
 
@@ -152,7 +175,7 @@ impl Operation for ListTrash {
             for (cid, record) in page {
                 after = Some(cid);
                 if record.refs == 0 && record.good_copies().next().is_some() {
-                    found.push(trash_entry(&cid, &record));
+                    found.push((cid, record));
                 }
                 if found.len() >= limit {
                     break;
@@ -163,7 +186,10 @@ impl Operation for ListTrash {
             }
         };
         let next = after.filter(|_| more).map(|cid| cid.to_string());
-        Ok(TrashPage { contents: found, next })
+        let roots = found.iter().map(|(cid, _)| *cid).collect();
+        let deleted = find_deleted(&volume.dir.join("checkpoints"), &roots);
+        let contents = found.iter().map(|(cid, record)| trash_entry(cid, record, &deleted));
+        Ok(TrashPage { contents: contents.collect(), next })
     }
 }
 

@@ -1,10 +1,11 @@
 //! Streams events to the clients that follow them.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::state::DaemonState;
-use crate::admin::status::events::{FOLLOW_POLL_INTERVAL, PAGE, read_page};
+use crate::admin::status::events::{FOLLOW_POLL_INTERVAL, PAGE, read_page, resolve_filter};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::status::events::{Event, EventsResponse, ListEvents};
 use crate::protocol::request::Sink;
@@ -44,13 +45,19 @@ impl DaemonState {
         let mut query = request.query;
         let ended =
             || Ok(EventsResponse::Ended { ended: "the volume is being unmounted".to_owned() });
+        let (mut contents, mut resolved_at) = (HashSet::new(), None);
         loop {
             let Some(volume) = self.volume.lock().clone() else { return ended() };
             let (events, log) = (volume.events.clone(), Arc::clone(&volume.log));
             let paths = Arc::clone(&volume.paths);
-            drop(volume);
             events.flush();
-            let page = read_page(&log, &paths, &query)?;
+            // A file that is written while it is followed gets a new CID.
+            let commits = Some(volume.namespace.commits());
+            if resolved_at != commits {
+                (contents, resolved_at) = (resolve_filter(&volume, &query)?, commits);
+            }
+            drop(volume);
+            let page = read_page(&log, &paths, &query, &contents)?;
             drop((log, paths));
             let is_caught_up = !page.more || page.events.is_empty();
             for event in page.events {

@@ -1,13 +1,18 @@
 //! `cairn events` queries the event log. `cairn hooks test` sends a test alarm.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
-use crate::admin::error::{Error, failed};
+use super::file_events;
+use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{EventLog, EventQuery, NumberedEvent, PathFinder};
+use crate::metadata::{EventKind, EventLog, EventQuery, NumberedEvent, PathFinder};
+use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::status::events::{
     Event, EventsPage, EventsResponse, HookTests, ListEvents, TestHooks,
 };
+use crate::types::{Cid, printable};
+use crate::volume::Volume;
 use crate::volume::file_names::name_in_events;
 use crate::volume::workers::hooks;
 
@@ -21,23 +26,67 @@ pub(crate) const PAGE: usize = 256;
 impl Operation for ListEvents {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<EventsResponse, Error> {
         volume.events.flush();
-        read_page(&volume.log, &volume.paths, &self.query).map(EventsResponse::Page)
+        let contents = resolve_filter(volume, &self.query)?;
+        read_page(&volume.log, &volume.paths, &self.query, &contents).map(EventsResponse::Page)
     }
 }
 
 impl Operation for TestHooks {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<HookTests, Error> {
-        Ok(hooks::test(volume))
+        hooks::test(volume).map_err(|error| usage(error.to_string()))
     }
 }
 
+/// Checks the filter against the volume. If its subject is a path, returns the CIDs of the files
+/// there.
+pub(crate) fn resolve_filter(volume: &Volume, query: &EventQuery) -> Result<HashSet<Cid>, Error> {
+    if query.since.zip(query.until).is_some_and(|(since, until)| since > until) {
+        return Err(usage("the time range ends before it begins"));
+    }
+    if let Some(id) = &query.backend {
+        check_backend(volume, id)?;
+    }
+    match query.subject.as_deref().filter(|subject| subject.starts_with('/')) {
+        Some(path) => file_events::contents_at(volume, path).map_err(failed),
+        None => Ok(HashSet::new()),
+    }
+}
+
+/// Fails unless `id` is a backend of the volume, or the log remembers it as one.
+fn check_backend(volume: &Volume, id: &str) -> Result<(), Error> {
+    let current = volume.registry.specs().into_iter().map(|spec| spec.id.to_string());
+    let ids: Vec<String> = std::iter::once("local".to_owned()).chain(current).collect();
+    if ids.iter().any(|known| known == id) {
+        return Ok(());
+    }
+    let kinds = vec![EventKind::BackendRemoved.as_str().to_owned()];
+    let removals = EventQuery { kinds, limit: EventQuery::LIMIT_MAX, ..EventQuery::default() };
+    let removals = volume.log.query(&removals).map_err(failed)?.events;
+    let any = EventQuery { backend: Some(id.to_owned()), limit: 1, ..EventQuery::default() };
+    if removals.iter().any(|removal| removal.event.subject == id)
+        || !volume.log.query(&any).map_err(failed)?.events.is_empty()
+    {
+        return Ok(());
+    }
+    let text =
+        format!("there is no backend `{}`; this volume has: {}", printable(id), ids.join(", "));
+    Err(Error::new(ErrorCode::NotFound, text))
+}
+
 /// Returns the page of events that matches `query`, with the paths of the files that they concern.
+/// `contents` is the result of [`resolve_filter`].
 pub(crate) fn read_page(
     log: &EventLog,
     paths: &PathFinder,
     query: &EventQuery,
+    contents: &HashSet<Cid>,
 ) -> Result<EventsPage, Error> {
-    let mut page = log.query(query).map_err(failed)?;
+    let page = if contents.is_empty() {
+        log.query(query)
+    } else {
+        file_events::query(log, query, contents)
+    };
+    let mut page = page.map_err(failed)?;
     let mut events: Vec<_> = page.events.iter_mut().map(|numbered| &mut numbered.event).collect();
     name_in_events(paths, &mut events);
     let events = page.events.into_iter().map(describe).collect();

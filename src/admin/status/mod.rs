@@ -1,6 +1,7 @@
 //! `cairn status`, `stats`, `events` and `history`.
 
 pub(crate) mod events;
+mod file_events;
 pub(crate) mod history;
 pub(crate) mod memory;
 pub(crate) mod report;

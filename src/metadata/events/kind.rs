@@ -34,10 +34,12 @@ impl Severity {
         }
     }
 
-    /// Parses a name returned by [`Severity::as_str`].
+    /// Parses a name returned by [`Severity::as_str`], or `warn`, in any letter case.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|severity| severity.as_str() == name)
+        let name = name.trim();
+        let name = if name.eq_ignore_ascii_case("warn") { "warning" } else { name };
+        Self::ALL.into_iter().find(|severity| severity.as_str().eq_ignore_ascii_case(name))
     }
 }
 

@@ -137,6 +137,14 @@ pub(crate) struct TrashEntry {
     pub copies: Vec<String>,
     /// Time of the last access, in seconds since the Unix epoch.
     pub last_used_s: i64,
+    /// Time at which the last file with this content was deleted or overwritten, in seconds since
+    /// the Unix epoch, or 0 if unknown. If `path` is null, it may be the later time at which the
+    /// local copy was collected.
+    #[serde(default)]
+    pub deleted_s: i64,
+    /// The file's last known path. Null if no local checkpoint records it.
+    #[serde(default)]
+    pub path: Option<String>,
 }
 
 /// The response to [`RestoreTrash`].

@@ -64,8 +64,7 @@ pub struct Collected {
     pub due_bytes: u64,
     /// Number of blocks deleted, including those of released replicas.
     pub deleted_blocks: u64,
-    /// Bytes deleted. Blocks of released replicas count as zero, because their size is not looked
-    /// up.
+    /// Bytes deleted, including those of released replicas.
     pub deleted_bytes: u64,
     /// Number of blocks kept because they became referenced or were used during the pass.
     pub kept_blocks: u64,
@@ -104,6 +103,7 @@ pub(super) struct Pass<'p> {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) tracker: &'p Tracker,
     pub(super) checkpointer: &'p Checkpointer,
+    pub(super) progress: &'p dyn Fn(&Collected),
     volume: VolumeId,
 }
 
@@ -131,6 +131,17 @@ impl BackendCollector {
         id: &BackendId,
         mode: CollectMode,
     ) -> Result<Collected, ReplicationError> {
+        self.collect_with_progress(id, mode, &|_| ())
+    }
+
+    /// Like [`BackendCollector::collect`]. Passes the counts so far to `progress` after each page
+    /// of the listing and each batch of deletions.
+    pub(crate) fn collect_with_progress(
+        &self,
+        id: &BackendId,
+        mode: CollectMode,
+        progress: &dyn Fn(&Collected),
+    ) -> Result<Collected, ReplicationError> {
         let shared = &*self.shared;
         let no = |reason: &str| ReplicationError::NotCollected {
             id: id.clone(),
@@ -144,6 +155,7 @@ impl BackendCollector {
             backend,
             tracker: &tracker,
             checkpointer: &self.checkpointer,
+            progress,
             volume: self.volume,
         };
         // A backend that was just added has to be reconciled first.
@@ -557,6 +569,7 @@ impl Pass<'_> {
                     self.keep(mark, &cid)?;
                 }
             }
+            (self.progress)(report);
             match page.next {
                 None => return Ok((due, keep)),
                 Some(next) if from.as_ref() == Some(&next) => {

@@ -7,7 +7,7 @@ use super::collector::{Collected, Pass};
 use super::condemned::{Condemned, MAX_CONDEMNED};
 use super::mark::Mark;
 use crate::backends::Layout;
-use crate::content::{inline_block, parse_node};
+use crate::content::{Node, inline_block, parse_node};
 use crate::metadata::ContentRecord;
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::LetGo;
@@ -51,8 +51,8 @@ impl Sweep<'_> {
         }
         // Group small replicas, since a request costs the same for one block or many.
         let (mut blocks, mut owners, mut group) = (Vec::new(), Owners::new(), Vec::new());
-        for root in roots.iter().filter(|root| due.contains(root)) {
-            for block in self.blocks_of(root)? {
+        for (root, record) in contents.iter().filter(|(root, _)| due.contains(root)) {
+            for block in self.blocks_of(root, record.tsize)? {
                 let of = owners.entry(block.cid).or_default();
                 if of.is_empty() {
                     blocks.push(block);
@@ -92,10 +92,10 @@ impl Sweep<'_> {
 
     /// Returns a pin's blocks, nodes first. For a very large file, the leaves are capped at the
     /// limit of one pass; the rest become orphans that a listing finds.
-    fn blocks_of(&self, root: &Cid) -> Result<Vec<Condemned>, ReplicationError> {
+    fn blocks_of(&self, root: &Cid, tsize: u64) -> Result<Vec<Condemned>, ReplicationError> {
         let (mut nodes, mut leaves, mut met) = (Vec::new(), Vec::new(), HashSet::new());
-        let mut stack = vec![*root];
-        while let Some(id) = stack.pop() {
+        let mut stack = vec![(*root, tsize)];
+        while let Some((id, tsize)) = stack.pop() {
             let leaf = id.codec() != cid::DAG_PB;
             if inline_block(&id).is_some()
                 || (leaf && leaves.len() >= MAX_CONDEMNED)
@@ -103,14 +103,19 @@ impl Sweep<'_> {
             {
                 continue;
             }
-            let block = Condemned { cid: id, bytes: 0, since_s: 0 };
             if leaf {
-                leaves.push(block);
+                // A leaf has no children, so its cumulative size is its own.
+                leaves.push(Condemned { cid: id, bytes: tsize, since_s: 0 });
                 continue;
             }
-            nodes.push(block);
             let data = self.pass.shared.fetcher.block(&id)?;
-            stack.extend(parse_node(&id, &data)?.children());
+            nodes.push(Condemned { cid: id, bytes: data.len() as u64, since_s: 0 });
+            match parse_node(&id, &data)? {
+                Node::File { links, .. } => {
+                    stack.extend(links.iter().map(|link| (link.cid, link.tsize)))
+                }
+                node => stack.extend(node.children().into_iter().map(|child| (child, 0))),
+            }
         }
         nodes.extend(leaves);
         Ok(nodes)
@@ -135,6 +140,7 @@ impl Sweep<'_> {
         for generation in order.iter().map(Vec::as_slice).chain(std::iter::once(&leaves[..])) {
             for batch in generation.chunks(most) {
                 left.extend(self.batch(batch, owners, report)?);
+                (self.pass.progress)(report);
             }
         }
         report.kept_blocks += left.len() as u64;

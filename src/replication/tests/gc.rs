@@ -380,7 +380,9 @@ fn released_small_copies_are_deleted_in_batches() {
         roots.iter().all(is_released)
     });
     let before = calls.load(Ordering::Relaxed);
-    assert_eq!(volume.pass("a", DAY).unwrap().released_copies, 200);
+    let report = volume.pass("a", DAY).unwrap();
+    assert_eq!(report.released_copies, 200);
+    assert!(report.deleted_bytes >= 200, "released replicas count their bytes: {report:?}");
     let calls = calls.load(Ordering::Relaxed) - before;
     assert!(roots.iter().all(|root| !place.contains(root)));
     assert!(calls < 100, "{calls} requests for 200 contents");

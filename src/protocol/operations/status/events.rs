@@ -7,6 +7,8 @@ use crate::metadata::{EventKind, EventQuery, Severity};
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::request::{Request, StreamRequest};
 use crate::replication::AlarmKind;
+use crate::types::input::word::closest;
+use crate::types::printable;
 
 /// Returns a page of events, or streams them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -28,7 +30,11 @@ impl Request for ListEvents {
             return Ok(());
         };
         let all: Vec<&str> = EventKind::ALL.iter().map(|kind| kind.as_str()).collect();
-        Err(usage(format!("unknown event kind `{kind}`; valid kinds: {}", all.join(", "))))
+        let hint = match closest(kind, all.iter().copied()) {
+            Some(meant) => format!("did you mean `{meant}`?"),
+            None => format!("valid kinds: {}", all.join(", ")),
+        };
+        Err(usage(format!("unknown event kind `{}`; {hint}", printable(kind))))
     }
 
     fn is_read_only(&self) -> bool {
@@ -126,6 +132,9 @@ pub struct Event {
 pub(crate) struct HookTests {
     /// One result per hook, in the order of `cairn.toml`.
     pub hooks: Vec<HookTest>,
+    /// Whether the hooks in `cairn.toml` have changed since the volume was mounted.
+    #[serde(default)]
+    pub needs_remount: bool,
 }
 
 /// The result of sending a test alarm to one hook.
@@ -137,7 +146,7 @@ pub(crate) struct HookTest {
     pub on: Vec<AlarmKind>,
     /// `ok`, `failed` or `timeout`.
     pub outcome: String,
-    /// The exit code and output, or the HTTP status.
+    /// The exit code and output, or the server's response.
     pub answer: String,
     /// Duration of the delivery, in milliseconds.
     pub took_ms: u64,

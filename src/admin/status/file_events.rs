@@ -1,0 +1,88 @@
+//! Finds the events about a file or directory.
+//!
+//! Events about copies store CIDs, not paths. A path is therefore resolved to the CIDs of its
+//! current contents, and the results of several queries are merged.
+
+use std::collections::{BTreeMap, HashSet};
+
+use crate::metadata::{EventLog, EventPage, EventQuery, MetadataError, NumberedEvent};
+use crate::types::{Cid, FileKind};
+use crate::volume::Volume;
+use crate::volume::file_names::cids_in;
+use crate::volume::lookup::resolve;
+
+/// Maximum number of inodes read below a directory.
+const MAX_INODES: usize = 100_000;
+
+/// Returns the root CIDs of the files at or below `path`, which need not exist.
+pub(super) fn contents_at(volume: &Volume, path: &str) -> Result<HashSet<Cid>, MetadataError> {
+    let mut contents = HashSet::new();
+    let Ok((top, _)) = resolve(volume, path.as_bytes()) else { return Ok(contents) };
+    let (mut pending, mut budget) = (vec![top], MAX_INODES);
+    while let Some(ino) = pending.pop() {
+        let inode = match volume.namespace.inode(ino) {
+            Err(MetadataError::NotFound) => continue,
+            inode => inode?,
+        };
+        contents.extend(inode.content);
+        let mut after = 0;
+        while inode.kind == FileKind::Directory && budget > 0 {
+            let page = match volume.namespace.read_directory(ino, after, budget.min(1024)) {
+                Err(MetadataError::NotFound) => break,
+                page => page?,
+            };
+            budget = budget.saturating_sub(page.entries.len());
+            pending.extend(page.entries.iter().map(|(_, entry)| entry.ino));
+            match page.entries.last() {
+                Some((_, entry)) if !page.last => after = entry.cookie,
+                _ => break,
+            }
+        }
+    }
+    Ok(contents)
+}
+
+/// Returns the page of events that match `query`, or would if their subject were not one of
+/// `contents`.
+///
+/// The log can filter by only one subject. The events of several contents, and coalesced events,
+/// which list CIDs in their detail, are found by reading one unfiltered page of the maximum size.
+pub(super) fn query(
+    log: &EventLog,
+    query: &EventQuery,
+    contents: &HashSet<Cid>,
+) -> Result<EventPage, MetadataError> {
+    let mut pages = vec![log.query(query)?];
+    if contents.len() == 1 {
+        let subject = contents.iter().next().map(Cid::to_string);
+        pages.push(log.query(&EventQuery { subject, ..query.clone() })?);
+    }
+    let is_forward = query.after.is_some();
+    let mut unfiltered =
+        log.query(&EventQuery { subject: None, limit: EventQuery::LIMIT_MAX, ..query.clone() })?;
+    unfiltered.events.retain(|NumberedEvent { event, .. }| {
+        cids_in(&event.subject).chain(cids_in(&event.detail)).any(|cid| contents.contains(&cid))
+    });
+    pages.push(unfiltered);
+    Ok(merge(pages, is_forward, query.limit.clamp(1, EventQuery::LIMIT_MAX)))
+}
+
+/// Merges pages into their first `limit` events if `is_forward`, or else their last.
+fn merge(pages: Vec<EventPage>, is_forward: bool, limit: usize) -> EventPage {
+    // Beyond this number, some page has not looked yet.
+    let mut next = pages.iter().map(|page| page.next).min().unwrap_or(0);
+    let mut more = pages.iter().any(|page| page.more);
+    let numbered = pages.into_iter().flat_map(|page| page.events).map(|one| (one.number, one));
+    let unique: BTreeMap<u64, NumberedEvent> = numbered.filter(|(n, _)| *n <= next).collect();
+    let mut events: Vec<NumberedEvent> = unique.into_values().collect();
+    if events.len() > limit {
+        more = true;
+        if is_forward {
+            events.truncate(limit);
+            next = events.last().map_or(next, |last| last.number);
+        } else {
+            events.drain(..events.len() - limit);
+        }
+    }
+    EventPage { events, next, more }
+}
