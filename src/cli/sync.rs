@@ -6,20 +6,37 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::files::SyncPath;
+use crate::replication::WriteResult;
+use crate::volume::file_names::printable_once;
 
 pub(crate) fn sync(
     path: Option<PathBuf>,
     volume: Option<PathBuf>,
     output: &Output,
 ) -> Result<(), Failure> {
-    let (target, path) = match (path, volume) {
-        (Some(path), _) => Target::of_path(&path)?,
-        (None, volume) => (Target::of_volume(volume)?, Vec::new()),
+    let (target, path) = match path {
+        Some(path) => Target::of_path_in(&path, volume)?,
+        None => (Target::of_volume(volume)?, Vec::new()),
     };
     let synced = target.call(&SyncPath { path }, output)?;
-    output.fields(&synced, &["path", "result"]);
-    match synced.waits {
-        Some(text) => Err(Failure::new(ErrorCode::Degraded, text)),
-        None => Ok(()),
+    if let Some(text) = &synced.waits {
+        output.printed_json(&synced);
+        return Err(Failure::new(ErrorCode::Degraded, text.clone()));
     }
+    let what = match synced.path.trim_start_matches('/') {
+        "" => "the volume".to_owned(),
+        path => format!("/{}", printable_once(path)),
+    };
+    let reached = match synced.result {
+        WriteResult::TargetAchieved => "it has the target number of copies",
+        WriteResult::QuorumAchieved => {
+            "it has the copies that the durability level requires, but may be below the target \
+             (`cairn status`)"
+        }
+        WriteResult::BelowQuorum | WriteResult::NoReplication => {
+            "it is saved on this disk, and the durability level waits for no other copy"
+        }
+    };
+    output.lines(&synced, &[format!("Synced {what}: {reached}.")]);
+    Ok(())
 }

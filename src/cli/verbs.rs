@@ -93,12 +93,17 @@ pub(super) enum Verb {
         /// Exit with 4 unless the state is ok; with 6 if fenced, in conflict, or files are unreadable.
         #[arg(long)]
         check: bool,
+        /// List every backend, alarm and warning, and add the checkpoint, memory and cost.
+        #[arg(long, short)]
+        verbose: bool,
     },
     /// Show a file's CID, size, blocks and copies.
     #[command(after_help = "Example:\n  cairn info ~/data/thesis.pdf")]
     Info {
         /// Path in a mount.
         path: PathBuf,
+        #[arg(from_global)]
+        volume: Option<PathBuf>,
     },
     /// Print the IPFS CIDs of files and directories.
     #[command(
@@ -340,8 +345,10 @@ pub(super) fn run(arguments: Arguments) -> Result<(), Failure> {
         Verb::Umount { target, timeout, force, volume } => {
             super::mount::command::umount(target, volume, timeout, force, &output)
         }
-        Verb::Status { target, check } => super::status::command::status(target, check, &output),
-        Verb::Info { path } => super::status::info::info(&path, &output),
+        Verb::Status { target, check, verbose } => {
+            super::status::command::status(target, check, verbose, &output)
+        }
+        Verb::Info { path, volume } => super::status::info::info(&path, volume, &output),
         Verb::Cid { paths, profile, no_hidden } => {
             super::cid::cid(&paths, profile.as_deref(), no_hidden, &output)
         }

@@ -1,19 +1,43 @@
 //! `cairn status`, and its exit code for monitoring.
 
+use std::io::IsTerminal;
+use std::time::Duration;
+
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::backend::table::print_table;
 use crate::cli::client::Target;
 use crate::cli::output::{Output, line, or_dash};
+use crate::cli::table::Table;
 use crate::cli::volume::conflict;
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::protocol::operations::status::report::{GetStatus, VolumeState};
-use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::types::{ByteSize, printable};
+use crate::protocol::operations::status::report::{Alarm, Backend, GetStatus, VolumeState};
+use crate::protocol::operations::status::safety::Safety;
+use crate::protocol::operations::status::volume::{VolumeStatus, as_backends};
+use crate::replication::BackendState;
+use crate::types::input::duration::format_duration;
+use crate::types::input::time::local_time;
+use crate::types::{ByteSize, counted, grouped, printable};
+use crate::volume::file_names::printable_once;
 
-pub(crate) fn status(target: MountOrVolume, check: bool, output: &Output) -> Result<(), Failure> {
+/// Width of the column of labels, including the gap after it.
+const LABEL_WIDTH: usize = 12;
+/// The column at which text is wrapped on a terminal.
+const WRAP_WIDTH: usize = 80;
+/// Without `--verbose`, the maximum rows of the backend table, and of every other list.
+const MAX_BACKENDS: usize = 6;
+const MAX_ITEMS: usize = 2;
+
+pub(crate) fn status(
+    target: MountOrVolume,
+    check: bool,
+    verbose: bool,
+    output: &Output,
+) -> Result<(), Failure> {
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let status = target.call(&GetStatus {}, output)?;
-    print_status(output, &status);
+    if !output.printed_json(&status) {
+        Report { status: &status, verbose, wraps: std::io::stdout().is_terminal() }.print(&target);
+    }
     if !check || status.state == VolumeState::Ok {
         return Ok(());
     }
@@ -22,105 +46,262 @@ pub(crate) fn status(target: MountOrVolume, check: bool, output: &Output) -> Res
     Err(Failure::new(if stuck { ErrorCode::Damaged } else { ErrorCode::Degraded }, status.summary))
 }
 
-fn print_status(output: &Output, status: &VolumeStatus) {
-    if output.printed_json(status) {
-        return;
-    }
-    let (pins, queue, checkpoint) = (&status.pins, &status.queue, &status.checkpoint);
-    line(&format!("volume      {}", printable(&status.volume)));
-    let safety = status.safety.as_ref();
-    let conditions = safety.iter().flat_map(|safety| &safety.conditions);
-    let serious =
-        conditions.clone().filter(|condition| condition.kind.state() == VolumeState::AtRisk);
-    let names: Vec<String> =
-        serious.map(|condition| condition.kind.as_str().to_uppercase()).collect();
-    let names = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
-    line(&format!("state       {}{names}", status.state.as_str()));
-    line(&format!("            {}", printable(&status.summary)));
-    for condition in conditions.filter(|condition| status.summary != condition.detail) {
-        line(&format!("            {}", printable(&condition.detail)));
-    }
-    line(&format!("files       {} ({})", status.files, ByteSize(status.bytes)));
-    line(&format!("policy      {}", printable(&status.policy)));
-    for name in &status.undefined_policies {
-        line(&format!(
-            "Files use the policy {}, which is not defined; their inherited policy applies \
-             (`cairn policy define`).",
-            printable(name)
-        ));
-    }
-    line(&format!(
-        "pins        {} total: {} at target, {} below target, {} below min, {} over max, {} unverified",
-        pins.total,
-        pins.at_target,
-        pins.below_target,
-        pins.below_min,
-        pins.over_max,
-        pins.unverified,
-    ));
-    let paused = if queue.paused { ", PAUSED (`cairn queue resume`)" } else { "" };
-    let manual = if queue.automatic { "" } else { ", manual healing (`cairn heal`)" };
-    line(&format!(
-        "queue       {} pending, {} failed{paused}{manual}",
-        queue.pending, queue.failed
-    ));
-    if let Some(backlog) = safety.and_then(|safety| safety.backlog) {
-        line(&format!("            {backlog}"));
-    }
-    if let Some(safety) = safety.filter(|safety| safety.unreplicated.files > 0) {
-        line(&format!("open files  {}", safety.unreplicated));
-    }
-    line(&format!(
-        "checkpoint  {} ({} s old, {} copies) {}",
-        checkpoint.sequence,
-        checkpoint.age_s,
-        checkpoint.copies,
-        or_dash(checkpoint.cid.as_ref())
-    ));
-    let memory = &status.memory;
-    line(&format!(
-        "memory      {} of {}, peak {}",
-        ByteSize(memory.resident_bytes),
-        ByteSize(memory.budget_bytes),
-        ByteSize(memory.most_resident_bytes),
-    ));
-    print_table(&status.backends);
-    if let Some(safety) = safety {
-        for (number, backend) in safety.backends.iter().enumerate() {
-            let label = if number == 0 { "restores" } else { "" };
-            line(&format!("{label:11} {} alone: {backend}", backend.id));
-        }
-        for conflict in &safety.conflicts {
-            line(&format!("CONFLICT    {}", conflict::describe(conflict)));
-        }
-        for warning in &safety.warnings {
-            line(&format!("warning     {warning}"));
+/// The text form of a status: the verdict, what needs attention, counters, and backends.
+struct Report<'a> {
+    status: &'a VolumeStatus,
+    verbose: bool,
+    wraps: bool,
+}
+
+impl Report<'_> {
+    fn print(&self, target: &Target) {
+        self.print_verdict();
+        self.print_problems();
+        line("");
+        self.print_counters();
+        if self.verbose {
+            self.print_details(target);
+        } else {
+            self.print_backends();
         }
     }
-    for job in &status.moves {
-        line(&format!(
-            "moving      {}: {} contents ({}) moved, {} left",
-            printable(&job.what),
-            job.moved,
-            ByteSize(job.moved_bytes),
-            job.left,
-        ));
+
+    fn safety(&self) -> Option<&Safety> {
+        self.status.safety.as_ref()
     }
-    for alarm in &status.alarms {
-        line(&format!(
-            "ALARM       {} {} since {}: {}. {}",
-            printable(&alarm.alarm),
-            printable(&alarm.subject),
-            printable(&alarm.since),
-            printable(&alarm.detail),
-            printable(&alarm.advice),
-        ));
+
+    fn field(&self, label: &str, text: &str) {
+        let text = printable_once(text);
+        let rows = if self.wraps { wrap(&text, WRAP_WIDTH - LABEL_WIDTH) } else { vec![text] };
+        for (number, row) in rows.iter().enumerate() {
+            line(&format!("{:LABEL_WIDTH$}{row}", if number == 0 { label } else { "" }));
+        }
     }
-    if status.places < status.wanted_places {
-        line(&format!(
-            "Failure domains: {} available, but the policy needs {}; add a backend on another \
-             disk (`cairn backend add`), or change the policy.",
-            status.places, status.wanted_places
-        ));
+
+    /// Prints the first items of a list, or all of them with `--verbose`.
+    fn list(&self, label: &str, items: impl Iterator<Item = String>) {
+        let items: Vec<String> = items.collect();
+        let shown = if self.verbose { items.len() } else { MAX_ITEMS.min(items.len()) };
+        for (number, item) in (1..).zip(&items[..shown]) {
+            if number == shown && shown < items.len() {
+                self.field(label, &format!("{item} (+{} more: --verbose)", items.len() - shown));
+            } else {
+                self.field(label, item);
+            }
+        }
+    }
+
+    fn print_verdict(&self) {
+        let status = self.status;
+        let conditions = || self.safety().into_iter().flat_map(|safety| &safety.conditions);
+        let serious = conditions().filter(|one| one.kind.state() == VolumeState::AtRisk);
+        let names: Vec<String> = serious.map(|one| one.kind.as_str().to_uppercase()).collect();
+        let names =
+            if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
+        self.field("state", &format!("{}{names}", status.state.as_str()));
+        self.field("", &status.summary);
+        let others = conditions().filter(|one| !status.summary.contains(&one.detail));
+        self.list("", others.map(|one| one.detail.clone()));
+        if let Some(next_step) = &status.next_step {
+            self.field("next step", next_step);
+        }
+    }
+
+    fn print_problems(&self) {
+        let status = self.status;
+        self.list("ALARM", status.alarms.iter().map(|alarm| self.describe_alarm(alarm)));
+        let conflicts = self.safety().into_iter().flat_map(|safety| &safety.conflicts);
+        self.list("CONFLICT", conflicts.map(conflict::describe));
+
+        let undefined = status.undefined_policies.iter().map(|name| {
+            format!(
+                "files use the policy {name}, which is not defined; their inherited policy \
+                 applies until you run `cairn policy define`"
+            )
+        });
+        let is_advised = status.next_step.as_ref().is_some_and(|step| step.contains("backend add"));
+        let domains = (status.places < status.wanted_places && !is_advised).then(|| {
+            format!(
+                "the policy needs {} failure domains and the volume has {}; add a backend on \
+                 another disk (`cairn backend add URL`)",
+                status.wanted_places, status.places
+            )
+        });
+        let warnings = self.safety().into_iter().flat_map(|safety| &safety.warnings).cloned();
+        self.list("warning", undefined.chain(warnings).chain(domains));
+    }
+
+    fn describe_alarm(&self, alarm: &Alarm) -> String {
+        let Alarm { alarm: kind, subject, detail, since, advice } = alarm;
+        let heading = format!("{kind} {subject} since {}", local_time(since));
+        let first_clause = detail.split([';', '(']).next().unwrap_or_default().trim();
+        if !self.verbose && self.status.summary.contains(first_clause) {
+            // The verdict has explained this alarm; only the paths of files are new.
+            let files = detail.find("(most at risk").map_or("", |start| &detail[start..]);
+            return format!("{heading} {files}").trim_end().to_owned();
+        }
+        format!("{detail} ({heading}); {advice}")
+    }
+
+    fn print_counters(&self) {
+        let VolumeStatus { files, bytes, policy, pins, queue, moves, .. } = self.status;
+        self.field("files", &format!("{} ({})", grouped(*files), ByteSize(*bytes)));
+        self.field("policy", policy);
+        let counts = [
+            (pins.at_target, "at target"),
+            (pins.below_target, "below target"),
+            (pins.below_min, "below min"),
+            (pins.over_max, "over max"),
+            (pins.unverified, "unverified"),
+        ];
+        let counts = counts.iter().filter(|(count, _)| self.verbose || *count > 0);
+        let counts: Vec<String> =
+            counts.map(|(count, name)| format!("{} {name}", grouped(*count))).collect();
+        if !counts.is_empty() {
+            self.field("pins", &format!("{} total: {}", grouped(pins.total), counts.join(", ")));
+        }
+
+        let mut parts = vec![match (queue.pending, queue.failed) {
+            (0, 0) => "empty".to_owned(),
+            (pending, failed) => {
+                format!("{} pending, {} failed", grouped(pending), grouped(failed))
+            }
+        }];
+        parts.extend(self.safety().and_then(|safety| safety.backlog).map(|one| one.to_string()));
+        parts.extend(queue.paused.then(|| "PAUSED (`cairn queue resume`)".to_owned()));
+        parts.extend((!queue.automatic).then(|| "manual healing (`cairn heal`)".to_owned()));
+        self.field("queue", &parts.join("; "));
+        if let Some(safety) = self.safety().filter(|safety| safety.unreplicated.files > 0) {
+            self.field("open files", &safety.unreplicated.to_string());
+        }
+        let moves = moves.iter().map(|job| {
+            let moved = counted(job.moved, "file", "files");
+            let (bytes, left) = (ByteSize(job.moved_bytes), grouped(job.left));
+            format!("{}: {moved} ({bytes}) moved, {left} left", job.what)
+        });
+        self.list("moving", moves);
+    }
+
+    /// Prints a table of the backends. If it is cut short, those with problems are kept.
+    fn print_backends(&self) {
+        let mut backends = as_backends(&self.status.backends);
+        for cache in backends.iter().filter_map(|backend| backend.cache.as_ref()) {
+            let excess = cache.above_budget.as_ref().map(|why| format!("; {why}; writes continue"));
+            let limit = ByteSize(cache.budget_bytes);
+            self.field("cache", &format!("limit {limit}{}", excess.unwrap_or_default()));
+        }
+        let omitted = backends.len().saturating_sub(MAX_BACKENDS);
+        if omitted > 0 {
+            backends.sort_by_key(|backend| backend.state == BackendState::Up);
+            backends.truncate(MAX_BACKENDS);
+        }
+        let headers = ["BACKEND", "STATE", "COPIES", "USED", "RESTORES ALONE"];
+        let mut table = Table::new(&headers).right_align(&[2, 3]);
+        for backend in &backends {
+            let mut coverage = self.safety().into_iter().flat_map(|safety| &safety.backends);
+            table.row(vec![
+                printable(&backend.id),
+                state_of(backend),
+                grouped(backend.copies),
+                ByteSize(backend.used_bytes).to_string(),
+                or_dash(coverage.find(|one| one.id == backend.id)),
+            ]);
+        }
+        line("");
+        table.lines().iter().for_each(|row| line(row));
+        if omitted > 0 {
+            line(&format!("(+{omitted} more: --verbose)"));
+        }
+        self.explain_local_usage();
+    }
+
+    /// Explains a local store that uses far more space than the files need.
+    fn explain_local_usage(&self) {
+        let local = self.status.backends.iter().find(|backend| backend.id == "local");
+        if local.is_some_and(|local| local.used_bytes / 2 > self.status.bytes) {
+            line("local reserves space in 8 MiB steps, and keeps deleted data until `cairn gc`.");
+        }
+    }
+
+    fn print_details(&self, target: &Target) {
+        let VolumeStatus { volume, checkpoint, memory, capacity, backends, .. } = self.status;
+        self.field("volume", &format!("{} ({volume})", target.volume().display()));
+        let text = format!(
+            "{} ({} old, {}) {}",
+            checkpoint.sequence,
+            format_duration(Duration::from_secs(checkpoint.age_s)),
+            counted(checkpoint.copies, "copy", "copies"),
+            or_dash(checkpoint.cid.as_ref())
+        );
+        self.field("checkpoint", &text);
+        self.list("", checkpoint.refused.iter().cloned());
+        let text = format!(
+            "{} of {}, peak {}",
+            ByteSize(memory.resident_bytes),
+            ByteSize(memory.budget_bytes),
+            ByteSize(memory.most_resident_bytes),
+        );
+        self.field("memory", &text);
+        let ceiling = capacity.cost_ceiling.as_deref().unwrap_or("none");
+        self.field("cost", &format!("{} per month, ceiling {ceiling}", capacity.cost_per_month));
+        let coverage = self.safety().into_iter().flat_map(|safety| &safety.backends);
+        self.list("restores", coverage.map(|backend| format!("{} alone: {backend}", backend.id)));
+        line("");
+        print_table(backends);
+        self.explain_local_usage();
+    }
+}
+
+/// Returns a backend's health, followed by the modes that restrict it.
+fn state_of(backend: &Backend) -> String {
+    let health = match backend.state {
+        BackendState::Up => "up",
+        BackendState::Degraded => "degraded",
+        BackendState::Down => "down",
+        BackendState::ReadOnly => "read_only",
+        BackendState::Full => "full",
+    };
+    let modes = [
+        (backend.cache.is_some(), "cache"),
+        (backend.draining, "draining"),
+        (backend.read_only && backend.state != BackendState::ReadOnly, "read_only"),
+        (backend.paused, "paused"),
+        (backend.stopped, "at stop= limit"),
+        (!backend.copies_count, "not counted"),
+    ];
+    let modes = modes.into_iter().filter_map(|(applies, name)| applies.then_some(name));
+    std::iter::once(health).chain(modes).collect::<Vec<_>>().join(", ")
+}
+
+/// Breaks text into rows at spaces, but not inside a `command`, which must stay copyable.
+fn wrap(text: &str, width: usize) -> Vec<String> {
+    let mut in_command = false;
+    let words = text.split(|letter| {
+        in_command ^= letter == '`';
+        letter == ' ' && !in_command
+    });
+    let mut rows: Vec<String> = Vec::new();
+    for word in words {
+        match rows.last_mut() {
+            Some(row) if row.chars().count() + word.chars().count() < width => {
+                row.push(' ');
+                row.push_str(word);
+            }
+            _ => rows.push(word.to_owned()),
+        }
+    }
+    rows
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrapping_keeps_commands_whole() {
+        assert_eq!(
+            wrap("Reconnect it, then run `cairn backend recover b`.", 24),
+            ["Reconnect it, then run", "`cairn backend recover b`."]
+        );
     }
 }

@@ -1,27 +1,39 @@
 //! `cairn events` and `cairn hooks`: read the event log and test alert hooks.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
 
-use crate::api::time_of;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::{Output, line, or_dash};
-use crate::metadata::{EventQuery, Severity};
+use crate::cli::table::Table;
+use crate::metadata::{EventKind, EventQuery, Severity};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::status::events::{Event, EventsResponse, ListEvents, TestHooks};
-use crate::types::{Timestamp, printable};
+use crate::types::input::time::{local_time, parse_time};
+use crate::types::input::word::keyword;
+use crate::types::{Cid, Timestamp, counted, printable};
+use crate::volume::file_names::printable_once;
 
-/// Parses the value of `--flag` as an age, such as `2h`, or an RFC 3339 time.
+/// Parses the value of `--flag` as an age, a date or a time.
 pub(crate) fn time(flag: &str, text: &str) -> Result<Timestamp, Failure> {
-    time_of(text).ok_or_else(|| {
-        let text = format!(
-            "--{flag} `{text}` is not a valid time; use an age (30m, 2h, 7d) or a timestamp such \
-             as 2026-11-22T08:00:00Z"
-        );
-        Failure::new(ErrorCode::Usage, text)
-    })
+    parse_time(text, Timestamp::from_system(SystemTime::now()))
+        .map_err(|reason| Failure::new(ErrorCode::Usage, format!("--{flag} {reason}")))
+}
+
+/// Returns the volume, and the subject that selects the events of `path`. If a volume is named,
+/// the path may start at its root.
+fn locate(path: &Path, named: MountOrVolume) -> Result<(Target, String), Failure> {
+    let volume = match named {
+        MountOrVolume { mountpoint: None, volume: None } => None,
+        MountOrVolume { mountpoint, volume } => {
+            Some(Target::of_volume_or_path(mountpoint, volume)?.volume().to_owned())
+        }
+    };
+    let (target, path) = Target::of_path_in(path, volume)?;
+    Ok((target, format!("/{}", String::from_utf8_lossy(&path))))
 }
 
 pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), Failure> {
@@ -34,9 +46,20 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
         severity,
         backend,
         subject,
+        path,
         limit,
         after,
     } = arguments;
+    let names_file = target.mountpoint.as_ref().is_some_and(|path| path.is_file());
+    let (target, subject) = if let Some(path) = path {
+        locate(&path, target).map(|(target, subject)| (target, Some(subject)))?
+    } else {
+        if names_file {
+            output.note("showing the whole volume; --path FILE shows the events of one file");
+        }
+        (Target::of_volume_or_path(target.mountpoint, target.volume)?, subject)
+    };
+    let kinds = kinds.iter().map(|kind| keyword(kind)).collect();
     let query = EventQuery {
         after,
         since: since.map(|text| time("since", &text)).transpose()?,
@@ -47,7 +70,6 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
         subject,
         limit: limit.into(),
     };
-    let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     if follow {
         let response = target.subscribe(&ListEvents { query, follow }, &mut |event| {
             print_event(output, &event);
@@ -70,6 +92,9 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
     for event in &page.events {
         print_event(output, event);
     }
+    if page.events.is_empty() && !page.more {
+        output.note("no events match");
+    }
     if page.more {
         let text = if from_start {
             format!("more events: use --after {}", page.next)
@@ -85,38 +110,40 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
 
 /// Runs `cairn hooks test`. Fails if any hook fails.
 pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
-    let response = Target::of_volume(volume)?.call(&TestHooks {}, output)?;
+    let target = Target::of_volume(volume)?;
+    let response = target.call(&TestHooks {}, output)?;
     let hooks = &response.hooks;
-    let lines: Vec<String> = hooks
-        .iter()
-        .map(|test| {
-            format!(
-                "{:8} {} ({} ms): {}",
-                test.outcome,
-                test.hook,
-                test.took_ms,
-                printable(&test.answer)
-            )
-        })
-        .collect();
-    output.lines(&response, &lines);
+    let mut table = Table::new(&["RESULT", "HOOK", "TIME", "RESPONSE"]).right_align(&[2]);
+    for test in hooks {
+        table.row(vec![
+            printable(&test.outcome),
+            printable(&test.hook),
+            format!("{} ms", test.took_ms),
+            printable(&test.answer),
+        ]);
+    }
+    let config = target.volume().join("cairn.toml");
     if hooks.is_empty() {
-        output.note("no hooks configured; add [[hooks]] to cairn.toml (`cairn config path`)");
+        output.printed_json(&response);
+        output.note(&format!("no hooks are configured; add [[hooks]] to {}", config.display()));
+    } else {
+        output.lines(&response, &table.lines());
     }
     let failed = hooks.iter().filter(|hook| hook.outcome != "ok").count();
     if failed > 0 {
-        let text = format!(
-            "{failed} of {} hooks failed; correct cairn.toml, remount, and retry",
-            hooks.len()
-        );
+        let all = counted(hooks.len() as u64, "hook", "hooks");
+        let text = format!("{failed} of {all} failed; correct {} and retry", config.display());
         return Err(Failure::new(ErrorCode::Failed, text));
+    }
+    if response.needs_remount {
+        output.note("the hooks have changed since the volume was mounted; remount to use them");
     }
     Ok(())
 }
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn events ~/data --since 2h --severity warning\n  cairn events ~/data --follow --kind backend_down,backend_back\n  cairn --json events ~/data --after 1041     (later events; event numbers always increase)\n\nEvents for many copies within one second are merged into one, with the count and the first CIDs. Retention is set by events.keep_days and events.keep_bytes (cairn.toml)."
+    after_help = "Examples:\n  cairn events ~/data --since 2h --severity warning\n  cairn events --path ~/data/thesis.pdf\n  cairn events ~/data --follow --kind backend_down,backend_back\n  cairn --json events ~/data --after 1041     (later events; event numbers always increase)\n\nEvents for many copies within one second are merged into one, with the count and the first CIDs. Retention is set by events.keep_days and events.keep_bytes (cairn.toml)."
 )]
 pub(crate) struct EventsArguments {
     #[command(flatten)]
@@ -124,7 +151,7 @@ pub(crate) struct EventsArguments {
     /// Keep printing new events until interrupted.
     #[arg(long, short)]
     pub follow: bool,
-    /// Start time: an age such as 2h, or a time such as 2026-11-22T08:00:00Z.
+    /// Start time: an age such as 2h, a date, or a time such as 2026-11-22T08:00:00Z.
     #[arg(long, value_name = "TIME")]
     pub since: Option<String>,
     /// End time, in the same format as --since.
@@ -133,15 +160,19 @@ pub(crate) struct EventsArguments {
     /// Only events of these kinds.
     #[arg(long = "kind", value_name = "KIND,...", value_delimiter = ',')]
     pub kinds: Vec<String>,
-    /// Minimum severity: info, notice, warning or alarm.
+    /// Minimum severity: info, notice, warning (or warn) or alarm.
     #[arg(long, value_parser = severity)]
     pub severity: Option<Severity>,
     /// Only events about this backend.
     #[arg(long, value_name = "ID")]
     pub backend: Option<String>,
-    /// Only events whose subject (a CID, path or backend) starts with this prefix.
-    #[arg(long, value_name = "CID")]
+    /// Only events whose subject (a CID, a path from the volume's root, or a backend) starts with
+    /// this prefix.
+    #[arg(long, value_name = "PREFIX")]
     pub subject: Option<String>,
+    /// Only events about this file, or the files in this directory (its first 100,000 entries).
+    #[arg(long, conflicts_with = "subject")]
+    pub path: Option<PathBuf>,
     /// Maximum number of events: the newest, or with --after the oldest.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     pub limit: u16,
@@ -160,12 +191,9 @@ fn severity(text: &str) -> Result<Severity, String> {
 #[derive(Debug, Subcommand)]
 pub(crate) enum HooksVerb {
     /// Send a test alert to each hook in cairn.toml and show the responses.
-    #[command(
-        after_help = "Example:\n  cairn hooks test --volume ~/volume     (exit code 1 if a hook fails)"
-    )]
+    #[command(after_help = "Example:\n  cairn hooks test ~/data     (exit code 1 if a hook fails)")]
     Test {
-        /// Volume directory.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
 }
@@ -175,23 +203,37 @@ fn print_event(output: &Output, event: &Event) {
     if output.printed_json(event) {
         return;
     }
-    let count = Some(event.count).filter(|count| *count != 1);
     line(&format!(
-        "{} {:27} {:8} {:17} {:10} {}{} {}",
+        "{:<6} {} {:7} {:18} {:10} {}",
         event.number,
-        printable(&event.time),
+        printable(&local_time(&event.time)),
         event.severity.as_str(),
         printable(&event.kind),
         or_dash(event.backend.as_ref()),
-        printable(&event.subject),
-        count.map(|count| format!(" ({count} total)")).unwrap_or_default(),
-        clipped(&printable(&event.detail)),
+        clipped(&printable_once(&describe(event))),
     ));
+}
+
+/// Joins an event's subject and detail. A file's path, which the detail has, precedes its CID.
+fn describe(event: &Event) -> String {
+    let Event { subject, detail, count, .. } = event;
+    let is_cid = subject.parse::<Cid>().is_ok() && subject.len() >= 46;
+    if event.backend.as_ref() == Some(subject) {
+        let help = EventKind::from_name(&event.kind).map_or("", EventKind::help);
+        return if detail.is_empty() { help.to_owned() } else { detail.clone() };
+    }
+    match (is_cid, detail.is_empty()) {
+        (_, true) => subject.clone(),
+        (true, _) if detail.contains(subject.as_str()) => detail.clone(),
+        (true, _) => format!("{detail} ({subject})"),
+        _ if *count > 1 => format!("{subject} {detail} ({count} times)"),
+        _ => format!("{subject} {detail}"),
+    }
 }
 
 /// Truncates a long event detail. `--json` prints it in full.
 fn clipped(text: &str) -> String {
-    const MAX_CHARS: usize = 160;
+    const MAX_CHARS: usize = 300;
     match text.char_indices().nth(MAX_CHARS) {
         Some((end, _)) => format!("{}... (--json shows all)", &text[..end]),
         None => text.to_owned(),
@@ -200,8 +242,6 @@ fn clipped(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
     use super::*;
 
     #[test]
@@ -211,7 +251,7 @@ mod tests {
         assert!((7199..=7201).contains(&ago), "{ago}");
         assert_eq!(time("until", "1970-01-01T00:01:00Z").unwrap().seconds, 60);
         assert_eq!(time("until", "1970-01-01 00:01:00").unwrap().seconds, 60);
-        let error = time("since", "yesterday").unwrap_err();
-        assert!(error.message.contains("--since `yesterday`") && error.message.contains("2h"));
+        let error = time("since", "soon").unwrap_err();
+        assert!(error.message.contains("--since `soon`") && error.message.contains("2h"));
     }
 }

@@ -6,10 +6,11 @@ use super::events::time;
 use crate::api::HISTORY_POINTS;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
-use crate::cli::output::Output;
+use crate::cli::output::{Output, or_dash};
+use crate::cli::table::Table;
 use crate::protocol::failure::Failure;
 use crate::protocol::operations::status::history::{GetHistory, Series};
-use crate::types::ByteSize;
+use crate::types::{ByteSize, grouped, printable};
 
 /// The metrics and time range to show.
 #[derive(Debug, Args)]
@@ -22,7 +23,7 @@ pub(crate) struct HistoryArguments {
     /// Metrics to show. An unknown name prints the list of available metrics.
     #[arg(long = "metric", value_name = "METRIC,...", value_delimiter = ',')]
     pub metrics: Vec<String>,
-    /// Start time: an age such as 2h, or a time such as 2026-11-22T08:00:00Z (default: one day
+    /// Start time: an age such as 2h, a date, or a time such as 2026-11-22T08:00:00Z (default: one day
     /// before --until).
     #[arg(long, value_name = "TIME")]
     pub since: Option<String>,
@@ -35,25 +36,23 @@ pub(crate) struct HistoryArguments {
 fn format_value(value: f64, unit: &str) -> String {
     match unit {
         "bytes" => ByteSize(value.max(0.0) as u64).to_string(),
-        "count" if value.fract() == 0.0 => value.to_string(),
+        "count" if value.fract() == 0.0 => grouped(value as u64),
         _ => format!("{value:.2}"),
     }
 }
 
-/// Formats a series as one line with its first, latest, minimum and maximum values.
-fn line(series: &Series) -> String {
+/// Returns the table row of a series: its first, latest, minimum and maximum values.
+fn row(series: &Series) -> Vec<String> {
     let values = || series.points.iter().map(|(_, value)| *value);
-    let cell =
-        |value: Option<f64>| value.map_or_else(String::new, |v| format_value(v, &series.unit));
-    format!(
-        "{:18} {:16} {:>12} {:>12} {:>12} {:>12}",
-        series.metric,
-        series.backend.as_deref().unwrap_or("-"),
+    let cell = |value: Option<f64>| or_dash(value.map(|value| format_value(value, &series.unit)));
+    vec![
+        printable(&series.metric),
+        or_dash(series.backend.as_ref()),
         cell(values().next()),
         cell(Some(series.newest)),
         cell(values().reduce(f64::min)),
         cell(values().reduce(f64::max)),
-    )
+    ]
 }
 
 pub(crate) fn history(arguments: HistoryArguments, output: &Output) -> Result<(), Failure> {
@@ -65,15 +64,14 @@ pub(crate) fn history(arguments: HistoryArguments, output: &Output) -> Result<()
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let request = GetHistory { metrics, from, to, points: HISTORY_POINTS };
     let history = target.call(&request, output)?;
-    let series = &history.series;
-    let mut lines = vec![format!(
-        "{:18} {:16} {:>12} {:>12} {:>12} {:>12}",
-        "metric", "backend", "at first", "now", "least", "most"
-    )];
-    lines.extend(series.iter().map(line));
-    output.lines(&history, &lines);
-    if series.is_empty() {
+    if history.series.is_empty() {
+        output.printed_json(&history);
         output.note("no samples in this period; a mounted volume is sampled every minute");
+        return Ok(());
     }
+    let headers = ["METRIC", "BACKEND", "FIRST", "LATEST", "MIN", "MAX"];
+    let mut table = Table::new(&headers).right_align(&[2, 3, 4, 5]);
+    history.series.iter().for_each(|series| table.row(row(series)));
+    output.lines(&history, &table.lines());
     Ok(())
 }

@@ -7,12 +7,13 @@ use clap::{Args, Subcommand};
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
+use crate::cli::table::Table;
 use crate::protocol::failure::Failure;
-use crate::protocol::operations::gc::{
-    CollectGarbage, GcPass, ListTrash, RestoreTrash, TrashEntry,
-};
+use crate::protocol::operations::gc::{CollectGarbage, GcPass, ListTrash, RestoreTrash, TrashPage};
 use crate::replication::Collected;
-use crate::types::{ByteSize, Timestamp};
+use crate::types::input::time::local_time;
+use crate::types::{ByteSize, Timestamp, counted, printable};
+use crate::volume::file_names::printable_once;
 
 #[derive(Debug, Args)]
 #[command(
@@ -34,9 +35,9 @@ pub(crate) struct GcArguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TrashVerb {
-    /// List deleted content, ordered by CID.
+    /// List deleted files that can be restored, ordered by CID.
     #[command(
-        after_help = "Example:\n  cairn trash ls ~/data\n\nThe CIDs are the ones that `cairn cid` and `cairn info` print. File names are not kept."
+        after_help = "Example:\n  cairn trash ls ~/data\n\nThe path is the last one that a local checkpoint recorded. It is unknown for short-lived files, and once the checkpoint has been replaced."
     )]
     Ls {
         #[command(flatten)]
@@ -55,26 +56,35 @@ pub(crate) enum TrashVerb {
     Restore {
         /// CID of the content to restore.
         cid: String,
-        /// Destination in a mount; must not exist.
+        /// New file in a mount (with --volume, relative to the volume root).
         path: PathBuf,
+        #[arg(from_global)]
+        volume: Option<PathBuf>,
     },
 }
 
 fn blocks(count: u64, bytes: u64) -> String {
-    format!("{count} blocks, {}", ByteSize(bytes))
+    format!("{} ({})", ByteSize(bytes), counted(count, "block", "blocks"))
 }
 
-fn due_blocks(pass: &GcPass) -> u64 {
+fn format_time(seconds: i64) -> String {
+    let time = Timestamp { seconds, nanoseconds: 0 }.to_system();
+    local_time(&humantime::format_rfc3339_seconds(time).to_string())
+}
+
+fn has_garbage(pass: &GcPass) -> bool {
     match pass {
-        GcPass::Failed { .. } => 0,
-        GcPass::Local(local) => local.due_blocks,
-        GcPass::Backend { collected, .. } => collected.due_blocks,
+        GcPass::Failed { .. } => false,
+        GcPass::Local(local) => local.dead_blocks > 0,
+        GcPass::Backend { collected, .. } => collected.dead_blocks + collected.released_copies > 0,
     }
 }
 
 fn describe(pass: &GcPass, run: bool) -> String {
     match pass {
-        GcPass::Failed { backend, error } => format!("{backend}: {error}"),
+        GcPass::Failed { backend, error } => {
+            format!("{backend}: skipped: {}", printable_once(error))
+        }
         GcPass::Backend { backend, collected } => describe_counts(backend, collected, run),
         GcPass::Local(local) => {
             let counts = Collected {
@@ -84,6 +94,7 @@ fn describe(pass: &GcPass, run: bool) -> String {
                 due_bytes: local.due_bytes,
                 deleted_blocks: local.deleted_blocks,
                 deleted_bytes: local.deleted_bytes,
+                more: local.more,
                 ..Collected::default()
             };
             let text = describe_counts(&local.backend, &counts, run);
@@ -97,24 +108,29 @@ fn describe(pass: &GcPass, run: bool) -> String {
 }
 
 fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
-    let mut parts =
-        vec![format!("{id}: {} unreferenced", blocks(counts.dead_blocks, counts.dead_bytes))];
-    parts.push(if run {
-        format!("deleted {}", blocks(counts.deleted_blocks, counts.deleted_bytes))
-    } else {
-        format!("due now {}", blocks(counts.due_blocks, counts.due_bytes))
-    });
-    if let count @ 1.. = counts.released_copies {
-        let verb = if run { "were deleted" } else { "can be deleted" };
-        parts.push(format!("{count} released copies {verb}"));
+    let mut parts = vec![match counts.dead_blocks {
+        0 => format!("{id}: no unreferenced data"),
+        count => format!("{id}: found {} of unreferenced data", blocks(count, counts.dead_bytes)),
+    }];
+    if counts.deleted_blocks > 0 {
+        parts.push(format!("deleted {}", blocks(counts.deleted_blocks, counts.deleted_bytes)));
+    } else if !run && counts.due_blocks > 0 {
+        parts.push(format!("{} can be deleted now", ByteSize(counts.due_bytes)));
+    }
+    let copies = |count| counted(count, "released copy", "released copies");
+    match counts.released_copies {
+        0 => {}
+        count if run => parts.push(format!("removed {}", copies(count))),
+        count => parts.push(format!("{} can be removed", copies(count))),
     }
     if let count @ 1.. = counts.waiting_copies {
-        parts.push(format!("{count} released copies are kept until others are verified again"));
+        parts.push(format!("keeping {} until other copies are verified again", copies(count)));
     }
     if let Some(seconds) = counts.next_due_s {
-        let due = Timestamp { seconds, nanoseconds: 0 };
-        let due = humantime::format_rfc3339_seconds(due.to_system());
-        parts.push(format!("the next are due at {due}"));
+        parts.push(format!("the next grace period ends at {}", format_time(seconds)));
+    }
+    if counts.more {
+        parts.push("there is more than one pass can handle, so run it again".into());
     }
     parts.join("; ")
 }
@@ -125,29 +141,57 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<(), Failure>
     let report = target.call(&CollectGarbage { id: backend, run, no_grace }, output)?;
     let lines: Vec<String> = report.locations.iter().map(|pass| describe(pass, run)).collect();
     output.lines(&report, &lines);
-    if !run && report.locations.iter().any(|pass| due_blocks(pass) > 0) {
-        output.note("nothing was deleted; `cairn gc --run` deletes what is due");
+    if !run && report.locations.iter().any(has_garbage) {
+        output.note(
+            "this was a dry run; `cairn gc --run` starts the grace period, and deletes what is due",
+        );
     }
     Ok(())
+}
+
+fn trash_table(page: &TrashPage) -> Table {
+    let headers = ["CID", "SIZE", "DELETED", "BACKENDS", "LAST KNOWN PATH"];
+    let mut table = Table::new(&headers).right_align(&[1]);
+    for entry in &page.contents {
+        table.row(vec![
+            printable(&entry.cid),
+            ByteSize(entry.size).to_string(),
+            if entry.deleted_s > 0 { format_time(entry.deleted_s) } else { "-".into() },
+            printable(&entry.copies.join(",")),
+            entry.path.as_deref().map_or_else(|| "-".into(), printable_once),
+        ]);
+    }
+    table
 }
 
 pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<(), Failure> {
     match verb {
         TrashVerb::Ls { target, limit, after } => {
             let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
+            let is_first = after.is_none();
             let page = target.call(&ListTrash { after, limit: limit.into() }, output)?;
-            let line = |entry: &TrashEntry| {
-                format!("{}  {}  {}", entry.cid, ByteSize(entry.size), entry.copies.join(","))
-            };
-            output.lines(&page, &page.contents.iter().map(line).collect::<Vec<_>>());
-            if let Some(next) = &page.next {
-                output.note(&format!("there may be more results: use --after {next}"));
+            let lines =
+                if page.contents.is_empty() { Vec::new() } else { trash_table(&page).lines() };
+            output.lines(&page, &lines);
+            match &page.next {
+                Some(next) => {
+                    output.note(&format!("there may be more results: use --after {next}"))
+                }
+                None if !lines.is_empty() => {}
+                None if is_first => output.note("the trash is empty"),
+                None => output.note("there are no more deleted files"),
             }
         }
-        TrashVerb::Restore { cid, path } => {
-            let (target, path) = Target::of_path(&path)?;
-            let restored = target.call(&RestoreTrash { cid, path }, output)?;
-            output.fields(&restored, &["path", "cid", "size", "copies_elsewhere"]);
+        TrashVerb::Restore { cid, path, volume } => {
+            let (target, path) = Target::of_path_in(&path, volume)?;
+            let restored =
+                target.call(&RestoreTrash { cid: cid.trim().to_owned(), path }, output)?;
+            let text = format!(
+                "Restored /{} ({}) with mode 600; the trash does not keep permissions.",
+                printable_once(restored.path.trim_start_matches('/')),
+                ByteSize(restored.size)
+            );
+            output.lines(&restored, &[text]);
         }
     }
     Ok(())

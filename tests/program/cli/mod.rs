@@ -1,8 +1,10 @@
 //! Tests of the commands, their output and their errors.
 
 mod bad_input;
+mod email;
 mod events;
 mod readme;
 mod snapshots;
+mod status;
 mod typed_input;
 mod verbs;
