@@ -156,8 +156,8 @@ fn wait_until_empty(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> 
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(POLL_INTERVAL) {
             let reason = stall_reason(volume, id)?;
             let text = format!(
-                "{} still at {id}{reason}; the drain continues in the background. Add a backend, \
-                 lower the target, or run `cairn backend drain {id} --stop`",
+                "{} still at {id}{reason}; the drain continues in the background, and `cairn \
+                 backend drain {id} --stop` cancels it",
                 counted(left, "copy is", "copies are")
             );
             return Err(Error::new(ErrorCode::Degraded, text));

@@ -7,27 +7,20 @@ use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::Progress;
-use crate::protocol::operations::pins::{PinsReplicated, ReplicatePins, ReplicateToBackends, What};
+use crate::protocol::operations::pins::{PinsReplicated, ReplicatePins, What};
 use crate::replication::CopyStatus;
 use crate::types::{Cid, counted};
 use crate::volume::Volume;
 
-pub(crate) const OPERATIONS: &[Registered] =
-    &[register::<ReplicatePins>(), register::<ReplicateToBackends>()];
+pub(crate) const OPERATIONS: &[Registered] = &[register::<ReplicatePins>()];
 
 impl Operation for ReplicatePins {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsReplicated, Error> {
         let wait = must_wait(volume, self.wait);
         match self.to {
-            Some(to) => replicate_to(volume, &self.of, &[to], wait, progress),
+            Some(to) => replicate_to(volume, &self.of, &to, wait, progress),
             None => replicate(volume, &self.of, wait, progress),
         }
-    }
-}
-
-impl Operation for ReplicateToBackends {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsReplicated, Error> {
-        replicate_to(volume, &self.of, &self.backends, true, progress)
     }
 }
 
@@ -108,7 +101,6 @@ fn replicate(
         complete: wait.then_some(work.complete),
         to: None,
         there_before: None,
-        destinations: Vec::new(),
     })
 }
 

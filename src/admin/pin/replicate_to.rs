@@ -1,4 +1,4 @@
-//! `cairn pin replicate --to`: creates replicas on backends that the user chooses.
+//! `cairn pin replicate --to`: creates a replica on a backend that the user chooses.
 //!
 //! Such a replica is uploaded and managed like any other. It is kept as long as the policy's maximum
 //! allows.
@@ -9,7 +9,7 @@ use crate::admin::error::{Error, failed};
 use crate::metadata::ContentRecord;
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::Progress;
-use crate::protocol::operations::pins::{Destination, PinsReplicated, What};
+use crate::protocol::operations::pins::{PinsReplicated, What};
 use crate::replication::BackendState;
 use crate::replication::machine::Job;
 use crate::types::{BackendId, Cid, counted};
@@ -133,60 +133,43 @@ impl Placement<'_> {
     }
 }
 
-/// Replicates each selected pin to each backend of `to`, skipping the replicas that exist. A
-/// backend that fails does not keep the others from getting their replicas.
+/// Replicates each selected pin to backend `to`, skipping those that it already has.
 pub(crate) fn replicate_to(
     volume: &Volume,
     of: &[What],
-    to: &[String],
+    to: &str,
     wait: bool,
     progress: Progress<'_>,
 ) -> Result<PinsReplicated, Error> {
-    let mut ids: Vec<BackendId> = Vec::new();
-    for id in to {
-        let id = known_backend(volume, id)?;
-        if !ids.contains(&id) {
-            ids.push(id);
-        }
+    let id = known_backend(volume, to)?;
+    let mut placement = Placement {
+        volume,
+        id: &id,
+        meter: Meter::start(volume, of, format!("files copied to {id}"))?,
+        window: Vec::new(),
+        placed: 0,
+        present: 0,
+        short: Failures::default(),
+    };
+    let mut contents = 0;
+    let files = each_pin(volume, of, &mut |label, root, record| {
+        contents += 1;
+        placement.submit(label, (root, &record), progress)
+    })?;
+    while wait && !placement.window.is_empty() {
+        placement.poll(progress)?;
     }
-    let (mut contents, mut files) = (0, 0);
-    let (mut destinations, mut errors) = (Vec::new(), Vec::new());
-    for id in &ids {
-        let mut placement = Placement {
-            volume,
-            id,
-            meter: Meter::start(volume, of, format!("files copied to {id}"))?,
-            window: Vec::new(),
-            placed: 0,
-            present: 0,
-            short: Failures::default(),
-        };
-        contents = 0;
-        files = each_pin(volume, of, &mut |label, root, record| {
-            contents += 1;
-            placement.submit(label, (root, &record), progress)
-        })?;
-        while wait && !placement.window.is_empty() {
-            placement.poll(progress)?;
-        }
-        let Placement { window, placed, present, short, .. } = placement;
-        if short.count > 0 {
-            let count = counted(short.count, "file", "files");
-            errors.push(format!("{count} cannot be copied to {id}: {}", short.text()));
-        }
-        let created = placed + window.len() as u64;
-        destinations.push(Destination { id: id.to_string(), created, there_before: present });
+    let Placement { placed, present, short, .. } = placement;
+    if short.count > 0 {
+        let count = counted(short.count, "file", "files");
+        let text = format!("{count} cannot be copied to {id}: {}", short.text());
+        return Err(Error::new(ErrorCode::Degraded, text));
     }
-    if !errors.is_empty() {
-        return Err(Error::new(ErrorCode::Degraded, errors.join("\n")));
-    }
-    let only = destinations.first().filter(|_| ids.len() == 1);
     Ok(PinsReplicated {
         contents,
         files,
-        complete: wait.then(|| only.map_or(contents, |only| only.created)),
-        to: only.map(|only| only.id.clone()),
-        there_before: only.map(|only| only.there_before),
-        destinations,
+        complete: wait.then_some(placed),
+        to: Some(id.to_string()),
+        there_before: Some(present),
     })
 }

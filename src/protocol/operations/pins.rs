@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::metadata::{PinState, VerifyMethod};
-use crate::protocol::failure::{Failure, usage};
 use crate::protocol::request::Request;
 use crate::replication::{CopyStatus, ReplicationStatus};
 
@@ -124,29 +123,6 @@ pub(crate) struct ReplicatePins {
 impl Request for ReplicatePins {
     const NAME: &'static str = "pin.replicate";
     type Response = PinsReplicated;
-}
-
-/// Creates a replica on each of several backends, even if the target is already met.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct ReplicateToBackends {
-    /// The pins to replicate.
-    pub of: Vec<What>,
-    /// Ids of the destinations. The request waits for all replicas, and fails with the reasons if
-    /// any is missing afterwards.
-    pub backends: Vec<String>,
-}
-
-impl Request for ReplicateToBackends {
-    const NAME: &'static str = "pin.replicate_to";
-    type Response = PinsReplicated;
-
-    fn validate(&self) -> Result<(), Failure> {
-        if self.backends.is_empty() {
-            return Err(usage("name at least one destination backend"));
-        }
-        Ok(())
-    }
 }
 
 /// Reduces files to a single replica by setting their policy.
@@ -420,21 +396,6 @@ pub(crate) struct PinsReplicated {
     /// Pins that the requested backend already had.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub there_before: Option<u64>,
-    /// The result for each requested backend.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub destinations: Vec<Destination>,
-}
-
-/// The replicas that were requested on one backend.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-#[schema(as = ReplicationDestination)]
-pub(crate) struct Destination {
-    /// Id of the backend.
-    pub id: String,
-    /// Replicas that were created or, if the request did not wait, queued.
-    pub created: u64,
-    /// Pins that the backend already had.
-    pub there_before: u64,
 }
 
 /// The result of unpinning.

@@ -184,7 +184,7 @@ pub(crate) fn plain_reason(reason: &str) -> String {
         "the local store has its own copy" => "the copy in the local store is never moved",
         "its policy wants no copy there" => "the policy allows no copy on the destination",
         "without both it would have fewer copies than its target" => {
-            "the policy needs a copy on both backends to reach its target"
+            "without the source's copy, a file would have fewer copies than its target"
         }
         "its tier would have too few copies" => "the source's tier would have too few copies",
         "others do not have enough proven copies yet" => {
