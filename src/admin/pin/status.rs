@@ -1,12 +1,16 @@
-//! `cairn pin status`: the replicas of the named pins, or totals for the volume.
+//! `cairn pin status`: the replicas of the named pins, or totals for a directory or the volume.
+
+use std::collections::BTreeMap;
 
 use super::format::{display_path, fill_paths, listed_pin};
-use super::select::find_pin;
-use crate::admin::error::{Error, failed, usage};
+use super::select::{each_content, find_pin};
+use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::metadata::{CopyState, PinState};
+use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::pins::{
-    BackendTotals, GetPinStatus, PinStatus, PinTotals, PinsByState, QueueTotals, ReplicasByState,
-    SelectedPin, What,
+    BackendTotals, DirectoryTotals, GetPinStatus, PinStatus, PinTotals, PinsByState, QueueTotals,
+    ReplicasByState, SelectedPin, What,
 };
 use crate::replication::machine::CopyCounts;
 use crate::types::FileKind;
@@ -15,15 +19,20 @@ use crate::volume::lookup::{resolve, vfs_failure};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetPinStatus>()];
 
+/// Maximum number of affected files named for a directory.
+const MAX_AFFECTED_PATHS: usize = 5;
+/// Number of files between progress reports.
+const PROGRESS_EVERY: u64 = 4096;
+
 impl Operation for GetPinStatus {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PinStatus, Error> {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinStatus, Error> {
         if self.of.is_empty() {
             return Ok(PinStatus::Totals(totals(volume)));
         }
-        let mut pins = status(volume, &self.of)?;
+        let mut pins = status(volume, &self.of, progress)?;
         let stored = pins.iter_mut().filter_map(|pin| match pin {
             SelectedPin::Stored(pin) => Some(&mut **pin),
-            SelectedPin::Empty { .. } => None,
+            SelectedPin::Directory { .. } | SelectedPin::Empty { .. } => None,
         });
         fill_paths(volume, stored)?;
         Ok(PinStatus::Selected { pins })
@@ -59,7 +68,47 @@ fn totals(volume: &Volume) -> PinTotals {
     }
 }
 
-fn status(volume: &Volume, of: &[What]) -> Result<Vec<SelectedPin>, Error> {
+fn directory_totals(
+    volume: &Volume,
+    directory: &What,
+    progress: Progress<'_>,
+) -> Result<DirectoryTotals, Error> {
+    let (mut totals, mut backends) = (DirectoryTotals::default(), BTreeMap::new());
+    each_content(volume, std::slice::from_ref(directory), &mut |path, _, record| {
+        totals.files += 1;
+        totals.bytes = totals.bytes.saturating_add(record.size);
+        *match record.pin {
+            PinState::BelowMin => &mut totals.below_min,
+            PinState::BelowTarget => &mut totals.below_target,
+            PinState::AtTarget => &mut totals.at_target,
+            PinState::OverMax => &mut totals.over_max,
+        } += 1;
+        let is_damaged = record.has_copy(CopyState::Corrupt) || record.has_copy(CopyState::Lost);
+        let is_short = matches!(record.pin, PinState::BelowMin | PinState::BelowTarget);
+        totals.damaged += u64::from(is_damaged);
+        if (is_damaged || is_short) && totals.affected_paths.len() < MAX_AFFECTED_PATHS {
+            totals.affected_paths.push(path.to_owned());
+        }
+        for copy in record.good_copies() {
+            let held = backends.entry(copy.backend.clone()).or_insert_with(|| BackendTotals {
+                id: copy.backend.to_string(),
+                copies: 0,
+                bytes: 0,
+            });
+            held.copies += 1;
+            held.bytes = held.bytes.saturating_add(record.size);
+        }
+        if totals.files.is_multiple_of(PROGRESS_EVERY) {
+            let what = "files checked".into();
+            progress(ProgressReport { what, done: totals.files, total: None });
+        }
+        Ok(())
+    })?;
+    totals.backends = backends.into_values().collect();
+    Ok(totals)
+}
+
+fn status(volume: &Volume, of: &[What], progress: Progress<'_>) -> Result<Vec<SelectedPin>, Error> {
     let mut pins = Vec::new();
     for selector in of {
         let (path, content) = match selector {
@@ -69,9 +118,9 @@ fn status(volume: &Volume, of: &[What]) -> Result<Vec<SelectedPin>, Error> {
                 // This commits the file's pending writes.
                 let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &text))?;
                 if info.inode.kind == FileKind::Directory {
-                    return Err(usage(format!(
-                        "{text} is a directory; `cairn pin ls --prefix` lists the files below it"
-                    )));
+                    let totals = directory_totals(volume, selector, progress)?;
+                    pins.push(SelectedPin::directory(display_path(path), totals));
+                    continue;
                 }
                 (Some(path), info.content.map(|record| (info.link.cid, record)))
             }

@@ -241,6 +241,14 @@ impl PinStatus {
 #[serde(untagged)]
 pub(crate) enum SelectedPin {
     Stored(Box<ListedPin>),
+    /// A directory. It has the keys that [`Pin`] requires, and the totals of the files below it.
+    Directory {
+        path: String,
+        cid: (),
+        copies: Vec<Copy>,
+        missing: String,
+        directory: DirectoryTotals,
+    },
     /// An empty or special file, which has no blocks. It has the keys that [`Pin`] requires.
     Empty {
         path: Option<String>,
@@ -255,12 +263,36 @@ impl SelectedPin {
     pub fn empty(path: Option<String>) -> Self {
         Self::Empty { path, cid: (), copies: Vec::new(), missing: String::new() }
     }
+
+    /// Returns the status of a directory.
+    pub fn directory(path: String, directory: DirectoryTotals) -> Self {
+        Self::Directory { path, cid: (), copies: Vec::new(), missing: String::new(), directory }
+    }
+}
+
+/// The non-empty files at or below a directory. Identical files count separately.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct DirectoryTotals {
+    pub files: u64,
+    /// Total logical size.
+    pub bytes: u64,
+    pub below_min: u64,
+    pub below_target: u64,
+    pub at_target: u64,
+    pub over_max: u64,
+    /// Files with a corrupt or lost replica.
+    pub damaged: u64,
+    /// The files that each location holds.
+    pub backends: Vec<BackendTotals>,
+    /// Paths of the first few files that are below their target or have a damaged replica.
+    pub affected_paths: Vec<String>,
 }
 
 impl From<SelectedPin> for Pin {
     fn from(selected: SelectedPin) -> Self {
         match selected {
             SelectedPin::Stored(pin) => (*pin).into(),
+            SelectedPin::Directory { path, .. } => SelectedPin::empty(Some(path)).into(),
             SelectedPin::Empty { path, copies, missing, .. } => Self {
                 cid: None,
                 path,
