@@ -5,78 +5,101 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
+use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
+use super::pins::select::is_volume_directory;
+use super::pins::text::{copies, files};
+use super::table::Table;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::policy::{
-    DefinePolicy, ExplainPolicy, ListPolicies, Placement, PolicyChange, PolicyExplanation,
-    PolicyPreview, RemovePolicy, SetPolicy, ShowPolicy,
+    DefinePolicy, ExplainPolicy, ListPolicies, Placement, Policies, PolicyChange,
+    PolicyExplanation, PolicyPreview, RemovePolicy, SetPolicy, ShowPolicy,
 };
 use crate::replication::{ReplicationStatus, check_name};
-use crate::types::{Timestamp, printable};
+use crate::types::input::time::local_time;
+use crate::types::{ByteSize, Timestamp, grouped, printable};
 
 pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<(), Failure> {
     match verb {
-        PolicyVerb::Show { of, volume } => show(of, volume, output),
-        PolicyVerb::Set { text, path, dry_run, volume } => set(text, path, dry_run, volume, output),
+        PolicyVerb::Show { of, target } => show(of, target, output)?,
+        PolicyVerb::Set { text, path, dry_run, volume } => {
+            set(text, path, dry_run, volume, output)?
+        }
         PolicyVerb::Define { name, text, volume } => {
             let defined = Target::of_volume(volume)?.call(&DefinePolicy { name, text }, output)?;
-            output.text(&defined, "policy");
+            let verb = if defined.changed { "Updated" } else { "Defined" };
+            let (name, policy) = (&defined.name, &defined.policy);
+            output.lines(&defined, &[format!("{verb} the policy {name}: {policy}")]);
+            if !defined.changed {
+                output.note(&format!("apply it with `cairn policy set {name} PATH`"));
+            }
             note_unknown(&defined.unknown_backends, output);
-            Ok(())
         }
         PolicyVerb::Ls { volume } => {
-            let list = Target::of_volume(volume)?.call(&ListPolicies {}, output)?;
-            let lines = list
-                .policies
-                .iter()
-                .map(|row| format!("{:16} {}", printable(&row.name), printable(&row.text)));
-            output.lines(&list, &lines.collect::<Vec<_>>());
-            for name in &list.undefined {
-                output.note(&format!(
-                    "policy `{}` is in use but not defined; the inherited policy applies",
-                    printable(name)
-                ));
-            }
-            if list.policies.is_empty() {
-                output.note("no named policies; create one with `cairn policy define NAME TEXT`");
-            }
-            Ok(())
+            print_policies(&Target::of_volume(volume)?.call(&ListPolicies {}, output)?, output);
         }
         PolicyVerb::Rm { name, volume } => {
             let response = Target::of_volume(volume)?.call(&RemovePolicy { name }, output)?;
-            output.fields(&response, &["name"]);
-            Ok(())
+            output.lines(&response, &[format!("Removed the policy {}.", response.name)]);
         }
-        PolicyVerb::Explain { path } => {
-            let (target, path) = Target::of_path(&path)?;
+        PolicyVerb::Explain { path, volume } => {
+            let (target, path) = Target::of_path_in(&path, volume)?;
             let response = target.call(&ExplainPolicy { path }, output)?;
             output.lines(&response, &explanation_lines(&response));
-            Ok(())
         }
     }
-}
-
-fn show(of: Option<PathBuf>, volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
-    let name = of.as_deref().and_then(Path::to_str).filter(|text| check_name(text).is_ok());
-    let (target, request) = match (&of, name) {
-        // An existing path takes precedence over a policy name; `./archive` is always a path.
-        (Some(path), None) => of_path(path)?,
-        (Some(path), Some(_)) if path.exists() => of_path(path)?,
-        (_, Some(name)) => {
-            let request = ShowPolicy { path: None, name: Some(name.to_owned()) };
-            (Target::of_volume(volume)?, request)
-        }
-        (None, None) => (Target::of_volume(volume)?, ShowPolicy { path: None, name: None }),
-    };
-    let response = target.call(&request, output)?;
-    output.text(&response, "policy");
     Ok(())
 }
 
-fn of_path(path: &Path) -> Result<(Target, ShowPolicy), Failure> {
-    let (target, path) = Target::of_path(path)?;
-    Ok((target, ShowPolicy { path: Some(path), name: None }))
+fn print_policies(list: &Policies, output: &Output) {
+    let mut table = Table::new(&["NAME", "DEFINITION"]);
+    for row in &list.policies {
+        table.row(vec![printable(&row.name), printable(&row.text)]);
+    }
+    output.lines(list, &if list.policies.is_empty() { Vec::new() } else { table.lines() });
+    for name in &list.undefined {
+        output.note(&format!(
+            "policy `{}` is in use but not defined; the inherited policy applies",
+            printable(name)
+        ));
+    }
+    if list.policies.is_empty() {
+        output.note(
+            "no named policies; create one with `cairn policy define NAME TEXT`, or see the \
+             volume's policy with `cairn policy show`",
+        );
+    }
+}
+
+fn show(of: Option<PathBuf>, at: MountOrVolume, output: &Output) -> Result<(), Failure> {
+    // An existing path takes precedence over a policy name, unless a mount follows it;
+    // `./archive` is always a path.
+    let is_name = |text: &&str| {
+        check_name(text).is_ok() && (at.mountpoint.is_some() || !Path::new(text).exists())
+    };
+    let name = of.as_deref().and_then(Path::to_str).filter(is_name).map(str::to_owned);
+    let volume = match at.mountpoint {
+        None => at.volume,
+        mount => Some(Target::of_volume_or_path(mount, at.volume)?.volume().to_owned()),
+    };
+    let (target, path) = match of.filter(|_| name.is_none()) {
+        Some(dir) if is_volume_directory(&dir) => {
+            (Target::of_volume_or_path(Some(dir), volume)?, None)
+        }
+        Some(path) => {
+            let (target, path) = Target::of_path_in(&path, volume)?;
+            (target, Some(path))
+        }
+        None => (Target::of_volume(volume)?, None),
+    };
+    output.text(&target.call(&ShowPolicy { path, name }, output)?, "policy");
+    Ok(())
+}
+
+/// Returns a path of a response, which is printable already, with a leading slash.
+fn rooted(path: &str) -> String {
+    format!("/{}", path.trim_start_matches('/'))
 }
 
 /// Returns the arguments as (TEXT, PATH), swapping them if only the first is an existing path.
@@ -101,9 +124,13 @@ fn set(
         Failure::new(ErrorCode::Usage, format!("{} is not a valid policy", text.display()))
     })?;
     let (target, path) = match path {
+        // A volume directory stands for the volume's own policy, unlike the root of its mount.
+        Some(dir) if is_volume_directory(&dir) => {
+            (Target::of_volume_or_path(Some(dir), volume)?, None)
+        }
         Some(path) => {
-            let (target, path) = Target::of_path(&path)?;
-            (target, Some(path))
+            let (target, path) = Target::of_path_in(&path, volume)?;
+            (target, Some(path).filter(|path| !(dry_run && path.is_empty())))
         }
         None => (Target::of_volume(volume)?, None),
     };
@@ -114,10 +141,18 @@ fn set(
             output.note("this was a dry run: nothing was changed");
         }
         PolicyChange::Path(change) => {
-            output.text(change, "policy");
+            let (path, count) = (rooted(&change.path), files(change.contents));
+            let text = if change.set.is_empty() {
+                format!("{path} ({count}) now inherits its policy: {}", change.policy)
+            } else {
+                format!("Set the policy of {path} ({count}): {}", change.policy)
+            };
+            output.lines(change, &[text]);
             note_unknown(&change.unknown_backends, output);
         }
-        PolicyChange::Volume(change) => output.text(change, "policy"),
+        PolicyChange::Volume(change) => {
+            output.lines(change, &[format!("Set the volume's policy: {}", change.policy)]);
+        }
     }
     Ok(())
 }
@@ -125,20 +160,27 @@ fn set(
 /// Formats the text output of `cairn policy set --dry-run`.
 fn preview_lines(preview: &PolicyPreview) -> Vec<String> {
     let PolicyPreview { before, after, .. } = preview;
-    let counts = [
-        ("below_min", after.below_min, before.below_min),
-        ("below_target", after.below_target, before.below_target),
-        ("at_target", after.at_target, before.at_target),
-        ("over_max", after.over_max, before.over_max),
+    let mut table = Table::new(&["FILES", "NOW", "AFTER THE CHANGE"]).right_align(&[1, 2]);
+    for (state, before, after) in [
+        ("below minimum", before.below_min, after.below_min),
+        ("below target", before.below_target, after.below_target),
+        ("at target", before.at_target, after.at_target),
+        ("above maximum", before.over_max, after.over_max),
+    ] {
+        table.row(vec![state.into(), grouped(before), grouped(after)]);
+    }
+    let mut lines = vec![
+        format!("The volume's policy would be: {}", printable(&preview.policy)),
+        format!(
+            "It would need {} more ({}) and release {}.",
+            copies(preview.copies_to_make),
+            ByteSize(preview.bytes_to_send),
+            copies(preview.copies_to_give_up)
+        ),
+        String::new(),
     ];
-    let counts = counts.map(|(state, after, before)| format!("{state} {after} (now {before})"));
-    vec![
-        format!("policy             {}", printable(&preview.policy)),
-        format!("contents           {}: {}", preview.contents, counts.join(", ")),
-        format!("copies to make     {}", preview.copies_to_make),
-        format!("bytes to send      {}", preview.bytes_to_send),
-        format!("copies to give up  {}", preview.copies_to_give_up),
-    ]
+    lines.extend(table.lines());
+    lines
 }
 
 fn note_unknown(backends: &[String], output: &Output) {
@@ -152,63 +194,68 @@ fn note_unknown(backends: &[String], output: &Output) {
 
 /// Formats the text output of `cairn policy explain`.
 fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
-    let mut lines = vec![format!("path      {}", printable(&explanation.path))];
-    for rule in &explanation.rules {
-        let (from, text) = (printable(&rule.from), printable(&rule.text));
-        lines.push(format!("rule      {text}  (from {from})"));
-        let Some(rule) = &rule.on_path else { continue };
-        if let Some(definition) = &rule.definition {
-            let name = printable(rule.name.as_deref().unwrap_or_default());
-            lines.push(format!("            {name} is {definition}"));
-        }
-        if let Some(problem) = &rule.problem {
-            lines.push(format!("            {problem}"));
-        }
-    }
-    lines.push(format!("policy    {}", printable(&explanation.policy)));
-    for part in explanation.parts.iter().filter(|part| part.from != "built in") {
-        lines.push(format!(
-            "            {}={}  (from {})",
-            printable(&part.part),
-            printable(&part.value),
-            printable(&part.from)
-        ));
-    }
-    lines.push(format!("fsync     {}", printable(&explanation.wait.text)));
+    let mut lines = vec![format!("Path:     {}", rooted(&explanation.path))];
     if let Some(content) = &explanation.content {
-        lines.push(format!("content   {}", printable(&content.cid)));
-        if content.asked_by.len() > 1 || content.files > 1 {
-            lines.push(format!("            shared by {} files, resulting in", content.files));
-            lines.push(format!("            {}", printable(&content.policy)));
+        lines.push(format!("CID:      {}", content.cid));
+        let status = explanation.status.map_or("", ReplicationStatus::as_str);
+        let (have, target) = explanation.copies.unwrap_or_default();
+        lines.push(format!("Status:   {status}, {have} of {}", copies(target)));
+        if !explanation.missing.is_empty() && have < target {
+            lines.push(format!("Problem:  {}", printable(&explanation.missing)));
         }
-        lines.push(format!(
-            "status    {}",
-            explanation.status.map_or("", ReplicationStatus::as_str)
-        ));
     }
-    lines.extend(explanation.places.iter().map(placement_line));
+    lines.push(format!("Policy:   {}", printable(&explanation.policy)));
+    let shared = explanation.content.as_ref().filter(|one| one.policy != explanation.policy);
+    if let Some(content) = shared {
+        lines.push(format!("Applied:  {}", printable(&content.policy)));
+        lines.push(format!("          (combined for {} with this content)", files(content.files)));
+    }
+    lines.push(format!("Fsync:    waits for {}", printable(&explanation.wait.text)));
     let cost = &explanation.cost;
     if cost.ceiling.is_some() || cost.per_month != "0" || cost.volume_forecast != "0" {
         lines.push(format!(
-            "cost      {} a month, {} once; volume forecast {} this month{}{}",
-            printable(&cost.per_month),
-            printable(&cost.once),
-            printable(&cost.volume_forecast),
+            "Cost:     {} a month, {} once; volume forecast {} this month{}{}",
+            cost.per_month,
+            cost.once,
+            cost.volume_forecast,
             cost.ceiling.as_ref().map(|ceiling| format!(" of {ceiling}")).unwrap_or_default(),
             if cost.above { ": over budget, so cheaper backends are preferred" } else { "" },
         ));
     }
     for id in &explanation.unknown {
-        lines.push(format!("            the policy names an unknown backend `{}`", printable(id)));
+        lines.push(format!("Warning:  the policy names an unknown backend `{}`", printable(id)));
     }
-    if !explanation.missing.is_empty() {
-        lines.push(format!("missing   {}", explanation.missing));
+    lines.extend([String::new(), "Rules, where later ones override earlier ones:".into()]);
+    for rule in &explanation.rules {
+        lines.push(format!("  {}  (from {})", printable(&rule.text), printable(&rule.from)));
+        let Some(rule) = &rule.on_path else { continue };
+        if let Some(definition) = &rule.definition {
+            let name = printable(rule.name.as_deref().unwrap_or_default());
+            lines.push(format!("    {name} is {}", printable(definition)));
+        }
+        lines.extend(rule.problem.iter().map(|problem| format!("    {}", printable(problem))));
     }
+    let parts: Vec<_> = explanation.parts.iter().filter(|part| part.from != "built in").collect();
+    if explanation.rules.len() > 1 && !parts.is_empty() {
+        let mut table = Table::new(&["SETTING", "VALUE", "FROM"]);
+        for part in parts {
+            table.row(vec![printable(&part.part), printable(&part.value), printable(&part.from)]);
+        }
+        lines.push(String::new());
+        lines.extend(table.lines());
+    }
+    lines.push(String::new());
+    let is_new = explanation.content.is_none();
+    let mut table = Table::new(&["LOCATION", if is_new { "FOR A NEW FILE" } else { "COPY" }]);
+    for location in &explanation.places {
+        table.row(vec![printable(&location.id), describe_placement(location)]);
+    }
+    lines.extend(table.lines());
     lines
 }
 
 /// Describes a location's replica and the work planned for it.
-fn placement_line(location: &Placement) -> String {
+fn describe_placement(location: &Placement) -> String {
     let mut phrases = Vec::new();
     if location.preferred {
         phrases.push("preferred".to_owned());
@@ -218,8 +265,9 @@ fn placement_line(location: &Placement) -> String {
     }
     if let Some(copy) = &location.copy {
         let time = Timestamp { nanoseconds: 0, ..copy.at };
-        let time = humantime::format_rfc3339_seconds(time.to_system());
-        phrases.push(format!("{} {time} ({})", copy.state.as_str(), copy.method.as_str()));
+        let time = local_time(&humantime::format_rfc3339_seconds(time.to_system()).to_string());
+        let method = copy.method.as_str().replace('_', " ");
+        phrases.push(format!("{} {time} ({method})", copy.state.as_str()));
     } else if location.chosen {
         phrases.push("chosen".into());
     }
@@ -239,7 +287,7 @@ fn placement_line(location: &Placement) -> String {
     if !location.why_not.is_empty() {
         phrases.push(format!("no copy: {}", location.why_not));
     }
-    format!("place     {:16} {}", printable(&location.id), phrases.join(", "))
+    phrases.join(", ")
 }
 
 const POLICY_PARTS: &str = "\
@@ -258,68 +306,66 @@ TEXT is a comma-separated list of these parts; omitted parts are inherited:
 pub(super) enum PolicyVerb {
     /// Show the effective policy.
     #[command(
-        after_help = "Examples:\n  cairn policy show ~/data/thesis\n  cairn policy show archive --volume ~/volume     (a named policy; ./archive is a path)"
+        after_help = "Examples:\n  cairn policy show ~/data/thesis\n  cairn policy show archive ~/data     (a named policy; ./archive is a path)"
     )]
     Show {
         /// Path in a mount, or a policy name (default: the volume's policy).
+        #[arg(value_name = "PATH|NAME")]
         of: Option<PathBuf>,
-        /// Volume directory.
-        #[arg(long)]
-        volume: Option<PathBuf>,
+        #[command(flatten)]
+        target: MountOrVolume,
     },
-    /// Set the policy of a path, or update parts of the volume's policy.
+    /// Set the policy of a path or of the volume.
     #[command(
         after_long_help = POLICY_PARTS,
-        after_help = "Examples:\n  cairn policy set min=2,target=3 --volume ~/volume\n  cairn policy set min=3,target=4 ~/data/thesis\n  cairn policy set archive ~/data/old            (a named policy)\n  cairn policy set archive,min=3 ~/data/old/tax  (with overrides)\n  cairn policy set '' ~/data/thesis              (inherits again)\n  cairn policy set target=4 --dry-run            (previews the change)\n--help lists the parts."
+        after_help = "Examples:\n  cairn policy set min=2,target=3 ~/volume       (the volume's policy)\n  cairn policy set min=3,target=4 ~/data/thesis\n  cairn policy set archive ~/data/old            (a named policy)\n  cairn policy set archive,min=3 ~/data/old/tax  (with overrides)\n  cairn policy set '' ~/data/thesis              (inherits again)\n  cairn policy set target=4 --dry-run            (previews the change)\n--help lists the parts."
     )]
     Set {
         /// Policy text, or a policy NAME followed by overrides; empty to inherit.
         #[arg(value_name = "TEXT|NAME")]
         text: OsString,
-        /// Path in a mount (default: the volume's policy). The order PATH TEXT is also accepted if
-        /// only the first argument is an existing path.
+        /// Path in a mount, or a volume directory (default: the volume's policy). It may also come
+        /// first.
         path: Option<OsString>,
         /// Report how many copies would be created and released without changing anything. Applies
         /// only to the volume's policy.
         #[arg(long)]
         dry_run: bool,
-        /// Volume directory.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
     /// Create or update a named policy. Changes apply to every file that uses it.
     #[command(
         after_long_help = POLICY_PARTS,
-        after_help = "Example:\n  cairn policy define archive min=3,target=3,distinct=site --volume ~/volume\n\nOmitted parts are taken from the volume's policy. --help lists the parts."
+        after_help = "Example:\n  cairn policy define archive min=3,target=3,distinct=site ~/data\n\nOmitted parts are taken from the volume's policy. --help lists the parts."
     )]
     Define {
         /// Policy name: a letter followed by a-z, 0-9, `-`, `_` or `.`.
         name: String,
         /// Policy text, as comma-separated parts.
         text: String,
-        /// Volume directory.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
     /// List the named policies.
     Ls {
-        /// Volume directory.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
     /// Remove a named policy; fails if it is in use.
     Rm {
         /// Policy name.
         name: String,
-        /// Volume directory.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
-    /// Explain where each rule originates, where the copies are, and why any are missing.
+    /// Explain the policy of a path and the placement of its copies.
     #[command(after_help = "Example:\n  cairn policy explain ~/data/thesis/chapter-1.tex")]
     Explain {
-        /// Path in a mount.
+        /// Path in a mount, or a path from the root of --volume.
         path: PathBuf,
+        #[arg(from_global)]
+        volume: Option<PathBuf>,
     },
 }
 

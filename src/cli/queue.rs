@@ -1,28 +1,38 @@
 //! `cairn queue`: inspects and controls the replication queue.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use clap::Subcommand;
 
 use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
-use super::pins::{
-    PinSelection, RequiredPinSelection, call_in_batches, replica_states, resolve_selectors,
+use super::pins::select::{
+    PinSelection, RequiredPinSelection, call_in_batches, is_root, resolve_exact_selectors,
+    resolve_scope, resolve_selectors,
 };
+use super::pins::text::{files, path_cell};
+use super::table::Table;
 use crate::protocol::failure::Failure;
 use crate::protocol::operations::pins::{Paused, QueueRow};
 use crate::protocol::operations::queue::{
     CancelQueued, ListQueue, PauseQueue, PinsCancelled, PinsRetried, QueueItem, QueueListing,
-    ResumeQueue, RetryQueued,
+    QueuePauses, ResumeQueue, RetryQueued,
 };
-use crate::types::printable;
+use crate::types::input::duration::format_duration;
+use crate::types::input::time::local_time;
+use crate::types::{ByteSize, grouped, printable};
 
-const NOTHING_PAUSED: &str = "nothing is paused";
+/// Maximum number of distinct reasons printed below the queue.
+const MAX_LISTED_REASONS: usize = 8;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum QueueVerb {
-    /// List pending replication, highest risk first, with its reason, age and ETA.
+    /// List the files that wait for copies, most at risk first.
     #[command(
-        after_help = "Examples:\n  cairn queue ls ~/data\n  cairn --json queue ls ~/data --limit 1000 --after CURSOR\n\nItems are listed in processing order, riskiest first: fewest verified copies, then oldest request. Items with no missing copies are last. The ETA is the time until the next attempt, plus the time to transfer the item and those ahead of it at the backend's recent throughput; `unknown` names the backends that the item is waiting for."
+        after_help = "Examples:\n  cairn queue ls ~/data\n  cairn --json queue ls ~/data --limit 1000 --after CURSOR\n\nFiles are listed in processing order: fewest verified copies first, then oldest. The ETA uses each backend's recent throughput."
     )]
     Ls {
         #[command(flatten)]
@@ -36,7 +46,7 @@ pub(super) enum QueueVerb {
     },
     /// Pause uploads to all backends, or to one, until `cairn queue resume`.
     #[command(
-        after_help = "Examples:\n  cairn queue pause ~/data\n  cairn queue pause --backend disk-b --volume ~/volume\n\nA pause persists across restarts. Uploads in progress finish. Writers waiting for copies follow `on_degraded`, as if the backend were unreachable. Reads and metadata replication continue."
+        after_help = "Examples:\n  cairn queue pause ~/data\n  cairn queue pause ~/data --backend disk-b\n\nA pause persists across restarts. Uploads in progress finish. Writers waiting for copies follow `on_degraded`, as if the backend were unreachable. Reads and metadata replication continue."
     )]
     Pause {
         #[command(flatten)]
@@ -55,7 +65,7 @@ pub(super) enum QueueVerb {
     },
     /// Retry delayed or cancelled replication now.
     #[command(
-        after_help = "Examples:\n  cairn queue retry --volume ~/volume     (all)\n  cairn queue retry ~/data/thesis"
+        after_help = "Examples:\n  cairn queue retry ~/data     (the whole queue)\n  cairn queue retry ~/data/thesis"
     )]
     Retry {
         #[command(flatten)]
@@ -63,7 +73,7 @@ pub(super) enum QueueVerb {
     },
     /// Suspend replication of the given files for a day, or until `cairn queue retry`.
     #[command(
-        after_help = "Example:\n  cairn queue cancel ~/data/huge.iso\n\nCancelled pins remain below target and are reported as such. Existing copies are kept."
+        after_help = "Example:\n  cairn queue cancel ~/data/huge.iso\n\nCancelled files remain below target and are reported as such. Existing copies are kept."
     )]
     Cancel {
         #[command(flatten)]
@@ -72,44 +82,62 @@ pub(super) enum QueueVerb {
 }
 
 pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
-    let resolve =
-        |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
+    let resolve = |MountOrVolume { mountpoint, volume }| -> Result<Target, Failure> {
+        let (target, path) = resolve_scope(mountpoint, volume)?;
+        if path.is_some() {
+            output.note("this applies to the queue of the whole volume, not only to that path");
+        }
+        Ok(target)
+    };
     match verb {
         QueueVerb::Ls { target, limit, after } => {
             let listing = fetch_pages(&resolve(target)?, ListQueue { limit, after }, output)?;
-            let mut lines: Vec<String> = listing.items.iter().map(item_line).collect();
-            let pauses = describe_pauses(&listing.paused);
-            if pauses != NOTHING_PAUSED {
-                lines.insert(0, pauses);
-            }
-            output.lines(&listing, &lines);
-            if let Some(next) = &listing.next {
-                output.note(&format!("more results: use --after {next}"));
-            }
+            print_listing(&listing, output);
         }
         QueueVerb::Pause { target, backend } => {
             let response = resolve(target)?.call(&PauseQueue { backend }, output)?;
-            output.lines(&response, &[describe_pauses(&response.paused)]);
+            let (to, resume) = destination(&response);
+            let text = format!("Paused uploads to {to}. Run `{resume}` to continue.");
+            output.lines(&response, &[text]);
         }
         QueueVerb::Resume { target, backend } => {
             let response = resolve(target)?.call(&ResumeQueue { backend }, output)?;
-            output.lines(&response, &[describe_pauses(&response.paused)]);
+            let text = match (describe_pauses(&response.paused), &response.backend) {
+                (None, _) => format!("Resumed uploads to {}.", destination(&response).0),
+                (Some(pauses), Some(id)) => format!("Lifted the pause on {id}, but {pauses}."),
+                (Some(pauses), None) => format!("Resumed the queue, but {pauses}."),
+            };
+            output.lines(&response, &[text]);
         }
         QueueVerb::Retry { named } => {
-            let (target, all) = resolve_selectors(&named.of, named.volume)?;
+            let (target, mut all) = resolve_selectors(&named.of, named.volume)?;
+            if all.iter().any(is_root) {
+                all.clear();
+            }
             let merge =
                 |total: &mut PinsRetried, batch: PinsRetried| total.contents += batch.contents;
             let total = call_in_batches(&target, all, output, |of| RetryQueued { of }, merge)?;
-            output.fields(&total, &["contents"]);
+            let text = match total.contents {
+                0 => "There is nothing to retry.".to_owned(),
+                count => format!("Retrying the replication of {} now.", files(count)),
+            };
+            output.lines(&total, &[text]);
         }
         QueueVerb::Cancel { named } => {
-            let (target, all) = resolve_selectors(&named.of, named.volume)?;
+            let (target, all) = resolve_exact_selectors(named)?;
             let merge = |total: &mut PinsCancelled, batch: PinsCancelled| {
                 total.contents += batch.contents;
                 total.cancelled += batch.cancelled;
             };
             let total = call_in_batches(&target, all, output, |of| CancelQueued { of }, merge)?;
-            output.fields(&total, &["contents", "cancelled"]);
+            let text = match total.cancelled {
+                0 => "There is nothing to cancel: no selected file is queued.".to_owned(),
+                count => format!(
+                    "Suspended the replication of {} for a day. `cairn queue retry` resumes it.",
+                    files(count)
+                ),
+            };
+            output.lines(&total, &[text]);
         }
     }
     Ok(())
@@ -134,36 +162,77 @@ fn fetch_pages(
     }
 }
 
-/// Describes the paused backends in one line.
-fn describe_pauses(paused: &Paused) -> String {
-    match (paused.all, paused.backends.as_slice()) {
-        (true, _) => "the whole queue is paused".to_owned(),
-        (false, []) => NOTHING_PAUSED.to_owned(),
-        (false, ids) => format!("paused: {}", ids.join(", ")),
+/// Returns the backends that a pause or resume applied to, and the command that resumes them.
+fn destination(response: &QueuePauses) -> (&str, String) {
+    match &response.backend {
+        Some(id) => (id, format!("cairn queue resume --backend {id}")),
+        None => ("all backends", "cairn queue resume".into()),
     }
 }
 
-/// Formats an entry's ETA and the reason it is waiting.
-pub(super) fn eta(row: &QueueRow) -> String {
-    let waits = printable(&row.waits);
-    row.eta_s.map_or_else(|| format!("unknown: {waits}"), |s| format!("{s} s: {waits}"))
+/// Describes what is paused, if anything.
+fn describe_pauses(paused: &Paused) -> Option<String> {
+    match (paused.all, paused.backends.as_slice()) {
+        (true, _) => Some("the whole queue is paused; run `cairn queue resume`".into()),
+        (false, []) => None,
+        (false, ids @ [first, ..]) => Some(format!(
+            "uploads to {} are paused; run `cairn queue resume --backend {first}`",
+            ids.join(", ")
+        )),
+    }
 }
 
-fn item_line(item: &QueueItem) -> String {
-    let pin = &item.details;
-    // The row is absent if the pin left the queue while the page was read.
-    let row = pin.queue.as_ref();
-    let reason = row.map_or("-", |row| &row.reason);
-    format!(
-        "{:12} {}/{} {}  {} attempts, next {}, eta {}  {}{}",
-        pin.pin.as_str(),
-        pin.have,
-        pin.target,
-        pin.cid,
-        row.map_or_else(|| "null".to_owned(), |row| row.attempts.to_string()),
-        row.and_then(|row| row.next_try.as_deref()).unwrap_or("now"),
-        row.map_or_else(|| "unknown: -".to_owned(), eta),
-        replica_states(&pin.copies),
-        if reason.is_empty() { String::new() } else { format!("  {}", printable(reason)) },
-    )
+/// Formats the estimated time until an entry is complete.
+pub(super) fn eta(row: &QueueRow) -> String {
+    row.eta_s.map_or_else(|| "unknown".into(), |s| format_duration(Duration::from_secs(s)))
+}
+
+fn print_listing(listing: &QueueListing, output: &Output) {
+    output.lines(listing, &listing_lines(&listing.items));
+    if listing.pending == 0 {
+        output.note("the replication queue is empty");
+    }
+    if let Some(pauses) = describe_pauses(&listing.paused) {
+        output.note(&pauses);
+    }
+    if let Some(next) = &listing.next {
+        let pending = grouped(listing.pending);
+        output.note(&format!("the queue has {pending} entries; for more, use --after {next}"));
+    }
+}
+
+/// Formats the queue as a table, followed by each reason for waiting with its number of files.
+fn listing_lines(items: &[QueueItem]) -> Vec<String> {
+    if items.is_empty() {
+        return Vec::new();
+    }
+    let headers = ["PATH", "SIZE", "COPIES", "ATTEMPTS", "NEXT ATTEMPT", "ETA", "CID"];
+    let mut table = Table::new(&headers).right_align(&[1, 2, 3]);
+    let mut reasons: BTreeMap<&str, u64> = BTreeMap::new();
+    for QueueItem { details: pin, .. } in items {
+        // The row is absent if the pin left the queue while the page was read.
+        let Some(row) = &pin.queue else { continue };
+        table.row(vec![
+            path_cell(None, pin),
+            ByteSize(pin.size).to_string(),
+            format!("{}/{}", pin.have, pin.target),
+            row.attempts.to_string(),
+            row.next_try.as_deref().map_or_else(|| "now".into(), local_time),
+            eta(row),
+            pin.cid.clone(),
+        ]);
+        let reason = if row.reason.is_empty() || row.cancelled { &row.waits } else { &row.reason };
+        *reasons.entry(reason).or_default() += 1;
+    }
+    let mut reasons: Vec<(&str, u64)> = reasons.into_iter().collect();
+    reasons.sort_by_key(|(_, count)| Reverse(*count));
+    let mut lines = table.lines();
+    lines.push(String::new());
+    for (reason, count) in reasons.iter().take(MAX_LISTED_REASONS) {
+        lines.push(format!("{}: {}", files(*count), printable(reason)));
+    }
+    if reasons.len() > MAX_LISTED_REASONS {
+        lines.push("Other files wait for other reasons; see `cairn pin status PATH`.".into());
+    }
+    lines
 }

@@ -1,51 +1,45 @@
 //! `cairn backend`: adds, inspects, reconfigures and removes backends.
 
+use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use url::Url;
 
 use super::migrate::{MoveOptions, print_move_report, print_rebalance_report};
-use super::table::print_table;
+use super::table::{detail_lines, print_table};
+use super::text;
+use crate::backends::BackendSpec;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::car::write_archive;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::cli::volume::setup;
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::operations::archive::ExportBackend;
 use crate::protocol::operations::backend::membership::{
     AddBackend, AddedBackend, ImportBackend, RecoverBackend, RemoveBackend, SetBackend, SetReadOnly,
 };
-use crate::protocol::operations::backend::migration::{DrainBackend, Rebalance, ReplaceBackend};
+use crate::protocol::operations::backend::migration::{
+    DrainBackend, PreviewDrain, Rebalance, ReplaceBackend,
+};
 use crate::protocol::operations::status::report::{GetStatus, ListBackends};
-
-const SHOWN_FIELDS: [&str; 12] = [
-    "id",
-    "kind",
-    "url",
-    "state",
-    "read_only",
-    "domain",
-    "copies",
-    "used_bytes",
-    "capacity_bytes",
-    "cost_per_month",
-    "spent_this_month",
-    "last_error",
-];
+use crate::types::{BackendId, printable};
+use crate::volume::lookup::unknown_backend;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackendVerb {
-    /// Add a backend and replicate missing copies to it.
+    /// Add a backend.
     #[command(
-        after_help = "Examples:\n  cairn backend add /mnt/b/cairn --volume ~/volume\n  cairn backend add 's3://backups/cairn?region=eu-central-1&profile=work' --volume ~/volume\n  cairn backend add 's3://backups/cairn?endpoint=http://nas:9000&auth=file:/home/me/keys'\n  cairn backend add ipfs://127.0.0.1:5001\n  cairn backend add sftp://me@nas/srv/cairn\n\nCredentials never belong in the URL: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, or use profile= or auth=file:PATH (a file with mode 0600 that contains both). The bucket must exist. For all settings, see src/docs/reference/backends/README.md, kubo.md, cluster.md, pinning.md and pinata.md."
+        after_help = "Examples:\n  cairn backend add /mnt/b/cairn ~/data --id disk-b\n  cairn backend add 's3://backups/cairn?region=eu-central-1&profile=work' ~/data\n  cairn backend add 's3://backups/cairn?endpoint=http://nas:9000&auth=file:/home/me/keys'\n  cairn backend add ipfs://127.0.0.1:5001\n  cairn backend add sftp://me@nas/srv/cairn\n\nCredentials never belong in the URL: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, or use profile= or auth=file:PATH (a file with mode 0600 that contains both). The bucket must exist.\nAll settings are in the manual: reference/backends."
     )]
     Add {
         #[arg(help = format!("Backend path or URL: {}", crate::backends::url_forms()))]
         url: String,
-        /// Volume directory or mountpoint.
-        #[arg(long)]
+        /// ID of the new backend, such as `usb` or `nas` (default: its directory or bucket name).
+        #[arg(long, value_name = "NAME")]
+        id: Option<BackendId>,
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
     /// List backends.
@@ -56,18 +50,17 @@ pub(crate) enum BackendVerb {
     },
     /// Show the details of a backend.
     Show {
-        /// Backend ID.
+        /// Backend ID, as in `cairn backend list`.
         id: String,
-        /// Volume directory or mountpoint.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
-    /// Move all copies off a backend, to other backends that the policies allow.
+    /// Move all copies off a backend.
     #[command(
-        after_help = "Examples:\n  cairn backend drain disk-b --wait --volume ~/volume\n  cairn backend drain disk-b --stop     (returns the backend to service)"
+        after_help = "Examples:\n  cairn backend drain disk-b ~/data --dry-run\n  cairn backend drain disk-b ~/data --wait\n  cairn backend drain disk-b --stop     (returns the backend to service)"
     )]
     Drain {
-        /// Backend ID.
+        /// Backend ID, as in `cairn backend list`.
         id: String,
         /// Stop draining and return the backend to service.
         #[arg(long, conflicts_with = "wait")]
@@ -75,28 +68,28 @@ pub(crate) enum BackendVerb {
         /// Wait until the backend is empty, or nothing more can be moved (exit code 4).
         #[arg(long)]
         wait: bool,
-        /// Volume directory or mountpoint.
-        #[arg(long)]
+        /// Show which copies would move where, and change nothing.
+        #[arg(long, conflicts_with_all = ["wait", "stop"])]
+        dry_run: bool,
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
-    /// Remove a backend; fails if it holds the last verified copy of any file.
+    /// Remove a backend, unless it holds the last verified copy of a file.
     Remove {
-        /// Backend ID.
+        /// Backend ID, as in `cairn backend list`.
         id: String,
         /// Remove the backend even if data stored only there is lost.
         #[arg(long)]
         force: bool,
-        /// Volume directory or mountpoint.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
-    /// Adopt data that is already on a backend. Complete content is registered as a copy and
-    /// verified, without an upload.
+    /// Register data that is already on a backend, instead of uploading it.
     #[command(
-        after_help = "Examples:\n  cairn backend import disk-b --dry-run --volume ~/volume\n  cairn backend import disk-b --from /mnt/old/blocks     (files named by their CID)\n\nOnly content that belongs to this volume is imported; to create files from an archive, use `cairn import`. To read a directory or bucket of external files in place, add it as a separate backend with `as_is=1` in its URL."
+        after_help = "Examples:\n  cairn backend import disk-b --dry-run ~/data\n  cairn backend import disk-b --from /mnt/old/blocks     (files named by their CID)\n\nOnly content that belongs to this volume is imported; to create files from an archive, use `cairn import`. To read a directory or bucket of external files in place, add it as a separate backend with `as_is=1` in its URL."
     )]
     Import {
-        /// Backend ID.
+        /// Backend ID, as in `cairn backend list`.
         id: String,
         /// Verify local data and copy it to the backend without using the network. FOLDER holds
         /// files named by CID (flat or in a backend's layout), CAR archives (`*.car`) or a Kubo
@@ -106,16 +99,15 @@ pub(crate) enum BackendVerb {
         /// Report what would be adopted without changing anything.
         #[arg(long)]
         dry_run: bool,
-        /// Volume directory or mountpoint.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
     /// Export the content stored on a backend to a CAR archive, keyed by CID.
     #[command(
-        after_help = "Example:\n  cairn backend export disk-b -o disk-b.car --volume ~/volume\n\nTo export files by path, use `cairn export`."
+        after_help = "Example:\n  cairn backend export disk-b -o disk-b.car ~/data\n\nTo export files by path, use `cairn export`."
     )]
     Export {
-        /// Backend ID.
+        /// Backend ID, as in `cairn backend list`.
         id: String,
         /// Archive to write; `-` for standard output.
         #[arg(short, long)]
@@ -123,97 +115,99 @@ pub(crate) enum BackendVerb {
         /// CAR format version: 1, or 2 (includes an index).
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=2))]
         car_version: u8,
-        /// Volume directory or mountpoint.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
-    /// Replace a backend with a new one. The old backend is removed once all its data is on other
-    /// backends.
+    /// Move the copies of a backend to a new one, then remove it.
     #[command(
-        after_help = "Examples:\n  cairn backend replace disk-b /mnt/new/cairn --wait --volume ~/volume\n  cairn backend replace disk-b --wait     (resumes the replacement)\n  cairn backend replace disk-b --stop     (returns disk-b to service)"
+        after_help = "Examples:\n  cairn backend replace disk-b /mnt/new/cairn --wait ~/data\n  cairn backend replace disk-b --wait     (resumes the replacement)\n  cairn backend replace disk-b --stop     (returns disk-b to service)"
     )]
     Replace {
         /// ID of the backend to replace.
         old: String,
-        /// URL of the new backend.
+        /// Path or URL of the new backend.
         url: Option<String>,
+        /// ID of the new backend (default: its directory or bucket name).
+        #[arg(long, value_name = "NAME", requires = "url")]
+        id: Option<BackendId>,
+        #[command(flatten)]
+        target: MountOrVolume,
         /// Wait until the old backend is removed (exit code 4 if progress stalls).
         #[arg(long)]
         wait: bool,
         /// Cancel the replacement and keep both backends.
         #[arg(long, conflicts_with = "wait")]
         stop: bool,
-        /// Volume directory or mountpoint.
-        #[arg(long)]
-        volume: Option<PathBuf>,
     },
     /// Move copies from fuller backends to emptier ones of the same tier.
     #[command(
-        after_help = "Examples:\n  cairn backend rebalance --dry-run --volume ~/volume\n  cairn backend rebalance --wait\n\nBackends are balanced when none exceeds its share by 5 percent of its capacity."
+        after_help = "Examples:\n  cairn backend rebalance --dry-run ~/data\n  cairn backend rebalance --wait\n\nBackends are balanced when none exceeds its share by 5 percent of its capacity."
     )]
     Rebalance {
         #[command(flatten)]
         options: MoveOptions,
-        /// Volume directory or mountpoint.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
     /// Change a backend's tier, prices, limits or connection settings.
     #[command(
-        after_help = "Examples:\n  cairn backend set disk-b tier=archive bandwidth=10MiB --volume ~/volume\n  cairn backend set disk-b bandwidth=     (restores the default)\n\nThe settings are the backend's URL parameters (src/docs/reference/backends/README.md) and take effect immediately. To move the copies to a different directory, bucket or host, use `cairn backend replace`."
+        after_help = "Examples:\n  cairn backend set disk-b tier=archive bandwidth=10MiB ~/data\n  cairn backend set disk-b bandwidth=     (restores the default)\n\nThe settings are the backend's URL parameters (the manual: reference/backends) and take effect immediately. To move the copies to a different directory, bucket or host, use `cairn backend replace`."
     )]
     Set {
-        /// Backend ID.
+        /// Backend ID, as in `cairn backend list`.
         id: String,
-        /// Settings to change; an empty value removes the setting.
-        #[arg(required = true, value_name = "KEY=VALUE", value_parser = parse_key_value)]
-        settings: Vec<(String, String)>,
-        /// Volume directory or mountpoint.
-        #[arg(long)]
+        /// Settings to change; an empty value removes the setting. A mount or volume may follow.
+        #[arg(required = true, value_name = "KEY=VALUE")]
+        settings: Vec<String>,
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
-    /// Block writes and deletes on a backend. It still serves reads, and its copies still count.
+    /// Stop writing to a backend, but keep reading from it.
     #[command(
-        after_help = "Examples:\n  cairn backend read-only disk-b --volume ~/volume\n  cairn backend read-only disk-b --off"
+        after_help = "Examples:\n  cairn backend read-only disk-b ~/data\n  cairn backend read-only disk-b --off"
     )]
     ReadOnly {
-        /// Backend ID.
+        /// Backend ID, as in `cairn backend list`.
         id: String,
         /// Make the backend writable again.
         #[arg(long)]
         off: bool,
-        /// Volume directory or mountpoint.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
-    /// Return a backend to service: probe it now, clear its failures and verify its copies.
-    #[command(after_help = "Example:\n  cairn backend recover disk-b --wait --volume ~/volume")]
+    /// Reconnect a backend now and verify its copies.
+    #[command(
+        after_help = "Example:\n  cairn backend recover disk-b ~/data --wait\n\nTo restore a lost volume from a backend, use `cairn recover`."
+    )]
     Recover {
-        /// Backend ID.
+        /// Backend ID, as in `cairn backend list`.
         id: String,
         /// Wait until every copy on the backend has been read back.
         #[arg(long)]
         wait: bool,
-        /// Volume directory or mountpoint.
-        #[arg(long)]
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
-    /// Test and time write, read, list and delete operations on a backend.
+    /// Check that a backend can write, read, list and delete.
+    #[command(
+        after_help = "Examples:\n  cairn backend test disk-b ~/data     (a backend of the volume)\n  cairn backend test 's3://backups/cairn' --make     (a new location, before adding it)"
+    )]
     Test {
-        /// Backend URL.
+        /// Backend ID, or the path or URL of any location.
+        #[arg(value_name = "ID|URL")]
         url: String,
-        /// Initialize the backend if necessary, as `cairn backend add` would.
+        /// Set up a new location first, as `cairn backend add` would.
         #[arg(long)]
         make: bool,
+        #[arg(from_global)]
+        volume: Option<PathBuf>,
     },
 }
 
 pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure> {
     match verb {
-        BackendVerb::Add { url, volume } => {
-            let url = absolute(url)?;
-            let response = Target::of_volume(volume)?.call(&AddBackend { url }, output)?;
-            print_added(&response, output);
+        BackendVerb::Add { url, id, volume } => {
+            add(&url, id.as_ref(), &Target::of_volume(volume)?, output)?;
         }
         BackendVerb::List { target } => {
             let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
@@ -224,35 +218,34 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
         }
         BackendVerb::Show { id, volume } => {
             let locations = Target::of_volume(volume)?.call(&ListBackends {}, output)?;
+            let ids = || locations.iter().map(|location| location.id.as_str());
             let found = locations.iter().find(|location| location.id == id);
-            let found = found.ok_or_else(|| {
-                Failure::new(
-                    ErrorCode::NotFound,
-                    format!("backend `{id}` not found; see `cairn backend list`"),
-                )
-            })?;
-            output.fields(found, &SHOWN_FIELDS);
+            let found = found.ok_or_else(|| unknown_backend(&id, ids()))?;
+            output.lines(found, &detail_lines(&found.clone().into()));
         }
         BackendVerb::Remove { id, force, volume } => {
             let response = Target::of_volume(volume)?.call(&RemoveBackend { id, force }, output)?;
-            output.fields(&response, &["id", "last_copies_given_up"]);
+            output.lines(&response, &text::removed(&response));
             for path in &response.given_up_paths {
-                output.note(&format!("data lost: {path}"));
+                output.note(&format!("data lost: {}", printable(path)));
             }
         }
-        BackendVerb::Drain { id, stop, wait, volume } => {
+        BackendVerb::Drain { id, dry_run: true, volume, .. } => {
+            let preview = Target::of_volume(volume)?.call(&PreviewDrain { id }, output)?;
+            output.lines(&preview, &text::drain_preview(&preview));
+            output.note("this was a dry run: nothing was changed");
+        }
+        BackendVerb::Drain { id, stop, wait, volume, .. } => {
             let request = DrainBackend { id, stop, wait };
             let response = Target::of_volume(volume)?.call(&request, output)?;
-            output.fields(&response, &["id", "draining", "copies_left"]);
+            output.lines(&response, &[text::drained(&response)]);
         }
         BackendVerb::Import { id, from, dry_run, volume } => {
             let folder = from.map(std::path::absolute).transpose().map_err(failed)?;
             let folder = folder.map(|path| path.into_os_string().into_vec());
             let request = ImportBackend { id, folder, dry_run };
             let response = Target::of_volume(volume)?.call(&request, output)?;
-            let shown =
-                ["id", "looked", "known", "adopted", "adopted_bytes", "incomplete", "archives"];
-            output.fields(&response, &shown);
+            output.lines(&response, &text::adopted(&response));
             for damage in &response.archives_damaged {
                 output.note(&format!("an archive was only partly read: {damage}"));
             }
@@ -262,61 +255,125 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
             let export = |fd| target.call(&ExportBackend { id, fd, version }, output);
             write_archive(&file, &["id", "cid", "contents", "blocks", "bytes"], export, output)?;
         }
-        BackendVerb::Replace { old, url, wait, stop, volume } => {
-            let url = url.map(absolute).transpose()?;
-            let (target, adds) = (Target::of_volume(volume)?, url.is_some());
-            print_move_report(
-                &target.call(&ReplaceBackend { old, url, wait, stop }, output)?,
-                output,
-            );
-            if adds {
-                note_safety_warnings(&target, output)?;
-            }
+        BackendVerb::Replace { old, url, id, target, wait, stop } => {
+            replace(ReplaceBackend { old, url, wait, stop }, id.as_ref(), target, output)?;
         }
         BackendVerb::Rebalance { options: MoveOptions { wait, dry_run, stop }, volume } => {
             let request = Rebalance { wait, dry_run, stop };
             print_rebalance_report(&Target::of_volume(volume)?.call(&request, output)?, output);
         }
-        BackendVerb::Set { id, settings, volume } => {
-            let request = SetBackend { id, values: settings.into_iter().collect() };
-            let response = Target::of_volume(volume)?.call(&request, output)?;
-            output.fields(&response, &["id", "url", "contents_considered"]);
-        }
+        BackendVerb::Set { id, settings, volume } => set(id, settings, volume, output)?,
         BackendVerb::ReadOnly { id, off, volume } => {
             let request = SetReadOnly { id, off };
             let response = Target::of_volume(volume)?.call(&request, output)?;
-            output.fields(&response, &["id", "read_only", "state"]);
+            output.lines(&response, &[text::read_only(&response)]);
         }
         BackendVerb::Recover { id, wait, volume } => {
             let request = RecoverBackend { id, wait };
             let response = Target::of_volume(volume)?.call(&request, output)?;
-            output.fields(&response, &["id", "state", "proven", "waiting", "bad"]);
+            output.lines(&response, &[text::recovered(&response)]);
         }
-        BackendVerb::Test { url, make } => setup::backend_test(&url, make, output)?,
+        BackendVerb::Test { url, make, volume } => super::test::test(&url, make, volume, output)?,
     }
     Ok(())
 }
 
-fn parse_key_value(text: &str) -> Result<(String, String), String> {
-    let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
-    let pair = pair.ok_or("expected KEY=VALUE, such as tier=archive")?;
-    Ok((pair.0.to_owned(), pair.1.to_owned()))
+/// Returns the volume if `word` is an existing mountpoint or volume directory.
+pub(super) fn volume_named_by(word: &str) -> Option<Target> {
+    let found = Target::of_path(Path::new(word)).ok();
+    found.filter(|(_, inner)| inner.is_empty()).map(|(target, _)| target)
+}
+
+fn replace(
+    mut request: ReplaceBackend,
+    id: Option<&BackendId>,
+    at: MountOrVolume,
+    output: &Output,
+) -> Result<(), Failure> {
+    // A mount or a volume cannot be a backend, so in the place of the URL it names the volume.
+    let mount = at
+        .mountpoint
+        .or_else(|| request.url.take_if(|url| volume_named_by(url).is_some()).map(PathBuf::from));
+    let target = Target::of_volume_or_path(mount, at.volume)?;
+    request.url = request.url.map(|url| absolute(&url, id)).transpose()?;
+    print_move_report(&target.call(&request, output)?, output);
+    if request.url.is_some() {
+        note_safety_warnings(&target, output)?;
+    }
+    Ok(())
+}
+
+fn set(
+    id: String,
+    mut words: Vec<String>,
+    volume: Option<PathBuf>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let is_mount = |word: &String| {
+        volume_named_by(word).is_some() || !word.contains('=') && Path::new(word).exists()
+    };
+    let count = words.len();
+    let mount = words.pop_if(|word| count > 1 && is_mount(word)).map(PathBuf::from);
+    let mut request = SetBackend { id, values: BTreeMap::new() };
+    for word in &words {
+        let Some((key, value)) = word.split_once('=').filter(|(key, _)| !key.is_empty()) else {
+            // The word is not repeated, because it may be a misplaced secret.
+            return Err(usage("write each setting as KEY=VALUE, such as tier=archive"));
+        };
+        if request.values.insert(key.to_owned(), value.to_owned()).is_some() {
+            return Err(usage(format!("`{}` is given twice; keep one value", printable(key))));
+        }
+    }
+    let response = Target::of_volume_or_path(mount, volume)?.call(&request, output)?;
+    output.lines(&response, &[text::changed(&response)]);
+    Ok(())
 }
 
 /// Resolves a relative backend path against the caller's working directory, which differs from the
-/// daemon's.
-fn absolute(url: String) -> Result<String, Failure> {
-    let spec = crate::backends::BackendSpec::parse(&url, &[])
-        .map_err(|e| Failure::new(ErrorCode::Usage, e.to_string()))?;
-    Ok(if url.contains("id=") || url.contains(':') { url } else { spec.url })
+/// daemon's, and adds the ID that `--id` gives.
+fn absolute(address: &str, id: Option<&BackendId>) -> Result<String, Failure> {
+    let url = BackendSpec::absolute_url(address).map_err(usage)?;
+    let Some(id) = id else { return Ok(url) };
+    match BackendSpec::given_id(&url).map_err(usage)? {
+        Some(given) if given == *id => Ok(url),
+        Some(given) => Err(usage(format!("--id is {id}, but the URL has id={given}; keep one"))),
+        None => {
+            let mut url = Url::parse(&url).map_err(usage)?;
+            url.query_pairs_mut().append_pair("id", id.as_str());
+            Ok(url.into())
+        }
+    }
+}
+
+fn add(
+    address: &str,
+    id: Option<&BackendId>,
+    target: &Target,
+    output: &Output,
+) -> Result<(), Failure> {
+    let request = AddBackend { url: absolute(address, id)? };
+    let added = target.call(&request, output)?;
+    print_added(&added, output);
+    let is_derived = !added.moved && BackendSpec::given_id(&request.url).map_err(usage)?.is_none();
+    let base = BackendSpec::parse(&request.url, &[]).map_err(usage)?.id;
+    // Derived IDs are released behaviour that scripts rely on, so a poor one is only pointed out.
+    if is_derived && (added.id != base || base.as_str() == "cairn") {
+        let id = &added.id;
+        output.note(&format!(
+            "the ID {id} comes from the address; for a clearer one, run `cairn backend remove \
+             {id}` and add it again with --id NAME"
+        ));
+    }
+    Ok(())
 }
 
 fn print_added(added: &AddedBackend, output: &Output) {
-    output.fields(added, &["id", "url", "contents_considered"]);
+    output.lines(added, &[text::added(added)]);
     if let Some(twin) = &added.same_place_as {
+        let id = &added.id;
         output.note(&format!(
-            "this backend is on the same device as `{twin}`, so copies on both count as one. Use \
-             another disk, or declare a separate failure domain with ?domain=NAME"
+            "warning: this backend is on the same device as `{twin}`, so copies on both count as one. Use \
+             another disk or, if they do fail separately, run `cairn backend set {id} domain=NAME`"
         ));
     }
     if let Some(warning) = &added.warning {

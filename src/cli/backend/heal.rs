@@ -1,62 +1,95 @@
 //! `cairn heal` and `cairn trim`: create missing replicas and release surplus ones.
 
-use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use clap::Args;
 
+use super::text::time_left;
 use crate::cli::args::target::MountOrVolume;
-use crate::cli::client::Target;
 use crate::cli::output::Output;
+use crate::cli::pins::select::resolve_scope;
+use crate::cli::pins::text::files;
 use crate::protocol::failure::Failure;
 use crate::protocol::operations::backend::heal::{self, HealReport, Trim};
+use crate::types::{ByteSize, grouped, printable, printable_path};
 
 pub(crate) fn heal(args: Heal, output: &Output) -> Result<(), Failure> {
-    let (target, path) = match (args.path, args.volume) {
-        (Some(path), None) => {
-            let (target, path) = Target::of_path(&path)?;
-            (target, Some(path))
-        }
-        (Some(path), volume) => {
-            (Target::of_volume(volume)?, Some(path.as_os_str().as_bytes().to_vec()))
-        }
-        (None, volume) => (Target::of_volume_or_path(args.mountpoint, volume)?, None),
+    let (target, path) = resolve_scope(args.path.or(args.mountpoint), args.volume)?;
+    let mut scope = match &path {
+        Some(path) => format!("in /{}", printable_path(path)),
+        None => "in the volume".to_owned(),
     };
+    if let Some(id) = &args.backend {
+        scope = format!("{scope} with a copy on {}", printable(id));
+    }
     let request = heal::Heal { backend: args.backend, path, wait: args.wait };
-    print_heal_report(&target.call(&request, output)?, output);
+    let report = target.call(&request, output)?;
+    let (due, size) = (files(report.due), ByteSize(report.due_bytes));
+    let text = match (report.due, args.wait) {
+        (0, _) if report.cannot.is_empty() => {
+            format!("Nothing to heal: checked {} {scope}.", files(report.contents))
+        }
+        (0, _) => format!("No missing copy {scope} can be created now."),
+        (_, false) => format!("Healing {due} ({size}) {scope}{}.", time_left(report.eta_s)),
+        (_, true) if report.left == 0 => format!("Healed {due} ({size}) {scope}."),
+        (_, true) => {
+            format!("Healed {} of {due} {scope}; the rest stay queued.", grouped(report.healed))
+        }
+    };
+    print_report(&report, text, output);
     Ok(())
 }
 
 pub(crate) fn trim(target: MountOrVolume, wait: bool, output: &Output) -> Result<(), Failure> {
-    let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    print_heal_report(&target.call(&Trim { wait }, output)?, output);
+    let (target, path) = resolve_scope(target.mountpoint, target.volume)?;
+    if path.is_some() {
+        output.note("trimming applies to the whole volume, not only to that path");
+    }
+    let report = target.call(&Trim { wait }, output)?;
+    let due = files(report.due);
+    let text = match (report.due, wait) {
+        (0, _) if report.contents == 0 => {
+            "Nothing to trim: no file has more copies than its policy's max.".to_owned()
+        }
+        (0, _) => "No surplus copy can be released now.".to_owned(),
+        (_, false) => format!("Releasing the surplus copies of {due}."),
+        (_, true) if report.left == 0 => format!("Released the surplus copies of {due}."),
+        (_, true) => format!(
+            "Released the surplus copies of {} of {due}; the rest stay queued.",
+            grouped(report.healed)
+        ),
+    };
+    print_report(&report, text, output);
     Ok(())
 }
 
-fn print_heal_report(report: &HealReport, output: &Output) {
-    output.fields(report, &["scope", "due", "due_bytes", "healed", "left", "eta_s"]);
+fn print_report(report: &HealReport, summary: String, output: &Output) {
+    output.lines(report, &[summary]);
     for blocked in &report.cannot {
-        output.note(&format!("{} pins were left unchanged: {}", blocked.contents, blocked.reason));
+        let names = if blocked.paths.is_empty() { &blocked.first } else { &blocked.paths };
+        let more = if (names.len() as u64) < blocked.contents { ", ..." } else { "" };
+        let (count, reason) = (files(blocked.contents), printable(&blocked.reason));
+        output.note(&format!("{count} left unchanged ({}{more}): {reason}", names.join(", ")));
     }
 }
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn heal ~/data --wait\n  cairn heal --volume ~/volume --backend disk-b\n  cairn heal --path ~/data/thesis --wait\n\nExits with code 4 and reports the reason if any pins remain below their min."
+    after_help = "Examples:\n  cairn heal ~/data --wait\n  cairn heal ~/data --backend disk-b\n  cairn heal ~/data/thesis --wait\n\nExits with code 4 and reports the reason if any file stays below its minimum."
 )]
 pub(crate) struct Heal {
-    /// Mountpoint, or any path inside the mount.
+    /// Mount or volume to heal, or a file or directory in a mount.
+    #[arg(value_name = "PATH")]
     pub mountpoint: Option<PathBuf>,
     /// Heal only files that have, or had, a copy on this backend.
     #[arg(long, value_name = "ID", conflicts_with = "path")]
     pub backend: Option<String>,
-    /// Heal only files under this path in a mount (with --volume, relative to the volume root).
+    /// The same as the PATH argument.
     #[arg(long, value_name = "PATH", conflicts_with = "mountpoint")]
     pub path: Option<PathBuf>,
     /// Wait until healing finishes or can make no more progress.
     #[arg(long)]
     pub wait: bool,
-    /// Volume directory.
-    #[arg(long)]
+    #[arg(from_global)]
     pub volume: Option<PathBuf>,
 }

@@ -1,74 +1,85 @@
 //! `cairn simulate-loss`: reports the impact of losing one or more backends.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 
+use super::command::volume_named_by;
+use super::table::totals_lines;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::protocol::failure::Failure;
-use crate::protocol::operations::backend::heal::{self, LossReport, LossTally};
-use crate::types::{BackendId, ByteSize, printable};
-
-fn format_tally(tally: &LossTally) -> String {
-    format!("{} pins ({})", tally.contents, ByteSize(tally.bytes))
-}
+use crate::cli::pins::text::{copies, files};
+use crate::cli::table::Table;
+use crate::protocol::failure::{Failure, usage};
+use crate::protocol::operations::backend::heal::{self, HealEstimate, LossReport, LossTally};
+use crate::protocol::operations::pins::BackendTotals;
+use crate::protocol::operations::status::report::ListBackends;
+use crate::types::input::duration::format_duration;
+use crate::types::{BackendId, ByteSize, grouped, printable};
 
 pub(crate) fn simulate(args: SimulateLoss, output: &Output) -> Result<(), Failure> {
-    let target = Target::of_volume(args.volume)?;
-    let report = target.call(&heal::SimulateLoss { ids: args.backends }, output)?;
+    let mut ids = args.backends;
+    let mount = match ids.last() {
+        Some(word) if names_volume(word, args.volume.as_ref(), output)? => ids.pop(),
+        _ => None,
+    };
+    if ids.is_empty() {
+        return Err(usage("name a backend before the mount: `cairn simulate-loss BACKEND MOUNT`"));
+    }
+    let target = Target::of_volume_or_path(mount.map(PathBuf::from), args.volume)?;
+    let report = target.call(&heal::SimulateLoss { ids }, output)?;
     output.lines(&report, &lines(&report));
     Ok(())
 }
 
+/// Returns whether the last argument names the volume. A backend with that id takes precedence.
+fn names_volume(word: &str, volume: Option<&PathBuf>, output: &Output) -> Result<bool, Failure> {
+    if word.parse::<BackendId>().is_err() {
+        return Ok(Path::new(word).exists());
+    }
+    if volume_named_by(word).is_none() {
+        return Ok(false);
+    }
+    // The word can be an id only if the volume is known without it.
+    let Ok(target) = Target::of_volume(volume.cloned()) else { return Ok(true) };
+    Ok(target.call(&ListBackends {}, output)?.iter().all(|location| location.id != word))
+}
+
+fn joined(ids: &[BackendId]) -> String {
+    ids.iter().map(BackendId::as_str).collect::<Vec<_>>().join(", ")
+}
+
+fn amount(tally: &LossTally) -> String {
+    format!("{} ({})", files(tally.contents), ByteSize(tally.bytes))
+}
+
 fn lines(report: &LossReport) -> Vec<String> {
-    let LossReport { heal, cost, .. } = report;
-    let mut lines = vec![
-        format!("lost          {}", format_tally(&report.lost)),
-        format!(
-            "uncertain     {}, whose remaining copies are unverified",
-            format_tally(&report.uncertain)
-        ),
-        format!("below min     {}", format_tally(&report.below_min)),
-        format!("below target  {}", format_tally(&report.below_target)),
-        format!("to heal       {} copies, {}", heal.copies, ByteSize(heal.bytes)),
-    ];
-    for backend in &heal.backends {
-        lines.push(format!(
-            "              {} copies, {} to {}",
-            backend.copies,
-            ByteSize(backend.bytes),
-            backend.id
-        ));
-    }
-    let unmeasured: Vec<&str> = heal.not_measured.iter().map(BackendId::as_str).collect();
-    lines.push(match heal.seconds {
-        Some(seconds) => {
-            format!("time          {}", humantime::format_duration(Duration::from_secs(seconds)))
-        }
-        None => format!(
-            "time          unknown: nothing was uploaded to {} since mounting; set bandwidth= in \
-             its URL for an estimate",
-            unmeasured.join(", ")
-        ),
-    });
-    lines.push(format!("cost          {} once, {} a month", cost.once, cost.per_month));
-    if heal.unplaced_copies > 0 {
-        lines.push(format!(
-            "no backend    for {} copies, {}: add a backend, or set a lower target",
-            heal.unplaced_copies,
-            ByteSize(heal.unplaced_bytes)
-        ));
-        for rejection in &heal.unplaced_because {
-            lines.push(format!(
-                "              {}: {} ({} times)",
-                rejection.id, rejection.reason, rejection.times
-            ));
+    let gone = joined(&report.gone);
+    let mut lines = vec![match (report.lost.contents, report.uncertain.contents) {
+        (0, 0) => format!("Without {gone}, no data would be lost."),
+        (0, _) => format!("Without {gone}, data might be lost."),
+        _ => format!("Without {gone}, {} would be lost.", amount(&report.lost)),
+    }];
+    for (tally, effect) in [
+        (&report.uncertain, "would have only unverified or unreachable copies"),
+        (&report.below_min, "would fall below the minimum number of copies"),
+        (&report.below_target, "would fall below the target"),
+        (&report.lost_before, "had no good copy to begin with"),
+    ] {
+        if tally.contents > 0 {
+            lines.push(format!("{} {effect}.", amount(tally)));
         }
     }
-    for file in &report.paths {
-        lines.push(format!("{:13} {}", file.harm, printable(&file.path)));
+    lines.extend(heal_lines(report));
+    lines.extend(unplaced_lines(&report.heal));
+    if !report.paths.is_empty() {
+        let mut table = Table::new(&["EFFECT", "MOST AFFECTED FILES"]);
+        for file in &report.paths {
+            table.row(vec![file.harm.replace('_', " "), printable(&file.path)]);
+        }
+        lines.push(String::new());
+        lines.extend(table.lines());
     }
     if !report.paths_of_all_files {
         lines.push("The list of paths may be incomplete: not all files were scanned.".into());
@@ -76,15 +87,60 @@ fn lines(report: &LossReport) -> Vec<String> {
     lines
 }
 
+fn heal_lines(LossReport { heal, cost, .. }: &LossReport) -> Vec<String> {
+    if heal.copies == 0 {
+        return Vec::new();
+    }
+    let (count, size) = (copies(heal.copies), ByteSize(heal.bytes));
+    let mut lines = vec![String::new(), format!("Healing would create {count} ({size}):")];
+    let shares = heal.backends.iter().map(|share| BackendTotals {
+        id: share.id.to_string(),
+        copies: share.copies,
+        bytes: share.bytes,
+    });
+    lines.extend(totals_lines("BACKEND", &shares.collect::<Vec<_>>()));
+    lines.push(match heal.seconds {
+        Some(s) => format!("It would take about {}.", format_duration(Duration::from_secs(s))),
+        None => format!(
+            "The time is unknown: nothing was uploaded to {} since mounting, and no bandwidth= is \
+             set.",
+            joined(&heal.not_measured)
+        ),
+    });
+    if cost.once != "0" || cost.per_month != "0" {
+        lines.push(format!("It would cost {} once and {} a month.", cost.once, cost.per_month));
+    }
+    lines
+}
+
+fn unplaced_lines(heal: &HealEstimate) -> Vec<String> {
+    if heal.unplaced_copies == 0 {
+        return Vec::new();
+    }
+    let (count, size) = (copies(heal.unplaced_copies), ByteSize(heal.unplaced_bytes));
+    let mut lines = vec![
+        String::new(),
+        format!("No backend could take {count} ({size}); add a backend, or set a lower target."),
+    ];
+    if !heal.unplaced_because.is_empty() {
+        let mut table = Table::new(&["BACKEND", "FILES", "REASON"]).right_align(&[1]);
+        for row in &heal.unplaced_because {
+            table.row(vec![row.id.to_string(), grouped(row.times), row.reason.clone()]);
+        }
+        lines.extend(table.lines());
+    }
+    lines
+}
+
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn simulate-loss disk-b --volume ~/volume\n  cairn simulate-loss local disk-b --json     (loses this machine and that disk together)\n\nThe simulation changes nothing. lost: no copy would remain; uncertain: no verified copy would remain."
+    after_help = "Examples:\n  cairn simulate-loss disk-b ~/data\n  cairn simulate-loss local disk-b ~/data     (loses this machine and that disk together)\n\nThe simulation changes nothing. Identical files count once."
 )]
 pub(crate) struct SimulateLoss {
-    /// Backends to treat as lost at the same time; `local` is the local store.
+    /// Backends to treat as lost at the same time; `local` is the local store. A mount or volume
+    /// may follow.
     #[arg(required = true, value_name = "BACKEND")]
     pub backends: Vec<String>,
-    /// Volume directory.
-    #[arg(long)]
+    #[arg(from_global)]
     pub volume: Option<PathBuf>,
 }

@@ -1,49 +1,84 @@
 //! `cairn migrate`, and the options and report that all replica moves share.
 
-use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use clap::Args;
 
 use crate::cli::client::Target;
 use crate::cli::output::Output;
+use crate::cli::pins::select::resolve_scope;
+use crate::cli::pins::text::copies;
 use crate::protocol::failure::Failure;
-use crate::protocol::operations::backend::migration::{self, MigrationReport, RebalanceReport};
-use crate::protocol::operations::status::report::Move;
+use crate::protocol::operations::backend::migration::{
+    self, MigrationReport, RebalanceReport, plain_reason,
+};
+use crate::types::{ByteSize, counted};
 
-const SHOWN_FIELDS: [&str; 5] = ["what", "moved", "moved_bytes", "left", "left_bytes"];
+/// Words the state of a move as a sentence.
+fn summary(report: &MigrationReport) -> String {
+    let job = &report.job;
+    let route = match (&job.from, &job.to) {
+        (Some(from), Some(to)) => format!("from {from} to {to}"),
+        _ => "to emptier backends".to_owned(),
+    };
+    let moved = format!("{} ({})", copies(job.moved), ByteSize(job.moved_bytes));
+    let left = format!("{} ({})", copies(job.left), ByteSize(job.left_bytes));
+    let replaced = job.from.as_ref().zip(job.to.as_ref()).filter(|_| job.kind == "replace");
+    let is_idle = job.left == 0 && job.moved == 0 && job.waits.is_empty();
+    match replaced {
+        _ if report.stopped => format!("Stopped moving copies {route}, after {moved}."),
+        Some((old, new)) if report.done => {
+            format!("Replaced {old} with {new}: moved {moved} and removed {old}.")
+        }
+        Some((old, new)) => format!(
+            "Replacing {old} with {new}: {left} to move. {old} is removed once it is empty; \
+             `cairn backend replace {old} --wait` follows the progress."
+        ),
+        None if is_idle => format!("There are no copies to move {route}."),
+        None if report.dry_run => format!("Would move {left} {route}."),
+        None if report.done => format!("Moved {moved} {route}."),
+        None => format!("Moving {left} {route} in the background; --wait follows the progress."),
+    }
+}
 
 pub(super) fn print_move_report(report: &MigrationReport, output: &Output) {
-    output.fields(report, &SHOWN_FIELDS);
-    note_unmoved(&report.job, output);
+    output.lines(report, &[summary(report)]);
+    note_unmoved(report, output);
 }
 
 pub(super) fn print_rebalance_report(report: &RebalanceReport, output: &Output) {
-    output.fields(report, &SHOWN_FIELDS);
+    output.lines(report, &[summary(&report.migration)]);
     for id in &report.room_not_known {
-        output.note(&format!("{id} was skipped because it does not report its capacity"));
+        output.note(&format!(
+            "{id} was skipped because its capacity is unknown; set it with `cairn backend set \
+             {id} capacity=SIZE`"
+        ));
     }
-    note_unmoved(&report.migration.job, output);
+    note_unmoved(&report.migration, output);
 }
 
-fn note_unmoved(job: &Move, output: &Output) {
-    for (counts, verb) in [(&job.stays, "were not moved"), (&job.waits, "are waiting")] {
-        for (reason, count) in counts {
-            output.note(&format!("{count} pins {verb}: {reason}"));
-        }
+fn note_unmoved(report: &MigrationReport, output: &Output) {
+    for (reason, count) in &report.job.stays {
+        let count = counted(*count, "copy stays", "copies stay");
+        output.note(&format!("{count} in place: {}", plain_reason(reason)));
+    }
+    for (reason, count) in &report.job.waits {
+        let count = counted(*count, "copy has", "copies have");
+        output.note(&format!("{count} to wait: {}", plain_reason(reason)));
+    }
+    if report.dry_run {
+        output.note("this was a dry run: nothing was changed");
     }
 }
 
 pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<(), Failure> {
-    let (target, path) = match (args.path, args.volume) {
-        (Some(path), None) => {
-            let (target, path) = Target::of_path(&path)?;
+    let (target, path) = match (args.path, args.mountpoint) {
+        // An explicit --path keeps the job's scope even at the root, so --stop finds that job.
+        (Some(path), mount) => {
+            let (target, path) = Target::of_path_in(&path, args.volume.or(mount))?;
             (target, Some(path))
         }
-        (Some(path), volume) => {
-            (Target::of_volume(volume)?, Some(path.as_os_str().as_bytes().to_vec()))
-        }
-        (None, volume) => (Target::of_volume(volume)?, None),
+        (None, mount) => resolve_scope(mount, args.volume)?,
     };
     let MoveOptions { wait, dry_run, stop } = args.options;
     let (from, to) = (args.from, args.to);
@@ -54,20 +89,22 @@ pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<(), Failure> {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn migrate disk-b disk-c --dry-run --volume ~/volume\n  cairn migrate disk-b disk-c --path ~/data/old --wait\n  cairn migrate disk-b disk-c --stop --volume ~/volume\n\nEach new copy is written and verified before the old one is released.\nCopies that a policy requires in their current location are not moved."
+    after_help = "Examples:\n  cairn migrate disk-b disk-c ~/data --dry-run\n  cairn migrate disk-b disk-c ~/data/old --wait\n  cairn migrate disk-b disk-c ~/data --stop\n\nEach new copy is written and verified before the old one is released.\nCopies that a policy requires in their current location are not moved."
 )]
 pub(crate) struct Migrate {
     /// ID of the source backend.
     pub from: String,
     /// ID of the destination backend.
     pub to: String,
-    /// Move only files under this path in a mount (with --volume, relative to the volume root).
+    /// Mount or volume, or a file or directory in a mount whose copies are moved.
+    #[arg(value_name = "PATH")]
+    pub mountpoint: Option<PathBuf>,
+    /// Move only the copies of files under this path.
     #[arg(long)]
     pub path: Option<PathBuf>,
     #[command(flatten)]
     pub options: MoveOptions,
-    /// Volume directory.
-    #[arg(long)]
+    #[arg(from_global)]
     pub volume: Option<PathBuf>,
 }
 

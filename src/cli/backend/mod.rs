@@ -5,3 +5,5 @@ pub(super) mod heal;
 pub(super) mod loss;
 pub(super) mod migrate;
 pub(super) mod table;
+mod test;
+mod text;

@@ -1,10 +1,12 @@
-//! The backend table of `cairn backend list` and `cairn status`.
+//! The tables and details of backends.
 
 use crate::cli::output::{line, or_dash};
+use crate::cli::table::Table;
+use crate::protocol::operations::pins::BackendTotals;
 use crate::protocol::operations::status::report::Backend;
 use crate::protocol::operations::status::volume::{Location, as_backends};
 use crate::replication::BackendState;
-use crate::types::{ByteSize, printable};
+use crate::types::{ByteSize, grouped, printable, readable_url};
 
 /// Returns the text of the `state` column, in which a mode takes precedence over the health.
 fn state_label(backend: &Backend) -> &'static str {
@@ -21,44 +23,85 @@ fn state_label(backend: &Backend) -> &'static str {
     }
 }
 
-/// Prints one row per location, followed by its problems and cache usage.
+/// Formats a backend's URL for people.
+pub(super) fn shown_url(url: &str) -> String {
+    printable(&readable_url(url))
+}
+
+/// Describes a location's problems and cache usage.
+fn remarks(backend: &Backend) -> Vec<String> {
+    let mut remarks = Vec::new();
+    if !backend.last_error.is_empty() {
+        remarks.push(printable(&backend.last_error));
+    }
+    if backend.stopped {
+        remarks.push("reached its stop= threshold and accepts no new copies".into());
+    }
+    if let Some(cache) = &backend.cache {
+        remarks.push(format!(
+            "limit {}: {} evictable, {} awaiting copies, {} awaiting verification",
+            ByteSize(cache.budget_bytes),
+            ByteSize(cache.evictable_bytes),
+            ByteSize(cache.waits_for_copies_bytes),
+            ByteSize(cache.waits_for_proof_bytes),
+        ));
+        remarks.extend(cache.above_budget.iter().map(|why| format!("{why}; writes continue")));
+    }
+    if !backend.copies_count {
+        remarks.push("copies on this backend do not count toward the policy".into());
+    }
+    remarks
+}
+
+/// Prints one row per location, followed by their problems and the cache usage.
 pub(crate) fn print_table(locations: &[Location]) {
-    line(&format!(
-        "{:16} {:7} {:10} {:>8} {:>11} {:>11}  {}",
-        "backend", "kind", "state", "copies", "used", "capacity", "url"
-    ));
-    let note = |text: &str| line(&format!("{:16} {text}", ""));
+    let headers = ["BACKEND", "KIND", "STATE", "COPIES", "USED", "CAPACITY", "URL"];
+    let (mut table, mut notes) = (Table::new(&headers).right_align(&[3, 4, 5]), Vec::new());
     for backend in as_backends(locations) {
-        line(&format!(
-            "{:16} {:7} {:10} {} {:>11} {:>11}  {}",
-            printable(&backend.id),
+        let id = printable(&backend.id);
+        notes.extend(remarks(&backend).into_iter().map(|remark| format!("{id}: {remark}")));
+        table.row(vec![
+            id,
             printable(&backend.kind),
-            state_label(&backend),
-            backend.copies,
+            state_label(&backend).into(),
+            grouped(backend.copies),
             ByteSize(backend.used_bytes).to_string(),
             or_dash(backend.capacity_bytes.map(ByteSize)),
-            printable(&backend.url),
-        ));
-        if !backend.last_error.is_empty() {
-            note(&printable(&backend.last_error));
-        }
-        if backend.stopped {
-            note("reached its stop= threshold and accepts no new copies");
-        }
-        if let Some(cache) = &backend.cache {
-            note(&format!(
-                "limit {}: {} evictable, {} awaiting copies, {} awaiting verification",
-                ByteSize(cache.budget_bytes),
-                ByteSize(cache.evictable_bytes),
-                ByteSize(cache.waits_for_copies_bytes),
-                ByteSize(cache.waits_for_proof_bytes),
-            ));
-            if let Some(reason) = &cache.above_budget {
-                note(&format!("{reason}; writes continue"));
-            }
-        }
-        if !backend.copies_count {
-            note("copies on this backend do not count toward the policy");
-        }
+            shown_url(&backend.url),
+        ]);
     }
+    let gap = (!notes.is_empty()).then(String::new);
+    for text in table.lines().into_iter().chain(gap).chain(notes) {
+        line(&text);
+    }
+}
+
+/// Formats the text output of `cairn backend show`.
+pub(super) fn detail_lines(backend: &Backend) -> Vec<String> {
+    let of = backend.capacity_bytes.map(|bytes| format!(" of {}", ByteSize(bytes)));
+    let nonzero = |amount: &Option<String>| amount.clone().filter(|amount| amount != "0");
+    let rows = [
+        ("Backend", Some(format!("{} ({})", backend.id, backend.kind))),
+        ("URL", Some(shown_url(&backend.url))),
+        ("State", Some(state_label(backend).to_owned())),
+        ("Failure domain", backend.domain.as_deref().map(printable)),
+        ("Tier", backend.tier.as_deref().map(printable)),
+        ("Copies", Some(grouped(backend.copies))),
+        ("Used", Some(format!("{}{}", ByteSize(backend.used_bytes), of.unwrap_or_default()))),
+        ("Latency", backend.latency_ms.filter(|ms| *ms > 0).map(|ms| format!("{ms} ms"))),
+        ("Storage cost", nonzero(&backend.cost_per_month).map(|cost| format!("{cost} a month"))),
+        ("Request cost", nonzero(&backend.spent_this_month).map(|s| format!("{s} this month"))),
+    ];
+    let rows = rows.into_iter().filter_map(|(label, value)| Some((label, value?)));
+    let notes = remarks(backend).into_iter().map(|remark| ("Note", remark));
+    rows.chain(notes).map(|(label, value)| format!("{:16}{value}", format!("{label}:"))).collect()
+}
+
+/// Formats a table of the number and size of replicas by backend, whose column is named `heading`.
+pub(crate) fn totals_lines(heading: &str, backends: &[BackendTotals]) -> Vec<String> {
+    let mut table = Table::new(&[heading, "COPIES", "SIZE"]).right_align(&[1, 2]);
+    for BackendTotals { id, copies, bytes } in backends {
+        table.row(vec![id.clone(), grouped(*copies), ByteSize(*bytes).to_string()]);
+    }
+    table.lines()
 }

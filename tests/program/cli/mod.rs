@@ -4,6 +4,7 @@ mod bad_input;
 mod email;
 mod events;
 mod readme;
+mod replication_verbs;
 mod snapshots;
 mod status;
 mod typed_input;

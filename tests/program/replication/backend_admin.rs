@@ -149,8 +149,8 @@ fn heal_creates_missing_copies_and_reports_failures() {
     wait_until("c has all files", || copies_at(&volume, "c") == FILES as u64 + 1);
     let sub = mount.text("sub");
     let stays = world.cairn(&["heal", "--path", &sub]);
-    stays.fails(4, &["1 pins are still below their minimum", "2 of 3 copies", "b: down"]);
-    volume.cairn(&["heal"]).fails(4, &["13 pins are still below their minimum"]);
+    stays.fails(4, &["1 file is still below the minimum", "2 of 3 copies", "b: down"]);
+    volume.cairn(&["heal"]).fails(4, &["13 files are still below the minimum"]);
     fs::rename(&away, &place).unwrap();
     let healed = volume.cairn(&["--json", "heal", "--wait"]).ok().json();
     assert_eq!((&healed["left"], &healed["below_min"]), (&0.into(), &0.into()), "{healed}");
@@ -192,7 +192,10 @@ fn simulated_loss_reports_impact_and_changes_nothing() {
     }
     assert_eq!(here["heal"]["not_measured"], serde_json::json!(["local"]), "{here}");
     let told = volume.cairn(&["simulate-loss", "local", "b"]).ok().stdout;
-    assert!(told.contains("lost          13 pins"), "{told}");
+    assert!(
+        told.contains("Without b, local, 13 files") && told.contains("would be lost"),
+        "{told}"
+    );
     assert!(told.contains("/f0"), "{told}");
     volume.cairn(&["simulate-loss", "nowhere"]).fails(3, &["there is no backend `nowhere`"]);
     assert!(settled(&volume), "simulate-loss should change nothing");

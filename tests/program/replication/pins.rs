@@ -120,14 +120,15 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
         pin(&mount, &all).ok().json()
     };
     let rest = verify(&["--older-than", "1day"]);
-    let files = 9;
+    // Two of the nine files are identical, and share their copies.
+    let files = 8;
     assert_eq!((&rest["verified"], &rest["left_out"]), (&0.into(), &(3 * files).into()), "{rest}");
     let rest = verify(&["--older-than", "0s", "--backend", "b"]);
     assert_eq!((&rest["verified"], &rest["left_out"]), (&files.into(), &0.into()), "{rest}");
     let words = ["pin", "verify", &mount.text(""), "--wait", "--older-than", "1day"];
     let told = world.cairn(&words).ok().stdout;
-    assert!(told.lines().any(|line| line == "left_out  27"), "{told}");
-    assert!(!told.contains("metadata_repaired"), "{told}");
+    assert!(told.lines().any(|line| line == "Skipped 24 recently verified copies."), "{told}");
+    assert!(!told.contains("metadata block"), "{told}");
     let asked = world.cairn(&["pin", "verify", &mount.text("f1")]).ok();
     assert!(asked.stderr.contains("run it again"), "{asked:?}");
     for state in ["below_min", "below_target", "over_max", "corrupt", "lost", "blocked", "sending"]
@@ -280,7 +281,7 @@ fn missing_copies_are_created_or_reason_is_reported() {
     let dir = mount.text("d");
     let run = world.cairn(&["pin", "replicate", &dir, "--wait"]);
     // The message names the first pins checked, in no particular order.
-    run.fails(4, &["5 pins have fewer copies", "/d/f", "c: down", "and 1 more"]);
+    run.fails(4, &["5 files have fewer copies", "/d/f", "c: down", "and 2 more"]);
     // A paged listing is consistent only while its order is stable, so wait for verification.
     wait_until("b's copies are read back", || {
         let totals = volume.cairn(&["--json", "pin", "status"]).ok().json();

@@ -1,0 +1,125 @@
+//! Words the results of `cairn backend` as sentences.
+
+use std::time::Duration;
+
+use super::table::{shown_url, totals_lines};
+use crate::cli::pins::text::{copies, files};
+use crate::protocol::operations::backend::membership::{
+    AddedBackend, AdoptionReport, ChangedBackend, ReadOnlyState, RecoveredBackend, RemovedBackend,
+};
+use crate::protocol::operations::backend::migration::{DrainPreview, DrainReport};
+use crate::types::input::duration::format_duration;
+use crate::types::{ByteSize, counted, grouped, printable};
+
+/// Formats an estimate as the end of a sentence, or as nothing if no time is left or known.
+pub(super) fn time_left(eta_s: Option<u64>) -> String {
+    let left = eta_s.filter(|seconds| *seconds > 0).map(Duration::from_secs);
+    left.map(|left| format!(", about {} left", format_duration(left))).unwrap_or_default()
+}
+
+pub(super) fn added(added: &AddedBackend) -> String {
+    let (id, url) = (&added.id, shown_url(&added.url));
+    if added.moved {
+        format!("Found the unreachable backend {id} at its new address, {url}")
+    } else {
+        format!("Added the backend {id} at {url}")
+    }
+}
+
+pub(super) fn changed(backend: &ChangedBackend) -> String {
+    let (id, url) = (&backend.id, shown_url(&backend.url));
+    if backend.changed.is_empty() {
+        format!("The backend {id} already has these settings: {url}")
+    } else {
+        format!("Changed {} of the backend {id}: {url}", printable(&backend.changed.join(", ")))
+    }
+}
+
+pub(super) fn removed(backend: &RemovedBackend) -> Vec<String> {
+    let id = &backend.id;
+    let mut lines = vec![format!("Removed the backend {id}. The data on it was not deleted.")];
+    if backend.last_copies_given_up > 0 {
+        let count = files(backend.last_copies_given_up);
+        lines.push(format!("It held the last verified copy of {count}."));
+    }
+    lines
+}
+
+pub(super) fn read_only(ReadOnlyState { id, read_only, .. }: &ReadOnlyState) -> String {
+    if *read_only {
+        format!("The backend {id} is now read-only. It still serves reads, and its copies count.")
+    } else {
+        format!("The backend {id} is writable again.")
+    }
+}
+
+pub(super) fn recovered(backend: &RecoveredBackend) -> String {
+    let mut counts = vec![counted(backend.proven, "copy is verified", "copies are verified")];
+    if backend.waiting > 0 {
+        counts.push(format!("{} will be verified in the background", grouped(backend.waiting)));
+    }
+    if backend.bad > 0 {
+        counts.push(format!("{} must be repaired", grouped(backend.bad)));
+    }
+    format!("The backend {} is in service: {}.", backend.id, counts.join(", "))
+}
+
+pub(super) fn drained(DrainReport { id, draining, copies_left, eta_s }: &DrainReport) -> String {
+    match (draining, *copies_left) {
+        (false, _) => format!("The backend {id} is no longer draining and accepts copies again."),
+        (true, 0) => {
+            format!("The backend {id} is drained. Remove it with `cairn backend remove {id}`.")
+        }
+        (true, left) => format!(
+            "Draining the backend {id}: {} to move{}. --wait follows the progress.",
+            copies(left),
+            time_left(*eta_s)
+        ),
+    }
+}
+
+pub(super) fn drain_preview(preview: &DrainPreview) -> Vec<String> {
+    let id = &preview.id;
+    if preview.copies == 0 {
+        return vec![format!("The backend {id} holds no copies, so nothing would move.")];
+    }
+    let (held, size) = (copies(preview.copies), ByteSize(preview.bytes));
+    let mut lines =
+        vec![format!("The backend {id} holds {held} ({size}) of {}.", files(preview.files))];
+    if preview.blocked_copies > 0 {
+        let (count, size) = (copies(preview.blocked_copies), ByteSize(preview.blocked_bytes));
+        let reason = match preview.blocked_reason.as_str() {
+            "" => "no other backend is available".to_owned(),
+            reason => printable(reason),
+        };
+        lines.push(format!("{count} ({size}) could not be moved: {reason}"));
+        if !preview.blocked_paths.is_empty() {
+            lines.push(format!("Affected files include {}", preview.blocked_paths.join(", ")));
+        }
+    }
+    if !preview.destinations.is_empty() {
+        lines.push("Draining it would create these copies:".into());
+        lines.extend(totals_lines("BACKEND", &preview.destinations));
+    } else if preview.blocked_copies == 0 {
+        lines.push("Draining it would upload nothing: other locations have enough copies.".into());
+    }
+    lines
+}
+
+pub(super) fn adopted(report: &AdoptionReport) -> Vec<String> {
+    let verb = if report.dry_run { "Would adopt" } else { "Adopted" };
+    let (count, size) = (copies(report.adopted), ByteSize(report.adopted_bytes));
+    let mut lines = vec![
+        format!("{verb} {count} ({size}) on {}.", report.id),
+        format!(
+            "Of {} checked, {} had a copy there already and {} had only some blocks there.",
+            files(report.looked),
+            grouped(report.known),
+            grouped(report.incomplete)
+        ),
+    ];
+    if report.archives > 0 {
+        lines.push(format!("Read {}.", counted(report.archives as u64, "archive", "archives")));
+    }
+    lines
+}

@@ -1,0 +1,184 @@
+//! Resolves the paths and CIDs on a command line, and sends them in requests of bounded size.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use crate::cli::client::Target;
+use crate::cli::output::Output;
+use crate::protocol::failure::{Failure, usage};
+use crate::protocol::operations::pins::What;
+use crate::protocol::request::Request;
+use crate::types::Cid;
+use crate::volume::identity::Identity;
+
+/// Total length of paths and CIDs, in bytes, at which a request is split.
+const MAX_REQUEST_BYTES: usize = 64 << 10;
+
+/// An optional selection of files, directories and CIDs.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct PinSelection {
+    /// Paths in a mount, or CIDs. A volume directory may follow, or a mount after CIDs.
+    #[arg(value_name = "PATH|CID")]
+    pub of: Vec<OsString>,
+    #[arg(from_global)]
+    pub volume: Option<PathBuf>,
+}
+
+/// A non-empty selection of files, directories and CIDs.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct RequiredPinSelection {
+    /// Paths in a mount, or CIDs. A volume directory may follow, or a mount after CIDs.
+    #[arg(value_name = "PATH|CID", required = true)]
+    pub of: Vec<OsString>,
+    #[arg(from_global)]
+    pub volume: Option<PathBuf>,
+}
+
+/// Resolves an optional path to its volume and to the part of that volume which it selects, where
+/// `None` is all of it.
+pub(in crate::cli) fn resolve_scope(
+    path: Option<PathBuf>,
+    volume: Option<PathBuf>,
+) -> Result<(Target, Option<Vec<u8>>), Failure> {
+    let Some(path) = path else { return Ok((Target::of_volume(volume)?, None)) };
+    let (target, inner) = resolve_path(&path, volume)?;
+    Ok((target, Some(inner).filter(|inner| !inner.is_empty())))
+}
+
+/// Returns whether `path` is a volume directory, as opposed to a path in a mount.
+pub(in crate::cli) fn is_volume_directory(path: &Path) -> bool {
+    matches!(Target::try_of_path(path), Ok(None)) && Identity::exists(path)
+}
+
+/// Resolves a path to its volume and its place there. A volume directory stands for the root.
+fn resolve_path(path: &Path, volume: Option<PathBuf>) -> Result<(Target, Vec<u8>), Failure> {
+    if is_volume_directory(path) {
+        return Ok((Target::of_volume_or_path(Some(path.to_owned()), volume)?, Vec::new()));
+    }
+    Target::of_path_in(path, volume)
+}
+
+/// Parses a selector as a path or a CID, and returns the volume that a path identifies. An existing
+/// path takes precedence over a CID. With `volume`, `./PATH` is relative to the volume root; with
+/// `allow_prefix`, a CID prefix is accepted.
+pub(super) fn parse_selector(
+    text: &OsString,
+    volume: Option<&PathBuf>,
+    allow_prefix: bool,
+) -> Result<(Option<Target>, What), Failure> {
+    let path = Path::new(text);
+    if let Some(inner) = path.strip_prefix("./").ok().filter(|_| volume.is_some()) {
+        return Ok((None, What::Path(inner.as_os_str().as_bytes().to_vec())));
+    }
+    let is_cid = |text: &&str| Cid::try_from(*text).is_ok() || allow_prefix && !text.contains('/');
+    if let Some(cid) = text.to_str().filter(is_cid).filter(|_| path.symlink_metadata().is_err()) {
+        return Ok((None, What::Cid(cid.to_owned())));
+    }
+    let (target, inner) = resolve_path(path, volume.cloned())?;
+    Ok((Some(target), What::Path(inner)))
+}
+
+/// Returns whether `selector` is the root of the volume.
+pub(in crate::cli) fn is_root(selector: &What) -> bool {
+    matches!(selector, What::Path(path) if path.is_empty())
+}
+
+/// Parses selectors and returns them with their volume. Fails if they span several volumes.
+pub(in crate::cli) fn resolve_selectors(
+    of: &[OsString],
+    volume: Option<PathBuf>,
+) -> Result<(Target, Vec<What>), Failure> {
+    let (of, volume) = match of {
+        [selectors @ .., last] if !selectors.is_empty() && is_volume_directory(last.as_ref()) => {
+            let target = Target::of_volume_or_path(Some(last.into()), volume)?;
+            (selectors, Some(target.volume().to_owned()))
+        }
+        _ => (of, volume),
+    };
+    let mut found: Option<Target> = None;
+    let mut all = Vec::with_capacity(of.len());
+    for text in of {
+        let (target, selector) = parse_selector(text, volume.as_ref(), false)?;
+        if let Some(target) = target {
+            if found.as_ref().is_some_and(|found| found.volume() != target.volume()) {
+                return Err(usage("the paths are in different volumes; name one volume at a time"));
+            }
+            found = Some(target);
+        }
+        all.push(selector);
+    }
+    // After CIDs, a mount only says where to find them. It does not select every file.
+    if let [cids @ .., last] = all.as_slice()
+        && is_root(last)
+        && !cids.is_empty()
+        && cids.iter().all(|selector| matches!(selector, What::Cid(_)))
+    {
+        all.pop();
+    }
+    Ok((found.map_or_else(|| Target::of_volume(volume), Ok)?, all))
+}
+
+/// Like [`resolve_selectors`], for a verb that reduces protection. A mount among other paths is
+/// refused, because it may be meant to name the volume and would select every file.
+pub(in crate::cli) fn resolve_exact_selectors(
+    selection: RequiredPinSelection,
+) -> Result<(Target, Vec<What>), Failure> {
+    let (target, all) = resolve_selectors(&selection.of, selection.volume)?;
+    if all.iter().any(is_root) && !all.iter().all(is_root) {
+        return Err(usage(
+            "the mountpoint selects every file, not only the other paths; leave it out, or name \
+             it alone",
+        ));
+    }
+    Ok((target, all))
+}
+
+/// Splits selectors into batches of about [`MAX_REQUEST_BYTES`]. Returns at least one batch.
+fn batches(all: Vec<What>) -> Vec<Vec<What>> {
+    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for selector in all {
+        bytes += match &selector {
+            What::Path(path) => path.len(),
+            What::Cid(text) => text.len(),
+        };
+        part.push(selector);
+        if bytes >= MAX_REQUEST_BYTES {
+            parts.push(std::mem::take(&mut part));
+            bytes = 0;
+        }
+    }
+    // An empty selection means all pins, so it is sent only if the user selected nothing.
+    if !part.is_empty() || parts.is_empty() {
+        parts.push(part);
+    }
+    parts
+}
+
+/// Sends one request per batch of selectors, and merges the later responses into the first.
+pub(in crate::cli) fn call_in_batches<R: Request>(
+    target: &Target,
+    selectors: Vec<What>,
+    output: &Output,
+    request: impl Fn(Vec<What>) -> R,
+    merge: impl Fn(&mut R::Response, R::Response),
+) -> Result<R::Response, Failure> {
+    let mut batches = batches(selectors).into_iter();
+    let mut total = target.call(&request(batches.next().unwrap_or_default()), output)?;
+    for batch in batches {
+        merge(&mut total, target.call(&request(batch), output)?);
+    }
+    Ok(total)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_last_batch_adds_no_empty_batch() {
+        let selector = What::Path(vec![b'x'; MAX_REQUEST_BYTES]);
+        assert_eq!(batches(vec![selector.clone()]), [vec![selector]]);
+        assert_eq!(batches(Vec::new()), [Vec::new()]);
+    }
+}

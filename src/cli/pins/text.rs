@@ -1,0 +1,302 @@
+//! Formats the responses of `cairn pin` as tables and sentences.
+
+use crate::cli::backend::table::totals_lines as backend_totals_lines;
+use crate::cli::queue::eta;
+use crate::cli::table::Table;
+use crate::metadata::{PinState, VerifyMethod};
+use crate::protocol::operations::pins::{
+    Copy, DirectoryTotals, ListedPin, PinDetails, PinMap, PinTotals, PinsReplicated, PinsUnpinned,
+    PinsVerified, SelectedPin,
+};
+use crate::replication::CopyStatus;
+use crate::types::input::time::local_time;
+use crate::types::{ByteSize, counted, grouped, printable};
+
+/// Maximum number of paths that the result of unpinning lists.
+const MAX_UNPINNED_PATHS: usize = 20;
+
+/// Formats a number of files: `1 file`, `1,200 files`.
+pub(in crate::cli) fn files(count: u64) -> String {
+    counted(count, "file", "files")
+}
+
+/// Formats a number of copies: `1 copy`, `1,200 copies`.
+pub(in crate::cli) fn copies(count: u64) -> String {
+    counted(count, "copy", "copies")
+}
+
+/// Formats a selection, which has fewer pins than files if some files are identical.
+fn selection(file_count: u64, pins: u64) -> String {
+    if file_count > pins {
+        format!("{} ({} distinct)", files(file_count), grouped(pins))
+    } else {
+        files(pins)
+    }
+}
+
+/// Returns the first path of a pin and the number of other files that have it.
+pub(in crate::cli) fn path_cell(path: Option<&String>, pin: &PinDetails) -> String {
+    let path = path.or(pin.paths.first()).map_or("(no path found)", String::as_str);
+    match pin.files {
+        0 | 1 => path.to_owned(),
+        count => format!("{path} (+{} identical)", grouped(count - 1)),
+    }
+}
+
+/// Lists the locations of replicas, with the state of each that is not verified.
+fn locations(replicas: &[Copy]) -> String {
+    let located = replicas.iter().filter_map(|copy| {
+        let id = copy.backend.as_ref()?;
+        let is_verified = copy.state == CopyStatus::Verified;
+        Some(if is_verified { id.clone() } else { format!("{id}:{}", copy.state) })
+    });
+    let mut words: Vec<String> = located.collect();
+    let unplaced = replicas.len() - words.len();
+    if unplaced > 0 {
+        words.push(format!("({unplaced} blocked)"));
+    }
+    words.join(" ")
+}
+
+pub(super) fn list_lines(pins: &[ListedPin]) -> Vec<String> {
+    if pins.is_empty() {
+        return Vec::new();
+    }
+    let headers = ["PATH", "SIZE", "COPIES", "STATE", "LOCATIONS", "CID"];
+    let mut table = Table::new(&headers).right_align(&[1, 2]);
+    for ListedPin { path, details: pin } in pins {
+        table.row(vec![
+            path_cell(path.as_ref(), pin),
+            ByteSize(pin.size).to_string(),
+            format!("{}/{}", pin.have, pin.target),
+            pin.pin.as_str().to_owned(),
+            locations(&pin.copies),
+            pin.cid.clone(),
+        ]);
+    }
+    table.lines()
+}
+
+pub(super) fn status_lines(selected: &SelectedPin) -> Vec<String> {
+    let ListedPin { path, details: pin } = match selected {
+        SelectedPin::Stored(pin) => &**pin,
+        SelectedPin::Directory { path, directory, .. } => return directory_lines(path, directory),
+        SelectedPin::Empty { path, .. } => {
+            let path = path.as_deref().unwrap_or("The file");
+            return vec![format!("{path} has no data, so there is nothing to replicate.")];
+        }
+    };
+    let name = path.as_ref().unwrap_or(&pin.cid);
+    let verdict = match pin.pin {
+        PinState::BelowMin => "below its minimum",
+        PinState::BelowTarget => "below its target",
+        PinState::AtTarget => "at its target",
+        PinState::OverMax => "above its maximum",
+    };
+    let mut lines = vec![
+        format!("{name} has {} of {} and is {verdict}.", pin.have, copies(pin.target)),
+        format!("CID:       {}", pin.cid),
+        format!("Size:      {}", ByteSize(pin.size)),
+    ];
+    if pin.files > 1 {
+        let others: Vec<&str> =
+            pin.paths.iter().filter(|other| *other != name).map(String::as_str).collect();
+        let list = if others.is_empty() {
+            "; `cairn pin status CID` lists them".to_owned()
+        } else {
+            let is_partial = (others.len() as u64) < pin.files - 1;
+            format!("{} {}", if is_partial { ", including" } else { ":" }, others.join(", "))
+        };
+        let count = counted(pin.files - 1, "other file", "other files");
+        lines.push(format!("Identical: {count}{list}"));
+    }
+    if !pin.missing.is_empty() && pin.have < pin.target {
+        lines.push(format!("Problem:   {}", printable(&pin.missing)));
+    }
+    if let Some(row) = &pin.queue {
+        lines.push(format!(
+            "Queued:    since {}; {}, next attempt {}",
+            local_time(&row.since),
+            counted(row.attempts.into(), "failed attempt", "failed attempts"),
+            row.next_try.as_deref().map_or_else(|| "now".into(), local_time)
+        ));
+        lines.push(format!("ETA:       {} ({})", eta(row), printable(&row.waits)));
+    }
+    lines.push(String::new());
+    lines.extend(replica_lines(&pin.copies));
+    lines
+}
+
+fn directory_lines(path: &str, totals: &DirectoryTotals) -> Vec<String> {
+    if totals.files == 0 {
+        return vec![format!("{path} has no files with data, so there is nothing to replicate.")];
+    }
+    let by_state = nonzero(&[
+        (totals.below_min, "below minimum"),
+        (totals.below_target, "below target"),
+        (totals.at_target, "at target"),
+        (totals.over_max, "above maximum"),
+    ]);
+    let (count, size) = (files(totals.files), ByteSize(totals.bytes));
+    let mut lines = vec![format!("{path} has {count} ({size}): {by_state}.")];
+    if totals.damaged > 0 {
+        let count = counted(totals.damaged, "file has", "files have");
+        lines.push(format!("{count} a corrupt or lost copy; `cairn pin verify` repairs it."));
+    }
+    if !totals.affected_paths.is_empty() {
+        lines.push(format!("Affected files include {}", totals.affected_paths.join(", ")));
+    }
+    lines.push(String::new());
+    lines.extend(backend_totals_lines("LOCATION", &totals.backends));
+    lines
+}
+
+fn replica_lines(replicas: &[Copy]) -> Vec<String> {
+    let mut table = Table::new(&["LOCATION", "STATE", "CHECKED", "METHOD", "NOTE"]);
+    for copy in replicas {
+        // Why a replica has no backend is the pin's problem, which is stated once above the table.
+        let note = if copy.backend.is_some() { &copy.reason } else { "no backend is available" };
+        table.row(vec![
+            copy.backend.as_deref().unwrap_or("-").to_owned(),
+            copy.state.to_string(),
+            copy.at.as_deref().map_or_else(|| "-".into(), local_time),
+            copy.method.map_or("-", VerifyMethod::as_str).replace('_', " "),
+            printable(note),
+        ]);
+    }
+    table.lines()
+}
+
+/// Joins the counts that are not zero: `3 verified, 1 stale`.
+fn nonzero(counts: &[(u64, &str)]) -> String {
+    let shown = counts.iter().filter(|(count, _)| *count > 0);
+    let shown: Vec<String> =
+        shown.map(|(count, label)| format!("{} {label}", grouped(*count))).collect();
+    if shown.is_empty() { "none".into() } else { shown.join(", ") }
+}
+
+pub(super) fn totals_lines(PinTotals { pins, copies, backends, queue }: &PinTotals) -> Vec<String> {
+    if pins.total == 0 {
+        return vec!["There are no pins yet: every file with data gets one.".into()];
+    }
+    let by_state = nonzero(&[
+        (pins.at_target, "at target"),
+        (pins.below_target, "below target"),
+        (pins.below_min, "below minimum"),
+        (pins.over_max, "above maximum"),
+    ]);
+    let replicas = nonzero(&[
+        (copies.verified, "verified"),
+        (copies.claimed, "awaiting verification"),
+        (copies.stale, "stale"),
+        (copies.draining, "draining"),
+    ]);
+    let damage = nonzero(&[(pins.corrupt, "with a corrupt copy"), (pins.lost, "with a lost copy")]);
+    let waiting = match queue.pending {
+        0 => "empty".to_owned(),
+        pending => nonzero(&[(pending, "pending"), (queue.failed, "failed on the last attempt")]),
+    };
+    let mut lines = vec![
+        format!("Pins:    {} ({by_state})", grouped(pins.total)),
+        format!("Copies:  {replicas}"),
+        format!("Damaged: {damage}"),
+        format!("Queue:   {waiting}{}", if queue.paused { ", PAUSED" } else { "" }),
+        String::new(),
+    ];
+    lines.extend(backend_totals_lines("LOCATION", backends));
+    lines
+}
+
+pub(super) fn map_lines(map: &PinMap) -> Vec<String> {
+    if map.rows.is_empty() {
+        return Vec::new();
+    }
+    let columns = map.columns.iter().map(|column| column.replace('_', " ").to_uppercase());
+    let headers: Vec<String> = ["NAME".into(), "FILES".into()].into_iter().chain(columns).collect();
+    let headers: Vec<&str> = headers.iter().map(String::as_str).collect();
+    let mut table = Table::new(&headers).right_align(&(1..headers.len()).collect::<Vec<_>>());
+    for row in &map.rows {
+        let name = format!("{}{}", row.name, if row.directory { "/" } else { "" });
+        let counts = std::iter::once(row.files).chain(row.counts.iter().copied()).map(grouped);
+        table.row(std::iter::once(name).chain(counts).collect());
+    }
+    table.lines()
+}
+
+pub(super) fn verified_lines(total: &PinsVerified) -> Vec<String> {
+    let selected = selection(total.files, total.contents);
+    let mut lines = vec![match (total.contents, total.waited) {
+        (0, _) => "There are no files with data to verify.".to_owned(),
+        (_, false) => format!("Started verifying {selected}."),
+        (_, true) if total.verified + total.audited + total.repaired == 0 => {
+            format!("Read no copies of {selected}.")
+        }
+        (_, true) => {
+            let read = copies(total.verified + total.audited + total.repaired);
+            let results = nonzero(&[
+                (total.verified, "intact"),
+                (total.audited, "passed the audit"),
+                (total.repaired, "bad and repaired"),
+            ]);
+            format!("Checked {read} of {selected}: {results}.")
+        }
+    }];
+    if total.left_out > 0 {
+        let skipped = counted(total.left_out, "recently verified copy", "recently verified copies");
+        lines.push(format!("Skipped {skipped}."));
+    }
+    if total.metadata_repaired > 0 {
+        let blocks = counted(total.metadata_repaired, "metadata block", "metadata blocks");
+        lines.push(format!("Repaired {blocks}."));
+    }
+    lines
+}
+
+pub(super) fn replicated_line(total: &PinsReplicated) -> String {
+    let selected = selection(total.files, total.contents);
+    let present = total.there_before.unwrap_or(0);
+    match (&total.to, total.complete) {
+        _ if total.contents == 0 => "There are no files with data to replicate.".into(),
+        (None, None) => {
+            format!("Requested the missing copies of {selected}; --wait waits for them.")
+        }
+        (None, Some(_)) => format!("No copies of {selected} are missing."),
+        (Some(to), _) if present == total.contents => format!("{to} already holds {selected}."),
+        (Some(to), complete) => {
+            let verb = if complete.is_some() { "Copied" } else { "Started copying" };
+            let had = (present > 0).then(|| format!("; it already held {}", grouped(present)));
+            let count = files(total.contents.saturating_sub(present));
+            format!("{verb} {count} to {to}{}.", had.unwrap_or_default())
+        }
+    }
+}
+
+pub(super) fn unpinned_lines(total: &PinsUnpinned) -> Vec<String> {
+    let (verb, will) = if total.dry_run { ("Would unpin", "would") } else { ("Unpinned", "will") };
+    let mut lines = vec![format!("{verb} {} ({}):", files(total.files), ByteSize(total.bytes))];
+    for row in total.unpinned.iter().take(MAX_UNPINNED_PATHS) {
+        let cid = row.cid.as_ref().map(|cid| format!("  {cid}")).unwrap_or_default();
+        let undo = if total.dry_run { String::new() } else { format!("  (undo: {})", row.undo) };
+        lines.push(format!("  {}{cid}{undo}", row.path));
+    }
+    if total.unpinned.len() > MAX_UNPINNED_PATHS {
+        let more = total.unpinned.len() - MAX_UNPINNED_PATHS;
+        lines.push(format!("  and {more} more; --json lists them all"));
+    }
+    if total.files_kept > 0 {
+        lines.push(format!(
+            "{} {will} keep several copies, which a more specific policy or an identical file \
+             requires.",
+            files(total.files_kept)
+        ));
+    }
+    let released: u64 = total.released.iter().map(|backend| backend.copies).sum();
+    if released == 0 {
+        lines.push(format!("No copies {will} be released now."));
+    } else {
+        let released = copies(released);
+        lines.push(format!("{released} {will} be released, once a remaining copy is verified:"));
+        lines.extend(backend_totals_lines("BACKEND", &total.released));
+    }
+    lines
+}
