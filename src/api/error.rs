@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::failure::{ErrorCode, Failure, PathError};
 
 /// Value of the `Retry-After` header, in seconds.
 const RETRY_AFTER_S: u64 = 5;
@@ -134,10 +134,24 @@ pub(crate) fn usage(detail: impl std::fmt::Display) -> Problem {
     Problem::new(ProblemCode::Usage, detail.to_string())
 }
 
+/// Returns the problem for a failure that has no more specific [`ErrorCode`].
+fn general_failure(failure: Failure) -> Problem {
+    match PathError::of(&failure) {
+        None => Problem::new(ProblemCode::Failed, failure.message),
+        Some(PathError::NotADirectory | PathError::IsADirectory | PathError::NameTooLong) => {
+            usage(failure.message).hint("check the path; GET /api/tree lists a directory")
+        }
+        Some(PathError::ReadOnly) => Problem::new(ProblemCode::Busy, failure.message)
+            .hint("use a path outside .snapshots, on a volume that is mounted read-write"),
+        Some(PathError::QuotaExceeded) => Problem::new(ProblemCode::TooLarge, failure.message)
+            .hint("delete files or raise the quota; GET /api/quotas lists the quotas"),
+    }
+}
+
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Self {
         let code = match failure.code {
-            ErrorCode::Failed => ProblemCode::Failed,
+            ErrorCode::Failed => return general_failure(failure),
             ErrorCode::Usage => ProblemCode::Usage,
             ErrorCode::NotFound => ProblemCode::NotFound,
             ErrorCode::Degraded => ProblemCode::Degraded,

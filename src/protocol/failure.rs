@@ -41,6 +41,50 @@ impl Failure {
     }
 }
 
+/// A filesystem condition that the request caused, as opposed to a fault in the daemon.
+///
+/// Its failure has [`ErrorCode::Failed`], which is the released exit code, and a message that ends
+/// in a fixed cause. That is how the HTTP API recognizes it as a client error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PathError {
+    NotADirectory,
+    IsADirectory,
+    NameTooLong,
+    ReadOnly,
+    QuotaExceeded,
+}
+
+impl PathError {
+    const ALL: [Self; 5] = [
+        Self::NotADirectory,
+        Self::IsADirectory,
+        Self::NameTooLong,
+        Self::ReadOnly,
+        Self::QuotaExceeded,
+    ];
+
+    fn suffix(self) -> &'static str {
+        match self {
+            Self::NotADirectory => ": not a directory",
+            Self::IsADirectory => ": is a directory",
+            Self::NameTooLong => ": the name is too long",
+            Self::ReadOnly => ": snapshots and read-only mounts cannot be changed",
+            Self::QuotaExceeded => ": quota exceeded",
+        }
+    }
+
+    /// Returns the failure for this condition. `what` is the path or the operation.
+    pub fn failure(self, what: &str) -> Failure {
+        Failure::new(ErrorCode::Failed, format!("{what}{}", self.suffix()))
+    }
+
+    /// Returns the condition that `failure` reports, if any.
+    pub fn of(failure: &Failure) -> Option<Self> {
+        let mut all = Self::ALL.into_iter().filter(|_| failure.code == ErrorCode::Failed);
+        all.find(|error| failure.message.ends_with(error.suffix()))
+    }
+}
+
 pub(crate) fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorCode::Failed, error.to_string())
 }

@@ -1,12 +1,34 @@
 //! Resolves the paths and backend ids that a request names.
 
+use rustix::io::Errno;
+
 use super::handle::Volume;
 use crate::metadata::MetadataError;
-use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::failure::{ErrorCode, Failure, PathError};
 use crate::types::{BackendId, Ino, Name, printable, printable_path};
 use crate::vfs::VfsError;
 
+fn path_error(error: &VfsError) -> Option<PathError> {
+    match error {
+        VfsError::Metadata(MetadataError::NotADirectory(_)) | VfsError::Posix(Errno::NOTDIR) => {
+            Some(PathError::NotADirectory)
+        }
+        VfsError::Metadata(MetadataError::IsADirectory(_)) | VfsError::Posix(Errno::ISDIR) => {
+            Some(PathError::IsADirectory)
+        }
+        VfsError::Metadata(MetadataError::QuotaExceeded(_)) | VfsError::Posix(Errno::DQUOT) => {
+            Some(PathError::QuotaExceeded)
+        }
+        VfsError::Posix(Errno::NAMETOOLONG) => Some(PathError::NameTooLong),
+        VfsError::Posix(Errno::ROFS) => Some(PathError::ReadOnly),
+        _ => None,
+    }
+}
+
 pub(crate) fn vfs_failure(error: VfsError, what: &str) -> Failure {
+    if let Some(error) = path_error(&error) {
+        return error.failure(what);
+    }
     let code = match &error {
         VfsError::Metadata(MetadataError::NotFound) => ErrorCode::NotFound,
         VfsError::Replication(crate::replication::ReplicationError::BelowLevel { .. }) => {

@@ -33,6 +33,8 @@ fn snapshots_trash_quotas_gc_and_fsck_work_over_http() {
     assert_eq!(read("old"), "first");
     post(restore, json!({ "to": "old" })).is(400, "usage");
     post(restore, json!({ "to": "old/below" })).is(400, "usage");
+    site.by(&admin, Method::PUT, "/api/files/.snapshots/one/new", "x").is(409, "busy");
+    site.by(&admin, Method::PUT, "/api/files/old/below", "x").is(400, "usage");
     change(Method::DELETE, "/api/snapshots/one", Value::Null);
     assert_eq!(get("/api/snapshots")["snapshots"], json!([]));
 
