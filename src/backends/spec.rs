@@ -107,14 +107,21 @@ impl BackendSpec {
             return Ok(text.to_owned());
         }
         let url = Self::absolute_url(text)?;
-        let start = text.trim_start();
-        if !start.starts_with(['/', '~']) && Url::parse(start).is_err() {
-            return Err(InvalidBackendUrl::new(
-                text,
-                "write an absolute path, such as /mnt/b/cairn",
-            ));
-        }
+        Self::refuse_relative(text)?;
         Ok(url)
+    }
+
+    /// Fails for a relative path, in input that has no working directory.
+    pub(crate) fn refuse_relative(text: &str) -> Result<(), InvalidBackendUrl> {
+        let start = text.trim_start();
+        // The settings are left out of the error, because they may hold a credential.
+        let address = start.split('?').next().unwrap_or(start);
+        let is_path = address.starts_with('.') || !address.contains(':');
+        if is_path && !address.starts_with(['/', '~']) {
+            let reason = "write an absolute path, such as /mnt/b/cairn";
+            return Err(InvalidBackendUrl::new(address, reason));
+        }
+        Ok(())
     }
 
     /// Fails if creating this backend would also create the mount directory of an absent disk.

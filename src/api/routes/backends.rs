@@ -17,6 +17,7 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode, usage};
 use crate::api::extract::{JsonBody, PathParam, QueryParams};
 use crate::api::jobs::Job;
+use crate::backends::BackendSpec;
 use crate::protocol::operations::archive::ExportBackend;
 use crate::protocol::operations::backend::membership::{
     AddBackend, AddedBackend, AdoptionReport, BackendTestReport, ImportBackend, RecoverBackend,
@@ -83,6 +84,8 @@ pub(super) async fn test_url(
     change: ChangeRequest,
     JsonBody(TestBackendRequest { url, make }): JsonBody<TestBackendRequest>,
 ) -> Result<Response, Problem> {
+    change.need(Role::Admin)?;
+    BackendSpec::refuse_relative(&url).map_err(usage)?;
     let request = TestBackend { url, make };
     change.submit(&provider, Role::Admin, ("test a backend URL", request)).await
 }

@@ -127,6 +127,7 @@ impl BackendChange {
                 "no address specified: send `url`, or `backend_type` and `endpoint`",
             ));
         };
+        BackendSpec::refuse_relative(&url).map_err(usage)?;
         if self.id.is_none() && self.settings.is_empty() {
             return Ok(url);
         }
@@ -168,6 +169,7 @@ mod tests {
             (json!({ "backend_type": "filecoin" }), "filecoin"),
             (json!({ "backend_type": "ipfs_cluster" }), "endpoint"),
             (json!({ "url": "/mnt/b", "api_key": "secret" }), "api_key"),
+            (json!({ "url": "disk-b?domain=a:b" }), "absolute path"),
             (json!({ "url": "/mnt/b", "name": "other" }), "differs"),
             (json!({ "url": "/mnt/b", "action": "remove" }), "remove"),
         ] {
