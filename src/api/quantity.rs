@@ -1,4 +1,4 @@
-//! Sizes and durations in request bodies, as numbers or as text with a unit.
+//! Sizes, durations and amounts in request bodies, as numbers or as text.
 
 use std::fmt;
 
@@ -8,6 +8,22 @@ use utoipa::ToSchema;
 use super::error::{Problem, usage};
 use crate::types::ByteSize;
 use crate::types::input::duration::parse_seconds;
+
+/// Rejects a number above the range of `int64`, which the `OpenAPI` document declares for integers.
+pub(crate) fn within_int64(field: &str, number: u64) -> Result<u64, Problem> {
+    if i64::try_from(number).is_err() {
+        return Err(usage(format!("{field}: {number} is too large; the maximum is {}", i64::MAX)));
+    }
+    Ok(number)
+}
+
+/// An amount of money, as a number or as text.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(untagged, expecting = "expected an amount such as 12.50")]
+pub(crate) enum Amount {
+    Number(f64),
+    Text(String),
+}
 
 /// A whole number in the field's unit, or text with a unit, such as `90s`, `2h` or `1.5TiB`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -21,7 +37,7 @@ impl Quantity {
     /// Returns the value as a size in bytes. `field` names it in the error.
     pub fn bytes(&self, field: &str) -> Result<u64, Problem> {
         let size = self.to_string().parse::<ByteSize>();
-        size.map(|size| size.0).map_err(|error| usage(format!("{field}: {error}")))
+        within_int64(field, size.map_err(|error| usage(format!("{field}: {error}")))?.0)
     }
 
     /// Returns the value as a duration in seconds. `field` names it in the error.
@@ -31,7 +47,7 @@ impl Quantity {
         if duration.subsec_nanos() > 0 {
             return Err(usage(format!("{field}: `{self}` is not a whole number of seconds")));
         }
-        Ok(duration.as_secs())
+        within_int64(field, duration.as_secs())
     }
 }
 

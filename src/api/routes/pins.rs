@@ -1,5 +1,7 @@
 //! Routes that verify, replicate, register and unpin content, and retry or cancel queued work.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
@@ -205,6 +207,22 @@ pub(super) struct UnpinRequest {
     dry_run: bool,
 }
 
+/// Runs `request`. The operation's error names the command's `--files` flag, so the hint gives the
+/// API's equivalent.
+async fn submit_unpin(
+    provider: &Arc<Provider>,
+    change: ChangeRequest,
+    request: Unpin,
+) -> Result<Response, Problem> {
+    let needs_files = !request.files && request.of.iter().any(|one| matches!(one, What::Cid(_)));
+    change.submit(provider, Role::Admin, ("unpin", request)).await.map_err(|problem| {
+        if needs_files && problem.code == ProblemCode::Usage {
+            return problem.hint("to unpin every file that has a CID, send {\"files\": true}");
+        }
+        problem
+    })
+}
+
 /// Stop replicating pins and keep one verified copy (admin).
 #[utoipa::path(post, path = "/api/replication/pins/unpin", tag = "pins", request_body = UnpinRequest, responses((status = 200, body = PinsUnpinned), (status = 202, body = Job)))]
 pub(super) async fn unpin(
@@ -214,7 +232,7 @@ pub(super) async fn unpin(
 ) -> Result<Response, Problem> {
     let UnpinRequest { cids, paths, files, dry_run } = params;
     let request = Unpin { of: Pins { cids, paths }.required_selectors()?, files, dry_run };
-    change.submit(&provider, Role::Admin, ("unpin", request)).await
+    submit_unpin(&provider, change, request).await
 }
 
 /// Options for unpinning one CID.
@@ -260,7 +278,7 @@ pub(super) async fn unpin_one(
         files: flag("files", query.files, body.files)?,
         dry_run: flag("dry_run", query.dry_run, body.dry_run)?,
     };
-    change.submit(&provider, Role::Admin, ("unpin", request)).await
+    submit_unpin(&provider, change, request).await
 }
 
 /// The content to register.

@@ -16,7 +16,7 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, usage};
 use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
-use crate::api::quantity::Quantity;
+use crate::api::quantity::{Amount, Quantity};
 use crate::protocol::operations::settings::{
     ChangedSettings, GetSettings, SetSettings, VolumeSettings,
 };
@@ -70,7 +70,7 @@ struct CapacityUpdate {
     /// Size of the local store, in bytes, that raises an alarm.
     local_alarm_bytes: Option<Quantity>,
     /// Monthly cost ceiling for copies, such as `12.50`; empty for no limit.
-    cost_ceiling: Option<String>,
+    cost_ceiling: Option<Amount>,
 }
 
 /// Changes to the volume's policy and replication settings. Omitted fields stay unchanged.

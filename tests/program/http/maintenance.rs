@@ -43,6 +43,8 @@ fn snapshots_trash_quotas_gc_and_fsck_work_over_http() {
     assert_eq!(get("/api/quotas?path=d")["quotas"][0]["limit_bytes"], 1536);
     let too_large = site.by(&admin, Method::PUT, "/api/files/d/large", &"x".repeat(2000));
     too_large.is(413, "too_large");
+    let beyond_schema = json!({ "path": "d", "size": 1_u64 << 63 }).to_string();
+    assert_rejected(&site.by(&admin, Method::PUT, "/api/quotas", &beyond_schema), &["too large"]);
     let on_file = json!({ "path": "old", "inodes": 1 }).to_string();
     site.by(&admin, Method::PUT, "/api/quotas", &on_file).is(400, "usage");
     change(Method::DELETE, "/api/quotas?path=d", Value::Null);

@@ -138,6 +138,8 @@ fn options_take_effect() {
         let page = send(Method::GET, "/api/replication/pins?backend=c&state=verified").json();
         page["pins"][0]["cid"] == cid
     });
+    let refused = send(Method::POST, &format!("{pin}/unpin")).json();
+    assert!(refused["hint"].as_str().unwrap().contains(r#"{"files": true}"#), "{refused}");
     let preview = post(&format!("{pin}/unpin?dry_run=true"), json!({ "files": true }));
     assert_eq!((&preview["dry_run"], &preview["unpinned"][0]["cid"]), (&true.into(), &cid));
     let target = || send(Method::GET, &format!("{pin}/status")).json()["pins"][0]["target"].clone();
@@ -171,10 +173,12 @@ fn settings_round_trip() {
     edited["settings"]["target_replicas"] = 3.into();
     edited["replication"]["grace_s"] = "1h".into();
     edited["capacity"]["alarm_bytes"] = "1.5 GB".into();
+    edited["capacity"]["cost_ceiling"] = 12.5.into();
     post(&edited);
     let now = get();
     assert_eq!((&now["values"]["target"], &now["values"]["weights"]["b"]), (&3.into(), &3.into()));
     assert_eq!(now["replication"]["grace_s"], 3600);
+    assert_eq!(now["capacity"]["cost_ceiling"], "12.5");
     assert_eq!(now["settings"]["max_total_storage_gb"], 1.5);
 
     let conflict = json!({ "target": 4, "values": { "target": 2 } }).to_string();

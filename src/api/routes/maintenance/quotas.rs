@@ -11,7 +11,7 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, usage};
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::jobs::Job;
-use crate::api::quantity::Quantity;
+use crate::api::quantity::{Quantity, within_int64};
 use crate::api::routes::types::{JsonResult, ProviderState};
 use crate::protocol::operations::quota::{
     ListQuotas, Quota, Quotas, RemoveQuota, RemovedQuota, SetQuota,
@@ -60,6 +60,7 @@ pub(crate) async fn set(
         return Err(usage("no limit specified: send `size`, `inodes` or both"));
     }
     let bytes = size.map(|size| size.bytes("size")).transpose()?;
+    let inodes = inodes.map(|count| within_int64("inodes", count)).transpose()?;
     let request = SetQuota { path: path.into_bytes(), bytes, inodes };
     change.submit(&provider, Role::Admin, ("set a quota", request)).await
 }
