@@ -42,8 +42,8 @@ fn settings(section: &str, keys: &mut Table, source: &Source<'_>) -> Result<(), 
     for (name, value) in keys.iter_mut() {
         let fail = |reason: String| source.error(&[section, name], reason);
         let key = Key::find(section, name).map_err(fail)?;
-        *value =
-            key.kind.convert(value).map_err(|cause| fail(format!("{section}.{name}: {cause}")))?;
+        let converted = key.kind.convert(value, source.float_text(&[section, name]));
+        *value = converted.map_err(|cause| fail(format!("{section}.{name}: {cause}")))?;
     }
     Ok(())
 }
@@ -66,9 +66,10 @@ fn hooks(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigError> 
                 source.error(&["hooks", &index.to_string(), name], format!("hooks.{name}: {cause}"))
             };
             if name.ends_with("_s") {
-                *value = SECONDS.convert(value).map_err(fail)?;
+                let float_text = source.float_text(&["hooks", &index.to_string(), name]);
+                *value = SECONDS.convert(value, float_text).map_err(fail)?;
             } else if name == "on" {
-                let alarms = Kind::List.convert(value).map_err(fail)?;
+                let alarms = Kind::List.convert(value, None).map_err(fail)?;
                 let alarms = alarms.as_array().into_iter().flatten().filter_map(Value::as_str);
                 *value = alarms.map(keyword).collect::<Vec<_>>().into();
             } else if name == "command" && value.is_str() {

@@ -78,7 +78,7 @@ fn every_setting_is_in_the_table() {
     for (section, keys) in &defaults {
         for (name, default) in keys.as_table().into_iter().flatten() {
             let key = Key::find(section, name).unwrap();
-            assert_eq!(key.kind.convert(default).as_ref(), Ok(default), "{section}.{name}");
+            assert_eq!(key.kind.convert(default, None).as_ref(), Ok(default), "{section}.{name}");
             count += 1;
         }
     }

@@ -34,6 +34,15 @@ impl<'a> Source<'a> {
         self.document.into_mut()
     }
 
+    /// Returns the float at `key` as it is written. The parsed value has lost its trailing zeros,
+    /// which show that `500.000` may mean 500,000.
+    pub(super) fn float_text(&self, key: &[&str]) -> Option<&str> {
+        let item = key.iter().try_fold(self.document.as_item(), |item, part| {
+            item.get(part).or_else(|| item.get(part.parse::<usize>().ok()?))
+        })?;
+        self.document.raw().get(item.span().filter(|_| item.is_float())?)
+    }
+
     /// Returns an error at the line of `key`, whose parts are names or array indexes. If the file
     /// has only the start of `key`, the error has that line.
     pub(super) fn error(&self, key: &[&str], reason: impl Into<String>) -> ConfigError {
@@ -90,6 +99,8 @@ fn syntax_error(text: &str, error: &toml_edit::TomlError) -> String {
     }
     let hint = if line.starts_with('[') && cause.contains("duplicate") {
         "; this section appears twice, so move its keys into the first one"
+    } else if line.starts_with("```") {
+        "; delete the Markdown code fence"
     } else if line.starts_with([';', '/']) {
         "; start a comment with #"
     } else if line.starts_with('[') {

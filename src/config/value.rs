@@ -98,8 +98,8 @@ impl Kind {
     }
 
     /// Like [`Self::parse`], for a value in the file. Quotes around a number or a boolean are
-    /// optional.
-    pub(super) fn convert(self, value: &Value) -> Result<Value, String> {
+    /// optional. `float_text` is how the file writes `value`, if that is a float.
+    pub(super) fn convert(self, value: &Value, float_text: Option<&str>) -> Result<Value, String> {
         let is_text = matches!(self, Self::Path | Self::Policy | Self::Text | Self::List);
         match value {
             Value::String(text) => self.parse(text),
@@ -107,7 +107,10 @@ impl Kind {
                 Ok(value.clone())
             }
             Value::Integer(number) if !is_text => self.parse(&number.to_string()),
-            Value::Float(number) if !is_text => self.parse(&number.to_string()),
+            Value::Float(number) if !is_text => match float_text {
+                Some(text) if self != Self::Amount => self.parse(text),
+                _ => self.parse(&number.to_string()),
+            },
             Value::Boolean(truth) if !is_text => self.parse(&truth.to_string()),
             other => {
                 Err(format!("expected {}, but found a TOML {}", self.expected(), other.type_str()))
