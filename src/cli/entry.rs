@@ -3,8 +3,9 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use super::args::tree::{ParseError, command, parse};
 use super::exit::finish;
-use super::tree::{ParseError, parse};
+
 use super::verbs::run;
 
 /// Runs `cairn` or `mount.cairn`.
@@ -32,7 +33,7 @@ pub fn main() -> ExitCode {
             return ExitCode::from(code);
         }
     };
-    match run(arguments) {
+    match run(arguments, command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => finish(&failure),
     }

@@ -11,7 +11,6 @@ mod cid;
 mod client;
 mod entry;
 mod exit;
-mod generate;
 mod help;
 mod http;
 mod mount;
@@ -27,7 +26,6 @@ mod sql;
 mod status;
 mod sync;
 mod table;
-mod tree;
 mod verbs;
 mod volume;
 

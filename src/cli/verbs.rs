@@ -319,7 +319,8 @@ pub(super) enum Verb {
     Version,
 }
 
-pub(super) fn run(arguments: Arguments) -> Result<(), Failure> {
+/// Runs a command. `tree` builds the command tree, for the commands that describe it.
+pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(), Failure> {
     let level = arguments.log_level.as_deref();
     let usage = |text: String| Failure::new(ErrorCode::Usage, text);
     if !matches!(arguments.verb, Verb::Mount(_)) {
@@ -392,12 +393,12 @@ pub(super) fn run(arguments: Arguments) -> Result<(), Failure> {
         }
         Verb::Stats { volume } => super::status::stats::stats(volume, &output),
         Verb::Completions { shell } => {
-            super::generate::completions(super::tree::command(), shell);
+            super::help::generate::completions(tree(), shell);
             Ok(())
         }
-        Verb::Man { dir } => super::generate::man_pages(super::tree::command(), &dir),
+        Verb::Man { dir } => super::help::generate::man_pages(tree(), &dir),
         Verb::Version => {
-            super::generate::version(&output);
+            super::help::generate::version(&output);
             Ok(())
         }
     }

@@ -4,3 +4,4 @@ pub(super) mod local_store;
 pub(super) mod mount;
 pub(super) mod path;
 pub(super) mod target;
+pub(super) mod tree;

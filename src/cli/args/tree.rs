@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches};
 
-use super::args::path::expand_home;
-use super::args::target::MOUNT_HELP;
-use super::client::Target;
-use super::verbs::Arguments;
+use super::path::expand_home;
+use super::target::MOUNT_HELP;
+use crate::cli::client::Target;
+use crate::cli::verbs::Arguments;
 use crate::protocol::failure::Failure;
 
 /// Command names that are accepted in place of each other.
@@ -25,7 +25,7 @@ const WITHOUT_VOLUME: [&str; 4] = ["car", "completions", "man", "version"];
 const POSITIONAL_VOLUME: &str = "positional_volume";
 
 /// The reason that a command line is not run.
-pub(super) enum ParseError {
+pub(in crate::cli) enum ParseError {
     /// A usage error, or a request for help or the version.
     Clap(clap::Error),
     /// The volume is named twice, in ways that do not agree.
@@ -33,7 +33,7 @@ pub(super) enum ParseError {
 }
 
 /// Returns the complete command tree.
-pub(super) fn command() -> Command {
+pub(in crate::cli) fn command() -> Command {
     let root = Arguments::command().mut_subcommands(|verb| match verb.get_name() {
         name if WITHOUT_VOLUME.contains(&name) => verb,
         "init" | "recover" => {
@@ -41,11 +41,11 @@ pub(super) fn command() -> Command {
         }
         _ => with_positional_volume(verb),
     });
-    super::help::grouped(with_conventions(root))
+    crate::cli::help::grouped(with_conventions(root))
 }
 
 /// Parses a command line whose first word is the program name.
-pub(super) fn parse(mut words: Vec<OsString>) -> Result<Arguments, ParseError> {
+pub(in crate::cli) fn parse(mut words: Vec<OsString>) -> Result<Arguments, ParseError> {
     let matches_of = |words: &[OsString]| command().try_get_matches_from(words);
     let mut matches = matches_of(&words).map_err(ParseError::Clap)?;
     if let Some(positional) = positional_volume(&matches).cloned() {

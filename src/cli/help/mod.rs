@@ -1,5 +1,7 @@
 //! The top-level help: commands in groups, a first example and the exit codes.
 
+pub(super) mod generate;
+
 use clap::Command;
 
 /// The groups of the help and the manual, with their commands in order.

@@ -5,7 +5,7 @@ use std::path::Path;
 use clap_complete::Shell;
 use serde::Serialize;
 
-use super::output::Output;
+use crate::cli::output::Output;
 use crate::protocol::failure::{Failure, failed};
 
 /// The output of `cairn version`.
@@ -14,7 +14,7 @@ struct Version {
     version: &'static str,
 }
 
-pub(super) fn version(output: &Output) {
+pub(in crate::cli) fn version(output: &Output) {
     let version = env!("CARGO_PKG_VERSION");
     output.lines(&Version { version }, &[format!("cairn {version}")]);
 }
