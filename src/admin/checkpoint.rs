@@ -9,9 +9,22 @@ use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::maintenance::{FetchAll, Fetched, WriteCheckpoint};
 use crate::replication::CheckpointStatus;
 use crate::types::Cid;
+use crate::volume::Volume;
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<FetchAll>(), register::<WriteCheckpoint>()];
+
+/// Returns the total size of the referenced pins, in which files with equal content count once.
+fn referenced_bytes(volume: &Volume) -> Result<u64, Error> {
+    let (mut after, mut bytes) = (None, 0);
+    loop {
+        let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
+        let Some((last, _)) = page.last() else { return Ok(bytes) };
+        after = Some(*last);
+        let used = page.iter().filter(|(_, record)| record.refs > 0);
+        bytes = used.map(|(_, record)| record.size).fold(bytes, u64::saturating_add);
+    }
+}
 
 impl Operation for FetchAll {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<Fetched, Error> {
@@ -21,21 +34,20 @@ impl Operation for FetchAll {
             return Err(usage(text));
         }
         let _hold = volume.store.hold();
-        let total = volume.namespace.stats().pins;
-        let (mut after, mut contents, mut blocks) = (None, 0u64, 0u64);
+        let total = Some(referenced_bytes(volume)?);
+        let (mut after, mut contents, mut blocks, mut done) = (None, 0u64, 0u64, 0);
         loop {
             let page = volume.namespace.contents_page(after.as_ref(), 256).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
-            let used = page.iter().filter(|(_, record)| record.refs > 0);
-            let roots: Vec<Cid> = used.map(|(root, _)| *root).collect();
+            let used: Vec<_> = page.iter().filter(|(_, record)| record.refs > 0).collect();
             // Fetch in chunks to report progress.
-            for roots in roots.chunks(32) {
-                blocks += volume.replicator.fetch_all(roots).map_err(failed)?;
+            for chunk in used.chunks(32) {
+                let roots: Vec<Cid> = chunk.iter().map(|(root, _)| *root).collect();
+                blocks += volume.replicator.fetch_all(&roots).map_err(failed)?;
                 contents += roots.len() as u64;
-                let report =
-                    ProgressReport { what: "contents".into(), done: contents, total: Some(total) };
-                progress(report);
+                done = chunk.iter().map(|(_, record)| record.size).fold(done, u64::saturating_add);
+                progress(ProgressReport { what: "bytes downloaded".into(), done, total });
             }
         }
         Ok(Fetched { contents, blocks })

@@ -122,6 +122,30 @@ pub fn export_telling(
     (load, soon): (&mut Load<'_>, &mut Soon<'_>),
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<ExportReport, ArchiveError> {
+    export_measured(out, version, roots, (load, soon), &mut |written| {
+        progress(written.blocks, written.total_blocks);
+    })
+}
+
+/// How much of an export has been written.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ExportProgress {
+    pub blocks: u64,
+    pub total_blocks: u64,
+    /// Bytes of block data.
+    pub bytes: u64,
+    /// `None` if the first pass did not need the length of every block.
+    pub total_bytes: Option<u64>,
+}
+
+/// Like [`export_telling`], with progress in bytes as well as blocks.
+pub(crate) fn export_measured(
+    out: &mut dyn Write,
+    version: u8,
+    roots: &[Cid],
+    (load, soon): (&mut Load<'_>, &mut Soon<'_>),
+    progress: &mut dyn FnMut(ExportProgress),
+) -> Result<ExportReport, ArchiveError> {
     let indexed = match version {
         1 => false,
         2 => true,
@@ -141,6 +165,9 @@ pub fn export_telling(
     let mut rows = Vec::with_capacity(if indexed { order.len() } else { 0 });
     let mut announce = |(key, len): &ListedBlock| soon(&key.cid(), len.map(u64::from));
     order.iter().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
+    let total_bytes = order.iter().map(|(_, len)| len.map(u64::from)).sum();
+    let mut written =
+        ExportProgress { blocks: 0, total_blocks: order.len() as u64, bytes: 0, total_bytes };
     for (done, (key, len)) in order.iter().enumerate() {
         let id = key.cid();
         if let Some(later) = order.get(done + LOOKAHEAD_BLOCKS) {
@@ -156,7 +183,9 @@ pub fn export_telling(
             rows.push((key.digest(), offset));
         }
         offset += section_len(&id, data.len() as u64);
-        progress(done as u64 + 1, order.len() as u64);
+        written.blocks += 1;
+        written.bytes += data.len() as u64;
+        progress(written);
     }
     let mut bytes = before + offset;
     if indexed {

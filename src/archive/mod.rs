@@ -22,6 +22,7 @@ mod report;
 mod tree;
 
 pub use self::error::{ArchiveError, io_error};
+pub(crate) use self::export::export_measured;
 pub use self::export::{ExportReport, Soon, export, export_telling};
 pub use self::folder::Shelf;
 pub use self::import::{Archive, verify};

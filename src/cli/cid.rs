@@ -8,12 +8,13 @@ use rustix::io::Errno;
 use serde::Serialize;
 
 use super::client::Target;
-use super::output::Output;
+use super::output::{Output, Progress};
 use crate::content::{
     DirectoryEntry, Link, Profile, UnknownProfile, build_directory, escape_name, import_file,
     symlink,
 };
 use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::files::GetCid;
 use crate::types::printable;
 
@@ -28,6 +29,7 @@ pub(super) fn cid(
     paths: &[PathBuf],
     profile: Option<&str>,
     no_hidden: bool,
+    volume: Option<PathBuf>,
     output: &Output,
 ) -> Result<(), Failure> {
     let requested: Option<Profile> = profile
@@ -36,11 +38,25 @@ pub(super) fn cid(
         .map_err(|e: UnknownProfile| Failure::new(ErrorCode::Usage, e.to_string()))?;
     let (mut rows, mut lines) = (Vec::new(), Vec::new());
     for path in paths {
-        // The mount's CID uses the volume's profile and includes hidden files.
-        let known = if requested.is_none() && !no_hidden { cid_in_mount(path)? } else { None };
+        // The volume's CID uses the volume's profile and includes hidden files.
+        let is_known = requested.is_none() && !no_hidden;
+        let (known, on_disk) = match &volume {
+            None => (if is_known { cid_in_mount(path)? } else { None }, path.clone()),
+            Some(_) => match Target::of_path_in(path, volume.clone())? {
+                (target, inner) if is_known => {
+                    (Some(target.call(&GetCid { path: inner }, output)?.cid), path.clone())
+                }
+                (target, inner) => {
+                    let text = "--profile and --no-hidden read the files; mount the volume first";
+                    let root = target.mountpoint().ok_or(Failure::new(ErrorCode::Usage, text))?;
+                    (None, root.join(std::ffi::OsStr::from_bytes(&inner)))
+                }
+            },
+        };
+        let profile = requested.unwrap_or(Profile::UNIXFS_V1_2025);
         let cid = match known {
             Some(cid) => cid,
-            None => cid_on_disk(path, &requested.unwrap_or(Profile::UNIXFS_V1_2025), no_hidden)?
+            None => cid_on_disk(&on_disk, &profile, no_hidden, &mut Hashed::new(&on_disk, output))?
                 .ok_or_else(|| {
                     let text = format!(
                         "{} is a device, pipe or socket, which UnixFS cannot represent",
@@ -78,6 +94,27 @@ fn cid_in_mount(path: &Path) -> Result<Option<String>, Failure> {
     }
 }
 
+/// Counts and shows the bytes hashed for one argument.
+struct Hashed {
+    display: Progress,
+    report: ProgressReport,
+}
+
+impl Hashed {
+    fn new(path: &Path, output: &Output) -> Self {
+        // The size of a directory is unknown without a second walk.
+        let file = std::fs::symlink_metadata(path).ok().filter(std::fs::Metadata::is_file);
+        let total = file.map(|meta| meta.len());
+        let report = ProgressReport { what: "bytes hashed".into(), done: 0, total };
+        Self { display: output.progress(), report }
+    }
+
+    fn add(&mut self, bytes: usize) {
+        self.report.done += bytes as u64;
+        self.display.show(&self.report);
+    }
+}
+
 struct Frame {
     name: String,
     rest: Vec<PathBuf>,
@@ -88,7 +125,7 @@ fn failure(path: &Path, error: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorCode::Failed, format!("{}: {error}", path.display()))
 }
 
-fn leaf_of(path: &Path, profile: &Profile) -> Result<Option<Link>, Failure> {
+fn leaf_of(path: &Path, profile: &Profile, hashed: &mut Hashed) -> Result<Option<Link>, Failure> {
     let meta = std::fs::symlink_metadata(path).map_err(|e| match e.kind() {
         std::io::ErrorKind::NotFound => {
             Failure::new(ErrorCode::NotFound, format!("{}: {e}", path.display()))
@@ -103,7 +140,11 @@ fn leaf_of(path: &Path, profile: &Profile) -> Result<Option<Link>, Failure> {
         return Ok(None);
     }
     let mut file = File::open(path).map_err(|e| failure(path, e))?;
-    import_file(profile, &mut file, &mut |_, _| Ok(())).map(Some).map_err(|e| failure(path, e))
+    let link = import_file(profile, &mut file, &mut |_, block| {
+        hashed.add(block.len());
+        Ok(())
+    });
+    link.map(Some).map_err(|e| failure(path, e))
 }
 
 fn frame(path: &Path, name: String, no_hidden: bool) -> Result<Frame, Failure> {
@@ -118,10 +159,15 @@ fn frame(path: &Path, name: String, no_hidden: bool) -> Result<Frame, Failure> {
 }
 
 /// Computes the CID of `path` by reading it. Returns `None` for devices, pipes and sockets.
-fn cid_on_disk(path: &Path, profile: &Profile, no_hidden: bool) -> Result<Option<Link>, Failure> {
+fn cid_on_disk(
+    path: &Path,
+    profile: &Profile,
+    no_hidden: bool,
+    hashed: &mut Hashed,
+) -> Result<Option<Link>, Failure> {
     let directory = |path: &Path| std::fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
     if !directory(path) {
-        return leaf_of(path, profile);
+        return leaf_of(path, profile, hashed);
     }
     let mut stack = vec![frame(path, String::new(), no_hidden)?];
     loop {
@@ -130,7 +176,7 @@ fn cid_on_disk(path: &Path, profile: &Profile, no_hidden: bool) -> Result<Option
             let name = escape_name(child.file_name().unwrap_or_default().as_bytes());
             if directory(&child) {
                 stack.push(frame(&child, name, no_hidden)?);
-            } else if let Some(link) = leaf_of(&child, profile)? {
+            } else if let Some(link) = leaf_of(&child, profile, hashed)? {
                 top.built.push(DirectoryEntry { name, link });
             }
             continue;

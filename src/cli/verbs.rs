@@ -120,6 +120,8 @@ pub(super) enum Verb {
         /// Exclude hidden files from directories. Files are read and hashed even in a mount.
         #[arg(long)]
         no_hidden: bool,
+        #[arg(from_global)]
+        volume: Option<PathBuf>,
     },
     /// Wait until files are as durable as their policy requires.
     #[command(
@@ -350,8 +352,8 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
             super::status::command::status(target, check, verbose, &output)
         }
         Verb::Info { path, volume } => super::status::info::info(&path, volume, &output),
-        Verb::Cid { paths, profile, no_hidden } => {
-            super::cid::cid(&paths, profile.as_deref(), no_hidden, &output)
+        Verb::Cid { paths, profile, no_hidden, volume } => {
+            super::cid::cid(&paths, profile.as_deref(), no_hidden, volume, &output)
         }
         Verb::Sync { path, volume } => super::sync::sync(path, volume, &output),
         Verb::Backend { verb } => super::backend::command::backend(verb, &output),

@@ -10,7 +10,8 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
 use crate::replication::BackendState;
-use crate::types::{AccessTimes, Cid, FileKind, Ino, printable};
+use crate::types::input::duration::format_duration;
+use crate::types::{AccessTimes, ByteSize, Cid, FileKind, Ino, printable};
 use crate::volume::Volume;
 
 /// After this long without progress, the progress report includes the cause.
@@ -169,7 +170,10 @@ pub(super) fn umount(
                 reasons(&unavailable_backends(volume), &queue_errors(volume).unwrap_or_default()),
             ));
         }
-        let what = waiting.clone().unwrap_or_else(|| "pins copied".to_owned());
+        let pace = volume.replicator.pace().map_or_else(String::new, |(rate, left)| {
+            format!(", {}/s, {} left", ByteSize(rate), format_duration(left))
+        });
+        let what = waiting.clone().unwrap_or_else(|| format!("files replicated{pace}"));
         let done = start.saturating_sub(now.pending);
         progress(ProgressReport { what, done, total: Some(start.max(now.pending)) });
     });

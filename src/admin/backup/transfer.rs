@@ -190,13 +190,17 @@ fn write(
             replicator.ahead(&Wanted { bytes, ..wanted }, true);
         }
     };
-    let report = archive::export_telling(
+    let report = archive::export_measured(
         &mut out,
         version,
         roots,
         (&mut |id| replicator.fetch(id).map_err(|e| archive::io_error(&e)), &mut prefetch),
-        &mut |done, total| {
-            progress(ProgressReport { what: "blocks".into(), done, total: Some(total) });
+        &mut |written| {
+            let (what, done, total) = match written.total_bytes {
+                Some(total) => ("bytes exported", written.bytes, total),
+                None => ("blocks exported", written.blocks, written.total_blocks),
+            };
+            progress(ProgressReport { what: what.into(), done, total: Some(total) });
         },
     )
     .map_err(archive_error)?;
@@ -325,8 +329,14 @@ fn import_archive(
     let interruption = Interruption::new(volume, client);
     let allowance = Allowance::new(volume.memory.budget, move || interruption.check());
     let spool = Spool::new(&volume.dir).map_err(failed)?;
-    let read = Archive::read_within(file, spool.path(), &allowance, &mut |done| {
-        progress(ProgressReport { what: "blocks checked".into(), done, total: None });
+    // A duplicate shares the file offset, which shows how much of a regular file has been read.
+    let mut duplicate = file.try_clone().map_err(failed)?;
+    let total = file.metadata().ok().filter(std::fs::Metadata::is_file).map(|meta| meta.len());
+    let read = Archive::read_within(file, spool.path(), &allowance, &mut |blocks| {
+        progress(match total.and_then(|_| std::io::Seek::stream_position(&mut duplicate).ok()) {
+            Some(done) => ProgressReport { what: "bytes checked".into(), done, total },
+            None => ProgressReport { what: "blocks checked".into(), done: blocks, total: None },
+        });
     })
     .map_err(archive_error)?;
     let tree = Tree::of(&read).map_err(archive_error)?;

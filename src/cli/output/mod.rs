@@ -1,49 +1,19 @@
-//! Prints responses as text or JSON, and progress on a terminal.
+//! Prints responses as text or JSON, and the progress of long work.
+
+mod progress;
 
 use std::fmt::Display;
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 
-use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::protocol::handler::ProgressReport;
+pub(super) use self::progress::Progress;
 use crate::types::printable;
 
 /// Prints responses as text or JSON.
 pub(super) struct Output {
     json: bool,
-}
-
-/// A progress bar. Without a terminal, only `waiting:` messages are printed.
-pub(super) struct Progress {
-    bar: Option<ProgressBar>,
-    waits_for: String,
-}
-
-impl Progress {
-    /// Updates the bar and prints any new `waiting:` message.
-    pub fn show(&mut self, report: &ProgressReport) {
-        if report.what.starts_with("waiting: ") && report.what != self.waits_for {
-            self.waits_for.clone_from(&report.what);
-            let print = || print_stderr(format_args!("cairn: {}", report.what));
-            self.bar.as_ref().map_or_else(print, |bar| bar.suspend(print));
-        }
-        let Some(bar) = &self.bar else { return };
-        match report.total {
-            Some(total) => bar.set_length(total),
-            None => bar.unset_length(),
-        }
-        bar.set_position(report.done);
-        bar.set_message(report.what.clone());
-    }
-
-    /// Removes the bar from the terminal.
-    pub fn clear(&self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
-    }
 }
 
 /// Prints a line to standard error. Write errors are ignored because the reader may have closed the
@@ -90,13 +60,7 @@ impl Output {
     }
 
     pub fn progress(&self) -> Progress {
-        let visible = !self.json && std::io::stderr().is_terminal();
-        let style = ProgressStyle::with_template("{spinner} {pos}/{len} {msg} {elapsed} {eta}");
-        let bar = visible.then(ProgressBar::no_length).map(|bar| match style {
-            Ok(style) => bar.with_style(style),
-            Err(_) => bar,
-        });
-        Progress { bar, waits_for: String::new() }
+        Progress::new(!self.json, |text| print_stderr(format_args!("cairn: {text}")))
     }
 
     /// Prints `value` if JSON output is enabled, and returns whether it did.

@@ -1,0 +1,186 @@
+//! Shows the progress of long work: the amount done, the rate and the time left.
+//!
+//! A terminal gets one line that is redrawn. Anything else, such as a log file, gets an occasional
+//! line, at intervals that double up to a limit.
+
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressStyle};
+
+use crate::protocol::handler::ProgressReport;
+use crate::types::input::duration::format_duration;
+use crate::types::{ByteSize, grouped};
+
+/// Time before the first line when standard error is not a terminal.
+const FIRST_INTERVAL: Duration = Duration::from_secs(10);
+/// Longest interval between two such lines.
+const LONGEST_INTERVAL: Duration = Duration::from_mins(10);
+/// Interval at which a terminal is redrawn.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+/// A rate measured over less than this is too noisy to show.
+const SHORTEST_SAMPLE: Duration = Duration::from_secs(1);
+
+/// The first report of one kind of item, from which the rate is measured.
+struct Phase {
+    label: String,
+    started: Instant,
+    done: u64,
+}
+
+/// The progress display of one operation. It is removed from the terminal when dropped.
+pub(in crate::cli) struct Progress {
+    bar: Option<ProgressBar>,
+    /// Time of the next update, or `None` if progress is not shown.
+    next_update: Option<Instant>,
+    interval: Duration,
+    phase: Option<Phase>,
+    waits_for: String,
+    print: fn(&str),
+}
+
+impl Progress {
+    /// Creates a display that writes its lines with `print`. If it is not `visible`, only
+    /// `waiting:` messages are printed.
+    pub(super) fn new(visible: bool, print: fn(&str)) -> Self {
+        let bar = (visible && std::io::stderr().is_terminal()).then(|| {
+            let style = ProgressStyle::with_template("{spinner} [{elapsed}] {wide_msg}");
+            ProgressBar::no_length().with_style(style.unwrap_or(ProgressStyle::default_spinner()))
+        });
+        let delay = if bar.is_some() { Duration::ZERO } else { FIRST_INTERVAL };
+        let next_update = visible.then(|| Instant::now() + delay);
+        Self { bar, next_update, interval: delay, phase: None, waits_for: String::new(), print }
+    }
+
+    /// Shows a step whose amount of work is unknown, on a terminal only.
+    pub fn step(&self, text: &str) {
+        if let Some(bar) = &self.bar {
+            bar.set_message(text.to_owned());
+            bar.enable_steady_tick(REDRAW_INTERVAL);
+        }
+    }
+
+    /// Updates the display, and prints a `waiting:` message once.
+    pub fn show(&mut self, report: &ProgressReport) {
+        if report.what.starts_with("waiting: ") {
+            if report.what != self.waits_for {
+                self.waits_for.clone_from(&report.what);
+                let print = || (self.print)(&report.what);
+                self.bar.as_ref().map_or_else(print, |bar| bar.suspend(print));
+                self.step("waiting");
+            }
+        } else if let Some(text) = self.update(report, Instant::now()) {
+            if self.bar.is_some() { self.step(&text) } else { (self.print)(&text) }
+        }
+    }
+
+    /// Records a report, and returns the text to show if an update is due.
+    fn update(&mut self, report: &ProgressReport, now: Instant) -> Option<String> {
+        let (label, _) = split_pace(&report.what);
+        self.phase.take_if(|phase| phase.label != label || report.done < phase.done);
+        let start = || Phase { label: label.to_owned(), started: now, done: report.done };
+        let phase = self.phase.get_or_insert_with(start);
+        if now < self.next_update? {
+            return None;
+        }
+        self.interval = (self.interval * 2).clamp(
+            REDRAW_INTERVAL,
+            match self.bar {
+                Some(_) => REDRAW_INTERVAL,
+                None => LONGEST_INTERVAL,
+            },
+        );
+        self.next_update = Some(now + self.interval);
+        Some(describe(report, report.done - phase.done, now - phase.started))
+    }
+
+    /// Removes the display from the terminal.
+    pub fn clear(&self) {
+        if let Some(bar) = &self.bar {
+            bar.finish_and_clear();
+        }
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+/// Splits off the rate and time left that an operation measured itself and appended to its label.
+fn split_pace(what: &str) -> (&str, Option<&str>) {
+    let start = what.find("/s, ").and_then(|rate| what[..rate].rfind(", "));
+    start.map_or((what, None), |at| (&what[..at], Some(&what[at..])))
+}
+
+/// Formats a report, given that `advanced` items were completed in the last `elapsed`. A label that
+/// starts with `bytes` counts bytes.
+fn describe(report: &ProgressReport, advanced: u64, elapsed: Duration) -> String {
+    let (label, pace) = split_pace(&report.what);
+    let action = label.strip_prefix("bytes ");
+    let amount = |n| if action.is_some() { ByteSize(n).to_string() } else { grouped(n) };
+    let (label, done) = (action.unwrap_or(label), report.done);
+    let total = report.total.filter(|total| *total > 0).map(|total| total.max(done));
+    let mut parts = vec![match total {
+        Some(total) => {
+            let percent = u128::from(done) * 100 / u128::from(total);
+            format!("{} of {} {label} ({percent}%)", amount(done), amount(total))
+        }
+        None => format!("{} {label}", amount(done)),
+    }];
+    if let Some(pace) = pace {
+        parts.push(pace.to_owned());
+    } else if advanced > 0 && elapsed >= SHORTEST_SAMPLE {
+        let (advanced, millis) = (u128::from(advanced), elapsed.as_millis());
+        let per =
+            |unit_millis: u128| u64::try_from(advanced * unit_millis / millis).unwrap_or(u64::MAX);
+        parts.push(match per(1000) {
+            0 => format!(", {}/h", amount(per(3_600_000))),
+            rate => format!(", {}/s", amount(rate)),
+        });
+        parts.extend(total.map(|total| {
+            let left = u64::try_from(u128::from(total - done) * millis / advanced);
+            format!(", {} left", format_duration(Duration::from_millis(left.unwrap_or(u64::MAX))))
+        }));
+    }
+    parts.concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(what: &str, done: u64, total: Option<u64>) -> ProgressReport {
+        ProgressReport { what: what.into(), done, total }
+    }
+
+    #[test]
+    fn progress_has_amount_rate_and_time_left() {
+        let after_10s =
+            |report: ProgressReport| describe(&report, report.done, Duration::from_secs(10));
+        assert_eq!(
+            after_10s(report("bytes exported", 100 << 20, Some(1 << 30))),
+            "100.0 MiB of 1.0 GiB exported (9%), 10.0 MiB/s, 1m 32s left"
+        );
+        assert_eq!(after_10s(report("files", 12_000, None)), "12,000 files, 1,200/s");
+        assert_eq!(after_10s(report("files", 1, Some(2))), "1 of 2 files (50%), 360/h, 10s left");
+        assert_eq!(after_10s(report("files", 0, Some(0))), "0 files");
+        assert_eq!(
+            after_10s(report("files healed, 2.0 MiB/s, 5s left", 1, Some(4))),
+            "1 of 4 files healed (25%), 2.0 MiB/s, 5s left"
+        );
+    }
+
+    #[test]
+    fn lines_without_a_terminal_become_rare() {
+        let (mut progress, start) = (Progress::new(false, |_| {}), Instant::now());
+        (progress.next_update, progress.interval) = (Some(start + FIRST_INTERVAL), FIRST_INTERVAL);
+        let is_printed = |second: &u64| {
+            let now = start + Duration::from_secs(*second);
+            progress.update(&report("files", *second, None), now).is_some()
+        };
+        let printed: Vec<u64> = (0..2000).filter(is_printed).collect();
+        assert_eq!(printed, [10, 30, 70, 150, 310, 630, 1230, 1830]);
+    }
+}
