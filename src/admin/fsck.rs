@@ -1,5 +1,6 @@
 //! `cairn fsck`: checks the consistency of a volume, and optionally repairs it.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 
 use crate::admin::error::{Error, failed};
@@ -12,6 +13,7 @@ use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 use crate::replication::repair_event_file;
 use crate::store::IndexChange;
+use crate::types::{Cid, counted, grouped};
 use crate::volume::Volume;
 use crate::volume::workers::local_gc::Collector;
 
@@ -20,26 +22,56 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<Fsck>()];
 /// Maximum number of problems listed. Further ones are only counted.
 const MAX_LISTED_PROBLEMS: usize = 1000;
 
+/// Number of problems of each kind that the error message shows.
+const SHOWN_PER_KIND: usize = 5;
+
 #[derive(Default)]
 struct Report {
     found: u64,
     repaired: u64,
     listed: Vec<String>,
+    /// The lines for the error message, by the first word of the problem.
+    kinds: BTreeMap<String, Sample>,
+}
+
+/// The first lines of one kind, and the number of further problems.
+#[derive(Default)]
+struct Sample {
+    lines: Vec<String>,
+    more: u64,
 }
 
 impl Report {
     fn add(&mut self, problem: String) {
         self.found += 1;
-        if self.listed.len() < MAX_LISTED_PROBLEMS {
-            self.listed.push(problem);
-        }
+        self.record(problem, 1);
     }
 
     /// Adds detail about a problem that is already counted.
     fn note(&mut self, text: String) {
+        self.record(text, 0);
+    }
+
+    fn record(&mut self, text: String, problems: u64) {
+        let kind = text.split([' ', ':']).next().unwrap_or_default();
+        let sample = self.kinds.entry(kind.to_owned()).or_default();
+        if sample.lines.len() < SHOWN_PER_KIND {
+            sample.lines.push(text.clone());
+        } else {
+            sample.more += problems;
+        }
         if self.listed.len() < MAX_LISTED_PROBLEMS {
             self.listed.push(text);
         }
+    }
+
+    /// Returns a few problems of each kind, one per line.
+    fn summary(&self) -> String {
+        let lines = self.kinds.iter().flat_map(|(kind, Sample { lines, more })| {
+            let rest = (*more > 0).then(|| format!("{kind}: {} more like these", grouped(*more)));
+            lines.iter().cloned().chain(rest)
+        });
+        lines.collect::<Vec<_>>().join("\n  ")
     }
 }
 
@@ -79,7 +111,8 @@ pub(super) fn fsck(
         } else {
             "run `cairn fsck --repair` to repair from other copies"
         };
-        let text = format!("{remaining} problems: {}; {hint}", report.listed.join("; "));
+        let problems = counted(remaining, "problem", "problems");
+        let text = format!("the volume has {problems}:\n  {}\nhint: {hint}", report.summary());
         return Err(Error::new(ErrorCode::Damaged, text));
     }
     Ok(FsckReport {
@@ -111,6 +144,8 @@ fn check_blocks(
     progress: Progress<'_>,
 ) -> Result<(), Error> {
     let mut bad = Vec::new();
+    // An estimate: the store's files also hold headers and deleted blocks.
+    let total = deep.then(|| volume.store.usage().ok()).flatten().map(|usage| usage.used_bytes);
     volume
         .store
         .verify(
@@ -119,7 +154,11 @@ fn check_blocks(
                 report.add(format!("store: {}", problem.error));
                 bad.push(problem.cid);
             },
-            &mut |done, _| progress(ProgressReport { what: "blocks".into(), done, total: None }),
+            &mut |blocks, bytes| {
+                let (what, done) =
+                    if deep { ("bytes verified", bytes) } else { ("blocks checked", blocks) };
+                progress(ProgressReport { what: what.into(), done, total });
+            },
         )
         .map_err(failed)?;
     if repair {
@@ -129,7 +168,7 @@ fn check_blocks(
             volume.store.apply(&[IndexChange::Remove(id)]).map_err(failed)?;
             match volume.replicator.fetch(&id) {
                 Ok(_) => report.repaired += 1,
-                Err(error) => report.add(format!("store: {error}")),
+                Err(error) => report.note(format!("repair: {error}")),
             }
         }
     }
@@ -149,14 +188,24 @@ fn check_contents(
     progress: Progress<'_>,
 ) -> Result<(), Error> {
     let (mut after, mut done) = (None, 0);
+    // Paths are looked up at the end, because each lookup scans the inodes.
+    let mut damaged = Vec::new();
+    let mut add = |root: Cid, problem: String| {
+        if damaged.len() < MAX_LISTED_PROBLEMS {
+            damaged.push((root, problem));
+        } else {
+            report.found += 1;
+            report.kinds.entry("file".into()).or_default().more += 1;
+        }
+    };
     loop {
         let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
-        let Some((last, _)) = page.last() else { return Ok(()) };
+        let Some((last, _)) = page.last() else { break };
         after = Some(*last);
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
             let is_local = volume.store.contains(root).map_err(failed)?;
             if !is_local && record.good_copies().all(|copy| copy.backend.is_local()) {
-                report.add(format!("pin {root} is not in the store and has no other copy"));
+                add(*root, "it is not in the store and has no other copy".into());
             } else if deep && is_local && !is_cached(volume, record) {
                 let loaded = crate::content::walk_post_order(
                     root,
@@ -170,17 +219,26 @@ fn check_contents(
                     &mut |_, _| Ok(()),
                 );
                 if let Err(error) = loaded {
-                    report.add(format!("pin {root}: {error}"));
+                    add(*root, error.to_string());
                 }
             }
             done += 1;
         }
         progress(ProgressReport {
-            what: "contents".into(),
+            what: "files checked".into(),
             done,
             total: Some(volume.namespace.stats().pins),
         });
     }
+    // Damaged metadata can make the lookup fail; the CIDs still identify the files.
+    let paths = volume.paths.paths(damaged.iter().map(|(root, _)| *root)).unwrap_or_default();
+    for (root, problem) in damaged {
+        report.add(match paths.get(&root) {
+            Some(path) => format!("file {path} ({root}): {problem}"),
+            None => format!("file {root}: {problem}"),
+        });
+    }
+    Ok(())
 }
 
 /// Checks that every event file is intact.

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::Value;
 
 use super::args::path::expand_home;
-use super::output::Output;
+use super::output::{Output, print_repeats};
 use crate::daemon::offline;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::Handler;
@@ -291,6 +291,7 @@ impl Target {
         let response = handler.call(&message, pid, &mut progress);
         bar.clear();
         handler.close()?;
+        print_repeats();
         decode(response?)
     }
 

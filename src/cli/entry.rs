@@ -33,7 +33,9 @@ pub fn main() -> ExitCode {
             return ExitCode::from(code);
         }
     };
-    match run(arguments, command) {
+    let result = run(arguments, command);
+    super::output::print_repeats();
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => finish(&failure),
     }

@@ -28,6 +28,7 @@ use super::volume::gc::{GcArguments, TrashVerb};
 use super::volume::recover::Recover;
 use super::volume::setup::{ConfigVerb, Init};
 use crate::protocol::failure::{ErrorCode, Failure};
+use crate::telemetry::repeats::collapse_repeats;
 use crate::telemetry::{LogFormat, init_logging};
 use crate::types::input::duration::parse_seconds;
 
@@ -338,6 +339,11 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
         };
         init_logging(level.unwrap_or(usual), arguments.log_format.unwrap_or_default())
             .map_err(usage)?;
+        // A server's log and a log that was configured explicitly stay complete.
+        let is_server = matches!(arguments.verb, Verb::Serve(_) | Verb::Gateway(_));
+        if !is_server && level.is_none() && arguments.log_format.is_none() {
+            collapse_repeats();
+        }
     }
     let output = Output::new(arguments.json);
     match arguments.verb {

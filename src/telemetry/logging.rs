@@ -121,7 +121,7 @@ pub fn init_logging_to(filter: &str, format: LogFormat, target: &LogTarget) -> R
             (BoxMakeWriter::new(Arc::new(file)), false)
         }
     };
-    let registry = tracing_subscriber::registry().with(filter);
+    let registry = tracing_subscriber::registry().with(filter).with(super::repeats::RepeatFilter);
     let started = match format {
         LogFormat::Text => {
             let lines = fmt::layer().with_writer(writer).with_ansi(colour).with_target(false);

@@ -3,6 +3,7 @@
 
 mod logging;
 pub(crate) mod metrics;
+pub(crate) mod repeats;
 mod resident;
 
 pub(crate) use self::logging::parse_log_filter;

@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 pub(super) use self::progress::Progress;
+use crate::telemetry::repeats::take_repeat_summaries;
 use crate::types::printable;
 
 /// Prints responses as text or JSON.
@@ -20,6 +21,13 @@ pub(super) struct Output {
 /// stream.
 pub(super) fn print_stderr(text: impl Display) {
     std::io::stderr().lock().write_fmt(format_args!("{text}\n")).unwrap_or_default();
+}
+
+/// Prints how often each collapsed log line was repeated.
+pub(super) fn print_repeats() {
+    for summary in take_repeat_summaries() {
+        print_stderr(format_args!("cairn: {summary}"));
+    }
 }
 
 /// Prints a line to standard output. Exits successfully if the reader has closed the pipe.
