@@ -19,11 +19,10 @@ pub(super) const OPERATIONS: &[Registered] = &[
     register::<RemoveQuota>(),
 ];
 
-/// Returns usage as a percentage of `limit`, rounded up but below 100 until the limit is reached.
+/// Returns usage as a percentage of `limit`, rounded down.
 fn percent(used: u64, limit: Option<u64>) -> Option<u64> {
     let (used, limit) = (u128::from(used), u128::from(limit?));
-    let percent = if limit == 0 { 100 } else { (used * 100).div_ceil(limit) };
-    let percent = if used < limit { percent.min(99) } else { percent };
+    let percent = if limit == 0 { 100 } else { used * 100 / limit };
     Some(u64::try_from(percent).unwrap_or(u64::MAX))
 }
 
@@ -109,6 +108,7 @@ mod tests {
     #[test]
     fn quota_shows_100_percent_only_at_the_limit() {
         assert_eq!(percent(0, Some(10)), Some(0));
+        assert_eq!(percent(29, Some(10 << 30)), Some(0));
         assert_eq!(percent(999_999, Some(1_000_000)), Some(99));
         assert_eq!(percent(10, Some(10)), Some(100));
         assert_eq!(percent(25, Some(10)), Some(250));

@@ -10,12 +10,14 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use super::client::Target;
-use super::output::Output;
+use super::output::{Output, Progress, shown};
 use crate::archive::{Archive, ArchiveError};
 use crate::content::car::CarReader;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::archive::{Export, Import};
 use crate::runtime::Worker;
+use crate::types::{ByteSize, counted};
 
 /// Size in bytes above which a listing spills to a temporary file.
 const LISTING_IN_MEMORY: usize = 16 << 20;
@@ -36,24 +38,46 @@ pub(super) fn export(
     file: &Path,
     version: u8,
     metadata: bool,
+    volume: Option<PathBuf>,
     output: &Output,
 ) -> Result<(), Failure> {
-    let (target, inner) = Target::of_path(path)?;
+    let (target, inner) = Target::of_path_in(path, volume)?;
     let export = |fd| target.call(&Export { path: inner, fd, version, metadata }, output);
-    write_archive(file, &["path", "cid", "blocks", "bytes"], export, output)
+    if let Some(exported) = export_to(file, export)? {
+        let (size, blocks) =
+            (ByteSize(exported.bytes), counted(exported.blocks, "block", "blocks"));
+        let lines = [
+            format!("Exported {} to {} ({size}, {blocks}).", shown(path), shown(file)),
+            format!("Root CID: {}", exported.cid),
+        ];
+        output.lines(&exported, &lines);
+    }
+    Ok(())
 }
 
-/// Exports to a temporary file next to `file` and renames it on success, so a failed export leaves
-/// no partial archive. `export` writes to the descriptor that it receives.
+/// Like [`export_to`], and prints the named fields of the summary.
 pub(super) fn write_archive<T: Serialize>(
     file: &Path,
     fields: &[&str],
     export: impl FnOnce(i32) -> Result<T, Failure>,
     output: &Output,
 ) -> Result<(), Failure> {
+    if let Some(summary) = export_to(file, export)? {
+        output.fields(&summary, fields);
+    }
+    Ok(())
+}
+
+/// Exports to a temporary file next to `file` and renames it on success, so a failed export leaves
+/// no partial archive. `export` writes to the descriptor that it receives. Returns the summary to
+/// print, if any.
+pub(super) fn export_to<T>(
+    file: &Path,
+    export: impl FnOnce(i32) -> Result<T, Failure>,
+) -> Result<Option<T>, Failure> {
     if file == Path::new("-") {
         // Standard output carries the archive, so no summary is printed.
-        return to_stdout(export);
+        return to_stdout(export).map(|()| None);
     }
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(".partial");
@@ -68,8 +92,7 @@ pub(super) fn write_archive<T: Serialize>(
     match export(out.as_raw_fd()) {
         Ok(summary) => {
             std::fs::rename(&temporary, file).map_err(|e| failure(file, e))?;
-            output.fields(&summary, fields);
-            Ok(())
+            Ok(Some(summary))
         }
         Err(error) => {
             std::fs::remove_file(&temporary).map_err(|e| failure(&temporary, e))?;
@@ -98,8 +121,13 @@ fn to_stdout<T>(export: impl FnOnce(i32) -> Result<T, Failure>) -> Result<(), Fa
     copied.map_err(|e| failed(format!("standard output: {e}")))
 }
 
-pub(super) fn import(file: &Path, dest: &Path, output: &Output) -> Result<(), Failure> {
-    let (target, inner) = Target::of_path(dest)?;
+pub(super) fn import(
+    file: &Path,
+    dest: &Path,
+    volume: Option<PathBuf>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let (target, inner) = Target::of_path_in(dest, volume)?;
     let summary = if file == Path::new("-") {
         let (from, mut to) = std::io::pipe().map_err(failed)?;
         // The thread is not joined: it stops at end of input or when the process exits.
@@ -110,7 +138,10 @@ pub(super) fn import(file: &Path, dest: &Path, output: &Output) -> Result<(), Fa
         let input = File::open(file).map_err(|e| failure(file, e))?;
         target.call(&Import { path: inner, fd: input.as_raw_fd() }, output)?
     };
-    output.fields(&summary, &["path", "cid", "nodes", "blocks"]);
+    let nodes = counted(summary.nodes, "file or directory", "files and directories");
+    let mut lines = vec![format!("Imported {nodes} to {}.", shown(dest))];
+    lines.extend(summary.cid.as_ref().map(|cid| format!("Root CID: {cid}")));
+    output.lines(&summary, &lines);
     Ok(())
 }
 
@@ -140,6 +171,42 @@ struct Verification {
     extra: Vec<String>,
 }
 
+impl Verification {
+    fn lines(&self) -> Vec<String> {
+        let mut lines = vec![format!(
+            "The archive is intact: CAR version {}, {}, {}.",
+            self.version,
+            counted(self.blocks, "block", "blocks"),
+            if self.indexed { "with an index" } else { "no index" }
+        )];
+        lines.extend(self.roots.iter().map(|root| format!("Root CID: {root}")));
+        if self.duplicates > 0 {
+            let count = counted(self.duplicates, "duplicate block", "duplicate blocks");
+            lines.push(format!("It has {count}."));
+        }
+        if let Some(first) = self.extra.first() {
+            lines.push(format!("It has blocks that are under no root, such as {first}."));
+        }
+        lines
+    }
+}
+
+/// A reader that shows how much has been read.
+struct Measured {
+    input: Box<dyn Read>,
+    display: Progress,
+    report: ProgressReport,
+}
+
+impl Read for Measured {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        let count = self.input.read(buffer)?;
+        self.report.done += count as u64;
+        self.display.show(&self.report);
+        Ok(count)
+    }
+}
+
 /// Lists the archive's sections. The listing is spooled to a temporary file because it can exceed
 /// memory, and a damaged archive must not print a partial listing.
 fn list(file: &Path, output: &Output) -> Result<(), Failure> {
@@ -149,6 +216,9 @@ fn list(file: &Path, output: &Output) -> Result<(), Failure> {
     let (is_json, mut separator) = (output.is_json(), "");
     if is_json {
         add(format_args!("["))?;
+    } else if std::io::stdout().is_terminal() {
+        // Scripts read the listing from a pipe, so only a terminal gets a header.
+        add(format_args!("{:59} {:>12} {:>9}\n", "CID", "OFFSET", "BYTES"))?;
     }
     while let Some(section) = reader.next_section().map_err(|e| archive_failure(file, &e.into()))? {
         let (cid, offset, bytes) = (section.cid.to_string(), section.offset, section.data.len());
@@ -177,17 +247,14 @@ pub(super) fn car(verb: &CarVerb, output: &Output) -> Result<(), Failure> {
         CarVerb::Ls { file } => list(file, output)?,
         CarVerb::Verify { file } => {
             let spool = tempfile::tempdir().map_err(failed)?;
-            let mut bar = output.progress();
-            let archive = Archive::read(&mut open(file)?, spool.path(), &mut |done| {
-                bar.show(&crate::protocol::handler::ProgressReport {
-                    what: "blocks".into(),
-                    done,
-                    total: None,
-                });
-            })
-            .and_then(|archive| archive.check_limits().map(|()| archive))
-            .map_err(|e| archive_failure(file, &e))?;
-            bar.clear();
+            let total = std::fs::metadata(file).ok().filter(std::fs::Metadata::is_file);
+            let total = total.map(|meta| meta.len());
+            let report = ProgressReport { what: "bytes verified".into(), done: 0, total };
+            let mut input = Measured { input: open(file)?, display: output.progress(), report };
+            let archive = Archive::read(&mut input, spool.path(), &mut |_| {})
+                .and_then(|archive| archive.check_limits().map(|()| archive))
+                .map_err(|e| archive_failure(file, &e))?;
+            drop(input);
             let summary = Verification {
                 version: archive.header().version,
                 blocks: archive.blocks(),
@@ -196,10 +263,7 @@ pub(super) fn car(verb: &CarVerb, output: &Output) -> Result<(), Failure> {
                 indexed: archive.indexed,
                 extra: archive.extra.iter().map(ToString::to_string).collect(),
             };
-            output.fields(
-                &summary,
-                &["version", "blocks", "roots", "duplicates", "extra", "indexed"],
-            );
+            output.lines(&summary, &summary.lines());
         }
     }
     Ok(())

@@ -7,12 +7,15 @@ use clap::{Args, Subcommand};
 
 use super::args::target::MountOrVolume;
 use super::client::Target;
-use super::output::Output;
+use super::output::{Output, or_dash};
+use super::table::Table;
 use crate::protocol::auth::{CreateToken, ListTokens, RevokeToken, Role, TokenSummary};
 use crate::protocol::failure::Failure;
 use crate::protocol::operations::daemon::OpenDashboard;
 use crate::protocol::request::Request;
 use crate::types::input::duration::parse_duration;
+use crate::types::input::time::local_time;
+use crate::types::printable;
 
 /// HTTP options of a mount.
 #[derive(Debug, Default, Args)]
@@ -67,30 +70,41 @@ fn call<R: Request>(
     Target::of_volume_or_path(target.mountpoint, target.volume)?.call(request, output)
 }
 
-fn describe(token: &TokenSummary) -> String {
-    let TokenSummary { name, created, .. } = token;
-    let (role, expires) = (token.role.as_str(), token.expires.as_deref().unwrap_or("never"));
-    let user = token.user.as_ref().map_or(String::new(), |user| format!(", as {user}"));
-    format!("{name:24} {role:8} created {created}, expires {expires}{user}")
+fn table(tokens: &[TokenSummary]) -> Vec<String> {
+    let mut table = Table::new(&["NAME", "ROLE", "USER", "CREATED", "EXPIRES"]);
+    for token in tokens {
+        table.row(vec![
+            printable(&token.name),
+            token.role.as_str().to_owned(),
+            or_dash(token.user.as_ref()),
+            local_time(&token.created),
+            token.expires.as_deref().map_or_else(|| "never".into(), local_time),
+        ]);
+    }
+    table.lines()
 }
 
 pub(super) fn token(verb: TokenVerb, output: &Output) -> Result<(), Failure> {
     match verb {
         TokenVerb::Create { name, target, role, lasts, user } => {
             let lasts_s = lasts.map(|lasts| lasts.as_secs());
+            let made = format!("created the {} token \"{}\"", role.as_str(), printable(&name));
             let created = call(target, &CreateToken { name, role, lasts_s, user }, output)?;
             output.text(&created, "token");
-            output.note("save this token now; it will not be shown again");
+            output.note(&format!("{made}; save it now, because it will not be shown again"));
         }
         TokenVerb::Ls { target } => {
             let list = call(target, &ListTokens {}, output)?;
-            output.lines(&list, &list.tokens.iter().map(describe).collect::<Vec<_>>());
             if list.tokens.is_empty() {
+                output.lines(&list, &[]);
                 output.note("no tokens; create one with `cairn token create NAME`");
+            } else {
+                output.lines(&list, &table(&list.tokens));
             }
         }
         TokenVerb::Revoke { name, target } => {
-            output.fields(&call(target, &RevokeToken { name }, output)?, &["name"]);
+            let text = format!("Revoked token \"{}\".", printable(&name));
+            output.sentence(&call(target, &RevokeToken { name }, output)?, &text);
         }
     }
     Ok(())

@@ -9,13 +9,13 @@ use clap::Args;
 use serde::Serialize;
 
 use super::client::Target;
-use super::output::Output;
+use super::output::{Output, shown};
 use crate::backends::{BackendError, BackendSpec, Publisher, publisher};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::archive::Export;
 use crate::protocol::operations::status::report::ListBackends;
 use crate::runtime::{Bridge, Worker};
-use crate::types::Cid;
+use crate::types::{Cid, printable};
 use crate::volume::identity::Identity;
 
 /// Effectively unlimited: uploading terabytes takes days, and the user can interrupt it.
@@ -29,7 +29,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_mins(3);
     after_help = "Examples:\n  cairn publish ~/data/site --to kubo --ipns site\n  cairn publish ~/data/site --to ipfs://127.0.0.1:5001 --mfs /site\n  cairn publish ~/data/site --to kubo --mfs /site --stop\n\nTo publish later changes, run the command again; it replaces the previous publication.\nEverything below PATH becomes public, whatever its permissions."
 )]
 pub(super) struct Publish {
-    /// Path in a mount.
+    /// Path in a mount (with --volume, relative to the volume root).
     path: PathBuf,
     /// Kubo node to publish to: a backend ID of the volume, or `ipfs://HOST:5001`.
     #[arg(long, value_name = "BACKEND")]
@@ -43,6 +43,8 @@ pub(super) struct Publish {
     /// Stop publishing: remove the pin and the --mfs entry.
     #[arg(long, conflicts_with = "ipns")]
     stop: bool,
+    #[arg(from_global)]
+    volume: Option<PathBuf>,
 }
 
 /// The output of `cairn publish`.
@@ -91,7 +93,7 @@ fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec, 
 }
 
 pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure> {
-    let (target, inner) = Target::of_path(&request.path)?;
+    let (target, inner) = Target::of_path_in(&request.path, request.volume.clone())?;
     let spec = find_kubo(&target, &request.to, output)?;
     // The name depends only on the volume and path, so publishing again replaces the pin.
     let name = format!("{}/{}", Identity::load(target.volume())?.id, inner.escape_ascii());
@@ -102,7 +104,11 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure>
             wait(&bridge, REQUEST_TIMEOUT, kubo.show_at(path, None))?;
         }
         let ended = wait(&bridge, REQUEST_TIMEOUT, kubo.end_others(None))?;
-        output.fields(&Unpublished { ended }, &["ended"]);
+        let text = match ended {
+            0 => format!("{} was not published on this node.", shown(&request.path)),
+            _ => format!("Stopped publishing {}.", shown(&request.path)),
+        };
+        output.sentence(&Unpublished { ended }, &text);
         return Ok(());
     }
     let root = upload((&target, inner), &kubo, &bridge, output)?;
@@ -114,9 +120,9 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure>
     // Unpin the previous version only after every name points to the new one.
     wait(&bridge, REQUEST_TIMEOUT, kubo.end_others(Some(&root)))?;
     let ipns = ipns.map(|name| format!("/ipns/{name}"));
-    let mut fields = vec!["path", "cid", "ipfs"];
-    fields.extend(request.mfs.is_some().then_some("mfs"));
-    fields.extend(ipns.is_some().then_some("ipns"));
+    let mut lines = vec![format!("Published {} at /ipfs/{root}", shown(&request.path))];
+    lines.extend(request.mfs.as_ref().map(|path| format!("MFS path: {}", printable(path))));
+    lines.extend(ipns.as_ref().map(|name| format!("IPNS name: {}", printable(name))));
     let published = Published {
         path: request.path.display().to_string(),
         cid: root.to_string(),
@@ -124,7 +130,7 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure>
         mfs: request.mfs.clone(),
         ipns,
     };
-    output.fields(&published, &fields);
+    output.lines(&published, &lines);
     Ok(())
 }
 

@@ -6,11 +6,12 @@ use clap::{Args, Subcommand};
 
 use super::client::Target;
 use super::output::{Output, or_dash};
+use super::table::Table;
 use crate::protocol::failure::Failure;
 use crate::protocol::operations::quota::{
     ListQuotas, Quota, Quotas, RemoveQuota, SetQuota, ShowQuotas,
 };
-use crate::types::ByteSize;
+use crate::types::{ByteSize, grouped};
 
 fn target(of: QuotaPath) -> Result<(Target, Vec<u8>), Failure> {
     match of.path {
@@ -25,7 +26,9 @@ pub(super) fn quota(verb: QuotaVerb, output: &Output) -> Result<(), Failure> {
             let (target, path) = target(of)?;
             let bytes = size.map(|size| size.0);
             let quota = target.call(&SetQuota { path, bytes, inodes }, output)?;
-            output.lines(&quota, &table(std::slice::from_ref(&quota)));
+            let mut lines = vec![format!("Set the quota of {}.", quota.path)];
+            lines.extend(table(std::slice::from_ref(&quota)));
+            output.lines(&quota, &lines);
         }
         QuotaVerb::Show { target: of } => {
             let (target, path) = target(of)?;
@@ -37,7 +40,8 @@ pub(super) fn quota(verb: QuotaVerb, output: &Output) -> Result<(), Failure> {
         }
         QuotaVerb::Remove { target: of } => {
             let (target, path) = target(of)?;
-            output.fields(&target.call(&RemoveQuota { path }, output)?, &["path"]);
+            let removed = target.call(&RemoveQuota { path }, output)?;
+            output.sentence(&removed, &format!("Removed the quota of {}.", removed.path));
         }
     }
     Ok(())
@@ -93,22 +97,26 @@ pub(super) enum QuotaVerb {
     },
 }
 
+fn percent(used: u64, percent: Option<u64>) -> String {
+    match percent {
+        Some(0) if used > 0 => "<1%".into(),
+        percent => or_dash(percent.map(|percent| format!("{percent}%"))),
+    }
+}
+
 fn table(quotas: &[Quota]) -> Vec<String> {
-    let header = format!(
-        "{:>11} {:>11} {:>5}  {:>11} {:>11} {:>5}  path",
-        "used", "limit", "%", "inodes", "limit", "%"
-    );
-    let rows = quotas.iter().map(|quota| {
-        format!(
-            "{:>11} {:>11} {:>5}  {:>11} {:>11} {:>5}  {}",
+    let mut table = Table::new(&["PATH", "USED", "LIMIT", "USE%", "INODES", "LIMIT", "USE%"])
+        .right_align(&[1, 2, 3, 4, 5, 6]);
+    for quota in quotas {
+        table.row(vec![
+            quota.path.clone(),
             ByteSize(quota.used_bytes).to_string(),
             or_dash(quota.limit_bytes.map(ByteSize)),
-            or_dash(quota.bytes_percent),
-            quota.used_inodes,
-            or_dash(quota.limit_inodes),
-            or_dash(quota.inodes_percent),
-            quota.path,
-        )
-    });
-    std::iter::once(header).chain(rows).collect()
+            percent(quota.used_bytes, quota.bytes_percent),
+            grouped(quota.used_inodes),
+            or_dash(quota.limit_inodes.map(grouped)),
+            percent(quota.used_inodes, quota.inodes_percent),
+        ]);
+    }
+    table.lines()
 }

@@ -9,6 +9,7 @@ use clap::{ArgGroup, Args};
 use serde::Serialize;
 use url::Url;
 
+use super::args::path::expand_home;
 use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
@@ -18,6 +19,7 @@ use crate::daemon::run_serve;
 use crate::node::{Serve, serve};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::daemon::{DashboardUrl, ServeGateway, ServeHttp, ServerStopped};
+use crate::types::{printable, readable_url};
 
 /// Timeout for one call to the store.
 const DEADLINE: Duration = Duration::from_mins(1);
@@ -29,8 +31,8 @@ const DEADLINE: Duration = Duration::from_mins(1);
     after_help = "Examples:\n  cairn serve --http 127.0.0.1:7182 --volume ~/volume     (then `cairn open --volume ~/volume`)\n  cairn serve --store /mnt/disk/cairn --tokens ~/tokens\n  cairn serve --store /mnt/disk/cairn --listen 0.0.0.0:7180 --tokens ~/tokens --cert cert.pem --key key.pem\n  cairn backend add 'cairn+https://nas.lan:7180?auth=file:/home/me/token' --volume ~/volume\n\n--http serves the API and the dashboard of a volume, mounted or not, until interrupted. Manage\naccess with `cairn token`, and set up TLS with http.cert and http.key in cairn.toml. --store serves blocks\nto remote volumes.\n\nThe token file must have mode 0600 and one `ROLE TOKEN` per line. Roles: read can read blocks, listings\nand names; write can also store them; only admin can delete. SIGHUP reloads tokens and certificates."
 )]
 pub(super) struct ServeArguments {
-    /// Block store to serve: a directory (created if necessary), <car:///path> or
-    /// <parquet:///path>.
+    /// Block store to serve: a directory (created if necessary), `car:///path` or
+    /// `parquet:///path`.
     #[arg(long, value_name = "DIR|URL", group = "what", conflicts_with_all = ["mountpoint", "volume"])]
     store: Option<String>,
     /// Serve a volume's API and dashboard on this address, such as 127.0.0.1:7182.
@@ -101,12 +103,16 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
     let usage = |text: String| Failure::new(ErrorCode::Usage, text);
     let store = match (arguments.http, arguments.store) {
         (Some(listen), _) => return http(listen, arguments.target, output),
+        (None, _) if arguments.target.volume.is_some() => {
+            return Err(usage("--store serves a block store, not a volume; omit --volume".into()));
+        }
         (None, store) => store.unwrap_or_default(),
     };
     let url = if store.contains("://") {
         store
     } else {
-        let path = std::path::absolute(&store).map_err(crate::protocol::failure::failed)?;
+        let path = expand_home(store.into()).map_err(usage)?;
+        let path = std::path::absolute(path).map_err(crate::protocol::failure::failed)?;
         let url = Url::from_file_path(&path);
         url.map_err(|()| usage(format!("{} is not a valid path", path.display())))?.into()
     };
@@ -127,7 +133,8 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
     serve(store, &options, |address| {
         let listening =
             ServedStore { url: format!("{scheme}://{address}"), store: spec.url.as_str() };
-        output.fields(&listening, &["url", "store"]);
+        let store = printable(&readable_url(listening.store));
+        output.sentence(&listening, &format!("Serving the store {store} at {}", listening.url));
         if let Some(note) = note {
             output.note(note);
         }
@@ -141,7 +148,7 @@ fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<()
     super::mount::allocator::reexec_with_settings();
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let announce = |listening: &DashboardUrl| {
-        output.fields(listening, &["url"]);
+        output.sentence(listening, &format!("Serving the API and dashboard at {}", listening.url));
         output.note("use `cairn open` for a browser sign-in URL, or `cairn token` for API access");
     };
     let mut started = false;
@@ -203,7 +210,12 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let mut started = false;
     let ended = target.serve(&request, &mut |listening| {
-        output.fields(&listening, &["url", "files", "blocks"]);
+        let lines = [
+            format!("Serving the gateway at {}", listening.url),
+            format!("Files by path: {}", listening.files),
+            format!("Content by CID: {}", listening.blocks),
+        ];
+        output.lines(&listening, &lines);
         started = true;
         true
     });

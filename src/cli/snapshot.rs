@@ -1,33 +1,38 @@
 //! `cairn snapshot`: creates, lists, removes and restores snapshots.
 
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
 use super::args::target::MountOrVolume;
 use super::client::Target;
-use super::output::Output;
-use crate::protocol::failure::Failure;
+use super::output::{Output, shell_word, shown};
+use super::table::Table;
+use crate::protocol::failure::{Failure, usage};
 use crate::protocol::operations::snapshot::{
     CreateSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, ShowSnapshot, Snapshot,
 };
-use crate::types::ByteSize;
+use crate::types::input::time::local_time;
+use crate::types::{ByteSize, counted, grouped, printable};
+use crate::volume::identity::Identity;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotVerb {
     /// Take a snapshot of a directory, including names, attributes and file content.
     #[command(
-        after_help = "Examples:\n  cairn snapshot create before-upgrade --path ~/data\n  cairn snapshot create --path ~/data/thesis     (named after the current time)\n  cairn snapshot create --volume ~/volume     (the whole volume)\n\nA snapshot copies no data. It is readable at MOUNT/.snapshots/NAME, which `ls` and `cp -a` of the mount do not show."
+        after_help = "Examples:\n  cairn snapshot create before-upgrade ~/data\n  cairn snapshot create --path ~/data/thesis     (named after the current time)\n  cairn snapshot create --volume ~/volume     (the whole volume)\n\nA snapshot copies no data. It is readable at MOUNT/.snapshots/NAME, which `ls` and `cp -a` of the mount do not show."
     )]
     Create {
         /// Snapshot name (default: derived from the current time).
         name: Option<String>,
-        /// Directory in a mount; the mountpoint selects the whole volume.
-        #[arg(long, conflicts_with = "volume")]
-        path: Option<PathBuf>,
-        /// Volume directory.
+        /// Mountpoint or volume directory, or a directory in a mount to take only that.
+        #[arg(value_name = "MOUNT", conflicts_with = "path")]
+        mountpoint: Option<PathBuf>,
+        /// Directory in a mount (with --volume, relative to the volume root).
         #[arg(long)]
+        path: Option<PathBuf>,
+        #[arg(from_global)]
         volume: Option<PathBuf>,
     },
     /// List snapshots, oldest first.
@@ -58,51 +63,121 @@ pub(super) enum SnapshotVerb {
         name: String,
         /// Path to restore, relative to the snapshot's root (default: the whole snapshot).
         path: Option<PathBuf>,
-        /// Destination in the mount; must not exist.
+        /// Destination in the mount (with --volume, relative to the volume root); must not exist.
         #[arg(long, value_name = "DEST")]
         to: PathBuf,
+        #[arg(from_global)]
+        volume: Option<PathBuf>,
     },
 }
 
-fn describe(snapshot: &Snapshot) -> String {
-    let Snapshot { created, name, path, files, bytes, .. } = snapshot;
-    format!("{created}  {name}  {path}  {files} files, {}", ByteSize(*bytes))
+/// Describes the size of a tree: `3 files, 1.2 MiB`.
+fn amount(files: u64, bytes: u64) -> String {
+    format!("{}, {}", counted(files, "file", "files"), ByteSize(bytes))
 }
 
-const FIELDS: [&str; 6] = ["name", "created", "path", "files", "directories", "bytes"];
+fn table(snapshots: &[Snapshot]) -> Vec<String> {
+    let mut table = Table::new(&["NAME", "CREATED", "FILES", "SIZE", "PATH"]).right_align(&[2, 3]);
+    for Snapshot { created, name, path, files, bytes, .. } in snapshots {
+        let size = ByteSize(*bytes).to_string();
+        table.row(vec![name.clone(), local_time(created), grouped(*files), size, path.clone()]);
+    }
+    table.lines()
+}
+
+/// Returns whether the only argument of `snapshot create` is a directory rather than a name.
+/// Fails if both readings would work.
+fn is_directory_argument(word: &str) -> Result<bool, Failure> {
+    // No snapshot can have such a name.
+    if word.contains('/') || matches!(word, "." | "..") {
+        return Ok(true);
+    }
+    let path = Path::new(word);
+    let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let is_mountpoint = Target::try_of_path(&resolved)?.is_some_and(|(_, inner)| inner.is_empty());
+    if !is_mountpoint && !Identity::exists(path) {
+        return Ok(false);
+    }
+    let Ok(implied) = Target::of_volume(None) else { return Ok(true) };
+    let (quoted, volume) = (shell_word(word), shell_word(&implied.volume().to_string_lossy()));
+    Err(usage(format!(
+        "`{}` can be a snapshot name or a volume\nhint: for the volume, run `cairn snapshot create \
+         --volume {quoted}`; for the name, add `--volume {volume}`",
+        printable(word)
+    )))
+}
+
+fn create(
+    mut name: Option<String>,
+    mut mountpoint: Option<PathBuf>,
+    path: Option<PathBuf>,
+    volume: Option<PathBuf>,
+    output: &Output,
+) -> Result<(), Failure> {
+    if let (Some(word), None, None, None) = (&name, &mountpoint, &path, &volume)
+        && is_directory_argument(word)?
+    {
+        mountpoint = name.take().map(PathBuf::from);
+    }
+    let (target, path) = match (path, mountpoint) {
+        (Some(path), _) => Target::of_path_in(&path, volume)?,
+        (None, Some(dir)) => {
+            (Target::of_volume_or_path(Some(dir.clone()), volume)?, Target::of_path(&dir)?.1)
+        }
+        (None, None) => (Target::of_volume(volume)?, Vec::new()),
+    };
+    let created = target.call(&CreateSnapshot { name, path }, output)?;
+    let Snapshot { name, path, files, bytes, .. } = &created;
+    let source = if path == "/" { "the whole volume" } else { path };
+    let mut lines =
+        vec![format!("Created snapshot \"{name}\" of {source} ({}).", amount(*files, *bytes))];
+    let location = |root: PathBuf| format!("Read it at {}/.snapshots/{name}", shown(&root));
+    lines.extend(target.mountpoint().map(location));
+    output.lines(&created, &lines);
+    Ok(())
+}
 
 pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<(), Failure> {
     let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
-        SnapshotVerb::Create { name, path, volume } => {
-            let (target, path) = match path {
-                Some(path) => Target::of_path(&path)?,
-                None => (Target::of_volume(volume)?, Vec::new()),
-            };
-            let response = target.call(&CreateSnapshot { name, path }, output)?;
-            output.fields(&response, &FIELDS);
+        SnapshotVerb::Create { name, mountpoint, path, volume } => {
+            create(name, mountpoint, path, volume, output)?;
         }
         SnapshotVerb::Ls { target } => {
-            let response = find(target)?.call(&ListSnapshots {}, output)?;
-            let all = &response.snapshots;
-            output.lines(&response, &all.iter().map(describe).collect::<Vec<_>>());
-            if all.is_empty() {
+            let list = find(target)?.call(&ListSnapshots {}, output)?;
+            if list.snapshots.is_empty() {
+                output.lines(&list, &[]);
                 output.note("no snapshots; create one with `cairn snapshot create`");
+            } else {
+                output.lines(&list, &table(&list.snapshots));
             }
         }
         SnapshotVerb::Show { name, target } => {
-            let response = find(target)?.call(&ShowSnapshot { name }, output)?;
-            output.fields(&response, &[&FIELDS[..], &["alone_bytes"]].concat());
+            let details = find(target)?.call(&ShowSnapshot { name }, output)?;
+            let Snapshot { name, created, path, files, directories, bytes } = &details.snapshot;
+            let directories = counted(*directories, "directory", "directories");
+            let lines = [
+                format!("Snapshot \"{name}\" of {path}, created {}.", local_time(created)),
+                format!("It holds {directories}, {}.", amount(*files, *bytes)),
+                format!("Removing it would free at least {}.", ByteSize(details.exclusive_bytes)),
+            ];
+            output.lines(&details, &lines);
         }
         SnapshotVerb::Rm { name, target } => {
-            let response = find(target)?.call(&RemoveSnapshot { name }, output)?;
-            output.fields(&response, &["removed"]);
+            let removed = find(target)?.call(&RemoveSnapshot { name }, output)?;
+            output.sentence(&removed, &format!("Removed snapshot \"{}\".", removed.removed));
         }
-        SnapshotVerb::Restore { name, path, to } => {
-            let (target, to) = Target::of_path(&to)?;
+        SnapshotVerb::Restore { name, path, to: destination, volume } => {
+            let (target, to) = Target::of_path_in(&destination, volume)?;
             let path = path.unwrap_or_default().as_os_str().as_bytes().to_vec();
-            let response = target.call(&RestoreSnapshot { name, path, to }, output)?;
-            output.fields(&response, &["path", "files", "directories", "bytes"]);
+            let source = printable(&name);
+            let restored = target.call(&RestoreSnapshot { name, path, to }, output)?;
+            let text = format!(
+                "Restored {} from snapshot \"{source}\" ({}).",
+                shown(&destination),
+                amount(restored.files, restored.bytes)
+            );
+            output.sentence(&restored, &text);
         }
     }
     Ok(())

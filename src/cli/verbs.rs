@@ -101,7 +101,7 @@ pub(super) enum Verb {
     /// Show a file's CID, size, blocks and copies.
     #[command(after_help = "Example:\n  cairn info ~/data/thesis.pdf")]
     Info {
-        /// Path in a mount.
+        /// Path in a mount (with --volume, relative to the volume root).
         path: PathBuf,
         #[arg(from_global)]
         volume: Option<PathBuf>,
@@ -129,7 +129,7 @@ pub(super) enum Verb {
         after_help = "Examples:\n  cairn sync ~/data/results\n  cairn sync --volume ~/volume"
     )]
     Sync {
-        /// Path in a mount.
+        /// Path in a mount (with --volume, relative to the volume root).
         path: Option<PathBuf>,
         #[arg(from_global)]
         volume: Option<PathBuf>,
@@ -187,7 +187,7 @@ pub(super) enum Verb {
         after_help = "Examples:\n  cairn export ~/data/set -o set.car\n  cairn export ~/data/set -o - --car-version 1 | ssh host 'ipfs dag import'\n  cairn export ~/data/set -o set.car --metadata     (includes modes, owners, times, xattrs and hard links)"
     )]
     Export {
-        /// Path in a mount.
+        /// Path in a mount (with --volume, relative to the volume root).
         path: PathBuf,
         /// Archive to write; `-` for standard output.
         #[arg(short, long)]
@@ -198,6 +198,8 @@ pub(super) enum Verb {
         /// Include file metadata as Parquet tables under a second root.
         #[arg(long)]
         metadata: bool,
+        #[arg(from_global)]
+        volume: Option<PathBuf>,
     },
     /// Import a CAR archive atomically to a new path.
     #[command(
@@ -206,8 +208,10 @@ pub(super) enum Verb {
     Import {
         /// Archive to read; `-` for standard input.
         file: PathBuf,
-        /// Destination in a mount; must not exist.
+        /// Destination in a mount (with --volume, relative to the volume root); must not exist.
         dest: PathBuf,
+        #[arg(from_global)]
+        volume: Option<PathBuf>,
     },
     /// Publish a file or directory on IPFS through Kubo.
     Publish(super::publish::Publish),
@@ -373,10 +377,10 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
         Verb::Queue { verb } => super::queue::queue(verb, &output),
         Verb::Snapshot { verb } => super::snapshot::snapshot(verb, &output),
         Verb::Quota { verb } => super::quota::quota(verb, &output),
-        Verb::Export { path, output: file, car_version, metadata } => {
-            super::car::export(&path, &file, car_version, metadata, &output)
+        Verb::Export { path, output: file, car_version, metadata, volume } => {
+            super::car::export(&path, &file, car_version, metadata, volume, &output)
         }
-        Verb::Import { file, dest } => super::car::import(&file, &dest, &output),
+        Verb::Import { file, dest, volume } => super::car::import(&file, &dest, volume, &output),
         Verb::Publish(request) => super::publish::publish(&request, &output),
         Verb::Car { verb } => super::car::car(&verb, &output),
         Verb::Checkpoint { now, base, target } => {

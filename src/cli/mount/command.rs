@@ -16,19 +16,22 @@ use serde::Serialize;
 use super::options::Options;
 use crate::admin::backend::membership::add_to_unmounted;
 use crate::cli::args::mount::Mount;
-use crate::cli::client::{Target, mounts, volume_not_found};
-use crate::cli::output::{Output, print_stderr};
+use crate::cli::client::{Target, is_same_directory, mounts, volume_not_found};
+use crate::cli::output::{Output, print_stderr, shown};
 use crate::cli::volume::setup::{create_options, volume_dir};
-use crate::config::{Config, LocalChange};
+use crate::config::{Config, LocalChange, LocalRole};
 use crate::daemon::{MountRequest, run_mount_with};
 use crate::fuse::MountOptions;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
+use crate::protocol::operations::status::report::ListBackends;
+use crate::protocol::operations::status::volume::Location;
 use crate::protocol::request::{Message, decode};
 use crate::protocol::socket::send;
 use crate::runtime::Shutdown;
 use crate::runtime::Worker;
 use crate::telemetry::{LogFormat, init_logging};
+use crate::types::{BackendId, printable};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::{Identity, Lock};
 use crate::volume::startup::{Intent, StartOptions};
@@ -64,6 +67,21 @@ enum UnmountOutcome {
         pending: u64,
         checkpoint: Option<u64>,
     },
+}
+
+impl UnmountOutcome {
+    fn describe(&self, volume: &Path) -> String {
+        match self {
+            Self::Unmounted(Unmounted { mountpoint: Some(at), .. }) => {
+                format!("Unmounted {}.", printable(at))
+            }
+            Self::Unmounted(_) => format!("Stopped serving {}.", shown(volume)),
+            Self::Detached { mountpoint, .. } => format!(
+                "Unmounted {}. Its daemon had already exited; the next mount resumes its work.",
+                printable(mountpoint)
+            ),
+        }
+    }
 }
 
 fn usage(text: impl Into<String>) -> Failure {
@@ -134,7 +152,12 @@ fn mount_with_options(
             volume: dir.display().to_string(),
         };
         if !request.quiet {
-            output.fields(&mounted, &["mountpoint", "volume"]);
+            let access = if mode.read_only { " read-only" } else { "" };
+            let text = format!("Mounted {}{access} at {}.", shown(&dir), shown(&mountpoint));
+            output.sentence(&mounted, &text);
+        }
+        if !mode.read_only && (!request.quiet || !request.backends.is_empty()) {
+            warn_of_shared_devices(&dir);
         }
         return Ok(());
     }
@@ -179,6 +202,37 @@ fn warn_if_not_empty(mountpoint: &Path) {
             "cairn: warning: {} is not empty; the mount hides its files until it is unmounted \
              (-o nonempty turns this warning off)",
             mountpoint.display()
+        ));
+    }
+}
+
+/// Warns about each backend that is on the same device as the local store or another backend.
+fn warn_of_shared_devices(dir: &Path) {
+    // The mount has succeeded, so a daemon that does not respond only costs the warning.
+    let response = Message::new(&ListBackends {})
+        .ok()
+        .and_then(|message| send(dir, &message, &mut |_| {}, &mut |_| true));
+    let Some(Ok(mut locations)) = response.map(|value| decode::<Vec<Location>>(value?)) else {
+        return;
+    };
+    if Config::load(dir).is_ok_and(|(config, _)| config.store.role == LocalRole::Cache) {
+        locations.retain(|location| location.id != BackendId::local().as_str());
+    }
+    for (index, location) in locations.iter().enumerate() {
+        let Some(domain) = &location.domain else { continue };
+        let Some(twin) = locations[..index].iter().find(|other| other.domain == location.domain)
+        else {
+            continue;
+        };
+        let (shared, other) = if domain.starts_with("device:") {
+            ("on the same device", "on another disk")
+        } else {
+            ("in the same failure domain", "elsewhere")
+        };
+        print_stderr(format_args!(
+            "cairn: warning: backend \"{}\" is {shared} as \"{}\", so their copies count as one; \
+             add a backend {other} with `cairn backend add`",
+            location.id, twin.id
         ));
     }
 }
@@ -480,7 +534,7 @@ pub(crate) fn umount(
         UnmountOutcome::Unmounted(decode(response?)?)
     } else {
         // The daemon is dead: its mount, if any, only needs to be detached.
-        let dead = mounts().into_iter().find(|mount| mount.volume == dir);
+        let dead = mounts().into_iter().find(|mount| is_same_directory(&mount.volume, &dir));
         let Some(dead) = dead else {
             return Err(Failure::new(
                 ErrorCode::NotFound,
@@ -504,7 +558,7 @@ pub(crate) fn umount(
             ));
         }
     }
-    output.fields(&outcome, &["mountpoint", "pending", "checkpoint"]);
+    output.sentence(&outcome, &outcome.describe(&dir));
     if let UnmountOutcome::Unmounted(Unmounted { note: Some(note), .. }) = &outcome {
         output.note(note);
     }

@@ -4,6 +4,7 @@ mod progress;
 
 use std::fmt::Display;
 use std::io::Write;
+use std::path::Path;
 
 use serde::Serialize;
 use serde_json::Value;
@@ -52,6 +53,20 @@ fn to_json(response: &impl Serialize) -> Value {
 /// Formats a value with control characters escaped, or `-` if it is absent.
 pub(super) fn or_dash(value: Option<impl Display>) -> String {
     value.map_or_else(|| "-".into(), |value| printable(&value.to_string()))
+}
+
+/// Formats a path with control characters escaped.
+pub(super) fn shown(path: &Path) -> String {
+    printable(&path.to_string_lossy())
+}
+
+/// Formats text as one word of a suggested shell command, quoted only if necessary.
+pub(super) fn shell_word(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.to_owned();
+    }
+    format!("'{}'", printable(text).replace('\'', r"'\''"))
 }
 
 fn plain(value: &Value) -> String {
@@ -107,6 +122,13 @@ impl Output {
     pub fn text(&self, value: &impl Serialize, name: &str) {
         if !self.printed_json(value) {
             line(to_json(value)[name].as_str().unwrap_or_default().trim_end());
+        }
+    }
+
+    /// Prints one sentence, or `value` in JSON mode.
+    pub fn sentence(&self, value: &impl Serialize, text: &str) {
+        if !self.printed_json(value) {
+            line(text);
         }
     }
 

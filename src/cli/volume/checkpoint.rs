@@ -5,6 +5,7 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::Failure;
 use crate::protocol::operations::maintenance::WriteCheckpoint;
+use crate::types::{BackendId, counted};
 
 pub(crate) fn checkpoint(
     target: MountOrVolume,
@@ -14,6 +15,17 @@ pub(crate) fn checkpoint(
 ) -> Result<(), Failure> {
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let status = target.call(&WriteCheckpoint { base, now }, output)?;
-    output.fields(&status, &["sequence", "cid", "copies"]);
+    let locations: Vec<&str> = status.places.iter().map(BackendId::as_str).collect();
+    let copies = counted(status.copies.into(), "copy", "copies");
+    let mut lines = vec![format!(
+        "Checkpoint {} includes every change and has {copies} ({}).",
+        status.sequence,
+        locations.join(", ")
+    )];
+    lines.extend(status.cid.as_ref().map(|cid| format!("CID: {cid}")));
+    output.lines(&status, &lines);
+    for reason in &status.refused {
+        output.note(&format!("warning: not written to {reason}"));
+    }
     Ok(())
 }

@@ -10,12 +10,14 @@ use crate::admin::conflict::keep_theirs;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
+use crate::cli::table::Table;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::conflict::{
     CheckoutConflict, CompareConflict, Comparison, Difference, DiscardConflict,
 };
 use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::operations::status::safety::ConflictSummary;
+use crate::types::input::time::local_time;
 use crate::types::{ByteSize, counted, grouped};
 use crate::volume::identity::Lock;
 
@@ -84,10 +86,10 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<(), Failur
             let safety = safety.ok_or_else(|| {
                 failed("the running daemon does not report conflicts; remount the volume")
             })?;
-            let mut lines: Vec<String> = safety.conflicts.iter().map(describe).collect();
-            if lines.is_empty() {
-                lines.push("The volume has no conflict.".to_owned());
-            }
+            let lines = match safety.conflicts.as_slice() {
+                [] => vec!["The volume has no conflict.".to_owned()],
+                conflicts => table(conflicts),
+            };
             output.lines(&Conflicts { conflicts: safety.conflicts }, &lines);
         }
         ConflictVerb::Show { target, id, mount: Some(mountpoint), .. } => {
@@ -114,10 +116,29 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<(), Failur
                 }
                 Side::Theirs => keep_theirs(target.volume(), id.as_ref())?,
             };
-            output.fields(&resolution, &["id", "kept"]);
+            let kept = match keep {
+                Side::Mine => "kept this volume's files",
+                Side::Theirs => "replaced this volume's files with the other side's",
+            };
+            output.sentence(&resolution, &format!("Resolved conflict {}: {kept}.", resolution.id));
         }
     }
     Ok(())
+}
+
+fn table(conflicts: &[ConflictSummary]) -> Vec<String> {
+    let mut table =
+        Table::new(&["ID", "LAST WRITTEN", "FILES", "SIZE", "STATE"]).right_align(&[2, 3]);
+    for conflict in conflicts {
+        table.row(vec![
+            conflict.id.clone(),
+            local_time(&conflict.written),
+            grouped(conflict.files),
+            ByteSize(conflict.bytes).to_string(),
+            if conflict.readable { "readable" } else { "damaged" }.to_owned(),
+        ]);
+    }
+    table.lines()
 }
 
 /// Describes the other side of a conflict in one line.
@@ -125,7 +146,7 @@ pub(crate) fn describe(conflict: &ConflictSummary) -> String {
     format!(
         "{}  last written {}, {}, {}{}",
         conflict.id,
-        conflict.written,
+        local_time(&conflict.written),
         counted(conflict.files, "file", "files"),
         ByteSize(conflict.bytes),
         if conflict.readable { "" } else { ", damaged" }

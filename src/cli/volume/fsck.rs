@@ -5,9 +5,13 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::maintenance::{Fsck, FsckReport};
+use crate::types::{ByteSize, counted};
 use crate::volume::identity::Lock;
 use crate::volume::rebuild::repair_metadata;
 use crate::volume::startup::Intent;
+
+/// Number of repaired problems that are listed.
+const SHOWN_PROBLEMS: usize = 10;
 
 pub(crate) fn fsck(
     target: MountOrVolume,
@@ -19,8 +23,25 @@ pub(crate) fn fsck(
     let rebuilt = if repair { rebuild_if_damaged(&target, output)? } else { None };
     let request = Fsck { repair, deep: deep || rebuilt.is_some() };
     let report = FsckReport { rebuilt, ..target.call(&request, output)? };
-    output.fields(&report, &["problems", "repaired", "remaining", "deep", "reclaimable_bytes"]);
+    output.lines(&report, &describe(&report));
     Ok(())
+}
+
+/// Describes a check that left no problem unrepaired.
+fn describe(report: &FsckReport) -> Vec<String> {
+    let mut lines = vec![match (report.problems, report.deep) {
+        (0, true) => "No problems found. Every local block matches its hash.".to_owned(),
+        (0, false) => "No problems found. Use --deep to also hash every local block.".to_owned(),
+        (found, _) => format!("Found and repaired {}:", counted(found, "problem", "problems")),
+    }];
+    lines.extend(report.details.iter().take(SHOWN_PROBLEMS).map(|text| format!("  {text}")));
+    if report.details.len() > SHOWN_PROBLEMS {
+        lines.push(format!("  (only the first {SHOWN_PROBLEMS} are shown)"));
+    }
+    lines.extend(report.reclaimable_bytes.filter(|bytes| *bytes > 0).map(|bytes| {
+        format!("{} of local data is unreferenced; `cairn gc --run` frees it.", ByteSize(bytes))
+    }));
+    lines
 }
 
 /// Rebuilds the metadata of an unmounted volume if it cannot be opened. Returns a description of

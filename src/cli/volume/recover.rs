@@ -10,13 +10,13 @@ use serde::Serialize;
 use super::setup::volume_dir;
 use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
-use crate::cli::output::{Output, print_stderr};
+use crate::cli::output::{Output, line, print_repeats, print_stderr, shell_word, shown};
 use crate::config::LocalRole;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::maintenance::{FetchAll, Fetched};
 use crate::replication::{NamedFiles, Unreadable, Unsent};
 use crate::types::VolumeId;
-use crate::types::{BackendId, counted, grouped, printable};
+use crate::types::{BackendId, ByteSize, counted, grouped, printable, readable_url};
 use crate::volume::RecoverOptions;
 use crate::volume::recovery::{Recovery, existing_volumes};
 
@@ -62,13 +62,19 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
         ));
     }
     let options = RecoverOptions { from: request.from.clone(), volume_id, local };
+    let progress = output.progress();
+    progress.step("loading the newest checkpoint and checking the backends");
     let recovery = crate::volume::recovery::recover(&dir, &options)?;
+    drop(progress);
+    print_repeats();
     let Recovery { recovered, unreadable, settings, .. } = &recovery;
     let Unsent { earlier, missing } = &recovered.unsent;
     let readable = recovered.manifest.files.saturating_sub(unreadable.files);
     let display_dir = dir.display().to_string();
-    let fetched =
-        request.full.then(|| Target::of_volume(Some(dir))?.call(&FetchAll {}, output)).transpose();
+    let fetched = request
+        .full
+        .then(|| Target::of_volume(Some(dir.clone()))?.call(&FetchAll {}, output))
+        .transpose();
     if let Ok(fetched) = &fetched {
         let summary = RecoveryReport {
             volume: recovered.manifest.volume,
@@ -88,10 +94,32 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
             conflicts: recovery.conflicts,
             fetched: fetched.clone(),
         };
-        output.fields(&summary, &["volume", "dir", "checkpoint", "cid", "rows", "files", "bytes"]);
+        let text = format!(
+            "Recovered {} ({}) into {} from checkpoint {}.",
+            counted(summary.files, "file", "files"),
+            ByteSize(summary.bytes),
+            shown(&dir),
+            summary.checkpoint
+        );
+        output.sentence(&summary, &text);
     }
     report(&recovery, readable);
-    fetched.map(drop)
+    let mount = format!("cairn mount MOUNTPOINT --volume {}", shell_word(&dir.to_string_lossy()));
+    let fetched = fetched.map_err(|Failure { code, message }| {
+        let text = format!(
+            "the volume was recovered, but not all of its files were downloaded: {message}\n\
+             hint: to use the files that are readable, run `{mount}`"
+        );
+        Failure::new(code, text)
+    })?;
+    if !output.is_json() {
+        line(match fetched {
+            Some(_) => "All file data was downloaded. Next, mount the volume:",
+            None => "File data stays on the backends until it is needed. Next, mount the volume:",
+        });
+        line(&format!("  {mount}"));
+    }
+    Ok(())
 }
 
 /// Reports how the recovered volume differs from the original. The last line is the number of
@@ -105,7 +133,7 @@ fn report(recovery: &Recovery, readable: u64) {
         print_stderr(format_args!(
             "cairn: backend \"{}\" is unreachable and may have newer changes: {}",
             spec.id,
-            printable(&spec.url)
+            printable(&readable_url(&spec.url))
         ));
     }
     if !settings.restored.is_empty() {
@@ -182,11 +210,6 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Re
         return Ok(());
     }
     Err(failed("no volume was created"))
-}
-
-/// Quotes text for a POSIX shell.
-fn shell_word(text: &str) -> String {
-    format!("'{}'", printable(text).replace('\'', r"'\''"))
 }
 
 #[derive(Debug, Args)]

@@ -13,7 +13,7 @@ use crate::backends::public_warning;
 use crate::cli::args::local_store::Local;
 use crate::cli::args::path::expand_home;
 use crate::cli::client::Target;
-use crate::cli::output::Output;
+use crate::cli::output::{Output, shell_word, shown};
 use crate::config::{Config, LocalChange, LocalRole, Origin, Settings};
 use crate::content::Profile;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
@@ -21,7 +21,7 @@ use crate::protocol::operations::backend::membership::BackendTestStep;
 use crate::protocol::operations::settings::SetSettings;
 use crate::protocol::request::encode;
 use crate::replication::{AlarmKind, Policy};
-use crate::types::VolumeId;
+use crate::types::{VolumeId, counted, readable_url};
 use crate::volume::identity::{Identity, default_volume};
 use crate::volume::workers::hooks::hook_name;
 use crate::volume::{CreateOptions, Volume};
@@ -68,13 +68,15 @@ pub(crate) enum ConfigVerb {
     Show,
     /// Print the path of the configuration file.
     Path,
-    /// Change settings in the configuration file. Settings that govern how copies are kept apply
+    /// Change settings in the configuration file.
+    ///
+    /// Settings that govern how copies are kept apply
     /// immediately, the others at the next mount.
     #[command(
-        after_help = "Examples:\n  cairn config set replication.grace_s=3600 --volume ~/volume\n  cairn config set replication.automatic=false capacity.alarm_bytes=2TB"
+        after_help = "Examples:\n  cairn config set replication.grace_s=1h ~/data\n  cairn config set replication.automatic=false capacity.alarm_bytes=2TB"
     )]
     Set {
-        /// Settings to change, named as in `cairn config show`.
+        /// Settings to change, named as in `cairn config show`. A mountpoint or volume directory may follow.
         #[arg(required = true, value_name = "SECTION.KEY=VALUE")]
         values: Vec<String>,
     },
@@ -118,7 +120,17 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
         dir: dir.display().to_string(),
         profile: identity.profile,
     };
-    output.fields(&created, &["volume", "dir", "profile"]);
+    let ids: Vec<&str> = config.backends.iter().map(|backend| backend.id.as_str()).collect();
+    let backends = match ids.len() {
+        0 => "no backends".to_owned(),
+        count => format!("{} ({})", counted(count as u64, "backend", "backends"), ids.join(", ")),
+    };
+    let lines = [
+        format!("Created volume {} in {}, with {backends}.", created.volume, shown(&dir)),
+        "Next, mount it:".to_owned(),
+        format!("  cairn mount MOUNTPOINT --volume {}", shell_word(&created.dir)),
+    ];
+    output.lines(&created, &lines);
     let (min, backends) = (usize::from(options.policy.min), options.backends.len());
     if local.role == Some(LocalRole::Cache) && backends < min {
         output.note(&format!(
@@ -142,16 +154,29 @@ pub(crate) fn config(
     }
 }
 
+/// Returns whether the last word of `config set` is a directory rather than a setting.
+fn names_volume(word: &str) -> bool {
+    !word.contains('=') && expand_home(word.into()).is_ok_and(|path| path.exists())
+}
+
 fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+    let (mountpoint, given) = match given {
+        [settings @ .., last] if !settings.is_empty() && names_volume(last) => {
+            (Some(PathBuf::from(last)), settings)
+        }
+        _ => (None, given),
+    };
     let mut values = BTreeMap::new();
     for text in given {
         let (key, value) = text.split_once('=').ok_or_else(|| {
             usage(format!("`{text}`: expected SECTION.KEY=VALUE, such as replication.grace_s=3600"))
         })?;
-        values.insert(key.trim().to_owned(), value.trim().to_owned());
+        if values.insert(key.trim().to_owned(), value.trim().to_owned()).is_some() {
+            return Err(usage(format!("`{}` is set twice; give each setting once", key.trim())));
+        }
     }
     let request = SetSettings { values, policy: String::new() };
-    let changed = Target::of_volume(volume)?.call(&request, output)?;
+    let changed = Target::of_volume_or_path(mountpoint, volume)?.call(&request, output)?;
     let line = |(key, value): (&String, &String)| {
         let when = if changed.at_next_mount.contains(key) { "at the next mount" } else { "now" };
         format!("{key} = {value}  # {when}")
@@ -205,7 +230,7 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> 
         from_file(&line, format!("hooks.{number}"), value);
     }
     for backend in &config.backends {
-        let line = format!("backend {} = \"{}\"", backend.id, backend.url);
+        let line = format!("backend {} = \"{}\"", backend.id, readable_url(&backend.url));
         from_file(&line, format!("backends.{}", backend.id), backend.url.as_str().into());
     }
     output.lines(&rows, &lines);

@@ -75,7 +75,7 @@ fn user_token_has_that_users_permissions() {
     site.by(&writer, Method::POST, "/api/car/export", "{}").is(403, "forbidden");
     put(&writer, "/api/files/tree?format=car").is(403, "forbidden");
     let shown = volume.cairn(&["token", "ls"]).ok().stdout;
-    assert!(shown.contains(", as nobody"), "{shown}");
+    assert!(shown.contains("USER") && shown.contains("  nobody  "), "{shown}");
     let none = ["token", "create", "x", "--user", "nobody-of-that-name"];
     volume.cairn(&none).fails(2, &["no user"]);
 }
