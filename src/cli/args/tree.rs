@@ -19,7 +19,7 @@ use crate::protocol::failure::Failure;
 const SYNONYMS: [[&str; 2]; 3] = [["ls", "list"], ["rm", "remove"], ["umount", "unmount"]];
 
 /// Commands that do not work on a volume.
-const WITHOUT_VOLUME: [&str; 4] = ["car", "completions", "man", "version"];
+pub(in crate::cli) const WITHOUT_VOLUME: [&str; 4] = ["car", "completions", "man", "version"];
 
 /// ID of the positional argument that stands for `--volume`.
 const POSITIONAL_VOLUME: &str = "positional_volume";

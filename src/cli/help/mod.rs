@@ -1,11 +1,15 @@
 //! The top-level help: commands in groups, a first example and the exit codes.
 
 pub(super) mod generate;
+#[cfg(test)]
+mod reference;
+#[cfg(test)]
+mod tests;
 
 use clap::Command;
 
 /// The groups of the help and the manual, with their commands in order.
-pub(super) const GROUPS: [(&str, &[&str]); 5] = [
+const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Everyday",
         &["init", "mount", "umount", "status", "doctor", "info", "sync", "cid", "open", "events"],
@@ -38,7 +42,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 /// The meaning of each exit code, starting at 0.
-pub(super) const EXIT_CODES: [&str; 7] = [
+const EXIT_CODES: [&str; 7] = [
     "success",
     "failure",
     "usage error",
@@ -59,10 +63,7 @@ Examples:
 Run `cairn help COMMAND` for a command's options. The manual is in /usr/share/doc/cairn.";
 
 /// Returns the commands of `root` that are in a group, in the group's order.
-pub(super) fn members<'c>(
-    root: &'c Command,
-    names: &'c [&str],
-) -> impl Iterator<Item = &'c Command> {
+fn members<'c>(root: &'c Command, names: &'c [&str]) -> impl Iterator<Item = &'c Command> {
     names.iter().filter_map(|name| root.find_subcommand(name))
 }
 

@@ -7,5 +7,7 @@ mod readme;
 mod replication_verbs;
 mod snapshots;
 mod status;
+mod target_volume;
+mod text_output;
 mod typed_input;
 mod verbs;
