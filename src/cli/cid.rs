@@ -33,7 +33,7 @@ pub(super) fn cid(
     output: &Output,
 ) -> Result<(), Failure> {
     let requested: Option<Profile> = profile
-        .map(str::parse)
+        .map(|name| name.trim().to_ascii_lowercase().parse())
         .transpose()
         .map_err(|e: UnknownProfile| Failure::new(ErrorCode::Usage, e.to_string()))?;
     let (mut rows, mut lines) = (Vec::new(), Vec::new());

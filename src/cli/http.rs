@@ -13,15 +13,17 @@ use crate::protocol::auth::{CreateToken, ListTokens, RevokeToken, Role, TokenSum
 use crate::protocol::failure::Failure;
 use crate::protocol::operations::daemon::OpenDashboard;
 use crate::protocol::request::Request;
+use crate::types::input::address::parse_listen_address;
 use crate::types::input::duration::parse_duration;
 use crate::types::input::time::local_time;
+use crate::types::input::word::keyword;
 use crate::types::printable;
 
 /// HTTP options of a mount.
 #[derive(Debug, Default, Args)]
 pub(super) struct Http {
     /// Serve the API and dashboard on this address, such as 127.0.0.1:7182 (see `cairn open`).
-    #[arg(long, value_name = "ADDRESS:PORT")]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_listen_address)]
     pub http: Option<SocketAddr>,
 }
 
@@ -37,7 +39,7 @@ pub(super) enum TokenVerb {
         #[command(flatten)]
         target: MountOrVolume,
         /// Role to grant: viewer, operator or admin.
-        #[arg(long, default_value = "viewer")]
+        #[arg(long, default_value = "viewer", value_parser = |text: &str| keyword(text).parse::<Role>())]
         role: Role,
         /// Token lifetime, such as 90d (default: valid until revoked).
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]

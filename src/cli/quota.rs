@@ -11,6 +11,7 @@ use crate::protocol::failure::Failure;
 use crate::protocol::operations::quota::{
     ListQuotas, Quota, Quotas, RemoveQuota, SetQuota, ShowQuotas,
 };
+use crate::types::input::number::parse_count;
 use crate::types::{ByteSize, grouped};
 
 fn target(of: QuotaPath) -> Result<(Target, Vec<u8>), Failure> {
@@ -77,7 +78,7 @@ pub(super) enum QuotaVerb {
         #[arg(long)]
         size: Option<ByteSize>,
         /// Maximum number of files, directories and other inodes; 0 removes the limit.
-        #[arg(long)]
+        #[arg(long, value_parser = parse_count)]
         inodes: Option<u64>,
     },
     /// Show the quotas that apply to a path, nearest first.

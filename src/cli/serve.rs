@@ -19,6 +19,7 @@ use crate::daemon::run_serve;
 use crate::node::{Serve, serve};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::daemon::{DashboardUrl, ServeGateway, ServeHttp, ServerStopped};
+use crate::types::input::address::parse_listen_address;
 use crate::types::{printable, readable_url};
 
 /// Timeout for one call to the store.
@@ -36,12 +37,12 @@ pub(super) struct ServeArguments {
     #[arg(long, value_name = "DIR|URL", group = "what", conflicts_with_all = ["mountpoint", "volume"])]
     store: Option<String>,
     /// Serve a volume's API and dashboard on this address, such as 127.0.0.1:7182.
-    #[arg(long, value_name = "ADDRESS:PORT", group = "what", conflicts_with_all = ["listen", "tokens", "cert", "key", "insecure"])]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_listen_address, group = "what", conflicts_with_all = ["listen", "tokens", "cert", "key", "insecure"])]
     http: Option<SocketAddr>,
     #[command(flatten)]
     target: MountOrVolume,
     /// Address to listen on.
-    #[arg(long, value_name = "ADDRESS:PORT", default_value_t = SocketAddr::from(([127, 0, 0, 1], PORT)))]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_listen_address, default_value_t = SocketAddr::from(([127, 0, 0, 1], PORT)))]
     listen: SocketAddr,
     #[command(flatten)]
     access: AccessOptions,
@@ -74,7 +75,7 @@ pub(super) struct GatewayArguments {
     #[command(flatten)]
     target: MountOrVolume,
     /// Address to listen on.
-    #[arg(long, value_name = "ADDRESS:PORT", default_value_t = SocketAddr::from(([127, 0, 0, 1], PORT + 1)))]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_listen_address, default_value_t = SocketAddr::from(([127, 0, 0, 1], PORT + 1)))]
     listen: SocketAddr,
     #[command(flatten)]
     access: AccessOptions,

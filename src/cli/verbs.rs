@@ -314,6 +314,7 @@ pub(super) enum Verb {
     #[command(after_help = "Example:\n  cairn completions bash > /etc/bash_completion.d/cairn")]
     Completions {
         /// Shell to generate completions for.
+        #[arg(ignore_case = true)]
         shell: Shell,
     },
     /// Write man pages into a directory.

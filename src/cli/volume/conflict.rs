@@ -59,7 +59,7 @@ pub(crate) enum ConflictVerb {
         #[arg(long)]
         id: Option<String>,
         /// The side to keep.
-        #[arg(long)]
+        #[arg(long, ignore_case = true)]
         keep: Side,
     },
 }

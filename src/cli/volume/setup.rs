@@ -99,7 +99,7 @@ pub(crate) fn create_options(
     local: LocalChange,
 ) -> Result<CreateOptions, Failure> {
     let policy: Policy = policy.parse().map_err(usage)?;
-    let profile: Profile = profile.parse().map_err(usage)?;
+    let profile: Profile = profile.trim().to_ascii_lowercase().parse().map_err(usage)?;
     Ok(CreateOptions { backends: backends.to_vec(), policy, profile, local })
 }
 

@@ -44,9 +44,10 @@ fn commands_take_a_volume_or_a_mount() {
         cairn_in(&world, "mnt/dir", verb).ok();
     }
 
-    cairn("quota set mnt --size 1.5TiB").ok();
+    cairn("quota set mnt --size 1.5TiB --inodes 1,000,000").ok();
     world.cairn(&["policy", "set", "Level=quorum, min = 2", "mnt"]).ok();
     cairn("events mnt --since 2026-01-31").ok();
+    cairn("token create ann mnt --role Admin --lasts 1.5D").ok();
     cairn("quota rm mnt").ok();
     assert!(cairn("version").ok().stdout.starts_with("cairn "));
 
