@@ -15,7 +15,7 @@ use crate::archive::{Archive, ArchiveError};
 use crate::content::car::CarReader;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::archive::{Export, Import};
+use crate::protocol::operations::archive::{Export, ExportedBackend, Import};
 use crate::runtime::Worker;
 use crate::types::{ByteSize, counted};
 
@@ -55,17 +55,16 @@ pub(super) fn export(
     Ok(())
 }
 
-/// Like [`export_to`], and prints the named fields of the summary.
-pub(super) fn write_archive<T: Serialize>(
-    file: &Path,
-    fields: &[&str],
-    export: impl FnOnce(i32) -> Result<T, Failure>,
-    output: &Output,
-) -> Result<(), Failure> {
-    if let Some(summary) = export_to(file, export)? {
-        output.fields(&summary, fields);
-    }
-    Ok(())
+/// Describes the archive that `cairn backend export` wrote to `file`.
+pub(super) fn describe_backend_export(exported: &ExportedBackend, file: &Path) -> Vec<String> {
+    let ExportedBackend { id, cid, contents, blocks, bytes, .. } = exported;
+    let (files, blocks) =
+        (counted(*contents, "file", "files"), counted(*blocks, "block", "blocks"));
+    let (file, size) = (shown(file), ByteSize(*bytes));
+    vec![
+        format!("Exported {files} of backend \"{id}\" to {file} ({size}, {blocks})."),
+        format!("Root CID: {cid}"),
+    ]
 }
 
 /// Exports to a temporary file next to `file` and renames it on success, so a failed export leaves

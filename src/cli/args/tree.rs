@@ -19,13 +19,13 @@ use crate::protocol::failure::Failure;
 const SYNONYMS: [[&str; 2]; 3] = [["ls", "list"], ["rm", "remove"], ["umount", "unmount"]];
 
 /// Commands that do not work on a volume.
-pub(in crate::cli) const WITHOUT_VOLUME: [&str; 4] = ["car", "completions", "man", "version"];
+pub(crate) const WITHOUT_VOLUME: [&str; 4] = ["car", "completions", "man", "version"];
 
 /// ID of the positional argument that stands for `--volume`.
 const POSITIONAL_VOLUME: &str = "positional_volume";
 
 /// The reason that a command line is not run.
-pub(in crate::cli) enum ParseError {
+pub(crate) enum ParseError {
     /// A usage error, or a request for help or the version.
     Clap(clap::Error),
     /// The volume is named twice, in ways that do not agree.
@@ -33,7 +33,7 @@ pub(in crate::cli) enum ParseError {
 }
 
 /// Returns the complete command tree.
-pub(in crate::cli) fn command() -> Command {
+pub(crate) fn command() -> Command {
     let root = Arguments::command().mut_subcommands(|verb| match verb.get_name() {
         name if WITHOUT_VOLUME.contains(&name) => verb,
         "init" | "recover" => {
@@ -45,7 +45,7 @@ pub(in crate::cli) fn command() -> Command {
 }
 
 /// Parses a command line whose first word is the program name.
-pub(in crate::cli) fn parse(mut words: Vec<OsString>) -> Result<Arguments, ParseError> {
+pub(crate) fn parse(mut words: Vec<OsString>) -> Result<Arguments, ParseError> {
     let matches_of = |words: &[OsString]| command().try_get_matches_from(words);
     let mut matches = matches_of(&words).map_err(ParseError::Clap)?;
     if let Some(positional) = positional_volume(&matches).cloned() {

@@ -12,7 +12,7 @@ use super::table::{detail_lines, print_table};
 use super::text;
 use crate::backends::BackendSpec;
 use crate::cli::args::target::MountOrVolume;
-use crate::cli::car::write_archive;
+use crate::cli::car::{describe_backend_export, export_to};
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::{Failure, failed, usage};
@@ -253,7 +253,9 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
         BackendVerb::Export { id, output: file, car_version: version, volume } => {
             let target = Target::of_volume(volume)?;
             let export = |fd| target.call(&ExportBackend { id, fd, version }, output);
-            write_archive(&file, &["id", "cid", "contents", "blocks", "bytes"], export, output)?;
+            if let Some(exported) = export_to(&file, export)? {
+                output.lines(&exported, &describe_backend_export(&exported, &file));
+            }
         }
         BackendVerb::Replace { old, url, id, target, wait, stop } => {
             replace(ReplaceBackend { old, url, wait, stop }, id.as_ref(), target, output)?;

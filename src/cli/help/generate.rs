@@ -14,7 +14,7 @@ struct Version {
     version: &'static str,
 }
 
-pub(in crate::cli) fn version(output: &Output) {
+pub(crate) fn version(output: &Output) {
     let version = env!("CARGO_PKG_VERSION");
     output.lines(&Version { version }, &[format!("cairn {version}")]);
 }

@@ -69,14 +69,6 @@ pub(super) fn shell_word(text: &str) -> String {
     format!("'{}'", printable(text).replace('\'', r"'\''"))
 }
 
-fn plain(value: &Value) -> String {
-    match value {
-        Value::Null => "-".into(),
-        Value::String(text) => printable(text),
-        other => other.to_string(),
-    }
-}
-
 impl Output {
     pub fn new(json: bool) -> Self {
         Self { json }
@@ -97,18 +89,6 @@ impl Output {
     /// Returns whether JSON output is enabled.
     pub fn is_json(&self) -> bool {
         self.json
-    }
-
-    /// Prints the named fields one per line, or all of `value` in JSON mode.
-    pub fn fields(&self, value: &impl Serialize, names: &[&str]) {
-        if self.printed_json(value) {
-            return;
-        }
-        let value = to_json(value);
-        let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
-        for name in names {
-            line(&format!("{name:width$}  {}", plain(&value[*name])));
-        }
     }
 
     /// Prints a hint to standard error, except in JSON mode.

@@ -29,7 +29,7 @@ struct Phase {
 }
 
 /// The progress display of one operation. It is removed from the terminal when dropped.
-pub(in crate::cli) struct Progress {
+pub(crate) struct Progress {
     bar: Option<ProgressBar>,
     /// Time of the next update, or `None` if progress is not shown.
     next_update: Option<Instant>,

@@ -1,4 +1,4 @@
-//! `cairn init`, `cairn config` and `cairn backend test`.
+//! `cairn init` and `cairn config`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,7 +8,6 @@ use clap::Subcommand;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::admin::backend::self_test::self_test;
 use crate::backends::public_warning;
 use crate::cli::args::local_store::Local;
 use crate::cli::args::path::expand_home;
@@ -17,7 +16,6 @@ use crate::cli::output::{Output, shell_word, shown};
 use crate::config::{Config, LocalChange, LocalRole, Origin, Settings};
 use crate::content::Profile;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::operations::backend::membership::BackendTestStep;
 use crate::protocol::operations::settings::SetSettings;
 use crate::protocol::request::encode;
 use crate::replication::{AlarmKind, Policy};
@@ -70,8 +68,7 @@ pub(crate) enum ConfigVerb {
     Path,
     /// Change settings in the configuration file.
     ///
-    /// Settings that govern how copies are kept apply
-    /// immediately, the others at the next mount.
+    /// Settings that govern how copies are kept apply immediately, the others at the next mount.
     #[command(
         after_help = "Examples:\n  cairn config set replication.grace_s=1h ~/data\n  cairn config set replication.automatic=false capacity.alarm_bytes=2TB"
     )]
@@ -234,14 +231,6 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> 
         from_file(&line, format!("backends.{}", backend.id), backend.url.as_str().into());
     }
     output.lines(&rows, &lines);
-    Ok(())
-}
-
-pub(crate) fn backend_test(url: &str, make: bool, output: &Output) -> Result<(), Failure> {
-    let report = self_test(url, make)?;
-    let line =
-        |BackendTestStep { step, ms, .. }: &BackendTestStep| format!("{step:10} ok  {ms:9.3} ms");
-    output.lines(&report, &report.steps.iter().map(line).collect::<Vec<_>>());
     Ok(())
 }
 

@@ -24,6 +24,8 @@ fn commands_confirm_in_sentences() {
         ("snapshot restore one file --to mnt/old", "Restored mnt/old from snapshot \"one\""),
         ("snapshot rm one mnt", "Removed snapshot \"one\"."),
         ("export mnt/file -o file.car", "Exported mnt/file to file.car"),
+        ("sync mnt", "Synced"),
+        ("backend export b -o b.car mnt", "of backend \"b\" to b.car"),
         ("car verify file.car", "The archive is intact"),
         ("import file.car mnt/new", "Imported 1 file"),
         ("fsck mnt", "No problems found."),
