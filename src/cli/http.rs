@@ -114,5 +114,6 @@ pub(super) fn token(verb: TokenVerb, output: &Output) -> Result<(), Failure> {
 
 pub(super) fn open(target: MountOrVolume, output: &Output) -> Result<(), Failure> {
     output.text(&call(target, &OpenDashboard {}, output)?, "url");
+    output.note("open this link within five minutes; it signs in one browser");
     Ok(())
 }

@@ -19,7 +19,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::settings::SetSettings;
 use crate::protocol::request::encode;
 use crate::replication::{AlarmKind, Policy};
-use crate::types::{VolumeId, counted, readable_url};
+use crate::types::{VolumeId, counted, printable, readable_url};
 use crate::volume::identity::{Identity, default_volume};
 use crate::volume::workers::hooks::hook_name;
 use crate::volume::{CreateOptions, Volume};
@@ -176,7 +176,7 @@ fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Res
     let changed = Target::of_volume_or_path(mountpoint, volume)?.call(&request, output)?;
     let line = |(key, value): (&String, &String)| {
         let when = if changed.at_next_mount.contains(key) { "at the next mount" } else { "now" };
-        format!("{key} = {value}  # {when}")
+        printable(&format!("Set {key} to {value}; it applies {when}."))
     };
     output.lines(&changed, &request.values.iter().map(line).collect::<Vec<_>>());
     Ok(())

@@ -39,8 +39,12 @@ fn settings_apply_immediately_and_persist() {
     );
     // The command reports which settings need a remount.
     let set = volume.cairn(&["config", "set", "capacity.alarm_bytes=1TB", "mount.threads=2"]).ok();
-    assert!(set.stdout.contains("capacity.alarm_bytes = 1TB  # now"), "{}", set.stdout);
-    assert!(set.stdout.contains("mount.threads = 2  # at the next mount"), "{}", set.stdout);
+    assert!(set.stdout.contains("capacity.alarm_bytes to 1TB; it applies now"), "{}", set.stdout);
+    assert!(
+        set.stdout.contains("mount.threads to 2; it applies at the next mount"),
+        "{}",
+        set.stdout
+    );
     wait_until("the alarm is cleared", || volume.status()["alarms"] == json!([]));
     volume.cairn(&["config", "set", "mount.thread=2"]).fails(2, &["did you mean `threads`"]);
     volume.cairn(&["config", "set", "volume.policy=min=1"]).fails(2, &["cairn policy set"]);
