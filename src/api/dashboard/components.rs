@@ -144,7 +144,8 @@ pub(super) fn failure_domain(backend: &Backend, all: &[Backend]) -> Markup {
         all.iter().filter(|other| other.id != backend.id && other.domain == backend.domain);
     let others: Vec<&str> = others.map(|other| other.id.as_str()).collect();
     html! {
-        @if let Some(device) = domain.strip_prefix("device:") { "Disk " (device) } @else { (domain) }
+        @if let Some(device) = domain.strip_prefix("device:") { "Disk " (device) }
+        @else { (domain.strip_prefix("domain:").unwrap_or(domain)) }
         @if !others.is_empty() {
             small.warn { "Shared with " (others.join(", ")) ": their copies count as one." }
         }

@@ -11,6 +11,8 @@ use super::input::Input;
 use crate::protocol::operations::settings::{SetSettings, VolumeSettings};
 use crate::types::ByteSize;
 use crate::types::input::duration::{format_duration, parse_seconds};
+use crate::types::input::number::parse_count;
+use crate::types::input::size::parse_rate;
 
 /// How a setting is read, formatted and parsed.
 #[derive(Clone, Copy)]
@@ -19,8 +21,10 @@ enum Kind {
     Time(fn(&VolumeSettings) -> u64),
     /// Stored in bytes and shown like `64MiB`.
     Size(fn(&VolumeSettings) -> u64),
+    /// Like `Size`, per second.
+    Rate(fn(&VolumeSettings) -> u64),
     Count(fn(&VolumeSettings) -> u64),
-    /// Passed through unchanged. It may be empty.
+    /// Parsed by the daemon, as `cairn config set` does. It may be empty.
     Text(fn(&VolumeSettings) -> String),
     /// A choice between automatic and manual operation.
     Mode(fn(&VolumeSettings) -> bool),
@@ -42,13 +46,13 @@ const BASIC: &[Setting] = &[
     setting(
         "replication.automatic",
         "Repair",
-        "Whether lost and damaged copies are found and replaced without a command.",
+        "How lost or damaged copies are replaced.",
         Kind::Mode(|s| s.replication.automatic),
     ),
     setting(
         "replication.grace_s",
         "Outage grace period",
-        "How long a backend may be unreachable before its copies are replaced.",
+        "Downtime after which a backend's copies are replaced.",
         Kind::Time(|s| s.replication.grace_s),
     ),
     setting(
@@ -88,13 +92,13 @@ const ADVANCED: &[Setting] = &[
         "replication.scrub_days",
         "Scrub period in days",
         "Every copy is verified once in this period.",
-        Kind::Count(|s| s.replication.scrub_days),
+        Kind::Text(|s| s.replication.scrub_days.to_string()),
     ),
     setting(
         "replication.scrub_bytes_per_second",
         "Scrub rate limit",
-        "Maximum data read per second for verification.",
-        Kind::Size(|s| s.replication.scrub_bytes_per_second),
+        "Maximum read rate for verification.",
+        Kind::Rate(|s| s.replication.scrub_bytes_per_second),
     ),
     setting(
         "replication.sample_contents",
@@ -157,6 +161,7 @@ impl Kind {
                 }
             }
             Self::Size(get) => exact_size(get(settings)),
+            Self::Rate(get) => format!("{}/s", exact_size(get(settings))),
             Self::Count(get) => get(settings).to_string(),
             Self::Text(get) => get(settings),
             Self::Mode(get) => get(settings).to_string(),
@@ -176,10 +181,8 @@ impl Kind {
                 .parse::<ByteSize>()
                 .map(|size| size.0.to_string())
                 .map_err(|error| error.to_string()),
-            Self::Count(_) => text
-                .parse::<u64>()
-                .map(|count| count.to_string())
-                .map_err(|_| format!("`{text}` is not a whole number")),
+            Self::Rate(_) => parse_rate(text).map(|rate| rate.to_string()),
+            Self::Count(_) => parse_count(text).map(|count| count.to_string()),
         }
     }
 }

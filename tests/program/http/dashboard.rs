@@ -234,8 +234,8 @@ fn forms_match_cli_and_report_outcome() {
             ("probe_interval_s", "5m"),
             ("retry_interval_s", "5s"),
             ("scrub_days", "30"),
-            ("scrub_bytes_per_second", "64MiB"),
-            ("sample_contents", "64"),
+            ("scrub_bytes_per_second", "64.0 mib/s"),
+            ("sample_contents", "1,000"),
             ("proof_age_s", "1day"),
             ("dedup_proof_s", "7days"),
             ("collect_interval_s", "1day"),
@@ -283,6 +283,15 @@ fn forms_match_cli_and_report_outcome() {
     assert_has(&admin.after("/backends/d", "do=remove&force=1"), "Removed the backend d.");
     let same_disk = format!("do=add&kind=file&id=e&place={}", world.path("e").display());
     assert_has(&admin.after("/backends/add", &same_disk), "e is on the same disk");
+    // The address field reads what the command line reads.
+    let typed = format!("do=add&kind=file&id=f&place={}?domain=attic", world.path("f").display());
+    assert_has(&admin.after("/backends/add", &typed), "<div>attic</div>");
+    assert!(world.path("f").is_dir());
+    let unmounted = world.path("no/such/disk");
+    for place in [unmounted.to_str().unwrap(), "~ann/x", "ftp://disk/x"] {
+        let refused = admin.post("/backends/add", &format!("do=add&kind=file&place={place}"));
+        assert_marked(&refused, "place", place);
+    }
     let bad = admin.post("/backends/add", "do=add&kind=s3&place=bucket&auth=secret");
     assert_marked(&bad, "auth", "secret");
     assert!(admin.after("/activity", "do=pause").contains("replication queue is paused"));

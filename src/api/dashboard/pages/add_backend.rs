@@ -1,5 +1,7 @@
 //! The pages that test and add a backend, with one form per backend kind.
 
+use std::os::unix::ffi::OsStrExt;
+
 use axum::extract::Query;
 use axum::response::IntoResponse;
 use maud::{Markup, html};
@@ -17,6 +19,7 @@ use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::backends::{BackendKind, BackendSpec, Setting, all_kinds};
 use crate::protocol::operations::backend::membership::{AddBackend, TestBackend};
+use crate::types::input::path::parse_path;
 use crate::types::path_in_url;
 
 /// The keys of the settings common to all kinds that the form offers.
@@ -70,15 +73,24 @@ impl KindForm {
         common_settings().chain(self.settings(true))
     }
 
-    /// Marks the field that makes the URL invalid: the setting without which the error disappears,
-    /// or else one that the error names, or else the address.
-    fn validate(&self, fields: &mut Fields) {
+    /// Builds the backend URL. If it is invalid, marks the setting without which the error
+    /// disappears, or else one that the error names, or else the address.
+    fn url(&self, fields: &mut Fields) -> Option<String> {
+        let address = match self.address(fields) {
+            Ok(address) => address,
+            Err(error) => {
+                fields.reject("place", error);
+                return None;
+            }
+        };
         let error_without = |key: &str| {
-            BackendSpec::parse(&self.url_without(fields, key), &[])
+            BackendSpec::parse(&self.with_settings(&address, fields, key), &[])
                 .err()
                 .map(|error| error.to_string())
         };
-        let Some(error) = error_without("") else { return };
+        let Some(error) = error_without("") else {
+            return Some(self.with_settings(&address, fields, ""));
+        };
         let keys: Vec<&str> =
             self.settings(false).chain(self.advanced()).map(|setting| setting.key).collect();
         if let Some(key) = keys.iter().find(|key| error_without(key).is_none()) {
@@ -86,20 +98,35 @@ impl KindForm {
         } else if !fields.reject_mentioned(keys.iter().copied(), &error) {
             fields.reject("place", error);
         }
+        None
     }
 
-    /// Builds the backend URL from the submitted fields.
-    fn url(&self, fields: &Fields) -> String {
-        self.url_without(fields, "")
+    /// Converts the address field to a URL. It may hold a whole URL, and settings after a `?`.
+    fn address(&self, fields: &Fields) -> Result<String, String> {
+        let typed = fields.one("place");
+        let known = |text: &str| {
+            let mut schemes = self.schemes.iter().map(|(scheme, _)| *scheme);
+            schemes.find(|scheme| scheme.eq_ignore_ascii_case(text))
+        };
+        let scheme = known(fields.one("scheme")).unwrap_or(self.name());
+        if typed.starts_with(['/', '~']) {
+            let settings = typed.find('?').filter(|at| typed[*at..].contains('='));
+            let (path, settings) = typed.split_at(settings.unwrap_or(typed.len()));
+            let path = path_in_url(parse_path(path)?.as_os_str().as_bytes());
+            return Ok(format!("{scheme}://{path}{settings}"));
+        }
+        match typed.split_once("://").filter(|(start, _)| !start.contains(['/', '?'])) {
+            None => Ok(format!("{scheme}://{typed}")),
+            Some((start, _)) if known(start).is_some() => Ok(typed.to_owned()),
+            Some((start, _)) => Err(format!(
+                "enter the address without `{start}://`, like `{}`",
+                self.kind.address_example
+            )),
+        }
     }
 
-    fn url_without(&self, fields: &Fields, omitted: &str) -> String {
-        let chosen = fields.one("scheme");
-        let scheme = self.schemes.iter().find(|(scheme, _)| *scheme == chosen);
-        let scheme = scheme.map_or(self.name(), |(scheme, _)| scheme);
-        let place = fields.one("place");
-        let place =
-            if place.starts_with('/') { path_in_url(place.as_bytes()) } else { place.into() };
+    /// Appends the submitted settings, except `omitted`, to `address`.
+    fn with_settings(&self, address: &str, fields: &Fields, omitted: &str) -> String {
         let mut query = Serializer::new(String::new());
         for setting in self.settings(false).chain(self.advanced()) {
             if let Some(value) = fields.some(setting.key).filter(|_| setting.key != omitted) {
@@ -107,8 +134,10 @@ impl KindForm {
             }
         }
         let query = query.finish();
-        let and = if query.is_empty() { "" } else { "?" };
-        format!("{scheme}://{place}{and}{query}")
+        if query.is_empty() {
+            return address.to_owned();
+        }
+        format!("{address}{}{query}", if address.contains('?') { '&' } else { '?' })
     }
 }
 
@@ -173,7 +202,7 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
                 @for setting in form.advanced() { (input(kind, setting, fields)) }
             }
             p.actions { (button("test", "Test")) (primary_button("add", "Add backend")) }
-            p.quiet { "The test writes 1 MiB, reads it back and deletes it. A missing directory is created." }
+            p.quiet { "The test writes 1 MiB, reads it back and deletes it." }
         }
     };
     view.page("Backends", &body)
@@ -183,11 +212,9 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
 pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
     view.caller.need(Role::Admin)?;
     let form = KindForm::find(fields.one("kind"))?;
-    form.validate(&mut fields);
-    if !fields.is_valid() {
+    let Some(url) = form.url(&mut fields) else {
         return Ok(rejected(page(&view, &form, &fields, &html! {})));
-    }
-    let url = form.url(&fields);
+    };
     let job = match fields.one("do") {
         "test" => view.run(Action::TestBackend, TestBackend { url, make: true }).await?,
         "add" => view.run(Action::AddBackend, AddBackend { url }).await?,
@@ -195,6 +222,13 @@ pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
     };
     if job.problem.is_none() && fields.one("do") == "add" {
         return Ok(View::redirect("/backends", &[job]));
+    }
+    let directory = fields.some("place").filter(|place| place.starts_with('/'));
+    if let Some((problem, directory)) = job.problem.as_ref().zip(directory)
+        && problem.contains(&directory)
+    {
+        fields.reject("place", problem.as_str());
+        return Ok(rejected(page(&view, &form, &fields, &html! {})));
     }
     let page = page(&view, &form, &fields, &outcome::notice(&job));
     Ok(if job.problem.is_some() { rejected(page) } else { page.into_response() })
@@ -216,7 +250,10 @@ mod tests {
                 let example = setting.example.split(" or ").next().unwrap();
                 fields.push((setting.key, example.to_owned()));
             }
-            let url = form.url(&Fields::of(fields));
+            let mut fields = Fields::of(fields);
+            let url = form.url(&mut fields);
+            let url =
+                url.unwrap_or_else(|| panic!("{}: {:?}", form.name(), fields.first_invalid()));
             BackendSpec::parse(&url, &[]).unwrap_or_else(|error| panic!("{url}: {error}"));
         }
     }
@@ -231,13 +268,16 @@ mod tests {
         assert_eq!(KindForm::find("cairn https").unwrap().name(), "cairn+https");
         assert_eq!(common_settings().count(), COMMON_KEYS.len());
         let fields = [("place", "/x".into()), ("scheme", "car".into())];
-        assert_eq!(KindForm::find("file").unwrap().url(&Fields::of(fields)), "car:///x");
+        assert_eq!(
+            KindForm::find("file").unwrap().url(&mut Fields::of(fields)).unwrap(),
+            "car:///x"
+        );
     }
 
     #[test]
     fn directory_path_is_percent_encoded() {
-        let fields = Fields::of([("place", "/mnt/My Disk?#1".into())]);
-        let url = KindForm::find("file").unwrap().url(&fields);
+        let mut fields = Fields::of([("place", "/mnt/My Disk?#1".into())]);
+        let url = KindForm::find("file").unwrap().url(&mut fields).unwrap();
         assert_eq!(url, "file:///mnt/My%20Disk%3F%231");
     }
 }

@@ -28,12 +28,13 @@ const PAGE_SIZE: usize = 100;
 /// Number of recent events whose full text is searched. Older ones are found by their subject.
 const TEXT_SEARCH_WINDOW: usize = 2000;
 
+const TIME_HELP: &str = "An age such as 2h, or a time, which is UTC unless it has an offset.";
 const SUBJECT: Input =
     Input::new("subject", "Search", "A file's path or name, a CID, or other text.");
 const SEVERITY: Input = Input::new("severity", "Minimum severity", "Hides less serious events.");
 const KIND: Input = Input::new("kind", "Type", "HTTP requests form the audit log.");
 const BACKEND: Input = Input::new("backend", "Backend", "Only events on this backend.");
-const SINCE: Input = Input::new("since", "Since", "An age such as 2h, or a date and time.");
+const SINCE: Input = Input::new("since", "Since", TIME_HELP);
 const FOLDED: [&str; 3] = ["kind", "backend", "since"];
 
 const SEVERITIES: &[(&str, &str)] =
@@ -137,10 +138,20 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
         limit: PAGE_SIZE,
         ..EventQuery::default()
     };
+    if query.since.zip(query.until).is_some_and(|(since, until)| since > until) {
+        fields.reject("until", "the time range ends before it begins");
+    }
     let found = match &term {
-        _ if !fields.is_valid() => Found::default(),
-        Some(term) => search(&view, term, query).await?,
-        None => list(&view, query).await?,
+        _ if !fields.is_valid() => Ok(Found::default()),
+        Some(term) => search(&view, term, query).await,
+        None => list(&view, query).await,
+    };
+    let found = match found {
+        Err(problem) if problem.code == ProblemCode::NotFound => {
+            fields.reject("backend", problem.detail);
+            Found::default()
+        }
+        found => found?,
     };
     let here =
         format!("/events?{}", fields.query(&["subject", "severity", "kind", "backend", "since"]));
@@ -157,7 +168,7 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
                     (BACKEND.select(&fields, &backends))
                     (SINCE.text(&fields))
                     @if fields.error("until").is_some() {
-                        (Input::new("until", "Until", "An age such as 2h, or a date and time.").text(&fields))
+                        (Input::new("until", "Until", TIME_HELP).text(&fields))
                     }
                 }
             }

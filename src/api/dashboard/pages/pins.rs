@@ -190,7 +190,7 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
                 fields.reject("find", format!("there is no file or folder `{term}`"));
             }
             Err(problem) if problem.code == ProblemCode::Usage => {
-                fields.reject("find", problem.detail)
+                fields.reject("find", problem.detail);
             }
             Err(problem) => return Err(problem.into()),
         }

@@ -17,6 +17,7 @@ use crate::protocol::operations::policy::{
 use crate::protocol::operations::settings::GetSettings;
 use crate::protocol::operations::status::report::ListBackends;
 use crate::replication::{Policy, check_name};
+use crate::types::input::number::parse_count;
 
 /// The highest number of copies that a policy accepts.
 const MAX_COPIES: u8 = 100;
@@ -114,11 +115,12 @@ fn policy_values(policy: &Policy) -> Fields {
 fn policy_text(fields: &mut Fields) -> String {
     let mut previous = None;
     for (Input { name, .. }, noun) in COUNTS.into_iter().zip(["minimum", "target", "maximum"]) {
-        let count =
-            fields.one(name).parse::<u8>().ok().filter(|count| (1..=MAX_COPIES).contains(count));
+        let count = parse_count(fields.one(name))
+            .ok()
+            .filter(|count| (1..=u64::from(MAX_COPIES)).contains(count));
         match (count, previous) {
             (None, _) => {
-                fields.reject(name, format!("enter a whole number from 1 to {MAX_COPIES}"))
+                fields.reject(name, format!("enter a whole number from 1 to {MAX_COPIES}"));
             }
             (Some(count), Some((lower, lower_noun))) if count < lower => {
                 fields
