@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 
+use super::pins::with_current_path;
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
@@ -15,7 +16,7 @@ use crate::api::dashboard::view::View;
 use crate::api::jobs::{Job, JobState};
 use crate::protocol::operations::backend::heal::Heal;
 use crate::protocol::operations::maintenance::WriteCheckpoint;
-use crate::protocol::operations::pins::{ListedPin, Pin};
+use crate::protocol::operations::pins::ListedPin;
 use crate::protocol::operations::queue::{
     ListQueue, PauseQueue, QueueItem, QueueListing, ResumeQueue, RetryQueued,
 };
@@ -116,8 +117,7 @@ fn queue_section(queue: &QueueListing, status: &VolumeStatus) -> Markup {
 }
 
 fn queue_row(item: &QueueItem, outages: &Outages) -> Markup {
-    let path = item.details.paths.first().cloned();
-    let pin = Pin::from(ListedPin { path, details: item.details.clone() });
+    let pin = with_current_path(ListedPin { path: None, details: item.details.clone() });
     let row = item.details.queue.as_ref();
     let why = row.map(|row| if row.reason.is_empty() { &row.waits } else { &row.reason });
     html! {

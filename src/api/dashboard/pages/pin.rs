@@ -4,13 +4,14 @@ use axum::response::IntoResponse;
 use maud::{Markup, html};
 
 use super::events::event_list;
+use super::files::is_in_snapshots;
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     button, bytes, confirm_or_cancel, counted, danger_button, fact, file_link, head, number,
 };
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::response::{FormResult, Page};
+use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::PathParam;
@@ -34,7 +35,8 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
         let text = format!("no file in this volume has the CID {id}");
         return Err(Problem::new(ProblemCode::NotFound, text).into());
     };
-    let paths = stored.details.paths.clone();
+    let mut paths = stored.details.paths.clone();
+    paths.sort_by_key(|path| is_in_snapshots(path.as_bytes()));
     let pin = Pin::from(*stored);
     let unnamed = pin.files.saturating_sub(paths.len() as u64);
     let query = EventQuery { subject: Some(id.clone()), limit: HISTORY, ..EventQuery::default() };
@@ -94,22 +96,51 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         (None, "verify") => view.change(Action::Verify, VerifyPins::all_replicas(of), back).await,
         (None, "retry") => view.change(Action::Retry, RetryQueued { of }, back).await,
         (None, "cancel") => view.change(Action::Postpone, CancelQueued { of }, back).await,
-        (None, "unpin") => {
+        (None, step @ ("unpin" | "confirm_unpin")) => {
             view.caller.need(Action::Unpin.role())?;
-            let preview = view.call(Unpin { of, files: true, dry_run: true }).await?;
-            Ok(view.page("Pins", &confirm_unpin(&preview, &cids, back)).into_response())
-        }
-        (None, "confirm_unpin") => {
-            view.change(Action::Unpin, Unpin { of, files: true, dry_run: false }, back).await
+            let preview = view.call(Unpin { of: of.clone(), files: true, dry_run: true }).await?;
+            let paths = preview.unpinned.iter().map(|file| file.path.as_str());
+            let held: Vec<&str> = paths.filter(|path| is_in_snapshots(path.as_bytes())).collect();
+            if !held.is_empty() {
+                Ok(rejected(view.page("Pins", &held_by_snapshots(&held, back))))
+            } else if step == "unpin" {
+                Ok(view.page("Pins", &confirm_unpin(&preview, &cids, back)).into_response())
+            } else {
+                view.change(Action::Unpin, Unpin { of, files: true, dry_run: false }, back).await
+            }
         }
         _ => Err(fields.unknown()),
+    }
+}
+
+fn file_list(paths: &[&str]) -> Markup {
+    let unnamed = paths.len().saturating_sub(PREVIEW_FILES) as u64;
+    html! {
+        ul.whole {
+            @for path in paths.iter().take(PREVIEW_FILES) { li { (file_link(path)) } }
+            @if unnamed > 0 { li { "and " (grouped(unnamed)) " more" } }
+        }
+    }
+}
+
+/// Explains why nothing is unpinned: the policy of a file in a snapshot cannot be changed.
+fn held_by_snapshots(paths: &[&str], back: &str) -> Markup {
+    html! {
+        nav.way aria-label="Pins" { a href="/pins" { "All pins" } }
+        h1 { "Cannot unpin data that is in a snapshot" }
+        p {
+            "Nothing was changed. A snapshot keeps the copies of its files. Leave these pins out, or "
+            a href="/snapshots" { "delete the snapshots" } " first:"
+        }
+        (file_list(paths))
+        p.actions { a.button href=(back) { "Back" } }
     }
 }
 
 /// Renders what unpinning would release, and asks for confirmation.
 fn confirm_unpin(preview: &PinsUnpinned, cids: &[String], back: &str) -> Markup {
     let files = counted(preview.unpinned.len() as u64, "file", "files");
-    let unnamed = preview.unpinned.len().saturating_sub(PREVIEW_FILES) as u64;
+    let paths: Vec<&str> = preview.unpinned.iter().map(|file| file.path.as_str()).collect();
     html! {
         nav.way aria-label="Pins" { a href="/pins" { "All pins" } }
         h1 { "Unpin " (files) "?" }
@@ -134,10 +165,7 @@ fn confirm_unpin(preview: &PinsUnpinned, cids: &[String], back: &str) -> Markup 
             }
         }
         h2 { "Files" }
-        ul.whole {
-            @for file in preview.unpinned.iter().take(PREVIEW_FILES) { li { (file_link(&file.path)) } }
-            @if unnamed > 0 { li { "and " (grouped(unnamed)) " more" } }
-        }
+        (file_list(&paths))
         form method="post" action="/pins" {
             input type="hidden" name="back" value=(back);
             @for cid in cids { input type="hidden" name="cid" value=(cid); }

@@ -18,7 +18,7 @@ use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::operations::pins::{ListPins, Pin, What};
+use crate::protocol::operations::pins::{ListPins, ListedPin, Pin, What};
 use crate::protocol::operations::status::report::ListBackends;
 use crate::protocol::operations::status::volume::Location;
 use crate::types::input::duration::parse_duration;
@@ -120,6 +120,15 @@ fn is_cid_prefix(text: &str) -> bool {
         || is_base32 && (text.starts_with("bafk") || text.starts_with("bafy"))
 }
 
+/// Names a pin by a current file in preference to that file's versions in snapshots.
+pub(super) fn with_current_path(mut pin: ListedPin) -> Pin {
+    let is_current = |path: &&String| !files::is_in_snapshots(path.as_bytes());
+    let paths = || pin.path.iter().chain(&pin.details.paths);
+    let path = paths().find(is_current).or_else(|| paths().next()).cloned();
+    pin.path = path;
+    pin.into()
+}
+
 /// Repeats `request` until a page is full, because each response covers a bounded number of pins.
 async fn list(view: &View, mut request: ListPins) -> Result<Found, Problem> {
     let mut pins = Vec::new();
@@ -128,7 +137,7 @@ async fn list(view: &View, mut request: ListPins) -> Result<Found, Problem> {
         request.limit =
             request.limit.saturating_sub(u16::try_from(page.pins.len()).unwrap_or(u16::MAX));
         request.after = page.next;
-        pins.extend(page.pins.into_iter().map(Pin::from));
+        pins.extend(page.pins.into_iter().map(with_current_path));
         if request.limit == 0 || request.after.is_none() {
             break;
         }
