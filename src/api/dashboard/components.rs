@@ -6,12 +6,11 @@ use maud::{Markup, Render, html};
 
 use crate::metadata::{PinState, Severity};
 use crate::protocol::operations::pins::Pin;
-use crate::protocol::operations::status::events::Event;
 use crate::protocol::operations::status::report::{Backend, VolumeState};
 use crate::replication::BackendState;
-use crate::types::{ByteSize, Cid, Timestamp, grouped, path_in_url};
+use crate::types::{ByteSize, Timestamp, grouped, path_in_url};
 
-/// Number of characters of an event detail shown before it is collapsed.
+/// Number of characters of a message shown before it is collapsed.
 const DETAIL: usize = 120;
 
 /// Formats a byte count with a unit.
@@ -65,26 +64,6 @@ pub(super) fn cid(cid: &str) -> Markup {
         _ => cid.to_owned(),
     };
     html! { code.cid title=(cid) { (short) } }
-}
-
-/// Renders an event's subject. A CID links to its pin.
-pub(super) fn subject(text: &str) -> Markup {
-    html! {
-        @if Cid::try_from(text).is_ok() {
-            a href={ "/pins/" (text) } { (cid(text)) }
-        } @else {
-            span.subject { (text) }
-        }
-    }
-}
-
-/// Renders an event's subject and backend.
-pub(super) fn about(event: &Event) -> Markup {
-    let location = event.backend.as_ref().filter(|backend| **backend != event.subject);
-    html! {
-        (subject(&event.subject))
-        @if let Some(backend) = location { " at " (backend) }
-    }
 }
 
 /// Renders text, with backticked spans as code.
@@ -152,25 +131,33 @@ pub(super) fn failure_domain(backend: &Backend, all: &[Backend]) -> Markup {
     }
 }
 
-/// Renders an event's detail, collapsed if it is long.
+/// Renders a message. A long one is collapsed to its beginning or, if it is a chain of errors, to
+/// its last clause, which has the advice.
 pub(super) fn detail(text: &str) -> Markup {
-    // Summarize a list of CIDs by its count.
-    let listed = text.split_once(": ").map(|(first, _)| first);
-    let listed = listed
-        .filter(|first| [" contents", " pins", " files"].iter().any(|noun| first.ends_with(noun)));
-    let long = || text.char_indices().nth(DETAIL).and_then(|(end, _)| text.get(..end));
+    let start = text.char_indices().nth(DETAIL).and_then(|(end, _)| text.get(..end));
+    let advice = text.rsplit_once("; ").map(|(_, last)| last);
+    let advice = advice.filter(|last| text.starts_with("cannot ") && last.len() <= DETAIL);
     html! {
-        @if let Some(first) = listed.or_else(long) {
-            details { summary { (first) "…" } (words(text)) }
+        @if let Some(start) = start {
+            details {
+                summary { @if let Some(advice) = advice { "…" (words(advice)) } @else { (start) "…" } }
+                (words(text))
+            }
         } @else {
             (words(text))
         }
     }
 }
 
-/// Returns the amount, or a dash if it is unknown or zero.
-pub(super) fn price(amount: Option<&str>) -> &str {
-    amount.filter(|amount| *amount != "0").unwrap_or("–")
+/// Formats an amount of money with two decimals.
+pub(super) fn money(value: f64) -> String {
+    if value > 0.0 && value < 0.01 { "under 0.01".to_owned() } else { format!("{value:.2}") }
+}
+
+/// Formats the amount in a response, or a dash if it is unknown or zero.
+pub(super) fn price(amount: Option<&str>) -> String {
+    let value = amount.and_then(|amount| amount.parse::<f64>().ok());
+    value.filter(|value| *value > 0.0).map_or_else(|| "–".to_owned(), money)
 }
 
 /// Renders a labelled value in a definition list.

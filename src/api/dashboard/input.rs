@@ -54,7 +54,7 @@ impl<'a> Input<'a> {
         let control = html! {
             input id=(name) name=(name) value=(fields.raw(name).unwrap_or_default())
                 type=[max.map(|_| "number")] min=[max.map(|_| 1)] max=[max]
-                placeholder=[self.example] required[self.is_required] autocomplete="off"
+                placeholder=[self.example.map(|example| format!("e.g. {example}"))] required[self.is_required] autocomplete="off"
                 aria-describedby=(self.described_by(fields))
                 aria-invalid=[fields.error(name).map(|_| "true")]
                 autofocus[fields.first_invalid() == Some(name)];

@@ -7,7 +7,7 @@ use super::action::Action;
 use super::components::{bytes, capital, counted, format_duration, progress, sentence, words};
 use super::reports;
 use crate::api::jobs::{Job, JobState};
-use crate::protocol::operations::backend::heal::HealReport;
+use crate::protocol::operations::backend::heal::{HealReport, LossReport};
 use crate::protocol::operations::backend::membership::{
     AddedBackend, BackendTestReport, ChangedBackend, ReadOnlyState, RecoveredBackend,
     RemovedBackend,
@@ -25,12 +25,14 @@ use crate::types::grouped;
 /// What a finished job did, and anything that needs attention.
 struct Outcome {
     body: Markup,
+    /// Whether the body itself reports a danger.
+    is_alarming: bool,
     warnings: Vec<String>,
 }
 
 impl From<Markup> for Outcome {
     fn from(body: Markup) -> Self {
-        Self { body, warnings: Vec::new() }
+        Self { body, is_alarming: false, warnings: Vec::new() }
     }
 }
 
@@ -54,8 +56,14 @@ pub(super) fn notice(job: &Job) -> Markup {
         JobState::Failed => ("bad", failure(job)),
         JobState::Done => {
             let unknown = || format!("Finished: {}.", job.what).into();
-            let Outcome { body, warnings } = describe(job).unwrap_or_else(unknown);
-            let class = if warnings.is_empty() { "good" } else { "warn" };
+            let Outcome { body, is_alarming, warnings } = describe(job).unwrap_or_else(unknown);
+            let class = if is_alarming {
+                "bad"
+            } else if warnings.is_empty() {
+                "good"
+            } else {
+                "warn"
+            };
             let warnings = html! {
                 @for warning in &warnings { p { strong { "Warning: " } (words(warning)) } }
             };
@@ -133,7 +141,10 @@ fn describe(job: &Job) -> Option<Outcome> {
         }),
         Action::Drain => with(job, drained),
         Action::RemoveBackend => with(job, removed),
-        Action::SimulateLoss => with(job, reports::loss),
+        Action::SimulateLoss => with(job, |report: &LossReport| Outcome {
+            is_alarming: report.lost.contents + report.uncertain.contents > 0,
+            ..Outcome::from(reports::loss(report))
+        }),
         Action::Rebalance => with(job, rebalanced),
         Action::SetPolicy | Action::PreviewPolicy => with(job, policy_set),
         Action::DefinePolicy => with(job, |done: &DefinedPolicy| {

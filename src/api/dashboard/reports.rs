@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use super::components::{bytes, counted, fact, file_link, format_duration, head};
+use super::components::{bytes, counted, fact, file_link, format_duration, head, price};
 use crate::protocol::operations::backend::heal::{LossReport, LossTally};
 use crate::protocol::operations::pins::PinMap;
 use crate::protocol::operations::policy::PolicyPreview;
@@ -54,6 +54,9 @@ pub(super) fn map(report: &PinMap) -> Markup {
 }
 
 fn tally(part: &LossTally) -> String {
+    if part.contents == 0 {
+        return "none".to_owned();
+    }
     format!("{}, {}", counted(part.contents, "pin", "pins"), bytes(part.bytes))
 }
 
@@ -88,8 +91,8 @@ pub(super) fn loss(report: &LossReport) -> Markup {
             (fact("Below target", tally(&report.below_target)))
             (fact("To upload", format!("{}, {}", counted(heal.copies, "copy", "copies"), bytes(heal.bytes))))
             (fact("Time to repair", time))
-            (fact("No backend available for", counted(heal.unplaced_copies, "copy", "copies")))
-            @if report.cost.once != "0" { (fact("One-time cost", &report.cost.once)) }
+            @if heal.unplaced_copies > 0 { (fact("No backend available for", counted(heal.unplaced_copies, "copy", "copies"))) }
+            @if report.cost.once != "0" { (fact("One-time cost", price(Some(report.cost.once.as_str())))) }
         }
         @if !report.paths.is_empty() {
             details {

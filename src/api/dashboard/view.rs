@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
-use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
 
@@ -14,6 +14,7 @@ use super::components::unix_moment;
 use super::copies::Outages;
 use super::response::{ErrorPage, FormResult};
 use super::{assets, outcome};
+use crate::api::auth::user_tokens::check_route;
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::Job;
@@ -149,7 +150,7 @@ pub(super) fn frame(title: &str, caller: Option<&Caller>, is_known: bool, body: 
                             button type="submit" { "Sign out" }
                         }
                     }
-                    @if is_known { (navigation(title)) }
+                    @if is_known { (navigation(title, caller)) }
                 }
                 main id="main" tabindex="-1" { (body) }
                 @if is_known { (footer()) }
@@ -158,10 +159,12 @@ pub(super) fn frame(title: &str, caller: Option<&Caller>, is_known: bool, body: 
     }
 }
 
-fn navigation(title: &str) -> Markup {
+fn navigation(title: &str, caller: Option<&Caller>) -> Markup {
+    let is_allowed =
+        |path: &str| caller.is_none_or(|caller| check_route(caller, &Method::GET, path).is_ok());
     html! {
         nav aria-label="Pages" {
-            @for (path, name) in PAGES {
+            @for (path, name) in PAGES.iter().filter(|page| is_allowed(page.0)) {
                 a href=(path) aria-current=[(*name == title).then_some("page")] { (name) }
             }
         }

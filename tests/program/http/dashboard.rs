@@ -167,6 +167,10 @@ fn pages_render_without_scripts_and_respect_roles() {
     }
     assert_eq!(viewer.get("/pins?find=d").head[LOCATION], "/pins?find=/d&");
     assert_has(&viewer.page("/events?subject=/d/%3Ci%3Efile%20%26%20more"), "Copy placed");
+    assert_has(
+        &viewer.page("/events"),
+        "<span class=\"subject\">/d/&lt;i&gt;file &amp; more</span>",
+    );
     wait_until("the trends count the file", || viewer.page("/trends").contains("Files: 1<"));
     assert_eq!(viewer.post("/activity", "do=pause").status, 403);
     assert_eq!(admin.post("/activity", "do=explode").status, 400);
@@ -377,6 +381,7 @@ fn files_are_sorted_edited_and_restored() {
     let words = ["--json", "token", "create", "n", "--role", "admin", "--user", "nobody"];
     let user = volume.cairn(&words).ok().json();
     let user = Browser { site: &site, cookie: site.sign_in(user["token"].as_str().unwrap()) };
+    assert!(!user.page("/files").contains("href=\"/pins\""), "no link should lead to a refusal");
     fs::set_permissions(at("new"), fs::Permissions::from_mode(0o777)).unwrap();
     fs::create_dir(at("new/theirs")).unwrap();
     fs::write(at("new/theirs/kept"), "").unwrap();

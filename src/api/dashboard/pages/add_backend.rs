@@ -116,6 +116,9 @@ impl KindForm {
             return Ok(format!("{scheme}://{path}{settings}"));
         }
         match typed.split_once("://").filter(|(start, _)| !start.contains(['/', '?'])) {
+            None if self.kind.address_example.starts_with('/') => {
+                Err(format!("enter an absolute path, like `{}`", self.kind.address_example))
+            }
             None => Ok(format!("{scheme}://{typed}")),
             Some((start, _)) if known(start).is_some() => Ok(typed.to_owned()),
             Some((start, _)) => Err(format!(

@@ -29,7 +29,7 @@ async fn find(view: &View, id: &str) -> Result<Backend, Problem> {
     let all = as_backends(&view.call(ListBackends {}).await?);
     all.into_iter().find(|backend| backend.id == id).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("there is no backend `{id}`"))
-            .hint("it may have been removed; /backends lists the current backends")
+            .hint("it may have been removed; the Backends page lists the current ones")
     })
 }
 
@@ -88,7 +88,7 @@ fn facts(backend: &Backend, all: &[Backend]) -> Markup {
             @if let Some(month) = &backend.month {
                 (fact("Usage this month", format!("{}, {} read", counted(month.requests, "request", "requests"), bytes(month.read_bytes))))
             }
-            @if backend.errors.is_some() { (fact("Failed requests since mount", grouped(failed))) }
+            @if backend.errors.is_some() { (fact("Errors since mount", grouped(failed))) }
         }
     }
 }

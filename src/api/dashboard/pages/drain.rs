@@ -80,8 +80,8 @@ fn effect(preview: &DrainPreview) -> Markup {
             div.notice.warn {
                 p {
                     strong { (counted(preview.blocked_copies, "copy", "copies")) " (" (bytes(preview.blocked_bytes)) ") cannot move yet. " }
-                    (sentence(&preview.blocked_reason)) " "
-                    a href="/backends/add" { "Add a backend" } " to let the drain finish."
+                    (sentence(&preview.blocked_reason)) " The drain finishes once another backend is available, or you "
+                    a href="/backends/add" { "add one" } "."
                 }
                 ul.whole { @for path in &preview.blocked_paths { li { (file_link(path)) } } }
             }

@@ -9,7 +9,7 @@ use maud::{Markup, html};
 use super::activity::tabs;
 use super::pins::{backend_choices, choice};
 use crate::api::dashboard::components::{
-    about, ago, badge, capital, cell, counted, detail, event_style, head, moment,
+    ago, badge, capital, cell, cid, counted, detail, event_style, head, moment,
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
@@ -20,8 +20,9 @@ use crate::metadata::{EventKind, EventQuery, Severity};
 use crate::protocol::operations::pins::{ListPins, What};
 use crate::protocol::operations::status::events::{Event, ListEvents};
 use crate::protocol::operations::status::report::ListBackends;
+use crate::types::input::number::parse_count;
 use crate::types::input::time::parse_time;
-use crate::types::{Timestamp, grouped};
+use crate::types::{Cid, Timestamp, grouped};
 
 /// Number of events per page.
 const PAGE_SIZE: usize = 100;
@@ -95,10 +96,11 @@ async fn cid_of(view: &View, path: &str) -> Result<Option<String>, Problem> {
 
 /// Finds the events that mention `term`, or that concern the file whose path it is.
 async fn search(view: &View, term: &str, query: EventQuery) -> Result<Found, Problem> {
-    let cid = cid_of(view, term).await?;
+    let root = cid_of(view, term).await?;
     let lower = term.to_lowercase();
     let mentions = |text: &str| {
-        text.to_lowercase().contains(&lower) || cid.as_ref().is_some_and(|cid| text.contains(cid))
+        text.to_lowercase().contains(&lower)
+            || root.as_ref().is_some_and(|root| text.contains(root))
     };
     let recent =
         list(view, EventQuery { limit: TEXT_SEARCH_WINDOW, ..query.clone() }).await?.events;
@@ -106,7 +108,7 @@ async fn search(view: &View, term: &str, query: EventQuery) -> Result<Found, Pro
         recent.into_iter().filter(|event| mentions(&event.subject) || mentions(&event.detail));
     let mut by_number: BTreeMap<u64, Event> = matching.map(|event| (event.number, event)).collect();
     let mut more = false;
-    for subject in [Some(term.to_owned()), cid].into_iter().flatten() {
+    for subject in [Some(term.to_owned()), root].into_iter().flatten() {
         let found = list(view, EventQuery { subject: Some(subject), ..query.clone() }).await?;
         more |= found.more;
         by_number.extend(found.events.into_iter().map(|event| (event.number, event)));
@@ -196,6 +198,45 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
     Ok(if fields.is_valid() { page.into_response() } else { rejected(page) })
 }
 
+/// The parts of an event as they are shown.
+struct Description {
+    subject: Markup,
+    details: Markup,
+    /// Whether the event's count is a number of pins, which the subject then states.
+    is_batch: bool,
+}
+
+/// Puts the file or the number of pins that an event concerns in its subject. The log records a CID
+/// as the subject, and the detail begins with that file's path or with a list of pins.
+fn describe(event: &Event) -> Description {
+    // An alarm's detail begins with its type, which the rest says in words.
+    let typed = event.detail.split_once(": ").filter(|_| event.kind.starts_with("alarm_"));
+    let text = typed.map_or(event.detail.as_str(), |(_, text)| text);
+    let (start, rest) = text.split_once(": ").unwrap_or((text, ""));
+    let is_pin = Cid::try_from(event.subject.as_str()).is_ok();
+    let batch =
+        start.split_once(' ').filter(|(_, noun)| ["contents", "pins", "files"].contains(noun));
+    let batch = batch.and_then(|(count, _)| parse_count(count).ok()).filter(|_| is_pin);
+    let link = html! { a.pin href={ "/pins/" (event.subject) } { (cid(&event.subject)) } };
+    let (subject, details) = match batch {
+        Some(count) => (
+            html! { (counted(count, "pin", "pins")) },
+            html! { details { summary { "Files" } (rest) } },
+        ),
+        None if is_pin && start.starts_with('/') => {
+            (html! { span.subject { (start) } " " (link) }, detail(rest))
+        }
+        None if is_pin => (link, detail(text)),
+        None => (html! { span.subject { (event.subject) } }, detail(text)),
+    };
+    let backend = event.backend.as_ref().filter(|backend| **backend != event.subject);
+    Description {
+        subject: html! { (subject) @if let Some(backend) = backend { " on " (backend) } },
+        details,
+        is_batch: batch.is_some(),
+    }
+}
+
 /// Renders events as a table, newest first.
 fn table(events: &[Event]) -> Markup {
     html! {
@@ -204,15 +245,16 @@ fn table(events: &[Event]) -> Markup {
             tbody {
                 @for event in events.iter().rev() {
                     @let (class, word) = event_style(event.severity);
+                    @let shown = describe(event);
                     tr {
                         th scope="row" { (moment(&event.time)) }
                         (cell("Severity", badge(class, word)))
                         (cell("Event", html! {
                             (title(&event.kind))
-                            @if event.count > 1 { " (" (counted(event.count, "time", "times")) ")" }
+                            @if event.count > 1 && !shown.is_batch { " (" (counted(event.count, "time", "times")) ")" }
                         }))
-                        (cell("Subject", about(event)))
-                        (cell("Details", detail(&event.detail)))
+                        (cell("Subject", &shown.subject))
+                        (cell("Details", &shown.details))
                     }
                 }
             }
@@ -227,11 +269,12 @@ pub(super) fn event_list(events: &[Event]) -> Markup {
         ol.events {
             @for event in events.iter().rev() {
                 @let (class, word) = event_style(event.severity);
+                @let shown = describe(event);
                 li {
                     (badge(class, word)) " " (title(&event.kind))
-                    @if !event.subject.is_empty() { " · " (about(event)) }
+                    @if !event.subject.is_empty() { " · " (shown.subject) }
                     " " span.quiet { (ago(&event.time)) }
-                    @if !event.detail.is_empty() { div { (detail(&event.detail)) } }
+                    @if !shown.details.0.is_empty() { div { (shown.details) } }
                 }
             }
         }

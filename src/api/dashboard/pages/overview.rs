@@ -38,10 +38,13 @@ pub(crate) async fn overview(view: View) -> Page {
     };
     let is_empty = status.files == 0 && status.state == VolumeState::Ok;
     let (class, word) = if is_empty { ("plain", "Empty") } else { volume_style(status.state) };
+    let end = status.summary.find(". ").map_or(status.summary.len(), |at| at + 1);
+    let (verdict, causes) = status.summary.split_at(end);
     let body = html! {
         div #state data-live {
             p.state { (badge(class, word)) }
-            h1.summary { (words(&status.summary)) }
+            h1.summary { (words(verdict)) }
+            @if !causes.is_empty() { p { (words(causes)) } }
             @if let Some(step) = &status.next_step { p.next { strong { "Next step: " } (sentence(step)) } }
             (alarms(&status.alarms))
             @if let Some(recovery) = recovery {
@@ -58,7 +61,9 @@ pub(crate) async fn overview(view: View) -> Page {
         section #places data-live aria-labelledby="backends" {
             h2 #backends { "Backends" }
             (backends(&as_backends(&status.backends), recovery))
-            @if status.backends.len() == 1 {
+            @if status.backends.len() > 1 {
+                p.help { "Restorable files include the versions in snapshots." }
+            } @else {
                 p { "All data is only on this disk. " a href="/backends/add" { "Add a backend" } " for a second copy." }
             }
         }
@@ -110,7 +115,7 @@ fn facts(status: &VolumeStatus) -> Markup {
             } else {
                 html! {
                     (format_duration(checkpoint.age_s)) " ago"
-                    small.quiet { "File metadata saved on " (named(&checkpoint.places)) "." }
+                    small.quiet { "Metadata is saved in " (counted(checkpoint.places.len() as u64, "location", "locations")) "." }
                 }
             }))
         }
@@ -137,8 +142,7 @@ fn efficiency(status: &VolumeStatus) -> Markup {
         (percent(pins.at_target + pins.over_max, pins.total))
         @if !still_counted.is_empty() { small.warn { "Includes unreachable copies on " (named(&still_counted)) "." } }
     };
-    let help =
-        "Share of files that have their target number of copies. Identical files count once.";
+    let help = "Files with their target number of copies.";
     explained_fact("Replication efficiency", value, help)
 }
 

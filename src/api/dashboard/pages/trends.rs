@@ -9,7 +9,7 @@ use serde::Deserialize;
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::chart::{Frame, Line, slope};
-use crate::api::dashboard::components::{button, bytes, format_duration};
+use crate::api::dashboard::components::{button, bytes, format_duration, money};
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
@@ -77,10 +77,6 @@ fn number(value: f64) -> String {
         return format!("{value:.1}");
     }
     grouped(whole(value))
-}
-
-fn money(value: f64) -> String {
-    if value > 0.0 && value < 0.01 { "under 0.01".to_owned() } else { format!("{value:.2}") }
 }
 
 /// Serves `GET /trends?span=`.
