@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use lettre::message::Mailbox;
+use lettre::message::{Mailbox, Mailboxes};
 use reqwest::Url;
 
 use crate::runtime::SecretSource;
@@ -97,12 +97,15 @@ impl EmailConfig {
         let from = get("from").ok_or("an e-mail hook needs `from`, the sender's address")?;
         let to = get("to").filter(|to| !to.is_empty());
         let to = to.ok_or("an e-mail hook needs `to`, a list of recipients")?;
-        let to = to.split(RECIPIENT_SEPARATOR).map(|text| parse_mailbox("to", text));
-        let to: Vec<Mailbox> = to.collect::<Result<_, _>>()?;
+        let to = to.split(RECIPIENT_SEPARATOR).map(|text| parse_mailboxes("to", text));
+        let to = to.collect::<Result<Vec<_>, _>>()?.concat();
         if to.len() > MAX_RECIPIENTS {
             return Err(format!("a hook's `to` can have at most {MAX_RECIPIENTS} recipients"));
         }
-        Ok(Self { host, port, tls, ca, login, from: parse_mailbox("from", from)?, to })
+        let Ok([from]) = <[Mailbox; 1]>::try_from(parse_mailboxes("from", from)?) else {
+            return Err("a hook's `from` must be one address".into());
+        };
+        Ok(Self { host, port, tls, ca, login, from, to })
     }
 
     /// Returns `HOST:PORT`, for messages.
@@ -153,19 +156,20 @@ fn parse_login(user: Option<&str>, password: Option<&str>) -> Result<Option<Smtp
     Ok(Some(SmtpLogin { user: user.to_owned(), password }))
 }
 
-fn parse_mailbox(key: &str, text: &str) -> Result<Mailbox, String> {
-    let mailbox = text.trim().parse::<Mailbox>().ok();
+/// Parses one or more addresses, separated by commas.
+fn parse_mailboxes(key: &str, text: &str) -> Result<Vec<Mailbox>, String> {
+    let text = text.trim();
+    let mailboxes = text.parse::<Mailboxes>().map(Vec::<Mailbox>::from).unwrap_or_default();
     // Addresses outside ASCII need the SMTPUTF8 extension, which many relays lack.
-    let is_plain = |mailbox: &Mailbox| {
-        mailbox.email.to_string().is_ascii() && !text.trim().contains(char::is_control)
-    };
-    mailbox.filter(is_plain).ok_or_else(|| {
-        format!(
-            "a hook's `{key}` has `{}`, which is not one ASCII e-mail address; write \
-             \"me@example.org\" or \"Name <me@example.org>\", and several recipients as a list",
+    let is_ascii = mailboxes.iter().all(|mailbox| mailbox.email.to_string().is_ascii());
+    if mailboxes.is_empty() || !is_ascii || text.contains(char::is_control) {
+        return Err(format!(
+            "a hook's `{key}` has `{}`, which is not an ASCII e-mail address; write \
+             \"me@example.org\" or \"Name <me@example.org>\", with commas between recipients",
             printable(text)
-        )
-    })
+        ));
+    }
+    Ok(mailboxes)
 }
 
 #[cfg(test)]
@@ -204,6 +208,14 @@ mod tests {
     }
 
     #[test]
+    fn recipients_may_be_separated_by_commas() {
+        let keys = "smtp = 'host'\nfrom = 'a@x.org'\nto = 'a@x.org, \"Doe, Jo\" <b@x.org>'";
+        let to: Vec<String> =
+            parse(keys).unwrap().to.iter().map(|to| to.email.to_string()).collect();
+        assert_eq!(to, ["a@x.org", "b@x.org"]);
+    }
+
+    #[test]
     fn invalid_settings_are_rejected_without_secrets() {
         let remote = format!("smtp = 'smtp://mail.example.org'\n{ADDRESSES}");
         for (keys, wanted) in [
@@ -225,7 +237,8 @@ mod tests {
             ("smtp = 'host'\nto = 'a@example.org'".to_owned(), "needs `from`"),
             ("smtp = 'host'\nfrom = 'a@example.org'\nto = []".to_owned(), "needs `to`"),
             ("smtp = 'host'\nfrom = 'a@example.org'\nto = 'root'".to_owned(), "`root`"),
-            ("smtp = 'host'\nfrom = 'a@x.org'\nto = 'a@x.org, b@x.org'".to_owned(), "as a list"),
+            ("smtp = 'host'\nfrom = 'a@x.org'\nto = 'a@x.org b@x.org'".to_owned(), "commas"),
+            ("smtp = 'host'\nfrom = 'a@x.org, b@x.org'\nto = 'a@x.org'".to_owned(), "one address"),
         ] {
             let error = parse(&keys).unwrap_err();
             assert!(error.contains(wanted) && !error.contains("hidden"), "{keys}: {error}");
