@@ -322,6 +322,7 @@ pub(crate) fn unsynced_message(
     let (stats, backends) = (volume.namespace.stats(), volume.registry.statuses());
     let Finding { problem, remedy } =
         Diagnosis::new(volume, &stats, &backends).shortage_cause(policy, needed);
+    let label = if label == "/" { "The volume" } else { label };
     format!(
         "{label} is saved on this disk, but durability level {} has not been reached. {problem} \
          {remedy}",

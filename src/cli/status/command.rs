@@ -131,16 +131,25 @@ impl Report<'_> {
         self.list("warning", undefined.chain(warnings).chain(domains));
     }
 
+    /// Without `--verbose`, leaves out the advice and whatever the verdict has said already.
     fn describe_alarm(&self, alarm: &Alarm) -> String {
         let Alarm { alarm: kind, subject, detail, since, advice } = alarm;
-        let heading = format!("{kind} {subject} since {}", local_time(since));
-        let first_clause = detail.split([';', '(']).next().unwrap_or_default().trim();
-        if !self.verbose && self.status.summary.contains(first_clause) {
-            // The verdict has explained this alarm; only the paths of files are new.
-            let files = detail.find("(most at risk").map_or("", |start| &detail[start..]);
-            return format!("{heading} {files}").trim_end().to_owned();
+        let since = local_time(since);
+        if self.verbose {
+            return format!("{kind} {subject} since {since}: {detail}; {advice}");
         }
-        format!("{detail} ({heading}); {advice}")
+        // A file's alarm has a CID as its subject, and its detail starts with the path.
+        let heading = if detail.starts_with('/') {
+            format!("{kind} since {since}")
+        } else {
+            format!("{kind} {subject} since {since}")
+        };
+        let first_clause = detail.split([';', '(']).next().unwrap_or_default().trim();
+        if !self.status.summary.contains(first_clause) {
+            return format!("{heading}: {detail}");
+        }
+        let files = detail.find("(most at risk").map_or("", |start| &detail[start..]);
+        format!("{heading} {files}").trim_end().to_owned()
     }
 
     fn print_counters(&self) {

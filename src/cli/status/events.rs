@@ -17,6 +17,10 @@ use crate::types::input::word::keyword;
 use crate::types::{Cid, Timestamp, counted, printable};
 use crate::volume::file_names::printable_once;
 
+/// Width of the backend column while following, when the ids to come are not known.
+const BACKEND_WIDTH: usize = 10;
+const MAX_BACKEND_WIDTH: usize = 64;
+
 /// Parses the value of `--flag` as an age, a date or a time.
 pub(crate) fn time(flag: &str, text: &str) -> Result<Timestamp, Failure> {
     parse_time(text, Timestamp::from_system(SystemTime::now()))
@@ -72,7 +76,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
     };
     if follow {
         let response = target.subscribe(&ListEvents { query, follow }, &mut |event| {
-            print_event(output, &event);
+            print_event(output, &event, BACKEND_WIDTH);
             true
         });
         let response = response.ok_or_else(|| {
@@ -89,8 +93,10 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
     }
     let from_start = query.after.is_some();
     let page = target.call(&ListEvents::page(query), output)?.into_page()?;
+    let backends = page.events.iter().filter_map(|event| event.backend.as_ref());
+    let width = backends.map(String::len).max().unwrap_or(0).min(MAX_BACKEND_WIDTH);
     for event in &page.events {
-        print_event(output, event);
+        print_event(output, event, width);
     }
     if page.events.is_empty() && !page.more {
         output.note("no events match");
@@ -151,7 +157,8 @@ pub(crate) struct EventsArguments {
     /// Keep printing new events until interrupted.
     #[arg(long, short)]
     pub follow: bool,
-    /// Start time: an age such as 2h, a date, or a time such as 2026-11-22T08:00:00Z.
+    /// Start time: an age such as 2h, a date, or a time such as 2026-11-22T08:00:00Z. Without
+    /// an offset, it is in UTC.
     #[arg(long, value_name = "TIME")]
     pub since: Option<String>,
     /// End time, in the same format as --since.
@@ -199,12 +206,12 @@ pub(crate) enum HooksVerb {
 }
 
 /// Prints an event as one line of text or one JSON object.
-fn print_event(output: &Output, event: &Event) {
+fn print_event(output: &Output, event: &Event, backend_width: usize) {
     if output.printed_json(event) {
         return;
     }
     line(&format!(
-        "{:<6} {} {:7} {:18} {:10} {}",
+        "{:<6} {} {:7} {:18} {:backend_width$} {}",
         event.number,
         printable(&local_time(&event.time)),
         event.severity.as_str(),

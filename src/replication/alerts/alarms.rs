@@ -62,7 +62,7 @@ impl AlarmKind {
     pub fn advice(self) -> &'static str {
         match self {
             Self::BelowMin => {
-                "`cairn status` shows which backends are unreachable; restore one or add another (`cairn backend add`)"
+                "run `cairn status` for the cause; reconnect a backend, or add one (`cairn backend add URL`)"
             }
             Self::Corrupt => {
                 "attach a backend that held a copy, or rewrite the file from its source; `cairn events --kind content_at_risk` lists all affected files"

@@ -64,7 +64,9 @@ fn same_disk_backend_is_not_reported_as_queued() {
     let volume = world.volume_on(&[world.text("b")], "");
     let mount = volume.mount();
     fs::write(mount.path("one"), "text").unwrap();
-    let refused = volume.cairn(&["sync"]).fails(4, &["same disk", "cairn backend add"]);
+    let refused = volume
+        .cairn(&["sync"])
+        .fails(4, &["The volume is saved", "same disk", "cairn backend add"]);
     assert!(!refused.stderr.contains("queued"), "{refused:?}");
     let [state, summary, next_step] = verdict(&volume);
     assert_eq!(state, "at_risk");
