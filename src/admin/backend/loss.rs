@@ -8,12 +8,14 @@ use crate::admin::error::{Error, failed};
 use crate::admin::files::tree::each_file_of_all;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::Micros;
+use crate::metadata::ContentRecord;
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::backend::heal::{
     AffectedPath, BackendHealEstimate, HealCost, HealEstimate, LossReport, LossTally,
     PlacementRejection, SimulateLoss,
 };
+use crate::replication::Policy;
 use crate::replication::loss::{Harm, Healed, Loss, Pace, Tally};
 use crate::types::{BackendId, Cid, Ino};
 use crate::volume::Volume;
@@ -40,13 +42,14 @@ impl Operation for SimulateLoss {
         let machine = volume.replicator.machine();
         let locations = machine.places();
         let mut loss = Loss::new(&gone, &machine.moment(&locations));
+        let mut files = FileCounts::default();
         let (mut after, total) = (None, volume.namespace.stats().pins);
         loop {
             let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
-                loss.add(root, record, &machine.policy_of(record));
+                files.add(&mut loss, root, record, &machine.policy_of(record));
             }
             progress(ProgressReport {
                 what: "files checked".into(),
@@ -59,7 +62,7 @@ impl Operation for SimulateLoss {
         }
         let affected = loss.affected().map(|(harm, root)| (*root, harm)).collect();
         let (paths, searched_all) = paths(volume, &affected)?;
-        Ok(response(volume, &gone, &loss, &paths, searched_all))
+        Ok(response(volume, &gone, &loss, &files, &paths, searched_all))
     }
 }
 
@@ -105,8 +108,33 @@ pub(super) fn paths(
     Ok((paths, searched < MAX_SEARCHED_FILES))
 }
 
-fn tally(tally: &Tally) -> LossTally {
-    LossTally { contents: tally.contents, bytes: tally.bytes }
+/// The number of files in each tally of a [`Loss`], which counts identical files once.
+#[derive(Default)]
+struct FileCounts {
+    lost: u64,
+    uncertain: u64,
+    lost_before: u64,
+    below_min: u64,
+    below_target: u64,
+}
+
+impl FileCounts {
+    /// Adds a pin to `loss`, and its files to the count of each tally that it entered.
+    fn add(&mut self, loss: &mut Loss, root: &Cid, record: &ContentRecord, policy: &Policy) {
+        let Loss { lost, uncertain, lost_before, below_min, below_target, .. } = *loss;
+        loss.add(root, record, policy);
+        let entered =
+            |before: Tally, after: Tally| (after.contents - before.contents) * record.refs;
+        self.lost += entered(lost, loss.lost);
+        self.uncertain += entered(uncertain, loss.uncertain);
+        self.lost_before += entered(lost_before, loss.lost_before);
+        self.below_min += entered(below_min, loss.below_min);
+        self.below_target += entered(below_target, loss.below_target);
+    }
+}
+
+fn tally(tally: &Tally, files: u64) -> LossTally {
+    LossTally { contents: tally.contents, files, bytes: tally.bytes }
 }
 
 fn format_cost(micros: u64) -> String {
@@ -117,6 +145,7 @@ fn response(
     volume: &Volume,
     gone: &[BackendId],
     loss: &Loss,
+    files: &FileCounts,
     paths: &[(Harm, String)],
     searched_all: bool,
 ) -> LossReport {
@@ -174,11 +203,11 @@ fn response(
         gone: gone.to_vec(),
         places_left: loss.left(),
         contents: loss.contents,
-        lost: tally(&loss.lost),
-        uncertain: tally(&loss.uncertain),
-        lost_before: tally(&loss.lost_before),
-        below_min: tally(&loss.below_min),
-        below_target: tally(&loss.below_target),
+        lost: tally(&loss.lost, files.lost),
+        uncertain: tally(&loss.uncertain, files.uncertain),
+        lost_before: tally(&loss.lost_before, files.lost_before),
+        below_min: tally(&loss.below_min, files.below_min),
+        below_target: tally(&loss.below_target, files.below_target),
         heal: HealEstimate {
             copies,
             bytes,

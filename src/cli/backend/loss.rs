@@ -51,7 +51,8 @@ fn joined(ids: &[BackendId]) -> String {
 }
 
 fn amount(tally: &LossTally) -> String {
-    format!("{} ({})", files(tally.contents), ByteSize(tally.bytes))
+    // An older daemon reports no `files`.
+    format!("{} ({})", files(tally.files.max(tally.contents)), ByteSize(tally.bytes))
 }
 
 fn lines(report: &LossReport) -> Vec<String> {
@@ -61,10 +62,13 @@ fn lines(report: &LossReport) -> Vec<String> {
         (0, _) => format!("Without {gone}, data might be lost."),
         _ => format!("Without {gone}, {} would be lost.", amount(&report.lost)),
     }];
+    let including = if report.lost.contents > 0 { ", including lost files" } else { "" };
+    let below_min = format!("would fall below the minimum number of copies{including}");
+    let below_target = format!("would fall below the target{including}");
     for (tally, effect) in [
         (&report.uncertain, "would have only unverified or unreachable copies"),
-        (&report.below_min, "would fall below the minimum number of copies"),
-        (&report.below_target, "would fall below the target"),
+        (&report.below_min, below_min.as_str()),
+        (&report.below_target, below_target.as_str()),
         (&report.lost_before, "had no good copy to begin with"),
     ] {
         if tally.contents > 0 {
@@ -134,7 +138,7 @@ fn unplaced_lines(heal: &HealEstimate) -> Vec<String> {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn simulate-loss disk-b ~/data\n  cairn simulate-loss local disk-b ~/data     (loses this machine and that disk together)\n\nThe simulation changes nothing. Identical files count once."
+    after_help = "Examples:\n  cairn simulate-loss disk-b ~/data\n  cairn simulate-loss local disk-b ~/data     (loses this machine and that disk together)\n\nThe simulation changes nothing. Identical files share their copies, and count once in sizes."
 )]
 pub(crate) struct SimulateLoss {
     /// Backends to treat as lost at the same time; `local` is the local store. A mount or volume

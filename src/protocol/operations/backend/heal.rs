@@ -140,7 +140,10 @@ pub(crate) struct LossReport {
 pub(crate) struct LossTally {
     /// Number of pins.
     pub contents: u64,
-    /// Their total size.
+    /// Number of files that have these pins.
+    #[serde(default)]
+    pub files: u64,
+    /// Total size of the pins.
     pub bytes: u64,
 }
 
