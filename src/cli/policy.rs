@@ -141,11 +141,11 @@ fn set(
             output.note("this was a dry run: nothing was changed");
         }
         PolicyChange::Path(change) => {
-            let (path, count) = (rooted(&change.path), files(change.contents));
+            let path = rooted(&change.path);
             let text = if change.set.is_empty() {
-                format!("{path} ({count}) now inherits its policy: {}", change.policy)
+                format!("{path} now inherits its policy: {}", change.policy)
             } else {
-                format!("Set the policy of {path} ({count}): {}", change.policy)
+                format!("Set the policy of {path}: {}", change.policy)
             };
             output.lines(change, &[text]);
             note_unknown(&change.unknown_backends, output);
@@ -160,7 +160,7 @@ fn set(
 /// Formats the text output of `cairn policy set --dry-run`.
 fn preview_lines(preview: &PolicyPreview) -> Vec<String> {
     let PolicyPreview { before, after, .. } = preview;
-    let mut table = Table::new(&["FILES", "NOW", "AFTER THE CHANGE"]).right_align(&[1, 2]);
+    let mut table = Table::new(&["DISTINCT FILES", "NOW", "AFTER THE CHANGE"]).right_align(&[1, 2]);
     for (state, before, after) in [
         ("below minimum", before.below_min, after.below_min),
         ("below target", before.below_target, after.below_target),
@@ -172,7 +172,7 @@ fn preview_lines(preview: &PolicyPreview) -> Vec<String> {
     let mut lines = vec![
         format!("The volume's policy would be: {}", printable(&preview.policy)),
         format!(
-            "It would need {} more ({}) and release {}.",
+            "It would create {} ({}) and release {}.",
             copies(preview.copies_to_make),
             ByteSize(preview.bytes_to_send),
             copies(preview.copies_to_give_up)

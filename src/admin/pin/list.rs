@@ -71,8 +71,9 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing, Error> {
         limit,
         after,
     } = request;
+    let keyword = |text: &String| text.trim().to_lowercase().replace(['-', ' '], "_");
     let state: Option<PinFilter> =
-        state.as_ref().map(|text| text.parse()).transpose().map_err(usage)?;
+        state.as_ref().map(|text| keyword(text).parse()).transpose().map_err(usage)?;
     let backend = match backend.as_deref() {
         Some("local") => Some(BackendId::local()),
         Some(id) => Some(known_backend(volume, id)?),
@@ -85,7 +86,7 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing, Error> {
         max_size: *max_size,
         since_s: *since_s,
         until_s: *until_s,
-        sort: sort.as_ref().map(|text| text.parse()).transpose().map_err(usage)?,
+        sort: sort.as_ref().map(|text| keyword(text).parse()).transpose().map_err(usage)?,
         limit: usize::from(*limit),
         ..PinQuery::default()
     };

@@ -88,8 +88,7 @@ fn replicate(
     work.run_page(&mut page, progress)?;
     if work.short.count > 0 {
         let text = format!(
-            "{} fewer copies than the target: {}. Replication stays queued; add or reconnect a \
-             backend, or lower the target",
+            "{} fewer copies than the target: {}. Add or reconnect a backend, or lower the target",
             counted(work.short.count, "file has", "files have"),
             work.short.text()
         );

@@ -42,14 +42,17 @@ fn pin_and_queue_verbs_name_files() {
         assert!(run.stdout.is_empty() && run.stderr.contains(note), "{run:?}");
     }
     write_files(&world);
-    let cid = cairn(&world, "cid mnt/dir/small").ok().stdout.trim().to_owned();
+    let cid = cairn(&world, "cid mnt/dir/small").ok().stdout;
+    let cid = cid.split_whitespace().next().unwrap();
 
     let listed = says(&world, "pin ls mnt --min-size 1.2MiB", &["/dir/large", "1.5 MiB"]).stdout;
     let [header, row] = listed.lines().collect::<Vec<_>>()[..] else { panic!("{listed}") };
     assert_eq!(header.find("STATE"), row.find("at_target"), "{listed}");
-    says(&world, "pin ls mnt/dir --max-size 1KB --newer-than 2020-01-31", &["/dir/small", &cid]);
+    says(&world, "pin ls mnt/dir --max-size 1KB --newer-than 2020-01-31", &["/dir/small", cid]);
     assert!(cairn(&world, "pin ls mnt --older-than 1.5H").ok().stdout.is_empty());
     cairn(&world, "pin ls mnt --min-size 2MB --max-size 1MB").fails(2, &["larger than"]);
+
+    says(&world, "pin ls mnt --state At-Target --sort Size", &["/other"]);
 
     says(&world, "pin status mnt", &["3 (3 at target)"]);
     says(&world, "pin status mnt/dir", &["/dir has 2 files (1.5 MiB): 2 at target."]);
@@ -106,7 +109,9 @@ fn backend_verbs_confirm_in_sentences() {
     assert!(!preview.contains("could not be moved"), "{preview}");
     assert!(!says(&world, "backend ls mnt", &["BACKEND"]).stdout.contains("draining"));
     says(&world, "simulate-loss b mnt", &["Without b, no data would be lost."]);
-    says(&world, "simulate-loss b local volume", &["3 files (1.5 MiB) would be lost", "/other"]);
+    fs::write(world.path("mnt/twin"), b"other").unwrap();
+    says(&world, "pin replicate mnt --wait", &["4 files (3 distinct)"]);
+    says(&world, "simulate-loss b local volume", &["4 files (1.5 MiB) would be lost", "/other"]);
     says(&world, "heal mnt/dir", &["checked 2 files in /dir"]);
     says(&world, "trim mnt", &["Nothing to trim"]);
 

@@ -164,7 +164,8 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
     world.cairn(&["pin", "ls", at, "--prefix", "Zzz"]).fails(2, &["a CID prefix"]);
     let missing = mount.text("nothing");
     world.cairn(&["pin", "status", &missing]).fails(3, &["nothing"]);
-    world.cairn(&["pin", "status", &dir]).fails(2, &["pin ls --prefix"]);
+    let listed = world.cairn(&["pin", "status", &dir]).ok().stdout;
+    assert!(listed.contains("/dir has 2 files"), "{listed}");
     // Totals match the counters.
     let totals = pin(&mount, &["status", "--volume", &volume.text()]).ok().json();
     assert_eq!(totals["pins"]["total"], 8);
