@@ -123,7 +123,7 @@ pub(super) fn status_lines(selected: &SelectedPin) -> Vec<String> {
         lines.push(format!("ETA:       {} ({})", eta(row), printable(&row.waits)));
     }
     lines.push(String::new());
-    lines.extend(replica_lines(&pin.copies));
+    lines.extend(replica_lines(&pin.copies, &pin.missing));
     lines
 }
 
@@ -151,11 +151,12 @@ fn directory_lines(path: &str, totals: &DirectoryTotals) -> Vec<String> {
     lines
 }
 
-fn replica_lines(replicas: &[Copy]) -> Vec<String> {
+fn replica_lines(replicas: &[Copy], problem: &str) -> Vec<String> {
     let mut table = Table::new(&["LOCATION", "STATE", "CHECKED", "METHOD", "NOTE"]);
     for copy in replicas {
-        // Why a replica has no backend is the pin's problem, which is stated once above the table.
-        let note = if copy.backend.is_some() { &copy.reason } else { "no backend is available" };
+        // A reason that is the pin's problem is stated once, above the table.
+        let is_stated = copy.backend.is_none() && problem.contains(&copy.reason);
+        let note = if is_stated { "no backend is available" } else { &copy.reason };
         table.row(vec![
             copy.backend.as_deref().unwrap_or("-").to_owned(),
             copy.state.to_string(),
