@@ -19,6 +19,7 @@ mod operator_model;
 mod pin_requests;
 mod public_cids;
 mod run;
+mod service_manager;
 mod state;
 mod stop_signal;
 mod unmount;

@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::http;
+use super::service_manager::ServiceManager;
 use super::state::DaemonState;
 use super::stop_signal::{BUSY_MOUNT_TIMEOUT, StopSignal};
 use crate::api;
@@ -164,11 +165,25 @@ impl Daemon {
 /// # Errors
 /// Fails if the volume cannot be opened, mounted or closed.
 pub fn run_mount(request: &MountRequest) -> Result<(), Failure> {
-    run_mount_with(request, &StartOptions::of(&request.mode))
+    serve_mount(request, &StartOptions::of(&request.mode), ServiceManager::None)
 }
 
-/// Like [`run_mount`], with a choice of how to treat other owners.
+/// Like [`run_mount`], for the `cairn` program: with a choice of how to treat other owners, and
+/// with notifications to systemd if the mount is in the foreground.
 pub(crate) fn run_mount_with(request: &MountRequest, start: &StartOptions) -> Result<(), Failure> {
+    let manager = if request.ready.is_none() {
+        ServiceManager::FromEnvironment
+    } else {
+        ServiceManager::None
+    };
+    serve_mount(request, start, manager)
+}
+
+fn serve_mount(
+    request: &MountRequest,
+    start: &StartOptions,
+    manager: ServiceManager,
+) -> Result<(), Failure> {
     let mountpoint = Some(request.mountpoint.clone());
     let mode = VolumeMode { mountpoint, is_served: true, ..request.mode.clone() };
     let daemon = Daemon::open(&request.volume, &mode, start, request.http)?;
@@ -209,7 +224,10 @@ pub(crate) fn run_mount_with(request: &MountRequest, start: &StartOptions) -> Re
             tracing::warn!(%error, "cannot notify the process that started the mount");
         }
     }
-    if wait_for_end(session, &daemon.stop_signal)? {
+    manager.ready(&request.mountpoint);
+    let is_unmounted = wait_for_end(session, &daemon.stop_signal)?;
+    manager.stopping();
+    if is_unmounted {
         tracing::info!("unmounted; committing the remaining changes");
     } else {
         tracing::warn!(
