@@ -3,7 +3,6 @@
 mod bad_input;
 mod email;
 mod events;
-mod readme;
 mod replication_verbs;
 mod snapshots;
 mod status;
@@ -11,3 +10,4 @@ mod target_volume;
 mod text_output;
 mod typed_input;
 mod verbs;
+mod walkthrough;
