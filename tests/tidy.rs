@@ -8,6 +8,8 @@
 
 #[path = "tidy/cycles.rs"]
 mod cycles;
+#[path = "tidy/links.rs"]
+mod links;
 #[path = "tidy/source.rs"]
 mod source;
 
@@ -19,6 +21,7 @@ use std::process::Command;
 use cairnfs::types::cid::sha256;
 
 use self::cycles::import_cycles;
+use self::links::broken_links;
 use self::source::{production, sources};
 
 /// The layers from top to bottom. Layers in the same row are siblings, and a layer may import only
@@ -356,7 +359,9 @@ fn tests_that_are_not_there(tree: &Tree) -> Vec<String> {
     let mut found = Vec::new();
     for (path, bytes) in tree.iter().filter(|(path, _)| path.starts_with("src/docs/")) {
         let text = String::from_utf8_lossy(bytes);
-        for part in text.split("[`").skip(1).filter_map(|rest| rest.split_once("`]")) {
+        let bracketed = text.split("[`").skip(1).filter_map(|rest| rest.split_once("`]"));
+        // Brackets that are followed by a target are a link.
+        for part in bracketed.filter(|(_, after)| !after.starts_with('(')) {
             let names = part.0.split('`').map(|name| name.trim_matches([',', ' ', '\n']));
             for name in names.filter(|name| !name.is_empty() && !known.contains(*name)) {
                 found.push(format!("{path}: there is no test `{name}`"));
@@ -429,6 +434,19 @@ fn unsafe_code_is_only_in_listed_files() {
 #[test]
 fn every_module_has_a_header_comment() {
     none(&undocumented_modules(&repository()));
+}
+
+#[test]
+fn links_in_docs_resolve() {
+    none(&broken_links(&repository()));
+    let planted = |text: &str| {
+        let readme = ("README.md".to_owned(), text.as_bytes().to_vec());
+        let page = ("src/docs/a.md".to_owned(), b"## The `cid`\n[up](../../README.md)".to_vec());
+        broken_links(&[readme, page].into()).len()
+    };
+    assert_eq!(planted("[a](src/docs/a.md#the-cid) [b](https://example.org)"), 0);
+    assert_eq!(planted("[a](src/docs/a.md#other) [b](src/docs/b.md)"), 2);
+    assert_eq!(planted("no link to the page"), 1);
 }
 
 #[test]
