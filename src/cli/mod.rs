@@ -9,6 +9,7 @@ mod backend;
 mod car;
 mod cid;
 mod client;
+mod doctor;
 mod entry;
 mod exit;
 mod help;

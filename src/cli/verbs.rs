@@ -154,6 +154,8 @@ pub(super) enum Verb {
         #[arg(long)]
         wait: bool,
     },
+    /// Check FUSE, permissions, free space, the clock and every backend.
+    Doctor(super::doctor::command::Doctor),
     /// Query the volume's metadata with SQL.
     Query(Query),
     /// Show what losing backends would cost.
@@ -371,6 +373,7 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
         Verb::Heal(request) => super::backend::heal::heal(request, &output),
         Verb::Trim { target, wait } => super::backend::heal::trim(target, wait, &output),
         Verb::Migrate(request) => super::backend::migrate::migrate(request, &output),
+        Verb::Doctor(request) => super::doctor::command::doctor(request, &output),
         Verb::Query(request) => super::sql::query(request, &output),
         Verb::SimulateLoss(request) => super::backend::loss::simulate(request, &output),
         Verb::Policy { verb } => super::policy::policy(verb, &output),

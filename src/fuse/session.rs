@@ -125,32 +125,39 @@ fn check(mountpoint: &Path) -> Result<(), MountError> {
         Ok(meta) if !meta.is_dir() => return Err(failed(mountpoint, "not a directory")),
         Ok(_) => {}
     }
+    check_support()
+        .map_err(|missing| failed(mountpoint, format!("{}; {}", missing.cause, missing.fix)))
+}
+
+/// A missing prerequisite of FUSE mounts.
+pub(crate) struct MissingSupport {
+    pub cause: String,
+    pub fix: &'static str,
+}
+
+/// Checks that this user can mount FUSE filesystems.
+pub(crate) fn check_support() -> Result<(), MissingSupport> {
+    let missing = |cause: &str, fix| Err(MissingSupport { cause: cause.to_owned(), fix });
     if !Path::new("/dev/fuse").exists() {
-        return Err(failed(
-            mountpoint,
-            "/dev/fuse does not exist; load the fuse module (modprobe fuse) or pass the device \
-             to the container",
-        ));
+        return missing(
+            "/dev/fuse does not exist",
+            "load the fuse module (modprobe fuse) or pass the device to the container",
+        );
     }
-    let device = std::fs::File::options().read(true).write(true).open("/dev/fuse");
-    if let Err(error) = device {
-        return Err(failed(
-            mountpoint,
-            format!(
-                "cannot open /dev/fuse: {error}; run `chmod 666 /dev/fuse` as root (the default \
-                 on most distributions)"
-            ),
-        ));
+    if let Err(error) = std::fs::File::options().read(true).write(true).open("/dev/fuse") {
+        return missing(
+            &format!("cannot open /dev/fuse: {error}"),
+            "run `chmod 666 /dev/fuse` as root (the default on most distributions)",
+        );
     }
-    let user = !rustix::process::geteuid().is_root();
-    let helper = std::env::var_os("PATH").is_some_and(|path| {
+    let has_helper = std::env::var_os("PATH").is_some_and(|path| {
         std::env::split_paths(&path).any(|dir| dir.join("fusermount3").exists())
     });
-    if user && !helper {
-        return Err(failed(
-            mountpoint,
-            "unprivileged mounts need fusermount3, which is missing; install the package fuse3",
-        ));
+    if !rustix::process::geteuid().is_root() && !has_helper {
+        return missing(
+            "unprivileged mounts need fusermount3, which is missing",
+            "install the package fuse3",
+        );
     }
     Ok(())
 }

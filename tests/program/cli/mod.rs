@@ -1,6 +1,7 @@
 //! Tests of the commands, their output and their errors.
 
 mod bad_input;
+mod doctor;
 mod email;
 mod events;
 mod replication_verbs;

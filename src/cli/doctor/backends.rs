@@ -1,0 +1,135 @@
+//! Checks of the backends, which are probed from this process with the user's own environment.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::directory::is_low;
+use super::finding::{Check, Finding};
+use super::host::CLOCK_FIX;
+use crate::backends::{BackendError, BackendSpec, ErrorKind, Usage, open, public_warning};
+use crate::protocol::operations::status::volume::{Location, LocationDetails};
+use crate::replication::BackendState;
+use crate::runtime::{Bridge, in_parallel, within};
+use crate::types::ByteSize;
+
+/// Deadline for opening and probing one backend.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+struct Probed {
+    usage: Usage,
+    is_writable: bool,
+}
+
+/// Opens a backend without creating it, and runs the probe that a mount runs.
+fn probe(spec: BackendSpec) -> Result<Probed, BackendError> {
+    let other = |error: std::io::Error| BackendError::new(ErrorKind::Other, error.to_string());
+    let timeout = || {
+        let text = format!("no response within {} s", PROBE_TIMEOUT.as_secs());
+        BackendError::new(ErrorKind::Timeout, text)
+    };
+    let work = move || {
+        let backend = open(&spec, false)?;
+        let calls = async {
+            backend.probe().await?;
+            backend.usage().await
+        };
+        let bridge = Bridge::start(1).map_err(other)?;
+        let usage = bridge.wait(PROBE_TIMEOUT, calls).map_err(|_| timeout())??;
+        Ok(Probed { usage, is_writable: !backend.capabilities().read_only })
+    };
+    within(PROBE_TIMEOUT, work).map_err(other)?.unwrap_or_else(|| Err(timeout()))
+}
+
+fn fix_for(spec: &BackendSpec, error: &BackendError) -> String {
+    let (id, is_directory) = (&spec.id, spec.path().is_some());
+    let retry = format!("then run `cairn backend recover {id}`");
+    let if_lost = format!("if it is lost, run `cairn backend replace {id} NEW_URL`");
+    if error.message.contains("RequestTimeTooSkewed") {
+        return CLOCK_FIX.to_owned();
+    }
+    match error.kind {
+        ErrorKind::Denied | ErrorKind::ReadOnly if is_directory => {
+            format!("make the directory writable for this user, {retry}")
+        }
+        ErrorKind::Denied | ErrorKind::ReadOnly => {
+            format!("check the credentials and that they allow writing, {retry}")
+        }
+        ErrorKind::Full => format!("free space there, or run `cairn backend replace {id} NEW_URL`"),
+        ErrorKind::Throttled => format!("lower its rate with `cairn backend set {id} requests=N`"),
+        ErrorKind::Invalid | ErrorKind::Unsupported => format!("correct this, {retry}"),
+        _ if is_directory => format!("connect and mount its disk; {if_lost}"),
+        _ => format!("check the network and the server; {if_lost}"),
+    }
+}
+
+/// Checks one backend. `known` is its entry in the volume's status.
+fn check_backend(spec: &BackendSpec, known: Option<&Location>, is_mounted: bool) -> Finding {
+    let (id, name) = (&spec.id, format!("backend {}", spec.id));
+    let check = Check(&name);
+    let is_marked = known.is_some_and(
+        |known| matches!(&known.details, LocationDetails::Backend(details) if details.read_only),
+    );
+    let read_only = is_marked || spec.is_read_only();
+    let daemon = known.filter(|_| is_mounted);
+    let probed = match probe(if read_only { spec.read_only() } else { spec.clone() }) {
+        Ok(probed) => probed,
+        Err(error) => return check.error(&error, &fix_for(spec, &error)),
+    };
+    if let Some(daemon) = daemon.filter(|daemon| daemon.state == BackendState::Down) {
+        return check.problem(
+            format!("reachable from here, but not from the mount: {}", daemon.last_error),
+            format!(
+                "run `cairn backend recover {id}`; if it stays down, the mount's user or \
+                 environment lacks the credentials"
+            ),
+        );
+    }
+    if !probed.is_writable && !read_only {
+        let error = BackendError::new(ErrorKind::ReadOnly, "readable, but not writable");
+        return check.error(&error, &fix_for(spec, &error));
+    }
+    let access = if read_only { "readable (set to read-only)" } else { "readable and writable" };
+    let Usage { available_bytes, capacity_bytes, .. } = probed.usage;
+    let Some(free) = available_bytes else { return check.ok(access) };
+    let detail = format!("{access}, {} free", ByteSize(free));
+    if !read_only && capacity_bytes.is_some_and(|total| is_low(free, total)) {
+        return check.warning(detail, fix_for(spec, &BackendError::new(ErrorKind::Full, "")));
+    }
+    check.ok(detail)
+}
+
+/// Reports locations that share a failure domain, whose copies count as one.
+fn shared_domains(locations: &[Location]) -> Vec<Finding> {
+    let mut by_domain = BTreeMap::<&str, Vec<&str>>::new();
+    for location in locations {
+        let is_cache =
+            matches!(&location.details, LocationDetails::Local { role, .. } if role == "cache");
+        if let Some(domain) = location.domain.as_deref().filter(|_| !is_cache) {
+            by_domain.entry(domain).or_default().push(&location.id);
+        }
+    }
+    let warn = |(domain, ids): (&str, Vec<&str>)| {
+        Check("failure domains").warning(
+            format!("{} share {domain}, so their copies count as one", ids.join(" and ")),
+            "put each backend on its own disk, machine or service (`cairn backend replace`)",
+        )
+    };
+    by_domain.into_iter().filter(|(_, ids)| ids.len() > 1).map(warn).collect()
+}
+
+/// Checks every configured backend. `locations` is empty if the status is not available.
+pub(super) fn all(specs: &[BackendSpec], locations: &[Location], is_mounted: bool) -> Vec<Finding> {
+    if specs.is_empty() {
+        let detail = "the volume has none, so its files exist only on this disk";
+        return vec![Check("backends").warning(detail, "cairn backend add URL")];
+    }
+    let mut findings = in_parallel(specs, |spec| {
+        let known = locations.iter().find(|location| location.id == spec.id.as_str());
+        check_backend(spec, known, is_mounted)
+    });
+    findings.extend(shared_domains(locations));
+    let fix = "accept it as shown, or remove the backend";
+    let public = specs.iter().filter_map(public_warning);
+    findings.extend(public.map(|warning| Check("privacy").warning(warning, fix)));
+    findings
+}

@@ -1,0 +1,136 @@
+//! Runs the checks and prints their findings.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use serde::Serialize;
+
+use super::finding::{Check, Finding, Outcome};
+use super::{backends, directory, host};
+use crate::cli::args::target::MountOrVolume;
+use crate::cli::client::Target;
+use crate::cli::output::Output;
+use crate::config::Config;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::status::report::{GetStatus, VolumeState};
+use crate::protocol::operations::status::volume::VolumeStatus;
+use crate::replication::newest_local_head;
+use crate::runtime::{Clock, SystemClock};
+use crate::types::{Timestamp, counted, printable};
+use crate::volume::identity::Lock;
+
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  cairn doctor\n  cairn doctor ~/data\n\n\
+    Without a volume, only this machine is checked. Each writable backend gets a probe of a few \
+    bytes; nothing else is changed. The exit code is 1 if there is a problem, and 0 if there are \
+    only warnings.")]
+pub(crate) struct Doctor {
+    #[command(flatten)]
+    target: MountOrVolume,
+}
+
+#[derive(Serialize)]
+struct Report {
+    problems: u64,
+    warnings: u64,
+    checks: Vec<Finding>,
+}
+
+pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<(), Failure> {
+    let MountOrVolume { mountpoint, volume } = arguments.target;
+    let from_environment = std::env::var_os("CAIRN_VOLUME").filter(|dir| !dir.is_empty());
+    let named = volume.clone().or(mountpoint.clone()).or(from_environment.map(PathBuf::from));
+    let mut checks = vec![host::fuse()];
+    let target = Target::of_volume_or_path(mountpoint, volume);
+    let last_written = target.as_ref().ok().and_then(|target| last_written(target.volume()));
+    checks.push(host::clock(SystemClock.now(), last_written, host::is_clock_synchronised()));
+    match (target, named) {
+        (Ok(target), _) => checks.extend(check_volume(&target, output)),
+        (Err(failure), None) if failure.code == ErrorCode::NotFound => {
+            checks.push(Check("volume").ok("none was named, so only this machine was checked"));
+        }
+        (Err(failure), named) => {
+            let unreadable = named.filter(|_| failure.code == ErrorCode::Failed);
+            checks.extend(unreadable.as_deref().map(directory::permissions));
+            let fix = "if its disk is not mounted, mount it; if it is lost, run `cairn recover`";
+            checks.push(Check("volume").error(failure, fix));
+        }
+    }
+    let count = |outcome| checks.iter().filter(|check| check.outcome == outcome).count() as u64;
+    let report =
+        Report { problems: count(Outcome::Problem), warnings: count(Outcome::Warning), checks };
+    output.lines(&report, &lines(&report));
+    match report.problems {
+        0 => Ok(()),
+        problems => Err(failed(format!("found {}", counted(problems, "problem", "problems")))),
+    }
+}
+
+/// Returns the time of the newest local checkpoint. The status check reports one that is unreadable.
+fn last_written(dir: &Path) -> Option<Timestamp> {
+    Some(newest_local_head(&dir.join("checkpoints")).ok()??.manifest.created)
+}
+
+fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
+    let dir = target.volume();
+    let permissions = directory::permissions(dir);
+    if permissions.outcome == Outcome::Problem {
+        return vec![permissions];
+    }
+    let mut checks = vec![
+        permissions,
+        directory::filesystem(dir),
+        directory::free_space(dir),
+        directory::mount(dir),
+    ];
+    let config = match Config::load(dir) {
+        Ok((config, _)) => config,
+        Err(error) => {
+            checks.push(Check("settings").error(error, "correct that line, or remove it"));
+            return checks;
+        }
+    };
+    checks.push(Check("settings").ok("cairn.toml is valid"));
+    let is_mounted = Lock::is_held(dir);
+    let status = target.call(&GetStatus {}, output);
+    let locations = status.as_ref().map_or(&[][..], |status| &status.backends);
+    checks.extend(backends::all(&config.backends, locations, is_mounted));
+    checks.push(match &status {
+        Ok(status) => replication(status),
+        Err(failure) => Check("metadata").error(failure, "run `cairn fsck`"),
+    });
+    checks
+}
+
+fn replication(status: &VolumeStatus) -> Finding {
+    let check = Check("files");
+    let fix = status.next_step.as_deref().unwrap_or("run `cairn status` for details");
+    match status.state {
+        VolumeState::Ok => check.ok(&status.summary),
+        VolumeState::Degraded => check.warning(&status.summary, fix),
+        VolumeState::AtRisk => check.problem(&status.summary, fix),
+    }
+}
+
+fn lines(report: &Report) -> Vec<String> {
+    let width = report.checks.iter().map(|finding| finding.check.len()).max().unwrap_or(0);
+    let one_line = |text: &str| printable(&text.replace('\n', " "));
+    let mut lines = Vec::new();
+    for Finding { check, outcome, detail, fix } in &report.checks {
+        let label = match outcome {
+            Outcome::Ok => "ok",
+            Outcome::Warning => "warning",
+            Outcome::Problem => "PROBLEM",
+        };
+        lines.push(format!("{label:7}  {check:width$}  {}", one_line(detail)));
+        lines
+            .extend(fix.iter().map(|fix| format!("{:9}{:width$}  fix: {}", "", "", one_line(fix))));
+    }
+    if report.problems == 0 {
+        lines.push(match report.warnings {
+            0 => "No problems found.".to_owned(),
+            warnings => format!("No problems found; {}.", counted(warnings, "warning", "warnings")),
+        });
+    }
+    lines
+}

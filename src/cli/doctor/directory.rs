@@ -1,0 +1,96 @@
+//! Checks of the volume directory: permissions, filesystem, free space and its mount.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use rustix::fs::Access;
+
+use super::finding::{Check, Finding};
+use crate::cli::client::mounts;
+use crate::types::ByteSize;
+use crate::volume::folder_check::check_folder;
+use crate::volume::identity::Lock;
+
+/// Free space below which writes fail, or are about to: the local store keeps 80 MiB in reserve.
+const EXHAUSTED_BYTES: u64 = 96 << 20;
+/// Free space below which a disk is reported, unless that is a large share of it.
+const LOW_BYTES: u64 = 2 << 30;
+
+pub(super) fn permissions(dir: &Path) -> Finding {
+    let (check, shown) = (Check("permissions"), dir.display());
+    let found = match std::fs::metadata(dir) {
+        Ok(found) => found,
+        Err(error) => {
+            let fix = "run cairn as the user who owns the volume";
+            return check.problem(format!("cannot access {shown}: {error}"), fix);
+        }
+    };
+    // A mount by root leaves files that the owner cannot open afterwards.
+    let access = Access::READ_OK | Access::WRITE_OK;
+    let entries = ["lock", "cairn.toml", "meta", "checkpoints"].map(|name| dir.join(name));
+    for path in std::iter::once(dir).chain(entries.iter().map(AsRef::as_ref)) {
+        let fix = match rustix::fs::access(path, access) {
+            Ok(()) | Err(rustix::io::Errno::NOENT) => continue,
+            Err(rustix::io::Errno::ROFS) => {
+                "its filesystem is read-only: check `dmesg` for disk errors, then remount it".into()
+            }
+            Err(_) => format!("run cairn as its owner, or `sudo chown -R \"$USER\" {shown}`"),
+        };
+        return check.problem(format!("this user cannot write to {}", path.display()), fix);
+    }
+    let mode = found.mode() & 0o777;
+    if mode & 0o077 != 0 {
+        let detail = format!("{shown} has mode {mode:o}, so other users may read the stored data");
+        return check.warning(detail, format!("chmod 700 {shown}"));
+    }
+    check.ok(format!("{shown} is writable and private"))
+}
+
+pub(super) fn filesystem(dir: &Path) -> Finding {
+    match check_folder(dir) {
+        Ok(()) => Check("filesystem").ok("supports locks, sockets and fsync"),
+        Err(failure) => Check("filesystem").error(failure, "move the volume to ext4, XFS or btrfs"),
+    }
+}
+
+/// Returns whether `free` bytes are little on a disk of `total` bytes.
+pub(super) fn is_low(free: u64, total: u64) -> bool {
+    free < LOW_BYTES.min(total / 10) || free < total / 100
+}
+
+pub(super) fn free_space(dir: &Path) -> Finding {
+    let check = Check("free space");
+    let (free, total) = match rustix::fs::statvfs(dir) {
+        Ok(disk) => {
+            // Like `df`, leave out the blocks that are reserved for root.
+            let usable = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
+            (disk.f_bavail.saturating_mul(disk.f_frsize), usable.saturating_mul(disk.f_frsize))
+        }
+        Err(error) => return check.problem(error.to_string(), "check the volume's disk"),
+    };
+    let detail = format!("{} of {} free on the volume's disk", ByteSize(free), ByteSize(total));
+    let fix = "free space on that disk, or mount with `--local-role cache --cache-size SIZE`";
+    if free < EXHAUSTED_BYTES {
+        check.problem(detail, fix)
+    } else if is_low(free, total) {
+        check.warning(detail, fix)
+    } else {
+        check.ok(detail)
+    }
+}
+
+pub(super) fn mount(dir: &Path) -> Finding {
+    let check = Check("mount");
+    let Some(mount) = mounts().into_iter().find(|mount| mount.volume == dir) else {
+        return check.ok("not mounted");
+    };
+    let shown = mount.mountpoint.display();
+    if Lock::is_held(dir) {
+        return check.ok(format!("mounted at {shown}"));
+    }
+    let log = dir.join("daemon.log");
+    check.problem(
+        format!("{shown} is mounted, but its daemon has exited; see {}", log.display()),
+        format!("cairn mount {shown} --volume {}", dir.display()),
+    )
+}

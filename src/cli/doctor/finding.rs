@@ -1,0 +1,51 @@
+//! The result of one check.
+
+use serde::Serialize;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Outcome {
+    Ok,
+    /// Cairn works, but the user should know.
+    Warning,
+    /// Something does not work until it is fixed.
+    Problem,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Finding {
+    /// What was checked, such as `clock` or `backend s3`.
+    pub check: String,
+    pub outcome: Outcome,
+    pub detail: String,
+    pub fix: Option<String>,
+}
+
+/// The name of a check, from which its findings are made.
+#[derive(Clone, Copy)]
+pub(super) struct Check<'a>(pub &'a str);
+
+impl Check<'_> {
+    pub fn ok(self, detail: impl Into<String>) -> Finding {
+        self.finding(Outcome::Ok, detail.into(), None)
+    }
+
+    pub fn warning(self, detail: impl Into<String>, fix: impl Into<String>) -> Finding {
+        self.finding(Outcome::Warning, detail.into(), Some(fix.into()))
+    }
+
+    pub fn problem(self, detail: impl Into<String>, fix: impl Into<String>) -> Finding {
+        self.finding(Outcome::Problem, detail.into(), Some(fix.into()))
+    }
+
+    /// Reports a problem from an error message, which may end with a `hint:` line.
+    pub fn error(self, error: impl std::fmt::Display, default_fix: &str) -> Finding {
+        let text = error.to_string();
+        let (detail, fix) = text.split_once("\nhint: ").unwrap_or((&text, default_fix));
+        self.problem(detail, fix)
+    }
+
+    fn finding(self, outcome: Outcome, detail: String, fix: Option<String>) -> Finding {
+        Finding { check: self.0.to_owned(), outcome, detail, fix }
+    }
+}
