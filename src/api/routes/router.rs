@@ -156,6 +156,12 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     // Strings and numbers always serialize.
     let mut document = serde_json::to_value(document).unwrap_or_default();
     describe_bodies(&mut document);
+    // The released `Pin` type cannot gain fields, so its schema lacks this one.
+    document["components"]["schemas"]["Pin"]["properties"]["paths"] = json!({
+        "type": "array",
+        "items": { "type": "string" },
+        "description": "Paths of a few files with this content. Absent if none was found.",
+    });
     document
 });
 

@@ -33,7 +33,9 @@ impl HttpMount<'_> {
         let value = got.json();
         let typed: T = serde_json::from_value(value.clone()).unwrap();
         let again = serde_json::to_value(typed).unwrap();
-        let lacks = lacking(&value, &again, path);
+        let mut lacks = lacking(&value, &again, path);
+        // The released `Pin` type cannot gain this field; `api_matches_cli_output` checks it.
+        lacks.retain(|field| !field.starts_with(&format!("{path}.pins.paths: ")));
         assert!(lacks.is_empty(), "the type of {path} lacks {lacks:?}");
         value
     }
@@ -116,6 +118,9 @@ fn api_matches_cli_output() {
     assert_eq!(settled(pin), command(&["pin", "status", cid]));
     let below = site.typed::<answers::PinsPage>("/api/replication/pins?path=/d");
     assert_eq!(below["pins"][0]["path"], "/d/file");
+    assert_eq!(below["pins"][0]["paths"], json!(["/d/file"]));
+    let document = site.get("/api/openapi.json").json();
+    assert_eq!(document["components"]["schemas"]["Pin"]["properties"]["paths"]["type"], "array");
     let tree = site.typed::<answers::Tree>("/api/tree?path=/d");
     let entry = &tree["entries"][0];
     assert_eq!((&entry["href"], &entry["pin"]["cid"]), (&"d/file".into(), &cid.into()));
@@ -385,10 +390,13 @@ fn http_operations_are_audited() {
         let one = format!("/api/replication/queue/{cid}/{action}");
         changed(&site, &operator, Method::POST, &one, &Value::Null);
     }
-    for action in ["unpin", "register"] {
-        let one = format!("/api/replication/pins/{cid}/{action}");
+    // A file has this CID, so unpinning needs `files`. Only an unknown CID needs a Kubo.
+    for action in [format!("{cid}/unpin"), "bafkqaaa/register".to_owned()] {
+        let one = format!("/api/replication/pins/{action}");
         site.by(&admin, Method::POST, &one, "").is(400, "usage");
     }
+    let one = format!("/api/replication/pins/{cid}/register");
+    assert_eq!(changed(&site, &admin, Method::POST, &one, &Value::Null)["status"], "pinned");
     let named = json!({ "paths": ["/d"] });
     for (path, body) in [
         ("/api/replication/pins/verify", &named),
