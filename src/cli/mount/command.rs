@@ -206,7 +206,8 @@ fn warn_if_not_empty(mountpoint: &Path) {
     }
 }
 
-/// Warns about each backend that is on the same device as the local store or another backend.
+/// Warns about backends that share a failure domain. The daemon itself warns about those on the
+/// volume's disk.
 fn warn_of_shared_devices(dir: &Path) {
     // The mount has succeeded, so a daemon that does not respond only costs the warning.
     let response = Message::new(&ListBackends {})
@@ -224,7 +225,11 @@ fn warn_of_shared_devices(dir: &Path) {
         else {
             continue;
         };
-        let (shared, other) = if domain.starts_with("device:") {
+        let is_device = domain.starts_with("device:");
+        if is_device && twin.id == BackendId::local().as_str() {
+            continue;
+        }
+        let (shared, other) = if is_device {
             ("on the same device", "on another disk")
         } else {
             ("in the same failure domain", "elsewhere")

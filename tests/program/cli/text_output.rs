@@ -12,7 +12,7 @@ fn commands_confirm_in_sentences() {
     let mounted = volume.cairn(&["mount", "mnt", "--backend", &world.text("b")]).ok();
     let mount = volume.mounted();
     assert!(mounted.stdout.starts_with("Mounted "), "{mounted:?}");
-    assert!(mounted.stderr.contains("\"b\" is on the same device as \"local\""), "{mounted:?}");
+    assert_eq!(mounted.stderr.matches("\"b\" is on the same d").count(), 1, "{mounted:?}");
     fs::write(mount.path("file"), [b'x'; 29]).unwrap();
 
     for (line, expected) in [
@@ -58,7 +58,9 @@ fn emptied_backend_is_reported_once() {
     world.run_ok("find", &["b", "-type", "f", "-size", &format!("{SIZE}c"), "-delete"]);
     let failed = world.cairn(&["recover", "--from", "b", "--volume", "damaged", "--full"]);
     let failed = failed.fails(1, &["the volume was recovered", "more times"]);
-    assert!(failed.stderr.lines().count() < 15, "{}", failed.stderr);
+    let (paths, others): (Vec<&str>, Vec<&str>) =
+        failed.stderr.lines().partition(|line| line.starts_with("  /f"));
+    assert!(paths.len() == usize::from(FILES) && others.len() < 15, "{}", failed.stderr);
     let checked =
         world.cairn(&["fsck", "--deep", "damaged"]).fails(6, &["file /f", "more like these"]);
     assert!(checked.stderr.lines().count() < 20, "{}", checked.stderr);
