@@ -78,6 +78,9 @@ pub(super) fn export_to<T>(
         // Standard output carries the archive, so no summary is printed.
         return to_stdout(export).map(|()| None);
     }
+    if file.symlink_metadata().is_ok_and(|meta| meta.is_dir()) {
+        return Err(failed(format!("{} is a directory; give -o a file name", shown(file))));
+    }
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(".partial");
     let temporary = PathBuf::from(temporary);
@@ -87,7 +90,13 @@ pub(super) fn export_to<T>(
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
         _ => File::options().write(true).create_new(true).mode(0o600).open(&temporary),
     };
-    let out = out.map_err(|e| failure(&temporary, e))?;
+    let out = out.map_err(|error| match error.kind() {
+        std::io::ErrorKind::NotFound => Failure::new(
+            ErrorCode::NotFound,
+            format!("cannot write {}: its directory does not exist", shown(file)),
+        ),
+        _ => failure(&temporary, error),
+    })?;
     match export(out.as_raw_fd()) {
         Ok(summary) => {
             std::fs::rename(&temporary, file).map_err(|e| failure(file, e))?;
