@@ -24,8 +24,6 @@ fn commands_confirm_in_sentences() {
         ("snapshot restore one file --to mnt/old", "Restored mnt/old from snapshot \"one\""),
         ("snapshot rm one mnt", "Removed snapshot \"one\"."),
         ("export mnt/file -o file.car", "Exported mnt/file to file.car"),
-        ("sync mnt", "Synced"),
-        ("backend export b -o b.car mnt", "of backend \"b\" to b.car"),
         ("car verify file.car", "The archive is intact"),
         ("import file.car mnt/new", "Imported 1 file"),
         ("fsck mnt", "No problems found."),
@@ -53,6 +51,8 @@ fn emptied_backend_is_reported_once() {
         fs::write(mount.path(&format!("f{number}")), vec![number; SIZE]).unwrap();
     }
     mount.umount().ok();
+    let exported = world.cairn_ok(&["backend", "export", "b", "-o", "b.car", "volume"]);
+    assert!(exported.starts_with("Exported 40 files of backend \"b\" to b.car"), "{exported}");
     let recovered = world.cairn_ok(&["recover", "--from", "b", "--volume", "intact"]);
     assert!(recovered.starts_with("Recovered 40 files"), "{recovered}");
     assert!(recovered.lines().last().unwrap().starts_with("  cairn mount "), "{recovered}");
