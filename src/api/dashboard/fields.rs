@@ -93,7 +93,11 @@ impl Fields {
             let key = name.rsplit('.').next()?;
             Some((words.iter().position(|word| *word == key)?, name))
         });
-        mentioned.min().map(|(_, name)| self.reject(name, message)).is_some()
+        let Some((_, name)) = mentioned.min() else { return false };
+        // The field's label replaces the file and the key that precede the cause.
+        let cause = message.split_once(&format!("{name}: ")).map_or(message, |(_, cause)| cause);
+        self.reject(name, cause);
+        true
     }
 
     /// Returns the error of a field.

@@ -263,6 +263,9 @@ fn forms_match_cli_and_report_outcome() {
     let refused = admin.post("/policies", &kept("soon"));
     assert_marked(&refused, "replication.grace_s", "soon");
     assert_has(&refused.body, "value=\"2TB\"");
+    let refused = admin.post("/policies", "do=settings&replication.scrub_days=soon");
+    assert_marked(&refused, "replication.scrub_days", "soon");
+    assert!(!refused.body.contains("cairn.toml:"), "{}", refused.body);
     assert_has(&admin.after("/policies", &kept("1200")), "Saved the settings.");
     assert!(admin.page("/policies").contains("value=\"20m\""));
     assert!(admin.page("/").contains("manual repair"));
