@@ -146,15 +146,10 @@ pub(crate) async fn rename(
     if directory != old_directory {
         let probe =
             ListFiles { path: directory.clone(), name: None, limit: 1, after: None, order: None };
-        match view.call(probe).await.map_err(|problem| problem.code) {
-            Err(ProblemCode::NotFound | ProblemCode::Usage) => {
-                fields.reject(
-                    "folder",
-                    format!("there is no folder /{}", printable_path(&directory)),
-                );
-            }
-            // The rename itself reports any other problem. It needs no permission to list.
-            Ok(_) | Err(_) => {}
+        // The rename itself reports any other problem. It needs no permission to list.
+        let listed = view.call(probe).await.map_err(|problem| problem.code);
+        if matches!(listed, Err(ProblemCode::NotFound | ProblemCode::Usage)) {
+            fields.reject("folder", format!("there is no folder /{}", printable_path(&directory)));
         }
     } else if name == old_name {
         return Ok(View::redirect(&listing_url(&directory), &[]));
