@@ -114,7 +114,8 @@ pub(super) struct Settings {
     /// Capacity alarms and the cost ceiling.
     capacity: Option<CapacityUpdate>,
     /// Settings under IPFS Kit's names.
-    settings: Option<IpfsKitSettings>,
+    #[serde(rename = "settings")]
+    ipfs_kit: Option<IpfsKitSettings>,
     /// IPFS Kit: the policy's `min`.
     min_replicas: Option<u8>,
     /// IPFS Kit: the policy's `target`.
@@ -200,7 +201,7 @@ impl Settings {
         }
         add_section(&mut patch, "replication", &self.replication, &current.replication)?;
         add_section(&mut patch, "capacity", &self.capacity, &current.capacity)?;
-        self.settings
+        self.ipfs_kit
             .unwrap_or_default()
             .without_unchanged(current)
             .add_to(&mut patch, backends)?;
