@@ -24,7 +24,7 @@ pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<(), Failure> {
     match verb {
         PolicyVerb::Show { of, target } => show(of, target, output)?,
         PolicyVerb::Set { text, path, dry_run, volume } => {
-            set(text, path, dry_run, volume, output)?
+            set(text, path, dry_run, volume, output)?;
         }
         PolicyVerb::Define { name, text, volume } => {
             let defined = Target::of_volume(volume)?.call(&DefinePolicy { name, text }, output)?;

@@ -17,7 +17,7 @@ const MAX_REQUEST_BYTES: usize = 64 << 10;
 
 /// An optional selection of files, directories and CIDs.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct PinSelection {
+pub(crate) struct PinSelection {
     /// Paths in a mount, or CIDs. A volume directory may follow, or a mount after CIDs.
     #[arg(value_name = "PATH|CID")]
     pub of: Vec<OsString>,
@@ -27,7 +27,7 @@ pub(in crate::cli) struct PinSelection {
 
 /// A non-empty selection of files, directories and CIDs.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct RequiredPinSelection {
+pub(crate) struct RequiredPinSelection {
     /// Paths in a mount, or CIDs. A volume directory may follow, or a mount after CIDs.
     #[arg(value_name = "PATH|CID", required = true)]
     pub of: Vec<OsString>,
@@ -37,7 +37,7 @@ pub(in crate::cli) struct RequiredPinSelection {
 
 /// Resolves an optional path to its volume and to the part of that volume which it selects, where
 /// `None` is all of it.
-pub(in crate::cli) fn resolve_scope(
+pub(crate) fn resolve_scope(
     path: Option<PathBuf>,
     volume: Option<PathBuf>,
 ) -> Result<(Target, Option<Vec<u8>>), Failure> {
@@ -47,7 +47,7 @@ pub(in crate::cli) fn resolve_scope(
 }
 
 /// Returns whether `path` is a volume directory, as opposed to a path in a mount.
-pub(in crate::cli) fn is_volume_directory(path: &Path) -> bool {
+pub(crate) fn is_volume_directory(path: &Path) -> bool {
     matches!(Target::try_of_path(path), Ok(None)) && Identity::exists(path)
 }
 
@@ -80,12 +80,12 @@ pub(super) fn parse_selector(
 }
 
 /// Returns whether `selector` is the root of the volume.
-pub(in crate::cli) fn is_root(selector: &What) -> bool {
+pub(crate) fn is_root(selector: &What) -> bool {
     matches!(selector, What::Path(path) if path.is_empty())
 }
 
 /// Parses selectors and returns them with their volume. Fails if they span several volumes.
-pub(in crate::cli) fn resolve_selectors(
+pub(crate) fn resolve_selectors(
     of: &[OsString],
     volume: Option<PathBuf>,
 ) -> Result<(Target, Vec<What>), Failure> {
@@ -121,7 +121,7 @@ pub(in crate::cli) fn resolve_selectors(
 
 /// Like [`resolve_selectors`], for a verb that reduces protection. A mount among other paths is
 /// refused, because it may be meant to name the volume and would select every file.
-pub(in crate::cli) fn resolve_exact_selectors(
+pub(crate) fn resolve_exact_selectors(
     selection: RequiredPinSelection,
 ) -> Result<(Target, Vec<What>), Failure> {
     let (target, all) = resolve_selectors(&selection.of, selection.volume)?;
@@ -156,7 +156,7 @@ fn batches(all: Vec<What>) -> Vec<Vec<What>> {
 }
 
 /// Sends one request per batch of selectors, and merges the later responses into the first.
-pub(in crate::cli) fn call_in_batches<R: Request>(
+pub(crate) fn call_in_batches<R: Request>(
     target: &Target,
     selectors: Vec<What>,
     output: &Output,

@@ -16,12 +16,12 @@ use crate::types::{ByteSize, counted, grouped, printable};
 const MAX_UNPINNED_PATHS: usize = 20;
 
 /// Formats a number of files: `1 file`, `1,200 files`.
-pub(in crate::cli) fn files(count: u64) -> String {
+pub(crate) fn files(count: u64) -> String {
     counted(count, "file", "files")
 }
 
 /// Formats a number of copies: `1 copy`, `1,200 copies`.
-pub(in crate::cli) fn copies(count: u64) -> String {
+pub(crate) fn copies(count: u64) -> String {
     counted(count, "copy", "copies")
 }
 
@@ -35,7 +35,7 @@ fn selection(file_count: u64, pins: u64) -> String {
 }
 
 /// Returns the first path of a pin and the number of other files that have it.
-pub(in crate::cli) fn path_cell(path: Option<&String>, pin: &PinDetails) -> String {
+pub(crate) fn path_cell(path: Option<&String>, pin: &PinDetails) -> String {
     let path = path.or(pin.paths.first()).map_or("(no path found)", String::as_str);
     match pin.files {
         0 | 1 => path.to_owned(),
