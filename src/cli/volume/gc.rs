@@ -175,7 +175,7 @@ pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<(), Failure> {
             output.lines(&page, &lines);
             match &page.next {
                 Some(next) => {
-                    output.note(&format!("there may be more results: use --after {next}"))
+                    output.note(&format!("there may be more results: use --after {next}"));
                 }
                 None if !lines.is_empty() => {}
                 None if is_first => output.note("the trash is empty"),

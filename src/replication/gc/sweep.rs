@@ -112,7 +112,7 @@ impl Sweep<'_> {
             nodes.push(Condemned { cid: id, bytes: data.len() as u64, since_s: 0 });
             match parse_node(&id, &data)? {
                 Node::File { links, .. } => {
-                    stack.extend(links.iter().map(|link| (link.cid, link.tsize)))
+                    stack.extend(links.iter().map(|link| (link.cid, link.tsize)));
                 }
                 node => stack.extend(node.children().into_iter().map(|child| (child, 0))),
             }
