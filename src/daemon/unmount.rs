@@ -9,9 +9,9 @@ use crate::fuse;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
-use crate::replication::BackendState;
+use crate::replication::{BackendState, cause_and_hint};
 use crate::types::input::duration::format_duration;
-use crate::types::{AccessTimes, ByteSize, Cid, FileKind, Ino, printable};
+use crate::types::{AccessTimes, ByteSize, Cid, FileKind, Ino, counted, printable};
 use crate::volume::Volume;
 
 /// After this long without progress, the progress report includes the cause.
@@ -89,9 +89,11 @@ fn unavailable_backends(volume: &Volume) -> Vec<String> {
     unhealthy
         .map(|s| {
             let state = serde_json::to_value(s.state).unwrap_or_default();
-            let state = state.as_str().unwrap_or("away").to_owned();
-            let reason =
-                if s.last_error.is_empty() { String::new() } else { format!(": {}", s.last_error) };
+            let state = state.as_str().unwrap_or("down").to_owned();
+            let reason = match s.last_error.as_str() {
+                "" => String::new(),
+                error => format!(": {}", cause_and_hint(error)),
+            };
             format!("{} ({state}{reason})", s.id)
         })
         .collect()
@@ -164,9 +166,8 @@ pub(super) fn umount(
         last = Some((now.pending, since));
         if waiting.is_none() && now.pending > 0 && since.elapsed() >= STALL_REPORT_DELAY {
             waiting = Some(format!(
-                "waiting: {} pins have too few copies, because of {}; with --force they stay \
-                 queued for the next mount",
-                now.pending,
+                "waiting: {} not replicated yet: {}; --force leaves the work to the next mount",
+                counted(now.pending, "file is", "files are"),
                 reasons(&unavailable_backends(volume), &queue_errors(volume).unwrap_or_default()),
             ));
         }
@@ -185,27 +186,25 @@ pub(super) fn umount(
         Ok(false) if force || volume.registry.write_refusal().is_some() => {}
         Ok(false) => {
             let text = format!(
-                "{} pins are still waiting for copies: {}.{} Everything is durable locally. Use \
-                 --force to unmount anyway; they stay queued, and the next mount resumes \
-                 replication",
-                pending.contents,
+                "{} still waiting for copies: {}.{}\nhint: everything is durable locally; use \
+                 --force to unmount anyway, and the next mount resumes replication",
+                counted(pending.contents, "file is", "files are"),
                 reasons(&pending.backends, &pending.why),
                 pending.files_suffix(),
             );
             return Err(Failure::new(ErrorCode::Degraded, text));
         }
         Err(failure) => {
-            let files = volume.vfs.dirty_files();
+            let files = counted(volume.vfs.dirty_files(), "modified file", "modified files");
             if !force {
                 let text = format!(
-                    "cannot commit {files} modified files: {}; free space or remove them, or \
+                    "cannot commit {files}: {}; free space or remove them, or \
                      unmount with --force, which discards unsynced data",
                     failure.message
                 );
                 return Err(Failure::new(failure.code, text));
             }
-            commit_warning =
-                Some(format!("{files} files could not be committed: {}. ", failure.message));
+            commit_warning = Some(format!("{files} could not be committed: {}. ", failure.message));
         }
     }
     // A failure is tolerable: the metadata is durable, and the next mount writes a checkpoint.
@@ -223,8 +222,8 @@ pub(super) fn umount(
     }
     let note = (pending.contents > 0).then(|| {
         format!(
-            "{} pins stay queued, waiting for copies: {}.{} The next mount resumes replication",
-            pending.contents,
+            "{} queued, waiting for copies: {}.{} The next mount resumes replication",
+            counted(pending.contents, "file stays", "files stay"),
             reasons(&pending.backends, &pending.why),
             pending.files_suffix(),
         )

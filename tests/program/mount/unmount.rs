@@ -19,7 +19,7 @@ fn unmount_reports_pending_and_force_keeps_queue() {
     }
     let at = mount.at.to_str().unwrap();
     let stuck = world.cairn(&["umount", at]);
-    let words = ["2 pins", "b (down", "/folder/one", "/two", "--force", "waiting: "];
+    let words = ["2 files are", "b (down", "/folder/one", "/two", "--force", "waiting: "];
     stuck.fails(4, &words);
     assert_eq!(fs::read(mount.path("two")).unwrap(), b"two", "the volume should still be mounted");
     let forced = world.cairn(&["--json", "umount", "--force", at]).ok().json();

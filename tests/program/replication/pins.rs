@@ -436,7 +436,7 @@ fn pause_and_cancel_survive_kill() {
     fs::File::open(mount.path("two")).unwrap().sync_all().unwrap();
     // An unmount does not wait either, and reports what remains queued.
     let at = mount.at.to_str().unwrap();
-    world.cairn(&["umount", at]).fails(4, &["2 pins are still waiting", "b: paused", "--force"]);
+    world.cairn(&["umount", at]).fails(4, &["2 files are still waiting", "b: paused", "--force"]);
     mount.kill();
     let mount = volume.mount();
     let now = volume.status();
