@@ -14,6 +14,7 @@ use crate::metadata::checkpoint::change::Change;
 use crate::metadata::checkpoint::tables::Table;
 use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
+use crate::metadata::namespace::limits::SNAPSHOTS_FOLDER;
 use crate::metadata::records::PinState;
 use crate::types::{Cid, Ino, Name, printable_path};
 
@@ -86,8 +87,9 @@ impl PathFinder {
         Ok(paths)
     }
 
-    /// Returns up to `limit` sorted paths for each root, given with its number of files. On a large
-    /// volume, a shared content may get only the one path that [`PathFinder::paths`] finds.
+    /// Returns up to `limit` sorted paths for each root, given with its number of files. Paths in
+    /// snapshots come last. On a large volume, a shared content may get only the one path that
+    /// [`PathFinder::paths`] finds.
     pub fn several_paths(
         &self,
         roots: &[(Cid, u64)],
@@ -111,8 +113,10 @@ impl PathFinder {
                 }
             }
         }
+        let in_snapshot =
+            |path: &str| path.split('/').nth(1).map(str::as_bytes) == Some(SNAPSHOTS_FOLDER);
         for known in paths.values_mut() {
-            known.sort_unstable();
+            known.sort_unstable_by(|a, b| (in_snapshot(a), a).cmp(&(in_snapshot(b), b)));
         }
         Ok(paths)
     }

@@ -125,3 +125,14 @@ fn backend_verbs_confirm_in_sentences() {
     let replaced = ["Replaced b with new: moved 3 copies"];
     says(&world, "backend replace b ./next?domain=n mnt --id new --wait", &replaced);
 }
+
+#[test]
+fn pins_are_named_by_their_live_path() {
+    let Some(world) = World::mountable("replication_verbs::live_path") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let _mount = volume.mount();
+    write_files(&world);
+    cairn(&world, "snapshot create monday mnt").ok();
+    let listed = says(&world, "pin ls mnt", &["\n/dir/small ", "\n/other "]);
+    assert!(!listed.stdout.contains(".snapshots"), "{listed:?}");
+}
