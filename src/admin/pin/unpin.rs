@@ -50,7 +50,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
     }
     roots.sort_unstable();
     roots.dedup();
-    let files_by_root =
+    let mut files_by_root =
         files_of(volume, &roots, if files { MAX_FILES + 1 } else { MAX_LISTED_PATHS }, progress)?;
     if let (false, Some(root)) = (files, roots.first()) {
         return Err(refusal(volume, root, &files_by_root)?);
@@ -61,6 +61,16 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
              unpin their directories instead (`cairn pin unpin PATH`)"
         );
         return Err(usage(text));
+    }
+    // The policies in a snapshot cannot change, so its files keep their replicas.
+    for (root, inos) in &mut files_by_root {
+        if inos.iter().all(|ino| ino.is_frozen()) {
+            return Err(usage(format!(
+                "cannot unpin {root}: only snapshots have it\nhint: remove them with `cairn \
+                 snapshot rm`; `cairn pin status {root}` names them"
+            )));
+        }
+        inos.retain(|ino| !ino.is_frozen());
     }
     let mut found = Vec::new();
     for root in &roots {

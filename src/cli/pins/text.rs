@@ -286,8 +286,8 @@ pub(super) fn unpinned_lines(total: &PinsUnpinned) -> Vec<String> {
     }
     if total.files_kept > 0 {
         lines.push(format!(
-            "{} {will} keep several copies, which a more specific policy or an identical file \
-             requires.",
+            "{} {will} keep several copies, which a more specific policy, a snapshot or an \
+             identical file requires.",
             files(total.files_kept)
         ));
     }

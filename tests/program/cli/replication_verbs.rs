@@ -127,7 +127,7 @@ fn backend_verbs_confirm_in_sentences() {
 }
 
 #[test]
-fn pins_are_named_by_their_live_path() {
+fn snapshots_neither_rename_nor_release_pins() {
     let Some(world) = World::mountable("replication_verbs::live_path") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let _mount = volume.mount();
@@ -135,4 +135,11 @@ fn pins_are_named_by_their_live_path() {
     cairn(&world, "snapshot create monday mnt").ok();
     let listed = says(&world, "pin ls mnt", &["\n/dir/small ", "\n/other "]);
     assert!(!listed.stdout.contains(".snapshots"), "{listed:?}");
+
+    let cid = cairn(&world, "cid mnt/other").ok().stdout;
+    let unpin = format!("pin unpin {} --files mnt", cid.split(' ').next().unwrap());
+    says(&world, &format!("{unpin} --dry-run"), &["a snapshot", "No copies would be released"]);
+    says(&world, &unpin, &["/other", "a snapshot"]);
+    fs::remove_file(world.path("mnt/other")).unwrap();
+    cairn(&world, &unpin).fails(2, &["only snapshots have it"]);
 }

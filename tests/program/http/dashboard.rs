@@ -207,13 +207,11 @@ fn forms_match_cli_and_report_outcome() {
     assert!(page.contains(&format!("1 pin has a copy on {other}.")) && has(other), "{page}");
     assert!(admin.after("/pins", &format!("cid={cid}&do=verify")).contains("Verified"));
     assert!(admin.post("/pins", "do=verify").body.contains("No pins selected"));
-    // A snapshot neither renames a pin nor lets it be unpinned in part.
+    // A snapshot does not rename a pin, and keeps its copies.
     admin.after("/snapshots", "do=create&name=held");
     assert_has(&admin.page("/pins"), ">/file</a>");
-    for step in ["unpin", "confirm_unpin"] {
-        let refused = admin.post("/pins", &format!("cid={cid}&do={step}"));
-        assert_has(&refused.body, "Cannot unpin data that is in a snapshot");
-    }
+    let held = admin.post("/pins", &format!("cid={cid}&do=unpin")).body;
+    assert!(held.contains("a snapshot") && !held.contains("Copies that will be"), "{held}");
     admin.after("/snapshots", "do=delete&snapshot=held");
     wait_until("the snapshot releases the pin", || pin()["files"] == 1);
     // Unpinning shows its effect and changes nothing until it is confirmed.

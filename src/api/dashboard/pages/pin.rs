@@ -4,14 +4,13 @@ use axum::response::IntoResponse;
 use maud::{Markup, html};
 
 use super::events::event_list;
-use super::files::is_in_snapshots;
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     button, bytes, confirm_or_cancel, counted, danger_button, fact, file_link, head, number,
 };
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::response::{FormResult, Page, rejected};
+use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::PathParam;
@@ -35,8 +34,7 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
         let text = format!("no file in this volume has the CID {id}");
         return Err(Problem::new(ProblemCode::NotFound, text).into());
     };
-    let mut paths = stored.details.paths.clone();
-    paths.sort_by_key(|path| is_in_snapshots(path.as_bytes()));
+    let paths = stored.details.paths.clone();
     let pin = Pin::from(*stored);
     let unnamed = pin.files.saturating_sub(paths.len() as u64);
     let query = EventQuery { subject: Some(id.clone()), limit: HISTORY, ..EventQuery::default() };
@@ -96,18 +94,13 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         (None, "verify") => view.change(Action::Verify, VerifyPins::all_replicas(of), back).await,
         (None, "retry") => view.change(Action::Retry, RetryQueued { of }, back).await,
         (None, "cancel") => view.change(Action::Postpone, CancelQueued { of }, back).await,
-        (None, step @ ("unpin" | "confirm_unpin")) => {
+        (None, "unpin") => {
             view.caller.need(Action::Unpin.role())?;
-            let preview = view.call(Unpin { of: of.clone(), files: true, dry_run: true }).await?;
-            let paths = preview.unpinned.iter().map(|file| file.path.as_str());
-            let held: Vec<&str> = paths.filter(|path| is_in_snapshots(path.as_bytes())).collect();
-            if !held.is_empty() {
-                Ok(rejected(view.page("Pins", &held_by_snapshots(&held, back))))
-            } else if step == "unpin" {
-                Ok(view.page("Pins", &confirm_unpin(&preview, &cids, back)).into_response())
-            } else {
-                view.change(Action::Unpin, Unpin { of, files: true, dry_run: false }, back).await
-            }
+            let preview = view.call(Unpin { of, files: true, dry_run: true }).await?;
+            Ok(view.page("Pins", &confirm_unpin(&preview, &cids, back)).into_response())
+        }
+        (None, "confirm_unpin") => {
+            view.change(Action::Unpin, Unpin { of, files: true, dry_run: false }, back).await
         }
         _ => Err(fields.unknown()),
     }
@@ -123,20 +116,6 @@ fn file_list(paths: &[&str]) -> Markup {
     }
 }
 
-/// Explains why nothing is unpinned: the policy of a file in a snapshot cannot be changed.
-fn held_by_snapshots(paths: &[&str], back: &str) -> Markup {
-    html! {
-        nav.way aria-label="Pins" { a href="/pins" { "All pins" } }
-        h1 { "Cannot unpin data that is in a snapshot" }
-        p {
-            "Nothing was changed. A snapshot keeps the copies of its files. Leave these pins out, or "
-            a href="/snapshots" { "delete the snapshots" } " first:"
-        }
-        (file_list(paths))
-        p.actions { a.button href=(back) { "Back" } }
-    }
-}
-
 /// Renders what unpinning would release, and asks for confirmation.
 fn confirm_unpin(preview: &PinsUnpinned, cids: &[String], back: &str) -> Markup {
     let files = counted(preview.unpinned.len() as u64, "file", "files");
@@ -147,8 +126,14 @@ fn confirm_unpin(preview: &PinsUnpinned, cids: &[String], back: &str) -> Markup 
         p.notice.bad {
             "An unpinned file keeps only one copy. If that copy is lost or damaged, the file cannot be recovered."
         }
+        @if preview.files_kept > 0 {
+            p {
+                (counted(preview.files_kept, "file keeps", "files keep"))
+                " several copies, which a snapshot or an identical file requires."
+            }
+        }
         @if preview.released.is_empty() {
-            p { "No copies would be released now, and no new ones would be made." }
+            p { "No copies would be released now." }
         } @else {
             h2 { "Copies that will be released" }
             table.narrow {
