@@ -22,7 +22,7 @@ pub(super) const OPERATIONS: &[Registered] = &[
 /// Returns usage as a percentage of `limit`, rounded down.
 fn percent(used: u64, limit: Option<u64>) -> Option<u64> {
     let (used, limit) = (u128::from(used), u128::from(limit?));
-    let percent = if limit == 0 { 100 } else { used * 100 / limit };
+    let percent = (used * 100).checked_div(limit).unwrap_or(100);
     Some(u64::try_from(percent).unwrap_or(u64::MAX))
 }
 
