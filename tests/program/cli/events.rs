@@ -61,12 +61,15 @@ fn copy_events_are_coalesced_per_second() {
     let Some(world) = World::mountable("copy_events_are_coalesced_per_second") else {
         return;
     };
-    let volume = world.volume(&["b"], "min=1,target=2,max=2");
+    let volume = world.volume(&["b"], "min=1,target=2,max=2,level=LOCAL_DURABILITY");
     let mount = volume.mount();
+    // The pause makes the copies one burst, however slowly the files are written.
+    volume.cairn(&["queue", "pause"]).ok();
     for n in 0..300 {
         fs::write(mount.path(&format!("f{n}")), format!("{n}")).unwrap();
     }
     mount.world.cairn(&["sync", mount.text("").as_str()]).ok();
+    volume.cairn(&["queue", "resume"]).ok();
     let placed = || {
         let all = events(&volume, &["--kind", "copy_placed", "--backend", "b"]);
         all.iter().map(|event| event["count"].as_u64().unwrap()).sum::<u64>()
