@@ -19,6 +19,11 @@ from aiosmtpd.smtp import SMTP, AuthResult
 MAILBOX, CERT, KEY, PASSWORD = sys.argv[1:]
 
 
+def store(record):
+    with Path(MAILBOX).open("a", encoding="utf-8") as mailbox:
+        mailbox.write(json.dumps(record) + "\n")
+
+
 class Handler:
     """Decides about recipients and stores messages."""
 
@@ -42,8 +47,7 @@ class Handler:
             "headers": {name.lower(): str(value) for name, value in message.items()},
             "body": message.get_content(),
         }
-        with Path(MAILBOX).open("a", encoding="utf-8") as mailbox:
-            mailbox.write(json.dumps(record) + "\n")
+        store(record)
         return "250 OK"
 
 
