@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::backend::status::BackendState;
 use super::error::ReplicationError;
-use super::machine::{Ailing, MOST_ANSWERS, Proven};
+use super::machine::{Ailing, MOST_ANSWERS, Pace, Proven};
 use super::replicator::Replicator;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, wrap};
 use crate::metadata::BackendRecord;
@@ -183,21 +183,10 @@ impl Replicator {
     /// or `None` if a required rate has not been measured yet.
     #[must_use]
     pub fn pace(&self) -> Option<(u64, Duration)> {
-        let lanes = self.shared.machine.lanes().lock();
-        let (mut all, mut last) = (0.0, 0.0f64);
-        for id in self.shared.registry.specs().into_iter().map(|spec| spec.id) {
-            let (tasks, bytes, rate) = lanes.lane(&id);
-            if tasks > 0 && rate <= 0.0 {
-                return None;
-            }
-            if rate > 0.0 {
-                all += rate;
-                #[expect(clippy::cast_precision_loss, reason = "rounded for people")]
-                let left = bytes as f64 / rate;
-                last = last.max(left);
-            }
-        }
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "above zero")]
-        (all > 0.0).then(|| (all as u64, Duration::from_secs(last.ceil() as u64)))
+        let paces = self.shared.machine.lanes().lock().paces();
+        let specs = self.shared.registry.specs();
+        let queues: Vec<Pace> =
+            specs.iter().filter_map(|spec| paces.get(&spec.id).copied()).collect();
+        Pace::overall(&queues)
     }
 }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use super::batching::{AwaitedContents, Batcher, MAX_BATCH_CONTENTS, take_batch};
+use super::pace::Pace;
 use super::rate_limit::Bucket;
 use super::scans::Scans;
 use super::task::Task;
@@ -83,26 +84,6 @@ pub struct Work {
     /// Estimated time to completion: the bytes ahead of the task plus its own, divided by the
     /// queue's throughput. `None` until throughput has been measured.
     pub eta: Option<Duration>,
-}
-
-/// Backlog and throughput of one backend queue.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Pace {
-    /// Bytes queued or in flight.
-    before: u64,
-    /// Throughput of all workers, capped at the bandwidth limit.
-    bytes_per_second: f64,
-}
-
-impl Pace {
-    /// Estimates the time to finish the backlog plus `bytes` more. Returns `None` until throughput
-    /// has been measured.
-    #[must_use]
-    pub fn until(&self, bytes: u64) -> Option<Duration> {
-        #[expect(clippy::cast_precision_loss, reason = "an estimate")]
-        let seconds = self.before.saturating_add(bytes) as f64 / self.bytes_per_second;
-        Duration::try_from_secs_f64(seconds).ok()
-    }
 }
 
 /// The in-memory window of the queue: submitted roots and the per-backend task queues.
