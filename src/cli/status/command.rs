@@ -122,7 +122,7 @@ impl Report<'_> {
         let is_advised = status.next_step.as_ref().is_some_and(|step| step.contains("backend add"));
         let domains = (status.places < status.wanted_places && !is_advised).then(|| {
             format!(
-                "the policy needs {} failure domains and the volume has {}; add a backend on \
+                "the volume's policy needs {} failure domains and it has {}; add a backend on \
                  another disk (`cairn backend add URL`)",
                 status.wanted_places, status.places
             )
