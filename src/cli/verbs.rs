@@ -336,6 +336,8 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
     if !matches!(arguments.verb, Verb::Mount(_)) {
         let usual = match arguments.verb {
             Verb::Serve(_) => "info",
+            // The report has each warning, with its fix.
+            Verb::Doctor(_) => "error",
             // The silenced storage engine modules log an error when a compaction is deferred to the
             // mount.
             Verb::Recover(_) | Verb::Conflict { .. } | Verb::Fsck { .. } => {
