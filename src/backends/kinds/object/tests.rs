@@ -188,7 +188,7 @@ fn missing_or_exposed_keys_fail_before_any_request() {
     assert!(refused().message.contains("chmod 600"), "{}", refused());
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
     let error = refused();
-    assert!(error.message.contains("has no AWS_ACCESS_KEY_ID and"), "{error}");
+    assert!(error.message.ends_with("has no AWS_SECRET_ACCESS_KEY"), "{error}");
     assert!(!error.message.contains("hidden"), "{error}");
     std::fs::write(&file, "AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=hidden\n").unwrap();
     let error = refused();
