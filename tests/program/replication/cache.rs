@@ -343,7 +343,7 @@ fn removing_last_readable_copies_requires_force() {
     until_settled(&volume);
     fs::rename(world.path("c"), world.path("away")).unwrap();
     wait_until("c is down", || volume.status()["backends"][2]["state"] == "down");
-    let why = ["last verified copy of 2 readable pins", "/f0", "/f1", "--force"];
+    let why = ["last verified copy of 2 files", "/f0", "/f1", "--force"];
     volume.cairn(&["backend", "remove", "b"]).fails(5, &why);
     let gone = volume.cairn(&["--json", "backend", "remove", "b", "--force"]).ok().json();
     assert_eq!(gone["last_copies_given_up"], 2, "{gone}");
