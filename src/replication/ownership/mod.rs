@@ -63,6 +63,8 @@ pub(crate) enum ClaimState<'c> {
 #[derive(Clone)]
 struct Held {
     epoch: u64,
+    /// The value of the claim, which no other session's claim has.
+    record: Cid,
     settings: serde_json::Value,
 }
 
@@ -148,16 +150,31 @@ impl Ownership {
 
     /// Lists the claims. A claim of this session is only reported missing after several listings.
     pub fn claims(&self, id: &BackendId, source: &Source<'_>) -> Result<Claims, ReplicationError> {
-        let claimed = self.held.lock().contains_key(id);
-        relist(
-            || Claims::read(source, &self.volume),
-            |claims| !claimed || self.state(id, claims) != ClaimState::Missing,
-        )
+        relist(|| Claims::read(source, &self.volume), |claims| self.is_plausible(id, claims))
+    }
+
+    /// Returns false for a listing that lacks this session's claim, or has it under another name
+    /// because the listing was corrupted in transit.
+    fn is_plausible(&self, id: &BackendId, claims: &Claims) -> bool {
+        let Some(record) = self.held.lock().get(id).map(|held| held.record) else { return true };
+        match self.state(id, claims) {
+            ClaimState::Held => true,
+            ClaimState::Missing => false,
+            ClaimState::Lost(claim) => claim.record != record,
+        }
     }
 
     /// Lists the claims, and fails unless this session owns the backend.
     pub fn verify(&self, id: &BackendId, source: &Source<'_>) -> Result<Claims, ReplicationError> {
-        let claims = self.claims(id, source)?;
+        self.require_held(id, source, self.claims(id, source)?)
+    }
+
+    fn require_held(
+        &self,
+        id: &BackendId,
+        source: &Source<'_>,
+        claims: Claims,
+    ) -> Result<Claims, ReplicationError> {
         let location = source.backend.location();
         match self.state(id, &claims) {
             ClaimState::Held => Ok(claims),
@@ -191,7 +208,9 @@ impl Ownership {
     /// Claims a backend above the `listed` claims, and removes those.
     ///
     /// # Errors
-    /// `Fenced` if another session claimed it at the same time and won.
+    /// `Fenced` if another session claimed it at the same time and won. If a first claim is below
+    /// that of a session that has ended, `listed` was wrong: the claim is withdrawn, and the error
+    /// is transient.
     pub fn acquire(
         &self,
         id: &BackendId,
@@ -203,7 +222,15 @@ impl Ownership {
         let next = || listed.highest().map_or(0, |claim| claim.epoch).saturating_add(1);
         self.publish(id, source, renewed.unwrap_or_else(next), false)?;
         listed.all.iter().for_each(|claim| self.supersede(claim));
-        let claims = self.verify(id, source)?;
+        let claims = self.claims(id, source)?;
+        if let (None, ClaimState::Lost(winner)) = (renewed, self.state(id, &claims))
+            && matches!(OwnerRecord::read(source, winner), Ok(Some(owner)) if owner.released)
+        {
+            self.held.lock().remove(id);
+            let text = format!("{} listed its claims inconsistently", source.backend.location());
+            return Err(BackendError::new(ErrorKind::NotFound, text).into());
+        }
+        let claims = self.require_held(id, source, claims)?;
         for old in claims.all.iter().rev().skip(1) {
             let name = claim_name(&self.volume, old.epoch, &old.session);
             source.call(source.backend.delete_name(&name))?;
@@ -266,7 +293,7 @@ impl Ownership {
         }
         let name = claim_name(&self.volume, epoch, &self.session);
         source.call(source.backend.put_name(&name, &value))?;
-        self.held.lock().insert(id.clone(), Held { epoch, settings });
+        self.held.lock().insert(id.clone(), Held { epoch, record: value, settings });
         Ok(())
     }
 

@@ -143,3 +143,33 @@ fn released_and_own_claims_are_not_waited_for() {
     let contender = fixture.session(Host::current(), "/b");
     assert_eq!(fixture.owner(&contender, &[], &|| panic!("no ping expected")), None);
 }
+
+#[test]
+fn unlisted_claim_fences_only_if_it_is_open() {
+    for released in [true, false] {
+        let fixture = Fixture::new();
+        fixture.acquire(&Ownership::anonymous(fixture.volume)).unwrap();
+        let [earlier, later] = ["/a", "/b"].map(|folder| fixture.session(Host::current(), folder));
+        fixture.acquire(&earlier).unwrap();
+        if released {
+            earlier.release(&fixture.id, &fixture.source()).unwrap();
+        }
+        let error = later.acquire(&fixture.id, &fixture.source(), &Claims::default()).unwrap_err();
+        assert_eq!(matches!(error, ReplicationError::Fenced { .. }), !released, "{error}");
+        assert_eq!(fixture.acquire(&later).is_ok(), released);
+        assert_eq!(earlier.holds(&fixture.id, &fixture.source()).unwrap(), !released);
+    }
+}
+
+#[test]
+fn own_claim_under_a_corrupted_name_is_implausible() {
+    let fixture = Fixture::new();
+    let session = fixture.session(Host::current(), "/a");
+    fixture.acquire(&session).unwrap();
+    let mut corrupted = fixture.claims();
+    assert!(session.is_plausible(&fixture.id, &corrupted));
+    (corrupted.all[0].epoch, corrupted.all[0].session) = (1, "f".repeat(33));
+    assert!(!session.is_plausible(&fixture.id, &corrupted));
+    fixture.acquire(&fixture.session(Host::current(), "/b")).unwrap();
+    assert!(session.is_plausible(&fixture.id, &fixture.claims()), "a takeover is believed at once");
+}
