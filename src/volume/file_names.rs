@@ -90,7 +90,7 @@ pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<V
     alarms.iter_mut().zip(roots).map(name).collect()
 }
 
-/// What the local checkpoints remember about deleted files, by root CID.
+/// Records of deleted files in the local checkpoints, by root CID.
 #[derive(Default)]
 pub(crate) struct DeletedFiles {
     /// The last known path, in printable form.

@@ -22,7 +22,7 @@ use crate::protocol::operations::snapshot::{RemovedSnapshot, RestoredTree, Snaps
 use crate::replication::{BackendState, CheckpointStatus};
 use crate::types::grouped;
 
-/// What a finished job did, and anything that needs attention.
+/// The result of a finished job, and its warnings.
 struct Outcome {
     body: Markup,
     /// Whether the body itself reports a danger.

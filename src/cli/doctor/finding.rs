@@ -14,7 +14,7 @@ pub(super) enum Outcome {
 
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
-    /// What was checked, such as `clock` or `backend s3`.
+    /// The name of the check, such as `clock` or `backend s3`.
     pub check: String,
     pub outcome: Outcome,
     pub detail: String,

@@ -1,4 +1,4 @@
-//! What the kinds of hook share: the alert that they deliver, its result, and retries.
+//! The alert payload, delivery result and retries that all kinds of hook share.
 
 use std::time::Duration;
 
