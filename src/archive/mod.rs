@@ -1,4 +1,4 @@
-//! Export and import of directory trees as CAR archives.
+//! Export and import of directory trees as CAR archives, and incremental backups (`backup`).
 //!
 //! An export is plain `UnixFS` that any IPFS tool can open. An optional second root holds Parquet
 //! tables that preserve modes, owners, times, xattrs and hard links.
@@ -6,6 +6,7 @@
 //! An import treats the archive as untrusted: lengths, varints and hashes are validated, and the
 //! DAG is checked against the `limits`, before anything is stored. This module does not write to a
 //! volume. An [`ImportPlan`] describes what to create, and [`Archive::load`] supplies the blocks.
+pub(crate) mod backup;
 mod block_index;
 mod dag_scan;
 mod error;

@@ -63,6 +63,7 @@ pub use self::namespace::quota::records::{QuotaLimits, QuotaUsage};
 pub use self::namespace::rename::RenameMode;
 pub use self::namespace::snapshots::SnapshotNote;
 pub use self::namespace::tree_copy::TreeCounts;
+pub(crate) use self::namespace::view::TreeView;
 pub use self::records::{
     BackendRecord, ContentRecord, CopyRecord, CopyState, DentryRecord, InodeRecord, MoveKind,
     MoveRecord, PinState, PolicyRecord, QueueRecord, StagedRecord, TryRecord, VerifyMethod,

@@ -127,6 +127,12 @@ pub const NAMES: &[&str] = &[
     "recover.replanned",
     "rebuild.staged",
     "rebuild.moved",
+    // Backups. `tests/program/archive/backup/model.rs` crashes at these.
+    "backup.part.stored",
+    "backup.part.indexed",
+    "backup.head.pending",
+    "backup.prune.forgotten",
+    "backup.prune.rewritten",
 ];
 
 /// Marks the crash point `name`. Kills the process if `CAIRN_CRASH_AT` selects it.

@@ -15,4 +15,5 @@ pub(super) mod quota;
 pub(super) mod rename;
 pub(super) mod snapshots;
 pub(super) mod tree_copy;
+pub(super) mod view;
 mod xattrs;

@@ -1,0 +1,216 @@
+//! Verifies a target, and finds the files and backups that damage affects.
+
+use rusqlite::params;
+use serde::Serialize;
+
+use super::Progress;
+use super::error::{BackupError, catch_damage};
+use super::index::{Index, PartKind};
+use super::lock::Lock;
+use super::manifest::{Entry, Manifest, Problems, join};
+use super::reader::{Listing, Piece, Reader, missing};
+use super::repository::Repository;
+use crate::content::{inline_block, read_directory};
+use crate::types::{Cid, FileKind};
+
+/// The state of one backup.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct BackupState {
+    pub id: String,
+    /// The paths that cannot be restored. A directory stands for everything below it.
+    pub affected: Problems,
+}
+
+/// The result of verifying a target.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Verified {
+    pub parts: u64,
+    pub parts_read: u64,
+    pub bytes_read: u64,
+    pub rebuilt_indexes: u64,
+    pub damaged_parts: Problems,
+    pub backups: Vec<BackupState>,
+}
+
+impl Verified {
+    pub fn is_sound(&self) -> bool {
+        self.damaged_parts.count == 0 && self.backups.iter().all(|one| one.affected.count == 0)
+    }
+}
+
+/// Walks backups, adding the blocks that they need to the index's set `seen`.
+pub(super) struct Marker<'r, 't> {
+    reader: &'r mut Reader<'t>,
+    /// Number of the current walk.
+    walk: u32,
+    /// A node was unreadable, so the blocks below it were not marked.
+    pub incomplete: bool,
+}
+
+impl<'r, 't> Marker<'r, 't> {
+    pub fn new(reader: &'r mut Reader<'t>) -> Result<Self, BackupError> {
+        let sql = "CREATE TABLE walked (listing TEXT PRIMARY KEY, walk INTEGER) WITHOUT ROWID";
+        reader.index.db.execute_batch(sql)?;
+        Ok(Self { reader, walk: 0, incomplete: false })
+    }
+
+    /// Marks one backup and returns its affected paths. Directories that an earlier, intact backup
+    /// shares are not entered again.
+    pub fn mark(
+        &mut self,
+        manifest: &Manifest,
+        progress: Progress<'_>,
+    ) -> Result<Problems, BackupError> {
+        self.walk += 1;
+        let (mut affected, mut done) = (Problems::default(), 0);
+        let mut stack: Vec<(Vec<u8>, Listing)> = Vec::new();
+        let mut next = Some((Vec::new(), manifest.root.clone()));
+        loop {
+            if let Some((path, entry)) = next.take() {
+                done += 1;
+                progress("files checked", done, None)?;
+                if let Some(reason) = self.mark_node(&entry)? {
+                    affected.add(&path, reason);
+                } else if entry.kind == FileKind::Directory && self.is_new(&entry)? {
+                    match catch_damage(self.reader.listing(&entry))? {
+                        Ok(listing) => stack.push((path, listing)),
+                        Err(reason) => {
+                            self.incomplete = true;
+                            affected.add(&path, reason);
+                        }
+                    }
+                }
+            }
+            let Some((path, listing)) = stack.last_mut() else { break };
+            match catch_damage(listing.next_entry())? {
+                Ok(Some((name, entry))) => next = Some((join(path, name.as_bytes()), entry)),
+                Ok(None) => drop(stack.pop()),
+                Err(reason) => {
+                    self.incomplete = true;
+                    affected.add(path, reason);
+                    stack.pop();
+                }
+            }
+        }
+        if affected.count > 0 {
+            self.reader.index.db.execute("DELETE FROM walked WHERE walk = ?", [self.walk])?;
+        }
+        Ok(affected)
+    }
+
+    /// Returns whether no earlier walk has covered a directory.
+    fn is_new(&self, directory: &Entry) -> Result<bool, BackupError> {
+        let sql = "INSERT INTO walked VALUES (?1, ?2) ON CONFLICT DO UPDATE SET walk = walk \
+                   RETURNING walk";
+        let mut upsert = self.reader.index.db.prepare_cached(sql)?;
+        let listing = directory.listing.as_deref().unwrap_or_default();
+        let first: u32 = upsert.query_row(params![listing, self.walk], |row| row.get(0))?;
+        Ok(first == self.walk)
+    }
+
+    /// Marks the `UnixFS` blocks of an entry. Returns why it cannot be restored, if so.
+    fn mark_node(&mut self, entry: &Entry) -> Result<Option<String>, BackupError> {
+        if entry.kind == FileKind::File && entry.size > 0 {
+            return self.mark_file(entry);
+        }
+        // Cairn restores these from the listing, so only IPFS tools need their nodes.
+        let marked = match entry.kind {
+            FileKind::Directory => entry.node_cid().and_then(|root| self.mark_directory(&root)),
+            FileKind::File | FileKind::Symlink => {
+                entry.node_cid().and_then(|id| self.reader.index.see(&id).map(drop))
+            }
+            _ => Ok(()),
+        };
+        if let Err(reason) = catch_damage(marked)? {
+            tracing::debug!(reason, "a UnixFS directory of a backup is unreadable");
+        }
+        Ok(None)
+    }
+
+    fn mark_directory(&mut self, root: &Cid) -> Result<(), BackupError> {
+        if self.reader.index.see(root)? {
+            let reader = &mut *self.reader;
+            let mut load = |id: &Cid| Ok(reader.index.see(id).and_then(|_| reader.block(id))?);
+            read_directory(root, &mut load, &mut |_| Ok(()))?;
+        }
+        Ok(())
+    }
+
+    fn mark_file(&mut self, entry: &Entry) -> Result<Option<String>, BackupError> {
+        let mut lost = None;
+        let mut visit = |index: &Index, piece| {
+            let (Piece::Loaded { cid, .. } | Piece::Leaf { cid, .. }) = piece;
+            index.see(&cid)?;
+            if lost.is_none() && inline_block(&cid).is_none() && index.holders(&cid)?.is_empty() {
+                lost = Some(missing(&cid).to_string());
+            }
+            Ok(())
+        };
+        let walked = entry.node_cid().and_then(|id| self.reader.pieces(id, entry.size, &mut visit));
+        let damage = catch_damage(walked)?.err();
+        self.incomplete |= damage.is_some();
+        Ok(damage.or(lost))
+    }
+}
+
+/// Reads every tree part and `fraction` of the data parts, and checks that every backup is whole.
+///
+/// Damaged parts are marked, so that the next backup stores their blocks again. Missing indexes are
+/// rebuilt.
+pub(crate) fn verify(
+    target: &Repository,
+    fraction: f64,
+    progress: Progress<'_>,
+) -> Result<Verified, BackupError> {
+    let lock = Lock::for_reading(target.store.as_ref())?;
+    // Heads are read first, so that the index has the parts of a backup that completes meanwhile.
+    let heads = target.heads()?;
+    let mut reader = Reader::new(target, Index::load(target, None, lock.is_some())?)?;
+    let chosen = sample(&reader.index, fraction);
+    let mut bytes_read = 0;
+    for (done, &number) in chosen.iter().enumerate() {
+        progress("parts verified", done as u64, Some(chosen.len() as u64))?;
+        let is_whole = reader.read_part(number, &mut |_, block| {
+            bytes_read += block.data.len() as u64;
+            Ok(())
+        })?;
+        let part = &reader.index.parts[number];
+        if lock.is_some() && !is_whole {
+            target.store.put_marker(&part.marker())?;
+        } else if lock.is_some() && part.suspect {
+            target.store.delete(&[part.marker()])?;
+        }
+    }
+    let mut backups = Vec::new();
+    let mut marker = Marker::new(&mut reader)?;
+    for head in heads {
+        let mut affected = Problems::default();
+        match &head.manifest {
+            Ok(manifest) => affected = marker.mark(manifest, progress)?,
+            Err(reason) => affected.add(b"", format_args!("the head is damaged: {reason}")),
+        }
+        backups.push(BackupState { id: head.id, affected });
+    }
+    let mut damaged_parts = Problems::default();
+    reader.damaged_parts().for_each(|(name, reason)| damaged_parts.add(name.as_bytes(), reason));
+    Ok(Verified {
+        parts: reader.index.parts.len() as u64,
+        parts_read: chosen.len() as u64,
+        bytes_read,
+        rebuilt_indexes: reader.index.rebuilt,
+        damaged_parts,
+        backups,
+    })
+}
+
+/// Returns the tree parts, the suspect parts and a random `fraction` of the rest, rounded up.
+#[expect(clippy::cast_precision_loss, clippy::cast_sign_loss, reason = "a count times 0 to 1")]
+fn sample(index: &Index, fraction: f64) -> Vec<usize> {
+    let (mut chosen, mut rest): (Vec<usize>, Vec<usize>) = (0..index.parts.len())
+        .partition(|at| index.parts[*at].suspect || index.parts[*at].kind == PartKind::Tree);
+    fastrand::shuffle(&mut rest);
+    rest.truncate((rest.len() as f64 * fraction).ceil() as usize);
+    chosen.extend(rest);
+    chosen.sort_unstable();
+    chosen
+}

@@ -1,0 +1,455 @@
+//! Creates a backup: the listings first, from one view of the metadata, and then the file contents.
+
+use std::collections::HashSet;
+use std::io::{BufRead, BufReader, BufWriter, Seek, Write};
+use std::path::Path;
+
+use data_encoding::BASE64;
+use serde::{Deserialize, Serialize};
+use tempfile::SpooledTempFile;
+
+use super::Progress;
+use super::codec::Compression;
+use super::error::BackupError;
+use super::index::{Index, PartKind};
+use super::lock::Lock;
+use super::manifest::{Entry, FORMAT, Manifest, Problems, join};
+use super::part_writer::{DEFAULT_PART_BYTES, PartWriter, Written};
+use super::repository::{Repository, stem};
+use crate::content::{
+    DirectoryEntry, Link, Load, Node, Profile, build_directory, escape_name, import_file,
+    inline_block, leaf, parse_node, symlink,
+};
+use crate::metadata::{InodeRecord, TreeView};
+use crate::runtime::{failpoint, pipeline};
+use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, VolumeId, cid};
+
+/// The smallest `split`. A part must hold a block of the maximum size.
+pub(crate) const MIN_SPLIT: u64 = 4 << 20;
+/// Bytes of leaves that pass from the reading to the compressing thread at a time.
+const BATCH_BYTES: usize = 2 << 20;
+/// Size above which an unfinished listing moves to a temporary file.
+const LISTING_IN_MEMORY: usize = 64 << 10;
+/// Number of leaves that are announced before they are read.
+const LOOKAHEAD: usize = 16;
+
+/// The settings of one backup.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Options {
+    /// Store every block again instead of reusing the target's.
+    pub full: bool,
+    pub compression: Compression,
+    /// Maximum stored size of a part.
+    pub split: Option<u64>,
+}
+
+/// The directory to back up.
+pub(crate) struct Source<'s> {
+    pub volume: VolumeId,
+    pub profile: Profile,
+    /// The path of `top` from the volume's root.
+    pub path: String,
+    pub top: Ino,
+    /// Include only the files that have a good copy on this backend.
+    pub backend: Option<BackendId>,
+    /// A directory for the indexes of a target that cannot be decrypted here.
+    pub cache: &'s Path,
+    /// Commits pending writes, and returns the resulting view with its time.
+    pub freeze: &'s dyn Fn() -> Result<(TreeView<'s>, Timestamp), BackupError>,
+    /// Returns a verified block.
+    pub load: &'s mut Load<'s>,
+    /// Announces a block, with its length, that will be loaded soon.
+    pub prefetch: &'s dyn Fn(&Cid, u64),
+}
+
+/// The result of a backup.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Created {
+    pub id: String,
+    pub path: String,
+    /// The `UnixFS` directory of the files.
+    pub cid: String,
+    pub files: u64,
+    pub directories: u64,
+    pub bytes: u64,
+    pub new_parts: u64,
+    pub new_blocks: u64,
+    /// Bytes added to the target.
+    pub written_bytes: u64,
+    pub encrypted: bool,
+    /// Number of existing parts that could not be reused without the private key.
+    pub unknown_parts: u64,
+    pub unreadable: Problems,
+}
+
+/// A file whose content is still to be stored.
+#[derive(Serialize, Deserialize)]
+struct PendingFile {
+    path: String,
+    cid: String,
+    size: u64,
+}
+
+/// Decides which blocks are new, and stores those of the tree.
+struct Blocks<'t> {
+    index: Index,
+    full: bool,
+    tree: PartWriter<'t>,
+}
+
+impl Blocks<'_> {
+    /// Returns whether the target or this backup already has a sound copy of a block.
+    fn has(&self, id: &Cid) -> Result<bool, BackupError> {
+        let is_sound = |number: &usize| !self.index.parts[*number].suspect;
+        Ok((!self.full && self.index.holders(id)?.iter().any(is_sound))
+            || self.index.has_seen(id)?)
+    }
+
+    fn add_to_tree(&mut self, block: Block) -> Result<(), BackupError> {
+        if !self.has(&block.cid)? {
+            self.index.see(&block.cid)?;
+            self.tree.push(&block)?;
+        }
+        Ok(())
+    }
+}
+
+/// A directory whose entries are being listed.
+struct Frame {
+    ino: Ino,
+    path: Vec<u8>,
+    entry: Entry,
+    /// The last name that was listed.
+    after: Option<Name>,
+    page: std::vec::IntoIter<(Name, Ino)>,
+    links: Vec<DirectoryEntry>,
+    listing: BufWriter<SpooledTempFile>,
+}
+
+impl Frame {
+    fn new(ino: Ino, path: Vec<u8>, entry: Entry) -> Self {
+        let listing = BufWriter::new(tempfile::spooled_tempfile(LISTING_IN_MEMORY));
+        let page = Vec::new().into_iter();
+        Self { ino, path, entry, after: None, page, links: Vec::new(), listing }
+    }
+
+    fn next(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, Ino)>, BackupError> {
+        if self.page.len() == 0 {
+            self.page = view.entries_after(self.ino, self.after.as_ref())?.into_iter();
+            if let Some((last, _)) = self.page.as_slice().last() {
+                self.after = Some(last.clone());
+            }
+        }
+        Ok(self.page.next())
+    }
+
+    fn add(&mut self, entry: &Entry, link: Option<Link>) -> Result<(), BackupError> {
+        self.links.extend(link.map(|link| DirectoryEntry { name: entry.name.clone(), link }));
+        write_line(&mut self.listing, entry)
+    }
+
+    /// Stores the directory's node and listing. Returns its entry and the links to both.
+    fn finish(
+        self,
+        profile: &Profile,
+        blocks: &mut Blocks<'_>,
+    ) -> Result<(Entry, [Link; 2]), BackupError> {
+        let mut listing = self.listing.into_inner().map_err(std::io::IntoInnerError::into_error)?;
+        listing.rewind()?;
+        let mut sink = |cid, data| Ok(blocks.add_to_tree(Block { cid, data })?);
+        let node = build_directory(profile, self.links, &mut sink)?;
+        let listing = import_file(&Profile::UNIXFS_V1_2025, &mut listing, &mut sink)?;
+        let (cid, listed) = (Some(cid::text(&node.cid)), Some(cid::text(&listing.cid)));
+        Ok((Entry { cid, listing: listed, ..self.entry }, [node, listing]))
+    }
+}
+
+fn write_line(out: &mut impl Write, record: &impl Serialize) -> Result<(), BackupError> {
+    serde_json::to_writer(&mut *out, record)?;
+    Ok(out.write_all(b"\n")?)
+}
+
+/// Returns the entry of an inode, without its CIDs.
+fn describe(
+    view: &TreeView<'_>,
+    name: &[u8],
+    ino: Ino,
+    inode: &InodeRecord,
+) -> Result<Entry, BackupError> {
+    let is_directory = inode.kind == FileKind::Directory;
+    let xattrs = if inode.has_xattrs { view.xattrs(ino)? } else { Vec::new() };
+    Ok(Entry {
+        name: escape_name(name),
+        kind: inode.kind,
+        mode: inode.mode & 0o7777,
+        uid: inode.uid,
+        gid: inode.gid,
+        atime: inode.atime,
+        mtime: inode.mtime,
+        size: 0,
+        rdev: inode.rdev,
+        cid: None,
+        listing: None,
+        target: escape_name(&inode.target),
+        link: (!is_directory && inode.nlink > 1).then_some(ino.0),
+        xattrs: xattrs
+            .iter()
+            .map(|(name, data)| (escape_name(name), BASE64.encode(data)))
+            .collect(),
+        policy: inode.policy.clone(),
+        quota: if is_directory { view.quota(ino)?.unwrap_or_default() } else { String::new() },
+        backends: Vec::new(),
+    })
+}
+
+/// Stores the listings and directory nodes, and writes the files that have content to `pending`.
+fn store_tree(
+    source: &Source<'_>,
+    blocks: &mut Blocks<'_>,
+    pending: &mut impl Write,
+    progress: Progress<'_>,
+) -> Result<(Manifest, [Link; 2]), BackupError> {
+    let (view, created) = (source.freeze)()?;
+    let top = view.inode(source.top)?;
+    let (mut files, mut directories, mut bytes) = (0, 0, 0);
+    let mut frame = Frame::new(source.top, Vec::new(), describe(&view, b"", source.top, &top)?);
+    let mut parents: Vec<Frame> = Vec::new();
+    let (root, links) = loop {
+        progress("files listed", files, None)?;
+        let Some((name, ino)) = frame.next(&view)? else {
+            directories += 1;
+            let (entry, links) = frame.finish(&source.profile, blocks)?;
+            let Some(parent) = parents.pop() else { break (entry, links) };
+            frame = parent;
+            frame.add(&entry, Some(links[0]))?;
+            continue;
+        };
+        let inode = view.inode(ino)?;
+        let mut entry = describe(&view, name.as_bytes(), ino, &inode)?;
+        let path = join(&frame.path, name.as_bytes());
+        let mut add_node = |link: Link, data| {
+            blocks.add_to_tree(Block { cid: link.cid, data }).map(|()| Some(link))
+        };
+        let link = match (inode.kind, inode.content) {
+            (FileKind::Directory, _) => {
+                parents.push(std::mem::replace(&mut frame, Frame::new(ino, path, entry)));
+                continue;
+            }
+            (FileKind::File, Some(root)) => {
+                let content = view.content(&root)?;
+                if let Some(backend) = &source.backend {
+                    if content.good_copies().all(|copy| copy.backend != *backend) {
+                        continue;
+                    }
+                    let holders = content.good_copies().map(|copy| copy.backend.to_string());
+                    entry.backends = holders.collect();
+                }
+                entry.size = content.size;
+                let path = String::from_utf8_lossy(&path).into_owned();
+                write_line(
+                    pending,
+                    &PendingFile { path, cid: cid::text(&root), size: entry.size },
+                )?;
+                Some(Link { cid: root, size: content.size, tsize: content.tsize })
+            }
+            (FileKind::File, None) => {
+                let (link, data) = leaf(&source.profile, &[]);
+                add_node(link, data.unwrap_or_default())?
+            }
+            (FileKind::Symlink, _) => {
+                let (link, data) = symlink(&source.profile, &inode.target);
+                add_node(link, data)?
+            }
+            _ => None,
+        };
+        entry.cid = link.map(|link| cid::text(&link.cid));
+        files += 1;
+        bytes += entry.size;
+        frame.add(&entry, link)?;
+    };
+    let manifest = Manifest {
+        format: FORMAT,
+        id: new_id(source.volume, created),
+        volume: source.volume.to_string(),
+        path: source.path.clone(),
+        backend: source.backend.as_ref().map(ToString::to_string),
+        created,
+        files,
+        directories,
+        bytes,
+        unreadable_files: 0,
+        root,
+    };
+    Ok((manifest, links))
+}
+
+/// Returns `VOLUME-YYYYMMDD-HHMMSS-NONCE`, with the time in UTC.
+fn new_id(volume: VolumeId, created: Timestamp) -> String {
+    let time = jiff::Timestamp::from_second(created.seconds).unwrap_or_default();
+    let volume = volume.to_string();
+    let volume = &volume[volume.len().saturating_sub(8)..];
+    let nonce = uuid::Uuid::new_v4().simple().to_string();
+    format!("{volume}-{}-{}", time.strftime("%Y%m%d-%H%M%S"), &nonce[..6])
+}
+
+/// Walks the DAGs of the pending files and yields the leaves that the target lacks.
+struct NewLeaves<'a, 's, 't, R> {
+    source: &'a mut Source<'s>,
+    blocks: &'a mut Blocks<'t>,
+    pending: std::io::Lines<R>,
+    /// The path of the current file.
+    path: String,
+    /// The CID and content size of each subtree of the current file that is still to be visited.
+    stack: Vec<(Cid, u64)>,
+    done_bytes: u64,
+    unreadable: Problems,
+}
+
+impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
+    /// Visits one block and adds it to `batch` if it is a new leaf. Returns false at the end.
+    fn step(&mut self, batch: &mut Vec<Block>) -> Result<bool, BackupError> {
+        let Some((id, size)) = self.stack.pop() else {
+            let Some(line) = self.pending.next() else { return Ok(false) };
+            let file: PendingFile = serde_json::from_str(&line?)?;
+            let invalid = || BackupError::Failed("a temporary file has an invalid CID".into());
+            self.stack.push((cid::parse(&file.cid).ok_or_else(invalid)?, file.size));
+            self.path = file.path;
+            return Ok(true);
+        };
+        if self.is_stored_leaf(&id)? {
+            self.done_bytes += size;
+            return Ok(true);
+        }
+        if let Some(later) = self.stack.len().checked_sub(LOOKAHEAD) {
+            self.announce(later)?;
+        }
+        let inline = inline_block(&id);
+        let loaded = inline.clone().map_or_else(|| (self.source.load)(&id), Ok);
+        let (node, data) = match loaded.and_then(|data| Ok((parse_node(&id, &data)?, data))) {
+            Ok(found) => found,
+            Err(error) => {
+                self.unreadable.add(self.path.as_bytes(), error);
+                self.done_bytes += size + self.stack.drain(..).map(|(_, size)| size).sum::<u64>();
+                return Ok(true);
+            }
+        };
+        let links = if let Node::File { links, .. } = node { links } else { Vec::new() };
+        if links.is_empty() {
+            self.done_bytes += size;
+            if inline.is_none() && !self.blocks.has(&id)? {
+                self.blocks.index.see(&id)?;
+                batch.push(Block { cid: id, data });
+            }
+            return Ok(true);
+        }
+        if inline.is_none() {
+            self.blocks.add_to_tree(Block { cid: id, data })?;
+        }
+        self.stack.extend(links.iter().rev().map(|link| (link.cid, link.size)));
+        let next = self.stack.len().saturating_sub(LOOKAHEAD)..self.stack.len();
+        next.rev().try_for_each(|position| self.announce(position))?;
+        Ok(true)
+    }
+
+    /// Returns whether a block can be skipped without loading it. An interior node is always
+    /// entered, because the part that held its leaves may have been lost.
+    fn is_stored_leaf(&self, id: &Cid) -> Result<bool, BackupError> {
+        if id.codec() == cid::RAW {
+            return self.blocks.has(id);
+        }
+        let parts = &self.blocks.index.parts;
+        let has_leaf = |at: &usize| parts[*at].kind == PartKind::Data && !parts[*at].suspect;
+        Ok(!self.blocks.full && self.blocks.index.holders(id)?.iter().any(has_leaf))
+    }
+
+    fn announce(&self, position: usize) -> Result<(), BackupError> {
+        let (id, size) = &self.stack[position];
+        if *size <= Block::MAX_LEN as u64 && !self.is_stored_leaf(id)? {
+            (self.source.prefetch)(id, *size);
+        }
+        Ok(())
+    }
+}
+
+/// Deletes the cached indexes of parts that no longer exist.
+fn trim_cache(cache: &Path, index: &Index) -> std::io::Result<()> {
+    let known: HashSet<&str> = index.parts.iter().map(|part| stem(&part.name)).collect();
+    for entry in std::fs::read_dir(cache)? {
+        let entry = entry?;
+        if !known.contains(entry.file_name().to_string_lossy().as_ref()) {
+            std::fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// Backs up `source`. A file whose content cannot be read is reported and does not stop the rest.
+pub(crate) fn create(
+    target: &Repository,
+    mut source: Source<'_>,
+    options: &Options,
+    progress: Progress<'_>,
+) -> Result<Created, BackupError> {
+    let lock = Lock::shared(target.store.as_ref())?;
+    let cache = (!target.can_read()).then_some(source.cache);
+    let index = Index::load(target, cache, true)?;
+    if let Some(cache) = cache {
+        let prepared = std::fs::create_dir_all(cache).and_then(|()| trim_cache(cache, &index));
+        prepared.map_err(BackupError::at(cache))?;
+    }
+    let split = options.split.unwrap_or(DEFAULT_PART_BYTES);
+    let writer = |kind| PartWriter::new(target, kind, options.compression, split, cache);
+    let mut blocks = Blocks { index, full: options.full, tree: writer(PartKind::Tree) };
+
+    let mut pending = BufWriter::new(tempfile::spooled_tempfile(BATCH_BYTES));
+    let (mut manifest, links) = store_tree(&source, &mut blocks, &mut pending, progress)?;
+    let mut pending = pending.into_inner().map_err(std::io::IntoInnerError::into_error)?;
+    pending.rewind()?;
+
+    let mut leaves = NewLeaves {
+        source: &mut source,
+        blocks: &mut blocks,
+        pending: BufReader::new(pending).lines(),
+        path: String::new(),
+        stack: Vec::new(),
+        done_bytes: 0,
+        unreadable: Problems::default(),
+    };
+    let read = || {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < BATCH_BYTES {
+            progress("bytes backed up", leaves.done_bytes, Some(manifest.bytes))?;
+            let before = batch.len();
+            if !leaves.step(&mut batch)? {
+                break;
+            }
+            bytes += batch.get(before).map_or(0, |block| size_of::<Block>() + block.data.len());
+        }
+        Ok((!batch.is_empty()).then_some(batch))
+    };
+    let mut data = writer(PartKind::Data);
+    let write = |batch: Vec<Block>| batch.iter().try_for_each(|block| data.push(block));
+    pipeline(read, write, BackupError::Io)?;
+    let unreadable = leaves.unreadable;
+
+    let written: [Written; 2] = [data.finish()?, blocks.tree.finish()?];
+    manifest.unreadable_files = unreadable.count;
+    failpoint::reach("backup.head.pending");
+    lock.confirm()?;
+    let head_bytes = target.put_head(&manifest, links, options.compression)?;
+    Ok(Created {
+        id: manifest.id,
+        path: manifest.path,
+        cid: cid::text(&links[0].cid),
+        files: manifest.files,
+        directories: manifest.directories,
+        bytes: manifest.bytes,
+        new_parts: written.iter().map(|written| written.parts).sum(),
+        new_blocks: written.iter().map(|written| written.blocks).sum(),
+        written_bytes: head_bytes + written.iter().map(|written| written.bytes).sum::<u64>(),
+        encrypted: target.is_encrypted(),
+        unknown_parts: blocks.index.unknown,
+        unreadable,
+    })
+}

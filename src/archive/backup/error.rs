@@ -1,0 +1,83 @@
+//! The error of a backup operation.
+
+use std::io;
+use std::path::Path;
+
+use crate::backends::BackendError;
+use crate::content::ContentError;
+use crate::metadata::MetadataError;
+use crate::types::printable;
+
+/// An error in creating, reading or pruning backups.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BackupError {
+    /// The arguments or keys do not fit the target.
+    #[error("{0}")]
+    Usage(String),
+    /// No such target, backup or path.
+    #[error("{0}")]
+    NotFound(String),
+    /// Another process holds a conflicting lock.
+    #[error("{0}")]
+    Busy(String),
+    /// Stored data is missing or does not decode.
+    #[error("{0}")]
+    Damaged(String),
+    /// The operation stopped for another reason.
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    Backend(#[from] BackendError),
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+    #[error("cannot use the temporary index: {0}\nhint: set TMPDIR to a disk with free space")]
+    Index(#[from] rusqlite::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl BackupError {
+    /// Returns a conversion that adds `path` to an I/O error.
+    pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
+        move |error| {
+            let text = format!("{}: {error}", printable(&path.to_string_lossy()));
+            Self::Io(io::Error::new(error.kind(), text))
+        }
+    }
+}
+
+/// Carries the error through a `content` callback. The opposite conversion restores it.
+impl From<BackupError> for ContentError {
+    fn from(error: BackupError) -> Self {
+        Self::Io(io::Error::other(error))
+    }
+}
+
+impl From<ContentError> for BackupError {
+    fn from(error: ContentError) -> Self {
+        match error {
+            ContentError::Io(error) => error.downcast::<Self>().unwrap_or_else(Self::Io),
+            damage => Self::Damaged(damage.to_string()),
+        }
+    }
+}
+
+impl From<serde_json::Error> for BackupError {
+    fn from(error: serde_json::Error) -> Self {
+        if error.is_io() {
+            return Self::Io(error.into());
+        }
+        Self::Damaged(format!("invalid JSON: {error}"))
+    }
+}
+
+/// Separates damage, which affects only some files, from errors that end the operation.
+pub(super) fn catch_damage<T>(
+    result: Result<T, BackupError>,
+) -> Result<Result<T, String>, BackupError> {
+    match result {
+        Ok(value) => Ok(Ok(value)),
+        Err(BackupError::Damaged(reason)) => Ok(Err(reason)),
+        Err(error) => Err(error),
+    }
+}

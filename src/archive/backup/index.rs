@@ -1,0 +1,245 @@
+//! Finds the parts that hold a block. The indexes of all parts are loaded into a temporary
+//! `SQLite` database, so memory does not grow with the number of blocks.
+
+use std::collections::{BTreeMap, HashSet};
+use std::io::Read;
+use std::path::Path;
+
+use rusqlite::{Connection, params};
+use serde::{Deserialize, Serialize};
+
+use super::codec::Compression;
+use super::error::{BackupError, catch_damage};
+use super::repository::{Repository, stem};
+use crate::types::{Cid, cid};
+
+pub(super) const PARTS: &str = "parts";
+const INDEXES: &str = "index";
+/// Markers of the parts that failed verification.
+pub(super) const DAMAGED: &str = "damaged";
+
+/// Maximum number of blocks in a part, which bounds the size of its index.
+pub(super) const MAX_PART_BLOCKS: usize = 100_000;
+const MAX_INDEX_BYTES: u64 = 64 << 20;
+
+const SCHEMA: &str = "
+    PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384; BEGIN;
+    CREATE TABLE blocks (cid BLOB, part INTEGER, len INTEGER, PRIMARY KEY (cid, part)) WITHOUT ROWID;
+    CREATE TABLE seen (cid BLOB PRIMARY KEY) WITHOUT ROWID;";
+
+/// The blocks that a part holds. They are kept apart so that a tree can be read without file data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PartKind {
+    /// Directories, listings and the interior nodes of files.
+    Tree,
+    /// The leaves of files.
+    Data,
+}
+
+impl PartKind {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Tree => "tree",
+            Self::Data => "data",
+        }
+    }
+
+    fn of_name(name: &str) -> Option<Self> {
+        let mut all = [Self::Tree, Self::Data].into_iter();
+        all.find(|kind| stem(name).ends_with(kind.as_str()))
+    }
+}
+
+/// The stored index of one part.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PartIndex {
+    /// The name of the part.
+    pub part: String,
+    /// The CID and length of each block, in stored order.
+    pub blocks: Vec<(String, u32)>,
+}
+
+impl PartIndex {
+    /// Stores the index, with a plain copy in `cache`. Returns its stored size.
+    pub fn save(&self, target: &Repository, cache: Option<&Path>) -> Result<u64, BackupError> {
+        let json = serde_json::to_vec(self)?;
+        if let Some(cache) = cache {
+            let path = cache.join(stem(&self.part));
+            let compressed = zstd::encode_all(json.as_slice(), 1)?;
+            std::fs::write(&path, compressed).map_err(BackupError::at(&path))?;
+        }
+        target.put(&index_name(target, &self.part), Compression::Zstd, &json)
+    }
+
+    fn parse(input: impl Read, part: &str) -> Result<Self, BackupError> {
+        let mut json = Vec::new();
+        let read = input.take(MAX_INDEX_BYTES).read_to_end(&mut json);
+        read.map_err(|error| BackupError::Damaged(error.to_string()))?;
+        let index: Self = serde_json::from_slice(&json)?;
+        if stem(&index.part) != stem(part) {
+            return Err(BackupError::Damaged("it is the index of another part".into()));
+        }
+        Ok(index)
+    }
+
+    /// Reads the copy in `cache`. Without a usable one, the part's blocks are only stored again.
+    fn cached(cache: &Path, part: &str) -> Option<Self> {
+        let file = std::fs::File::open(cache.join(stem(part))).ok()?;
+        Self::parse(zstd::Decoder::new(file).ok()?, part).ok()
+    }
+
+    /// Rebuilds the index from the part. Also returns the part's damage, if any.
+    fn scan(target: &Repository, part: &str) -> Result<(Self, Option<String>), BackupError> {
+        let mut blocks = Vec::new();
+        let read = target.read_archive(&format!("{PARTS}/{part}"), &mut |block| {
+            if blocks.len() == MAX_PART_BLOCKS {
+                return Err(BackupError::Damaged("the part has too many blocks".into()));
+            }
+            blocks.push((cid::text(&block.cid), block.data.len() as u32));
+            Ok(())
+        });
+        Ok((Self { part: part.to_owned(), blocks }, catch_damage(read)?.err()))
+    }
+}
+
+fn index_name(target: &Repository, part: &str) -> String {
+    target.object_name(&format!("{INDEXES}/{}.json", stem(part)), Compression::Zstd)
+}
+
+/// A part of a target.
+#[derive(Debug)]
+pub(super) struct Part {
+    pub name: String,
+    pub kind: PartKind,
+    /// Number of blocks in its index.
+    pub blocks: u64,
+    /// Only its index exists.
+    pub missing: bool,
+    /// It is missing, is marked as damaged, or was found damaged while its index was rebuilt.
+    pub suspect: bool,
+}
+
+impl Part {
+    pub fn object(&self) -> String {
+        format!("{PARTS}/{}", self.name)
+    }
+
+    pub fn marker(&self) -> String {
+        format!("{DAMAGED}/{}", stem(&self.name))
+    }
+
+    /// Returns the part's objects in the order in which they can be deleted.
+    pub fn objects(&self, target: &Repository) -> [String; 3] {
+        [index_name(target, &self.name), self.object(), self.marker()]
+    }
+}
+
+/// The blocks of a target.
+pub(super) struct Index {
+    /// Has `blocks(cid, part, len)`, where `part` is a position in `parts`, and the set `seen(cid)`.
+    pub db: Connection,
+    /// In order of preference: sound before suspect, then the newest first.
+    pub parts: Vec<Part>,
+    /// Number of indexes that were rebuilt from their parts and stored.
+    pub rebuilt: u64,
+    /// Number of parts whose index could not be read without the private key.
+    pub unknown: u64,
+}
+
+impl Index {
+    /// Loads the index of every part. A missing or damaged one is rebuilt from its part, and stored
+    /// if `repair` is set. `cache` replaces the stored indexes if they cannot be decrypted.
+    pub fn load(
+        target: &Repository,
+        cache: Option<&Path>,
+        repair: bool,
+    ) -> Result<Self, BackupError> {
+        let db = Connection::open("")?;
+        db.execute_batch(SCHEMA)?;
+        db.set_prepared_statement_cache_capacity(32);
+        let marked: HashSet<String> = target.store.list(DAMAGED)?.into_iter().collect();
+        // Indexes are listed first, because a concurrent backup stores a part before its index.
+        let mut names = BTreeMap::new();
+        for (folder, missing) in [(INDEXES, true), (PARTS, false)] {
+            for name in target.store.list(folder)? {
+                names.insert(stem(&name).to_owned(), (name, missing));
+            }
+        }
+        let mut parts = Vec::new();
+        for (stem, (name, missing)) in names.into_iter().rev() {
+            if let Some(kind) = PartKind::of_name(&name) {
+                let suspect = missing || marked.contains(&stem);
+                let name = if missing { stem } else { name };
+                parts.push(Part { name, kind, blocks: 0, missing, suspect });
+            }
+        }
+        parts.sort_by_key(|part| part.suspect);
+        let mut index = Self { db, parts, rebuilt: 0, unknown: 0 };
+        for number in 0..index.parts.len() {
+            match index.read_part_index(target, number, cache, repair)? {
+                Some(found) => index.insert(number, &found)?,
+                None => index.unknown += u64::from(!index.parts[number].missing),
+            }
+        }
+        Ok(index)
+    }
+
+    fn read_part_index(
+        &mut self,
+        target: &Repository,
+        number: usize,
+        cache: Option<&Path>,
+        repair: bool,
+    ) -> Result<Option<PartIndex>, BackupError> {
+        let part = &mut self.parts[number];
+        if !target.can_read() {
+            return Ok(cache.and_then(|cache| PartIndex::cached(cache, &part.name)));
+        }
+        let stored = target.reader(&index_name(target, &part.name));
+        match catch_damage(stored.and_then(|input| PartIndex::parse(input, &part.name)))? {
+            Ok(found) => Ok(Some(found)),
+            Err(_) if part.missing => Ok(None),
+            Err(_) => {
+                let (found, damage) = PartIndex::scan(target, &part.name)?;
+                part.suspect |= damage.is_some();
+                if repair && damage.is_none() && target.can_write() {
+                    match found.save(target, None) {
+                        Ok(_) => self.rebuilt += 1,
+                        Err(error) => tracing::warn!(%error, "cannot store a rebuilt index"),
+                    }
+                }
+                Ok(Some(found))
+            }
+        }
+    }
+
+    fn insert(&mut self, number: usize, index: &PartIndex) -> Result<(), BackupError> {
+        self.parts[number].blocks = index.blocks.len() as u64;
+        let mut insert = self.db.prepare_cached("INSERT OR IGNORE INTO blocks VALUES (?, ?, ?)")?;
+        for (text, len) in &index.blocks {
+            // A block with an invalid CID is reported as missing by the trees that need it.
+            if let Some(id) = cid::parse(text) {
+                insert.execute(params![cid::bytes(&id), number as u32, len])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the positions of the parts that hold a block, in order of preference.
+    pub fn holders(&self, id: &Cid) -> Result<Vec<usize>, BackupError> {
+        let sql = "SELECT part FROM blocks WHERE cid = ? ORDER BY part";
+        let mut select = self.db.prepare_cached(sql)?;
+        let rows = select.query_map([cid::bytes(id)], |row| row.get::<_, u32>(0))?;
+        rows.map(|number| Ok(number? as usize)).collect()
+    }
+
+    /// Adds a block to the set `seen`. Returns whether it is new there.
+    pub fn see(&self, id: &Cid) -> Result<bool, BackupError> {
+        let mut insert = self.db.prepare_cached("INSERT OR IGNORE INTO seen VALUES (?)")?;
+        Ok(insert.execute([cid::bytes(id)])? == 1)
+    }
+
+    pub fn has_seen(&self, id: &Cid) -> Result<bool, BackupError> {
+        Ok(self.db.prepare_cached("SELECT 1 FROM seen WHERE cid = ?")?.exists([cid::bytes(id)])?)
+    }
+}

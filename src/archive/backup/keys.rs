@@ -1,0 +1,140 @@
+//! The `age` recipients and identities of a backup target.
+#![allow(deprecated, reason = "X25519 keys are the ones that Debian's `age` reads")]
+
+use std::io::{Read, Write};
+
+use age::secrecy::ExposeSecret;
+use serde::{Deserialize, Serialize};
+
+use super::error::BackupError;
+use crate::types::{cid, hex};
+
+/// log2 of the scrypt cost of a passphrase, as the `age` program uses it.
+const WORK_FACTOR: u8 = 18;
+/// The highest cost that is accepted, which bounds memory at 1 GiB.
+const MAX_WORK_FACTOR: u8 = 20;
+
+/// The keys that a user supplied, as text.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Credentials {
+    /// Public keys: `age1…`.
+    pub recipients: Vec<String>,
+    /// Private keys: `AGE-SECRET-KEY-…`.
+    pub identities: Vec<String>,
+    pub passphrase: Option<String>,
+}
+
+impl Credentials {
+    pub fn is_empty(&self) -> bool {
+        self.recipients.is_empty() && self.identities.is_empty() && self.passphrase.is_none()
+    }
+}
+
+/// Parsed keys. Empty for an unencrypted target.
+#[derive(Default)]
+pub(super) struct Keys {
+    /// Sorted by their canonical text.
+    recipients: Vec<(String, Box<dyn age::Recipient + Send + Sync>)>,
+    identities: Vec<Box<dyn age::Identity + Send + Sync>>,
+}
+
+impl Keys {
+    /// Parses keys. Without explicit recipients, the identities' public keys are the recipients.
+    pub fn parse(recipients: &[String], identities: &[String]) -> Result<Self, BackupError> {
+        let mut keys = Self::default();
+        let mut derived = Vec::new();
+        for text in identities {
+            if let Ok(identity) = text.parse::<age::x25519::Identity>() {
+                derived.push(identity.to_public().to_string());
+                keys.identities.push(Box::new(identity));
+            } else if let Ok(identity) = text.parse::<age::pq::Identity>() {
+                derived.push(identity.to_public().to_string());
+                keys.identities.push(Box::new(identity));
+            } else {
+                return Err(BackupError::Usage(
+                    "the identity file has a line that is not an age private key \
+                     (AGE-SECRET-KEY-…)\nhint: pass the file that `age-keygen` wrote"
+                        .into(),
+                ));
+            }
+        }
+        for text in if recipients.is_empty() { &derived[..] } else { recipients } {
+            if let Ok(recipient) = text.parse::<age::x25519::Recipient>() {
+                keys.recipients.push((recipient.to_string(), Box::new(recipient)));
+            } else if let Ok(recipient) = text.parse::<age::pq::Recipient>() {
+                keys.recipients.push((recipient.to_string(), Box::new(recipient)));
+            } else {
+                // The text is not repeated, because it may be a private key.
+                return Err(BackupError::Usage(
+                    "--encrypt-to is not an age public key (age1…)\nhint: `age-keygen -y KEYFILE` \
+                     prints it"
+                        .into(),
+                ));
+            }
+        }
+        keys.recipients.sort_by(|a, b| a.0.cmp(&b.0));
+        keys.recipients.dedup_by(|a, b| a.0 == b.0);
+        if keys.can_encrypt() {
+            // Post-quantum and classic recipients cannot be mixed.
+            keys.encryptor()?;
+        }
+        Ok(keys)
+    }
+
+    /// Generates a key. Returns it as an identity file that is encrypted with `passphrase`.
+    pub fn generate_wrapped(passphrase: &str) -> Result<Vec<u8>, BackupError> {
+        let mut recipient = age::scrypt::Recipient::new(passphrase.to_owned().into());
+        recipient.set_work_factor(WORK_FACTOR);
+        let encryptor = age::Encryptor::with_recipients(std::iter::once(&recipient as _));
+        let encryptor = encryptor.map_err(|error| BackupError::Failed(error.to_string()))?;
+        let mut out = encryptor.wrap_output(Vec::new())?;
+        writeln!(out, "{}", age::x25519::Identity::generate().to_string().expose_secret())?;
+        Ok(out.finish()?)
+    }
+
+    /// Decrypts the result of [`Keys::generate_wrapped`].
+    pub fn unwrap_with(wrapped: impl Read, passphrase: &str) -> Result<Self, BackupError> {
+        let mut identity = age::scrypt::Identity::new(passphrase.to_owned().into());
+        identity.set_max_work_factor(MAX_WORK_FACTOR);
+        let opened = age::Decryptor::new(wrapped)
+            .and_then(|decryptor| decryptor.decrypt(std::iter::once(&identity as _)));
+        let reader = opened.map_err(|error| match error {
+            age::DecryptError::DecryptionFailed | age::DecryptError::KeyDecryptionFailed => {
+                BackupError::Usage("the passphrase is wrong; nothing was changed".into())
+            }
+            other => BackupError::Damaged(format!("the target's key file is damaged: {other}")),
+        })?;
+        let mut text = String::new();
+        reader.take(4096).read_to_string(&mut text)?;
+        Self::parse(&[], &[text.trim().to_owned()])
+    }
+
+    pub fn can_encrypt(&self) -> bool {
+        !self.recipients.is_empty()
+    }
+
+    pub fn can_decrypt(&self) -> bool {
+        !self.identities.is_empty()
+    }
+
+    /// Returns a hash of the set of recipients.
+    pub fn fingerprint(&self) -> String {
+        let texts: Vec<&str> = self.recipients.iter().map(|(text, _)| text.as_str()).collect();
+        hex(&cid::sha256(texts.join("\n").as_bytes()))
+    }
+
+    pub fn encryptor(&self) -> Result<age::Encryptor, BackupError> {
+        let recipients = self.recipients.iter().map(|(_, key)| key.as_ref() as &dyn age::Recipient);
+        age::Encryptor::with_recipients(recipients)
+            .map_err(|error| BackupError::Usage(format!("cannot encrypt to these keys: {error}")))
+    }
+
+    pub fn decrypt<R: Read>(
+        &self,
+        input: R,
+    ) -> Result<age::stream::StreamReader<R>, age::DecryptError> {
+        let identities = self.identities.iter().map(|key| key.as_ref() as &dyn age::Identity);
+        age::Decryptor::new(input)?.decrypt(identities)
+    }
+}

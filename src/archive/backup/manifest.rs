@@ -1,0 +1,133 @@
+//! The JSON records of a backup: its manifest, and the entries of its directory listings.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::error::BackupError;
+use crate::types::{Cid, FileKind, Timestamp, cid, printable};
+
+/// The newest format of targets and manifests.
+pub(super) const FORMAT: u32 = 1;
+
+/// Maximum number of paths that a report lists. The rest are only counted.
+const LISTED_PATHS: usize = 1000;
+
+/// The description of one backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub format: u32,
+    pub id: String,
+    pub volume: String,
+    /// The directory that was backed up, from the volume's root.
+    pub path: String,
+    /// Set if the backup has only the files that this backend held.
+    pub backend: Option<String>,
+    /// The moment that the backup shows.
+    pub created: Timestamp,
+    /// Number of names other than directories.
+    pub files: u64,
+    pub directories: u64,
+    /// Sum of the file sizes.
+    pub bytes: u64,
+    /// Number of files whose content the volume could not supply.
+    pub unreadable_files: u64,
+    /// The top directory.
+    pub root: Entry,
+}
+
+/// A name with its attributes: one line of a directory listing. Names, link targets and attribute
+/// names are escaped as in the `UnixFS` view.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    pub name: String,
+    pub kind: FileKind,
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+    pub atime: Timestamp,
+    pub mtime: Timestamp,
+    /// Size of a regular file.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub size: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rdev: u32,
+    /// The `UnixFS` node of a file, directory or symbolic link.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cid: Option<String>,
+    /// The listing of a directory.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub listing: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub target: String,
+    /// A number that the names of one hard-linked inode share.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub link: Option<u64>,
+    /// Extended attributes, with values in base64.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub xattrs: BTreeMap<String, String>,
+    /// The inode's own replication rule.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub policy: String,
+    /// A directory's limits: `bytes=N,inodes=N`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub quota: String,
+    /// The backends that held a good copy. Recorded only in a backup of one backend.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub backends: Vec<String>,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl Entry {
+    pub(super) fn node_cid(&self) -> Result<Cid, BackupError> {
+        required_cid(self.cid.as_deref())
+    }
+
+    pub(super) fn listing_cid(&self) -> Result<Cid, BackupError> {
+        required_cid(self.listing.as_deref())
+    }
+}
+
+fn required_cid(text: Option<&str>) -> Result<Cid, BackupError> {
+    text.and_then(cid::parse)
+        .ok_or_else(|| BackupError::Damaged("an entry has no valid CID".into()))
+}
+
+/// Appends a name to a path that is relative to a backup's top directory.
+pub(super) fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
+    if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() }
+}
+
+/// A path that could not be backed up, verified or restored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Problem {
+    pub path: String,
+    pub reason: String,
+}
+
+/// A count of problems, with the first of them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Problems {
+    pub count: u64,
+    pub first: Vec<Problem>,
+}
+
+impl Problems {
+    pub fn add(&mut self, path: &[u8], reason: impl std::fmt::Display) {
+        self.count += 1;
+        if self.first.len() < LISTED_PATHS {
+            let path = if path.is_empty() { ".".into() } else { String::from_utf8_lossy(path) };
+            self.first.push(Problem { path: printable(&path), reason: reason.to_string() });
+        }
+    }
+}
+
+impl Manifest {
+    /// Identifies the series that the backup belongs to.
+    pub fn source(&self) -> (&str, &str, Option<&str>) {
+        (&self.volume, &self.path, self.backend.as_deref())
+    }
+}

@@ -1,0 +1,104 @@
+//! Writes blocks into parts of bounded size.
+
+use std::io::Write;
+use std::path::Path;
+
+use super::codec::{Compression, Encoder};
+use super::error::BackupError;
+use super::index::{MAX_PART_BLOCKS, PARTS, PartIndex, PartKind};
+use super::repository::Repository;
+use crate::content::car::{encode_header, put_section, section_len};
+use crate::runtime::failpoint;
+use crate::types::{Block, cid};
+
+/// The size limit of a part unless the user sets one.
+pub(super) const DEFAULT_PART_BYTES: u64 = 64 << 20;
+
+struct OpenPart {
+    out: Box<dyn Encoder>,
+    index: PartIndex,
+    /// Bytes of the CAR before compression.
+    bytes: u64,
+}
+
+/// Totals of the parts that were stored.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Written {
+    pub parts: u64,
+    pub blocks: u64,
+    /// Stored size of the parts and their indexes.
+    pub bytes: u64,
+}
+
+/// A series of new parts of one kind. A part that is not finished is discarded on drop.
+pub(super) struct PartWriter<'t> {
+    target: &'t Repository,
+    kind: PartKind,
+    compression: Compression,
+    /// Maximum bytes of a CAR before compression.
+    limit: u64,
+    cache: Option<&'t Path>,
+    open: Option<OpenPart>,
+    written: Written,
+}
+
+impl<'t> PartWriter<'t> {
+    /// Creates a writer whose parts take at most `split` bytes as stored.
+    pub fn new(
+        target: &'t Repository,
+        kind: PartKind,
+        compression: Compression,
+        split: u64,
+        cache: Option<&'t Path>,
+    ) -> Self {
+        // Compression can add 0.4 % to random data, and encryption adds a header and 0.03 %.
+        let limit = split.saturating_sub(split / 128 + (64 << 10));
+        Self { target, kind, compression, limit, cache, open: None, written: Written::default() }
+    }
+
+    pub fn push(&mut self, block: &Block) -> Result<(), BackupError> {
+        let len = section_len(&block.cid, block.data.len() as u64);
+        if self.open.as_ref().is_some_and(|part| {
+            part.bytes + len > self.limit || part.index.blocks.len() == MAX_PART_BLOCKS
+        }) {
+            self.seal()?;
+        }
+        let mut part = match self.open.take() {
+            Some(part) => part,
+            None => self.begin(block)?,
+        };
+        put_section(&mut part.out, &block.cid, &block.data)?;
+        part.bytes += len;
+        part.index.blocks.push((cid::text(&block.cid), block.data.len() as u32));
+        self.open = Some(part);
+        Ok(())
+    }
+
+    /// Starts a part. Its first block is the root that the CAR format requires.
+    fn begin(&self, first: &Block) -> Result<OpenPart, BackupError> {
+        let base = format!("{}-{}.car", uuid::Uuid::now_v7().simple(), self.kind.as_str());
+        let part = self.target.object_name(&base, self.compression);
+        let header = encode_header(&[first.cid]).map_err(std::io::Error::other)?;
+        let mut out = self.target.writer(self.compression)?;
+        out.write_all(&header)?;
+        let index = PartIndex { part, blocks: Vec::new() };
+        Ok(OpenPart { out, index, bytes: header.len() as u64 })
+    }
+
+    fn seal(&mut self) -> Result<(), BackupError> {
+        let Some(OpenPart { out, index, .. }) = self.open.take() else { return Ok(()) };
+        self.written.bytes += self.target.commit(&format!("{PARTS}/{}", index.part), out)?;
+        failpoint::reach("backup.part.stored");
+        self.written.bytes += index.save(self.target, self.cache)?;
+        failpoint::reach("backup.part.indexed");
+        self.written.parts += 1;
+        self.written.blocks += index.blocks.len() as u64;
+        Ok(())
+    }
+
+    /// Stores the last part.
+    pub fn finish(mut self) -> Result<Written, BackupError> {
+        self.seal()?;
+        Ok(self.written)
+    }
+}

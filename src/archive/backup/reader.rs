@@ -1,0 +1,198 @@
+//! Reads the trees of backups. A tree part is copied into the temporary database on first use.
+
+use std::collections::{BTreeMap, HashSet};
+use std::io::{BufRead, BufReader, Read, Seek, Write};
+
+use bytes::Bytes;
+use rusqlite::{OptionalExtension, params};
+use tempfile::SpooledTempFile;
+
+use super::error::{BackupError, catch_damage};
+use super::index::{Index, PartKind};
+use super::manifest::Entry;
+use super::repository::Repository;
+use crate::content::{Node, inline_block, parse_node, unescape_name};
+use crate::types::{Block, Cid, Name, cid};
+
+/// Size above which a listing moves to a temporary file.
+const LISTING_IN_MEMORY: usize = 64 << 10;
+/// Maximum length of one line of a listing.
+const MAX_ENTRY_BYTES: u64 = 64 << 20;
+/// Maximum depth of a file's DAG.
+const MAX_DEPTH: usize = 64;
+
+/// A block of a file's DAG.
+pub(super) enum Piece {
+    /// A block that was loaded, with the content that it holds itself, which may be none.
+    Loaded { cid: Cid, offset: u64, data: Bytes },
+    /// A leaf that was not loaded.
+    Leaf { cid: Cid, offset: u64, len: u64 },
+}
+
+/// Returns the file content that a leaf holds.
+pub(super) fn leaf_content(block: &Block) -> Result<Bytes, BackupError> {
+    match parse_node(&block.cid, &block.data)? {
+        Node::Raw(data) | Node::File { data, .. } => Ok(data),
+        _ => Err(BackupError::Damaged(format!("block {} is not part of a file", block.cid))),
+    }
+}
+
+/// The entries of one directory, with their names.
+pub(super) struct Listing {
+    lines: BufReader<SpooledTempFile>,
+    last: Vec<u8>,
+}
+
+impl Listing {
+    /// Returns the next entry. Names must be valid and ascending, so that no entry can leave its
+    /// directory or take the place of another.
+    pub fn next_entry(&mut self) -> Result<Option<(Name, Entry)>, BackupError> {
+        let mut line = Vec::new();
+        if self.lines.by_ref().take(MAX_ENTRY_BYTES).read_until(b'\n', &mut line)? == 0 {
+            return Ok(None);
+        }
+        let entry: Entry = serde_json::from_slice(&line)?;
+        let name = Name::new(unescape_name(&entry.name)).ok();
+        let name = name.filter(|name| name.as_bytes() > self.last.as_slice());
+        let invalid = || BackupError::Damaged("the listing has an invalid or repeated name".into());
+        let name = name.ok_or_else(invalid)?;
+        self.last = name.as_bytes().to_vec();
+        Ok(Some((name, entry)))
+    }
+}
+
+/// Access to the blocks of a target.
+pub(super) struct Reader<'t> {
+    target: &'t Repository,
+    pub index: Index,
+    /// The parts that were copied into the table `nodes`.
+    loaded: HashSet<usize>,
+    /// The damage found in each part so far.
+    pub damage: BTreeMap<usize, String>,
+}
+
+impl<'t> Reader<'t> {
+    pub fn new(target: &'t Repository, index: Index) -> Result<Self, BackupError> {
+        index.db.execute_batch("CREATE TABLE nodes (cid BLOB PRIMARY KEY, data BLOB)")?;
+        Ok(Self { target, index, loaded: HashSet::new(), damage: BTreeMap::new() })
+    }
+
+    /// Passes the intact blocks of a part to `visit`. Returns whether the part is whole. If not,
+    /// its damage is recorded and the blocks that were not read leave the index.
+    pub fn read_part(
+        &mut self,
+        number: usize,
+        visit: &mut dyn FnMut(&Index, Block) -> Result<(), BackupError>,
+    ) -> Result<bool, BackupError> {
+        let (index, part) = (&self.index, &self.index.parts[number]);
+        let mut intact = HashSet::new();
+        let read = self.target.read_archive(&part.object(), &mut |block| {
+            intact.insert(cid::bytes(&block.cid));
+            visit(index, block)
+        });
+        let reason = match catch_damage(read)? {
+            Ok(_) if intact.len() as u64 >= part.blocks => return Ok(true),
+            Ok(_) => "the part is truncated".to_owned(),
+            Err(reason) => reason,
+        };
+        self.damage.insert(number, reason);
+        let mut select = index.db.prepare_cached("SELECT cid FROM blocks WHERE part = ?")?;
+        let listed = select.query_map([number as u32], |row| row.get(0))?;
+        for id in listed.collect::<Result<Vec<Vec<u8>>, _>>()? {
+            if !intact.contains(&id) {
+                let sql = "DELETE FROM blocks WHERE cid = ? AND part = ?";
+                index.db.prepare_cached(sql)?.execute(params![id, number as u32])?;
+            }
+        }
+        Ok(false)
+    }
+
+    /// Copies a part into the table `nodes`, unless it is there already.
+    pub fn load_part(&mut self, number: usize) -> Result<(), BackupError> {
+        if self.loaded.insert(number) {
+            self.read_part(number, &mut |index, block| {
+                let mut insert =
+                    index.db.prepare_cached("INSERT OR IGNORE INTO nodes VALUES (?, ?)")?;
+                insert.execute(params![cid::bytes(&block.cid), block.data.as_ref()])?;
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Returns a block of a tree, from any part that has it intact.
+    pub fn block(&mut self, id: &Cid) -> Result<Bytes, BackupError> {
+        if let Some(data) = inline_block(id) {
+            return Ok(data);
+        }
+        let mut holders = self.index.holders(id)?.into_iter();
+        loop {
+            let sql = "SELECT data FROM nodes WHERE cid = ?";
+            let found: Option<Vec<u8>> = (self.index.db.prepare_cached(sql)?)
+                .query_row([cid::bytes(id)], |row| row.get(0))
+                .optional()?;
+            if let Some(data) = found {
+                return Ok(data.into());
+            }
+            self.load_part(holders.next().ok_or_else(|| missing(id))?)?;
+        }
+    }
+
+    /// Visits the blocks of a file of `size` bytes in order, each node before its children.
+    pub fn pieces(
+        &mut self,
+        root: Cid,
+        size: u64,
+        visit: &mut dyn FnMut(&Index, Piece) -> Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
+        let mut stack = vec![(root, 0, size, 0)];
+        while let Some((cid, offset, len, depth)) = stack.pop() {
+            let in_data_part = |number: &usize| self.index.parts[*number].kind == PartKind::Data;
+            if inline_block(&cid).is_none()
+                && (cid.codec() == cid::RAW || self.index.holders(&cid)?.iter().any(in_data_part))
+            {
+                visit(&self.index, Piece::Leaf { cid, offset, len })?;
+                continue;
+            }
+            let (data, links, size) = match parse_node(&cid, &self.block(&cid)?)? {
+                Node::Raw(data) => (data.clone(), Vec::new(), data.len() as u64),
+                Node::File { data, links, size, .. } if depth < MAX_DEPTH => (data, links, size),
+                _ => return Err(BackupError::Damaged(format!("{cid} is not a valid file"))),
+            };
+            if size != len {
+                return Err(BackupError::Damaged(format!("{cid} has {size} bytes, not {len}")));
+            }
+            visit(&self.index, Piece::Loaded { cid, offset, data })?;
+            let mut end = offset + len;
+            for link in links.iter().rev().filter(|link| link.size > 0) {
+                end -= link.size;
+                stack.push((link.cid, end, link.size, depth + 1));
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens the listing of a directory, and adds its blocks to the set `seen`.
+    pub fn listing(&mut self, directory: &Entry) -> Result<Listing, BackupError> {
+        let mut text = tempfile::spooled_tempfile(LISTING_IN_MEMORY);
+        let mut stack = vec![directory.listing_cid()?];
+        while let Some(id) = stack.pop() {
+            self.index.see(&id)?;
+            match parse_node(&id, &self.block(&id)?)? {
+                Node::Raw(data) => text.write_all(&data)?,
+                node => stack.extend(node.children().into_iter().rev()),
+            }
+        }
+        text.rewind()?;
+        Ok(Listing { lines: BufReader::new(text), last: Vec::new() })
+    }
+
+    /// Returns the name and damage of each part that was found damaged.
+    pub fn damaged_parts(&self) -> impl Iterator<Item = (String, &str)> {
+        self.damage.iter().map(|(at, reason)| (self.index.parts[*at].object(), reason.as_str()))
+    }
+}
+
+pub(super) fn missing(id: &Cid) -> BackupError {
+    BackupError::Damaged(format!("block {id} is in no intact part"))
+}

@@ -1,0 +1,167 @@
+//! The options and result of a restore, and the plan that its two phases share.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use rusqlite::{Connection, Row};
+use serde::Serialize;
+
+use crate::archive::backup::error::BackupError;
+use crate::archive::backup::manifest::{Entry, Problems};
+use crate::types::{cid, hex};
+
+/// `steps` has one row per name to create, each directory before its entries. `wants` has the file
+/// ranges that are still to be written. `links` has the first name of each hard-linked inode.
+pub(super) const SCHEMA: &str = "
+    CREATE TABLE steps (id INTEGER PRIMARY KEY, kind INTEGER, path BLOB, entry BLOB, origin BLOB,
+                        replace INTEGER, resumed INTEGER);
+    CREATE TABLE wants (cid BLOB, step INTEGER, offset INTEGER, len INTEGER, priority INTEGER,
+                        PRIMARY KEY (cid, step, offset)) WITHOUT ROWID;
+    CREATE INDEX wants_by_step ON wants (step);
+    CREATE TABLE links (link TEXT PRIMARY KEY, path BLOB) WITHOUT ROWID;";
+
+/// The action for a name that exists in the destination with other content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnConflict {
+    /// Stop before anything is written.
+    Fail,
+    /// Keep the existing file.
+    Skip,
+    /// Replace the existing file. A directory is never replaced.
+    Overwrite,
+    /// Keep the existing file, and restore beside it as `NAME.restored`.
+    Rename,
+}
+
+/// The settings of a restore. Paths in the backup are relative to its top directory.
+#[derive(Debug, Clone)]
+pub(crate) struct Options {
+    pub destination: PathBuf,
+    /// Restore only these paths and everything below them; everything if empty.
+    pub include: Vec<Vec<u8>>,
+    /// Restore the files at or below these paths first.
+    pub priority: Vec<Vec<u8>>,
+    pub on_conflict: OnConflict,
+    /// Restore owners, modes, extended attributes and special files.
+    pub attributes: bool,
+    /// The destination is in a Cairn mount, so policies apply.
+    pub into_mount: bool,
+}
+
+impl Options {
+    pub fn new(destination: PathBuf) -> Self {
+        Self {
+            destination,
+            include: Vec::new(),
+            priority: Vec::new(),
+            on_conflict: OnConflict::Fail,
+            attributes: true,
+            into_mount: false,
+        }
+    }
+
+    /// Returns the place in the destination of a relative path.
+    pub(super) fn place(&self, path: &[u8]) -> PathBuf {
+        if path.is_empty() {
+            return self.destination.clone();
+        }
+        self.destination.join(OsStr::from_bytes(path))
+    }
+}
+
+/// The result of a restore.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(crate) struct Restored {
+    pub id: String,
+    /// Number of names created, other than directories.
+    pub files: u64,
+    /// Total size of the files created.
+    pub bytes: u64,
+    /// Number of names that were already right.
+    pub unchanged: u64,
+    /// Number of conflicting names that were restored under another name.
+    pub renamed: u64,
+    /// Conflicting names that were left as they are.
+    pub skipped: Problems,
+    /// Paths that the target cannot supply.
+    pub damaged: Problems,
+    pub damaged_parts: Problems,
+    /// Paths that could not be created in the destination.
+    pub failed: Problems,
+    /// Attributes that could not be set.
+    pub warnings: Problems,
+    /// Number of policies and quotas that a destination outside a mount cannot take.
+    pub unapplied_rules: u64,
+    /// The directories in a mount that have a quota, with its limits. The caller sets them.
+    #[serde(skip)]
+    pub quotas: Vec<(PathBuf, String)>,
+}
+
+/// The work of one step.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum StepKind {
+    /// Create a directory unless it exists, and set its attributes at the end.
+    Directory,
+    /// Write a file's content.
+    File,
+    /// Create a name that needs no data part: a link, an empty file or a special file.
+    Name,
+    /// Set the attributes of a name that is already right.
+    Attributes,
+}
+
+/// A row of `steps`.
+pub(super) struct Step {
+    pub id: i64,
+    /// The path in the destination.
+    pub path: Vec<u8>,
+    pub entry: Entry,
+    /// The path of the name to hard-link.
+    pub origin: Option<Vec<u8>>,
+    /// An existing name may be replaced.
+    pub replace: bool,
+    /// An earlier run left a temporary file, which is continued.
+    pub resumed: bool,
+}
+
+impl Step {
+    fn of_row(row: &Row<'_>) -> Result<Self, BackupError> {
+        Ok(Self {
+            id: row.get(0)?,
+            path: row.get(2)?,
+            entry: serde_json::from_slice(&row.get::<_, Vec<u8>>(3)?)?,
+            origin: row.get(4)?,
+            replace: row.get(5)?,
+            resumed: row.get(6)?,
+        })
+    }
+
+    pub fn load(db: &Connection, id: i64) -> Result<Self, BackupError> {
+        let mut select = db.prepare_cached("SELECT * FROM steps WHERE id = ?")?;
+        select.query_row([id], |row| Ok(Self::of_row(row)))?
+    }
+
+    /// Visits the steps that an SQL condition selects, in the order that it gives.
+    pub fn each(
+        db: &Connection,
+        condition: &str,
+        visit: &mut dyn FnMut(Self) -> Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
+        let mut select = db.prepare(&format!("SELECT * FROM steps WHERE {condition}"))?;
+        let mut rows = select.query([])?;
+        while let Some(row) = rows.next()? {
+            visit(Self::of_row(row)?)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the temporary name of a file. It depends on the content, so a leftover is continued only
+/// by a restore of the same bytes.
+pub(super) fn temporary(place: &Path, entry: &Entry) -> PathBuf {
+    let name = place.file_name().unwrap_or_default().as_bytes();
+    let content = entry.cid.as_deref().unwrap_or_default().as_bytes();
+    let hash = cid::sha256(&[name, b"/", content].concat());
+    place.with_file_name(format!(".cairn-restore-{}", hex(&hash[..12])))
+}

@@ -1,0 +1,64 @@
+//! Restores a backup into a directory, without a volume.
+//!
+//! `plan` compares the backup with the destination and changes nothing. `write` then reads each
+//! needed part once, in whatever order the files' blocks lie there. A file is written under a
+//! temporary name and renamed when it is complete, so a second run continues where one stopped.
+
+mod attributes;
+mod job;
+mod plan;
+mod write;
+
+use std::path::Path;
+
+pub(crate) use self::job::{OnConflict, Options, Restored};
+use super::Progress;
+use super::error::BackupError;
+use super::index::Index;
+use super::lock::Lock;
+use super::manifest::Manifest;
+use super::reader::Reader;
+use super::repository::Repository;
+
+/// Restores a backup. Files that are damaged or cannot be created are reported in the result, and
+/// do not stop the rest.
+pub(crate) fn restore(
+    target: &Repository,
+    manifest: &Manifest,
+    options: &Options,
+    progress: Progress<'_>,
+) -> Result<Restored, BackupError> {
+    let _lock = Lock::for_reading(target.store.as_ref())?;
+    let mut reader = Reader::new(target, Index::load(target, None, false)?)?;
+    let mut report = Restored { id: manifest.id.clone(), ..Restored::default() };
+    let is_fresh = write::is_fresh(&options.destination)?;
+    plan::plan(&mut reader, manifest, options, is_fresh, &mut report, progress)?;
+    write::write(&mut reader, options, is_fresh, &mut report, progress)?;
+    for (name, reason) in reader.damaged_parts() {
+        report.damaged_parts.add(name.as_bytes(), reason);
+    }
+    Ok(report)
+}
+
+/// Restores the files of a backup into a temporary directory in `scratch`, reads them back and
+/// compares them with their CIDs. The directory is then deleted.
+pub(crate) fn drill(
+    target: &Repository,
+    manifest: &Manifest,
+    scratch: &Path,
+    progress: Progress<'_>,
+) -> Result<Restored, BackupError> {
+    let directory = tempfile::Builder::new().prefix("cairn-drill-").tempdir_in(scratch);
+    let directory = directory.map_err(BackupError::at(scratch))?;
+    let options = Options {
+        on_conflict: OnConflict::Skip,
+        attributes: false,
+        ..Options::new(directory.path().join("files"))
+    };
+    let mut report = restore(target, manifest, &options, progress)?;
+    let differing = restore(target, manifest, &options, progress)?.skipped;
+    report.failed.count += differing.count;
+    report.failed.first.extend(differing.first);
+    directory.close().map_err(BackupError::at(scratch))?;
+    Ok(report)
+}

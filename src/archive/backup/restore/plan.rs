@@ -1,0 +1,415 @@
+//! Compares a backup with the destination, and records the steps that restore it.
+
+use std::collections::HashSet;
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
+use std::path::Path;
+
+use rusqlite::{OptionalExtension, params};
+
+use super::job::{OnConflict, Options, Restored, SCHEMA, StepKind, temporary};
+use crate::archive::backup::Progress;
+use crate::archive::backup::error::{BackupError, catch_damage};
+use crate::archive::backup::index::Index;
+use crate::archive::backup::manifest::{Entry, Manifest, Problems, join};
+use crate::archive::backup::reader::{Listing, Piece, Reader, leaf_content};
+use crate::content::{Profile, leaf, unescape_name};
+use crate::types::{Block, Cid, FileKind, Name, cid, counted, printable};
+
+/// Number of alternative names that are tried for one conflict.
+const MAX_RENAMES: u32 = 100;
+
+/// A directory whose entries are being planned.
+struct Frame {
+    /// The path in the backup.
+    source: Vec<u8>,
+    /// The path in the destination, which differs below a renamed directory.
+    path: Vec<u8>,
+    /// The directory exists, so its entries may too.
+    exists: bool,
+    listing: Listing,
+}
+
+/// The state of a name in the destination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Found {
+    Nothing,
+    /// A directory for a directory, or the same content for anything else.
+    Same,
+    OtherFile,
+    OtherDirectory,
+}
+
+fn is_within(path: &[u8], top: &[u8]) -> bool {
+    top.is_empty() || path.strip_prefix(top).is_some_and(|rest| matches!(rest, [] | [b'/', ..]))
+}
+
+fn kind_of(metadata: &Metadata) -> FileKind {
+    match metadata.file_type() {
+        kind if kind.is_dir() => FileKind::Directory,
+        kind if kind.is_symlink() => FileKind::Symlink,
+        kind if kind.is_fifo() => FileKind::Fifo,
+        kind if kind.is_socket() => FileKind::Socket,
+        kind if kind.is_char_device() => FileKind::CharDevice,
+        kind if kind.is_block_device() => FileKind::BlockDevice,
+        _ => FileKind::File,
+    }
+}
+
+/// Returns a range of a file, or `None` if it cannot be read.
+fn read_range(file: &File, offset: u64, len: u64) -> Option<Vec<u8>> {
+    let mut data = vec![0; usize::try_from(len).ok().filter(|len| *len <= Block::MAX_LEN)?];
+    file.read_exact_at(&mut data, offset).ok().map(|()| data)
+}
+
+/// Returns whether `data` hashes to a leaf. A dag-pb leaf that another program encoded may not.
+fn hashes_to(data: &[u8], id: &Cid) -> bool {
+    if id.codec() == cid::RAW {
+        return cid::verify(id, data) == cid::Verdict::Match;
+    }
+    leaf(&Profile::UNIXFS_V0_2015, data).0.cid.hash() == id.hash()
+}
+
+struct Planner<'p, 't> {
+    reader: &'p mut Reader<'t>,
+    options: &'p Options,
+    is_fresh: bool,
+    report: &'p mut Restored,
+    conflicts: Problems,
+    /// The positions of the `include` paths that were found, or lie below damage.
+    matched: HashSet<usize>,
+}
+
+impl Planner<'_, '_> {
+    /// Returns whether an existing file has the entry's content.
+    fn has_content(&mut self, place: &Path, entry: &Entry) -> Result<bool, BackupError> {
+        let Ok(file) = File::open(place) else { return Ok(false) };
+        let (mut same, mut undecided) = (true, Vec::new());
+        self.reader.pieces(entry.node_cid()?, entry.size, &mut |_, piece| {
+            match piece {
+                _ if !same => {}
+                Piece::Loaded { offset, data, .. } => {
+                    same =
+                        read_range(&file, offset, data.len() as u64).is_some_and(|got| got == data);
+                }
+                Piece::Leaf { cid, offset, len } => match read_range(&file, offset, len) {
+                    Some(data) if hashes_to(&data, &cid) => {}
+                    Some(_) if cid.codec() != cid::RAW => undecided.push((cid, offset, len)),
+                    _ => same = false,
+                },
+            }
+            Ok(())
+        })?;
+        for (cid, offset, len) in undecided {
+            same = same && {
+                let block = Block { cid, data: self.reader.block(&cid)? };
+                let expected = leaf_content(&block)?;
+                read_range(&file, offset, len).is_some_and(|got| got == expected)
+            };
+        }
+        Ok(same)
+    }
+
+    fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<Found, BackupError> {
+        let place = self.options.place(path);
+        let metadata = match fs::symlink_metadata(&place) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Found::Nothing),
+            result => result?,
+        };
+        let same = kind_of(&metadata) == entry.kind
+            && match entry.kind {
+                FileKind::File => {
+                    metadata.len() == entry.size
+                        && (entry.size == 0 || self.has_content(&place, entry)?)
+                }
+                FileKind::Symlink => {
+                    fs::read_link(&place)?.as_os_str().as_bytes() == unescape_name(&entry.target)
+                }
+                FileKind::CharDevice | FileKind::BlockDevice => {
+                    metadata.rdev() == u64::from(entry.rdev)
+                }
+                _ => true,
+            };
+        Ok(match (same, metadata.is_dir()) {
+            (true, _) => Found::Same,
+            (false, true) => Found::OtherDirectory,
+            (false, false) => Found::OtherFile,
+        })
+    }
+
+    /// Returns the path to restore an entry to and its state, or `None` if it is left out.
+    fn resolve(
+        &mut self,
+        path: Vec<u8>,
+        entry: &Entry,
+    ) -> Result<Option<(Vec<u8>, Found)>, BackupError> {
+        let found = self.inspect(&path, entry)?;
+        match (found, self.options.on_conflict) {
+            (Found::Nothing | Found::Same, _) | (Found::OtherFile, OnConflict::Overwrite) => {
+                return Ok(Some((path, found)));
+            }
+            (_, OnConflict::Fail) => self.conflicts.add(&path, "exists"),
+            (_, OnConflict::Skip) => self.report.skipped.add(&path, "differs from the backup"),
+            (_, OnConflict::Overwrite) => {
+                self.report.failed.add(&path, "a directory has this name and is not replaced");
+            }
+            (_, OnConflict::Rename) => {
+                for number in 1..=MAX_RENAMES {
+                    let suffix = if number == 1 { String::new() } else { format!("-{number}") };
+                    let other = [&path, b".restored".as_slice(), suffix.as_bytes()].concat();
+                    let found = self.inspect(&other, entry)?;
+                    if matches!(found, Found::Nothing | Found::Same) {
+                        self.report.renamed += u64::from(found == Found::Nothing);
+                        return Ok(Some((other, found)));
+                    }
+                }
+                self.report.failed.add(&path, "all alternative names are taken");
+            }
+        }
+        Ok(None)
+    }
+
+    fn add_step(
+        &self,
+        kind: StepKind,
+        path: &[u8],
+        entry: &Entry,
+        found: Found,
+    ) -> Result<i64, BackupError> {
+        let sql = "INSERT INTO steps VALUES (NULL, ?, ?, ?, NULL, ?, 0)";
+        let row = params![kind as u8, path, serde_json::to_vec(entry)?, found == Found::OtherFile];
+        Ok(self.reader.index.db.prepare_cached(sql)?.insert(row)?)
+    }
+
+    /// Returns whether names that exist and are right get the backup's attributes.
+    fn updates_existing(&self) -> bool {
+        self.is_fresh || self.options.on_conflict == OnConflict::Overwrite
+    }
+
+    fn plan_directory(
+        &mut self,
+        source: Vec<u8>,
+        path: Vec<u8>,
+        entry: &Entry,
+        found: Found,
+    ) -> Result<Frame, BackupError> {
+        let listing = self.reader.listing(entry)?;
+        let exists = found == Found::Same;
+        // An existing top directory may be a home directory or `/tmp`, whose mode must stay.
+        if !exists || if path.is_empty() { self.is_fresh } else { self.updates_existing() } {
+            self.add_step(StepKind::Directory, &path, entry, found)?;
+        }
+        Ok(Frame { source, path, exists, listing })
+    }
+
+    /// Plans a name that is not a directory.
+    fn plan_name(
+        &mut self,
+        path: &[u8],
+        entry: &Entry,
+        found: Found,
+        priority: bool,
+    ) -> Result<(), BackupError> {
+        let db = &self.reader.index.db;
+        let link = entry.link.map(|link| link.to_string());
+        let sql = "SELECT path FROM links WHERE link = ?";
+        let origin: Option<Vec<u8>> = match &link {
+            Some(link) => db.prepare_cached(sql)?.query_row([link], |row| row.get(0)).optional()?,
+            None => None,
+        };
+        if found == Found::Same {
+            self.report.unchanged += 1;
+            if self.updates_existing() {
+                self.add_step(StepKind::Attributes, path, entry, found)?;
+            }
+        } else if let Some(origin) = origin {
+            let step = self.add_step(StepKind::Name, path, entry, found)?;
+            let mut update = db.prepare_cached("UPDATE steps SET origin = ? WHERE id = ?")?;
+            update.execute(params![origin, step])?;
+        } else if entry.kind == FileKind::File && entry.size > 0 {
+            self.plan_content(path, entry, found, priority)?;
+        } else if self.options.attributes
+            || matches!(entry.kind, FileKind::File | FileKind::Symlink)
+        {
+            self.add_step(StepKind::Name, path, entry, found)?;
+        } else {
+            return Ok(());
+        }
+        if let Some(link) = link {
+            let sql = "INSERT OR IGNORE INTO links VALUES (?, ?)";
+            self.reader.index.db.prepare_cached(sql)?.execute(params![link, path])?;
+        }
+        Ok(())
+    }
+
+    fn plan_content(
+        &mut self,
+        path: &[u8],
+        entry: &Entry,
+        found: Found,
+        priority: bool,
+    ) -> Result<(), BackupError> {
+        let root = entry.node_cid()?;
+        let leftover = temporary(&self.options.place(path), entry);
+        // Only a file of this user is continued. Another user could still have theirs open.
+        let is_ours = |found: Metadata| {
+            found.is_file()
+                && found.nlink() == 1
+                && found.uid() == rustix::process::geteuid().as_raw()
+        };
+        let is_resumed = fs::symlink_metadata(&leftover).is_ok_and(is_ours);
+        let leftover = is_resumed.then(|| File::open(&leftover).ok()).flatten();
+        let step = self.add_step(StepKind::File, path, entry, found)?;
+        let walked = self.reader.pieces(root, entry.size, &mut |index: &Index, piece| {
+            let (cid, offset, len) = match piece {
+                Piece::Loaded { cid, offset, data } => (cid, offset, data.len() as u64),
+                Piece::Leaf { cid, offset, len } => (cid, offset, len),
+            };
+            // The first range is always written, which is what completes the file.
+            let is_written = offset > 0
+                && (leftover.as_ref().and_then(|file| read_range(file, offset, len)))
+                    .is_some_and(|data| hashes_to(&data, &cid));
+            if len > 0 && !is_written {
+                let (offset, len) = (offset.cast_signed(), len.cast_signed());
+                let mut insert =
+                    index.db.prepare_cached("INSERT INTO wants VALUES (?, ?, ?, ?, ?)")?;
+                insert.execute(params![cid::bytes(&cid), step, offset, len, priority])?;
+            }
+            Ok(())
+        });
+        let db = &self.reader.index.db;
+        if walked.is_err() {
+            db.execute("DELETE FROM wants WHERE step = ?", [step])?;
+            db.execute("DELETE FROM steps WHERE id = ?", [step])?;
+        } else if leftover.is_some() {
+            db.execute("UPDATE steps SET resumed = 1 WHERE id = ?", [step])?;
+        }
+        walked
+    }
+
+    /// Plans one entry of `parent`. Returns its frame if it is a directory to enter.
+    fn plan_entry(
+        &mut self,
+        parent: &Frame,
+        name: &Name,
+        entry: &Entry,
+    ) -> Result<Option<Frame>, BackupError> {
+        let options = self.options;
+        let source = join(&parent.source, name.as_bytes());
+        let is_directory = entry.kind == FileKind::Directory;
+        let mut is_wanted = options.include.is_empty();
+        for (position, top) in options.include.iter().enumerate() {
+            if is_within(&source, top) {
+                self.matched.insert(position);
+            }
+            is_wanted |= is_within(&source, top) || (is_directory && is_within(top, &source));
+        }
+        if !is_wanted {
+            return Ok(None);
+        }
+        let path = join(&parent.path, name.as_bytes());
+        let resolved =
+            if parent.exists { self.resolve(path, entry)? } else { Some((path, Found::Nothing)) };
+        let Some((path, found)) = resolved else {
+            self.excuse_below(&source);
+            return Ok(None);
+        };
+        if is_directory {
+            return self.plan_directory(source, path, entry, found).map(Some);
+        }
+        let priority = options.priority.iter().any(|top| is_within(&source, top));
+        self.plan_name(&path, entry, found, priority).map(|()| None)
+    }
+
+    /// Counts the `include` paths below a directory that is not entered as found.
+    fn excuse_below(&mut self, source: &[u8]) {
+        let include = self.options.include.iter().enumerate();
+        self.matched.extend(include.filter(|(_, top)| is_within(top, source)).map(|(at, _)| at));
+    }
+
+    /// Records an error that affects only `source`, and returns any other.
+    fn confine(&mut self, source: &[u8], error: BackupError) -> Result<(), BackupError> {
+        match error {
+            BackupError::Damaged(reason) => self.report.damaged.add(source, reason),
+            BackupError::Io(error) if is_about_one_name(&error) => {
+                self.report.failed.add(source, error);
+            }
+            other => return Err(other),
+        }
+        self.excuse_below(source);
+        Ok(())
+    }
+}
+
+/// Returns whether an error of the destination leaves other names usable.
+pub(super) fn is_about_one_name(error: &io::Error) -> bool {
+    let is_general = matches!(
+        error.kind(),
+        ErrorKind::StorageFull
+            | ErrorKind::QuotaExceeded
+            | ErrorKind::ReadOnlyFilesystem
+            | ErrorKind::NotConnected
+    );
+    // An error of the target has its path added, and so no error number.
+    !is_general && error.raw_os_error().is_some()
+}
+
+/// Fills the tables of the plan. Fails if a name conflicts under `OnConflict::Fail`, or an
+/// `include` path is not in the backup.
+pub(super) fn plan(
+    reader: &mut Reader<'_>,
+    manifest: &Manifest,
+    options: &Options,
+    is_fresh: bool,
+    report: &mut Restored,
+    progress: Progress<'_>,
+) -> Result<(), BackupError> {
+    reader.index.db.execute_batch(SCHEMA)?;
+    let (conflicts, matched) = (Problems::default(), HashSet::new());
+    let mut planner = Planner { reader, options, is_fresh, report, conflicts, matched };
+    let found = if options.destination.is_dir() { Found::Same } else { Found::Nothing };
+    let mut stack = Vec::new();
+    match planner.plan_directory(Vec::new(), Vec::new(), &manifest.root, found) {
+        Ok(top) => stack.push(top),
+        Err(error) => planner.confine(b"", error)?,
+    }
+    let mut done = 0;
+    while let Some(frame) = stack.last_mut() {
+        progress("files compared", done, None)?;
+        done += 1;
+        match catch_damage(frame.listing.next_entry())? {
+            Ok(Some((name, entry))) => match planner.plan_entry(frame, &name, &entry) {
+                Ok(below) => stack.extend(below),
+                Err(error) => planner.confine(&join(&frame.source, name.as_bytes()), error)?,
+            },
+            Ok(None) => drop(stack.pop()),
+            Err(reason) => {
+                planner.confine(&frame.source, BackupError::Damaged(reason))?;
+                stack.pop();
+            }
+        }
+    }
+    let mut include = options.include.iter().enumerate();
+    if let Some((_, path)) =
+        include.find(|(at, path)| !path.is_empty() && !planner.matched.contains(at))
+    {
+        return Err(BackupError::NotFound(format!(
+            "backup {} has no `{}`; nothing was restored\nhint: --include is relative to the \
+             directory that was backed up, {}",
+            printable(&manifest.id),
+            printable(&String::from_utf8_lossy(path)),
+            printable(&manifest.path)
+        )));
+    }
+    match planner.conflicts.first.first() {
+        Some(first) => Err(BackupError::Failed(format!(
+            "{} from the backup, such as `{}`; nothing was restored\nhint: restore into an empty \
+             directory, or pass --on-conflict skip, overwrite or rename",
+            counted(planner.conflicts.count, "existing file differs", "existing files differ"),
+            first.path
+        ))),
+        None => Ok(()),
+    }
+}

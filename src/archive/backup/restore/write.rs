@@ -1,0 +1,362 @@
+//! Executes the plan of a restore: directories, file contents, other names, and last the
+//! attributes of the directories.
+
+use std::ffi::OsStr;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, symlink};
+use std::path::Path;
+
+use rusqlite::{Connection, OptionalExtension, params};
+use rustix::fs::{CWD, FileType, Mode, RenameFlags, mknodat, renameat_with};
+use rustix::io::Errno;
+
+use super::attributes;
+use super::job::{Options, Restored, Step, StepKind, temporary};
+use super::plan::is_about_one_name;
+use crate::archive::backup::Progress;
+use crate::archive::backup::error::{BackupError, catch_damage};
+use crate::archive::backup::reader::{Reader, leaf_content, missing};
+use crate::content::{inline_block, unescape_name};
+use crate::types::{Block, Cid, FileKind, cid, printable};
+
+/// Exists in a destination that was empty, until its restore has finished.
+const IN_PROGRESS: &str = ".cairn-restore";
+
+/// Returns whether the destination is new or empty, or was so when an interrupted restore began.
+pub(super) fn is_fresh(destination: &Path) -> Result<bool, BackupError> {
+    match fs::read_dir(destination) {
+        Ok(mut entries) => Ok(entries.next().is_none() || destination.join(IN_PROGRESS).exists()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
+        Err(error) if error.kind() == ErrorKind::NotADirectory => Err(BackupError::Usage(format!(
+            "{} is not a directory\nhint: --to names the directory to restore into",
+            printable(&destination.to_string_lossy())
+        ))),
+        Err(error) => Err(BackupError::at(destination)(error)),
+    }
+}
+
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    fs::remove_file(path).or_else(|error| match error.kind() {
+        ErrorKind::NotFound => Ok(()),
+        _ => Err(error),
+    })
+}
+
+/// Gives a finished temporary file its name. A name that has appeared since the plan is kept.
+fn publish(from: &Path, to: &Path, replace: bool) -> io::Result<()> {
+    if replace {
+        return fs::rename(from, to);
+    }
+    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+        // NFS and some FUSE filesystems lack the flag.
+        Err(Errno::INVAL) if to.symlink_metadata().is_ok() => Err(Errno::EXIST.into()),
+        Err(Errno::INVAL) => fs::rename(from, to),
+        result => Ok(result?),
+    }
+}
+
+struct Writer<'w, 'p> {
+    options: &'w Options,
+    report: &'w mut Restored,
+    progress: Progress<'p>,
+    /// The file that was written last, which is usually the next one too.
+    open: Option<(Step, File)>,
+    done_bytes: u64,
+    total_bytes: u64,
+}
+
+impl Writer<'_, '_> {
+    /// Records a failure that affects only one name, and returns any other.
+    fn confine(&mut self, path: &[u8], result: io::Result<()>) -> Result<(), BackupError> {
+        match result {
+            Err(error) if is_about_one_name(&error) => {
+                self.report.failed.add(path, error);
+                Ok(())
+            }
+            Err(error) => Err(BackupError::Failed(format!(
+                "cannot write {}: {error}\nhint: fix the cause and run the same command to continue",
+                printable(&self.options.place(path).to_string_lossy())
+            ))),
+            Ok(()) => Ok(()),
+        }
+    }
+
+    fn make_directory(&mut self, db: &Connection, step: &Step) -> Result<(), BackupError> {
+        let place = self.options.place(&step.path);
+        let is_there = step.path.is_empty() || place.symlink_metadata().is_ok_and(|m| m.is_dir());
+        let made = if is_there {
+            Ok(())
+        } else {
+            let cleared = if step.replace { fs::remove_file(&place) } else { Ok(()) };
+            cleared.and_then(|()| DirBuilder::new().mode(0o700).create(&place))
+        };
+        if made.is_ok() {
+            attributes::apply_policy(&place, step, self.options, self.report);
+        } else {
+            // The name may be a symbolic link, which must not be followed.
+            let below = "SELECT id FROM steps WHERE id = ?1 OR substr(path, 1, length(?2)) = ?2";
+            let key = params![step.id, [step.path.as_slice(), b"/"].concat()];
+            db.execute(&format!("DELETE FROM wants WHERE step IN ({below})"), key)?;
+            db.execute(&format!("UPDATE steps SET kind = NULL WHERE id IN ({below})"), key)?;
+        }
+        self.confine(&step.path, made)
+    }
+
+    /// Opens the temporary file of a step, and creates it on first use.
+    fn open_file(&mut self, db: &Connection, step: &Step) -> Result<io::Result<File>, BackupError> {
+        let path = temporary(&self.options.place(&step.path), &step.entry);
+        let is_first =
+            db.prepare_cached("INSERT OR IGNORE INTO started VALUES (?)")?.execute([step.id])? == 1;
+        let create = is_first && !step.resumed;
+        let open = || {
+            let mut options = File::options();
+            options.write(true).create_new(create).mode(0o600).custom_flags(libc::O_NOFOLLOW);
+            options.open(&path)
+        };
+        let opened = match open() {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                fs::remove_file(&path).and_then(|()| open())
+            }
+            result => result,
+        };
+        if is_first && opened.is_ok() {
+            attributes::apply_policy(&path, step, self.options, self.report);
+        }
+        Ok(opened)
+    }
+
+    /// Returns a step with its temporary file, which may still be open.
+    fn file_of(
+        &mut self,
+        db: &Connection,
+        id: i64,
+    ) -> Result<(Step, io::Result<File>), BackupError> {
+        if let Some((step, file)) = self.open.take().filter(|(step, _)| step.id == id) {
+            return Ok((step, Ok(file)));
+        }
+        let step = Step::load(db, id)?;
+        let file = self.open_file(db, &step)?;
+        Ok((step, file))
+    }
+
+    /// Syncs a complete file if it replaces another, sets its attributes and gives it its name.
+    fn complete(&mut self, step: &Step, file: File) -> io::Result<()> {
+        let place = self.options.place(&step.path);
+        let path = temporary(&place, &step.entry);
+        if file.metadata()?.len() != step.entry.size {
+            file.set_len(step.entry.size)?;
+        }
+        if step.replace {
+            file.sync_all()?;
+        }
+        drop(file);
+        attributes::apply(&path, step, self.options, self.report);
+        publish(&path, &place, step.replace)?;
+        self.report.files += 1;
+        self.report.bytes += step.entry.size;
+        Ok(())
+    }
+
+    /// Drops the rest of a file's work, and its temporary file.
+    fn abandon(&mut self, db: &Connection, step: &Step) -> Result<(), BackupError> {
+        db.execute("DELETE FROM wants WHERE step = ?", [step.id])?;
+        db.execute("INSERT OR IGNORE INTO abandoned VALUES (?)", [&step.path])?;
+        let path = temporary(&self.options.place(&step.path), &step.entry);
+        if let Err(error) = remove_if_present(&path) {
+            tracing::debug!(%error, "cannot remove a temporary file");
+        }
+        Ok(())
+    }
+
+    /// Writes a block to every range that wants it, and completes the files that then lack nothing.
+    fn deliver(&mut self, db: &Connection, block: &Block) -> Result<(), BackupError> {
+        let key = cid::bytes(&block.cid);
+        let next = "SELECT step, offset, len FROM wants WHERE cid = ? LIMIT 1";
+        let mut content = None;
+        while let Some((id, offset, len)) = (db.prepare_cached(next)?)
+            .query_row([&key], |row| {
+                Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?))
+            })
+            .optional()?
+        {
+            let (data, is_zero) = match content.take() {
+                Some(known) => known,
+                None => {
+                    leaf_content(block).map(|data| (data.clone(), data.iter().all(|b| *b == 0)))?
+                }
+            };
+            content = Some((data.clone(), is_zero));
+            let (step, file) = self.file_of(db, id)?;
+            if data.len() as u64 != len.cast_unsigned() {
+                self.report
+                    .damaged
+                    .add(&step.path, format_args!("{} has the wrong size", block.cid));
+                self.abandon(db, &step)?;
+                continue;
+            }
+            let done = "DELETE FROM wants WHERE cid = ? AND step = ? AND offset = ?";
+            db.prepare_cached(done)?.execute(params![key, id, offset])?;
+            let is_last = !db.prepare_cached("SELECT 1 FROM wants WHERE step = ?")?.exists([id])?;
+            let written = file.and_then(|file| {
+                // Zeros are left as a hole, unless the file may hold other bytes there.
+                if !is_zero || step.resumed {
+                    file.write_all_at(&data, offset.cast_unsigned())?;
+                }
+                if is_last { self.complete(&step, file).map(|()| None) } else { Ok(Some(file)) }
+            });
+            match written {
+                Ok(file) => self.open = file.map(|file| (step, file)),
+                Err(error) => {
+                    self.confine(&step.path, Err(error))?;
+                    self.abandon(db, &step)?;
+                }
+            }
+            self.done_bytes += data.len() as u64;
+            (self.progress)("bytes restored", self.done_bytes, Some(self.total_bytes))?;
+        }
+        Ok(())
+    }
+
+    /// Reads the parts that hold a wanted block of at least this priority. A block that is damaged
+    /// in one part stays wanted, and is then taken from the next.
+    fn read_parts(&mut self, reader: &mut Reader<'_>, priority: bool) -> Result<(), BackupError> {
+        let holders = "SELECT DISTINCT part FROM wants JOIN blocks USING (cid) WHERE priority >= ?
+                       ORDER BY part";
+        let parts: Vec<u32> = (reader.index.db.prepare(holders)?)
+            .query_map([priority], |row| row.get(0))?
+            .collect::<Result<_, _>>()?;
+        for part in parts {
+            let needed =
+                "SELECT 1 FROM blocks JOIN wants USING (cid) WHERE part = ? AND priority >= ?";
+            if reader.index.db.prepare_cached(needed)?.exists(params![part, priority])? {
+                reader.read_part(part as usize, &mut |index, block| {
+                    self.deliver(&index.db, &block)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the blocks that are inlined in their CIDs, and gives up the files that need any other.
+    fn settle_remaining(&mut self, reader: &Reader<'_>) -> Result<(), BackupError> {
+        while let Some((key, id)) =
+            (reader.index.db.prepare_cached("SELECT cid, step FROM wants LIMIT 1")?)
+                .query_row([], |row| Ok((row.get::<_, Vec<u8>>(0)?, row.get(1)?)))
+                .optional()?
+        {
+            let cid = Cid::try_from(key).map_err(io::Error::other)?;
+            let db = &reader.index.db;
+            let data = inline_block(&cid).ok_or_else(|| missing(&cid));
+            if let Err(reason) =
+                catch_damage(data.and_then(|data| self.deliver(db, &Block { cid, data })))?
+            {
+                let step = Step::load(db, id)?;
+                self.report.damaged.add(&step.path, reason);
+                self.abandon(db, &step)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates a link, an empty file or a special file.
+    fn make_name(&mut self, db: &Connection, step: &Step) -> Result<(), BackupError> {
+        let lost = "SELECT 1 FROM abandoned WHERE path = ?";
+        if let Some(origin) = &step.origin
+            && db.prepare_cached(lost)?.exists([origin])?
+        {
+            self.report.damaged.add(&step.path, "a hard link to a file that was not restored");
+            return Ok(());
+        }
+        let (entry, place) = (&step.entry, self.options.place(&step.path));
+        let path = temporary(&place, entry);
+        let node =
+            |kind| Ok(mknodat(CWD, &path, kind, Mode::RUSR | Mode::WUSR, entry.rdev.into())?);
+        let made = remove_if_present(&path).and_then(|()| match (&step.origin, entry.kind) {
+            (Some(origin), _) => fs::hard_link(self.options.place(origin), &path),
+            (_, FileKind::Symlink) => {
+                symlink(OsStr::from_bytes(&unescape_name(&entry.target)), &path)
+            }
+            (_, FileKind::Fifo) => node(FileType::Fifo),
+            (_, FileKind::Socket) => node(FileType::Socket),
+            (_, FileKind::CharDevice) => node(FileType::CharacterDevice),
+            (_, FileKind::BlockDevice) => node(FileType::BlockDevice),
+            _ => File::options().write(true).create_new(true).mode(0o600).open(&path).map(drop),
+        });
+        let published = made.and_then(|()| {
+            if step.origin.is_none() {
+                attributes::apply_policy(&path, step, self.options, self.report);
+                attributes::apply(&path, step, self.options, self.report);
+            }
+            publish(&path, &place, step.replace).or_else(|e| remove_if_present(&path).and(Err(e)))
+        });
+        if published.is_ok() {
+            self.report.files += 1;
+            self.report.bytes += entry.size;
+        } else {
+            db.execute("INSERT OR IGNORE INTO abandoned VALUES (?)", [&step.path])?;
+        }
+        self.confine(&step.path, published)
+    }
+}
+
+/// Executes the plan in the reader's database, and syncs the destination's filesystem.
+pub(super) fn write(
+    reader: &mut Reader<'_>,
+    options: &Options,
+    is_fresh: bool,
+    report: &mut Restored,
+    progress: Progress<'_>,
+) -> Result<(), BackupError> {
+    let top = &options.destination;
+    fs::create_dir_all(top).map_err(BackupError::at(top))?;
+    // The final mode may forbid opening the directory.
+    let directory = File::open(top).map_err(BackupError::at(top))?;
+    let marker = top.join(IN_PROGRESS);
+    if is_fresh && marker.symlink_metadata().is_err() {
+        File::create_new(&marker).map_err(BackupError::at(&marker))?;
+    }
+    let db = &reader.index.db;
+    db.execute_batch(
+        "CREATE INDEX blocks_by_part ON blocks (part);
+         CREATE TABLE started (step INTEGER PRIMARY KEY);
+         CREATE TABLE abandoned (path BLOB PRIMARY KEY);",
+    )?;
+    let total: i64 =
+        db.query_row("SELECT coalesce(sum(len), 0) FROM wants", [], |row| row.get(0))?;
+    let total_bytes = total.cast_unsigned();
+    let mut writer = Writer { options, report, progress, open: None, done_bytes: 0, total_bytes };
+    let of_kind =
+        |kind: StepKind, order: &str| format!("kind = {} ORDER BY id {order}", kind as u8);
+
+    Step::each(db, &of_kind(StepKind::Directory, "ASC"), &mut |step| {
+        writer.make_directory(db, &step)
+    })?;
+    writer.read_parts(reader, true)?;
+    writer.read_parts(reader, false)?;
+    writer.open = None;
+    writer.settle_remaining(reader)?;
+    let db = &reader.index.db;
+    Step::each(db, &of_kind(StepKind::Name, "ASC"), &mut |step| writer.make_name(db, &step))?;
+    Step::each(db, &of_kind(StepKind::Attributes, "ASC"), &mut |step| {
+        let place = options.place(&step.path);
+        attributes::apply_policy(&place, &step, options, writer.report);
+        attributes::apply(&place, &step, options, writer.report);
+        Ok(())
+    })?;
+    Step::each(db, &of_kind(StepKind::Directory, "DESC"), &mut |step| {
+        if step.path.is_empty() {
+            remove_if_present(&marker).map_err(BackupError::at(&marker))?;
+            // The destination itself may be a symbolic link to a directory.
+            attributes::apply(&top.join("."), &step, options, writer.report);
+        } else {
+            attributes::apply(&options.place(&step.path), &step, options, writer.report);
+        }
+        Ok(())
+    })?;
+    if is_fresh && marker.exists() {
+        fs::remove_file(&marker).map_err(BackupError::at(&marker))?;
+    }
+    rustix::fs::syncfs(&directory).map_err(|errno| BackupError::at(top)(errno.into()))
+}

@@ -1,0 +1,175 @@
+//! A backup target on a storage backend. Each object is a `UnixFS` file that a name points to.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io::{Seek, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use tempfile::NamedTempFile;
+
+use super::object::Store;
+use crate::archive::backup::error::{BackupError, catch_damage};
+use crate::backends::{self, Backend, BackendSpec, ErrorKind, wrap};
+use crate::content::{Profile, import_file, parse_node};
+use crate::runtime::Bridge;
+use crate::types::{Block, Cid, cid};
+
+/// Prefix of the names of all objects.
+const PREFIX: &str = "cairn-backup/";
+
+/// A name that reads as another volume's. Garbage collection refuses to run on a backend that has
+/// one, so a target that is added to a volume by mistake keeps its backups.
+const GC_GUARD: &str = "volumes/00000000-0000-0000-0000-000000000000/backup-target";
+
+const CALL_DEADLINE: Duration = Duration::from_mins(5);
+
+/// Blocks uploaded per call, and downloaded concurrently.
+const BATCH: usize = 16;
+
+pub(super) struct BackendStore {
+    backend: Arc<dyn Backend>,
+    bridge: Bridge,
+}
+
+impl BackendStore {
+    pub fn open(url: &str, create: bool) -> Result<Self, BackupError> {
+        let spec = BackendSpec::parse(url, &[]).map_err(|e| BackupError::Usage(e.to_string()))?;
+        let backend =
+            wrap::standard(backends::open(&spec, create)?, CALL_DEADLINE, &spec.settings());
+        Ok(Self { backend, bridge: Bridge::start(2)? })
+    }
+
+    fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackupError> {
+        Ok(self.bridge.block_on(self.backend.names(prefix))?)
+    }
+
+    fn root_of(&self, name: &str) -> Result<Option<Cid>, BackupError> {
+        let name = format!("{PREFIX}{name}");
+        Ok(self.names(&name)?.into_iter().find(|(found, _)| *found == name).map(|(_, root)| root))
+    }
+
+    async fn block(&self, cid: Cid) -> Result<Bytes, BackupError> {
+        let block = match self.backend.get(&cid, None).await {
+            Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => {
+                return Err(BackupError::Damaged(error.message));
+            }
+            result => Block { cid, data: result? },
+        };
+        if !block.is_intact() {
+            return Err(BackupError::Damaged(format!("block {cid} does not match its hash")));
+        }
+        Ok(block.data)
+    }
+
+    /// Returns the blocks of an object: each node before its children, and the leaves in order.
+    fn blocks(&self, root: Cid) -> Result<Vec<Cid>, BackupError> {
+        let (mut blocks, mut stack) = (Vec::new(), vec![root]);
+        while let Some(id) = stack.pop() {
+            blocks.push(id);
+            if id.codec() != cid::RAW {
+                let node = parse_node(&id, &self.bridge.block_on(self.block(id))?)?;
+                stack.extend(node.children().into_iter().rev());
+            }
+        }
+        Ok(blocks)
+    }
+
+    /// Like [`Self::blocks`], but a damaged object yields only its root.
+    fn known_blocks(&self, root: Cid) -> Result<Vec<Cid>, BackupError> {
+        Ok(catch_damage(self.blocks(root))?.unwrap_or_else(|_| vec![root]))
+    }
+}
+
+impl Store for BackendStore {
+    fn stage(&self) -> Result<NamedTempFile, BackupError> {
+        NamedTempFile::with_prefix("cairn-backup-").map_err(BackupError::at(&std::env::temp_dir()))
+    }
+
+    fn commit(&self, name: &str, file: NamedTempFile) -> Result<(), BackupError> {
+        let mut file = file.into_file();
+        file.rewind()?;
+        let upload = |batch: &[Block]| -> Result<(), BackupError> {
+            Ok(self.bridge.block_on(self.backend.put_many(batch))?)
+        };
+        let mut batch = Vec::new();
+        let link = import_file(&Profile::UNIXFS_V1_2025, &mut file, &mut |cid, data| {
+            if batch.len() == BATCH {
+                upload(&std::mem::take(&mut batch))?;
+            }
+            batch.push(Block { cid, data });
+            Ok(())
+        })?;
+        upload(&batch)?;
+        Ok(self.bridge.block_on(self.backend.put_name(&format!("{PREFIX}{name}"), &link.cid))?)
+    }
+
+    fn get(&self, name: &str) -> Result<File, BackupError> {
+        let missing = || BackupError::Damaged("the object is missing".into());
+        let mut leaves = self.blocks(self.root_of(name)?.ok_or_else(missing)?)?;
+        leaves.retain(|id| id.codec() == cid::RAW);
+        let mut file = self.stage()?.into_file();
+        self.bridge.block_on(async {
+            let mut downloads = stream::iter(leaves).map(|id| self.block(id)).buffered(BATCH);
+            while let Some(data) = downloads.next().await {
+                file.write_all(&data?)?;
+            }
+            Ok::<(), BackupError>(())
+        })?;
+        file.rewind()?;
+        Ok(file)
+    }
+
+    fn list(&self, folder: &str) -> Result<Vec<String>, BackupError> {
+        let prefix = format!("{PREFIX}{folder}/");
+        let names = self.names(&prefix)?;
+        Ok(names.iter().filter_map(|(name, _)| Some(name.strip_prefix(&prefix)?.into())).collect())
+    }
+
+    fn delete(&self, names: &[String]) -> Result<(), BackupError> {
+        let mut unused = Vec::new();
+        for name in names {
+            if let Some(root) = self.root_of(name)? {
+                unused.extend(self.known_blocks(root)?);
+                self.bridge.block_on(self.backend.delete_name(&format!("{PREFIX}{name}")))?;
+            }
+        }
+        // Unencrypted parts can have equal leaves. Every other object contains its own name.
+        if names.iter().any(|name| name.starts_with("parts/")) {
+            let mut shared: HashSet<Cid> = HashSet::new();
+            let candidates: HashSet<Cid> = unused.iter().copied().collect();
+            for (_, root) in self.names(&format!("{PREFIX}parts/"))? {
+                let blocks = self.known_blocks(root)?.into_iter();
+                shared.extend(blocks.filter(|id| candidates.contains(id)));
+            }
+            unused.retain(|id| !shared.contains(id));
+        }
+        // A backend that has a node must have its children, so nodes are deleted first.
+        let (leaves, nodes): (Vec<Cid>, Vec<Cid>) =
+            unused.into_iter().partition(|id| id.codec() == cid::RAW);
+        for node in &nodes {
+            self.bridge.block_on(self.backend.delete(node))?;
+        }
+        let mut batches = leaves.chunks(1024);
+        Ok(batches.try_for_each(|batch| self.bridge.block_on(self.backend.delete_many(batch)))?)
+    }
+
+    fn claim(&self) -> Result<(), BackupError> {
+        if self.names("volumes/")?.iter().any(|(name, _)| name != GC_GUARD) {
+            return Err(BackupError::Usage(format!(
+                "{} is a backend of a volume\nhint: give the backups a folder or bucket of their own",
+                self.backend.location()
+            )));
+        }
+        let guard = Block::raw(Bytes::from_static(GC_GUARD.as_bytes()));
+        self.bridge.block_on(self.backend.put(&guard))?;
+        Ok(self.bridge.block_on(self.backend.put_name(GC_GUARD, &guard.cid))?)
+    }
+
+    fn reclaim(&self) -> Result<(), BackupError> {
+        while self.bridge.block_on(self.backend.compact())? {}
+        Ok(())
+    }
+}

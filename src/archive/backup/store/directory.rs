@@ -1,0 +1,125 @@
+//! A backup target in a directory, with one file per object.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use tempfile::NamedTempFile;
+
+use super::object::Store;
+use crate::archive::backup::error::BackupError;
+use crate::types::printable;
+
+/// The folder of objects that are still being written.
+const STAGING: &str = "tmp";
+
+/// Entries that may exist in a directory that becomes a target.
+const TOLERATED: [&str; 4] = [STAGING, "config", "locks", "lost+found"];
+
+pub(super) struct DirectoryStore {
+    root: PathBuf,
+}
+
+fn sync_directory(path: &Path) -> Result<(), BackupError> {
+    match File::open(path).and_then(|directory| directory.sync_all()) {
+        // Some network filesystems cannot sync a directory.
+        Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(()),
+        result => result.map_err(BackupError::at(path)),
+    }
+}
+
+/// Creates one directory, but never its parents: they may be the mountpoint of an absent disk.
+fn ensure_directory(path: &Path) -> Result<(), BackupError> {
+    match DirBuilder::new().mode(0o700).create(path) {
+        Ok(()) => path.parent().map_or(Ok(()), sync_directory),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        Err(error) => Err(BackupError::at(path)(error)),
+    }
+}
+
+impl DirectoryStore {
+    pub fn open(root: &Path, create: bool) -> Result<Self, BackupError> {
+        let required = if create { root.parent().unwrap_or(root) } else { root };
+        if !required.try_exists().map_err(BackupError::at(required))? {
+            return Err(BackupError::NotFound(format!(
+                "{} does not exist\nhint: check the path, and that its disk is mounted",
+                printable(&required.to_string_lossy())
+            )));
+        }
+        if create {
+            ensure_directory(root)?;
+        }
+        Ok(Self { root: root.to_owned() })
+    }
+
+    fn remove(&self, name: &str) -> Result<(), BackupError> {
+        let path = self.root.join(name);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(BackupError::at(&path)(error)),
+            Ok(()) => path.parent().map_or(Ok(()), sync_directory),
+        }
+    }
+}
+
+impl Store for DirectoryStore {
+    fn stage(&self) -> Result<NamedTempFile, BackupError> {
+        let staging = self.root.join(STAGING);
+        ensure_directory(&staging)?;
+        let file = tempfile::Builder::new().prefix("cairn-").tempfile_in(&staging);
+        file.map_err(BackupError::at(&staging))
+    }
+
+    fn commit(&self, name: &str, file: NamedTempFile) -> Result<(), BackupError> {
+        let path = self.root.join(name);
+        let folder = path.parent().unwrap_or(&self.root);
+        ensure_directory(folder)?;
+        file.as_file().sync_all().map_err(BackupError::at(&path))?;
+        file.persist(&path).map_err(|failed| BackupError::at(&path)(failed.error))?;
+        sync_directory(folder)
+    }
+
+    fn get(&self, name: &str) -> Result<File, BackupError> {
+        let path = self.root.join(name);
+        File::open(&path).map_err(|error| match error.kind() {
+            ErrorKind::NotFound => BackupError::Damaged("the file is missing".into()),
+            _ => BackupError::at(&path)(error),
+        })
+    }
+
+    fn list(&self, folder: &str) -> Result<Vec<String>, BackupError> {
+        let path = self.root.join(folder);
+        let entries = match fs::read_dir(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            result => result.map_err(BackupError::at(&path))?,
+        };
+        let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+        let mut names = names.collect::<io::Result<Vec<_>>>().map_err(BackupError::at(&path))?;
+        // File managers and copy tools leave hidden files of their own.
+        names.retain(|name| !name.starts_with('.'));
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    fn delete(&self, names: &[String]) -> Result<(), BackupError> {
+        names.iter().try_for_each(|name| self.remove(name))
+    }
+
+    fn claim(&self) -> Result<(), BackupError> {
+        match self.list("")?.iter().find(|name| !TOLERATED.contains(&name.as_str())) {
+            Some(name) => Err(BackupError::Usage(format!(
+                "{} is neither empty nor a backup target: it holds `{}`\nhint: name a new \
+                 directory inside it",
+                printable(&self.root.to_string_lossy()),
+                printable(name)
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    fn reclaim(&self) -> Result<(), BackupError> {
+        let mut staged = self.list(STAGING)?.into_iter().filter(|name| name.starts_with("cairn-"));
+        staged.try_for_each(|name| self.remove(&format!("{STAGING}/{name}")))
+    }
+}

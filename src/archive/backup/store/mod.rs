@@ -1,0 +1,53 @@
+//! Named objects in a backup target: files in a directory, or `UnixFS` files on a backend.
+
+mod backend;
+mod directory;
+mod object;
+
+use std::fmt;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+pub(super) use self::object::Store;
+use super::error::BackupError;
+use crate::backends::BackendSpec;
+use crate::types::printable;
+
+/// The address of a backup target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Location {
+    /// An absolute path.
+    Directory(PathBuf),
+    /// A backend URL.
+    Backend(String),
+}
+
+impl Location {
+    /// Parses a path or a backend URL. A `file://` URL means the same as its path.
+    pub fn parse(text: &str) -> Result<Self, BackupError> {
+        let usage = |error: &dyn fmt::Display| BackupError::Usage(error.to_string());
+        let url = BackendSpec::absolute_url(text).map_err(|error| usage(&error))?;
+        let spec = BackendSpec::parse(&url, &[]).map_err(|error| usage(&error))?;
+        Ok(spec.path().map_or(Self::Backend(url), Self::Directory))
+    }
+
+    /// Opens the target's storage. With `create`, a missing directory or prefix is created.
+    pub(super) fn open(&self, create: bool) -> Result<Box<dyn Store>, BackupError> {
+        Ok(match self {
+            Self::Directory(path) => Box::new(directory::DirectoryStore::open(path, create)?),
+            Self::Backend(url) => Box::new(backend::BackendStore::open(url, create)?),
+        })
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(path) => f.write_str(&printable(&path.to_string_lossy())),
+            // The query is left out, because it may name credentials.
+            Self::Backend(url) => f.write_str(&printable(url.split('?').next().unwrap_or(url))),
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! The operations that a backup target's storage provides.
+
+use std::fs::File;
+use std::io::Write;
+
+use tempfile::NamedTempFile;
+
+use crate::archive::backup::error::BackupError;
+
+/// A set of immutable objects named `FOLDER/NAME`.
+pub(crate) trait Store: Send + Sync {
+    /// Returns a temporary file to fill and pass to [`Store::commit`].
+    fn stage(&self) -> Result<NamedTempFile, BackupError>;
+
+    /// Stores `file` as `name`, atomically and durably.
+    fn commit(&self, name: &str, file: NamedTempFile) -> Result<(), BackupError>;
+
+    /// Opens an object. A missing one is `Damaged`; an unreachable store is another error.
+    fn get(&self, name: &str) -> Result<File, BackupError>;
+
+    /// Returns the sorted names in `folder`, without the folder.
+    fn list(&self, folder: &str) -> Result<Vec<String>, BackupError>;
+
+    /// Durably deletes objects in order. Missing ones are ignored.
+    fn delete(&self, names: &[String]) -> Result<(), BackupError>;
+
+    /// Fails if the storage holds anything else, and otherwise prepares it for backups.
+    fn claim(&self) -> Result<(), BackupError>;
+
+    /// Frees the space of interrupted writes and deleted objects. Needs the exclusive lock.
+    fn reclaim(&self) -> Result<(), BackupError>;
+
+    /// Stores a small object.
+    fn put(&self, name: &str, data: &[u8]) -> Result<(), BackupError> {
+        let mut file = self.stage()?;
+        file.write_all(data)?;
+        self.commit(name, file)
+    }
+
+    /// Stores an object whose only meaning is that it exists.
+    fn put_marker(&self, name: &str) -> Result<(), BackupError> {
+        self.put(name, format!("{name}\n").as_bytes())
+    }
+}
