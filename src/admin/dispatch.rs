@@ -18,6 +18,7 @@ const GROUPS: &[&[Registered]] = &[
     backend::membership::OPERATIONS,
     backend::migration::OPERATIONS,
     backend::self_test::OPERATIONS,
+    backup::create::OPERATIONS,
     backup::transfer::OPERATIONS,
     checkpoint::OPERATIONS,
     conflict::OPERATIONS,

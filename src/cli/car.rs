@@ -51,6 +51,12 @@ pub(super) fn export(
             format!("Root CID: {}", exported.cid),
         ];
         output.lines(&exported, &lines);
+        if exported.unrestored_rules > 0 {
+            output.note(&format!(
+                "an import does not restore the tree's {}; `cairn backup` keeps them",
+                counted(exported.unrestored_rules, "policy or quota", "policy and quota settings")
+            ));
+        }
     }
     Ok(())
 }

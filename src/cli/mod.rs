@@ -6,6 +6,7 @@
 
 mod args;
 mod backend;
+mod backup;
 mod car;
 mod cid;
 mod client;

@@ -12,6 +12,7 @@ use super::backend::command::BackendVerb;
 use super::backend::heal::Heal;
 use super::backend::loss::SimulateLoss;
 use super::backend::migrate::Migrate;
+use super::backup::args::BackupVerb;
 use super::car::CarVerb;
 use super::http::TokenVerb;
 use super::output::Output;
@@ -183,6 +184,11 @@ pub(super) enum Verb {
     Quota {
         #[command(subcommand)]
         verb: QuotaVerb,
+    },
+    /// Create, verify, restore and prune incremental backups.
+    Backup {
+        #[command(subcommand)]
+        verb: BackupVerb,
     },
     /// Export a file or directory to a CAR archive.
     #[command(
@@ -383,6 +389,7 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
         Verb::Queue { verb } => super::queue::queue(verb, &output),
         Verb::Snapshot { verb } => super::snapshot::snapshot(verb, &output),
         Verb::Quota { verb } => super::quota::quota(verb, &output),
+        Verb::Backup { verb } => super::backup::command::backup(verb, &output),
         Verb::Export { path, output: file, car_version, metadata, volume } => {
             super::car::export(&path, &file, car_version, metadata, volume, &output)
         }

@@ -1,4 +1,4 @@
-//! Detects that the client of a running import has exited or that the volume is closing.
+//! Detects that the client of a running import or backup has exited or that the volume is closing.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,20 +25,25 @@ impl Interruption {
         Self { lock: volume.dir.join("lock"), client, next_probe: Mutex::new(Instant::now()) }
     }
 
-    /// Fails once the work should stop. Cheap enough to call for every block and entry.
-    pub fn check(&self) -> io::Result<()> {
+    /// Returns why the work should stop, if so. Cheap enough to call for every block and entry.
+    pub fn cause(&self) -> io::Result<Option<&'static str>> {
         let (mut next_probe, now) = (self.next_probe.lock(), Instant::now());
         if now < *next_probe {
-            return Ok(());
+            return Ok(None);
         }
-        let cause = if self.client.as_ref().is_some_and(|path| path.read_link().is_err()) {
-            "its client exited"
-        } else if std::fs::read_to_string(&self.lock)?.split_whitespace().nth(1) == Some("ending") {
-            "the volume is being unmounted"
-        } else {
-            *next_probe = now + INTERVAL;
-            return Ok(());
-        };
+        if self.client.as_ref().is_some_and(|path| path.read_link().is_err()) {
+            return Ok(Some("its client exited"));
+        }
+        if std::fs::read_to_string(&self.lock)?.split_whitespace().nth(1) == Some("ending") {
+            return Ok(Some("the volume is being unmounted"));
+        }
+        *next_probe = now + INTERVAL;
+        Ok(None)
+    }
+
+    /// Fails once an import should stop.
+    pub fn check(&self) -> io::Result<()> {
+        let Some(cause) = self.cause()? else { return Ok(()) };
         tracing::info!(cause, "an import was interrupted");
         Err(io::Error::other(format!(
             "the import was interrupted because {cause}; nothing was imported, so run it again"

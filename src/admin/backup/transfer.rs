@@ -12,7 +12,7 @@ use crate::archive::{
     self, Allowance, Archive, ArchiveError, ExportReport, ImportNode, Step, Tree,
 };
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
-use crate::metadata::{Change, NewNode, SetAttributes};
+use crate::metadata::{Change, NewNode, SetAttributes, TreeView};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::archive::{
@@ -76,8 +76,10 @@ impl Operation for Export {
         volume.vfs.forget_directory_cids();
         let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &display_path))?;
         let mut roots = vec![link.cid];
+        let mut unrestored_rules = 0;
         if metadata {
             let rows = subtree_rows(volume, ino)?;
+            unrestored_rules = count_rules(volume, &rows)?;
             let spool = Spool::new(&volume.dir).map_err(failed)?;
             let (root, blocks) =
                 archive::encode_metadata(&rows, spool.path()).map_err(archive_error)?;
@@ -92,6 +94,7 @@ impl Operation for Export {
             blocks: report.blocks,
             bytes: report.bytes,
             car_version: version,
+            unrestored_rules,
         })
     }
 }
@@ -212,6 +215,20 @@ fn write(
         }
         _ => Ok(report),
     }
+}
+
+/// Counts the policies and quotas of the inodes among `rows`.
+fn count_rules(volume: &Volume, rows: &[Change]) -> Result<u64, Error> {
+    let view = TreeView::of(&volume.namespace).map_err(failed)?;
+    let mut count = 0;
+    for row in rows {
+        if let Change::Inode(ino, Some(inode)) = row {
+            let is_directory = inode.kind == FileKind::Directory;
+            let has_quota = is_directory && view.quota(*ino).map_err(failed)?.is_some();
+            count += u64::from(!inode.policy.is_empty()) + u64::from(has_quota);
+        }
+    }
+    Ok(count)
 }
 
 /// Returns the metadata rows of the subtree rooted at `top`.

@@ -18,8 +18,8 @@ use crate::protocol::failure::Failure;
 /// Command names that are accepted in place of each other.
 const SYNONYMS: [[&str; 2]; 3] = [["ls", "list"], ["rm", "remove"], ["umount", "unmount"]];
 
-/// Commands that do not work on a volume.
-pub(crate) const WITHOUT_VOLUME: [&str; 4] = ["car", "completions", "man", "version"];
+/// Commands that take no positional volume. Of `backup`, only `create` uses one, named by its path.
+pub(crate) const WITHOUT_VOLUME: [&str; 5] = ["backup", "car", "completions", "man", "version"];
 
 /// ID of the positional argument that stands for `--volume`.
 const POSITIONAL_VOLUME: &str = "positional_volume";

@@ -20,7 +20,17 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ),
     (
         "Backup and recovery",
-        &["snapshot", "trash", "export", "import", "car", "checkpoint", "recover", "conflict"],
+        &[
+            "backup",
+            "snapshot",
+            "trash",
+            "export",
+            "import",
+            "car",
+            "checkpoint",
+            "recover",
+            "conflict",
+        ],
     ),
     (
         "Maintenance",

@@ -92,6 +92,9 @@ pub(crate) struct ExportedTree {
     /// Bytes written.
     pub bytes: u64,
     pub car_version: u8,
+    /// With `metadata`, the number of policies and quotas in the tree. An import restores none.
+    #[serde(default)]
+    pub unrestored_rules: u64,
 }
 
 /// The response to [`Import`].

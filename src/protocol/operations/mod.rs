@@ -2,6 +2,7 @@
 
 pub(crate) mod archive;
 pub(crate) mod backend;
+pub(crate) mod backup;
 pub(crate) mod conflict;
 pub(crate) mod daemon;
 pub(crate) mod files;

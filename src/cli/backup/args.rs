@@ -1,0 +1,315 @@
+//! The arguments of `cairn backup`, and the keys that they name.
+
+use std::io::Read;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+
+use crate::archive::backup::keys::Credentials;
+use crate::archive::backup::repository::{Access, Repository};
+use crate::archive::backup::restore::OnConflict;
+use crate::archive::backup::retention::Retention;
+use crate::archive::backup::{Compression, Location};
+use crate::cli::args::path::expand_home;
+use crate::cli::output::shown;
+use crate::protocol::failure::{Failure, usage};
+use crate::types::ByteSize;
+use crate::types::input::duration::parse_duration;
+
+const PASSPHRASE_VARIABLE: &str = "CAIRN_BACKUP_PASSPHRASE";
+const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackupVerb {
+    /// Back up a directory as it is at one moment.
+    ///
+    /// Only blocks that the target lacks are written. An interrupted backup is not listed, and the
+    /// next one continues it.
+    #[command(
+        after_help = "Examples:\n  cairn backup create ~/data --to /mnt/usb/backups\n  cairn backup create ~/data/thesis --to s3://bucket/backups --encrypt-to age1...\n  cairn backup create / --volume ~/volume --to /mnt/usb/backups     (need not be mounted)"
+    )]
+    Create(Create),
+    /// List the backups of a target, oldest first.
+    Ls(Target),
+    /// Read the archives, and report the files and backups that damage affects.
+    ///
+    /// Damaged parts are marked, so that the next backup stores their data again. Missing indexes
+    /// are rebuilt.
+    Verify {
+        #[command(flatten)]
+        target: Target,
+        /// Read only this share of the file data, chosen at random, such as 5%.
+        #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
+        sample: Option<f64>,
+    },
+    /// Restore a backup into a directory or a mount; needs no volume.
+    ///
+    /// Files that are already right are skipped, so running it again continues an interrupted
+    /// restore. Policies and quotas are restored into a mount.
+    #[command(
+        after_help = "Examples:\n  cairn backup restore --from /mnt/usb/backups --to ~/restored\n  cairn backup restore --from /mnt/usb/backups --to ~/data --at 2d --include thesis --on-conflict rename"
+    )]
+    Restore(Restore),
+    /// Remove the backups that no rule keeps, and free unused space.
+    ///
+    /// Without rules, every backup is kept. The rules apply to each directory's backups separately.
+    #[command(
+        after_help = "Example:\n  cairn backup prune --from /mnt/usb/backups --keep-daily 7 --keep-monthly 12 --dry-run"
+    )]
+    Prune(Prune),
+    /// Restore a backup into a temporary directory, check every file, and delete it again.
+    Drill {
+        #[command(flatten)]
+        target: Target,
+        /// Backup ID, or the newest backup at or before a time [default: the newest].
+        #[arg(long, value_name = "TIME|ID")]
+        at: Option<String>,
+        /// Directory with free space for the whole backup [default: $TMPDIR, else /tmp].
+        #[arg(long, value_name = "DIR")]
+        scratch: Option<PathBuf>,
+    },
+    /// Protect a backup from being pruned or removed.
+    Hold(OneBackup),
+    /// End the protection of a held backup.
+    Release(OneBackup),
+    /// Remove one backup; the next prune frees its space.
+    Rm(OneBackup),
+    /// Remove the locks of commands that have ended on other machines.
+    Unlock {
+        /// Directory or backend URL that holds the backups.
+        #[arg(long, value_name = "TARGET")]
+        from: String,
+    },
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(super) enum CompressionArgument {
+    Zstd,
+    Gzip,
+    None,
+}
+
+impl From<CompressionArgument> for Compression {
+    fn from(argument: CompressionArgument) -> Self {
+        match argument {
+            CompressionArgument::Zstd => Self::Zstd,
+            CompressionArgument::Gzip => Self::Gzip,
+            CompressionArgument::None => Self::None,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(super) enum ConflictArgument {
+    Fail,
+    Skip,
+    Overwrite,
+    Rename,
+}
+
+impl From<ConflictArgument> for OnConflict {
+    fn from(argument: ConflictArgument) -> Self {
+        match argument {
+            ConflictArgument::Fail => Self::Fail,
+            ConflictArgument::Skip => Self::Skip,
+            ConflictArgument::Overwrite => Self::Overwrite,
+            ConflictArgument::Rename => Self::Rename,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    /// Directory in a mount (with --volume, relative to the volume root).
+    pub(super) path: PathBuf,
+    /// Directory or backend URL to keep the backups in; not a backend of a volume.
+    #[arg(long, value_name = "TARGET")]
+    pub(super) to: String,
+    /// Write every block again instead of reusing those in the target.
+    #[arg(long)]
+    pub(super) full: bool,
+    /// Compression of the new parts.
+    #[arg(long, value_name = "METHOD", default_value = "zstd", ignore_case = true)]
+    pub(super) compress: CompressionArgument,
+    /// Maximum size of a part [default: 64MiB].
+    #[arg(long, value_name = "SIZE")]
+    pub(super) split: Option<ByteSize>,
+    /// Include only the files that this backend holds, and record their other backends.
+    #[arg(long, value_name = "ID")]
+    pub(super) backend: Option<String>,
+    #[command(flatten)]
+    pub(super) keys: KeyArguments,
+    #[arg(from_global)]
+    pub(super) volume: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Restore {
+    #[command(flatten)]
+    pub(super) target: Target,
+    /// Directory to restore into; created if it does not exist.
+    #[arg(long, value_name = "DEST")]
+    pub(super) to: PathBuf,
+    /// Backup ID, or the newest backup at or before a time [default: the newest].
+    #[arg(long, value_name = "TIME|ID")]
+    pub(super) at: Option<String>,
+    /// Restore only this path, relative to the directory that was backed up; can be repeated.
+    #[arg(long, value_name = "PATH")]
+    pub(super) include: Vec<PathBuf>,
+    /// Restore the files at or below this path first; can be repeated.
+    #[arg(long, value_name = "PATH")]
+    pub(super) priority: Vec<PathBuf>,
+    /// Action for an existing file that differs: stop before writing anything, keep it, replace it,
+    /// or restore beside it as NAME.restored.
+    #[arg(long, value_name = "ACTION", default_value = "fail", ignore_case = true)]
+    pub(super) on_conflict: ConflictArgument,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Prune {
+    #[command(flatten)]
+    pub(super) target: Target,
+    /// Keep the newest N backups.
+    #[arg(long, value_name = "N", value_parser = parse_keep)]
+    keep_last: Option<u32>,
+    /// Keep the newest backup of each of the last N hours that have one.
+    #[arg(long, value_name = "N", value_parser = parse_keep)]
+    keep_hourly: Option<u32>,
+    /// The same for days, in the local time zone.
+    #[arg(long, value_name = "N", value_parser = parse_keep)]
+    keep_daily: Option<u32>,
+    /// The same for weeks, which start on Monday.
+    #[arg(long, value_name = "N", value_parser = parse_keep)]
+    keep_weekly: Option<u32>,
+    /// The same for months.
+    #[arg(long, value_name = "N", value_parser = parse_keep)]
+    keep_monthly: Option<u32>,
+    /// The same for years.
+    #[arg(long, value_name = "N", value_parser = parse_keep)]
+    keep_yearly: Option<u32>,
+    /// Keep every backup that is at most this much older than the newest, such as 30d.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    keep_within: Option<Duration>,
+    /// Show the decisions and delete nothing.
+    #[arg(long)]
+    pub(super) dry_run: bool,
+}
+
+impl Prune {
+    pub(super) fn retention(&self) -> Retention {
+        Retention {
+            last: self.keep_last.unwrap_or(0),
+            hourly: self.keep_hourly.unwrap_or(0),
+            daily: self.keep_daily.unwrap_or(0),
+            weekly: self.keep_weekly.unwrap_or(0),
+            monthly: self.keep_monthly.unwrap_or(0),
+            yearly: self.keep_yearly.unwrap_or(0),
+            within: self.keep_within,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct OneBackup {
+    /// Backup ID, as `cairn backup ls` shows it.
+    pub(super) id: String,
+    #[command(flatten)]
+    pub(super) target: Target,
+}
+
+/// An existing target with its keys.
+#[derive(Debug, Args)]
+pub(crate) struct Target {
+    /// Directory or backend URL that holds the backups.
+    #[arg(long, value_name = "TARGET")]
+    from: String,
+    #[command(flatten)]
+    keys: KeyArguments,
+}
+
+impl Target {
+    pub(super) fn open(&self) -> Result<Repository, Failure> {
+        Ok(Repository::open(&Location::parse(&self.from)?, &self.keys.read()?, Access::Read)?)
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct KeyArguments {
+    /// Public age key that the target is encrypted to; can be repeated.
+    #[arg(long, value_name = "AGE_RECIPIENT", help_heading = "Encryption")]
+    encrypt_to: Vec<String>,
+    /// File with a private age key, as `age-keygen` writes it.
+    #[arg(long, value_name = "FILE", help_heading = "Encryption")]
+    identity: Option<PathBuf>,
+    #[arg(
+        long,
+        value_name = "FILE",
+        help_heading = "Encryption",
+        conflicts_with_all = ["encrypt_to", "identity"],
+        help = "File whose first line is the target's passphrase [default: $CAIRN_BACKUP_PASSPHRASE]"
+    )]
+    passphrase_file: Option<PathBuf>,
+}
+
+fn read_key_file(path: &Path) -> Result<String, Failure> {
+    let path = expand_home(path.to_owned()).map_err(usage)?;
+    let mut text = String::new();
+    std::fs::File::open(&path)
+        .and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text))
+        .map_err(|error| usage(format!("cannot read {}: {error}", shown(&path))))?;
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
+}
+
+impl KeyArguments {
+    pub fn read(&self) -> Result<Credentials, Failure> {
+        let recipients: Vec<String> = self.encrypt_to.iter().map(|key| key.trim().into()).collect();
+        let mut identities = Vec::new();
+        if let Some(path) = &self.identity {
+            let text = read_key_file(path)?;
+            let lines = text.lines().map(str::trim);
+            identities
+                .extend(lines.filter(|l| !l.is_empty() && !l.starts_with('#')).map(Into::into));
+            if identities.is_empty() {
+                return Err(usage(format!("{} has no private key", shown(path))));
+            }
+        }
+        let passphrase = match &self.passphrase_file {
+            Some(path) => Some(read_key_file(path)?.lines().next().unwrap_or_default().to_owned()),
+            None if !recipients.is_empty() || !identities.is_empty() => None,
+            None => match std::env::var(PASSPHRASE_VARIABLE) {
+                Err(std::env::VarError::NotUnicode(_)) => {
+                    return Err(usage(format!("{PASSPHRASE_VARIABLE} is not valid UTF-8")));
+                }
+                value => value.ok(),
+            },
+        };
+        // An empty variable is usually a failed `$(...)`, which must not turn encryption off.
+        if passphrase.as_deref() == Some("") {
+            return Err(usage("the passphrase is empty"));
+        }
+        Ok(Credentials { recipients, identities, passphrase })
+    }
+}
+
+/// Converts a path in a backup to its stored form, without `.` and leading or trailing slashes.
+pub(super) fn path_in_backup(path: &Path) -> Vec<u8> {
+    let parts =
+        path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
+    parts.collect::<PathBuf>().into_os_string().into_vec()
+}
+
+fn parse_keep(text: &str) -> Result<u32, String> {
+    let count = text.trim().parse().ok().filter(|count| *count > 0);
+    count.ok_or_else(|| "expected a whole number of at least 1".to_owned())
+}
+
+/// Parses `5%` into 0.05. The sign is required, because `0.5` could mean a half or half a percent.
+fn parse_percent(text: &str) -> Result<f64, String> {
+    let number = text.trim().strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
+    let number = number.filter(|number| *number > 0.0 && *number <= 100.0);
+    number
+        .map(|number| number / 100.0)
+        .ok_or_else(|| "expected a percentage, such as 5%".to_owned())
+}

@@ -1,0 +1,229 @@
+//! Runs the `cairn backup` commands. Only `create` uses a volume.
+
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+
+use super::args::{BackupVerb, Create, OneBackup, Restore, path_in_backup};
+use super::text;
+use crate::archive::backup::error::BackupError;
+use crate::archive::backup::manifest::Manifest;
+use crate::archive::backup::repository::Repository;
+use crate::archive::backup::restore::{Restored, drill};
+use crate::archive::backup::{Location, Progress, check, create, prune, restore};
+use crate::backends::{BackendSpec, public_warning};
+use crate::cli::args::path::expand_home;
+use crate::cli::client::Target;
+use crate::cli::output::{Output, shown};
+use crate::metadata::QuotaLimits;
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::operations::backup::CreateBackup;
+use crate::protocol::operations::quota::SetQuota;
+use crate::runtime::{Clock, SystemClock};
+use crate::types::input::time::parse_time;
+use crate::types::{counted, printable};
+
+/// Number of steps between updates of the progress display.
+const PROGRESS_EVERY: u64 = 16;
+
+/// The output of the commands that change one backup.
+#[derive(Serialize)]
+struct Changed<'c> {
+    id: &'c str,
+    state: &'static str,
+}
+
+#[derive(Serialize)]
+struct Unlocked {
+    removed_locks: u64,
+}
+
+fn with_progress<T>(
+    output: &Output,
+    work: impl FnOnce(Progress<'_>) -> Result<T, BackupError>,
+) -> Result<T, Failure> {
+    let (mut display, mut steps) = (output.progress(), 0u64);
+    Ok(work(&mut |what, done, total| {
+        if steps.is_multiple_of(PROGRESS_EVERY) {
+            display.show(&ProgressReport { what: what.into(), done, total });
+        }
+        steps += 1;
+        Ok(())
+    })?)
+}
+
+/// Returns the backup that `--at` selects.
+fn select(target: &Repository, at: Option<&str>) -> Result<Manifest, Failure> {
+    let Some(at) = at.map(str::trim).filter(|at| *at != "latest") else {
+        return Ok(target.newest(None)?);
+    };
+    match (target.head(at), parse_time(at, SystemClock.now())) {
+        (Ok(head), _) => head.manifest.map_err(|reason| {
+            Failure::new(ErrorCode::Damaged, format!("{} is damaged: {reason}", printable(at)))
+        }),
+        (Err(BackupError::NotFound(_)), Ok(time)) => Ok(target.newest(Some(time))?),
+        (Err(BackupError::NotFound(_)), Err(reason)) => Err(Failure::new(
+            ErrorCode::NotFound,
+            format!(
+                "--at is neither a backup's ID nor a time: {reason}\nhint: `cairn backup ls` lists \
+                 the IDs"
+            ),
+        )),
+        (Err(error), _) => Err(error.into()),
+    }
+}
+
+fn create(arguments: Create, output: &Output) -> Result<(), Failure> {
+    let (volume, path) = Target::of_path_in(&arguments.path, arguments.volume)?;
+    let (target, credentials) = (Location::parse(&arguments.to)?, arguments.keys.read()?);
+    if let Location::Backend(url) = &target
+        && credentials.is_empty()
+        && let Some(warning) = public_warning(&BackendSpec::parse(url, &[]).map_err(usage)?)
+    {
+        output.note(&warning);
+    }
+    let options = create::Options {
+        full: arguments.full,
+        compression: arguments.compress.into(),
+        split: arguments.split.map(|size| size.0),
+    };
+    let backend = arguments.backend;
+    let request = CreateBackup { path, target, backend, options, credentials };
+    let created = volume.call(&request, output)?;
+    output.lines(&created, &text::created(&created, &request.target));
+    if created.unreadable.count > 0 {
+        return Err(Failure::new(
+            ErrorCode::Damaged,
+            format!(
+                "the backup is incomplete: {} could not be read from the volume\nhint: check \
+                 `cairn status`, then back up again",
+                counted(created.unreadable.count, "file", "files")
+            ),
+        ));
+    }
+    Ok(())
+}
+
+/// Returns whether a path, which need not exist, is in a Cairn mount.
+fn is_in_mount(path: &Path) -> Result<bool, Failure> {
+    let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
+    Ok(existing.map(|path| Target::try_of_path(&path)).transpose()?.flatten().is_some())
+}
+
+fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<(), Failure> {
+    let QuotaLimits { bytes, inodes } = limits.parse().map_err(failed)?;
+    let (volume, path) = Target::of_path(&directory.canonicalize().map_err(failed)?)?;
+    volume.call(&SetQuota { path, bytes, inodes }, output).map(drop)
+}
+
+fn restore(arguments: Restore, output: &Output) -> Result<(), Failure> {
+    let target = arguments.target.open()?;
+    let manifest = select(&target, arguments.at.as_deref())?;
+    let destination = expand_home(arguments.to).map_err(usage)?;
+    let destination = std::path::absolute(destination).map_err(usage)?;
+    let inner = |paths: &[PathBuf]| paths.iter().map(|path| path_in_backup(path)).collect();
+    let options = restore::Options {
+        include: inner(&arguments.include),
+        priority: inner(&arguments.priority),
+        on_conflict: arguments.on_conflict.into(),
+        into_mount: is_in_mount(&destination)?,
+        ..restore::Options::new(destination)
+    };
+    let mut restored =
+        with_progress(output, |progress| restore::restore(&target, &manifest, &options, progress))?;
+    for (directory, limits) in std::mem::take(&mut restored.quotas) {
+        if let Err(error) = set_quota(&directory, &limits, output) {
+            let reason = format!("cannot set the quota: {error}");
+            restored.warnings.add(shown(&directory).as_bytes(), reason);
+        }
+    }
+    output.lines(&restored, &text::restored(&restored, &manifest, &options.destination));
+    restore_outcome(&restored)
+}
+
+fn restore_outcome(restored: &Restored) -> Result<(), Failure> {
+    let paths = |count| counted(count, "path", "paths");
+    if restored.damaged.count > 0 {
+        return Err(Failure::new(
+            ErrorCode::Damaged,
+            format!(
+                "the backup cannot supply {}; everything else was restored\nhint: `cairn backup \
+                 verify` shows which other backups are whole",
+                paths(restored.damaged.count)
+            ),
+        ));
+    }
+    if restored.failed.count > 0 {
+        return Err(failed(format!("{} could not be restored", paths(restored.failed.count))));
+    }
+    Ok(())
+}
+
+fn change(
+    backup: &OneBackup,
+    state: &'static str,
+    output: &Output,
+    apply: impl FnOnce(&Repository, &str) -> Result<(), BackupError>,
+) -> Result<(), Failure> {
+    let id = backup.id.trim();
+    apply(&backup.target.open()?, id)?;
+    output.sentence(&Changed { id, state }, &format!("Backup {} is {state}.", printable(id)));
+    Ok(())
+}
+
+pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<(), Failure> {
+    match verb {
+        BackupVerb::Create(arguments) => create(arguments, output),
+        BackupVerb::Ls(target) => {
+            let listed = text::Listed::of(target.open()?.heads()?);
+            output.lines(&listed, &listed.lines());
+            Ok(())
+        }
+        BackupVerb::Verify { target, sample } => {
+            let (target, fraction) = (target.open()?, sample.unwrap_or(1.0));
+            let verified =
+                with_progress(output, |progress| check::verify(&target, fraction, progress))?;
+            output.lines(&verified, &text::verified(&verified));
+            if verified.is_sound() {
+                return Ok(());
+            }
+            Err(Failure::new(
+                ErrorCode::Damaged,
+                "the target is damaged\nhint: `cairn backup create` stores again whatever the \
+                 volume still has, and `cairn backup prune` then removes the damaged parts",
+            ))
+        }
+        BackupVerb::Restore(arguments) => restore(arguments, output),
+        BackupVerb::Prune(arguments) => {
+            let (target, rules) = (arguments.target.open()?, arguments.retention());
+            let pruned = with_progress(output, |progress| {
+                prune::prune(&target, &rules, arguments.dry_run, progress)
+            })?;
+            output.lines(&pruned, &text::pruned(&pruned));
+            Ok(())
+        }
+        BackupVerb::Drill { target, at, scratch } => {
+            let target = target.open()?;
+            let manifest = select(&target, at.as_deref())?;
+            let scratch = expand_home(scratch.unwrap_or_else(std::env::temp_dir)).map_err(usage)?;
+            let drilled =
+                with_progress(output, |progress| drill(&target, &manifest, &scratch, progress))?;
+            output.lines(&drilled, &text::drilled(&drilled));
+            restore_outcome(&drilled)
+        }
+        BackupVerb::Hold(one) => {
+            change(&one, "held", output, |target, id| target.set_hold(id, true))
+        }
+        BackupVerb::Release(one) => {
+            change(&one, "released", output, |target, id| target.set_hold(id, false))
+        }
+        BackupVerb::Rm(one) => change(&one, "removed", output, Repository::remove),
+        BackupVerb::Unlock { from } => {
+            let removed_locks = Repository::unlock(&Location::parse(&from)?)?;
+            let sentence = format!("Removed {}.", counted(removed_locks, "lock", "locks"));
+            output.sentence(&Unlocked { removed_locks }, &sentence);
+            Ok(())
+        }
+    }
+}

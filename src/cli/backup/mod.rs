@@ -1,0 +1,5 @@
+//! `cairn backup`: creates, lists, verifies, restores and prunes backups.
+
+pub(super) mod args;
+pub(super) mod command;
+mod text;

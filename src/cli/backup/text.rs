@@ -1,0 +1,226 @@
+//! The output of the `cairn backup` commands.
+
+use std::path::Path;
+
+use serde::Serialize;
+
+use crate::archive::backup::Location;
+use crate::archive::backup::check::Verified;
+use crate::archive::backup::create::Created;
+use crate::archive::backup::manifest::{Manifest, Problems};
+use crate::archive::backup::prune::Pruned;
+use crate::archive::backup::repository::Head;
+use crate::archive::backup::restore::Restored;
+use crate::cli::output::{or_dash, shown};
+use crate::cli::table::Table;
+use crate::types::input::time::local_time;
+use crate::types::{ByteSize, counted, grouped, printable};
+
+/// Number of paths that the text shows per list. JSON has more.
+const SHOWN_PATHS: usize = 20;
+
+fn created_at(manifest: &Manifest) -> String {
+    let time = jiff::Timestamp::from_second(manifest.created.seconds);
+    time.unwrap_or_default().to_string()
+}
+
+/// Appends a titled list of paths, unless it is empty.
+fn add_problems(lines: &mut Vec<String>, title: &str, problems: &Problems) {
+    if problems.count == 0 {
+        return;
+    }
+    lines.push(format!("{title} ({}):", grouped(problems.count)));
+    let shown = problems.first.iter().take(SHOWN_PATHS);
+    lines
+        .extend(shown.map(|problem| format!("  {}: {}", problem.path, printable(&problem.reason))));
+    if problems.count > SHOWN_PATHS as u64 {
+        lines.push(format!("  and {} more", grouped(problems.count - SHOWN_PATHS as u64)));
+    }
+}
+
+/// A row of `cairn backup ls`. A damaged backup has only its ID and the reason.
+#[derive(Default, Serialize)]
+struct ListedBackup {
+    id: String,
+    held: bool,
+    damage: Option<String>,
+    created: Option<String>,
+    volume: Option<String>,
+    path: Option<String>,
+    backend: Option<String>,
+    cid: Option<String>,
+    files: Option<u64>,
+    bytes: Option<u64>,
+    unreadable_files: Option<u64>,
+}
+
+/// The output of `cairn backup ls`.
+#[derive(Serialize)]
+pub(super) struct Listed {
+    backups: Vec<ListedBackup>,
+}
+
+impl Listed {
+    pub fn of(heads: Vec<Head>) -> Self {
+        let row = |Head { id, held, manifest, .. }| match manifest {
+            Err(reason) => {
+                ListedBackup { id, held, damage: Some(reason), ..ListedBackup::default() }
+            }
+            Ok(manifest) => ListedBackup {
+                id,
+                held,
+                damage: None,
+                created: Some(created_at(&manifest)),
+                volume: Some(manifest.volume),
+                path: Some(manifest.path),
+                backend: manifest.backend,
+                cid: manifest.root.cid,
+                files: Some(manifest.files),
+                bytes: Some(manifest.bytes),
+                unreadable_files: Some(manifest.unreadable_files),
+            },
+        };
+        Self { backups: heads.into_iter().map(row).collect() }
+    }
+
+    pub fn lines(&self) -> Vec<String> {
+        if self.backups.is_empty() {
+            return vec!["The target has no backups.".into()];
+        }
+        let mut table =
+            Table::new(&["ID", "CREATED", "FILES", "SIZE", "PATH", "NOTE"]).right_align(&[2, 3]);
+        for backup in &self.backups {
+            let unreadable = backup.unreadable_files.filter(|count| *count > 0);
+            let notes = [
+                backup.held.then(|| "held".to_owned()),
+                backup.backend.as_ref().map(|id| format!("backend {id}")),
+                unreadable.map(|count| format!("lacks {}", counted(count, "file", "files"))),
+                backup.damage.as_ref().map(|reason| format!("damaged: {reason}")),
+            ];
+            table.row(vec![
+                printable(&backup.id),
+                or_dash(backup.created.as_deref().map(local_time)),
+                or_dash(backup.files.map(grouped)),
+                or_dash(backup.bytes.map(ByteSize)),
+                or_dash(backup.path.as_ref()),
+                printable(&notes.into_iter().flatten().collect::<Vec<_>>().join(", ")),
+            ]);
+        }
+        table.lines()
+    }
+}
+
+pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
+    let mut lines = vec![
+        format!(
+            "Backed up {} ({}, {}) as {}.",
+            created.path,
+            counted(created.files, "file", "files"),
+            ByteSize(created.bytes),
+            created.id
+        ),
+        format!(
+            "Wrote {} to {target}, {}.",
+            ByteSize(created.written_bytes),
+            if created.encrypted { "encrypted" } else { "not encrypted" }
+        ),
+    ];
+    if created.unknown_parts > 0 {
+        lines.push(format!(
+            "{} could not be reused without the private key; pass --identity to do so.",
+            counted(created.unknown_parts, "existing part", "existing parts")
+        ));
+    }
+    add_problems(&mut lines, "Not backed up", &created.unreadable);
+    lines
+}
+
+pub(super) fn verified(verified: &Verified) -> Vec<String> {
+    let mut lines = vec![format!(
+        "Read {} of {} ({}).",
+        grouped(verified.parts_read),
+        counted(verified.parts, "part", "parts"),
+        ByteSize(verified.bytes_read)
+    )];
+    if verified.rebuilt_indexes > 0 {
+        lines.push(format!("Rebuilt {}.", counted(verified.rebuilt_indexes, "index", "indexes")));
+    }
+    add_problems(&mut lines, "Damaged parts", &verified.damaged_parts);
+    for backup in &verified.backups {
+        let title = format!("Paths that {} cannot restore", printable(&backup.id));
+        add_problems(&mut lines, &title, &backup.affected);
+    }
+    let whole = verified.backups.iter().filter(|backup| backup.affected.count == 0).count();
+    let all = counted(verified.backups.len() as u64, "backup", "backups");
+    lines.push(format!("No damage found in {} of {all}.", grouped(whole as u64)));
+    lines
+}
+
+fn add_restore_problems(lines: &mut Vec<String>, restored: &Restored) {
+    add_problems(lines, "Kept as they are", &restored.skipped);
+    add_problems(lines, "Attributes not set", &restored.warnings);
+    add_problems(lines, "Not restored", &restored.failed);
+    add_problems(lines, "Damaged parts", &restored.damaged_parts);
+    add_problems(lines, "Not restored because of damage", &restored.damaged);
+}
+
+pub(super) fn restored(restored: &Restored, manifest: &Manifest, to: &Path) -> Vec<String> {
+    let mut lines = vec![format!(
+        "Restored {} ({}) to {} from the backup of {}.",
+        counted(restored.files, "file", "files"),
+        ByteSize(restored.bytes),
+        shown(to),
+        local_time(&created_at(manifest))
+    )];
+    if restored.unchanged > 0 {
+        lines.push(format!(
+            "{} already right.",
+            counted(restored.unchanged, "file was", "files were")
+        ));
+    }
+    if restored.renamed > 0 {
+        let names = counted(restored.renamed, "name was", "names were");
+        lines.push(format!("{names} taken; the backup's version is beside each as NAME.restored."));
+    }
+    if restored.unapplied_rules > 0 {
+        let rules =
+            counted(restored.unapplied_rules, "policy or quota was", "policies and quotas were");
+        lines.push(format!("{rules} not set, because the destination is not in a Cairn mount."));
+    }
+    add_restore_problems(&mut lines, restored);
+    lines
+}
+
+pub(super) fn drilled(drilled: &Restored) -> Vec<String> {
+    let mut lines = vec![format!(
+        "Restored {} ({}) of {}, compared them with their CIDs and deleted them again.",
+        counted(drilled.files, "file", "files"),
+        ByteSize(drilled.bytes),
+        printable(&drilled.id)
+    )];
+    add_restore_problems(&mut lines, drilled);
+    lines
+}
+
+pub(super) fn pruned(pruned: &Pruned) -> Vec<String> {
+    let mut table = Table::new(&["ID", "ACTION", "KEPT BY"]);
+    for backup in &pruned.backups {
+        let action = if backup.kept_by.is_empty() { "remove" } else { "keep" };
+        table.row(vec![printable(&backup.id), action.into(), backup.kept_by.join(", ")]);
+    }
+    let mut lines = table.lines();
+    let removed = pruned.backups.iter().filter(|backup| backup.kept_by.is_empty()).count();
+    lines.push(format!(
+        "{} {} and {} of data (before compression).",
+        if pruned.dry_run { "Would remove" } else { "Removed" },
+        counted(removed as u64, "backup", "backups"),
+        ByteSize(pruned.freed_bytes)
+    ));
+    if pruned.skipped_parts > 0 {
+        lines.push(format!(
+            "{} not rewritten; pass all of the target's --encrypt-to keys to free that space.",
+            counted(pruned.skipped_parts, "partly unused part was", "partly unused parts were")
+        ));
+    }
+    lines
+}
