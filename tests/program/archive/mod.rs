@@ -1,5 +1,6 @@
 //! CAR export and import, and interoperability with other IPFS tools.
 
+mod backup;
 mod export_import;
 mod ipfs_car;
 mod kubo_interop;
