@@ -265,7 +265,7 @@ def main():
     for name in place.manifests(given.volume):
         try:
             manifest = json.loads(place.block(name.read_text().strip()))
-            if manifest["format"] > 3:
+            if manifest["format"] > 4:
                 sys.exit(f"{name} has a newer format than this program knows")
             state = state_of(place, manifest)
             paths = tree_of(state)

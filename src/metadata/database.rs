@@ -9,10 +9,10 @@
 //! change can fall between a checkpoint's snapshot and its marks.
 
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use super::catalog::coverage::{Coverage, TrustedSince};
 use super::catalog::policy_set::KeepStrictest;
@@ -22,6 +22,7 @@ use super::error::MetadataError;
 use super::keys;
 use super::namespace::quota::ledger::{Charges, Quotas, detached_directory_error};
 use super::records::{InodeRecord, Stored, decode, encode};
+use super::restore_points::records::Points;
 use crate::types::{FileKind, Ino};
 
 /// Inode numbers are reserved in batches, so that a create writes no counter.
@@ -67,6 +68,11 @@ pub struct Namespace {
     pub(super) quotas: Quotas,
     /// Held while a snapshot is created or removed.
     pub(super) snapshots: Mutex<()>,
+    /// Replaced under the commit lock whenever a restore point changes.
+    pub(super) points: RwLock<Arc<Points>>,
+    /// Held while versions are swept.
+    pub(super) version_sweep: Mutex<()>,
+    pub(super) has_unswept_versions: AtomicBool,
     /// Set by the layer that interprets policies.
     pub(super) strictest: OnceLock<KeepStrictest>,
 }
@@ -78,6 +84,8 @@ pub(crate) struct Tx<'t> {
     pub(super) delta: StatsDelta,
     pub(super) charges: Charges,
     pub(super) marked: Vec<Vec<u8>>,
+    /// The changes correct damage, so restore points get no version of the damaged rows.
+    pub(super) is_repair: bool,
     /// Cached `trusted_since` of the backends that hold replicas of the changed content records.
     pub(super) trusted_since: TrustedSince,
 }
@@ -193,8 +201,8 @@ impl Namespace {
     }
 
     pub(super) fn begin(&self) -> Result<OpenTransaction<'_>, MetadataError> {
-        let generation = self.quotas.generation();
-        Ok(OpenTransaction { inner: self.engine.begin()?, generation })
+        let (generation, points) = (self.quotas.generation(), self.restore_points());
+        Ok(OpenTransaction { inner: self.engine.begin()?, generation, points })
     }
 
     pub(super) fn attempt<T>(
@@ -208,9 +216,13 @@ impl Namespace {
             delta: StatsDelta::default(),
             charges: Charges::default(),
             marked: Vec::new(),
+            is_repair: false,
             trusted_since: TrustedSince::new(),
         };
         let value = body(&mut tx)?;
+        if !tx.is_repair {
+            tx.capture_versions(&begun.points)?;
+        }
         let Tx { delta, charges, marked, .. } = tx;
         Ok((value, SideEffects { delta, charges, marked }))
     }
@@ -221,9 +233,10 @@ impl Namespace {
         begun: OpenTransaction<'_>,
         changes: &SideEffects,
     ) -> Result<Commit, MetadataError> {
-        let OpenTransaction { mut inner, generation } = begun;
+        let OpenTransaction { mut inner, generation, points } = begun;
         let SideEffects { delta, charges, marked } = changes;
-        if self.quotas.is_stale(generation, charges) {
+        let has_stale_points = !marked.is_empty() && !Arc::ptr_eq(&points, &self.points.read());
+        if has_stale_points || self.quotas.is_stale(generation, charges) {
             return Ok(Commit::Conflict);
         }
         let mut mark = keys::number(keys::MARK, commit_state.epoch);
@@ -290,10 +303,11 @@ impl Namespace {
     }
 }
 
-/// An engine transaction and the quota generation in which it began.
+/// An engine transaction, with the quota generation and the restore points of its beginning.
 pub(crate) struct OpenTransaction<'e> {
     pub(super) inner: Box<dyn Transaction + 'e>,
     pub(super) generation: u64,
+    pub(super) points: Arc<Points>,
 }
 
 /// The changes that a transaction makes in addition to its rows.

@@ -8,6 +8,7 @@
 //! | `E` parent:8 cookie:8 | name, inode and kind, in the directory's order |
 //! | `R` ino:8 parent:8 | number of links in that parent, for an inode with several links |
 //! | `X` ino:8 name | extended attribute (the raw value) |
+//! | `X` 0:8 … | restore points and earlier versions of rows (`restore_points::records`) |
 //! | `O` ino:8 | orphan: an inode that is unlinked or not yet linked |
 //! | `U` ino:8 | quota usage of a directory |
 //! | `T` ino:8 | staged bytes that are durable and not sealed |
@@ -37,6 +38,7 @@
 //! | `Fpaused` | the replication queue is paused |
 //! | `Fcache` | the local store is a cache and holds no replicas |
 //! | `Fcheckpoint` | newest checkpoint that was started |
+//! | `Funchanged` | restore point since which the tree has not changed |
 //! | `Flineage`, `Fchanged`, `Fsession`, `Fbackend:` id, `Fcoverage` | JSON notes (`catalog::notes`) |
 //! | `Fpolicies` | fingerprint of the configured policies last applied to all pins |
 //!
@@ -82,6 +84,7 @@ pub(crate) const SPENT: &[u8] = b"Fspent";
 pub(crate) const PAUSED: &[u8] = b"Fpaused";
 pub(crate) const CACHE: &[u8] = b"Fcache";
 pub(crate) const CHECKPOINT: &[u8] = b"Fcheckpoint";
+pub(crate) const UNCHANGED_SINCE: &[u8] = b"Funchanged";
 pub(crate) const POLICIES: &[u8] = b"Fpolicies";
 
 /// Builds a key from a table byte and a number.

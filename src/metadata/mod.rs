@@ -8,8 +8,9 @@
 //! the same transaction, so that the next Parquet delta includes it.
 //!
 //! `engine` is the key-value store, and `database` runs transactions on it. `namespace` (the POSIX
-//! tree) and `catalog` (contents, pins, backends, policies) hold the operations. `checkpoint`,
-//! `events` and `history` write Parquet files.
+//! tree) and `catalog` (contents, pins, backends, policies) hold the operations, and
+//! `restore_points` the tree's earlier states. `checkpoint`, `events` and `history` write Parquet
+//! files.
 //!
 //! File data, replica placement and caller permissions are handled by other layers.
 
@@ -24,6 +25,7 @@ pub(crate) mod keys;
 mod namespace;
 mod open;
 mod records;
+mod restore_points;
 #[cfg(test)]
 mod tests;
 
@@ -50,6 +52,7 @@ pub use self::events::{
     check_event_file, check_events_of,
 };
 pub use self::history::{History, HistoryQuery, HistorySeries, Metric, Unit};
+pub(crate) use self::namespace::compare::{Compared, Comparison, Pair, TreeNode};
 pub use self::namespace::directory::DirectoryPage;
 pub use self::namespace::entries::{Created, NewNode, Removed};
 pub use self::namespace::fsck::problem::Problem;
@@ -62,9 +65,11 @@ pub(crate) use self::namespace::quota::records::{OrphanRecord, UsageRecord};
 pub use self::namespace::quota::records::{QuotaLimits, QuotaUsage};
 pub use self::namespace::rename::RenameMode;
 pub use self::namespace::snapshots::SnapshotNote;
+pub(crate) use self::namespace::tree_copy::Restoration;
 pub use self::namespace::tree_copy::TreeCounts;
 pub(crate) use self::namespace::view::TreeView;
 pub use self::records::{
     BackendRecord, ContentRecord, CopyRecord, CopyState, DentryRecord, InodeRecord, MoveKind,
     MoveRecord, PinState, PolicyRecord, QueueRecord, StagedRecord, TryRecord, VerifyMethod,
 };
+pub(crate) use self::restore_points::records::{AUTOMATIC, RestorePoint};

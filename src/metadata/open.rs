@@ -1,10 +1,10 @@
 //! Opens the metadata of a volume: loads the counters, creates the root directory in an empty
 //! engine, and upgrades older formats.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use super::catalog::coverage::Coverage;
 use super::catalog::stats::{Stats, StatsDelta};
@@ -36,6 +36,9 @@ use crate::types::{FileKind, Ino, Timestamp};
 /// Opening an older format builds the missing indexes and counters. Older rows are read without
 /// being rewritten.
 pub(super) const FORMAT: u32 = 12;
+/// The format from the first restore point on. An older version would change rows without keeping
+/// their previous values.
+pub(super) const FORMAT_WITH_RESTORE_POINTS: u32 = 13;
 
 impl Namespace {
     /// Opens the metadata in `engine`, creating the root directory if it is empty.
@@ -47,8 +50,9 @@ impl Namespace {
             Some(value) => decode::<u32>(keys::FORMAT, &value)?,
             None => 0,
         };
-        if format > FORMAT {
-            return Err(MetadataError::TooNew { found: format, supported: FORMAT });
+        if format > FORMAT_WITH_RESTORE_POINTS {
+            let supported = FORMAT_WITH_RESTORE_POINTS;
+            return Err(MetadataError::TooNew { found: format, supported });
         }
         let stats = match engine.get(keys::STATS)? {
             Some(value) => decode(keys::STATS, &value)?,
@@ -85,6 +89,9 @@ impl Namespace {
             numbers: Mutex::new(next..next),
             quotas: Quotas::default(),
             snapshots: Mutex::default(),
+            points: RwLock::default(),
+            version_sweep: Mutex::default(),
+            has_unswept_versions: AtomicBool::new(false),
             strictest: OnceLock::new(),
         };
         if format == 0 {
@@ -107,6 +114,7 @@ impl Namespace {
                 Ok(())
             })?;
         }
+        tree.open_restore_points()?;
         tree.open_quotas()?;
         tree.open_coverage()?;
         Ok(tree)

@@ -10,6 +10,7 @@ mod policies;
 mod quota_errors;
 mod quotas;
 mod records;
+mod restore_points;
 mod rows;
 mod serializable;
 mod snapshots;

@@ -18,6 +18,11 @@ impl VolumeId {
     pub fn random() -> Self {
         Self(Uuid::new_v4())
     }
+
+    /// Returns whether this is the all-zero id, under which a backup target marks its backend.
+    pub(crate) fn is_nil(self) -> bool {
+        self.0.is_nil()
+    }
 }
 
 impl fmt::Display for VolumeId {

@@ -134,6 +134,35 @@ impl Tx<'_> {
         Ok(())
     }
 
+    /// Adds a reference to `root` for an earlier version of a file. Returns false if the content is
+    /// no longer stored.
+    ///
+    /// Unreferenced content is queued at `now` to have its replicas checked. Without `now`, this
+    /// transaction has just released it, and its committed queue row returns.
+    pub(crate) fn retain_content(
+        &mut self,
+        root: &Cid,
+        now: Option<Timestamp>,
+    ) -> Result<bool, MetadataError> {
+        let Some(before) = self.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))? else {
+            return Ok(false);
+        };
+        if now.is_some() && before.refs == 0 && before.good_copies().next().is_none() {
+            return Ok(false);
+        }
+        let after = ContentRecord { refs: before.refs + 1, ..before.clone() };
+        self.put_content(root, Some(&before), &after)?;
+        if before.refs == 0 {
+            let row = match now {
+                Some(now) => Some(QueueRecord::new(now)),
+                None => self.tree.queue_row(root)?,
+            };
+            self.set_queue(root, None, row.as_ref());
+            self.index_pin(root, (Some(&before), None), (Some(&after), row.as_ref()));
+        }
+        Ok(true)
+    }
+
     /// Attaches `root` to a file; `new` is true if the file had different content before. An
     /// existing record keeps its replicas and gains the new ones. While it is referenced, its
     /// replica limits only increase.

@@ -14,6 +14,7 @@ use crate::metadata::engine::traits::{Engine, Reader};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{Stored, damaged, decode, encode};
+use crate::metadata::restore_points::records::OWNER;
 use crate::types::{Cid, Ino, Name};
 
 /// Maximum number of marks held in memory or deleted per transaction.
@@ -122,7 +123,7 @@ fn visit_marked(
 
 impl Namespace {
     /// Visits the rows of `tables` in one snapshot, until `visit` breaks. Each content record is
-    /// visited once, with its replicas. Events are not visited.
+    /// visited once, with its replicas. Events and restore points are not visited.
     ///
     /// # Errors
     /// Fails with `Damaged` or `Storage`.
@@ -148,7 +149,9 @@ impl Namespace {
         let mut proceed = true;
         for kind in kinds {
             let mut outcome = Ok(());
-            snapshot.scan(&[kind], &[kind + 1], &mut |key, value| {
+            let start =
+                if kind == keys::XATTR { keys::number(kind, OWNER.0 + 1) } else { vec![kind] };
+            snapshot.scan(&start, &[kind + 1], &mut |key, value| {
                 match change_of(key, Some(value)) {
                     Ok(change) => proceed = change.is_none_or(|change| visit(change).is_continue()),
                     Err(error) => outcome = Err(error),
@@ -340,7 +343,8 @@ impl Namespace {
     }
 
     /// Returns whether inodes, names or extended attributes changed since the marks were cleared,
-    /// and before the snapshot of `until` if one is given. Events and replica states do not count.
+    /// and before the snapshot of `until` if one is given. Events, replica states and restore points
+    /// do not count.
     pub(crate) fn has_file_changes(
         &self,
         until: Option<&MarkToken>,
@@ -353,12 +357,16 @@ impl Namespace {
                 break;
             }
             for table in [keys::INODE, keys::DENTRY, keys::XATTR] {
-                let mut start = keys::number(keys::MARK, epoch);
-                start.push(table);
-                snapshot.scan(&start, &keys::end_of(&start), &mut |_, _| {
-                    found = true;
-                    ControlFlow::Break(())
-                })?;
+                let marks = keys::number(keys::MARK, epoch);
+                let start = [marks.as_slice(), &keys::number(table, OWNER.0 + 1)].concat();
+                snapshot.scan(
+                    &start,
+                    &[marks.as_slice(), &[table + 1]].concat(),
+                    &mut |_, _| {
+                        found = true;
+                        ControlFlow::Break(())
+                    },
+                )?;
                 if found {
                     return Ok(true);
                 }

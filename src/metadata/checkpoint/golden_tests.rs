@@ -383,11 +383,11 @@ fn reads_golden_manifest_with_policies() {
 #[test]
 fn newer_manifest_is_not_reported_as_corrupt() {
     let text = fs::read_to_string(golden(1).join("manifest-000000000044.json")).unwrap();
-    let newer = text.replacen("\"format\": 1", "\"format\": 4, \"unknown\": 3", 1);
+    let newer = text.replacen("\"format\": 1", "\"format\": 5, \"unknown\": 3", 1);
     assert_ne!(newer, text);
     let error = Manifest::decode(newer.as_bytes()).unwrap_err();
     assert!(
-        matches!(error, super::super::MetadataError::TooNew { found: 4, supported: 3 }),
+        matches!(error, super::super::MetadataError::TooNew { found: 5, supported: 4 }),
         "{error}"
     );
     let cut = Manifest::decode(&text.as_bytes()[..text.len() - 2]).unwrap_err().to_string();

@@ -8,9 +8,9 @@ use crate::metadata::error::MetadataError;
 use crate::types::{Cid, Timestamp, VolumeId, WriterId};
 
 /// The newest manifest format. Format 2 adds `policies`. Format 3 marks a tree with snapshots, from
-/// whose inode numbers an older reader would continue allocating. The lowest sufficient format is
-/// written.
-const FORMAT: u32 = 3;
+/// whose inode numbers an older reader would continue allocating. Format 4 marks one with restore
+/// points, which an older writer would not maintain. The lowest sufficient format is written.
+const FORMAT: u32 = 4;
 
 /// A file of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ pub struct BaseEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// Format version: 1, 2 with `policies`, or 3 with snapshots.
+    /// Format version: 1, 2 with `policies`, 3 with snapshots, or 4 with restore points.
     pub format: u32,
     /// The volume that this checkpoint belongs to.
     pub volume: VolumeId,
@@ -77,11 +77,13 @@ pub struct Manifest {
 }
 
 impl Manifest {
+    pub(crate) const FORMAT_WITH_RESTORE_POINTS: u32 = FORMAT;
+
     /// Returns the lowest format that can represent these features.
     #[must_use]
     pub fn format_for(policies: &BTreeMap<String, String>, snapshots: bool) -> u32 {
         match (snapshots, policies.is_empty()) {
-            (true, _) => FORMAT,
+            (true, _) => 3,
             (false, false) => 2,
             (false, true) => 1,
         }

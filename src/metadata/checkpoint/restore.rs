@@ -10,6 +10,7 @@ use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
+use crate::metadata::open::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::types::{Cid, FileKind, Ino};
 
@@ -41,8 +42,15 @@ impl Namespace {
                 }
             }
         }))?;
+        self.open_restore_points()?;
+        let points = self.restore_points();
+        // Versions may exist of inodes that have no row any more.
+        let highest = highest.max(points.all.last().map_or(0, |point| point.first_new_ino));
         let next = highest.saturating_add(RECOVERY_INO_GAP);
         self.run(|tx| {
+            if points.last_number > 0 {
+                tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
+            }
             tx.inner.put(keys::NEXT_INO, &encode(&next));
             Ok(())
         })?;
@@ -111,6 +119,7 @@ impl Namespace {
     fn begin_bulk(&self) -> Result<OpenTransaction<'_>, MetadataError> {
         Ok(OpenTransaction {
             generation: self.quotas.generation(),
+            points: self.restore_points(),
             inner: self.engine.begin_bulk()?,
         })
     }

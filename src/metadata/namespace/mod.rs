@@ -3,6 +3,7 @@
 //! The POSIX rules are implemented here once, for every engine.
 
 mod acl;
+pub(super) mod compare;
 pub(super) mod directory;
 pub(super) mod entries;
 pub(super) mod fsck;

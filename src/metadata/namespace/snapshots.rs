@@ -13,7 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::entries::{NewNode, dentry_key, new_inode, order_key, remove_entry};
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
-use super::tree_copy::{CopyProgress, EntrySlot, InodeNumbering, TreeCopier, TreeCounts};
+use super::tree_copy::{
+    CopyProgress, EntrySlot, InodeNumbering, Restoration, TreeCopier, TreeCounts,
+};
+use super::view::TreeView;
 use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -145,9 +148,9 @@ impl Namespace {
         }
         let hidden = hidden(name)?;
         let number = self.reserve_snapshot(now)?;
-        let moment = self.engine.snapshot()?;
+        let moment = TreeView::of(self)?;
         let numbers = InodeNumbering::Snapshot(number);
-        let copier = TreeCopier::new(self, moment.as_ref(), numbers, now, progress);
+        let copier = TreeCopier::new(self, &moment, numbers, now, progress);
         let slot = EntrySlot { parent: Ino::SNAPSHOTS, name: hidden.clone(), cookie: number };
         let made = copier.copy(top, slot).and_then(|(copied, counts)| {
             let TreeCounts { files, directories, bytes } = counts;
@@ -206,6 +209,19 @@ impl Namespace {
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<(Ino, TreeCounts), MetadataError> {
+        let (view, mut restoration) = (TreeView::of(self)?, Restoration::default());
+        self.copy_from((&view, top), (parent, name), &mut restoration, now, progress)
+    }
+
+    /// Like [`Namespace::copy_tree`], from any view.
+    pub(crate) fn copy_from(
+        &self,
+        (view, top): (&TreeView<'_>, Ino),
+        (parent, name): (Ino, &Name),
+        restoration: &mut Restoration,
+        now: Timestamp,
+        progress: CopyProgress<'_>,
+    ) -> Result<(Ino, TreeCounts), MetadataError> {
         let cookie = self.run(|tx| {
             let mut directory = tx.directory(parent)?;
             if directory.nlink == 0 {
@@ -220,10 +236,9 @@ impl Namespace {
             tx.put_inode(parent, &directory);
             Ok(cookie)
         })?;
-        let moment = self.engine.snapshot()?;
-        let numbers = InodeNumbering::Live(parent, std::collections::HashMap::new());
+        let numbers = InodeNumbering::Live(parent, restoration);
         let slot = EntrySlot { parent, name: name.clone(), cookie };
-        TreeCopier::new(self, moment.as_ref(), numbers, now, progress).copy(top, slot)
+        TreeCopier::new(self, view, numbers, now, progress).copy(top, slot)
     }
 
     /// Allocates the next snapshot number, creating the snapshots directory on first use.

@@ -1,4 +1,4 @@
-//! Copies a subtree from an engine snapshot: entries, attributes and content references. No file
+//! Copies a subtree from a view of the tree: entries, attributes and content references. No file
 //! data is read or written.
 //!
 //! An interrupted copy leaves a consistent tree, because each directory record counts only the
@@ -8,15 +8,13 @@ use std::collections::HashMap;
 
 use super::entries::{count_link, dentry_key, order_key};
 use super::limits::FIRST_COOKIE;
-use super::{directory, xattrs};
+use super::view::TreeView;
 use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::records::{
-    DentryRecord, InodeRecord, OrderRecord, Stored, damaged, decode, encode,
-};
-use crate::types::{FileKind, Ino, Name, Timestamp};
+use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, encode};
+use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid};
 
 /// Maximum number of entries created per transaction.
 const PAGE: usize = 512;
@@ -35,13 +33,58 @@ pub struct TreeCounts {
 /// Progress callback, called after each page. An error aborts the copy.
 pub type CopyProgress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<(), MetadataError>;
 
+/// The state that the copies of one restore share.
+#[derive(Debug, Default)]
+pub(crate) struct Restoration {
+    /// The new numbers of the hard-linked inodes that were copied.
+    pub links: HashMap<Ino, Ino>,
+    /// Leave out files whose content is no longer stored, instead of failing.
+    pub skips_lost_files: bool,
+    pub lost_files: u64,
+    /// The first of the files that were left out.
+    pub first_lost: Vec<Ino>,
+}
+
+impl Restoration {
+    const LISTED_FILES: usize = 100;
+
+    /// Returns whether a file is left out, and records it if so.
+    pub fn skips(
+        &mut self,
+        tree: &Namespace,
+        ino: Ino,
+        inode: &InodeRecord,
+    ) -> Result<bool, MetadataError> {
+        let root = inode.content.filter(|_| self.skips_lost_files);
+        if root.map_or(Ok(true), |root| tree.is_stored(&root))? {
+            return Ok(false);
+        }
+        self.lost_files += 1;
+        if self.first_lost.len() < Self::LISTED_FILES {
+            self.first_lost.push(ino);
+        }
+        Ok(true)
+    }
+}
+
+impl Namespace {
+    /// Returns whether a file that gets `root` as its content can be expected to be readable.
+    pub(crate) fn is_stored(&self, root: &Cid) -> Result<bool, MetadataError> {
+        let Some(record) = self.content(root)? else { return Ok(false) };
+        if record.good_copies().next().is_some() || root.hash().code() == cid::IDENTITY {
+            return Ok(true);
+        }
+        // A cache holds new files without a replica record.
+        Ok(record.refs > 0 && record.copies.is_empty() && self.is_cache_noted()?)
+    }
+}
+
 /// How inode numbers are assigned to the copies.
-pub(crate) enum InodeNumbering {
+pub(crate) enum InodeNumbering<'r> {
     /// Numbers in the range of this snapshot.
     Snapshot(u64),
-    /// Fresh numbers in the live tree below this directory. The map holds the numbers already
-    /// assigned to hard-linked inodes.
-    Live(Ino, HashMap<Ino, Ino>),
+    /// Fresh numbers in the live tree below this directory.
+    Live(Ino, &'r mut Restoration),
 }
 
 /// A name and a reserved cookie in a parent directory.
@@ -62,9 +105,8 @@ struct Entry {
 
 pub(crate) struct TreeCopier<'c, 'p> {
     tree: &'c Namespace,
-    /// The engine snapshot to copy from.
-    from: &'c dyn Reader,
-    numbers: InodeNumbering,
+    from: &'c TreeView<'c>,
+    numbers: InodeNumbering<'c>,
     now: Timestamp,
     entries: Vec<Entry>,
     /// Source and destination of each directory whose entries are still to be copied.
@@ -76,8 +118,8 @@ pub(crate) struct TreeCopier<'c, 'p> {
 impl<'c, 'p> TreeCopier<'c, 'p> {
     pub fn new(
         tree: &'c Namespace,
-        from: &'c dyn Reader,
-        numbers: InodeNumbering,
+        from: &'c TreeView<'c>,
+        numbers: InodeNumbering<'c>,
         now: Timestamp,
         progress: CopyProgress<'p>,
     ) -> Self {
@@ -87,37 +129,35 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
 
     /// Copies `top` and everything below it to `slot`. Returns the copy's inode number and totals.
     pub fn copy(mut self, top: Ino, slot: EntrySlot) -> Result<(Ino, TreeCounts), MetadataError> {
-        let copied = self.add(top, slot)?;
+        let copied = self.add(top, self.from.inode(top)?, slot)?;
         if let (InodeNumbering::Snapshot(_), Some(entry)) =
             (&self.numbers, self.entries.first_mut())
         {
             self.tree.restrict_to_ancestors(top, &mut entry.inode, &mut entry.xattrs)?;
         }
         while let Some((from, to)) = self.stack.pop() {
-            let mut after = 0;
-            loop {
-                let page = directory::page(self.from, from, after, PAGE)?;
-                after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
-                for (name, dentry) in page.entries {
-                    self.add(dentry.ino, EntrySlot { parent: to, name, cookie: dentry.cookie })?;
+            let mut page = self.from.dentries_after(from, None)?;
+            while let Some(last) = page.last().map(|(name, _)| name.clone()) {
+                for (name, DentryRecord { ino, cookie, .. }) in page {
+                    let row = self.from.inode(ino)?;
+                    if let InodeNumbering::Live(_, restoration) = &mut self.numbers
+                        && restoration.skips(self.tree, ino, &row)?
+                    {
+                        continue;
+                    }
+                    self.add(ino, row, EntrySlot { parent: to, name, cookie })?;
                 }
-                if page.last {
-                    break;
-                }
+                page = self.from.dentries_after(from, Some(&last))?;
             }
         }
         self.write()?;
         Ok((copied, self.counts))
     }
 
-    fn row<T: Stored>(&self, key: &[u8]) -> Result<Option<T>, MetadataError> {
-        self.from.get(key)?.map(|value| decode(key, &value)).transpose()
-    }
-
     fn number_of(&mut self, ino: Ino, linked: bool) -> Result<Ino, MetadataError> {
         match &mut self.numbers {
             InodeNumbering::Snapshot(number) => Ok(ino.in_snapshot(*number)),
-            InodeNumbering::Live(_, given) => {
+            InodeNumbering::Live(_, Restoration { links: given, .. }) => {
                 if let Some(known) = given.get(&ino) {
                     return Ok(*known);
                 }
@@ -130,16 +170,11 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         }
     }
 
-    fn add(&mut self, ino: Ino, slot: EntrySlot) -> Result<Ino, MetadataError> {
-        let key = keys::inode(ino);
-        let row: Option<InodeRecord> = self.row(&key)?;
-        let row = row.ok_or_else(|| {
-            damaged(&key, "a directory entry refers to this inode, but it is missing")
-        })?;
+    fn add(&mut self, ino: Ino, row: InodeRecord, slot: EntrySlot) -> Result<Ino, MetadataError> {
         let is_directory = row.kind == FileKind::Directory;
         let linked = !is_directory && row.nlink > 1;
         let new = self.number_of(ino, linked)?;
-        let xattrs = if row.has_xattrs { xattrs::all_of(self.from, ino)? } else { Vec::new() };
+        let xattrs = if row.has_xattrs { self.from.xattrs(ino)? } else { Vec::new() };
         let mut inode = InodeRecord {
             parent: slot.parent,
             nlink: if is_directory { 2 } else { 1 },
@@ -166,7 +201,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             InodeNumbering::Snapshot(_) => None,
             InodeNumbering::Live(below, _) => Some(below),
         };
-        let (from, now) = (self.from, self.now);
+        let (from, now) = (self.from.rows.as_ref(), self.now);
         let made = self.tree.run(|tx| put_all(tx, &entries, (from, now), below))?;
         self.counts.files += made.files;
         self.counts.directories += made.directories;

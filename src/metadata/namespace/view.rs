@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 
+use super::limits::MAX_DEPTH;
 use super::quota::records::XATTR as QUOTA_XATTR;
 use super::xattrs;
 use crate::metadata::database::Namespace;
@@ -9,19 +10,75 @@ use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{ContentRecord, DentryRecord, InodeRecord, Stored, damaged, decode};
+use crate::metadata::restore_points::reader::PointReader;
 use crate::types::{Cid, Ino, Name};
 
 /// Maximum number of entries returned per call.
 const PAGE: usize = 512;
 
-/// The tree as it was when the view was created. The engine retains old rows while it exists.
+/// The tree as it was when the view was created, or at a restore point. The engine retains old rows while it exists.
 pub(crate) struct TreeView<'n> {
-    rows: Box<dyn Reader + 'n>,
+    pub(super) rows: Box<dyn Reader + 'n>,
 }
 
 impl<'n> TreeView<'n> {
     pub fn of(namespace: &'n Namespace) -> Result<Self, MetadataError> {
         Ok(Self { rows: namespace.engine.snapshot()? })
+    }
+
+    /// Returns the tree at a restore point, or `NotFound` if that has been removed.
+    pub fn at(namespace: &'n Namespace, number: u64) -> Result<Self, MetadataError> {
+        let rows = namespace.engine.snapshot()?;
+        // Checked afterwards: a point that still exists had all of its versions in the snapshot.
+        if namespace.restore_points().all.iter().all(|point| point.number != number) {
+            return Err(MetadataError::NotFound);
+        }
+        Ok(Self { rows: Box::new(PointReader { rows, number }) })
+    }
+
+    /// Resolves a path below `top` without following symbolic links.
+    pub fn resolve(&self, top: Ino, names: &[Name]) -> Result<Option<Ino>, MetadataError> {
+        let mut at = top;
+        for name in names {
+            let key = keys::under(keys::DENTRY, at, name.as_bytes());
+            let Some(value) = self.rows.get(&key)? else { return Ok(None) };
+            at = decode::<DentryRecord>(&key, &value)?.ino;
+        }
+        Ok(Some(at))
+    }
+
+    /// Visits the entries of a directory in name order, until `visit` breaks.
+    pub fn each_entry(
+        &self,
+        directory: Ino,
+        visit: &mut dyn FnMut(&Name, Ino) -> ControlFlow<()>,
+    ) -> Result<(), MetadataError> {
+        let mut after = None;
+        loop {
+            let mut page = self.entries_after(directory, after.as_ref())?;
+            if page.iter().any(|(name, ino)| visit(name, *ino).is_break()) || page.len() < PAGE {
+                return Ok(());
+            }
+            after = page.pop().map(|(name, _)| name);
+        }
+    }
+
+    /// Returns the names that lead from the root to an inode, or `None` if it has no name. Scans
+    /// every ancestor directory.
+    pub fn path_of(&self, mut ino: Ino) -> Result<Option<Vec<Name>>, MetadataError> {
+        let mut names = Vec::new();
+        while ino != Ino::ROOT && names.len() < MAX_DEPTH {
+            let (parent, mut found) = (self.inode(ino)?.parent, None);
+            self.each_entry(parent, &mut |name, child| {
+                found = (child == ino).then(|| name.clone());
+                if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+            let Some(name) = found else { return Ok(None) };
+            names.push(name);
+            ino = parent;
+        }
+        names.reverse();
+        Ok((ino == Ino::ROOT).then_some(names))
     }
 
     fn row<T: Stored>(&self, key: &[u8]) -> Result<T, MetadataError> {
@@ -53,6 +110,15 @@ impl<'n> TreeView<'n> {
         directory: Ino,
         after: Option<&Name>,
     ) -> Result<Vec<(Name, Ino)>, MetadataError> {
+        let page = self.dentries_after(directory, after)?;
+        Ok(page.into_iter().map(|(name, dentry)| (name, dentry.ino)).collect())
+    }
+
+    pub(super) fn dentries_after(
+        &self,
+        directory: Ino,
+        after: Option<&Name>,
+    ) -> Result<Vec<(Name, DentryRecord)>, MetadataError> {
         let prefix = keys::number(keys::DENTRY, directory.0);
         let start = [prefix.as_slice(), after.map_or(&[][..], Name::as_bytes), &[0]].concat();
         let mut rows = Vec::new();
@@ -62,7 +128,7 @@ impl<'n> TreeView<'n> {
         })?;
         let entry = |(key, value): (Vec<u8>, Vec<u8>)| {
             let name = Name::new(&key[prefix.len()..]).map_err(|e| damaged(&key, e.to_string()))?;
-            Ok((name, decode::<DentryRecord>(&key, &value)?.ino))
+            Ok((name, decode(&key, &value)?))
         };
         rows.into_iter().map(entry).collect()
     }

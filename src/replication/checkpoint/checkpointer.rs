@@ -666,7 +666,10 @@ impl Checkpointer {
         };
         let stats = self.namespace.stats();
         let manifest = Manifest {
-            format: Manifest::format_for(&policies, self.namespace.has_snapshots()?),
+            format: match self.namespace.restore_points().last_number {
+                0 => Manifest::format_for(&policies, self.namespace.has_snapshots()?),
+                _ => Manifest::FORMAT_WITH_RESTORE_POINTS,
+            },
             volume: self.options.volume,
             sequence,
             previous: self.state.lock().manifest_cid.map(|id| id.to_string()),

@@ -281,6 +281,9 @@ impl Pass<'_> {
             names.iter().filter_map(|(name, _)| volume_of(name)).find(|id| *id != self.volume);
         match other {
             None => Ok(()),
+            Some(other) if other.is_nil() => Err(self.refusal(
+                "it is also a backup target, whose blocks would be deleted; give the volume its own folder or bucket",
+            )),
             Some(other) => Err(self.refusal(format!(
                 "volume {other} also stores data there, and its live blocks are unknown; give each volume its own folder or bucket to reclaim space"
             ))),
@@ -374,6 +377,15 @@ impl Pass<'_> {
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         outcome?;
+        // Read after the pins, so that content that was released meanwhile is in one of the two.
+        namespace.each_file_version(&mut |version| {
+            self.check_running()?;
+            let record = namespace.content(&version.root)?;
+            match record.filter(|record| record.refs == 0 && self.has_replica_record(record)) {
+                Some(_) => self.keep_part(&mut mark, &version.root),
+                None => Ok(()),
+            }
+        })?;
         Ok((mark, spared, released))
     }
 

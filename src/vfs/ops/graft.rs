@@ -78,6 +78,26 @@ impl Making {
         Ok(created.ino)
     }
 
+    /// Sets the policy of a new inode, from its text form.
+    pub(crate) fn set_policy(&self, ino: Ino, policy: &str) -> Result<(), VfsError> {
+        self.vfs.set_policy_text(ino, policy.as_bytes())
+    }
+
+    /// Gives content to a file that was grafted without, and then sets its attributes.
+    pub(crate) fn fill(
+        &self,
+        ino: Ino,
+        content: &GraftContent,
+        times: &SetAttributes,
+    ) -> Result<(), VfsError> {
+        let vfs = &self.vfs;
+        let commit = vfs.content_commit(ino, &vfs.namespace.inode(ino)?, content, vfs.now())?;
+        vfs.namespace.commit_contents(&[commit])?;
+        vfs.replicator.submit(&[content.link.cid]);
+        vfs.namespace.set_attributes(ino, times)?;
+        vfs.reload(&[ino])
+    }
+
     /// Copies the owner, mode and extended attributes of `old` to the new inode that will replace
     /// it.
     ///

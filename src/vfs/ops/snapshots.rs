@@ -1,9 +1,12 @@
-//! Creates and removes snapshots, and copies trees out of them.
+//! Creates snapshots and restore points, and copies trees out of them.
 
 use rustix::io::Errno;
 
 use super::graft::Making;
-use crate::metadata::{MetadataError, SnapshotNote, TreeCounts};
+use crate::metadata::{
+    MetadataError, Restoration, RestorePoint, SetAttributes, SnapshotNote, TreeCounts, TreeNode,
+    TreeView,
+};
 use crate::types::{Ino, Name, printable_path};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
@@ -56,6 +59,50 @@ impl Vfs {
         Ok(self.namespace.engine().persist()?)
     }
 
+    /// Creates a restore point that includes everything written before the call, and makes it
+    /// durable locally.
+    pub(crate) fn create_restore_point(
+        &self,
+        schedule: Option<&str>,
+    ) -> Result<RestorePoint, VfsError> {
+        self.refuse_read_only(&[])?;
+        self.commit_all()?;
+        let point = self.namespace.create_restore_point(schedule, self.now())?;
+        self.namespace.engine().persist()?;
+        Ok(point)
+    }
+
+    /// Gives a directory the mode, owner, extended attributes and modification time of `old`.
+    pub(crate) fn restore_attributes(&self, ino: Ino, old: &TreeNode) -> Result<(), VfsError> {
+        self.refuse_read_only(&[ino])?;
+        let (namespace, now) = (&self.namespace, self.now());
+        for name in namespace.list_xattrs(ino)? {
+            if old.xattrs.iter().all(|(kept, _)| *kept != name) {
+                namespace.remove_xattr(ino, &name, now)?;
+            }
+        }
+        for (name, value) in &old.xattrs {
+            namespace.set_xattr(ino, name, value, (false, false), now)?;
+        }
+        let attributes = SetAttributes {
+            mode: Some(old.inode.mode),
+            uid: Some(old.inode.uid),
+            gid: Some(old.inode.gid),
+            mtime: Some(old.inode.mtime),
+            ctime: Some(now),
+            ..SetAttributes::default()
+        };
+        namespace.set_attributes(ino, &attributes)?;
+        self.invalidate_attributes(ino)
+    }
+
+    /// Drops the cached attributes of an inode whose row was changed directly.
+    pub(crate) fn invalidate_attributes(&self, ino: Ino) -> Result<(), VfsError> {
+        self.reload(&[ino])?;
+        self.changed_behind(ino);
+        Ok(())
+    }
+
     fn snapshots_changed(&self) {
         self.inodes.invalidate(Ino::SNAPSHOTS);
         self.directory_cids.remove(Ino::SNAPSHOTS);
@@ -75,9 +122,22 @@ impl Making {
         (parent, name): (Ino, &Name),
         progress: Progress<'_>,
     ) -> Result<TreeCounts, VfsError> {
+        let view = TreeView::of(&self.vfs.namespace)?;
+        self.copy_from((&view, top), (parent, name), &mut Restoration::default(), progress)
+    }
+
+    /// Like [`Making::copy_tree`], from any view.
+    pub(crate) fn copy_from(
+        &self,
+        source: (&TreeView<'_>, Ino),
+        (parent, name): (Ino, &Name),
+        restoration: &mut Restoration,
+        progress: Progress<'_>,
+    ) -> Result<TreeCounts, VfsError> {
         let vfs = &self.vfs;
         vfs.refuse_read_only(&[parent])?;
-        let copied = vfs.namespace.copy_tree(top, (parent, name), vfs.now(), progress);
+        let now = vfs.now();
+        let copied = vfs.namespace.copy_from(source, (parent, name), restoration, now, progress);
         vfs.reload(&[parent])?;
         vfs.invalidate_directory_cids(parent)?;
         let (ino, counts) = copied?;

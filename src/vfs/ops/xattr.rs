@@ -178,7 +178,7 @@ impl Vfs {
         self.reload(&[ino])
     }
 
-    fn set_policy_text(&self, ino: Ino, value: &[u8]) -> Result<(), VfsError> {
+    pub(super) fn set_policy_text(&self, ino: Ino, value: &[u8]) -> Result<(), VfsError> {
         let text = std::str::from_utf8(value).map_err(|_| Errno::INVAL)?;
         // C programs often count the terminator, and a value read from a file may have a BOM.
         let text = text.trim_matches(['\0', '\u{feff}']).trim();

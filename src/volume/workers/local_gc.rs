@@ -11,7 +11,11 @@
 //! Data is therefore deleted only when the newest checkpoint no longer references it, and a crash
 //! at any point leaves at most garbage. An unreadable DAG node aborts the pass: its children are
 //! unknown, so no block is provably dead.
+//!
+//! Unreferenced content that a restore point needs and that no backend has is kept, unless the disk
+//! is nearly full.
 
+use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +24,7 @@ use parking_lot::RwLock;
 
 use crate::config::{ReplicationConfig, Upkeep};
 use crate::content::ContentError;
-use crate::metadata::{ContentRecord, EventKind, Namespace};
+use crate::metadata::{ContentRecord, EventKind, MetadataError, Namespace};
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Checkpointer, Events, Mark, Replicator, staged_files};
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker, failpoint};
@@ -31,6 +35,8 @@ use crate::volume::handle::Volume;
 
 /// Number of unreferenced roots removed per batch.
 const REMOVE_BATCH: usize = 1024;
+/// Maximum number of unreferenced local pins that one pass considers while restore points exist.
+const MAX_CANDIDATES: usize = 200_000;
 /// How often the worker checks whether a pass is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between passes triggered by the amount of garbage or by unfinished work.
@@ -61,6 +67,13 @@ pub(crate) struct Collector {
     upkeep: Arc<RwLock<Upkeep>>,
 }
 
+/// The result of the mark phase.
+struct Marked {
+    live: MarkSet,
+    /// The unreferenced pins whose local replica may be dropped, or `None` for all of them.
+    droppable: Option<HashSet<Cid>>,
+}
+
 /// The reason that marking stopped early.
 enum Stop {
     Shutdown,
@@ -70,6 +83,12 @@ enum Stop {
 impl From<Failure> for Stop {
     fn from(failure: Failure) -> Self {
         Self::Failed(failure)
+    }
+}
+
+impl From<MetadataError> for Stop {
+    fn from(error: MetadataError) -> Self {
+        Self::Failed(failed(error))
     }
 }
 
@@ -178,15 +197,15 @@ impl Collector {
         self.namespace.finish_snapshots().map_err(failed)?;
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };
         failpoint::reach("daemon.collect.begun");
-        let marks = match self.mark() {
-            Ok(marks) => marks,
+        let Marked { live: marks, droppable } = match self.mark() {
+            Ok(marked) => marked,
             Err(Stop::Shutdown) => return Ok(None),
             Err(Stop::Failed(failure)) => return Err(failure),
         };
         failpoint::reach("daemon.collect.marked");
         self.checkpointer.write_local().map_err(failed)?;
         failpoint::reach("daemon.collect.checkpointed");
-        self.remove_rows()?;
+        self.remove_rows(droppable.as_ref())?;
         failpoint::reach("daemon.collect.rows_removed");
         // During shutdown, treat every block as live so that the sweep ends quickly.
         let live = |id: &Cid| marks.contains(id) || self.shutdown.is_triggered();
@@ -199,14 +218,15 @@ impl Collector {
     /// Returns the number and total size of the unreferenced blocks in the local store.
     pub fn survey(&self) -> Result<(u64, u64), Failure> {
         match self.mark() {
-            Ok(marks) => self.store.unreferenced(&|id| marks.contains(id)).map_err(failed),
+            Ok(marked) => self.store.unreferenced(&|id| marked.live.contains(id)).map_err(failed),
             Err(Stop::Shutdown) => Ok((0, 0)),
             Err(Stop::Failed(failure)) => Err(failure),
         }
     }
 
-    /// Marks every block reachable from a referenced pin or from the base of a staged file.
-    fn mark(&self) -> Result<MarkSet, Stop> {
+    /// Marks every block reachable from a referenced pin, from the base of a staged file, or from
+    /// content that exists only here and in a restore point.
+    fn mark(&self) -> Result<Marked, Stop> {
         let stats = self.namespace.stats();
         let mut mark = Mark::new(stats.blocks_estimate());
         // A staged file's base is normally its inode's content. Mark it anyway in case they differ.
@@ -218,10 +238,16 @@ impl Collector {
                 self.mark_content(&mut mark, &base, record.map_err(failed)?.as_ref())?;
             }
         }
+        let keeps_versions =
+            !self.namespace.restore_points().all.is_empty() && !self.is_low_on_space(0);
+        let mut droppable = keeps_versions.then(HashSet::new);
         let mut outcome = Ok(());
         let scanned = self.namespace.each_content(&mut |root, record| {
-            if record.refs > 0 {
-                outcome = self.mark_content(&mut mark, root, Some(record));
+            match droppable.as_mut().filter(|_| record.is_here()) {
+                _ if record.refs > 0 => outcome = self.mark_content(&mut mark, root, Some(record)),
+                Some(all) if all.len() < MAX_CANDIDATES => drop(all.insert(*root)),
+                Some(_) => outcome = self.mark_local_blocks(&mut mark, root),
+                None => {}
             }
             if outcome.is_ok() && self.shutdown.is_triggered() {
                 outcome = Err(Stop::Shutdown);
@@ -230,10 +256,36 @@ impl Collector {
         });
         scanned.map_err(failed)?;
         outcome?;
+        if let Some(droppable) = &mut droppable {
+            self.namespace.each_file_version(&mut |version| {
+                let root = version.root;
+                if !droppable.contains(&root)
+                    || self.namespace.content(&root)?.is_none_or(|record| record.is_elsewhere())
+                {
+                    return Ok(());
+                }
+                droppable.remove(&root);
+                self.mark_local_blocks(&mut mark, &root)
+            })?;
+        }
         if mark.is_full() {
             tracing::warn!("the mark set is full; some garbage will not be reclaimed");
         }
-        Ok(mark.into_marks())
+        Ok(Marked { live: mark.into_marks(), droppable })
+    }
+
+    /// Marks the blocks of unreferenced content, skipping those that are absent.
+    fn mark_local_blocks(&self, mark: &mut Mark, root: &Cid) -> Result<(), Stop> {
+        mark.content(root, true, &mut |id| {
+            if self.shutdown.is_triggered() {
+                return Err(Stop::Shutdown);
+            }
+            // Nothing repairs unreferenced content, so its damage must not block every pass.
+            Ok(self.store.get(id).unwrap_or_else(|error| {
+                tracing::warn!(%error, %root, "an earlier version of a file is damaged");
+                None
+            }))
+        })
     }
 
     fn mark_content(
@@ -258,14 +310,15 @@ impl Collector {
         })
     }
 
-    fn remove_rows(&self) -> Result<(), Failure> {
+    fn remove_rows(&self, droppable: Option<&HashSet<Cid>>) -> Result<(), Failure> {
         let now_s = self.clock.now().seconds;
         let times =
             (now_s, now_s.saturating_sub(trash_retention_s(&self.upkeep.read().replication)));
         let mut roots = Vec::new();
         let mut outcome = Ok(());
         let scanned = self.namespace.each_content(&mut |root, record| {
-            if record.refs == 0 {
+            let is_kept = record.is_here() && droppable.is_some_and(|all| !all.contains(root));
+            if record.refs == 0 && !is_kept {
                 roots.push(*root);
             }
             if roots.len() >= REMOVE_BATCH {

@@ -21,6 +21,7 @@ use crate::metadata::records::{
     ContentRecord, CopyState, DentryRecord, InodeRecord, OrderRecord, QueueRecord, Stored, decode,
     encode,
 };
+use crate::metadata::restore_points::records::{OWNER, each_inode_version};
 use crate::types::{BackendId, Cid, FileKind, Ino, Name};
 
 /// Inodes and content records held in memory per pass, at about 100 bytes each. A larger volume is
@@ -184,6 +185,7 @@ impl Checker<'_> {
             }
             Ok(())
         })?;
+        self.version_references(&mut refs)?;
         self.each(keys::CONTENT, &mut |check, key, value| {
             let Ok(root) = Cid::try_from(&key[1..]) else {
                 check.report_problem(Problem::Damaged(key.escape_ascii().to_string()));
@@ -211,6 +213,31 @@ impl Checker<'_> {
             self.report_problem(Problem::UnknownContent { ino, root });
         }
         Ok(())
+    }
+
+    /// Counts the references that earlier versions of files hold.
+    fn version_references(
+        &mut self,
+        refs: &mut HashMap<Cid, (u64, Ino)>,
+    ) -> Result<(), MetadataError> {
+        let counted = each_inode_version(self.reader, &mut |key, version| {
+            match version.inode(key.row).map(|inode| inode.and_then(|inode| inode.content)) {
+                Ok(Some(root)) if version.has_reference && self.is_content_in_pass(&root) => {
+                    let ino = Ino(keys::number_in(key.row).unwrap_or(0));
+                    refs.entry(root).or_insert((0, ino)).0 += 1;
+                }
+                Err(error) if self.pass == 0 => {
+                    self.report_problem(Problem::Damaged(format!("in a restore point, {error}")));
+                }
+                _ => {}
+            }
+            Ok(())
+        });
+        if let Err(error @ MetadataError::Damaged { .. }) = &counted {
+            self.report_problem(Problem::Damaged(error.to_string()));
+            return Ok(());
+        }
+        counted
     }
 
     /// Checks that all index rows of a pin exist.
@@ -455,7 +482,8 @@ impl Checker<'_> {
         for table in [keys::ORPHAN, keys::STAGED, keys::XATTR, keys::PARENT] {
             self.each(table, &mut |check, key, _| {
                 let Some(ino) = keys::number_in(key).map(Ino) else { return Ok(()) };
-                if check.reader.get(&keys::inode(ino))?.is_none() {
+                let is_restore_point = table == keys::XATTR && ino == OWNER;
+                if !is_restore_point && check.reader.get(&keys::inode(ino))?.is_none() {
                     check.index(key, "stale");
                     check.fixes.remove(key);
                 }

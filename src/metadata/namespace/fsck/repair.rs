@@ -68,6 +68,7 @@ impl Namespace {
     pub(super) fn repair(&self, fixes: Fixes) -> Result<(), MetadataError> {
         for page in fixes.rows.chunks(PAGE) {
             self.run(|tx| {
+                tx.is_repair = true;
                 for (key, value) in page {
                     match value {
                         Some(value) => tx.inner.put(key, value),

@@ -1,0 +1,145 @@
+//! Compares two trees by path.
+
+use std::cmp::Ordering;
+
+use super::view::TreeView;
+use crate::metadata::error::MetadataError;
+use crate::metadata::records::InodeRecord;
+use crate::types::{FileKind, Ino, Name};
+
+/// An inode of one side.
+#[derive(Debug, Clone)]
+pub(crate) struct TreeNode {
+    pub ino: Ino,
+    pub inode: InodeRecord,
+    /// The extended attributes that users can see.
+    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl TreeNode {
+    pub fn load(view: &TreeView<'_>, ino: Ino) -> Result<Self, MetadataError> {
+        let inode = view.inode(ino)?;
+        let xattrs = if inode.has_xattrs { view.xattrs(ino)? } else { Vec::new() };
+        Ok(Self { ino, inode, xattrs })
+    }
+
+    pub fn is_directory(&self) -> bool {
+        self.inode.kind == FileKind::Directory
+    }
+
+    /// Compares the type and the data. The entries of directories are not examined.
+    pub fn has_content_of(&self, other: &Self) -> bool {
+        let (a, b) = (&self.inode, &other.inode);
+        (a.kind, a.content, &a.target, a.rdev) == (b.kind, b.content, &b.target, b.rdev)
+    }
+
+    /// Compares mode, owner, extended attributes and, except for a directory, modification time.
+    pub fn has_attributes_of(&self, other: &Self) -> bool {
+        let (a, b) = (&self.inode, &other.inode);
+        (a.mode, a.uid, a.gid, &self.xattrs) == (b.mode, b.uid, b.gid, &other.xattrs)
+            && (self.is_directory() || a.mtime == b.mtime)
+    }
+}
+
+/// The two sides of one path. At least one exists.
+#[derive(Debug, Clone)]
+pub(crate) struct Pair {
+    pub old: Option<TreeNode>,
+    pub new: Option<TreeNode>,
+}
+
+/// A step of a [`Comparison`].
+pub(crate) enum Compared {
+    /// A path, whether or not it differs.
+    Entry(Pair),
+    /// The end of a directory that was entered.
+    Leave(Pair),
+}
+
+/// The entries of one side of a directory, in name order.
+struct Entries {
+    directory: Option<Ino>,
+    /// The rest of the current page, last name first.
+    page: Vec<(Name, Ino)>,
+    after: Option<Name>,
+}
+
+impl Entries {
+    fn new(node: Option<&TreeNode>) -> Self {
+        let directory = node.filter(|node| node.is_directory()).map(|node| node.ino);
+        Self { directory, page: Vec::new(), after: None }
+    }
+
+    fn peek(&mut self, view: &TreeView<'_>) -> Result<Option<&Name>, MetadataError> {
+        if let Some(directory) = self.directory.filter(|_| self.page.is_empty()) {
+            self.page = view.entries_after(directory, self.after.as_ref())?;
+            self.after = self.page.last().map(|(name, _)| name.clone());
+            self.directory = self.after.as_ref().map(|_| directory);
+            self.page.reverse();
+        }
+        Ok(self.page.last().map(|(name, _)| name))
+    }
+}
+
+struct OpenDirectory {
+    pair: Pair,
+    old: Entries,
+    new: Entries,
+}
+
+/// A depth-first walk of two trees side by side. It enters only the directories that the caller
+/// passes to [`Comparison::enter`], so memory grows with the depth alone.
+pub(crate) struct Comparison<'v> {
+    old: &'v TreeView<'v>,
+    new: &'v TreeView<'v>,
+    first: Option<Pair>,
+    open: Vec<OpenDirectory>,
+    names: Vec<Name>,
+}
+
+impl<'v> Comparison<'v> {
+    /// Starts at an inode of each view, of which one may be absent.
+    pub fn new(
+        (old, old_top): (&'v TreeView<'v>, Option<Ino>),
+        (new, new_top): (&'v TreeView<'v>, Option<Ino>),
+    ) -> Result<Self, MetadataError> {
+        let first = Pair {
+            old: old_top.map(|ino| TreeNode::load(old, ino)).transpose()?,
+            new: new_top.map(|ino| TreeNode::load(new, ino)).transpose()?,
+        };
+        Ok(Self { old, new, first: Some(first), open: Vec::new(), names: Vec::new() })
+    }
+
+    /// Returns the path of the last step, below the top.
+    pub fn names(&self) -> &[Name] {
+        &self.names
+    }
+
+    /// Continues with the entries of the last step. A side that is not a directory has none.
+    pub fn enter(&mut self, pair: Pair) {
+        let (old, new) = (Entries::new(pair.old.as_ref()), Entries::new(pair.new.as_ref()));
+        self.open.push(OpenDirectory { pair, old, new });
+    }
+
+    pub fn step(&mut self) -> Result<Option<Compared>, MetadataError> {
+        if let Some(first) = self.first.take() {
+            return Ok(Some(Compared::Entry(first)));
+        }
+        self.names.truncate(self.open.len().saturating_sub(1));
+        let Some(directory) = self.open.last_mut() else { return Ok(None) };
+        let order = match (directory.old.peek(self.old)?, directory.new.peek(self.new)?) {
+            (None, None) => return Ok(self.open.pop().map(|done| Compared::Leave(done.pair))),
+            (Some(_), None) => Ordering::Less,
+            (None, Some(_)) => Ordering::Greater,
+            (Some(old), Some(new)) => old.as_bytes().cmp(new.as_bytes()),
+        };
+        let old = directory.old.page.pop_if(|_| order.is_le());
+        let new = directory.new.page.pop_if(|_| order.is_ge());
+        let pair = Pair {
+            old: old.as_ref().map(|(_, ino)| TreeNode::load(self.old, *ino)).transpose()?,
+            new: new.as_ref().map(|(_, ino)| TreeNode::load(self.new, *ino)).transpose()?,
+        };
+        self.names.extend(old.or(new).map(|(name, _)| name));
+        Ok(Some(Compared::Entry(pair)))
+    }
+}

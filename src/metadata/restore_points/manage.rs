@@ -1,0 +1,128 @@
+//! Creates, lists, holds and removes restore points.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::records::{LAST_NUMBER, Points, RestorePoint, point_key};
+use crate::metadata::catalog::stats::Stats;
+use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::engine::traits::Commit;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::open::FORMAT_WITH_RESTORE_POINTS;
+use crate::metadata::records::{decode, encode};
+use crate::types::Timestamp;
+
+/// Maximum number of points, all of which are held in memory.
+const MAX_POINTS: usize = 20_000;
+
+fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<(), MetadataError> {
+    let json = serde_json::to_vec(point).map_err(|e| MetadataError::Storage(e.to_string()))?;
+    let key = point_key(point.number);
+    tx.inner.put(&key, &json);
+    tx.marked.push(key);
+    Ok(())
+}
+
+impl Namespace {
+    pub(crate) fn restore_points(&self) -> Arc<Points> {
+        Arc::clone(&self.points.read())
+    }
+
+    /// Reads the points from rows that were just opened or loaded.
+    pub(in crate::metadata) fn open_restore_points(&self) -> Result<(), MetadataError> {
+        let points = Points::load(self.engine.snapshot()?.as_ref())?;
+        self.has_unswept_versions.store(points.last_number > 0, Ordering::Release);
+        *self.points.write() = Arc::new(points);
+        Ok(())
+    }
+
+    /// Returns the [`RestorePoint::state`] of the newest point, if the tree has not changed since.
+    pub(crate) fn unchanged_state(&self) -> Result<Option<u64>, MetadataError> {
+        let (points, key) = (self.restore_points(), keys::UNCHANGED_SINCE);
+        let since: Option<u64> = self.engine.get(key)?.map(|v| decode(key, &v)).transpose()?;
+        Ok(points.all.last().filter(|newest| since == Some(newest.number)).map(|point| point.state))
+    }
+
+    /// Changes the points while no other transaction commits. Those in progress are retried.
+    fn edit_points<T>(
+        &self,
+        mut edit: impl FnMut(&mut Tx<'_>, &mut Points, &Stats) -> Result<T, MetadataError>,
+    ) -> Result<T, MetadataError> {
+        self.engine.admit()?;
+        let mut state = self.commit_state.lock();
+        let (mut points, mut begun) = (Points::clone(&self.restore_points()), self.begin()?);
+        let (value, changes) =
+            self.attempt(&mut begun, &mut |tx| edit(tx, &mut points, &state.stats))?;
+        if self.commit(&mut state, begun, &changes)? == Commit::Conflict {
+            return Err(MetadataError::Contended);
+        }
+        *self.points.write() = Arc::new(points);
+        Ok(value)
+    }
+
+    /// Creates a point of the committed tree, in constant time.
+    pub(crate) fn create_restore_point(
+        &self,
+        schedule: Option<&str>,
+        now: Timestamp,
+    ) -> Result<RestorePoint, MetadataError> {
+        self.edit_points(|tx, points, stats| {
+            if points.all.len() >= MAX_POINTS {
+                return Err(MetadataError::Invalid(
+                    "the volume has 20,000 restore points and scheduled snapshots; keep fewer",
+                ));
+            }
+            let number = points.last_number + 1;
+            let point = RestorePoint {
+                number,
+                created: now,
+                first_new_ino: self.numbers_from().0,
+                state: self.unchanged_state()?.unwrap_or(number),
+                schedule: schedule.map(str::to_owned),
+                held: false,
+                files: stats.files,
+                directories: stats.directories,
+                bytes: stats.bytes,
+            };
+            put_point(tx, &point)?;
+            tx.put(LAST_NUMBER.to_vec(), &number);
+            tx.inner.put(keys::UNCHANGED_SINCE, &encode(&number));
+            tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
+            points.last_number = number;
+            points.all.push(point.clone());
+            Ok(point)
+        })
+    }
+
+    /// Removes those of the points that are not held, and returns their count. Their versions stay
+    /// until [`Namespace::sweep_versions`].
+    pub(crate) fn remove_restore_points(&self, numbers: &[u64]) -> Result<u64, MetadataError> {
+        if numbers.is_empty() {
+            return Ok(0);
+        }
+        let removed = self.edit_points(|tx, points, _| {
+            let chosen = |point: &mut RestorePoint| !point.held && numbers.contains(&point.number);
+            let mut count = 0;
+            for point in points.all.extract_if(.., chosen) {
+                tx.remove(point_key(point.number));
+                count += 1;
+            }
+            Ok(count)
+        })?;
+        self.has_unswept_versions.store(true, Ordering::Release);
+        Ok(removed)
+    }
+
+    /// Sets or ends a hold. The references of existing versions follow in the next sweep.
+    pub(crate) fn hold_restore_point(&self, number: u64, held: bool) -> Result<(), MetadataError> {
+        self.edit_points(|tx, points, _| {
+            let point = points.all.iter_mut().find(|point| point.number == number);
+            let point = point.ok_or(MetadataError::NotFound)?;
+            point.held = held;
+            put_point(tx, point)
+        })?;
+        self.has_unswept_versions.store(true, Ordering::Release);
+        Ok(())
+    }
+}

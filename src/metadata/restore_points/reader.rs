@@ -1,0 +1,101 @@
+//! Reads the rows of the tree as they were at a restore point.
+
+use std::ops::ControlFlow;
+
+use super::records::{VERSIONS, Version, VersionKey, versioned_ino};
+use crate::metadata::engine::traits::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+
+/// Maximum number of changed rows that a scan holds in memory.
+const PAGE: usize = 512;
+
+/// A row's key with its earlier value, or `None` if it did not exist.
+type EarlierRow = (Vec<u8>, Option<Vec<u8>>);
+
+/// Overlays an engine snapshot with the versions that a point sees.
+///
+/// Only inodes, entries and extended attributes that are reachable from the root are meaningful.
+/// Derived rows, such as the order of a directory, and content records are the current ones.
+pub(crate) struct PointReader<'n> {
+    pub rows: Box<dyn Reader + 'n>,
+    pub number: u64,
+}
+
+impl PointReader<'_> {
+    /// Returns up to [`PAGE`] of the rows in `start..end` that have changed since the point.
+    fn earlier(&self, start: &[u8], end: &[u8]) -> Result<Vec<EarlierRow>, MetadataError> {
+        let (mut page, mut outcome) = (Vec::<EarlierRow>::new(), Ok(()));
+        let (from, to) = ([VERSIONS, start].concat(), [VERSIONS, end].concat());
+        self.rows.scan(&from, &to, &mut |encoded, value| {
+            outcome = VersionKey::decode(encoded).and_then(|key| {
+                let is_known = page.last().is_some_and(|(row, _)| row == key.row);
+                if key.number >= self.number && key.row >= start && !is_known {
+                    let row = Version::decode(encoded, value)?.row;
+                    page.push((key.row.to_vec(), row.map(<[u8]>::to_vec)));
+                }
+                Ok(())
+            });
+            let proceed = outcome.is_ok() && page.len() < PAGE;
+            if proceed { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        outcome.map(|()| page)
+    }
+}
+
+impl Reader for PointReader<'_> {
+    fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+        let mut first = None;
+        if versioned_ino(row).is_some() {
+            let [start, end] = [self.number, u64::MAX].map(|number| VersionKey { row, number });
+            self.rows.scan(&start.encode(), &end.encode(), &mut |_, value| {
+                first = Some(value.to_vec());
+                ControlFlow::Break(())
+            })?;
+        }
+        match first {
+            Some(value) => Ok(Version::decode(row, &value)?.row.map(<[u8]>::to_vec)),
+            None => self.rows.get(row),
+        }
+    }
+
+    /// The range must lie within the entries or the attributes of one inode.
+    fn scan(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) -> Result<(), MetadataError> {
+        if !matches!(start.first(), Some(&(keys::DENTRY | keys::XATTR))) {
+            return Err(MetadataError::Invalid("this table has no earlier versions"));
+        }
+        let mut start = start.to_vec();
+        loop {
+            let page = self.earlier(&start, end)?;
+            let last = page.last().filter(|_| page.len() == PAGE);
+            let until = last.map_or_else(|| end.to_vec(), |(row, _)| [row, &[0][..]].concat());
+            let mut earlier = page.iter().peekable();
+            let mut emit = |key: &[u8], value: Option<&[u8]>| {
+                value.map_or(ControlFlow::Continue(()), |value| visit(key, value))
+            };
+            let mut is_stopped = false;
+            self.rows.scan(&start, &until, &mut |key, current| {
+                is_stopped = true;
+                while let Some((row, value)) = earlier.next_if(|(row, _)| row.as_slice() < key) {
+                    emit(row, value.as_deref())?;
+                }
+                let changed = earlier.next_if(|(row, _)| row == key);
+                emit(key, changed.map_or(Some(current), |(_, value)| value.as_deref()))?;
+                is_stopped = false;
+                ControlFlow::Continue(())
+            })?;
+            if is_stopped
+                || earlier.any(|(row, value)| emit(row, value.as_deref()).is_break())
+                || last.is_none()
+            {
+                return Ok(());
+            }
+            start = until;
+        }
+    }
+}

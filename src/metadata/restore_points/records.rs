@@ -1,0 +1,171 @@
+//! The rows of restore points and versions.
+//!
+//! They are stored as extended attributes of inode 0, which does not exist, so that checkpoints
+//! include them without a new table.
+
+use std::ops::ControlFlow;
+
+use serde::{Deserialize, Serialize};
+
+use crate::metadata::engine::traits::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{InodeRecord, damaged, decode};
+use crate::types::{Cid, Ino, Timestamp};
+
+/// The owner of the rows in the table of extended attributes.
+pub(crate) const OWNER: Ino = Ino(0);
+/// The number of the newest point ever created.
+pub(crate) const LAST_NUMBER: &[u8] = b"X\0\0\0\0\0\0\0\0n";
+/// Followed by a point's number.
+const POINTS: &[u8] = b"X\0\0\0\0\0\0\0\0p";
+/// Followed by a row's key, a zero byte and a point's number.
+pub(crate) const VERSIONS: &[u8] = b"X\0\0\0\0\0\0\0\0v";
+
+/// The name of automatic points, in place of a schedule's.
+pub(crate) const AUTOMATIC: &str = "auto";
+
+/// An earlier state of the whole tree.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RestorePoint {
+    /// Increases with each point, and is never reused.
+    pub number: u64,
+    pub created: Timestamp,
+    /// Inodes from this number on were created later, and need no versions for this point.
+    pub first_new_ino: u64,
+    /// The number of the first point that had the same tree.
+    pub state: u64,
+    /// The schedule that created it, or `None` for an automatic point.
+    pub schedule: Option<String>,
+    /// The user protects it from expiry and removal.
+    pub held: bool,
+    pub files: u64,
+    pub directories: u64,
+    pub bytes: u64,
+}
+
+impl RestorePoint {
+    /// Returns the name by which users select it: `daily-17` or `auto-18`.
+    pub fn name(&self) -> String {
+        format!("{}-{}", self.schedule.as_deref().unwrap_or(AUTOMATIC), self.number)
+    }
+
+    /// Returns whether the point holds references to its content, like a snapshot.
+    pub fn is_pinned(&self) -> bool {
+        self.held || self.schedule.is_some()
+    }
+}
+
+pub(crate) fn point_key(number: u64) -> Vec<u8> {
+    [POINTS, &number.to_be_bytes()].concat()
+}
+
+/// All restore points of a volume.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Points {
+    /// Oldest first.
+    pub all: Vec<RestorePoint>,
+    /// The number that new versions get. Its point may have been removed. 0 if there never was one.
+    pub last_number: u64,
+}
+
+impl Points {
+    pub fn load(reader: &dyn Reader) -> Result<Self, MetadataError> {
+        let last = reader.get(LAST_NUMBER)?.map(|value| decode(LAST_NUMBER, &value)).transpose()?;
+        let mut all = Vec::new();
+        reader.scan(POINTS, &keys::end_of(POINTS), &mut |key, value| {
+            all.push(serde_json::from_slice(value).map_err(|e| damaged(key, e.to_string())));
+            ControlFlow::Continue(())
+        })?;
+        Ok(Self { all: all.into_iter().collect::<Result<_, _>>()?, last_number: last.unwrap_or(0) })
+    }
+
+    /// Returns the points that see `version`, given the number of the row's previous version.
+    pub fn seeing(
+        &self,
+        version: VersionKey<'_>,
+        previous: u64,
+    ) -> impl Iterator<Item = &RestorePoint> + use<'_> {
+        let ino = keys::number_in(version.row).unwrap_or(0);
+        let later = &self.all[self.all.partition_point(|point| point.number <= previous)..];
+        let number = version.number;
+        let between = later.iter().take_while(move |point| point.number <= number);
+        between.filter(move |point| ino < point.first_new_ino)
+    }
+}
+
+/// Returns the inode of a row that has versions: an inode, entry or attribute of the live tree.
+pub(crate) fn versioned_ino(key: &[u8]) -> Option<u64> {
+    let is_tree = matches!(key.first(), Some(&(keys::INODE | keys::DENTRY | keys::XATTR)));
+    keys::number_in(key).filter(|ino| is_tree && *ino != OWNER.0 && !Ino(*ino).is_frozen())
+}
+
+/// The key of a version. Versions sort by row, and then by number.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct VersionKey<'k> {
+    pub row: &'k [u8],
+    pub number: u64,
+}
+
+impl<'k> VersionKey<'k> {
+    pub fn encode(self) -> Vec<u8> {
+        [VERSIONS, self.row, &[0], &self.number.to_be_bytes()].concat()
+    }
+
+    pub fn decode(key: &'k [u8]) -> Result<Self, MetadataError> {
+        let parts = key.strip_prefix(VERSIONS).and_then(<[u8]>::split_last_chunk::<8>);
+        match parts {
+            Some(([row @ .., 0], number)) => Ok(Self { row, number: u64::from_be_bytes(*number) }),
+            _ => Err(damaged(key, "the key of a version is too short")),
+        }
+    }
+}
+
+/// The value of a version.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Version<'v> {
+    /// The earlier value of the row, or `None` if it did not exist.
+    pub row: Option<&'v [u8]>,
+    /// The row is an inode, and the version holds a reference to its content.
+    pub has_reference: bool,
+}
+
+impl<'v> Version<'v> {
+    pub fn encode(self) -> Vec<u8> {
+        self.row.map_or(vec![0], |row| [&[1 + u8::from(self.has_reference)], row].concat())
+    }
+
+    pub fn decode(key: &[u8], value: &'v [u8]) -> Result<Self, MetadataError> {
+        match value {
+            [0] => Ok(Self { row: None, has_reference: false }),
+            [tag @ (1 | 2), row @ ..] => Ok(Self { row: Some(row), has_reference: *tag == 2 }),
+            _ => Err(damaged(key, "the value is not a version")),
+        }
+    }
+
+    /// Returns the inode, if this is a version of the row `key` in which one existed.
+    pub fn inode(self, key: &[u8]) -> Result<Option<InodeRecord>, MetadataError> {
+        let row = self.row.filter(|_| key.first() == Some(&keys::INODE));
+        row.map(|row| decode(key, row)).transpose()
+    }
+
+    /// Returns the content of [`Version::inode`]. A damaged inode has none, so that it blocks
+    /// neither changes nor garbage collection; `check` reports it.
+    pub fn content(self, key: &[u8]) -> Option<Cid> {
+        self.inode(key).ok().flatten().and_then(|inode| inode.content)
+    }
+}
+
+/// Visits the versions of inodes in key order, stopping at the first error.
+pub(crate) fn each_inode_version<E: From<MetadataError>>(
+    reader: &dyn Reader,
+    visit: &mut dyn FnMut(VersionKey<'_>, Version<'_>) -> Result<(), E>,
+) -> Result<(), E> {
+    let (start, mut outcome) = ([VERSIONS, &[keys::INODE]].concat(), Ok(()));
+    reader.scan(&start, &keys::end_of(&start), &mut |key, value| {
+        let decoded = VersionKey::decode(key).and_then(|k| Ok((k, Version::decode(key, value)?)));
+        outcome = decoded.map_err(E::from).and_then(|(key, version)| visit(key, version));
+        if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    outcome
+}

@@ -1,0 +1,167 @@
+//! Deletes the versions that no restore point sees, and reports the content that versions keep.
+
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
+
+use super::records::{Points, RestorePoint, VERSIONS, Version, VersionKey, each_inode_version};
+use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::InodeRecord;
+use crate::types::{Cid, Ino, Timestamp};
+
+/// Versions examined per transaction.
+const PAGE: usize = 512;
+
+/// Follows a scan of versions, to know the number of each one's predecessor.
+#[derive(Default)]
+struct Predecessor {
+    row: Vec<u8>,
+    number: u64,
+}
+
+impl Predecessor {
+    /// Returns the number of the version before `key` of the same row, or 0.
+    fn advance(&mut self, key: VersionKey<'_>) -> u64 {
+        let previous = if self.row == key.row { self.number } else { 0 };
+        key.row.clone_into(&mut self.row);
+        self.number = key.number;
+        previous
+    }
+}
+
+/// The points that see a version.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SeenBy {
+    None,
+    Unpinned,
+    Pinned,
+}
+
+fn seen_by(points: &Points, key: VersionKey<'_>, previous: u64) -> SeenBy {
+    match points.seeing(key, previous).map(RestorePoint::is_pinned).max() {
+        None => SeenBy::None,
+        Some(false) => SeenBy::Unpinned,
+        Some(true) => SeenBy::Pinned,
+    }
+}
+
+/// Deletes a version, or makes its reference match the points that see it.
+fn settle(tx: &mut Tx<'_>, key: &[u8], seen: SeenBy, now: Timestamp) -> Result<(), MetadataError> {
+    let Some(value) = tx.inner.get(key)? else { return Ok(()) };
+    let mut version = Version::decode(key, &value)?;
+    match (version.content(VersionKey::decode(key)?.row), version.has_reference) {
+        (Some(root), false) if seen == SeenBy::Pinned => {
+            version.has_reference = tx.retain_content(&root, Some(now))?;
+        }
+        (Some(root), true) if seen != SeenBy::Pinned => {
+            tx.release_content(&root, now.seconds)?;
+            version.has_reference = false;
+        }
+        _ => {}
+    }
+    if seen == SeenBy::None {
+        tx.remove(key.to_vec());
+    } else if version.encode() != value {
+        tx.inner.put(key, &version.encode());
+        tx.marked.push(key.to_vec());
+    }
+    Ok(())
+}
+
+impl Namespace {
+    /// Brings the versions in line with the points, if one was removed, held or released since the
+    /// last sweep. It reads every version, and stops early once `is_cancelled`.
+    pub(crate) fn sweep_versions(
+        &self,
+        now: Timestamp,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<(), MetadataError> {
+        let _one = self.version_sweep.lock();
+        if !self.has_unswept_versions.swap(false, Ordering::AcqRel) {
+            return Ok(());
+        }
+        let swept = self.sweep_pages(now, is_cancelled);
+        if !matches!(swept, Ok(true)) {
+            self.has_unswept_versions.store(true, Ordering::Release);
+        }
+        swept.map(drop)
+    }
+
+    /// Returns whether the sweep reached the end.
+    fn sweep_pages(
+        &self,
+        now: Timestamp,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<bool, MetadataError> {
+        let (points, end) = (self.restore_points(), keys::end_of(VERSIONS));
+        let (mut start, mut predecessor) = (VERSIONS.to_vec(), Predecessor::default());
+        while !is_cancelled() {
+            let mut page: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
+            self.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
+                page.push((key.to_vec(), value.to_vec()));
+                if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+            let mut unsettled = Vec::new();
+            for (encoded, value) in &page {
+                let (key, version) =
+                    (VersionKey::decode(encoded)?, Version::decode(encoded, value)?);
+                let seen = seen_by(&points, key, predecessor.advance(key));
+                let is_wanted = seen == SeenBy::Pinned && version.content(key.row).is_some();
+                // A higher number belongs to a point that was created during the sweep.
+                if key.number <= points.last_number
+                    && (seen == SeenBy::None || version.has_reference != is_wanted)
+                {
+                    unsettled.push((encoded, seen));
+                }
+            }
+            if !unsettled.is_empty() {
+                self.run(|tx| {
+                    unsettled.iter().try_for_each(|(key, seen)| settle(tx, key, *seen, now))
+                })?;
+            }
+            let Some((last, _)) = page.last() else { return Ok(true) };
+            start = [last.as_slice(), &[0]].concat();
+        }
+        Ok(false)
+    }
+
+    /// Visits each earlier state of a file that has content, with the newest point that sees it and
+    /// the number of points that do.
+    pub(crate) fn each_file_version<E: From<MetadataError>>(
+        &self,
+        visit: &mut dyn FnMut(FileVersion<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        if self.restore_points().all.is_empty() {
+            return Ok(());
+        }
+        // The lock makes the points as old as the rows.
+        let (rows, points) = {
+            let _commits = self.commit_state.lock();
+            (self.engine.snapshot()?, self.restore_points())
+        };
+        let mut predecessor = Predecessor::default();
+        each_inode_version(rows.as_ref(), &mut |key, version| {
+            let seeing = points.seeing(key, predecessor.advance(key));
+            let (Some((index, newest)), Ok(Some(inode))) =
+                (seeing.enumerate().last(), version.inode(key.row))
+            else {
+                return Ok(());
+            };
+            let Some(root) = inode.content else { return Ok(()) };
+            let ino = Ino(keys::number_in(key.row).unwrap_or(0));
+            visit(FileVersion { ino, root, inode, newest, points: index + 1 })
+        })
+    }
+}
+
+/// An earlier state of a file with content.
+pub(crate) struct FileVersion<'p> {
+    pub ino: Ino,
+    pub root: Cid,
+    pub inode: InodeRecord,
+    /// The newest point that sees it.
+    pub newest: &'p RestorePoint,
+    /// The number of points that see it.
+    pub points: usize,
+}

@@ -1,0 +1,305 @@
+//! Tests that every restore point shows the tree of its time, whatever happens afterwards.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::super::{
+    Compared, Comparison, MemoryEngine, Namespace, RenameMode, Restoration, SetAttributes, TreeView,
+};
+use super::rows::commit;
+use super::{assert_sound, at, name, node, on_both, tree_over};
+use crate::metadata::MetadataError;
+use crate::metadata::keys;
+use crate::runtime::test_seed;
+use crate::types::{Cid, FileKind, Ino, cid};
+
+/// The mode, content and extended attributes of each path.
+type Listing = BTreeMap<String, (u32, Option<Cid>, Vec<(Vec<u8>, Vec<u8>)>)>;
+
+fn listing(view: &TreeView<'_>, top: Ino) -> Listing {
+    let (mut walk, mut all) =
+        (Comparison::new((view, Some(top)), (view, None)).unwrap(), Listing::new());
+    while let Some(step) = walk.step().unwrap() {
+        let Compared::Entry(pair) = step else { continue };
+        let names: Vec<_> =
+            walk.names().iter().map(|name| name.as_bytes().escape_ascii().to_string()).collect();
+        let node = pair.old.clone().unwrap();
+        if node.is_directory() {
+            walk.enter(pair);
+        }
+        all.insert(names.join("/"), (node.inode.mode, node.inode.content, node.xattrs));
+    }
+    all
+}
+
+fn current(tree: &Namespace) -> Listing {
+    listing(&TreeView::of(tree).unwrap(), Ino::ROOT)
+}
+
+fn earlier(tree: &Namespace, number: u64) -> Listing {
+    listing(&TreeView::at(tree, number).unwrap(), Ino::ROOT)
+}
+
+fn point(tree: &Namespace, schedule: Option<&str>) -> u64 {
+    tree.create_restore_point(schedule, at(5)).unwrap().number
+}
+
+fn sweep(tree: &Namespace) {
+    tree.sweep_versions(at(6), &|| false).unwrap();
+}
+
+fn file(tree: &Namespace, parent: Ino, text: &str, content: u8) -> Ino {
+    let ino = tree.create(parent, &name(text), &node(FileKind::File)).unwrap().ino;
+    write(tree, ino, content);
+    ino
+}
+
+fn write(tree: &Namespace, ino: Ino, content: u8) {
+    let version = tree.inode(ino).unwrap().version;
+    tree.commit_contents(&[commit(ino, version, content)]).unwrap();
+}
+
+fn remove(tree: &Namespace, parent: Ino, text: &str) -> Result<(), MetadataError> {
+    let removed = tree.unlink(parent, &name(text), at(3));
+    tree.reap(removed.or_else(|_| tree.rmdir(parent, &name(text), at(3)))?.ino)
+}
+
+fn versions(tree: &Namespace) -> usize {
+    let (start, mut count) = (b"X\0\0\0\0\0\0\0\0v", 0);
+    let mut visit = |_: &[u8], _: &[u8]| {
+        count += 1;
+        std::ops::ControlFlow::Continue(())
+    };
+    tree.engine().snapshot().unwrap().scan(start, &keys::end_of(start), &mut visit).unwrap();
+    count
+}
+
+/// Returns the tree that a recovery from a checkpoint builds.
+fn recovered(tree: &Namespace) -> Namespace {
+    let mut rows = Vec::new();
+    let mut collect = |row| {
+        rows.push(Ok(row));
+        Ok(())
+    };
+    tree.snapshot_rows(false, &mut collect).unwrap();
+    let new = tree_over(Arc::new(MemoryEngine::default()));
+    new.load_rows(&mut rows.into_iter()).unwrap();
+    new
+}
+
+/// Makes one random change. Many are refused, as for a name that exists.
+fn change(tree: &Namespace, rng: &mut fastrand::Rng) {
+    let mut place = || {
+        let (mut parent, mut text) = (Ino::ROOT, rng.choice(["a", "ab", "b", "c"]).unwrap());
+        while let Ok(entry) = tree.lookup(parent, &name(text))
+            && entry.kind == FileKind::Directory
+            && rng.u8(..4) > 0
+        {
+            (parent, text) = (entry.ino, rng.choice(["a", "ab", "b", "c"]).unwrap());
+        }
+        (parent, text)
+    };
+    let ((parent, text), (other, other_text)) = (place(), place());
+    let (entry, other_name) = (name(text), name(other_text));
+    let Ok(found) = tree.lookup(parent, &entry) else {
+        match rng.u8(..3) {
+            0 => drop(tree.create(parent, &entry, &node(FileKind::Directory)).unwrap()),
+            _ => _ = file(tree, parent, text, rng.u8(..40)),
+        }
+        return;
+    };
+    let done = match rng.u8(..8) {
+        0 | 1 => remove(tree, parent, text),
+        2 => {
+            let renamed =
+                tree.rename((parent, &entry), (other, &other_name), RenameMode::Replace, at(3));
+            renamed.and_then(|replaced| replaced.map_or(Ok(()), |old| tree.reap(old.ino)))
+        }
+        3 => tree.link(found.ino, other, &other_name, at(3)).map(drop),
+        4 => tree.set_xattr(found.ino, b"user.x", &[rng.u8(..3)], (false, false), at(3)),
+        5 => tree.remove_xattr(found.ino, b"user.x", at(3)),
+        6 if found.kind == FileKind::File => return write(tree, found.ino, rng.u8(..40)),
+        _ => {
+            let mode = SetAttributes { mode: Some(rng.u32(..0o1000)), ..SetAttributes::default() };
+            tree.set_attributes(found.ino, &mode).map(drop)
+        }
+    };
+    assert!(
+        !matches!(done, Err(MetadataError::Damaged { .. } | MetadataError::Storage(_))),
+        "{done:?}"
+    );
+}
+
+/// Asserts that exactly the contents of the files and of the pinned points are referenced.
+fn assert_references(tree: &Namespace, expected: &BTreeMap<u64, Listing>) {
+    let (points, now) = (tree.restore_points(), current(tree));
+    let pinned =
+        points.all.iter().filter(|point| point.is_pinned()).map(|point| &expected[&point.number]);
+    let wanted: BTreeSet<Cid> =
+        pinned.chain([&now]).flat_map(Listing::values).filter_map(|row| row.1).collect();
+    let contents = tree.contents_page(None, 100).unwrap().into_iter();
+    let referenced = contents.filter(|(_, record)| record.refs > 0).map(|(root, _)| root);
+    assert_eq!(referenced.collect::<BTreeSet<_>>(), wanted);
+}
+
+#[test]
+fn every_point_keeps_its_tree_through_random_changes() {
+    let rounds = std::env::var("PROPTEST_CASES").map_or(12, |cases| cases.parse().unwrap());
+    for seed in (0..rounds).map(|round| test_seed().wrapping_add(round)) {
+        println!("seed {seed}");
+        let (mut rng, mut expected) = (fastrand::Rng::with_seed(seed), BTreeMap::new());
+        let mut tree = tree_over(Arc::new(MemoryEngine::default()));
+        for _ in 0..60 {
+            (0..rng.u8(..12)).for_each(|_| change(&tree, &mut rng));
+            let is_unchanged = tree.unchanged_state().unwrap().is_some();
+            assert!(!is_unchanged || expected.values().last() == Some(&current(&tree)));
+            match (rng.u8(..10), rng.choice(expected.keys().copied().collect::<Vec<u64>>())) {
+                (0..=2, Some(number)) => {
+                    if tree.remove_restore_points(&[number]).unwrap() == 1 {
+                        expected.remove(&number);
+                    }
+                }
+                (3, Some(number)) => tree.hold_restore_point(number, rng.bool()).unwrap(),
+                (4, _) => tree = recovered(&tree),
+                (5, _) => tree = tree_over(Arc::clone(tree.engine())),
+                (kind, _) => {
+                    expected.insert(point(&tree, (kind == 6).then_some("s")), current(&tree));
+                }
+            }
+            if rng.bool() {
+                sweep(&tree);
+                assert_references(&tree, &expected);
+            }
+            for (number, listing) in &expected {
+                assert_eq!(earlier(&tree, *number), *listing, "point {number}");
+            }
+            assert_sound(&tree);
+        }
+        for number in expected.into_keys() {
+            tree.hold_restore_point(number, false).unwrap();
+            tree.remove_restore_points(&[number]).unwrap();
+        }
+        sweep(&tree);
+        assert_eq!(versions(&tree), 0);
+        assert_references(&tree, &BTreeMap::new());
+    }
+}
+
+#[test]
+fn points_cost_only_what_changed() {
+    on_both(|tree| {
+        let files: Vec<Ino> = (0..50).map(|n| file(tree, Ino::ROOT, &n.to_string(), 1)).collect();
+        for ino in &files[..20] {
+            point(tree, Some("s"));
+            (0..3).for_each(|n| write(tree, *ino, 2 + n));
+        }
+        assert_eq!(versions(tree), 20, "one per changed file and point");
+        let directory =
+            tree.create(Ino::ROOT, &name("new"), &node(FileKind::Directory)).unwrap().ino;
+        for n in 0..50 {
+            file(tree, directory, &n.to_string(), 1);
+        }
+        assert_eq!(
+            versions(tree),
+            22,
+            "new files need none, only their old ancestor and its entry"
+        );
+    });
+}
+
+#[test]
+fn pinned_version_keeps_its_place_in_the_replication_queue() {
+    on_both(|tree| {
+        let (root, ino) = (cid::of_raw(&[1]), file(tree, Ino::ROOT, "f", 1));
+        let queued = tree.queue_row(&root).unwrap();
+        point(tree, Some("s"));
+        write(tree, ino, 2);
+        assert!(queued.is_some());
+        assert_eq!((tree.queue_row(&root).unwrap(), tree.stats().pins), (queued, 2));
+        assert_sound(tree);
+    });
+}
+
+#[test]
+fn large_directory_is_restored_in_order_without_lost_files() {
+    on_both(|tree| {
+        let directory = tree.create(Ino::ROOT, &name("d"), &node(FileKind::Directory)).unwrap().ino;
+        for n in 0..1500 {
+            file(tree, directory, &n.to_string(), u8::from(n == 3));
+        }
+        let names = |ino| -> Vec<_> {
+            tree.read_directory(ino, 0, 2000)
+                .unwrap()
+                .entries
+                .into_iter()
+                .map(|entry| entry.0)
+                .collect()
+        };
+        let (number, before, mut order) = (point(tree, None), current(tree), names(directory));
+        for n in (0..1500).filter(|n| n % 5 != 0) {
+            remove(tree, directory, &n.to_string()).unwrap();
+            file(tree, directory, &format!("{n}.locked"), 2);
+        }
+        assert_eq!(earlier(tree, number), before);
+
+        tree.remove_unreferenced(&[cid::of_raw(&[1])], (9, 0)).unwrap();
+        let view = TreeView::at(tree, number).unwrap();
+        let mut restoration = Restoration { skips_lost_files: true, ..Restoration::default() };
+        let place = (Ino::ROOT, &name("back"));
+        let copied =
+            tree.copy_from((&view, directory), place, &mut restoration, at(9), &mut |_| Ok(()));
+        let lost = view.path_of(restoration.first_lost[0]).unwrap().unwrap();
+        assert_eq!((restoration.lost_files, lost), (1, vec![name("d"), order.remove(3)]));
+        assert_eq!(names(copied.unwrap().0), order);
+        assert_sound(tree);
+    });
+}
+
+#[test]
+fn points_are_consistent_and_stable_during_concurrent_changes() {
+    on_both(|tree| {
+        let directory = tree.create(Ino::ROOT, &name("d"), &node(FileKind::Directory)).unwrap().ino;
+        for n in 0..3 {
+            file(tree, directory, &format!("{n}-0"), n);
+        }
+        let is_done = AtomicBool::new(false);
+        let seen: Vec<(u64, Listing)> = std::thread::scope(|scope| {
+            for n in 0..3 {
+                let is_done = &is_done;
+                scope.spawn(move || {
+                    for step in (0..5000).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                        let [from, to] = [step, step + 1].map(|step| name(&format!("{n}-{step}")));
+                        tree.rename(
+                            (directory, &from),
+                            (directory, &to),
+                            RenameMode::NoReplace,
+                            at(step),
+                        )
+                        .unwrap();
+                    }
+                });
+            }
+            let numbers = (0..100).map(|_| point(tree, None));
+            let seen = numbers.map(|number| (number, earlier(tree, number))).collect();
+            is_done.store(true, Ordering::Relaxed);
+            seen
+        });
+        for (number, listing) in seen {
+            assert_eq!(listing.len(), 5, "each file has exactly one name: {listing:?}");
+            assert_eq!(earlier(tree, number), listing);
+        }
+    });
+}
+
+#[test]
+fn first_point_raises_the_format_and_is_no_file_change() {
+    on_both(|tree| {
+        let format = |tree: &Namespace| tree.engine().get(keys::FORMAT).unwrap().unwrap()[1];
+        tree.clear_marks(&tree.snapshot_rows(true, &mut |_| Ok(())).unwrap()).unwrap();
+        assert_eq!(format(tree), 12);
+        point(tree, None);
+        assert_eq!((format(tree), format(&recovered(tree))), (13, 13));
+        assert!(tree.has_marks().unwrap() && !tree.has_file_changes(None).unwrap());
+    });
+}
