@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use super::operation::{Context, Registered};
 use super::{
-    backend, backup, checkpoint, conflict, files, fsck, gc, pin, policy, quota, settings, snapshot,
-    sql, status,
+    backend, backup, checkpoint, conflict, files, fsck, gc, pin, policy, quota, restore_points,
+    schedule, settings, snapshot, sql, status, trash,
 };
 use crate::protocol::failure::Failure;
 use crate::protocol::request::Message;
@@ -19,6 +19,8 @@ const GROUPS: &[&[Registered]] = &[
     backend::migration::OPERATIONS,
     backend::self_test::OPERATIONS,
     backup::create::OPERATIONS,
+    backup::import::OPERATIONS,
+    backup::remote::OPERATIONS,
     backup::transfer::OPERATIONS,
     checkpoint::OPERATIONS,
     conflict::OPERATIONS,
@@ -38,6 +40,10 @@ const GROUPS: &[&[Registered]] = &[
     policy::explain::OPERATIONS,
     policy::rules::OPERATIONS,
     quota::OPERATIONS,
+    restore_points::diff::OPERATIONS,
+    restore_points::restore::OPERATIONS,
+    restore_points::versions::OPERATIONS,
+    schedule::manage::OPERATIONS,
     settings::OPERATIONS,
     snapshot::OPERATIONS,
     sql::OPERATIONS,
@@ -45,6 +51,8 @@ const GROUPS: &[&[Registered]] = &[
     status::history::OPERATIONS,
     status::report::OPERATIONS,
     status::stats::OPERATIONS,
+    trash::list::OPERATIONS,
+    trash::restore::OPERATIONS,
 ];
 
 fn operations() -> impl Iterator<Item = &'static Registered> {

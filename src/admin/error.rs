@@ -32,6 +32,12 @@ impl Error {
         Self { source: Some(source.into()), ..self }
     }
 
+    /// Puts `context` and a colon before the message.
+    pub fn after(mut self, context: &str) -> Self {
+        self.failure.message = format!("{context}: {}", self.failure.message);
+        self
+    }
+
     #[cfg(test)]
     pub fn code(&self) -> ErrorCode {
         self.failure.code

@@ -1,34 +1,23 @@
-//! `cairn gc` and `cairn trash`: on-demand garbage collection, and the restoration of deleted
-//! files.
+//! `cairn gc`: on-demand garbage collection.
 
 use std::cell::RefCell;
 use std::time::Duration;
 
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::content::Link;
-use crate::metadata::{ContentRecord, CopyState, NewNode, SetAttributes};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::gc::{
-    CollectGarbage, GcPass, GcReport, ListTrash, LocalGcPass, RestoreTrash, RestoredFile,
-    TrashEntry, TrashPage,
-};
+use crate::protocol::operations::gc::{CollectGarbage, GcPass, GcReport, LocalGcPass};
 use crate::replication::{CollectMode, Collected};
 use crate::store::CollectReport;
-use crate::types::{BackendId, Cid, FileKind, printable};
-use crate::vfs::GraftContent;
+use crate::types::BackendId;
 use crate::volume::Volume;
-use crate::volume::file_names::{DeletedFiles, find_deleted};
-use crate::volume::lookup::{known_backend, split_path, vfs_failure};
+use crate::volume::lookup::known_backend;
 use crate::volume::workers::backend_gc::report_pass;
 use crate::volume::workers::local_gc::Collector;
+use crate::volume::workers::restore_points::RestorePointKeeper;
 
-pub(crate) const OPERATIONS: &[Registered] =
-    &[register::<CollectGarbage>(), register::<ListTrash>(), register::<RestoreTrash>()];
-
-/// Maximum number of metadata rows scanned for one page of the trash.
-const MAX_SCANNED_ROWS: usize = 10_000;
+pub(crate) const OPERATIONS: &[Registered] = &[register::<CollectGarbage>()];
 
 impl Operation for CollectGarbage {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<GcReport, Error> {
@@ -56,6 +45,12 @@ pub(crate) fn gc(
             std::iter::once(BackendId::local()).chain(all).collect()
         }
     };
+    let keeper = RestorePointKeeper::new(volume);
+    let removed_restore_points = if request.no_grace { keeper.remove_all()? } else { 0 };
+    if run {
+        keeper.remove_expired()?;
+        keeper.sweep()?;
+    }
     let (mut locations, progress) = (Vec::new(), RefCell::new(progress));
     for (done, id) in ids.iter().enumerate() {
         let report = |report: ProgressReport| (progress.borrow_mut())(report);
@@ -75,7 +70,12 @@ pub(crate) fn gc(
             }),
         }
     }
-    Ok(GcReport { dry_run: !run, grace_s: grace_s(volume, request), locations })
+    Ok(GcReport {
+        dry_run: !run,
+        grace_s: grace_s(volume, request),
+        locations,
+        removed_restore_points,
+    })
 }
 
 /// Reports the listing of a backend, and then the deletions there.
@@ -148,120 +148,6 @@ fn collect_backend(
         report_pass(&volume.events, id, &report);
     }
     Ok(GcPass::Backend { backend: id.to_string(), collected: report })
-}
-
-fn trash_entry(cid: &Cid, record: &ContentRecord, deleted: &DeletedFiles) -> TrashEntry {
-    TrashEntry {
-        path: deleted.paths.get(cid).cloned(),
-        cid: cid.to_string(),
-        size: record.size,
-        copies: record.good_copies().map(|copy| copy.backend.to_string()).collect(),
-        last_used_s: record.accessed_s,
-        deleted_s: deleted.times.get(cid).copied().unwrap_or(record.accessed_s),
-    }
-}
-
-impl Operation for ListTrash {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<TrashPage, Error> {
-        let limit = self.limit;
-        let mut after = self.after.as_deref().map(parse_cid).transpose()?;
-        let (mut found, mut scanned) = (Vec::new(), 0);
-        let more = loop {
-            let page = volume.namespace.contents_page(after.as_ref(), 1000).map_err(failed)?;
-            if page.is_empty() {
-                break false;
-            }
-            scanned += page.len();
-            for (cid, record) in page {
-                after = Some(cid);
-                if record.refs == 0 && record.good_copies().next().is_some() {
-                    found.push((cid, record));
-                }
-                if found.len() >= limit {
-                    break;
-                }
-            }
-            if found.len() >= limit || scanned >= MAX_SCANNED_ROWS {
-                break true;
-            }
-        };
-        let next = after.filter(|_| more).map(|cid| cid.to_string());
-        let roots = found.iter().map(|(cid, _)| *cid).collect();
-        let deleted = find_deleted(&volume.dir.join("checkpoints"), &roots);
-        let contents = found.iter().map(|(cid, record)| trash_entry(cid, record, &deleted));
-        Ok(TrashPage { contents: contents.collect(), next })
-    }
-}
-
-fn parse_cid(text: &str) -> Result<Cid, Error> {
-    text.parse()
-        .map_err(|error| usage(format!("`{}` is not a valid CID: {error}", printable(text))))
-}
-
-impl Operation for RestoreTrash {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RestoredFile, Error> {
-        let root = parse_cid(&self.cid)?;
-        let record = volume.namespace.content(&root).map_err(failed)?;
-        let record = record.filter(|record| record.good_copies().next().is_some());
-        let record = record.ok_or_else(|| {
-            let text = format!(
-                "{root} is unknown or was already collected; `cairn trash ls` lists what can \
-                     be restored"
-            );
-            Error::new(ErrorCode::NotFound, text)
-        })?;
-        let (mut parents, path) = split_path(&self.path)?;
-        let name = parents
-            .pop()
-            .ok_or_else(|| usage("the destination must be a new path, not the root"))?;
-        let parent = volume.vfs.resolve(&parents).map_err(|e| vfs_failure(e, &path))?;
-        if volume.vfs.lookup(parent, &name).is_ok() {
-            let text = format!("{path} already exists; choose a new path");
-            return Err(usage(text));
-        }
-        // Block garbage collection until the pin has a file, and download all of its blocks first.
-        let _hold = volume.store.hold();
-        volume.replicator.fetch_all(&[root]).map_err(|error| {
-            Error::new(ErrorCode::Damaged, format!("{root} is no longer complete: {error}"))
-                .caused_by(error)
-        })?;
-        let now = volume.clock.now();
-        let node = NewNode {
-            kind: FileKind::File,
-            // The trash does not record who could read the file.
-            mode: 0o600,
-            umask: None,
-            uid: rustix::process::geteuid().as_raw(),
-            gid: rustix::process::getegid().as_raw(),
-            rdev: 0,
-            target: Vec::new(),
-            now,
-        };
-        let content = GraftContent {
-            link: Link { cid: root, size: record.size, tsize: record.tsize },
-            blocks: record.blocks,
-            profile: if record.profile == volume.identity.profile {
-                String::new()
-            } else {
-                record.profile.clone()
-            },
-        };
-        let times = SetAttributes::default();
-        let builder = volume.vfs.begin_making(parent, &name);
-        builder
-            .graft(parent, &name, &node, &times, &[], Some(content))
-            .map_err(|e| vfs_failure(e, &path))?;
-        drop(builder);
-        volume.namespace.engine().persist().map_err(failed)?;
-        let count_in =
-            |state: CopyState| record.copies.iter().filter(move |c| c.state == state).count();
-        Ok(RestoredFile {
-            path,
-            cid: root.to_string(),
-            size: record.size,
-            copies_elsewhere: count_in(CopyState::Verified) + count_in(CopyState::Claimed),
-        })
-    }
 }
 
 #[cfg(test)]

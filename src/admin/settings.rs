@@ -30,7 +30,9 @@ impl Operation for SetSettings {
             // Validate the policy before changing anything.
             rules::changed_policy(volume, &policy)?;
         }
-        let at_next_mount = values.keys().filter(|key| !Upkeep::has(key)).cloned().collect();
+        // The backup folders are read from the file for each request.
+        let is_live = |key: &str| Upkeep::has(key) || key == "backup.folders";
+        let at_next_mount = values.keys().filter(|key| !is_live(key)).cloned().collect();
         if !values.is_empty() {
             for key in change(volume, &values)? {
                 let value = values.get(&key).map_or("", String::as_str);

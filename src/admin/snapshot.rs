@@ -1,4 +1,6 @@
-//! `cairn snapshot`: creates, lists, removes and restores snapshots.
+//! `cairn snapshot`: creates, lists, holds, removes and restores snapshots.
+//!
+//! Scheduled snapshots and held restore points are listed with them.
 
 use std::ops::ControlFlow;
 
@@ -8,23 +10,27 @@ use super::backup::transfer::create_atomically;
 use super::files::tree::each_file;
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{EventKind, MetadataError, SnapshotNote, TreeCounts};
+use crate::metadata::{EventKind, MetadataError, RestorePoint, SnapshotNote, TreeCounts};
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
 use crate::protocol::operations::snapshot::{
-    CreateSnapshot, ListSnapshots, RemoveSnapshot, RemovedSnapshot, RestoreSnapshot, RestoredTree,
-    ShowSnapshot, Snapshot, SnapshotDetails, Snapshots,
+    CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RemovedSnapshot, RestoreSnapshot,
+    RestoredTree, ShowSnapshot, Snapshot, SnapshotDetails, Snapshots,
 };
-use crate::types::{Ino, Name, printable};
+use crate::types::input::time::rfc3339;
+use crate::types::{Ino, Name, counted, printable};
 use crate::vfs::VfsError;
 use crate::volume::lookup::{resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
+use crate::volume::workers::restore_points::RestorePointKeeper;
 use crate::volume::{Volume, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<CreateSnapshot>(),
     register::<ListSnapshots>(),
     register::<ShowSnapshot>(),
+    register::<HoldSnapshot>(),
     register::<RemoveSnapshot>(),
     register::<RestoreSnapshot>(),
 ];
@@ -37,6 +43,60 @@ fn describe(name: &Name, note: &SnapshotNote) -> Snapshot {
         files: note.files,
         directories: note.directories,
         bytes: note.bytes,
+        restore_point: false,
+        schedule: None,
+        held: false,
+    }
+}
+
+fn describe_point(point: &RestorePoint) -> Snapshot {
+    Snapshot {
+        name: point.name(),
+        created: rfc3339(point.created),
+        path: "/".into(),
+        files: point.files,
+        directories: point.directories,
+        bytes: point.bytes,
+        restore_point: true,
+        schedule: point.schedule.clone(),
+        held: point.held,
+    }
+}
+
+/// Returns the restore point with this name, unless a snapshot has the name too.
+fn find_point(volume: &Volume, text: &str) -> Option<RestorePoint> {
+    let points = volume.namespace.restore_points();
+    let point = points.all.iter().find(|point| point.name() == text)?;
+    find(volume, text).is_err().then(|| point.clone())
+}
+
+fn refuse_read_only(volume: &Volume) -> Result<(), Error> {
+    if volume.vfs.is_read_only() {
+        return Err(usage("cannot change snapshots: the volume is mounted read-only"));
+    }
+    Ok(())
+}
+
+/// Applies a change of the points to the references that they hold, durably.
+fn settle(volume: &Volume) -> Result<(), Error> {
+    RestorePointKeeper::new(volume).sweep()?;
+    volume.namespace.engine().persist().map_err(failed)
+}
+
+impl Operation for HoldSnapshot {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Snapshot, Error> {
+        let Some(point) = find_point(volume, &self.name) else {
+            find(volume, &self.name)?;
+            return Err(usage(format!(
+                "snapshot `{}` was created by hand, so it never expires and needs no hold",
+                printable(&self.name)
+            )));
+        };
+        refuse_read_only(volume)?;
+        let _hold = volume.store.hold();
+        volume.namespace.hold_restore_point(point.number, self.held).map_err(failed)?;
+        settle(volume)?;
+        Ok(describe_point(&RestorePoint { held: self.held, ..point }))
     }
 }
 
@@ -97,9 +157,14 @@ impl Operation for CreateSnapshot {
 impl Operation for ListSnapshots {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Snapshots, Error> {
         let all = volume.namespace.snapshots().map_err(failed)?;
-        Ok(Snapshots {
-            snapshots: all.iter().map(|(name, _, note)| describe(name, note)).collect(),
-        })
+        let mut snapshots: Vec<_> =
+            all.iter().map(|(name, _, note)| describe(name, note)).collect();
+        let points = volume.namespace.restore_points();
+        for point in points.all.iter().filter(|point| point.is_pinned()).map(describe_point) {
+            let position = snapshots.partition_point(|earlier| earlier.created <= point.created);
+            snapshots.insert(position, point);
+        }
+        Ok(Snapshots { snapshots })
     }
 }
 
@@ -114,8 +179,20 @@ fn find(volume: &Volume, text: &str) -> Result<(Name, Ino, SnapshotNote), Error>
 
 impl Operation for ShowSnapshot {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<SnapshotDetails, Error> {
-        let (name, root_ino, note) = find(volume, &self.name)?;
         let mut exclusive_bytes = 0;
+        if let Some(point) = find_point(volume, &self.name) {
+            let counted = volume.namespace.each_file_version::<MetadataError>(&mut |version| {
+                if version.points == 1 && version.newest.number == point.number {
+                    let record = volume.namespace.content(&version.root)?;
+                    let record = record.filter(|one| one.refs == u64::from(point.is_pinned()));
+                    exclusive_bytes += record.map_or(0, |record| record.size);
+                }
+                Ok(())
+            });
+            counted.map_err(failed)?;
+            return Ok(SnapshotDetails { snapshot: describe_point(&point), exclusive_bytes });
+        }
+        let (name, root_ino, note) = find(volume, &self.name)?;
         each_file(volume, root_ino, &mut |_, root| {
             let record = volume.namespace.content(&root).map_err(failed)?;
             // This is a lower bound: data that only the snapshot references, but more than once, is not
@@ -131,6 +208,17 @@ impl Operation for ShowSnapshot {
 impl Operation for RemoveSnapshot {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedSnapshot, Error> {
         let text = self.name.as_str();
+        if let Some(point) = find_point(volume, text) {
+            refuse_read_only(volume)?;
+            if volume.namespace.remove_restore_points(&[point.number]).map_err(failed)? == 0 {
+                return Err(usage(format!(
+                    "snapshot `{text}` is held\nhint: run `cairn snapshot release {text}` first"
+                )));
+            }
+            settle(volume)?;
+            record_event(volume, EventKind::SnapshotRemoved, text, "");
+            return Ok(RemovedSnapshot { removed: self.name });
+        }
         let (name, ..) = find(volume, text)?;
         volume.vfs.remove_snapshot(&name).map_err(|error| match error {
             VfsError::Posix(Errno::BUSY) => {
@@ -145,7 +233,23 @@ impl Operation for RemoveSnapshot {
 }
 
 impl Operation for RestoreSnapshot {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<RestoredTree, Error> {
+    fn run(self, context: Context<'_>) -> Result<RestoredTree, Error> {
+        if find_point(context.volume, &self.name).is_some() {
+            let Self { name, path, to } = self;
+            let done =
+                RestorePath { path, at: Some(name), to: Some(to), delete: false }.run(context)?;
+            if let Some(first) = done.lost.first() {
+                let text = format!(
+                    "{} was restored without {} whose content is no longer stored, such as {first}",
+                    done.path,
+                    counted(done.lost_files, "file", "files")
+                );
+                return Err(Error::new(ErrorCode::Damaged, text));
+            }
+            let RestoredPath { path, files, directories, bytes, .. } = done;
+            return Ok(RestoredTree { path, files, directories, bytes });
+        }
+        let Context { volume, progress, .. } = context;
         let text = self.name.as_str();
         let (_, root_ino, _) = find(volume, text)?;
         let (names, display_path) = split_path(&self.path)?;

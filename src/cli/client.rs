@@ -279,6 +279,16 @@ impl Target {
 
     /// Sends a request to the daemon, or executes it in this process if no daemon is running.
     pub fn call<R: Request>(&self, request: &R, output: &Output) -> Result<R::Response, Failure> {
+        self.call_as(intent_of(request), request, output)
+    }
+
+    /// Like [`Target::call`]. A volume without a daemon is opened with `intent`.
+    pub fn call_as<R: Request>(
+        &self,
+        intent: Intent,
+        request: &R,
+        output: &Output,
+    ) -> Result<R::Response, Failure> {
         let message = Message::new(request)?;
         let mut bar = output.progress();
         let mut progress = |report| bar.show(&report);
@@ -286,7 +296,7 @@ impl Target {
             bar.clear();
             return decode(response?);
         }
-        let handler = offline(self.open(intent_of(request))?);
+        let handler = offline(self.open(intent)?);
         let pid = i32::try_from(std::process::id()).unwrap_or(0);
         let response = handler.call(&message, pid, &mut progress);
         bar.clear();

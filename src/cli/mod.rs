@@ -22,6 +22,8 @@ mod policy;
 mod publish;
 mod queue;
 mod quota;
+mod restore_points;
+mod schedule;
 mod serve;
 mod snapshot;
 mod sql;

@@ -1,4 +1,4 @@
-//! `cairn snapshot`: creates, lists, removes and restores snapshots.
+//! `cairn snapshot`: creates, lists, holds, removes and restores snapshots.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ use super::output::{Output, shell_word, shown};
 use super::table::Table;
 use crate::protocol::failure::{Failure, usage};
 use crate::protocol::operations::snapshot::{
-    CreateSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, ShowSnapshot, Snapshot,
+    CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, ShowSnapshot,
+    Snapshot,
 };
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, counted, grouped, printable};
@@ -54,6 +55,20 @@ pub(super) enum SnapshotVerb {
         #[command(flatten)]
         target: MountOrVolume,
     },
+    /// Keep a scheduled snapshot or a restore point until it is released.
+    Hold {
+        /// Name of the snapshot, or of a restore point in `cairn versions`.
+        name: String,
+        #[command(flatten)]
+        target: MountOrVolume,
+    },
+    /// End a hold, so that the snapshot or restore point can expire.
+    Release {
+        /// Snapshot name.
+        name: String,
+        #[command(flatten)]
+        target: MountOrVolume,
+    },
     /// Restore all or part of a snapshot to a new path.
     #[command(
         after_help = "Examples:\n  cairn snapshot restore before-upgrade --to ~/data/as-it-was\n  cairn snapshot restore before-upgrade thesis/letter.txt --to ~/data/letter-old.txt\n\nNothing is replaced: DEST must not exist. No data is copied."
@@ -78,9 +93,10 @@ fn amount(files: u64, bytes: u64) -> String {
 
 fn table(snapshots: &[Snapshot]) -> Vec<String> {
     let mut table = Table::new(&["NAME", "CREATED", "FILES", "SIZE", "PATH"]).right_align(&[2, 3]);
-    for Snapshot { created, name, path, files, bytes, .. } in snapshots {
+    for Snapshot { created, name, path, files, bytes, held, .. } in snapshots {
+        let path = if *held { format!("{path}  (held)") } else { path.clone() };
         let size = ByteSize(*bytes).to_string();
-        table.row(vec![name.clone(), local_time(created), grouped(*files), size, path.clone()]);
+        table.row(vec![name.clone(), local_time(created), grouped(*files), size, path]);
     }
     table.lines()
 }
@@ -154,7 +170,7 @@ pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<(), Failur
         }
         SnapshotVerb::Show { name, target } => {
             let details = find(target)?.call(&ShowSnapshot { name }, output)?;
-            let Snapshot { name, created, path, files, directories, bytes } = &details.snapshot;
+            let Snapshot { name, created, path, files, directories, bytes, .. } = &details.snapshot;
             let directories = counted(*directories, "directory", "directories");
             let lines = [
                 format!("Snapshot \"{name}\" of {path}, created {}.", local_time(created)),
@@ -166,6 +182,14 @@ pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<(), Failur
         SnapshotVerb::Rm { name, target } => {
             let removed = find(target)?.call(&RemoveSnapshot { name }, output)?;
             output.sentence(&removed, &format!("Removed snapshot \"{}\".", removed.removed));
+        }
+        SnapshotVerb::Hold { name, target } => {
+            let held = find(target)?.call(&HoldSnapshot { name, held: true }, output)?;
+            output.sentence(&held, &format!("Snapshot \"{}\" is held.", held.name));
+        }
+        SnapshotVerb::Release { name, target } => {
+            let released = find(target)?.call(&HoldSnapshot { name, held: false }, output)?;
+            output.sentence(&released, &format!("Snapshot \"{}\" is released.", released.name));
         }
         SnapshotVerb::Restore { name, path, to: destination, volume } => {
             let (target, to) = Target::of_path_in(&destination, volume)?;

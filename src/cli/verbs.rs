@@ -20,6 +20,7 @@ use super::pins::PinVerb;
 use super::policy::PolicyVerb;
 use super::queue::QueueVerb;
 use super::quota::QuotaVerb;
+use super::schedule::ScheduleVerb;
 use super::serve::{GatewayArguments, ServeArguments};
 use super::snapshot::SnapshotVerb;
 use super::sql::Query;
@@ -190,6 +191,17 @@ pub(super) enum Verb {
         #[command(subcommand)]
         verb: BackupVerb,
     },
+    /// Run snapshots, backups, verifications and drills automatically.
+    Schedule {
+        #[command(subcommand)]
+        verb: ScheduleVerb,
+    },
+    /// List the earlier versions of a file or directory.
+    Versions(super::restore_points::Versions),
+    /// List the files that changed between two times.
+    Diff(super::restore_points::Diff),
+    /// Bring back a file or directory as it was at an earlier time.
+    Restore(super::restore_points::Restore),
     /// Export a file or directory to a CAR archive.
     #[command(
         after_help = "Examples:\n  cairn export ~/data/set -o set.car\n  cairn export ~/data/set -o - --car-version 1 | ssh host 'ipfs dag import'\n  cairn export ~/data/set -o set.car --metadata     (includes modes, owners, times, xattrs and hard links)"
@@ -390,6 +402,10 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
         Verb::Snapshot { verb } => super::snapshot::snapshot(verb, &output),
         Verb::Quota { verb } => super::quota::quota(verb, &output),
         Verb::Backup { verb } => super::backup::command::backup(verb, &output),
+        Verb::Schedule { verb } => super::schedule::schedule(verb, &output),
+        Verb::Versions(request) => super::restore_points::versions(request, &output),
+        Verb::Diff(request) => super::restore_points::diff(request, &output),
+        Verb::Restore(request) => super::restore_points::restore(request, &output),
         Verb::Export { path, output: file, car_version, metadata, volume } => {
             super::car::export(&path, &file, car_version, metadata, volume, &output)
         }

@@ -14,7 +14,7 @@ const COUNT: Kind = Count(UNLIMITED);
 const U32: Kind = Count(u32::MAX as u64);
 
 /// The top-level tables whose keys are not in [`KEYS`].
-pub(super) const OTHER_SECTIONS: [&str; 3] = ["policies", "hooks", "backends"];
+pub(super) const OTHER_SECTIONS: [&str; 4] = ["policies", "hooks", "backends", "schedules"];
 
 /// One `section.name` setting.
 #[derive(Debug)]
@@ -128,6 +128,20 @@ pub(super) const KEYS: &[Key] = &[
         "replicate_open_s",
         SECONDS,
         "Interval at which a file that stays open is replicated, from 1 second to 1 day.",
+    ),
+    Key::new(
+        "restore_points",
+        "interval_s",
+        SECONDS,
+        "Time between automatic restore points while files change; 0 turns them off. A new \
+         volume's file sets it to 5 minutes.",
+    ),
+    Key::new(
+        "backup",
+        "folders",
+        List,
+        "Absolute paths of the directories in which the API and the dashboard may use backup \
+         targets.",
     ),
     Key::new(
         "store",

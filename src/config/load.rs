@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::backups::sections::{BACKUP, BackupConfig, RESTORE_POINTS, RestorePointsConfig};
 use super::commit;
 use super::commit::CommitConfig;
 use super::error::ConfigError;
@@ -17,8 +18,12 @@ use super::memory::MemoryPlan;
 use super::normalize::normalize;
 use super::sections::Config;
 use super::source::{Source, decode};
+use crate::archive::backup::schedule::ScheduleSpec;
 use crate::replication::{Policy, check_definition};
 use crate::types::ByteSize;
+
+/// Maximum number of schedules, each of which can occupy a thread.
+pub(crate) const MAX_SCHEDULES: usize = 64;
 
 /// The source of a setting's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -68,7 +73,9 @@ impl Config {
     ) -> Result<(Self, Origins), ConfigError> {
         let (settings, mut origins) = Self::load_settings(volume, environment)?;
         // Callers look up each key in the `Config`.
-        origins.retain(|key, _| key.split('.').next() != Some(commit::SECTION));
+        origins.retain(|key, _| {
+            !matches!(key.split('.').next(), Some(commit::SECTION | RESTORE_POINTS | BACKUP))
+        });
         Ok((settings.config, origins))
     }
 
@@ -106,8 +113,12 @@ impl Config {
                 None => source.error(&[], reason),
             }
         };
-        let commit = table.remove(commit::SECTION).map(toml::Value::try_into).transpose();
-        let commit: CommitConfig = commit.map_err(undecodable)?.unwrap_or_default();
+        let commit: CommitConfig =
+            take_section(&mut table, commit::SECTION).map_err(undecodable)?;
+        let restore_points = take_section(&mut table, RESTORE_POINTS).map_err(undecodable)?;
+        let backup: BackupConfig = take_section(&mut table, BACKUP).map_err(undecodable)?;
+        backup.check().map_err(invalid)?;
+        let schedules = parse_schedules(&mut table, &source)?;
         commit.check().map_err(invalid)?;
         let hooks = parse_entries(&mut table, "hooks", &source, HookConfig::check)?;
         let config = Self { hooks, ..table.try_into().map_err(undecodable)? };
@@ -127,7 +138,7 @@ impl Config {
         config.replication.check().map_err(invalid)?;
         config.capacity.ceiling().map_err(invalid)?;
         config.http.check().map_err(invalid)?;
-        Ok((Settings { config, commit }, origins))
+        Ok((Settings { config, commit, restore_points, backup, schedules }, origins))
     }
 
     /// Returns the configured volume policy.
@@ -164,6 +175,36 @@ fn apply_environment(
     Ok(origins)
 }
 
+/// Takes a section that is not a field of [`Config`] out of `table`.
+fn take_section<T: DeserializeOwned + Default>(
+    table: &mut toml::Table,
+    section: &str,
+) -> Result<T, toml::de::Error> {
+    table.remove(section).map_or_else(|| Ok(T::default()), toml::Value::try_into)
+}
+
+fn parse_schedules(
+    table: &mut toml::Table,
+    source: &Source<'_>,
+) -> Result<Vec<ScheduleSpec>, ConfigError> {
+    let schedules: Vec<ScheduleSpec> = parse_entries(table, "schedules", source, |_| Ok(()))?;
+    for (index, spec) in schedules.iter().enumerate() {
+        let checked = if index >= MAX_SCHEDULES {
+            Err(format!("a volume can have at most {MAX_SCHEDULES} schedules"))
+        } else if schedules[..index].iter().any(|earlier| earlier.name == spec.name) {
+            Err(format!("name: two schedules are called `{}`", spec.name))
+        } else {
+            spec.check()
+        };
+        checked.map_err(|reason| {
+            let key = reason.split_once(": ").map_or("", |(key, _)| key);
+            source
+                .error(&["schedules", &index.to_string(), key], format!("[[schedules]]: {reason}"))
+        })?;
+    }
+    Ok(schedules)
+}
+
 /// Takes the `[[section]]` entries out of `table` and decodes each, so that an error has its line.
 fn parse_entries<T: DeserializeOwned>(
     table: &mut toml::Table,
@@ -197,10 +238,14 @@ pub(crate) struct Settings {
     #[serde(flatten)]
     pub config: Config,
     pub commit: CommitConfig,
+    pub restore_points: RestorePointsConfig,
+    pub backup: BackupConfig,
+    #[serde(skip)]
+    pub schedules: Vec<ScheduleSpec>,
 }
 
 impl Settings {
-    /// Like [`Config::load`], but includes `[commit]`.
+    /// Like [`Config::load`], but includes the sections that it lacks.
     pub fn load(volume: &Path) -> Result<(Self, super::load::Origins), ConfigError> {
         Config::load_settings(volume, &|name| std::env::var(name).ok())
     }

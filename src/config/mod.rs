@@ -4,6 +4,7 @@
 //! variables, `cairn.toml`, defaults. An unknown key is an error that suggests the closest match.
 //! Commands that change the file preserve the user's comments.
 
+mod backups;
 mod commit;
 mod edit;
 mod email;
@@ -26,12 +27,13 @@ mod source;
 mod template;
 mod value;
 
+pub(crate) use self::backups::sections::RestorePointsConfig;
 pub(crate) use self::email::{EmailConfig, SmtpTls};
 pub use self::error::ConfigError;
 pub use self::hooks::HookConfig;
 pub use self::http::HttpConfig;
 pub use self::load::Origin;
-pub(crate) use self::load::Settings;
+pub(crate) use self::load::{MAX_SCHEDULES, Settings};
 pub use self::local_role::{LEAST_CACHE, LocalChange, LocalRole};
 pub use self::memory::MemoryPlan;
 pub use self::runtime_settings::{CapacityConfig, ReplicationConfig, Upkeep};

@@ -21,7 +21,8 @@ pub(super) fn normalize(table: &mut Table, source: &Source<'_>) -> Result<(), Co
         match (section, value) {
             ("backends", Value::Array(entries)) => backends(entries, source)?,
             ("hooks", Value::Array(entries)) => hooks(entries, source)?,
-            ("backends" | "hooks", _) => {
+            ("schedules", Value::Array(entries)) => schedules(entries),
+            ("backends" | "hooks" | "schedules", _) => {
                 return fail(format!("start each entry with [[{section}]], in double brackets"));
             }
             ("policies", Value::Table(policies)) => named_policies(policies, source)?,
@@ -80,6 +81,26 @@ fn hooks(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigError> 
         }
     }
     Ok(())
+}
+
+/// Accepts the other ways to type a schedule's values. The rest is checked when it is decoded.
+fn schedules(entries: &mut [Value]) {
+    for (name, value) in entries.iter_mut().filter_map(Value::as_table_mut).flatten() {
+        *value = match (name.as_str(), &*value) {
+            ("task" | "compress", Value::String(word)) => keyword(word).into(),
+            ("encrypt_to", Value::String(key)) => vec![key.clone()].into(),
+            ("at", Value::Datetime(time)) if time.date.is_none() => {
+                time.to_string().get(..5).unwrap_or_default().into()
+            }
+            ("every" | "sample" | "keep_within", Value::Integer(number)) => {
+                number.to_string().into()
+            }
+            (_, Value::String(text)) if name.starts_with("keep_") && name != "keep_within" => {
+                text.trim().parse().map_or_else(|_| value.clone(), Value::Integer)
+            }
+            _ => continue,
+        };
+    }
 }
 
 fn backends(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigError> {

@@ -45,7 +45,8 @@ fn tables() -> String {
         text.push_str("|---|---|---|---|---|\n");
         for key @ Key { section, name, kind, description } in section {
             let default = kind.notation(&defaults[*section][*name]);
-            let is_live = Upkeep::has(&key.full_name()) || *kind == Kind::Policy;
+            let is_live =
+                Upkeep::has(&key.full_name()) || *kind == Kind::Policy || *section == "backup";
             let applies = if is_live { "now" } else { "next mount" };
             let (variable, kind) = (key.variable(), type_name(*kind));
             writeln!(

@@ -23,6 +23,7 @@ fn settable(name: &str) -> Result<&'static Key, String> {
         }
         ("policies", _) => Err("define a named policy with `cairn policy define`".into()),
         ("backends", _) => Err("change a backend with `cairn backend set`".into()),
+        ("schedules", _) => Err("change a schedule with `cairn schedule add --replace`".into()),
         ("hooks", _) => Err("edit [[hooks]] in the file".into()),
         _ if KEYS.iter().all(|known| known.section != section) => Err(unknown_section(section)),
         _ => Key::find(section, key),

@@ -160,6 +160,16 @@ format = \"text\"
 # user = \"cairn@example.org\"
 # password = \"file:/etc/cairn/smtp-password\"      # or env:NAME
 
+# Scheduled snapshots, backups, verifications and drills. Add them with `cairn schedule add`.
+# [[schedules]]
+# name = \"nightly\"
+# task = \"backup\"
+# every = \"1d\"
+# at = \"02:30\"
+# target = \"/mnt/usb/backups\"
+# keep_daily = 7
+# keep_monthly = 12
+
 # Backends other than the local store. Add them with `cairn backend add URL`.
 # [[backends]]
 # id = \"disk-b\"

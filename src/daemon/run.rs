@@ -12,6 +12,7 @@ use super::http;
 use super::service_manager::ServiceManager;
 use super::state::DaemonState;
 use super::stop_signal::{BUSY_MOUNT_TIMEOUT, StopSignal};
+use crate::admin::schedule::scheduler::Scheduler;
 use crate::api;
 use crate::fuse::{self, MountOptions};
 use crate::metadata::EventKind;
@@ -26,6 +27,7 @@ use crate::volume::workers::hooks::Hooks;
 use crate::volume::workers::local_gc::Collector;
 use crate::volume::workers::migration::MigrationWorker;
 use crate::volume::workers::monitor::Monitor;
+use crate::volume::workers::restore_points::RestorePointKeeper;
 use crate::volume::workers::{backend_gc, eviction};
 
 /// How long a stopping daemon waits for the replication queue to drain. The next mount resumes the
@@ -116,6 +118,8 @@ impl Daemon {
             Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
             MigrationWorker::new(volume).start().map_err(no_thread)?;
             backend_gc::start(volume).map_err(no_thread)?;
+            RestorePointKeeper::new(volume).start(&volume.vfs).map_err(no_thread)?;
+            Scheduler::start(volume, self.state.mountpoint.clone()).map_err(no_thread)?;
         }
         Ok(())
     }
@@ -142,6 +146,7 @@ impl Daemon {
         // Reject new commands, then wait for the running ones.
         drop(state.volume.lock().take());
         let volume = wait_for_sole_owner(volume);
+        volume.schedule_log.flush();
         let drained = volume.drain(Some(STOP_DRAIN_TIMEOUT), &mut |_| {});
         failpoint::reach("daemon.end.drained");
         if let Ok(false) = drained {

@@ -47,6 +47,7 @@ impl Volume {
             Identity::new(VolumeId::random(), options.profile.name.to_owned(), SystemClock.now());
         write_settings(dir, &specs, &options.policy, &BTreeMap::new())?;
         Config::set_local(dir, &options.local).map_err(failed)?;
+        Config::enable_restore_points(dir).map_err(failed)?;
         identity.store(dir)?;
         Ok(identity)
     }

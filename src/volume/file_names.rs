@@ -1,22 +1,13 @@
-//! Adds file paths next to the CIDs in events, alarms and the trash.
+//! Adds file paths next to the CIDs in events and alarms.
 
-use std::collections::{HashMap, HashSet};
-use std::path::{Path, PathBuf};
+use std::collections::HashMap;
 
-use crate::metadata::checkpoint::{Rows, Table, read_delta, read_table};
-use crate::metadata::{Change, EventRecord, PathFinder};
+use crate::metadata::{EventRecord, PathFinder};
 use crate::replication::{Alarm, AlarmKind};
-use crate::types::{Cid, FileKind, Ino, Name, printable, printable_path};
+use crate::types::{Cid, printable};
 
 /// Number of example paths in an alarm that concerns many files.
 const EXAMPLES: usize = 3;
-/// Limits on the search for deleted files: checkpoint files and rows read in each of its two
-/// passes, and directories remembered.
-const MAX_CHECKPOINT_FILES: usize = 256;
-const MAX_CHECKPOINT_ROWS: usize = 2_000_000;
-const MAX_DIRECTORIES: usize = 100_000;
-/// Bounds the walk to the root, because entries from different checkpoints can form a cycle.
-const MAX_DEPTH: usize = 2048;
 
 /// Makes text safe for a terminal without escaping the printable paths in it a second time.
 pub(crate) fn printable_once(text: &str) -> String {
@@ -88,104 +79,4 @@ pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<V
         named
     };
     alarms.iter_mut().zip(roots).map(name).collect()
-}
-
-/// Records of deleted files in the local checkpoints, by root CID.
-#[derive(Default)]
-pub(crate) struct DeletedFiles {
-    /// The last known path, in printable form.
-    pub paths: HashMap<Cid, String>,
-    /// The time of deletion, in seconds since the Unix epoch.
-    pub times: HashMap<Cid, i64>,
-}
-
-/// Searches the checkpoints in `dir` for the files that had `roots` as their content.
-///
-/// The metadata keeps no names of deleted files, and replaces the time of deletion when the local
-/// copy is collected. The checkpoints keep both until a new base replaces them.
-pub(crate) fn find_deleted(dir: &Path, roots: &HashSet<Cid>) -> DeletedFiles {
-    let files = checkpoints_newest_first(dir);
-    let (mut wanted, mut inodes, mut times) = (roots.clone(), Vec::new(), HashMap::new());
-    let mut rows = rows_of(&files, Table::Inodes);
-    while !wanted.is_empty()
-        && let Some(row) = rows.next()
-    {
-        match row {
-            Change::Inode(ino, Some(inode)) => {
-                inodes.extend(
-                    inode.content.filter(|root| wanted.remove(root)).map(|root| (root, ino)),
-                );
-            }
-            // Rows come newest first, so this ends at the first one after the deletion.
-            Change::Content(root, Some(record)) if record.refs == 0 && wanted.contains(&root) => {
-                times.insert(root, record.accessed_s);
-            }
-            _ => {}
-        }
-    }
-    DeletedFiles { paths: paths_of(&files, inodes), times }
-}
-
-/// Returns the path that each inode has in the newest of `files` that knows it.
-fn paths_of(files: &[PathBuf], inodes: Vec<(Cid, Ino)>) -> HashMap<Cid, String> {
-    if inodes.is_empty() {
-        return HashMap::new();
-    }
-    let is_wanted: HashSet<Ino> = inodes.iter().map(|(_, ino)| *ino).collect();
-    let mut entries: HashMap<Ino, (Ino, Name)> = HashMap::new();
-    for row in rows_of(files, Table::Dentries) {
-        if let Change::Dentry(parent, name, Some(entry)) = row
-            && (is_wanted.contains(&entry.ino)
-                || (entry.kind == FileKind::Directory && entries.len() < MAX_DIRECTORIES))
-        {
-            entries.entry(entry.ino).or_insert((parent, name));
-        }
-    }
-    let path_of = |mut ino: Ino| {
-        let mut names: Vec<&[u8]> = Vec::new();
-        while let Some((parent, name)) = entries.get(&ino).filter(|_| names.len() < MAX_DEPTH) {
-            names.push(name.as_bytes());
-            ino = *parent;
-        }
-        if names.is_empty() {
-            return None;
-        }
-        names.push(if ino == Ino::ROOT { b"" } else { b"..." });
-        names.reverse();
-        Some(printable_path(&names.join(&b'/')))
-    };
-    inodes.into_iter().filter_map(|(root, ino)| Some((root, path_of(ino)?))).collect()
-}
-
-/// Lists the directories of the bases and the files of the deltas.
-fn checkpoints_newest_first(dir: &Path) -> Vec<PathBuf> {
-    let numbered = |entry: std::fs::DirEntry| {
-        let name = entry.file_name().into_string().ok()?;
-        let delta = || name.strip_prefix("delta-")?.strip_suffix(".parquet");
-        let sequence: u64 = name.strip_prefix("base-").or_else(delta)?.parse().ok()?;
-        Some((sequence, entry.path()))
-    };
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut files: Vec<(u64, PathBuf)> = entries.filter_map(numbered).collect();
-    files.sort_unstable();
-    files.into_iter().rev().take(MAX_CHECKPOINT_FILES).map(|(_, path)| path).collect()
-}
-
-/// Returns the rows of `files` that may belong to `table`. The checkpointer deletes old files at
-/// any time, so an unreadable one is skipped.
-fn rows_of(files: &[PathBuf], table: Table) -> impl Iterator<Item = Change> {
-    let open = move |path: &PathBuf| {
-        let rows = if path.is_dir() {
-            read_table(path, table)
-        } else {
-            read_delta(path).map(|rows| Box::new(rows.into_iter().map(Ok)) as Rows)
-        };
-        rows.inspect_err(|error| tracing::debug!(%error, "cannot search a checkpoint for paths"))
-            .ok()
-    };
-    files
-        .iter()
-        .filter_map(open)
-        .flat_map(|rows| rows.map_while(Result::ok))
-        .take(MAX_CHECKPOINT_ROWS)
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use super::identity::{Identity, Lock};
-use crate::config::{Config, MemoryPlan, Upkeep};
+use super::schedule_log::ScheduleLog;
+use crate::config::{Config, MemoryPlan, RestorePointsConfig, Upkeep};
 use crate::metadata::{EventKind, EventLog, History, Namespace, PathFinder};
 use crate::replication::{
     BackendCollector, Checkpointer, Events, Evictor, Policy, Registry, Replicator,
@@ -23,6 +24,8 @@ pub struct Volume {
     pub(crate) config: Config,
     /// Current values of the settings that can change without a remount.
     pub(crate) upkeep: Arc<RwLock<Upkeep>>,
+    pub(crate) restore_points: RestorePointsConfig,
+    pub(crate) schedule_log: ScheduleLog,
     pub(crate) memory: MemoryPlan,
     pub(crate) bridge: Bridge,
     pub(crate) clock: Arc<dyn Clock>,

@@ -24,6 +24,7 @@
 //! | `collect/` | state of garbage collection on the backends |
 //! | `spool/` | temporary files of imports and exports |
 //! | `rebuild/` | replacement metadata, while it is being staged |
+//! | `schedules.json` | history of the scheduled runs |
 //! | `daemon.log` | the daemon's log |
 
 pub(crate) mod backend;
@@ -42,6 +43,7 @@ pub(crate) mod rebuild;
 pub(crate) mod recovery;
 pub(crate) mod safety;
 mod saved_settings;
+pub(crate) mod schedule_log;
 pub(crate) mod settings;
 pub(crate) mod spool;
 pub(crate) mod startup;

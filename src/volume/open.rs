@@ -13,6 +13,7 @@ use super::handle::Volume;
 use super::identity::{Identity, Lock};
 use super::options::VolumeMode;
 use super::rebuild;
+use super::schedule_log::ScheduleLog;
 use super::settings;
 use super::settings::{mount_rule, policy_fingerprint};
 use super::startup::{Attached, StartOptions, Started, Startup, metadata_failure};
@@ -80,7 +81,8 @@ impl Volume {
             bridge: &bridge,
         };
         let Started { namespace, backends, session, slow } = startup.run(&config, &registry)?;
-        let (Settings { config, commit }, _) = Settings::load(dir).map_err(usage)?;
+        let (Settings { config, commit, restore_points, .. }, _) =
+            Settings::load(dir).map_err(usage)?;
         let policy = config.policy();
         let mount_policy = policy.overridden_by(&mode.policy_override).map_err(usage)?;
         let engine = Arc::clone(namespace.engine());
@@ -227,6 +229,8 @@ impl Volume {
             identity,
             config,
             upkeep: Arc::new(RwLock::new(upkeep)),
+            restore_points,
+            schedule_log: ScheduleLog::open(dir),
             memory,
             bridge,
             clock,

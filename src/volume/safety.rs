@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 
 use super::handle::Volume;
+use super::schedule_log::ALARM_PREFIX;
 use crate::backends::public_warning;
 use crate::config::Upkeep;
 use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
@@ -81,6 +82,9 @@ pub(crate) fn backlog(volume: &Volume) -> Result<Option<Backlog>, MetadataError>
 pub(crate) fn advice(alarm: &Alarm) -> String {
     if alarm.kind == AlarmKind::BackendDown {
         return alarm.kind.advice().replace(" ID", &format!(" {}", alarm.subject));
+    }
+    if let Some(name) = alarm.subject.strip_prefix(ALARM_PREFIX) {
+        return format!("fix the cause, then run `cairn schedule run {name}`");
     }
     let condition = ALARMS
         .iter()

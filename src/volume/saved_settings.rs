@@ -2,8 +2,8 @@
 //! restore them.
 //!
 //! Anyone with write access to a backend can change them, and anyone with read access can see them.
-//! Hooks and HTTP settings run programs, open ports and may hold secrets, so they are listed but
-//! not saved.
+//! Hooks, schedules, backup folders and HTTP settings run programs, send data, open ports and may
+//! hold secrets, so they are listed but not saved.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -41,6 +41,7 @@ pub(crate) struct RestoredSettings {
 /// the local store's role from the flags of `recover`.
 fn is_restorable(key: &str) -> bool {
     !key.starts_with("http.")
+        && !key.starts_with("backup.")
         && !matches!(key, "volume.policy" | "store.role" | "store.cache_bytes")
 }
 
@@ -76,13 +77,16 @@ impl SavedSettings {
             if is_restorable(name) {
                 let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                 saved.values.insert(name.clone(), text);
-            } else if section == "http" {
+            } else if matches!(section, "http" | "backup") {
                 saved.omitted.push(format!("setting {name}"));
             }
         }
         if config.store.role == LocalRole::Cache {
             let size = config.store.cache_bytes;
             saved.omitted.push(format!("the local store's role (it was a cache of {size})"));
+        }
+        for spec in &settings.schedules {
+            saved.omitted.push(format!("schedule {} ({})", spec.name, spec.summary()));
         }
         for hook in &config.hooks {
             let alarms: Vec<&str> = hook.on.iter().map(|kind| kind.as_str()).collect();

@@ -1,4 +1,4 @@
-//! Detects that the client of a running import or backup has exited or that the volume is closing.
+//! Detects that the client of a long operation has exited or that the volume is closing.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::admin::error::{Error, failed};
 use crate::volume::Volume;
 
 /// Minimum interval between probes.
@@ -23,6 +24,17 @@ pub(crate) struct Interruption {
 impl Interruption {
     pub fn new(volume: &Volume, client: Option<PathBuf>) -> Self {
         Self { lock: volume.dir.join("lock"), client, next_probe: Mutex::new(Instant::now()) }
+    }
+
+    /// Watches the process `client`, unless that is 0.
+    pub fn of_client(volume: &Volume, client: i32) -> Self {
+        Self::new(volume, (client > 0).then(|| format!("/proc/{client}/cwd").into()))
+    }
+
+    /// Fails once `work` should stop.
+    pub fn stop(&self, work: &str) -> Result<(), Error> {
+        let Some(cause) = self.cause().map_err(failed)? else { return Ok(()) };
+        Err(failed(format!("{work} was interrupted because {cause}; run it again")))
     }
 
     /// Returns why the work should stop, if so. Cheap enough to call for every block and entry.

@@ -1,5 +1,8 @@
 //! Backup and restore through CAR archives.
 
 pub(crate) mod create;
-mod interruption;
+pub(crate) mod import;
+pub(crate) mod interruption;
+pub(crate) mod remote;
+pub(crate) mod target;
 pub(crate) mod transfer;

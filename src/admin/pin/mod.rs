@@ -8,7 +8,7 @@ pub(super) mod map;
 pub(crate) mod queue;
 pub(super) mod replicate;
 pub(super) mod replicate_many;
-mod replicate_to;
+pub(crate) mod replicate_to;
 pub(crate) mod select;
 pub(super) mod status;
 pub(super) mod unpin;

@@ -61,4 +61,14 @@ actions! {
     CreateSnapshot, Admin, "create the snapshot";
     RestoreSnapshot, Admin, "restore the snapshot";
     RemoveSnapshot, Admin, "delete the snapshot";
+    HoldSnapshot, Admin, "hold or release the snapshot";
+    RestoreVersion, Admin, "restore the earlier version";
+    SetSchedule, Admin, "save the schedule";
+    RunSchedule, Operator, "run the schedule";
+    RemoveSchedule, Admin, "delete the schedule";
+    CreateBackup, Admin, "create the backup";
+    VerifyBackups, Operator, "verify the backups";
+    DrillBackup, Operator, "test the restore";
+    HoldBackup, Admin, "hold or release the backup";
+    RestoreBackup, Admin, "restore from the backup";
 }

@@ -7,16 +7,25 @@ use super::action::Action;
 use super::components::{bytes, capital, counted, format_duration, progress, sentence, words};
 use super::reports;
 use crate::api::jobs::{Job, JobState};
+use crate::archive::backup::check::Verified;
+use crate::archive::backup::create::Created;
+use crate::archive::backup::manifest::Problems;
+use crate::archive::backup::restore::Restored;
 use crate::protocol::operations::backend::heal::{HealReport, LossReport};
 use crate::protocol::operations::backend::membership::{
     AddedBackend, BackendTestReport, ChangedBackend, ReadOnlyState, RecoveredBackend,
     RemovedBackend,
 };
 use crate::protocol::operations::backend::migration::{DrainReport, RebalanceReport};
+use crate::protocol::operations::backup::{ChangedBackup, ImportedBackup};
 use crate::protocol::operations::files::EditedFiles;
 use crate::protocol::operations::pins::{PinsReplicated, PinsUnpinned, PinsVerified};
 use crate::protocol::operations::policy::{DefinedPolicy, PolicyChange, RemovedPolicy};
 use crate::protocol::operations::queue::{PinsCancelled, PinsRetried, QueuePauses};
+use crate::protocol::operations::restore_points::RestoredPath;
+use crate::protocol::operations::schedule::{
+    RemovedSchedule, RunResult, ScheduleRun, ScheduleStatus,
+};
 use crate::protocol::operations::settings::ChangedSettings;
 use crate::protocol::operations::snapshot::{RemovedSnapshot, RestoredTree, Snapshot};
 use crate::replication::{BackendState, CheckpointStatus};
@@ -46,6 +55,16 @@ impl Outcome {
     fn warn(mut self, warnings: impl IntoIterator<Item = String>) -> Self {
         self.warnings.extend(warnings);
         self
+    }
+
+    /// Adds the first of `problems` as warnings. Any makes the outcome alarming.
+    fn with_problems(mut self, title: &str, problems: &Problems) -> Self {
+        const SHOWN: usize = 10;
+        self.is_alarming |= problems.count > 0;
+        let more = problems.count.saturating_sub(SHOWN as u64);
+        let first = problems.first.iter().take(SHOWN);
+        self.warn(first.map(|problem| format!("{title} {}: {}.", problem.path, problem.reason)))
+            .warn((more > 0).then(|| format!("{title} {} more.", grouped(more))))
     }
 }
 
@@ -168,7 +187,76 @@ fn describe(job: &Job) -> Option<Outcome> {
         Action::RemoveSnapshot => {
             with(job, |done: &RemovedSnapshot| format!("Deleted the snapshot {}.", done.removed))
         }
+        Action::HoldSnapshot => with(job, |done: &Snapshot| {
+            format!("{} is {}.", done.name, if done.held { "held" } else { "released" })
+        }),
+        Action::RestoreVersion => with(job, restored_version),
+        Action::SetSchedule => {
+            with(job, |done: &ScheduleStatus| format!("Saved the schedule {}.", done.schedule.name))
+        }
+        Action::RunSchedule => with(job, |done: &ScheduleRun| match done.result {
+            RunResult::Skipped => format!("Nothing has changed since {}.", done.detail),
+            _ => format!("The run has finished: {} ({}).", done.detail, bytes(done.bytes)),
+        }),
+        Action::RemoveSchedule => {
+            with(job, |done: &RemovedSchedule| format!("Deleted the schedule {}.", done.removed))
+        }
+        Action::CreateBackup => with(job, backed_up),
+        Action::VerifyBackups => with(job, verified_backups),
+        Action::DrillBackup => with(job, drilled),
+        Action::HoldBackup => {
+            with(job, |done: &ChangedBackup| format!("{} is {}.", done.id, done.state.as_str()))
+        }
+        Action::RestoreBackup => with(job, restored_backup),
     }
+}
+
+fn restored_version(done: &RestoredPath) -> Outcome {
+    let undo = done.undo.as_ref().filter(|_| done.replaced > 0);
+    let undo = undo.map(|name| format!(" The replaced files are in {name}.")).unwrap_or_default();
+    let text =
+        format!("Restored {} ({}) to {}.{undo}", files(done.files), bytes(done.bytes), done.path);
+    let blocked = format!(
+        "{} not restored, because a folder has the name.",
+        counted(done.blocked, "file was", "files were")
+    );
+    let lost = format!(
+        "The content of {} is no longer stored: {}.",
+        files(done.lost_files),
+        done.lost.join(", ")
+    );
+    Outcome::from(text)
+        .warn((done.blocked > 0).then_some(blocked))
+        .warn((done.lost_files > 0).then_some(lost))
+}
+
+fn backed_up(done: &Created) -> Outcome {
+    let (files, written) = (files(done.files), bytes(done.written_bytes));
+    Outcome::from(format!("Backed up {files} as {}, and wrote {written}.", done.id))
+        .with_problems("Not backed up:", &done.unreadable)
+}
+
+fn verified_backups(done: &Verified) -> Outcome {
+    let whole = done.backups.iter().filter(|backup| backup.is_whole()).count() as u64;
+    let all = counted(done.backups.len() as u64, "backup", "backups");
+    let text = format!("Read {}. No damage found in {whole} of {all}.", bytes(done.bytes_read));
+    let outcome = Outcome::from(text).with_problems("Damaged:", &done.damaged_parts);
+    done.backups.iter().fold(outcome, |outcome, backup| {
+        outcome
+            .with_problems(&format!("{} cannot restore", backup.id), &backup.affected)
+            .with_problems(&format!("In {}, only Cairn can restore", backup.id), &backup.lost_nodes)
+    })
+}
+
+fn drilled(done: &Restored) -> Outcome {
+    Outcome::from(format!("Restored and checked {} ({}).", files(done.files), bytes(done.bytes)))
+        .with_problems("Damaged:", &done.damaged)
+        .with_problems("Not restored:", &done.failed)
+}
+
+fn restored_backup(done: &ImportedBackup) -> Outcome {
+    let text = format!("Restored {} ({}) to {}.", files(done.files), bytes(done.bytes), done.path);
+    Outcome::from(text).with_problems("Damaged:", &done.damaged).with_problems("At", &done.warnings)
 }
 
 fn pins(count: u64) -> String {

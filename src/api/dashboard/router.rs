@@ -7,6 +7,7 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 
+use super::pages::backups::{schedules, target, versions};
 use super::pages::{
     activity, add_backend, backend, backends, drain, events, file, file_edits, files, overview,
     pin, pins, policies, reference, sign_in, snapshots, trends,
@@ -37,6 +38,9 @@ pub(crate) fn router() -> Router<Arc<Provider>> {
         .route("/pins", get(pins::pins).post(pin::change))
         .route("/pins/{cid}", get(pin::pin))
         .route("/snapshots", get(snapshots::snapshots).post(snapshots::change))
+        .route("/backups", get(schedules::backups).post(schedules::change))
+        .route("/backups/target", get(target::target).post(target::change))
+        .route("/versions", get(versions::versions).post(versions::restore))
         .route("/backends", get(backends::backends).post(backends::change))
         .route("/backends/add", get(add_backend::choose).post(add_backend::add))
         .route("/backends/{id}", get(backend::backend).post(backend::change))

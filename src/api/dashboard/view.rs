@@ -29,6 +29,7 @@ const PAGES: &[(&str, &str)] = &[
     ("/files", "Files"),
     ("/pins", "Pins"),
     ("/snapshots", "Snapshots"),
+    ("/backups", "Backups"),
     ("/backends", "Backends"),
     ("/policies", "Policies"),
     ("/activity", "Activity"),

@@ -10,7 +10,9 @@ use utoipa::{OpenApi, ToSchema as _};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::maintenance::{fsck, gc, quotas, snapshots, tokens, trash};
+use super::maintenance::{
+    backups, fsck, gc, quotas, restore_points, schedules, snapshots, tokens, trash,
+};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
 use crate::api::strict::{DocumentedRoute, strict};
@@ -97,6 +99,17 @@ fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
         routes!(snapshots::list, snapshots::create),
         routes!(snapshots::show, snapshots::remove),
         routes!(snapshots::restore),
+        routes!(restore_points::versions),
+        routes!(restore_points::diff),
+        routes!(restore_points::restore),
+        routes!(schedules::list),
+        routes!(schedules::set, schedules::remove),
+        routes!(schedules::run),
+        routes!(backups::operate),
+        routes!(backups::export),
+        routes!(backups::import),
+        routes!(backups::list),
+        routes!(backups::verify),
         routes!(trash::list),
         routes!(trash::restore),
         routes!(quotas::list, quotas::set, quotas::remove),

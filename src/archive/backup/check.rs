@@ -1,7 +1,8 @@
 //! Verifies a target, and finds the files and backups that damage affects.
 
 use rusqlite::params;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::Progress;
 use super::error::{BackupError, catch_damage};
@@ -14,15 +15,23 @@ use crate::content::{inline_block, read_directory};
 use crate::types::{Cid, FileKind};
 
 /// The state of one backup.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct BackupState {
     pub id: String,
     /// The paths that cannot be restored. A directory stands for everything below it.
     pub affected: Problems,
+    /// The paths that Cairn can restore but IPFS tools cannot, because their `UnixFS` node is lost.
+    pub lost_nodes: Problems,
+}
+
+impl BackupState {
+    pub fn is_whole(&self) -> bool {
+        self.affected.count + self.lost_nodes.count == 0
+    }
 }
 
 /// The result of verifying a target.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Verified {
     pub parts: u64,
     pub parts_read: u64,
@@ -34,7 +43,7 @@ pub(crate) struct Verified {
 
 impl Verified {
     pub fn is_sound(&self) -> bool {
-        self.damaged_parts.count == 0 && self.backups.iter().all(|one| one.affected.count == 0)
+        self.damaged_parts.count == 0 && self.backups.iter().all(BackupState::is_whole)
     }
 }
 
@@ -45,13 +54,15 @@ pub(super) struct Marker<'r, 't> {
     walk: u32,
     /// A node was unreadable, so the blocks below it were not marked.
     pub incomplete: bool,
+    /// The paths of the last walk whose `UnixFS` node is lost.
+    pub lost_nodes: Problems,
 }
 
 impl<'r, 't> Marker<'r, 't> {
     pub fn new(reader: &'r mut Reader<'t>) -> Result<Self, BackupError> {
         let sql = "CREATE TABLE walked (listing TEXT PRIMARY KEY, walk INTEGER) WITHOUT ROWID";
         reader.index.db.execute_batch(sql)?;
-        Ok(Self { reader, walk: 0, incomplete: false })
+        Ok(Self { reader, walk: 0, incomplete: false, lost_nodes: Problems::default() })
     }
 
     /// Marks one backup and returns its affected paths. Directories that an earlier, intact backup
@@ -62,6 +73,7 @@ impl<'r, 't> Marker<'r, 't> {
         progress: Progress<'_>,
     ) -> Result<Problems, BackupError> {
         self.walk += 1;
+        self.lost_nodes = Problems::default();
         let (mut affected, mut done) = (Problems::default(), 0);
         let mut stack: Vec<(Vec<u8>, Listing)> = Vec::new();
         let mut next = Some((Vec::new(), manifest.root.clone()));
@@ -69,7 +81,7 @@ impl<'r, 't> Marker<'r, 't> {
             if let Some((path, entry)) = next.take() {
                 done += 1;
                 progress("files checked", done, None)?;
-                if let Some(reason) = self.mark_node(&entry)? {
+                if let Some(reason) = self.mark_node(&path, &entry)? {
                     affected.add(&path, reason);
                 } else if entry.kind == FileKind::Directory && self.is_new(&entry)? {
                     match catch_damage(self.reader.listing(&entry))? {
@@ -92,7 +104,7 @@ impl<'r, 't> Marker<'r, 't> {
                 }
             }
         }
-        if affected.count > 0 {
+        if affected.count + self.lost_nodes.count > 0 {
             self.reader.index.db.execute("DELETE FROM walked WHERE walk = ?", [self.walk])?;
         }
         Ok(affected)
@@ -109,7 +121,7 @@ impl<'r, 't> Marker<'r, 't> {
     }
 
     /// Marks the `UnixFS` blocks of an entry. Returns why it cannot be restored, if so.
-    fn mark_node(&mut self, entry: &Entry) -> Result<Option<String>, BackupError> {
+    fn mark_node(&mut self, path: &[u8], entry: &Entry) -> Result<Option<String>, BackupError> {
         if entry.kind == FileKind::File && entry.size > 0 {
             return self.mark_file(entry);
         }
@@ -117,22 +129,27 @@ impl<'r, 't> Marker<'r, 't> {
         let marked = match entry.kind {
             FileKind::Directory => entry.node_cid().and_then(|root| self.mark_directory(&root)),
             FileKind::File | FileKind::Symlink => {
-                entry.node_cid().and_then(|id| self.reader.index.see(&id).map(drop))
+                entry.node_cid().and_then(|id| self.mark_leaf(&id))
             }
             _ => Ok(()),
         };
         if let Err(reason) = catch_damage(marked)? {
-            tracing::debug!(reason, "a UnixFS directory of a backup is unreadable");
+            self.lost_nodes.add(path, reason);
         }
         Ok(None)
     }
 
+    fn mark_leaf(&self, id: &Cid) -> Result<(), BackupError> {
+        let index = &self.reader.index;
+        index.see(id)?;
+        let is_stored = inline_block(id).is_some() || !index.holders(id)?.is_empty();
+        if is_stored { Ok(()) } else { Err(missing(id)) }
+    }
+
     fn mark_directory(&mut self, root: &Cid) -> Result<(), BackupError> {
-        if self.reader.index.see(root)? {
-            let reader = &mut *self.reader;
-            let mut load = |id: &Cid| Ok(reader.index.see(id).and_then(|_| reader.block(id))?);
-            read_directory(root, &mut load, &mut |_| Ok(()))?;
-        }
+        let reader = &mut *self.reader;
+        let mut load = |id: &Cid| Ok(reader.index.see(id).and_then(|_| reader.block(id))?);
+        read_directory(root, &mut load, &mut |_| Ok(()))?;
         Ok(())
     }
 
@@ -189,7 +206,8 @@ pub(crate) fn verify(
             Ok(manifest) => affected = marker.mark(manifest, progress)?,
             Err(reason) => affected.add(b"", format_args!("the head is damaged: {reason}")),
         }
-        backups.push(BackupState { id: head.id, affected });
+        let lost_nodes = std::mem::take(&mut marker.lost_nodes);
+        backups.push(BackupState { id: head.id, affected, lost_nodes });
     }
     let mut damaged_parts = Problems::default();
     reader.damaged_parts().for_each(|(name, reason)| damaged_parts.add(name.as_bytes(), reason));
@@ -213,4 +231,13 @@ fn sample(index: &Index, fraction: f64) -> Vec<usize> {
     chosen.extend(rest);
     chosen.sort_unstable();
     chosen
+}
+
+/// Parses `5%` into 0.05. The sign is required, because `0.5` could mean a half or half a percent.
+pub(crate) fn parse_sample(text: &str) -> Result<f64, String> {
+    let number = text.trim().strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
+    let number = number.filter(|number| *number > 0.0 && *number <= 100.0);
+    number
+        .map(|number| number / 100.0)
+        .ok_or_else(|| "expected a percentage, such as 5%".to_owned())
 }

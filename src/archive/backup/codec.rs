@@ -8,15 +8,17 @@ use tempfile::NamedTempFile;
 
 use super::error::BackupError;
 use super::keys::Keys;
+use crate::runtime::Writeback;
 
 const BUFFER: usize = 256 << 10;
 const ZSTD_LEVEL: i32 = 3;
 
 /// The compression of an object.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Compression {
     None,
+    #[default]
     Zstd,
     Gzip,
 }
@@ -44,9 +46,29 @@ pub(super) trait Encoder: Write + Send {
     fn close(self: Box<Self>) -> io::Result<NamedTempFile>;
 }
 
-impl Encoder for BufWriter<NamedTempFile> {
+/// The file of an object. Writeback starts early, so that the sync at its end is short.
+struct StagedFile {
+    file: NamedTempFile,
+    len: u64,
+    writeback: Writeback,
+}
+
+impl Write for StagedFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.file.write(bytes)?;
+        self.writeback.wrote(self.file.as_file(), self.len, written);
+        self.len += written as u64;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl Encoder for BufWriter<StagedFile> {
     fn close(self: Box<Self>) -> io::Result<NamedTempFile> {
-        self.into_inner().map_err(io::IntoInnerError::into_error)
+        Ok(self.into_inner().map_err(io::IntoInnerError::into_error)?.file)
     }
 }
 
@@ -74,6 +96,7 @@ pub(super) fn encoder(
     compression: Compression,
     keys: Option<&Keys>,
 ) -> Result<Box<dyn Encoder>, BackupError> {
+    let file = StagedFile { file, len: 0, writeback: Writeback::default() };
     let mut out: Box<dyn Encoder> = Box::new(BufWriter::with_capacity(BUFFER, file));
     if let Some(keys) = keys {
         out = Box::new(keys.encryptor()?.wrap_output(out)?);

@@ -1,7 +1,7 @@
 //! Creates a backup: the listings first, from one view of the metadata, and then the file contents.
 
 use std::collections::HashSet;
-use std::io::{BufRead, BufReader, BufWriter, Seek, Write};
+use std::io::{BufRead, BufReader, BufWriter, Read, Seek, Write};
 use std::path::Path;
 
 use data_encoding::BASE64;
@@ -22,7 +22,7 @@ use crate::content::{
 };
 use crate::metadata::{InodeRecord, TreeView};
 use crate::runtime::{failpoint, pipeline};
-use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, VolumeId, cid};
+use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, VolumeId, cid, hex};
 
 /// The smallest `split`. A part must hold a block of the maximum size.
 pub(crate) const MIN_SPLIT: u64 = 4 << 20;
@@ -34,14 +34,19 @@ const LISTING_IN_MEMORY: usize = 64 << 10;
 const LOOKAHEAD: usize = 16;
 
 /// The settings of one backup.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
 pub(crate) struct Options {
     /// Store every block again instead of reusing the target's.
     pub full: bool,
     pub compression: Compression,
     /// Maximum stored size of a part.
     pub split: Option<u64>,
+    /// Leave out extended attributes, policies, quotas and the backends of each file.
+    pub without_metadata: bool,
+    /// The ID and [`Created::fingerprint`] of an earlier backup. While the target has that backup
+    /// whole and nothing has changed, no new one is added.
+    pub unless_same_as: Option<(String, String)>,
 }
 
 /// The directory to back up.
@@ -64,7 +69,8 @@ pub(crate) struct Source<'s> {
 }
 
 /// The result of a backup.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = CreatedBackup)]
 pub(crate) struct Created {
     pub id: String,
     pub path: String,
@@ -81,6 +87,10 @@ pub(crate) struct Created {
     /// Number of existing parts that could not be reused without the private key.
     pub unknown_parts: u64,
     pub unreadable: Problems,
+    /// A hash of all names, attributes and contents.
+    pub fingerprint: String,
+    /// No backup was added, because `id` already has the same files.
+    pub unchanged: bool,
 }
 
 /// A file whose content is still to be stored.
@@ -91,10 +101,27 @@ struct PendingFile {
     size: u64,
 }
 
+impl PendingFile {
+    fn write(out: &mut impl Write, path: &[u8], root: &Cid, size: u64) -> Result<(), BackupError> {
+        let path = String::from_utf8_lossy(path).into_owned();
+        write_line(out, &Self { path, cid: cid::text(root), size })
+    }
+}
+
+/// The stored tree of a backup.
+struct Tree {
+    manifest: Manifest,
+    /// The `UnixFS` directory and the listing of the top.
+    links: [Link; 2],
+    /// Size of the files that are known to be in the target already.
+    stored_bytes: u64,
+}
+
 /// Decides which blocks are new, and stores those of the tree.
 struct Blocks<'t> {
     index: Index,
     full: bool,
+    without_metadata: bool,
     tree: PartWriter<'t>,
 }
 
@@ -156,10 +183,19 @@ impl Frame {
         blocks: &mut Blocks<'_>,
     ) -> Result<(Entry, [Link; 2]), BackupError> {
         let mut listing = self.listing.into_inner().map_err(std::io::IntoInnerError::into_error)?;
+        let is_small = listing.stream_position()? <= LISTING_IN_MEMORY as u64;
         listing.rewind()?;
         let mut sink = |cid, data| Ok(blocks.add_to_tree(Block { cid, data })?);
         let node = build_directory(profile, self.links, &mut sink)?;
-        let listing = import_file(&Profile::UNIXFS_V1_2025, &mut listing, &mut sink)?;
+        let listing = if is_small {
+            // The same result, without the importer's buffer of a whole leaf.
+            let mut text = Vec::new();
+            listing.read_to_end(&mut text)?;
+            let (link, _) = leaf(&Profile::UNIXFS_V1_2025, &text);
+            sink(link.cid, text.into()).map(|()| link)?
+        } else {
+            import_file(&Profile::UNIXFS_V1_2025, &mut listing, &mut sink)?
+        };
         let (cid, listed) = (Some(cid::text(&node.cid)), Some(cid::text(&listing.cid)));
         Ok((Entry { cid, listing: listed, ..self.entry }, [node, listing]))
     }
@@ -170,15 +206,16 @@ fn write_line(out: &mut impl Write, record: &impl Serialize) -> Result<(), Backu
     Ok(out.write_all(b"\n")?)
 }
 
-/// Returns the entry of an inode, without its CIDs.
+/// Returns the entry of an inode, without its CIDs. A bare one has no attributes beyond `stat`.
 fn describe(
     view: &TreeView<'_>,
     name: &[u8],
     ino: Ino,
     inode: &InodeRecord,
+    is_bare: bool,
 ) -> Result<Entry, BackupError> {
     let is_directory = inode.kind == FileKind::Directory;
-    let xattrs = if inode.has_xattrs { view.xattrs(ino)? } else { Vec::new() };
+    let xattrs = if inode.has_xattrs && !is_bare { view.xattrs(ino)? } else { Vec::new() };
     Ok(Entry {
         name: escape_name(name),
         kind: inode.kind,
@@ -197,23 +234,28 @@ fn describe(
             .iter()
             .map(|(name, data)| (escape_name(name), BASE64.encode(data)))
             .collect(),
-        policy: inode.policy.clone(),
-        quota: if is_directory { view.quota(ino)?.unwrap_or_default() } else { String::new() },
+        policy: if is_bare { String::new() } else { inode.policy.clone() },
+        quota: if is_directory && !is_bare {
+            view.quota(ino)?.unwrap_or_default()
+        } else {
+            String::new()
+        },
         backends: Vec::new(),
     })
 }
 
-/// Stores the listings and directory nodes, and writes the files that have content to `pending`.
+/// Stores the listings and directory nodes, and writes the files that may lack blocks to `pending`.
 fn store_tree(
     source: &Source<'_>,
     blocks: &mut Blocks<'_>,
     pending: &mut impl Write,
     progress: Progress<'_>,
-) -> Result<(Manifest, [Link; 2]), BackupError> {
+) -> Result<Tree, BackupError> {
     let (view, created) = (source.freeze)()?;
-    let top = view.inode(source.top)?;
-    let (mut files, mut directories, mut bytes) = (0, 0, 0);
-    let mut frame = Frame::new(source.top, Vec::new(), describe(&view, b"", source.top, &top)?);
+    let (top, is_bare) = (view.inode(source.top)?, blocks.without_metadata);
+    let (mut files, mut directories, mut bytes, mut stored_bytes) = (0, 0, 0, 0);
+    let mut frame =
+        Frame::new(source.top, Vec::new(), describe(&view, b"", source.top, &top, is_bare)?);
     let mut parents: Vec<Frame> = Vec::new();
     let (root, links) = loop {
         progress("files listed", files, None)?;
@@ -226,7 +268,7 @@ fn store_tree(
             continue;
         };
         let inode = view.inode(ino)?;
-        let mut entry = describe(&view, name.as_bytes(), ino, &inode)?;
+        let mut entry = describe(&view, name.as_bytes(), ino, &inode, is_bare)?;
         let path = join(&frame.path, name.as_bytes());
         let mut add_node = |link: Link, data| {
             blocks.add_to_tree(Block { cid: link.cid, data }).map(|()| Some(link))
@@ -236,6 +278,18 @@ fn store_tree(
                 parents.push(std::mem::replace(&mut frame, Frame::new(ino, path, entry)));
                 continue;
             }
+            // A single leaf needs no content record, whose lookup is a random read.
+            (FileKind::File, Some(root))
+                if root.codec() == cid::RAW && source.backend.is_none() =>
+            {
+                entry.size = inode.size;
+                if blocks.has(&root)? {
+                    stored_bytes += inode.size;
+                } else {
+                    PendingFile::write(pending, &path, &root, inode.size)?;
+                }
+                Some(Link { cid: root, size: inode.size, tsize: inode.size })
+            }
             (FileKind::File, Some(root)) => {
                 let content = view.content(&root)?;
                 if let Some(backend) = &source.backend {
@@ -243,14 +297,10 @@ fn store_tree(
                         continue;
                     }
                     let holders = content.good_copies().map(|copy| copy.backend.to_string());
-                    entry.backends = holders.collect();
+                    entry.backends = holders.filter(|_| !is_bare).collect();
                 }
                 entry.size = content.size;
-                let path = String::from_utf8_lossy(&path).into_owned();
-                write_line(
-                    pending,
-                    &PendingFile { path, cid: cid::text(&root), size: entry.size },
-                )?;
+                PendingFile::write(pending, &path, &root, entry.size)?;
                 Some(Link { cid: root, size: content.size, tsize: content.tsize })
             }
             (FileKind::File, None) => {
@@ -281,7 +331,7 @@ fn store_tree(
         unreadable_files: 0,
         root,
     };
-    Ok((manifest, links))
+    Ok(Tree { manifest, links, stored_bytes })
 }
 
 /// Returns `VOLUME-YYYYMMDD-HHMMSS-NONCE`, with the time in UTC.
@@ -400,10 +450,16 @@ pub(crate) fn create(
     }
     let split = options.split.unwrap_or(DEFAULT_PART_BYTES);
     let writer = |kind| PartWriter::new(target, kind, options.compression, split, cache);
-    let mut blocks = Blocks { index, full: options.full, tree: writer(PartKind::Tree) };
+    let mut blocks = Blocks {
+        index,
+        full: options.full,
+        without_metadata: options.without_metadata,
+        tree: writer(PartKind::Tree),
+    };
 
     let mut pending = BufWriter::new(tempfile::spooled_tempfile(BATCH_BYTES));
-    let (mut manifest, links) = store_tree(&source, &mut blocks, &mut pending, progress)?;
+    let Tree { mut manifest, links, stored_bytes } =
+        store_tree(&source, &mut blocks, &mut pending, progress)?;
     let mut pending = pending.into_inner().map_err(std::io::IntoInnerError::into_error)?;
     pending.rewind()?;
 
@@ -413,7 +469,7 @@ pub(crate) fn create(
         pending: BufReader::new(pending).lines(),
         path: String::new(),
         stack: Vec::new(),
-        done_bytes: 0,
+        done_bytes: stored_bytes,
         unreadable: Problems::default(),
     };
     let read = || {
@@ -435,9 +491,20 @@ pub(crate) fn create(
 
     let written: [Written; 2] = [data.finish()?, blocks.tree.finish()?];
     manifest.unreadable_files = unreadable.count;
-    failpoint::reach("backup.head.pending");
-    lock.confirm()?;
-    let head_bytes = target.put_head(&manifest, links, options.compression)?;
+    let fingerprint = hex(&cid::sha256(&serde_json::to_vec(&manifest.root)?));
+    let is_whole = unreadable.count == 0 && written.iter().all(|written| written.blocks == 0);
+    let same =
+        options.unless_same_as.as_ref().filter(|(_, known)| is_whole && *known == fingerprint);
+    let mut head_bytes = 0;
+    if let Some((id, _)) = same
+        && target.has_head(id)?
+    {
+        manifest.id.clone_from(id);
+    } else {
+        failpoint::reach("backup.head.pending");
+        lock.confirm()?;
+        head_bytes = target.put_head(&manifest, links, options.compression)?;
+    }
     Ok(Created {
         id: manifest.id,
         path: manifest.path,
@@ -451,5 +518,7 @@ pub(crate) fn create(
         encrypted: target.is_encrypted(),
         unknown_parts: blocks.index.unknown,
         unreadable,
+        fingerprint,
+        unchanged: head_bytes == 0,
     })
 }

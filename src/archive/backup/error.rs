@@ -72,7 +72,7 @@ impl From<serde_json::Error> for BackupError {
 }
 
 /// Separates damage, which affects only some files, from errors that end the operation.
-pub(super) fn catch_damage<T>(
+pub(crate) fn catch_damage<T>(
     result: Result<T, BackupError>,
 ) -> Result<Result<T, String>, BackupError> {
     match result {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::io::Read;
 use std::path::Path;
 
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
 
@@ -155,6 +156,8 @@ impl Index {
         repair: bool,
     ) -> Result<Self, BackupError> {
         let db = Connection::open("")?;
+        // Otherwise SQLite compiles a statement again for each value that is bound to it.
+        db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
         db.execute_batch(SCHEMA)?;
         db.set_prepared_statement_cache_capacity(32);
         let marked: HashSet<String> = target.store.list(DAMAGED)?.into_iter().collect();

@@ -2,17 +2,20 @@
 #![allow(deprecated, reason = "X25519 keys are the ones that Debian's `age` reads")]
 
 use std::io::{Read, Write};
+use std::path::Path;
 
 use age::secrecy::ExposeSecret;
 use serde::{Deserialize, Serialize};
 
 use super::error::BackupError;
-use crate::types::{cid, hex};
+use crate::types::{cid, hex, printable};
 
 /// log2 of the scrypt cost of a passphrase, as the `age` program uses it.
 const WORK_FACTOR: u8 = 18;
 /// The highest cost that is accepted, which bounds memory at 1 GiB.
 const MAX_WORK_FACTOR: u8 = 20;
+
+const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
 
 /// The keys that a user supplied, as text.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -25,7 +28,54 @@ pub(crate) struct Credentials {
     pub passphrase: Option<String>,
 }
 
+fn read_key_file(path: &Path) -> Result<String, BackupError> {
+    let mut text = String::new();
+    let file = std::fs::File::open(path);
+    file.and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text)).map_err(
+        |error| {
+            BackupError::Usage(format!(
+                "cannot read {}: {error}",
+                printable(&path.to_string_lossy())
+            ))
+        },
+    )?;
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
+}
+
 impl Credentials {
+    /// Reads the private keys of an identity file, and the first line of a passphrase file.
+    pub fn read(
+        recipients: &[String],
+        identity: Option<&Path>,
+        passphrase_file: Option<&Path>,
+    ) -> Result<Self, BackupError> {
+        let recipients = recipients.iter().map(|key| key.trim().into()).collect();
+        let mut identities = Vec::new();
+        if let Some(path) = identity {
+            let text = read_key_file(path)?;
+            let lines = text.lines().map(str::trim);
+            identities
+                .extend(lines.filter(|l| !l.is_empty() && !l.starts_with('#')).map(Into::into));
+            if identities.is_empty() {
+                let path = printable(&path.to_string_lossy());
+                return Err(BackupError::Usage(format!("{path} has no private key")));
+            }
+        }
+        let passphrase = passphrase_file.map(read_key_file).transpose()?;
+        let passphrase = passphrase.map(|text| text.lines().next().unwrap_or_default().to_owned());
+        let credentials = Self { recipients, identities, passphrase };
+        credentials.check().map(|()| credentials)
+    }
+
+    /// Checks the form of the keys.
+    pub fn check(&self) -> Result<(), BackupError> {
+        // An empty passphrase is usually a failed `$(...)`, which must not turn encryption off.
+        if self.passphrase.as_deref() == Some("") {
+            return Err(BackupError::Usage("the passphrase is empty".into()));
+        }
+        Keys::parse(&self.recipients, &self.identities).map(drop)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.recipients.is_empty() && self.identities.is_empty() && self.passphrase.is_none()
     }

@@ -82,7 +82,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Entry {
-    pub(super) fn node_cid(&self) -> Result<Cid, BackupError> {
+    pub fn node_cid(&self) -> Result<Cid, BackupError> {
         required_cid(self.cid.as_deref())
     }
 
@@ -102,14 +102,16 @@ pub(super) fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
 }
 
 /// A path that could not be backed up, verified or restored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = PathProblem)]
 pub(crate) struct Problem {
     pub path: String,
     pub reason: String,
 }
 
 /// A count of problems, with the first of them.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = PathProblems)]
 pub(crate) struct Problems {
     pub count: u64,
     pub first: Vec<Problem>,
@@ -125,9 +127,12 @@ impl Problems {
     }
 }
 
+/// The volume, the directory and the backend that a series of backups is of.
+pub(crate) type Series<'s> = (&'s str, &'s str, Option<&'s str>);
+
 impl Manifest {
     /// Identifies the series that the backup belongs to.
-    pub fn source(&self) -> (&str, &str, Option<&str>) {
+    pub fn source(&self) -> Series<'_> {
         (&self.volume, &self.path, self.backend.as_deref())
     }
 }

@@ -8,6 +8,7 @@
 //! last, so an interrupted backup is not listed and its parts are reused. Indexes can be rebuilt
 //! from the parts. `src/docs/reference/backup-format.md` specifies the format.
 
+pub(crate) mod browse;
 pub(crate) mod check;
 mod codec;
 pub(crate) mod create;
@@ -22,6 +23,7 @@ mod reader;
 pub(crate) mod repository;
 pub(crate) mod restore;
 pub(crate) mod retention;
+pub(crate) mod schedule;
 mod store;
 
 pub(crate) use self::codec::Compression;

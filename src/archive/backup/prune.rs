@@ -3,10 +3,11 @@
 //! Nothing is deleted unless the trees of all kept backups were read. A part that still has live
 //! blocks is deleted only after another copy of each was stored or verified.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 
 use jiff::tz::TimeZone;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::Progress;
 use super::check::Marker;
@@ -14,7 +15,7 @@ use super::codec::Compression;
 use super::error::BackupError;
 use super::index::Index;
 use super::lock::Lock;
-use super::manifest::Manifest;
+use super::manifest::{Manifest, Series};
 use super::part_writer::PartWriter;
 use super::reader::Reader;
 use super::repository::{Head, Repository};
@@ -26,15 +27,15 @@ use crate::types::{cid, printable};
 const REPACK_RATIO: u64 = 4;
 
 /// The decision on one backup.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Decision {
     pub id: String,
     /// The rules that keep the backup. Without any, it is removed.
-    pub kept_by: Vec<&'static str>,
+    pub kept_by: Vec<Cow<'static, str>>,
 }
 
 /// The result of a prune.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Pruned {
     pub dry_run: bool,
     pub backups: Vec<Decision>,
@@ -47,28 +48,35 @@ pub(crate) struct Pruned {
     pub skipped_parts: u64,
 }
 
-/// Applies the rules to each series. An incomplete backup satisfies no rule, so that it never
+/// Applies the rules to `only`, or to each series. An incomplete backup satisfies no rule, so that it never
 /// displaces a complete one; it stays until a complete backup follows it.
-fn decide(backups: &[(&Head, &Manifest)], rules: &Retention, zone: &TimeZone) -> Vec<Decision> {
+fn decide(
+    backups: &[(&Head, &Manifest)],
+    rules: &Retention,
+    only: Option<Series<'_>>,
+) -> Vec<Decision> {
+    let zone = &TimeZone::system();
     let undecided = |(head, _): &(&Head, _)| Decision {
         id: head.id.clone(),
-        kept_by: if head.held { vec!["hold"] } else { Vec::new() },
+        kept_by: if head.held { vec!["hold".into()] } else { Vec::new() },
     };
     let mut decisions: Vec<Decision> = backups.iter().map(undecided).collect();
     let mut series: BTreeMap<_, Vec<usize>> = BTreeMap::new();
     for (position, (_, manifest)) in backups.iter().enumerate() {
         series.entry(manifest.source()).or_default().push(position);
     }
-    for positions in series.into_values() {
+    for (source, positions) in series {
+        let rules =
+            if only.is_none_or(|only| only == source) { rules } else { &Retention::default() };
         let (complete, incomplete): (Vec<usize>, Vec<usize>) =
             positions.into_iter().partition(|at| backups[*at].1.unreadable_files == 0);
         let times: Vec<_> = complete.iter().map(|at| backups[*at].1.created).collect();
         for (at, reasons) in complete.iter().zip(rules.reasons(&times, zone)) {
-            decisions[*at].kept_by.extend(reasons);
+            decisions[*at].kept_by.extend(reasons.into_iter().map(Cow::from));
         }
         for at in incomplete {
             if complete.last().is_none_or(|newest| *newest < at) || *rules == Retention::default() {
-                decisions[at].kept_by.push("incomplete");
+                decisions[at].kept_by.push("incomplete".into());
             }
         }
     }
@@ -81,6 +89,25 @@ fn unknown_references(id: &str, reason: &str) -> BackupError {
         "nothing was pruned, because the blocks that backup {id} needs are unknown: {reason}\n\
          hint: run `cairn backup verify`, restore what you need, then `cairn backup rm {id}`"
     ))
+}
+
+fn with_manifests(heads: &[Head]) -> Result<Vec<(&Head, &Manifest)>, BackupError> {
+    let mut backups = Vec::new();
+    for head in heads {
+        let manifest = head.manifest.as_ref().map_err(|why| unknown_references(&head.id, why))?;
+        backups.push((head, manifest));
+    }
+    Ok(backups)
+}
+
+/// Returns whether [`prune`] would remove a backup. Reads only the heads.
+pub(crate) fn has_expired(
+    target: &Repository,
+    rules: &Retention,
+    only: Option<Series<'_>>,
+) -> Result<bool, BackupError> {
+    let decisions = decide(&with_manifests(&target.heads()?)?, rules, only);
+    Ok(decisions.iter().any(|decision| decision.kept_by.is_empty()))
 }
 
 /// The bytes of a part, and those of the live blocks for which it is the preferred holder.
@@ -179,18 +206,15 @@ impl Sweep<'_> {
 pub(crate) fn prune(
     target: &Repository,
     rules: &Retention,
+    only: Option<Series<'_>>,
     dry_run: bool,
     progress: Progress<'_>,
 ) -> Result<Pruned, BackupError> {
     let store = target.store.as_ref();
     let lock = if dry_run { Lock::for_reading(store)? } else { Some(Lock::exclusive(store)?) };
     let heads = target.heads()?;
-    let mut backups = Vec::new();
-    for head in &heads {
-        let manifest = head.manifest.as_ref().map_err(|why| unknown_references(&head.id, why))?;
-        backups.push((head, manifest));
-    }
-    let decisions = decide(&backups, rules, &TimeZone::system());
+    let backups = with_manifests(&heads)?;
+    let decisions = decide(&backups, rules, only);
 
     let mut reader = Reader::new(target, Index::load(target, None, !dry_run)?)?;
     let mut marker = Marker::new(&mut reader)?;

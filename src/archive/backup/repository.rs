@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::io::{Read, Write};
+use std::sync::mpsc::sync_channel;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,9 @@ use super::manifest::{FORMAT, Manifest};
 use super::store::{Location, Store};
 use crate::content::car::{CarError, CarReader, encode_header, put_section};
 use crate::content::{DirectoryEntry, Link, Node, Profile, build_directory, parse_node};
+use crate::runtime::{Clock, SystemClock, side_by_side};
+use crate::types::cid::Verdict;
+use crate::types::input::time::parse_time;
 use crate::types::{Block, Cid, Timestamp, printable};
 
 const CONFIG: &str = "config/target.json";
@@ -24,6 +28,8 @@ const KEY_CHECK: &str = "config/check.age";
 const HEADS: &str = "backups";
 const HOLDS: &str = "holds";
 const MANIFEST: &str = "backup.json";
+/// Bytes of blocks that pass from the decoding thread at a time.
+const BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
@@ -108,6 +114,14 @@ impl Repository {
         };
         target.unlock_keys(passphrase, access)?;
         Ok(target)
+    }
+
+    /// Returns whether a target has been set up at `location`.
+    pub fn exists(location: &Location) -> Result<bool, BackupError> {
+        match location.open(false) {
+            Err(BackupError::NotFound(_)) => Ok(false),
+            store => Ok(!store?.list("config")?.is_empty()),
+        }
     }
 
     fn initialize(&mut self, passphrase: Option<&str>) -> Result<(), BackupError> {
@@ -267,18 +281,13 @@ impl Repository {
         name: &str,
         visit: &mut dyn FnMut(Block) -> Result<(), BackupError>,
     ) -> Result<Vec<Cid>, BackupError> {
-        let damaged = |error: CarError| BackupError::Damaged(error.to_string());
-        let mut car = CarReader::new(self.reader(name)?).map_err(damaged)?;
-        let mut mismatch = None;
-        while let Some(read) = car.next_unchecked().map_err(damaged)? {
-            let (cid, offset) = (read.section.cid, read.section.offset);
-            if read.verdict == crate::types::cid::Verdict::Match {
-                visit(Block { cid, data: read.section.data })?;
-            } else {
-                mismatch.get_or_insert(CarError::Mismatch { cid, offset });
-            }
-        }
-        mismatch.map_or_else(|| Ok(car.header_of().roots.clone()), |error| Err(damaged(error)))
+        let input = self.reader(name)?;
+        let (sender, batches) = sync_channel::<Vec<Block>>(1);
+        // Decrypting, decompressing and hashing take longer than writing the files.
+        let decode = move || decode_archive(input, &mut |batch| sender.send(batch).is_ok());
+        let consume = || batches.into_iter().flatten().try_for_each(visit);
+        let (visited, decoded) = side_by_side(consume, decode)?;
+        visited.and(decoded.map_err(|error| BackupError::Damaged(error.to_string())))
     }
 
     /// Stores the head of a backup, which makes it visible. Returns its stored size.
@@ -340,6 +349,32 @@ impl Repository {
         }
         heads.sort_by_key(|head| head.manifest.as_ref().ok().map(|found| found.created.as_nanos()));
         Ok(heads)
+    }
+
+    /// Returns whether a backup exists and, if the keys can tell, has an intact head.
+    pub(super) fn has_head(&self, id: &str) -> Result<bool, BackupError> {
+        let Some(object) = self.store.list(HEADS)?.into_iter().find(|name| stem(name) == id) else {
+            return Ok(false);
+        };
+        Ok(!self.can_read() || catch_damage(self.read_head(&object))?.is_ok())
+    }
+
+    /// Returns the backup with this ID, or the newest at or before this time, or else the newest.
+    pub fn select(&self, at: Option<&str>) -> Result<Manifest, BackupError> {
+        let Some(at) = at.map(str::trim).filter(|at| *at != "latest") else {
+            return self.newest(None);
+        };
+        match (self.head(at), parse_time(at, SystemClock.now())) {
+            (Ok(head), _) => head.manifest.map_err(|reason| {
+                BackupError::Damaged(format!("{} is damaged: {reason}", printable(at)))
+            }),
+            (Err(BackupError::NotFound(_)), Ok(time)) => self.newest(Some(time)),
+            (Err(BackupError::NotFound(_)), Err(reason)) => Err(BackupError::NotFound(format!(
+                "--at is neither a backup's ID nor a time: {reason}\nhint: `cairn backup ls` lists \
+                 the IDs"
+            ))),
+            (Err(error), _) => Err(error),
+        }
     }
 
     /// Returns the backup with this id.
@@ -414,6 +449,38 @@ impl Repository {
         store.delete(&names)?;
         Ok(names.len() as u64)
     }
+}
+
+/// Passes the intact blocks of a CAR to `sink` in batches, until it returns false. Returns the
+/// roots, or the damage once every block that can be read has been passed on.
+fn decode_archive(
+    input: impl Read,
+    sink: &mut dyn FnMut(Vec<Block>) -> bool,
+) -> Result<Vec<Cid>, CarError> {
+    let mut car = CarReader::new(input)?;
+    let (mut batch, mut bytes, mut mismatch) = (Vec::new(), 0, None);
+    let end = loop {
+        let read = match car.next_unchecked() {
+            Ok(Some(read)) => read,
+            end => break end.map(drop),
+        };
+        let (cid, offset) = (read.section.cid, read.section.offset);
+        if read.verdict != Verdict::Match {
+            mismatch.get_or_insert(CarError::Mismatch { cid, offset });
+            continue;
+        }
+        bytes += size_of::<Block>() + read.section.data.len();
+        batch.push(Block { cid, data: read.section.data });
+        if bytes >= BATCH_BYTES {
+            bytes = 0;
+            if !sink(std::mem::take(&mut batch)) {
+                break Ok(());
+            }
+        }
+    };
+    sink(batch);
+    end?;
+    mismatch.map_or_else(|| Ok(car.header_of().roots.clone()), Err)
 }
 
 fn refuse_newer(record: &serde_json::Value) -> Result<(), BackupError> {

@@ -1,25 +1,22 @@
 //! The arguments of `cairn backup`, and the keys that they name.
 
-use std::io::Read;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
+use crate::archive::backup::check::parse_sample;
 use crate::archive::backup::keys::Credentials;
 use crate::archive::backup::repository::{Access, Repository};
 use crate::archive::backup::restore::OnConflict;
 use crate::archive::backup::retention::Retention;
 use crate::archive::backup::{Compression, Location};
-use crate::cli::args::path::expand_home;
-use crate::cli::output::shown;
 use crate::protocol::failure::{Failure, usage};
 use crate::types::ByteSize;
 use crate::types::input::duration::parse_duration;
 
-const PASSPHRASE_VARIABLE: &str = "CAIRN_BACKUP_PASSPHRASE";
-const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
+pub(crate) const PASSPHRASE_VARIABLE: &str = "CAIRN_BACKUP_PASSPHRASE";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupVerb {
@@ -33,6 +30,19 @@ pub(crate) enum BackupVerb {
     Create(Create),
     /// List the backups of a target, oldest first.
     Ls(Target),
+    /// List the files of a backup with their CIDs.
+    ///
+    /// A backup that was made with --backend also shows the backends that held each file. With
+    /// --json, each line is one object.
+    Files {
+        #[command(flatten)]
+        target: Target,
+        /// Backup ID, or the newest backup at or before a time [default: the newest].
+        #[arg(long, value_name = "TIME|ID")]
+        at: Option<String>,
+        /// List only this path, relative to the directory that was backed up.
+        path: Option<PathBuf>,
+    },
     /// Read the archives, and report the files and backups that damage affects.
     ///
     /// Damaged parts are marked, so that the next backup stores their data again. Missing indexes
@@ -41,7 +51,7 @@ pub(crate) enum BackupVerb {
         #[command(flatten)]
         target: Target,
         /// Read only this share of the file data, chosen at random, such as 5%.
-        #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
+        #[arg(long, value_name = "PERCENT", value_parser = parse_sample)]
         sample: Option<f64>,
     },
     /// Restore a backup into a directory or a mount; needs no volume.
@@ -85,7 +95,7 @@ pub(crate) enum BackupVerb {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(super) enum CompressionArgument {
+pub(crate) enum CompressionArgument {
     Zstd,
     Gzip,
     None,
@@ -165,16 +175,30 @@ pub(crate) struct Restore {
     /// or restore beside it as NAME.restored.
     #[arg(long, value_name = "ACTION", default_value = "fail", ignore_case = true)]
     pub(super) on_conflict: ConflictArgument,
+    /// Copy the files in DEST to this backend too, and wait for that; DEST must be in a mount.
+    #[arg(long, value_name = "ID")]
+    pub(super) backend: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Prune {
     #[command(flatten)]
     pub(super) target: Target,
-    /// Keep the newest N backups.
+    #[command(flatten)]
+    pub(super) keep: KeepArguments,
+    /// Show the decisions and delete nothing.
+    #[arg(long)]
+    pub(super) dry_run: bool,
+}
+
+/// Retention rules.
+#[derive(Debug, Args)]
+#[expect(clippy::struct_field_names, reason = "they are the names of the options")]
+pub(crate) struct KeepArguments {
+    /// Keep the newest N.
     #[arg(long, value_name = "N", value_parser = parse_keep)]
     keep_last: Option<u32>,
-    /// Keep the newest backup of each of the last N hours that have one.
+    /// Keep the newest of each of the last N hours that have one.
     #[arg(long, value_name = "N", value_parser = parse_keep)]
     keep_hourly: Option<u32>,
     /// The same for days, in the local time zone.
@@ -189,16 +213,13 @@ pub(crate) struct Prune {
     /// The same for years.
     #[arg(long, value_name = "N", value_parser = parse_keep)]
     keep_yearly: Option<u32>,
-    /// Keep every backup that is at most this much older than the newest, such as 30d.
+    /// Keep all that are at most this much older than the newest, such as 30d.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     keep_within: Option<Duration>,
-    /// Show the decisions and delete nothing.
-    #[arg(long)]
-    pub(super) dry_run: bool,
 }
 
-impl Prune {
-    pub(super) fn retention(&self) -> Retention {
+impl KeepArguments {
+    pub fn retention(&self) -> Retention {
         Retention {
             last: self.keep_last.unwrap_or(0),
             hourly: self.keep_hourly.unwrap_or(0),
@@ -253,43 +274,20 @@ pub(super) struct KeyArguments {
     passphrase_file: Option<PathBuf>,
 }
 
-fn read_key_file(path: &Path) -> Result<String, Failure> {
-    let path = expand_home(path.to_owned()).map_err(usage)?;
-    let mut text = String::new();
-    std::fs::File::open(&path)
-        .and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text))
-        .map_err(|error| usage(format!("cannot read {}: {error}", shown(&path))))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
-}
-
 impl KeyArguments {
     pub fn read(&self) -> Result<Credentials, Failure> {
-        let recipients: Vec<String> = self.encrypt_to.iter().map(|key| key.trim().into()).collect();
-        let mut identities = Vec::new();
-        if let Some(path) = &self.identity {
-            let text = read_key_file(path)?;
-            let lines = text.lines().map(str::trim);
-            identities
-                .extend(lines.filter(|l| !l.is_empty() && !l.starts_with('#')).map(Into::into));
-            if identities.is_empty() {
-                return Err(usage(format!("{} has no private key", shown(path))));
-            }
-        }
-        let passphrase = match &self.passphrase_file {
-            Some(path) => Some(read_key_file(path)?.lines().next().unwrap_or_default().to_owned()),
-            None if !recipients.is_empty() || !identities.is_empty() => None,
-            None => match std::env::var(PASSPHRASE_VARIABLE) {
+        let (identity, passphrase) = (self.identity.as_deref(), self.passphrase_file.as_deref());
+        let mut credentials = Credentials::read(&self.encrypt_to, identity, passphrase)?;
+        if credentials.is_empty() {
+            credentials.passphrase = match std::env::var(PASSPHRASE_VARIABLE) {
                 Err(std::env::VarError::NotUnicode(_)) => {
                     return Err(usage(format!("{PASSPHRASE_VARIABLE} is not valid UTF-8")));
                 }
                 value => value.ok(),
-            },
-        };
-        // An empty variable is usually a failed `$(...)`, which must not turn encryption off.
-        if passphrase.as_deref() == Some("") {
-            return Err(usage("the passphrase is empty"));
+            };
+            credentials.check()?;
         }
-        Ok(Credentials { recipients, identities, passphrase })
+        Ok(credentials)
     }
 }
 
@@ -303,13 +301,4 @@ pub(super) fn path_in_backup(path: &Path) -> Vec<u8> {
 fn parse_keep(text: &str) -> Result<u32, String> {
     let count = text.trim().parse().ok().filter(|count| *count > 0);
     count.ok_or_else(|| "expected a whole number of at least 1".to_owned())
-}
-
-/// Parses `5%` into 0.05. The sign is required, because `0.5` could mean a half or half a percent.
-fn parse_percent(text: &str) -> Result<f64, String> {
-    let number = text.trim().strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
-    let number = number.filter(|number| *number > 0.0 && *number <= 100.0);
-    number
-        .map(|number| number / 100.0)
-        .ok_or_else(|| "expected a percentage, such as 5%".to_owned())
 }

@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use super::args::{BackupVerb, Create, OneBackup, Restore, path_in_backup};
 use super::text;
+use crate::archive::backup::browse::{BackupFile, Browser, ListedBackups, Visit, Walk};
 use crate::archive::backup::error::BackupError;
-use crate::archive::backup::manifest::Manifest;
 use crate::archive::backup::repository::Repository;
 use crate::archive::backup::restore::{Restored, drill};
 use crate::archive::backup::{Location, Progress, check, create, prune, restore};
@@ -18,21 +18,16 @@ use crate::cli::output::{Output, shown};
 use crate::metadata::QuotaLimits;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::backup::CreateBackup;
+use crate::protocol::operations::backup::{BackupChange, ChangedBackup, CreateBackup};
+use crate::protocol::operations::pins::{ReplicatePins, What};
 use crate::protocol::operations::quota::SetQuota;
-use crate::runtime::{Clock, SystemClock};
-use crate::types::input::time::parse_time;
-use crate::types::{counted, printable};
+use crate::protocol::operations::status::report::ListBackends;
+use crate::protocol::operations::status::volume::as_backends;
+use crate::types::{counted, printable, printable_path};
+use crate::volume::lookup::unknown_backend;
 
 /// Number of steps between updates of the progress display.
 const PROGRESS_EVERY: u64 = 16;
-
-/// The output of the commands that change one backup.
-#[derive(Serialize)]
-struct Changed<'c> {
-    id: &'c str,
-    state: &'static str,
-}
 
 #[derive(Serialize)]
 struct Unlocked {
@@ -53,27 +48,6 @@ fn with_progress<T>(
     })?)
 }
 
-/// Returns the backup that `--at` selects.
-fn select(target: &Repository, at: Option<&str>) -> Result<Manifest, Failure> {
-    let Some(at) = at.map(str::trim).filter(|at| *at != "latest") else {
-        return Ok(target.newest(None)?);
-    };
-    match (target.head(at), parse_time(at, SystemClock.now())) {
-        (Ok(head), _) => head.manifest.map_err(|reason| {
-            Failure::new(ErrorCode::Damaged, format!("{} is damaged: {reason}", printable(at)))
-        }),
-        (Err(BackupError::NotFound(_)), Ok(time)) => Ok(target.newest(Some(time))?),
-        (Err(BackupError::NotFound(_)), Err(reason)) => Err(Failure::new(
-            ErrorCode::NotFound,
-            format!(
-                "--at is neither a backup's ID nor a time: {reason}\nhint: `cairn backup ls` lists \
-                 the IDs"
-            ),
-        )),
-        (Err(error), _) => Err(error.into()),
-    }
-}
-
 fn create(arguments: Create, output: &Output) -> Result<(), Failure> {
     let (volume, path) = Target::of_path_in(&arguments.path, arguments.volume)?;
     let (target, credentials) = (Location::parse(&arguments.to)?, arguments.keys.read()?);
@@ -87,6 +61,7 @@ fn create(arguments: Create, output: &Output) -> Result<(), Failure> {
         full: arguments.full,
         compression: arguments.compress.into(),
         split: arguments.split.map(|size| size.0),
+        ..create::Options::default()
     };
     let backend = arguments.backend;
     let request = CreateBackup { path, target, backend, options, credentials };
@@ -105,10 +80,47 @@ fn create(arguments: Create, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns whether a path, which need not exist, is in a Cairn mount.
-fn is_in_mount(path: &Path) -> Result<bool, Failure> {
+fn files(
+    target: &Repository,
+    at: Option<&str>,
+    path: &[u8],
+    output: &Output,
+) -> Result<(), Failure> {
+    let mut browser = Browser::open(target)?;
+    let (mut walk, mut damaged) = (Walk::new(path, browser.find(&target.select(at)?, path)?), 0);
+    while let Some(visit) = walk.step(&mut browser)? {
+        match visit {
+            Visit::Entry(_, entry) if !walk.path.is_empty() => {
+                let file = BackupFile::of(&walk.path, &entry);
+                output.sentence(&file, &text::file(&file));
+            }
+            Visit::Damage(reason) => {
+                damaged += 1;
+                output.note(&format!("cannot list /{}: {reason}", printable_path(&walk.path)));
+            }
+            _ => {}
+        }
+    }
+    if damaged > 0 {
+        let text = format!("{} damaged", counted(damaged, "directory is", "directories are"));
+        return Err(Failure::new(ErrorCode::Damaged, text));
+    }
+    Ok(())
+}
+
+/// Returns the volume whose mount contains a path, which need not exist.
+fn volume_of(path: &Path) -> Result<Option<Target>, Failure> {
     let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
-    Ok(existing.map(|path| Target::try_of_path(&path)).transpose()?.flatten().is_some())
+    let found = existing.map(|path| Target::try_of_path(&path)).transpose()?.flatten();
+    Ok(found.map(|(volume, _)| volume))
+}
+
+/// Checks, before anything is restored, that the destination's volume has the backend `id`.
+fn check_backend(volume: Option<&Target>, id: &str, output: &Output) -> Result<(), Failure> {
+    let volume = volume.ok_or_else(|| usage("--backend needs a destination in a Cairn mount"))?;
+    let backends = as_backends(&volume.call(&ListBackends {}, output)?);
+    let ids = || backends.iter().map(|backend| backend.id.as_str()).filter(|id| *id != "local");
+    if ids().any(|known| known == id) { Ok(()) } else { Err(unknown_backend(id, ids())) }
 }
 
 fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<(), Failure> {
@@ -119,15 +131,19 @@ fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<(), Fail
 
 fn restore(arguments: Restore, output: &Output) -> Result<(), Failure> {
     let target = arguments.target.open()?;
-    let manifest = select(&target, arguments.at.as_deref())?;
+    let manifest = target.select(arguments.at.as_deref())?;
     let destination = expand_home(arguments.to).map_err(usage)?;
     let destination = std::path::absolute(destination).map_err(usage)?;
+    let volume = volume_of(&destination)?;
+    if let Some(id) = &arguments.backend {
+        check_backend(volume.as_ref(), id, output)?;
+    }
     let inner = |paths: &[PathBuf]| paths.iter().map(|path| path_in_backup(path)).collect();
     let options = restore::Options {
         include: inner(&arguments.include),
         priority: inner(&arguments.priority),
         on_conflict: arguments.on_conflict.into(),
-        into_mount: is_in_mount(&destination)?,
+        into_mount: volume.is_some(),
         ..restore::Options::new(destination)
     };
     let mut restored =
@@ -139,6 +155,13 @@ fn restore(arguments: Restore, output: &Output) -> Result<(), Failure> {
         }
     }
     output.lines(&restored, &text::restored(&restored, &manifest, &options.destination));
+    if let Some(id) = arguments.backend {
+        let (volume, path) = Target::of_path(&options.destination.canonicalize().map_err(failed)?)?;
+        let request =
+            ReplicatePins { of: vec![What::Path(path)], to: Some(id.clone()), wait: true };
+        let files = counted(volume.call(&request, output)?.files, "file has", "files have");
+        output.note(&format!("{files} a copy on {id}"));
+    }
     restore_outcome(&restored)
 }
 
@@ -162,13 +185,14 @@ fn restore_outcome(restored: &Restored) -> Result<(), Failure> {
 
 fn change(
     backup: &OneBackup,
-    state: &'static str,
+    state: BackupChange,
     output: &Output,
     apply: impl FnOnce(&Repository, &str) -> Result<(), BackupError>,
 ) -> Result<(), Failure> {
     let id = backup.id.trim();
     apply(&backup.target.open()?, id)?;
-    output.sentence(&Changed { id, state }, &format!("Backup {} is {state}.", printable(id)));
+    let sentence = format!("Backup {} is {}.", printable(id), state.as_str());
+    output.sentence(&ChangedBackup { id: id.to_owned(), state }, &sentence);
     Ok(())
 }
 
@@ -176,9 +200,13 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<(), Failure> {
     match verb {
         BackupVerb::Create(arguments) => create(arguments, output),
         BackupVerb::Ls(target) => {
-            let listed = text::Listed::of(target.open()?.heads()?);
-            output.lines(&listed, &listed.lines());
+            let listed = ListedBackups::of(target.open()?.heads()?);
+            output.lines(&listed, &text::listed(&listed));
             Ok(())
+        }
+        BackupVerb::Files { target, at, path } => {
+            let path = path.as_deref().map(path_in_backup).unwrap_or_default();
+            files(&target.open()?, at.as_deref(), &path, output)
         }
         BackupVerb::Verify { target, sample } => {
             let (target, fraction) = (target.open()?, sample.unwrap_or(1.0));
@@ -196,16 +224,16 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<(), Failure> {
         }
         BackupVerb::Restore(arguments) => restore(arguments, output),
         BackupVerb::Prune(arguments) => {
-            let (target, rules) = (arguments.target.open()?, arguments.retention());
+            let (target, rules) = (arguments.target.open()?, arguments.keep.retention());
             let pruned = with_progress(output, |progress| {
-                prune::prune(&target, &rules, arguments.dry_run, progress)
+                prune::prune(&target, &rules, None, arguments.dry_run, progress)
             })?;
             output.lines(&pruned, &text::pruned(&pruned));
             Ok(())
         }
         BackupVerb::Drill { target, at, scratch } => {
             let target = target.open()?;
-            let manifest = select(&target, at.as_deref())?;
+            let manifest = target.select(at.as_deref())?;
             let scratch = expand_home(scratch.unwrap_or_else(std::env::temp_dir)).map_err(usage)?;
             let drilled =
                 with_progress(output, |progress| drill(&target, &manifest, &scratch, progress))?;
@@ -213,12 +241,12 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<(), Failure> {
             restore_outcome(&drilled)
         }
         BackupVerb::Hold(one) => {
-            change(&one, "held", output, |target, id| target.set_hold(id, true))
+            change(&one, BackupChange::Held, output, |target, id| target.set_hold(id, true))
         }
         BackupVerb::Release(one) => {
-            change(&one, "released", output, |target, id| target.set_hold(id, false))
+            change(&one, BackupChange::Released, output, |target, id| target.set_hold(id, false))
         }
-        BackupVerb::Rm(one) => change(&one, "removed", output, Repository::remove),
+        BackupVerb::Rm(one) => change(&one, BackupChange::Removed, output, Repository::remove),
         BackupVerb::Unlock { from } => {
             let removed_locks = Repository::unlock(&Location::parse(&from)?)?;
             let sentence = format!("Removed {}.", counted(removed_locks, "lock", "locks"));

@@ -2,27 +2,20 @@
 
 use std::path::Path;
 
-use serde::Serialize;
-
 use crate::archive::backup::Location;
+use crate::archive::backup::browse::{BackupFile, ListedBackups};
 use crate::archive::backup::check::Verified;
 use crate::archive::backup::create::Created;
 use crate::archive::backup::manifest::{Manifest, Problems};
 use crate::archive::backup::prune::Pruned;
-use crate::archive::backup::repository::Head;
 use crate::archive::backup::restore::Restored;
 use crate::cli::output::{or_dash, shown};
 use crate::cli::table::Table;
-use crate::types::input::time::local_time;
+use crate::types::input::time::{local_time, rfc3339};
 use crate::types::{ByteSize, counted, grouped, printable};
 
 /// Number of paths that the text shows per list. JSON has more.
 const SHOWN_PATHS: usize = 20;
-
-fn created_at(manifest: &Manifest) -> String {
-    let time = jiff::Timestamp::from_second(manifest.created.seconds);
-    time.unwrap_or_default().to_string()
-}
 
 /// Appends a titled list of paths, unless it is empty.
 fn add_problems(lines: &mut Vec<String>, title: &str, problems: &Problems) {
@@ -38,75 +31,41 @@ fn add_problems(lines: &mut Vec<String>, title: &str, problems: &Problems) {
     }
 }
 
-/// A row of `cairn backup ls`. A damaged backup has only its ID and the reason.
-#[derive(Default, Serialize)]
-struct ListedBackup {
-    id: String,
-    held: bool,
-    damage: Option<String>,
-    created: Option<String>,
-    volume: Option<String>,
-    path: Option<String>,
-    backend: Option<String>,
-    cid: Option<String>,
-    files: Option<u64>,
-    bytes: Option<u64>,
-    unreadable_files: Option<u64>,
-}
-
-/// The output of `cairn backup ls`.
-#[derive(Serialize)]
-pub(super) struct Listed {
-    backups: Vec<ListedBackup>,
-}
-
-impl Listed {
-    pub fn of(heads: Vec<Head>) -> Self {
-        let row = |Head { id, held, manifest, .. }| match manifest {
-            Err(reason) => {
-                ListedBackup { id, held, damage: Some(reason), ..ListedBackup::default() }
-            }
-            Ok(manifest) => ListedBackup {
-                id,
-                held,
-                damage: None,
-                created: Some(created_at(&manifest)),
-                volume: Some(manifest.volume),
-                path: Some(manifest.path),
-                backend: manifest.backend,
-                cid: manifest.root.cid,
-                files: Some(manifest.files),
-                bytes: Some(manifest.bytes),
-                unreadable_files: Some(manifest.unreadable_files),
-            },
-        };
-        Self { backups: heads.into_iter().map(row).collect() }
+pub(super) fn listed(listed: &ListedBackups) -> Vec<String> {
+    if listed.backups.is_empty() {
+        return vec!["The target has no backups.".into()];
     }
+    let mut table =
+        Table::new(&["ID", "CREATED", "FILES", "SIZE", "PATH", "NOTE"]).right_align(&[2, 3]);
+    for backup in &listed.backups {
+        let unreadable = backup.unreadable_files.filter(|count| *count > 0);
+        let notes = [
+            backup.held.then(|| "held".to_owned()),
+            backup.backend.as_ref().map(|id| format!("backend {id}")),
+            unreadable.map(|count| format!("lacks {}", counted(count, "file", "files"))),
+            backup.damage.as_ref().map(|reason| format!("damaged: {reason}")),
+        ];
+        table.row(vec![
+            printable(&backup.id),
+            or_dash(backup.created.as_deref().map(local_time)),
+            or_dash(backup.files.map(grouped)),
+            or_dash(backup.bytes.map(ByteSize)),
+            or_dash(backup.path.as_ref()),
+            printable(&notes.into_iter().flatten().collect::<Vec<_>>().join(", ")),
+        ]);
+    }
+    table.lines()
+}
 
-    pub fn lines(&self) -> Vec<String> {
-        if self.backups.is_empty() {
-            return vec!["The target has no backups.".into()];
-        }
-        let mut table =
-            Table::new(&["ID", "CREATED", "FILES", "SIZE", "PATH", "NOTE"]).right_align(&[2, 3]);
-        for backup in &self.backups {
-            let unreadable = backup.unreadable_files.filter(|count| *count > 0);
-            let notes = [
-                backup.held.then(|| "held".to_owned()),
-                backup.backend.as_ref().map(|id| format!("backend {id}")),
-                unreadable.map(|count| format!("lacks {}", counted(count, "file", "files"))),
-                backup.damage.as_ref().map(|reason| format!("damaged: {reason}")),
-            ];
-            table.row(vec![
-                printable(&backup.id),
-                or_dash(backup.created.as_deref().map(local_time)),
-                or_dash(backup.files.map(grouped)),
-                or_dash(backup.bytes.map(ByteSize)),
-                or_dash(backup.path.as_ref()),
-                printable(&notes.into_iter().flatten().collect::<Vec<_>>().join(", ")),
-            ]);
-        }
-        table.lines()
+/// Formats a line of `cairn backup files`.
+pub(super) fn file(file: &BackupFile) -> String {
+    let size =
+        if file.kind == "file" { ByteSize(file.size).to_string() } else { file.kind.clone() };
+    let line = format!("{}  {size:>10}  {}", or_dash(file.cid.as_ref()), file.path);
+    if file.backends.is_empty() {
+        line
+    } else {
+        format!("{line}  [{}]", printable(&file.backends.join(",")))
     }
 }
 
@@ -149,8 +108,10 @@ pub(super) fn verified(verified: &Verified) -> Vec<String> {
     for backup in &verified.backups {
         let title = format!("Paths that {} cannot restore", printable(&backup.id));
         add_problems(&mut lines, &title, &backup.affected);
+        let title = format!("Paths of {} that only Cairn can restore", printable(&backup.id));
+        add_problems(&mut lines, &title, &backup.lost_nodes);
     }
-    let whole = verified.backups.iter().filter(|backup| backup.affected.count == 0).count();
+    let whole = verified.backups.iter().filter(|backup| backup.is_whole()).count();
     let all = counted(verified.backups.len() as u64, "backup", "backups");
     lines.push(format!("No damage found in {} of {all}.", grouped(whole as u64)));
     lines
@@ -170,7 +131,7 @@ pub(super) fn restored(restored: &Restored, manifest: &Manifest, to: &Path) -> V
         counted(restored.files, "file", "files"),
         ByteSize(restored.bytes),
         shown(to),
-        local_time(&created_at(manifest))
+        local_time(&rfc3339(manifest.created))
     )];
     if restored.unchanged > 0 {
         lines.push(format!(

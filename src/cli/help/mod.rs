@@ -21,7 +21,11 @@ const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Backup and recovery",
         &[
+            "versions",
+            "diff",
+            "restore",
             "backup",
+            "schedule",
             "snapshot",
             "trash",
             "export",

@@ -1,18 +1,21 @@
 //! `cairn gc` and `cairn trash`: collect garbage and restore deleted content.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
+use crate::cli::restore_points::destination;
 use crate::cli::table::Table;
-use crate::protocol::failure::Failure;
-use crate::protocol::operations::gc::{CollectGarbage, GcPass, ListTrash, RestoreTrash, TrashPage};
+use crate::protocol::failure::{Failure, usage};
+use crate::protocol::operations::gc::{
+    CollectGarbage, GcPass, ListTrash, RestoreTrash, RestoreTrashPath, TrashPage,
+};
 use crate::replication::Collected;
 use crate::types::input::time::local_time;
-use crate::types::{ByteSize, Timestamp, counted, printable};
+use crate::types::{ByteSize, Cid, Timestamp, counted, printable};
 use crate::volume::file_names::printable_once;
 
 #[derive(Debug, Args)]
@@ -28,7 +31,7 @@ pub(crate) struct GcArguments {
     /// Delete the blocks that are due (default: dry run).
     #[arg(long)]
     pub run: bool,
-    /// Skip the grace period. Deleted content cannot be restored.
+    /// Skip the grace period, and remove the automatic restore points. Deleted content cannot be restored.
     #[arg(long, requires = "run")]
     pub no_grace: bool,
 }
@@ -37,7 +40,7 @@ pub(crate) struct GcArguments {
 pub(crate) enum TrashVerb {
     /// List deleted files that can be restored, ordered by CID.
     #[command(
-        after_help = "Example:\n  cairn trash ls ~/data\n\nThe path is the last one that a local checkpoint recorded. It is unknown for short-lived files, and once the checkpoint has been replaced."
+        after_help = "Example:\n  cairn trash ls ~/data\n\nThe path is the last one that a restore point or a local checkpoint recorded. It is unknown for short-lived files."
     )]
     Ls {
         #[command(flatten)]
@@ -49,15 +52,17 @@ pub(crate) enum TrashVerb {
         #[arg(long, value_name = "CID")]
         after: Option<String>,
     },
-    /// Restore deleted content as a new file.
+    /// Restore deleted files by their last path, or content by its CID.
     #[command(
-        after_help = "Example:\n  cairn trash restore bafybeigdyrzt5sfp7udm7hu76uh7y26nf3efuylqabf3oclgtqy55fbzdi ~/data/thesis.pdf"
+        after_help = "Examples:\n  cairn trash restore ~/data/thesis     (every deleted file that was below it)\n  cairn trash restore ~/data/ledger ~/data/ledger.old     (the last overwritten content)\n  cairn trash restore bafybeigdyrzt5sfp7udm7hu76uh7y26nf3efuylqabf3oclgtqy55fbzdi ~/data/thesis.pdf\n\nNothing is replaced. The trash has one entry per content, so `cairn restore` is the more complete way back."
     )]
     Restore {
-        /// CID of the content to restore.
-        cid: String,
-        /// New file in a mount (with --volume, relative to the volume root).
-        path: PathBuf,
+        /// Last known path of a file or directory, or the CID of the content.
+        #[arg(value_name = "PATH|CID")]
+        source: PathBuf,
+        /// New path in a mount (with --volume, relative to the volume root); required for a CID.
+        #[arg(value_name = "DEST")]
+        path: Option<PathBuf>,
         #[arg(from_global)]
         volume: Option<PathBuf>,
     },
@@ -141,6 +146,10 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<(), Failure>
     let report = target.call(&CollectGarbage { id: backend, run, no_grace }, output)?;
     let lines: Vec<String> = report.locations.iter().map(|pass| describe(pass, run)).collect();
     output.lines(&report, &lines);
+    if report.removed_restore_points > 0 {
+        let points = counted(report.removed_restore_points, "restore point", "restore points");
+        output.note(&format!("removed {points}"));
+    }
     if !run && report.locations.iter().any(has_garbage) {
         output.note(
             "this was a dry run; `cairn gc --run` starts the grace period, and deletes what is due",
@@ -164,6 +173,36 @@ fn trash_table(page: &TrashPage) -> Table {
     table
 }
 
+/// Returns the argument if it is meant as a CID. Before a destination, a word without a dot or a
+/// slash is taken for one, so that a mistyped CID is reported as such.
+fn as_cid(source: &Path, has_destination: bool) -> Option<&str> {
+    let text = source.to_str()?.trim();
+    (text.parse::<Cid>().is_ok() || has_destination && !text.contains(['.', '/'])).then_some(text)
+}
+
+fn restore_path(
+    source: &Path,
+    to: Option<&Path>,
+    volume: Option<PathBuf>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let (target, path) = Target::of_path_in(source, volume.clone())?;
+    let to = destination(&target, to, volume)?;
+    let done = target.call(&RestoreTrashPath { path, to }, output)?;
+    let (files, path) = (counted(done.files, "file", "files"), done.path.trim_start_matches('/'));
+    let mut lines = vec![format!("Restored {files} ({}) to /{path}.", ByteSize(done.bytes))];
+    if done.directories > 0 {
+        let directories = counted(done.directories, "directory", "directories");
+        lines.push(format!("Created {directories} with mode 700; the trash keeps only files."));
+    }
+    if done.existing > 0 {
+        let files = counted(done.existing, "file exists and was", "files exist and were");
+        lines.push(format!("{files} not replaced."));
+    }
+    output.lines(&done, &lines);
+    Ok(())
+}
+
 pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<(), Failure> {
     match verb {
         TrashVerb::Ls { target, limit, after } => {
@@ -182,10 +221,14 @@ pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<(), Failure> {
                 None => output.note("there are no more deleted files"),
             }
         }
-        TrashVerb::Restore { cid, path, volume } => {
+        TrashVerb::Restore { source, path, volume } => {
+            let Some(cid) = as_cid(&source, path.is_some()) else {
+                return restore_path(&source, path.as_deref(), volume, output);
+            };
+            let path =
+                path.ok_or_else(|| usage("a CID has no name, so add the new file's path"))?;
             let (target, path) = Target::of_path_in(&path, volume)?;
-            let restored =
-                target.call(&RestoreTrash { cid: cid.trim().to_owned(), path }, output)?;
+            let restored = target.call(&RestoreTrash { cid: cid.to_owned(), path }, output)?;
             let text = format!(
                 "Restored /{} ({}) with mode 600; the trash does not keep permissions.",
                 printable_once(restored.path.trim_start_matches('/')),

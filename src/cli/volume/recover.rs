@@ -11,14 +11,17 @@ use super::setup::volume_dir;
 use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
 use crate::cli::output::{Output, line, print_repeats, print_stderr, shell_word, shown};
+use crate::cli::restore_points::{restore_outcome, restored_lines};
 use crate::config::LocalRole;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::maintenance::{FetchAll, Fetched};
+use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
 use crate::replication::{NamedFiles, Unreadable, Unsent};
 use crate::types::VolumeId;
 use crate::types::{BackendId, ByteSize, counted, grouped, printable, readable_url};
 use crate::volume::RecoverOptions;
 use crate::volume::recovery::{Recovery, existing_volumes};
+use crate::volume::startup::Intent;
 
 /// The output of `cairn recover`.
 #[derive(Serialize)]
@@ -41,6 +44,9 @@ struct RecoveryReport<'r, S> {
     conflicts: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     fetched: Option<Fetched>,
+    /// The changes that `--at` made to the newest state, which the other fields describe.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restored: Option<&'r RestoredPath>,
 }
 
 /// A number of files, and the paths of the first ones.
@@ -71,6 +77,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
     let Unsent { earlier, missing } = &recovered.unsent;
     let readable = recovered.manifest.files.saturating_sub(unreadable.files);
     let display_dir = dir.display().to_string();
+    let restored = request.at.as_deref().map(|at| go_back(&dir, at, output)).transpose()?;
     let fetched = request
         .full
         .then(|| Target::of_volume(Some(dir.clone()))?.call(&FetchAll {}, output))
@@ -93,6 +100,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
             settings,
             conflicts: recovery.conflicts,
             fetched: fetched.clone(),
+            restored: restored.as_ref(),
         };
         let text = format!(
             "Recovered {} ({}) into {} from checkpoint {}.",
@@ -101,7 +109,8 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
             shown(&dir),
             summary.checkpoint
         );
-        output.sentence(&summary, &text);
+        let changes = restored.iter().flat_map(restored_lines);
+        output.lines(&summary, &std::iter::once(text).chain(changes).collect::<Vec<_>>());
     }
     report(&recovery, readable);
     let mount = format!("cairn mount MOUNTPOINT --volume {}", shell_word(&dir.to_string_lossy()));
@@ -119,7 +128,23 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
         });
         line(&format!("  {mount}"));
     }
-    Ok(())
+    restored.as_ref().map_or(Ok(()), restore_outcome)
+}
+
+/// Returns the recovered tree to an earlier state, without writing to a backend.
+fn go_back(dir: &Path, at: &str, output: &Output) -> Result<RestoredPath, Failure> {
+    let request = RestorePath { path: Vec::new(), at: Some(at.to_owned()), to: None, delete: true };
+    let restored =
+        Target::of_volume(Some(dir.to_owned()))?.call_as(Intent::Inspect, &request, output);
+    restored.map_err(|Failure { code, message }| {
+        let dir = shell_word(&dir.to_string_lossy());
+        let text = format!(
+            "the volume was recovered, but not taken back to that time: {message}\nhint: list the \
+             times with `cairn versions --volume {dir}`, then run `cairn restore / --at NAME \
+             --delete --volume {dir}`"
+        );
+        Failure::new(code, text)
+    })
 }
 
 /// Reports how the recovered volume differs from the original. The last line is the number of
@@ -214,7 +239,7 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Re
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --full"
+    after_help = "Examples:\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --full\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --at 3h"
 )]
 pub(crate) struct Recover {
     /// One of the volume's backends. The others are found through it; none is written to.
@@ -225,6 +250,9 @@ pub(crate) struct Recover {
     /// ID of the volume to recover, if the backend holds several.
     #[arg(long)]
     pub volume_id: Option<String>,
+    /// Recover the files as they were at this time, restore point or snapshot [default: the newest].
+    #[arg(long, value_name = "TIME|NAME")]
+    pub at: Option<String>,
     /// Download all content now instead of on first read.
     #[arg(long)]
     pub full: bool,

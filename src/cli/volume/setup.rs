@@ -226,6 +226,10 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> 
         let line = format!("hook {number} = {name}, on {}", alarms.join(", "));
         from_file(&line, format!("hooks.{number}"), value);
     }
+    for spec in &settings.schedules {
+        let line = format!("schedule {} = {}", spec.name, spec.summary());
+        from_file(&line, format!("schedules.{}", spec.name), encode(spec)?);
+    }
     for backend in &config.backends {
         let line = format!("backend {} = \"{}\"", backend.id, readable_url(&backend.url));
         from_file(&line, format!("backends.{}", backend.id), backend.url.as_str().into());

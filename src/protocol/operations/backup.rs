@@ -1,11 +1,19 @@
-//! The request of `cairn backup create`. The other backup commands need no volume.
+//! Requests for backups. Of the commands, only `cairn backup create` needs a volume; the other
+//! requests come from HTTP clients.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::archive::backup::Location;
+use crate::archive::backup::browse::{BackupFile, ListedBackups};
+use crate::archive::backup::check::Verified;
 use crate::archive::backup::create::{Created, MIN_SPLIT, Options};
 use crate::archive::backup::error::BackupError;
 use crate::archive::backup::keys::Credentials;
+use crate::archive::backup::manifest::Problems;
+use crate::archive::backup::prune::Pruned;
+use crate::archive::backup::restore::Restored;
+use crate::archive::backup::retention::Retention;
 use crate::protocol::failure::{ErrorCode, Failure, usage};
 use crate::protocol::request::Request;
 use crate::types::ByteSize;
@@ -36,6 +44,190 @@ impl Request for CreateBackup {
     fn is_read_only(&self) -> bool {
         true
     }
+}
+
+/// A target that `cairn.toml` allows HTTP clients to use.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TargetName {
+    /// The target of this schedule.
+    Schedule(String),
+    /// A directory in `backup.folders`. A relative path starts at the first of them.
+    Path(String),
+}
+
+/// Like [`CreateBackup`], for a configured target.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ExportBackup {
+    pub target: TargetName,
+    pub path: Vec<u8>,
+    pub backend: Option<String>,
+    pub options: Options,
+}
+
+impl Request for ExportBackup {
+    const NAME: &'static str = "backup_export";
+    type Response = Created;
+}
+
+/// Lists the backups of a target.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListBackups {
+    pub target: TargetName,
+    /// List only the backups of this backend.
+    pub backend: Option<String>,
+}
+
+impl Request for ListBackups {
+    const NAME: &'static str = "backup_list";
+    type Response = ListedBackups;
+}
+
+/// Lists a directory of a backup.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct BrowseBackup {
+    pub target: TargetName,
+    /// A backup's ID or a time (default: the newest).
+    pub at: Option<String>,
+    pub path: Vec<u8>,
+    /// List the names that follow this one.
+    pub after: Vec<u8>,
+    pub limit: usize,
+}
+
+impl Request for BrowseBackup {
+    const NAME: &'static str = "backup_browse";
+    type Response = BackupDirectory;
+}
+
+/// Verifies a target.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct VerifyBackups {
+    pub target: TargetName,
+    /// The share of the file data to read, up to 1.
+    pub fraction: f64,
+}
+
+impl Request for VerifyBackups {
+    const NAME: &'static str = "backup_verify";
+    type Response = Verified;
+}
+
+/// Restores a backup into a temporary directory and checks it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DrillBackup {
+    pub target: TargetName,
+    /// A backup's ID or a time (default: the newest).
+    pub at: Option<String>,
+}
+
+impl Request for DrillBackup {
+    const NAME: &'static str = "backup_drill";
+    type Response = Restored;
+}
+
+/// Removes the backups that no rule keeps.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PruneBackups {
+    pub target: TargetName,
+    pub rules: Retention,
+    pub dry_run: bool,
+}
+
+impl Request for PruneBackups {
+    const NAME: &'static str = "backup_prune";
+    type Response = Pruned;
+}
+
+/// Holds, releases or removes one backup.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ChangeBackup {
+    pub target: TargetName,
+    pub id: String,
+    pub change: BackupChange,
+}
+
+impl Request for ChangeBackup {
+    const NAME: &'static str = "backup_change";
+    type Response = ChangedBackup;
+}
+
+/// Restores a backup, or one path of it, at a new path in the volume.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ImportBackup {
+    pub target: TargetName,
+    /// A backup's ID or a time (default: the newest).
+    pub at: Option<String>,
+    pub path: Vec<u8>,
+    /// Defaults to `restored-ID` in the root.
+    pub to: Option<Vec<u8>>,
+    /// Also copy the files to this backend.
+    pub backend: Option<String>,
+}
+
+impl Request for ImportBackup {
+    const NAME: &'static str = "backup_import";
+    type Response = ImportedBackup;
+}
+
+/// The state that a backup is put in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum BackupChange {
+    Held,
+    Released,
+    Removed,
+}
+
+impl BackupChange {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Held => "held",
+            Self::Released => "released",
+            Self::Removed => "removed",
+        }
+    }
+}
+
+/// The response to [`ChangeBackup`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ChangedBackup {
+    pub id: String,
+    pub state: BackupChange,
+}
+
+/// The response to [`BrowseBackup`].
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct BackupDirectory {
+    /// ID of the backup.
+    pub id: String,
+    pub entries: Vec<BackupFile>,
+    /// The last name, percent-encoded, if more follow.
+    pub next: Option<String>,
+}
+
+/// The response to [`ImportBackup`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ImportedBackup {
+    /// ID of the backup.
+    pub id: String,
+    /// The destination.
+    pub path: String,
+    /// Number of names created, other than directories.
+    pub files: u64,
+    pub bytes: u64,
+    /// Paths that the target cannot supply. Everything else was restored.
+    pub damaged: Problems,
+    /// Policies and quotas that could not be set.
+    pub warnings: Problems,
 }
 
 impl From<BackupError> for Failure {

@@ -14,7 +14,7 @@ pub(crate) struct CollectGarbage {
     pub id: Option<String>,
     /// Deletes the blocks instead of only reporting them.
     pub run: bool,
-    /// Ignores the grace period.
+    /// Ignores the grace period, and removes the automatic restore points.
     pub no_grace: bool,
 }
 
@@ -68,6 +68,33 @@ impl Request for RestoreTrash {
     type Response = RestoredFile;
 }
 
+/// Restores the deleted files whose last known path is at or below `path`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RestoreTrashPath {
+    pub path: Vec<u8>,
+    /// The path that takes the place of `path`. Existing files are never replaced.
+    pub to: Option<Vec<u8>>,
+}
+
+impl Request for RestoreTrashPath {
+    const NAME: &'static str = "trash_restore_path";
+    type Response = RestoredFiles;
+}
+
+/// The response to [`RestoreTrashPath`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize, utoipa::ToSchema)]
+pub(crate) struct RestoredFiles {
+    /// The destination.
+    pub path: String,
+    pub files: u64,
+    pub bytes: u64,
+    /// Number of files that were not restored because their name is in use.
+    pub existing: u64,
+    /// Number of directories created. They have mode 0700.
+    pub directories: u64,
+}
+
 /// The response to [`CollectGarbage`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct GcReport {
@@ -77,6 +104,9 @@ pub(crate) struct GcReport {
     /// One pass per location.
     #[serde(rename = "places")]
     pub locations: Vec<GcPass>,
+    /// Number of automatic restore points that `no_grace` removed.
+    #[serde(default)]
+    pub removed_restore_points: u64,
 }
 
 /// The result of garbage collection in one location.
@@ -142,7 +172,7 @@ pub(crate) struct TrashEntry {
     /// local copy was collected.
     #[serde(default)]
     pub deleted_s: i64,
-    /// The file's last known path. Null if no local checkpoint records it.
+    /// The file's last known path. Null if no restore point or local checkpoint records it.
     #[serde(default)]
     pub path: Option<String>,
 }

@@ -15,6 +15,8 @@ pub(crate) mod pins;
 pub(crate) mod policy;
 pub(crate) mod queue;
 pub(crate) mod quota;
+pub(crate) mod restore_points;
+pub(crate) mod schedule;
 pub(crate) mod settings;
 pub(crate) mod snapshot;
 pub(crate) mod status;

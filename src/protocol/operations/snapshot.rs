@@ -80,6 +80,19 @@ impl Request for RestoreSnapshot {
     type Response = RestoredTree;
 }
 
+/// Protects a scheduled snapshot or a restore point from removal, or ends that protection.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct HoldSnapshot {
+    pub name: String,
+    pub held: bool,
+}
+
+impl Request for HoldSnapshot {
+    const NAME: &'static str = "snapshot.hold";
+    type Response = Snapshot;
+}
+
 /// A snapshot and the size of its tree.
 #[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub(crate) struct Snapshot {
@@ -93,6 +106,15 @@ pub(crate) struct Snapshot {
     pub directories: u64,
     /// Sum of file sizes.
     pub bytes: u64,
+    /// It is stored as a restore point, and does not appear in `.snapshots`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restore_point: bool,
+    /// The schedule that created it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    /// It is protected from expiry and removal.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub held: bool,
 }
 
 /// The response to [`ListSnapshots`].

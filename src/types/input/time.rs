@@ -77,6 +77,11 @@ fn absolute(text: &str) -> Option<SignedDuration> {
     civil.filter(|_| !clock.contains(['+', '-'])).map(|time| time.duration_since(EPOCH))
 }
 
+/// Formats a time for a response, in UTC and whole seconds.
+pub(crate) fn rfc3339(time: Timestamp) -> String {
+    jiff::Timestamp::from_second(time.seconds).unwrap_or_default().to_string()
+}
+
 /// Formats an RFC 3339 time of a response in the local time zone: `2026-11-22 09:00:00 +01:00`.
 /// Other text is returned unchanged.
 pub(crate) fn local_time(rfc3339: &str) -> String {

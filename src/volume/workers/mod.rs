@@ -1,8 +1,8 @@
 //! The background workers of an open volume.
 //!
 //! The event log worker starts with every open volume. A daemon starts the monitor, the hooks and
-//! cache eviction, and, unless it is read-only, garbage collection and migration. Each worker
-//! holds the components it needs instead of the `Volume`, and ends on the volume's shutdown signal.
+//! cache eviction, and, unless it is read-only, garbage collection, migration and restore points.
+//! Each worker holds the components it needs instead of the `Volume`, and ends on the volume's shutdown signal.
 
 pub(crate) mod backend_gc;
 mod delivery;
@@ -15,4 +15,5 @@ pub(crate) mod local_gc;
 pub(super) mod metrics_history;
 pub(crate) mod migration;
 pub(crate) mod monitor;
+pub(crate) mod restore_points;
 mod webhook;

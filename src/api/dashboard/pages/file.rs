@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 
+use super::backups::versions;
 use super::files::{breadcrumbs, is_in_snapshots};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
@@ -74,6 +75,9 @@ async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
             }
         }
         @if let Some(pin) = &pin { (outages.table(pin)) }
+        @if view.caller.user.is_none() && !is_in_snapshots(href.as_bytes()) {
+            (versions::section(view, &path, is_directory).await?)
+        }
         (policy(view, &href, &explained, submitted))
     };
     Ok(view.page("Files", &body))

@@ -6,7 +6,7 @@ use super::files::listing_url;
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
-    bytes, cell, confirm_or_cancel, counted, head, moment, number, primary_button,
+    badge, button, bytes, cell, confirm_or_cancel, counted, head, moment, number, primary_button,
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
@@ -15,7 +15,7 @@ use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::metadata::SNAPSHOTS_FOLDER;
 use crate::protocol::operations::snapshot::{
-    CreateSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, Snapshot,
+    CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, Snapshot,
 };
 use crate::types::{grouped, path_in_url};
 
@@ -84,7 +84,10 @@ fn table(all: &[Snapshot], can_change: bool) -> Markup {
                     @let encoded = path_in_url(name.as_bytes());
                     tr {
                         th scope="row" {
-                            a href=(listing_url(&[SNAPSHOTS_FOLDER, b"/", name.as_bytes()].concat())) { (name) }
+                            @if snapshot.restore_point { (name) } @else {
+                                a href=(listing_url(&[SNAPSHOTS_FOLDER, b"/", name.as_bytes()].concat())) { (name) }
+                            }
+                            @if snapshot.held { " " (badge("plain", "held")) }
                         }
                         (cell("Created", moment(&snapshot.created)))
                         (cell("Folder", &snapshot.path))
@@ -94,6 +97,12 @@ fn table(all: &[Snapshot], can_change: bool) -> Markup {
                             (number("", html! {
                                 a href={ "/snapshots?restore=" (encoded) } aria-label={ "Restore " (name) } { "Restore" }
                                 a.bad href={ "/snapshots?delete=" (encoded) } aria-label={ "Delete " (name) } { "Delete" }
+                                @if snapshot.restore_point {
+                                    form method="post" action="/snapshots" {
+                                        input type="hidden" name="snapshot" value=(name);
+                                        @if snapshot.held { (button("release", "Release")) } @else { (button("hold", "Hold")) }
+                                    }
+                                }
                             }))
                         }
                     }
@@ -179,6 +188,10 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
                 format!("cannot restore it: {problem}"),
             );
             Ok(rejected(restore_page(&view, &name, &fields).await?))
+        }
+        word @ ("hold" | "release") => {
+            let request = HoldSnapshot { name, held: word == "hold" };
+            view.change(Action::HoldSnapshot, request, "/snapshots").await
         }
         "delete" => {
             view.change(Action::RemoveSnapshot, RemoveSnapshot { name }, "/snapshots").await

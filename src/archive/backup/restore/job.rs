@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, Row};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::archive::backup::error::BackupError;
 use crate::archive::backup::manifest::{Entry, Problems};
@@ -71,7 +71,7 @@ impl Options {
 }
 
 /// The result of a restore.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Restored {
     pub id: String,
     /// Number of names created, other than directories.

@@ -19,6 +19,7 @@ use crate::archive::backup::Progress;
 use crate::archive::backup::error::{BackupError, catch_damage};
 use crate::archive::backup::reader::{Reader, leaf_content, missing};
 use crate::content::{inline_block, unescape_name};
+use crate::runtime::Writeback;
 use crate::types::{Block, Cid, FileKind, cid, printable};
 
 /// Exists in a destination that was empty, until its restore has finished.
@@ -63,6 +64,8 @@ struct Writer<'w, 'p> {
     progress: Progress<'p>,
     /// The file that was written last, which is usually the next one too.
     open: Option<(Step, File)>,
+    /// Starts writing large files to disk early, which shortens the final sync.
+    writeback: Writeback,
     done_bytes: u64,
     total_bytes: u64,
 }
@@ -203,6 +206,7 @@ impl Writer<'_, '_> {
                 // Zeros are left as a hole, unless the file may hold other bytes there.
                 if !is_zero || step.resumed {
                     file.write_all_at(&data, offset.cast_unsigned())?;
+                    self.writeback.wrote(&file, offset.cast_unsigned(), data.len());
                 }
                 if is_last { self.complete(&step, file).map(|()| None) } else { Ok(Some(file)) }
             });
@@ -326,7 +330,15 @@ pub(super) fn write(
     let total: i64 =
         db.query_row("SELECT coalesce(sum(len), 0) FROM wants", [], |row| row.get(0))?;
     let total_bytes = total.cast_unsigned();
-    let mut writer = Writer { options, report, progress, open: None, done_bytes: 0, total_bytes };
+    let mut writer = Writer {
+        options,
+        report,
+        progress,
+        open: None,
+        writeback: Writeback::default(),
+        done_bytes: 0,
+        total_bytes,
+    };
     let of_kind =
         |kind: StepKind, order: &str| format!("kind = {} ORDER BY id {order}", kind as u8);
 

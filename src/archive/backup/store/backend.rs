@@ -37,8 +37,14 @@ pub(super) struct BackendStore {
 impl BackendStore {
     pub fn open(url: &str, create: bool) -> Result<Self, BackupError> {
         let spec = BackendSpec::parse(url, &[]).map_err(|e| BackupError::Usage(e.to_string()))?;
-        let backend =
-            wrap::standard(backends::open(&spec, create)?, CALL_DEADLINE, &spec.settings());
+        let opened = backends::open(&spec, create).map_err(|error| {
+            // The backend's own advice is for the backends of a volume.
+            let Some((cause, _)) = error.message.split_once(" or create a new backend") else {
+                return error.into();
+            };
+            BackupError::NotFound(format!("not a backup target: {}", cause.trim_end_matches(',')))
+        })?;
+        let backend = wrap::standard(opened, CALL_DEADLINE, &spec.settings());
         Ok(Self { backend, bridge: Bridge::start(2)? })
     }
 

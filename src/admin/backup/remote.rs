@@ -1,0 +1,111 @@
+//! The backup commands for HTTP clients, which name a configured target and send no keys.
+
+use super::create::{create_backup, known_location};
+use super::target::{Job, locate};
+use crate::admin::error::{Error, usage};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::archive::backup::browse::{Browser, ListedBackups};
+use crate::archive::backup::check::{Verified, verify};
+use crate::archive::backup::create::Created;
+use crate::archive::backup::prune::{Pruned, prune};
+use crate::archive::backup::repository::Repository;
+use crate::archive::backup::restore::{Restored, drill};
+use crate::protocol::operations::backup::{
+    BackupChange, BackupDirectory, BrowseBackup, ChangeBackup, ChangedBackup, CreateBackup,
+    DrillBackup, ExportBackup, ListBackups, PruneBackups, VerifyBackups,
+};
+use crate::types::{FileKind, printable_path};
+
+pub(crate) const OPERATIONS: &[Registered] = &[
+    register::<ExportBackup>(),
+    register::<ListBackups>(),
+    register::<BrowseBackup>(),
+    register::<VerifyBackups>(),
+    register::<DrillBackup>(),
+    register::<PruneBackups>(),
+    register::<ChangeBackup>(),
+];
+
+impl Operation for ExportBackup {
+    fn run(self, context: Context<'_>) -> Result<Created, Error> {
+        let Self { path, target, backend, options } = self;
+        let (target, credentials) = locate(context.volume, &target)?;
+        let request = CreateBackup { path, target, backend, options, credentials };
+        create_backup(&mut Job::of(context), &request)
+    }
+}
+
+impl Operation for ListBackups {
+    fn run(self, context: Context<'_>) -> Result<ListedBackups, Error> {
+        let job = Job::of(context);
+        let (location, credentials) = locate(job.volume, &self.target)?;
+        job.refuse_own_directory(&location)?;
+        let mut listed = ListedBackups { backups: Vec::new() };
+        if Repository::exists(&location)? {
+            listed = ListedBackups::of(job.open(&location, &credentials)?.heads()?);
+        }
+        if let Some(id) = &self.backend {
+            listed.backups.retain(|one| one.damage.is_some() || one.backend.as_ref() == Some(id));
+            // A backend that was removed may still have backups.
+            if listed.backups.is_empty() {
+                known_location(job.volume, id)?;
+            }
+        }
+        Ok(listed)
+    }
+}
+
+impl Operation for BrowseBackup {
+    fn run(self, context: Context<'_>) -> Result<BackupDirectory, Error> {
+        let target = Job::of(context).open_named(&self.target)?;
+        let manifest = target.select(self.at.as_deref())?;
+        let mut browser = Browser::open(&target)?;
+        let directory = browser.find(&manifest, &self.path)?;
+        if directory.kind != FileKind::Directory {
+            return Err(usage(format!("{} is not a directory", printable_path(&self.path))));
+        }
+        let mut entries = browser.page((&self.path, &directory), &self.after, self.limit + 1)?;
+        let more = entries.drain(self.limit.min(entries.len())..).count() > 0;
+        let last = entries.last().and_then(|entry| entry.href.rsplit('/').next());
+        let next = last.filter(|_| more).map(str::to_owned);
+        Ok(BackupDirectory { id: manifest.id, entries, next })
+    }
+}
+
+impl Operation for VerifyBackups {
+    fn run(self, context: Context<'_>) -> Result<Verified, Error> {
+        let mut job = Job::of(context);
+        let target = job.open_named(&self.target)?;
+        job.run("the verification", |progress| verify(&target, self.fraction, progress))
+    }
+}
+
+impl Operation for DrillBackup {
+    fn run(self, context: Context<'_>) -> Result<Restored, Error> {
+        let (mut job, scratch) = (Job::of(context), std::env::temp_dir());
+        let target = job.open_named(&self.target)?;
+        let manifest = target.select(self.at.as_deref())?;
+        job.refuse_in_mount(&scratch)?;
+        job.run("the drill", |progress| drill(&target, &manifest, &scratch, progress))
+    }
+}
+
+impl Operation for PruneBackups {
+    fn run(self, context: Context<'_>) -> Result<Pruned, Error> {
+        let mut job = Job::of(context);
+        let target = job.open_named(&self.target)?;
+        job.run("the prune", |progress| prune(&target, &self.rules, None, self.dry_run, progress))
+    }
+}
+
+impl Operation for ChangeBackup {
+    fn run(self, context: Context<'_>) -> Result<ChangedBackup, Error> {
+        let target = Job::of(context).open_named(&self.target)?;
+        match self.change {
+            BackupChange::Held => target.set_hold(&self.id, true)?,
+            BackupChange::Released => target.set_hold(&self.id, false)?,
+            BackupChange::Removed => target.remove(&self.id)?,
+        }
+        Ok(ChangedBackup { id: self.id, state: self.change })
+    }
+}

@@ -1,0 +1,209 @@
+//! Opens backup targets inside the daemon: which ones a client may name, their keys, and the
+//! progress and interruption of work on them.
+
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+use super::interruption::Interruption;
+use crate::admin::error::{Error, failed, usage};
+use crate::admin::operation::Context;
+use crate::archive::backup::error::BackupError;
+use crate::archive::backup::keys::Credentials;
+use crate::archive::backup::repository::{Access, Repository};
+use crate::archive::backup::schedule::ScheduleSpec;
+use crate::archive::backup::{self, Location};
+use crate::backends::overlaps;
+use crate::config::Settings;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::operations::backup::TargetName;
+use crate::types::printable;
+use crate::volume::Volume;
+
+/// Number of steps between progress reports.
+const PROGRESS_EVERY: u64 = 64;
+
+impl From<BackupError> for Error {
+    fn from(error: BackupError) -> Self {
+        Failure::from(error).into()
+    }
+}
+
+/// Reads the current `cairn.toml`.
+pub(crate) fn settings(volume: &Volume) -> Result<Settings, Error> {
+    Ok(Settings::load(&volume.dir).map_err(usage)?.0)
+}
+
+pub(crate) fn find_schedule<'s>(
+    settings: &'s Settings,
+    name: &str,
+) -> Result<&'s ScheduleSpec, Error> {
+    settings.schedules.iter().find(|spec| spec.name == name.trim()).ok_or_else(|| {
+        let text =
+            format!("there is no schedule `{}`; `cairn schedule ls` lists them", printable(name));
+        Error::new(ErrorCode::NotFound, text)
+    })
+}
+
+pub(crate) fn credentials_of(spec: &ScheduleSpec) -> Result<Credentials, Error> {
+    let [identity, passphrase] =
+        [&spec.identity, &spec.passphrase_file].map(|f| f.as_ref().map(Path::new));
+    Ok(Credentials::read(&spec.encrypt_to, identity, passphrase)?)
+}
+
+/// Resolves the links in a path whose last component need not exist.
+fn resolved(path: &Path) -> Option<PathBuf> {
+    match path.symlink_metadata() {
+        Ok(_) => path.canonicalize().ok(),
+        Err(_) => Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?)),
+    }
+}
+
+/// Returns the directory that a client named, if it is inside one of `folders`. A relative path
+/// starts at the first folder.
+pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf, Error> {
+    let denied = |text: String| Error::new(ErrorCode::Denied, text);
+    let first = folders.first().ok_or_else(|| {
+        denied(
+            "no backup folder is configured, so no path can be named over HTTP\nhint: run `cairn \
+             config set backup.folders=/PATH` on the machine"
+                .into(),
+        )
+    })?;
+    let path: PathBuf = Path::new(first).join(text.trim()).components().collect();
+    let is_plain =
+        !text.contains("://") && path.components().all(|part| part != Component::ParentDir);
+    // The text is compared first, so that nothing outside the folders is ever accessed.
+    let Some(folder) = folders.iter().map(Path::new).find(|one| is_plain && path.starts_with(one))
+    else {
+        return Err(denied(format!(
+            "{} is outside the backup folders\nhint: use a path in {}",
+            printable(text),
+            printable(&folders.join(" or "))
+        )));
+    };
+    let shown = printable(&path.to_string_lossy());
+    match folder.canonicalize().ok().zip(resolved(&path)) {
+        Some((folder, real)) if real.starts_with(&folder) => Ok(path),
+        Some(_) => Err(denied(format!("{shown} is a link that leads outside the backup folders"))),
+        None => Err(Error::new(
+            ErrorCode::NotFound,
+            format!(
+                "the directory of {shown} does not exist\nhint: check that its disk is mounted"
+            ),
+        )),
+    }
+}
+
+/// Returns the address and the keys of a target. A path gets the keys of the schedules that use it.
+pub(super) fn locate(volume: &Volume, name: &TargetName) -> Result<(Location, Credentials), Error> {
+    let settings = settings(volume)?;
+    let location = match name {
+        TargetName::Schedule(name) => find_schedule(&settings, name)?.location().map_err(usage)?,
+        TargetName::Path(text) => Location::Directory(confine(&settings.backup.folders, text)?),
+    };
+    let users = settings.schedules.iter().filter(|spec| spec.location().as_ref() == Ok(&location));
+    let best = users.max_by_key(|spec| (spec.identity.is_some(), spec.encrypt_to.len()));
+    Ok((location, best.map(credentials_of).transpose()?.unwrap_or_default()))
+}
+
+/// Work on backups for one client.
+pub(crate) struct Job<'j> {
+    pub volume: &'j Arc<Volume>,
+    pub mountpoint: Option<&'j Path>,
+    /// The pid of the client, or 0 for an HTTP client or the scheduler.
+    pub client: i32,
+    pub progress: Progress<'j>,
+}
+
+impl<'j> Job<'j> {
+    pub fn of(Context { volume, mountpoint, client, progress, .. }: Context<'j>) -> Self {
+        Self { volume, mountpoint, client, progress }
+    }
+
+    /// Refuses a directory that would be lost together with the volume, or that is inside its mount.
+    pub fn refuse_own_directory(&self, target: &Location) -> Result<(), Error> {
+        let Location::Directory(path) = target else { return Ok(()) };
+        let volume = Some(self.volume.dir.as_path());
+        for (own, what) in [(self.mountpoint, "mount"), (volume, "directory")] {
+            // The first check keeps the daemon from making requests to its own mount.
+            if let Some(own) = own
+                && (path.starts_with(own) || overlaps(path, own).map_err(failed)?)
+            {
+                return Err(usage(format!(
+                    "{target} overlaps the volume's own {what}\nhint: keep backups on another disk or \
+                     backend"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a scratch directory in the mount, because the daemon must not hold files open there.
+    pub fn refuse_in_mount(&self, path: &Path) -> Result<(), Error> {
+        let is_inside = |own: &Path| {
+            path.starts_with(own) || path.canonicalize().is_ok_and(|real| real.starts_with(own))
+        };
+        if self.mountpoint.is_some_and(is_inside) {
+            return Err(usage("scratch: the directory is inside the volume's own mount"));
+        }
+        Ok(())
+    }
+
+    /// Opens an existing target.
+    pub fn open(&self, target: &Location, credentials: &Credentials) -> Result<Repository, Error> {
+        self.refuse_own_directory(target)?;
+        Ok(Repository::open(target, credentials, Access::Read)?)
+    }
+
+    pub(super) fn open_named(&self, name: &TargetName) -> Result<Repository, Error> {
+        let (location, credentials) = locate(self.volume, name)?;
+        self.open(&location, &credentials)
+    }
+
+    /// Runs `work`, reports its progress, and stops it when the client exits or the volume closes.
+    pub fn run<T>(
+        &mut self,
+        name: &str,
+        work: impl FnOnce(backup::Progress<'_>) -> Result<T, BackupError>,
+    ) -> Result<T, Error> {
+        let (interruption, mut steps) = (Interruption::of_client(self.volume, self.client), 0u64);
+        Ok(work(&mut |what, done, total| {
+            if let Some(cause) = interruption.cause()? {
+                return Err(BackupError::Failed(format!(
+                    "{name} was interrupted because {cause}; run it again to continue"
+                )));
+            }
+            if steps.is_multiple_of(PROGRESS_EVERY) {
+                (self.progress)(ProgressReport { what: what.into(), done, total });
+            }
+            steps += 1;
+            Ok(())
+        })?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_stay_inside_the_folders() {
+        let temp = tempfile::tempdir().unwrap();
+        let [folder, sibling] = ["backups", "backups-other"].map(|name| temp.path().join(name));
+        for path in [&folder, &sibling] {
+            std::fs::create_dir(path).unwrap();
+        }
+        std::os::unix::fs::symlink(&sibling, folder.join("link")).unwrap();
+        std::os::unix::fs::symlink(sibling.join("new"), folder.join("dangling")).unwrap();
+        let folders = [folder.to_str().unwrap().to_owned()];
+        assert_eq!(confine(&folders, "new/").unwrap(), folder.join("new"));
+        assert_eq!(confine(&folders, &folders[0]).unwrap(), folder);
+        for text in ["..", "a/../../x", sibling.to_str().unwrap(), "link", "link/x", "s3://bucket"]
+        {
+            assert_eq!(confine(&folders, text).unwrap_err().code(), ErrorCode::Denied, "{text}");
+        }
+        assert_eq!(confine(&folders, "dangling").unwrap_err().code(), ErrorCode::NotFound);
+        assert_eq!(confine(&[], "new").unwrap_err().code(), ErrorCode::Denied);
+    }
+}

@@ -1,0 +1,83 @@
+//! `cairn diff`: the paths that differ between two states of the tree.
+
+use super::select::{State, path_of};
+use crate::admin::backup::interruption::Interruption;
+use crate::admin::error::{Error, failed};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::metadata::{Compared, Comparison, Pair, TreeNode};
+use crate::protocol::failure::ErrorCode;
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::operations::restore_points::{
+    ChangeKind, ChangedPath, CompareTrees, Differences,
+};
+use crate::types::FileKind;
+use crate::volume::lookup::split_path;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<CompareTrees>()];
+
+/// Number of paths between progress reports.
+const PROGRESS_EVERY: u64 = 1024;
+
+fn change_of(pair: &Pair) -> Option<ChangeKind> {
+    match (&pair.old, &pair.new) {
+        (None, _) => Some(ChangeKind::Added),
+        (_, None) => Some(ChangeKind::Removed),
+        (Some(old), Some(new)) if !old.has_content_of(new) => Some(ChangeKind::Modified),
+        (Some(old), Some(new)) => (!old.has_attributes_of(new)).then_some(ChangeKind::Attributes),
+    }
+}
+
+fn size(node: Option<&TreeNode>) -> Option<u64> {
+    node.filter(|node| node.inode.kind == FileKind::File).map(|node| node.inode.size)
+}
+
+impl Operation for CompareTrees {
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<Differences, Error> {
+        let (top, _) = split_path(&self.path)?;
+        let (from, to) = (State::select(volume, &self.from)?, State::select(volume, &self.to)?);
+        if from.is_current() || to.is_current() {
+            volume.vfs.commit_all().map_err(failed)?;
+        }
+        let ((old, old_top), (new, new_top)) = (from.open(volume, &top)?, to.open(volume, &top)?);
+        if old_top.or(new_top).is_none() {
+            let text = format!("{} exists at neither time", path_of(&top));
+            return Err(Error::new(ErrorCode::NotFound, text));
+        }
+        let mut found =
+            Differences { from: from.moment(), to: to.moment(), ..Differences::default() };
+        let mut walk = Comparison::new((&old, old_top), (&new, new_top)).map_err(failed)?;
+        let (interruption, mut done) = (Interruption::of_client(volume, client), 0u64);
+        while let Some(step) = walk.step().map_err(failed)? {
+            let Compared::Entry(pair) = step else { continue };
+            done += 1;
+            if done.is_multiple_of(PROGRESS_EVERY) {
+                interruption.stop("the comparison")?;
+                progress(ProgressReport { what: "paths compared".into(), done, total: None });
+            }
+            if let Some(change) = change_of(&pair) {
+                *match change {
+                    ChangeKind::Added => &mut found.added,
+                    ChangeKind::Removed => &mut found.removed,
+                    ChangeKind::Modified => &mut found.modified,
+                    ChangeKind::Attributes => &mut found.attributes,
+                } += 1;
+                if found.changes.len() < self.limit as usize {
+                    let (old, new) = (pair.old.as_ref(), pair.new.as_ref());
+                    let mut path = path_of(top.iter().chain(walk.names()));
+                    if new.or(old).is_some_and(TreeNode::is_directory) && path != "/" {
+                        path.push('/');
+                    }
+                    let (old_size, new_size) = (size(old), size(new));
+                    found.changes.push(ChangedPath { change, path, old_size, new_size });
+                }
+            }
+            if pair.old.iter().chain(&pair.new).any(TreeNode::is_directory) {
+                walk.enter(pair);
+            }
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,7 @@
+//! `cairn versions`, `cairn diff` and `cairn restore`: the earlier states of the tree.
+
+pub(crate) mod diff;
+mod in_place;
+pub(crate) mod restore;
+mod select;
+pub(crate) mod versions;

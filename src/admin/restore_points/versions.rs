@@ -1,0 +1,88 @@
+//! `cairn versions`: the states that a path had at the restore points and snapshots.
+
+use super::select::{State, path_of};
+use crate::admin::error::{Error, failed};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::metadata::TreeNode;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::operations::restore_points::{ListVersions, PathVersion, Versions};
+use crate::types::input::time::rfc3339;
+use crate::types::{FileKind, Name};
+use crate::volume::Volume;
+use crate::volume::lookup::split_path;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<ListVersions>()];
+
+/// Returns each earlier state that covers a path, with the path's inode in it, oldest first.
+pub(super) fn history(
+    volume: &Volume,
+    names: &[Name],
+) -> Result<Vec<(State, Option<TreeNode>)>, Error> {
+    let mut found = Vec::new();
+    for state in State::earlier(volume)? {
+        match node_in(volume, &state, names).map_err(Failure::from) {
+            Ok(node) => found.push((state, node)),
+            Err(failure) if failure.code == ErrorCode::NotFound => {}
+            Err(failure) => return Err(failure.into()),
+        }
+    }
+    Ok(found)
+}
+
+fn node_in(volume: &Volume, state: &State, names: &[Name]) -> Result<Option<TreeNode>, Error> {
+    let (view, ino) = state.open(volume, names)?;
+    ino.map(|ino| TreeNode::load(&view, ino)).transpose().map_err(failed)
+}
+
+/// Returns the error for a path that no restore point has.
+pub(super) fn never_existed(names: &[Name]) -> Error {
+    let text = format!(
+        "{} does not exist, and is in no restore point or snapshot\nhint: a file that lived only \
+         briefly may be in `cairn trash ls`",
+        path_of(names)
+    );
+    Error::new(ErrorCode::NotFound, text)
+}
+
+fn is_same_version(one: Option<&TreeNode>, other: Option<&TreeNode>) -> bool {
+    match (one, other) {
+        (Some(one), Some(other)) => {
+            !one.is_directory() && one.has_content_of(other) && one.has_attributes_of(other)
+        }
+        (one, other) => one.is_none() && other.is_none(),
+    }
+}
+
+fn describe(volume: &Volume, state: &State, node: Option<&TreeNode>) -> Result<PathVersion, Error> {
+    let inode = node.map(|node| &node.inode);
+    let root = inode.and_then(|inode| inode.content);
+    let is_stored = root.map_or(Ok(true), |root| volume.namespace.is_stored(&root));
+    Ok(PathVersion {
+        at: state.moment(),
+        kind: inode.map_or("deleted", |inode| inode.kind.as_str()).to_owned(),
+        size: inode.filter(|inode| inode.kind == FileKind::File).map(|inode| inode.size),
+        modified: inode.map(|inode| rfc3339(inode.mtime)),
+        cid: root.map(|root| root.to_string()),
+        restorable: inode.is_some() && is_stored.map_err(failed)?,
+    })
+}
+
+impl Operation for ListVersions {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Versions, Error> {
+        let (names, _) = split_path(&self.path)?;
+        let (mut states, now) = (history(volume, &names)?, State::current(volume));
+        let current = node_in(volume, &now, &names)?;
+        states.push((now, current));
+        let first = states.iter().position(|(_, node)| node.is_some());
+        let states = &states[first.ok_or_else(|| never_existed(&names))?..];
+        let mut versions = Vec::new();
+        for (position, (state, node)) in states.iter().enumerate() {
+            let next = states.get(position + 1);
+            if !next.is_some_and(|(_, next)| is_same_version(node.as_ref(), next.as_ref())) {
+                versions.push(describe(volume, state, node.as_ref())?);
+            }
+        }
+        let interval_s = volume.restore_points.interval().unwrap_or_default().as_secs();
+        Ok(Versions { path: path_of(&names), versions, interval_s })
+    }
+}

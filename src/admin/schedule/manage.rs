@@ -1,0 +1,139 @@
+//! `cairn schedule`: lists, adds, removes and runs schedules.
+
+use super::run::{Permit, status};
+use crate::admin::backup::target::{Job, confine, credentials_of, find_schedule, settings};
+use crate::admin::error::{Error, failed, usage};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use crate::config::{Config, MAX_SCHEDULES, Settings};
+use crate::metadata::EventKind;
+use crate::protocol::failure::ErrorCode;
+use crate::protocol::operations::schedule::{
+    ListSchedules, RemoveSchedule, RemovedSchedule, RunSchedule, ScheduleRun, ScheduleStatus,
+    Schedules, SetSchedule,
+};
+use crate::types::FileKind;
+use crate::volume::lookup::resolve;
+use crate::volume::record_event;
+
+pub(crate) const OPERATIONS: &[Registered] = &[
+    register::<ListSchedules>(),
+    register::<SetSchedule>(),
+    register::<RemoveSchedule>(),
+    register::<RunSchedule>(),
+];
+
+impl Operation for ListSchedules {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Schedules, Error> {
+        let Settings { schedules, backup, .. } = settings(volume)?;
+        let schedules = schedules.iter().map(|spec| status(volume, spec));
+        Ok(Schedules { schedules: schedules.collect::<Result<_, _>>()?, folders: backup.folders })
+    }
+}
+
+/// Keeps an HTTP client from naming any path or URL that `cairn.toml` does not already allow. The
+/// target of another schedule is allowed, and supplies the keys.
+fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<(), Error> {
+    let Some(target) = spec.target.clone() else { return Ok(()) };
+    if spec.location().is_err()
+        || !settings.schedules.iter().any(|one| one.location() == spec.location())
+    {
+        let path =
+            confine(&settings.backup.folders, &target).map_err(|error| error.after("target"))?;
+        spec.target = Some(path.to_string_lossy().into_owned());
+    }
+    let peers: Vec<_> =
+        settings.schedules.iter().filter(|one| one.location() == spec.location()).collect();
+    let files: [(&str, fn(&ScheduleSpec) -> &Option<String>); 3] = [
+        ("identity", |spec| &spec.identity),
+        ("passphrase_file", |spec| &spec.passphrase_file),
+        ("scratch", |spec| &spec.scratch),
+    ];
+    for (key, file) in files {
+        if file(spec).is_some() && peers.iter().all(|peer| file(peer) != file(spec)) {
+            let text =
+                format!("{key}: a file cannot be named over HTTP\nhint: use `cairn schedule add`");
+            return Err(Error::new(ErrorCode::Denied, text));
+        }
+    }
+    if spec.identity.is_none() && spec.passphrase_file.is_none() {
+        spec.identity = peers.iter().find_map(|peer| peer.identity.clone());
+        spec.passphrase_file = peers.iter().find_map(|peer| peer.passphrase_file.clone());
+    }
+    if let Some(peer) = peers.first().filter(|_| spec.encrypt_to.is_empty()) {
+        spec.encrypt_to.clone_from(&peer.encrypt_to);
+    }
+    Ok(())
+}
+
+impl Operation for SetSchedule {
+    fn run(self, context: Context<'_>) -> Result<ScheduleStatus, Error> {
+        let (job, mut spec) = (Job::of(context), self.schedule);
+        let (volume, settings) = (job.volume, settings(job.volume)?);
+        if job.client == 0 {
+            restrict(&mut spec, &settings)?;
+        }
+        spec.check().map_err(usage)?;
+        let exists = settings.schedules.iter().any(|known| known.name == spec.name);
+        if exists && !self.replace {
+            return Err(usage(format!(
+                "name: schedule `{}` already exists\nhint: choose another name, or add --replace",
+                spec.name
+            )));
+        }
+        if !exists && settings.schedules.len() >= MAX_SCHEDULES {
+            return Err(usage(format!("a volume can have at most {MAX_SCHEDULES} schedules")));
+        }
+        if let Ok(target) = spec.location() {
+            job.refuse_own_directory(&target).map_err(|error| error.after("target"))?;
+            credentials_of(&spec)?;
+        }
+        if spec.task == ScheduleTask::Backup {
+            let found = resolve(volume, spec.source_path().as_bytes());
+            let (ino, path) = found.map_err(|error| Error::from(error).after("path"))?;
+            if volume.namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
+                return Err(usage(format!("path: {path} is not a directory")));
+            }
+        }
+        Config::set_schedule(&volume.dir, &spec.name, Some(&spec)).map_err(failed)?;
+        let detail = spec.summary();
+        record_event(
+            volume,
+            EventKind::SettingChanged,
+            &format!("schedules.{}", spec.name),
+            &detail,
+        );
+        volume.registry.activity().note();
+        status(volume, &spec)
+    }
+}
+
+impl Operation for RemoveSchedule {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedSchedule, Error> {
+        let mut settings = settings(volume)?;
+        let name = find_schedule(&settings, &self.name)?.name.clone();
+        Config::set_schedule(&volume.dir, &name, None).map_err(failed)?;
+        settings.schedules.retain(|spec| spec.name != name);
+        volume.schedule_log.retain(&settings.schedules);
+        record_event(volume, EventKind::SettingChanged, &format!("schedules.{name}"), "removed");
+        volume.registry.activity().note();
+        let points = volume.namespace.restore_points();
+        let own = points.all.iter().filter(|point| point.schedule.as_ref() == Some(&name));
+        Ok(RemovedSchedule { snapshots: own.count() as u64, removed: name })
+    }
+}
+
+impl Operation for RunSchedule {
+    fn run(self, context: Context<'_>) -> Result<ScheduleRun, Error> {
+        let Context { volume, mountpoint, client, progress, .. } = context;
+        let settings = settings(volume)?;
+        let permit =
+            Permit::acquire(volume, find_schedule(&settings, &self.name)?).map_err(|name| {
+                let text = format!(
+                    "schedule `{name}` is running\nhint: `cairn schedule ls` shows its progress"
+                );
+                Error::new(ErrorCode::Busy, text)
+            })?;
+        Ok(permit.run(mountpoint, client, progress)?)
+    }
+}

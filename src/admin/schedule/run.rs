@@ -1,0 +1,158 @@
+//! Runs a schedule once, records the result, and derives its state and alarms.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::tasks::{Done, perform};
+use crate::admin::backup::interruption::Interruption;
+use crate::admin::backup::target::Job;
+use crate::admin::error::{Error, usage};
+use crate::archive::backup::schedule::ScheduleSpec;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::operations::schedule::{RunProgress, RunResult, ScheduleRun, ScheduleStatus};
+use crate::replication::AlarmKind;
+use crate::types::input::time::{local_time, rfc3339};
+use crate::volume::Volume;
+use crate::volume::schedule_log::{ALARM_PREFIX, ActiveRun, ScheduleRecord};
+
+/// The right to run a schedule. One run at a time uses a schedule or a target.
+pub(super) struct Permit {
+    volume: Arc<Volume>,
+    spec: ScheduleSpec,
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.volume.schedule_log.active.lock().remove(&self.spec.name);
+    }
+}
+
+impl Permit {
+    /// Fails with the name of the schedule that is in the way.
+    pub fn acquire(volume: &Arc<Volume>, spec: &ScheduleSpec) -> Result<Self, String> {
+        let target = spec.location().ok().map(|location| location.to_string());
+        let mut active = volume.schedule_log.active.lock();
+        for (name, run) in active.iter() {
+            if *name == spec.name || (target.is_some() && run.target == target) {
+                return Err(name.clone());
+            }
+        }
+        let progress =
+            RunProgress { started: rfc3339(volume.clock.now()), ..RunProgress::default() };
+        active.insert(spec.name.clone(), ActiveRun { target, progress });
+        Ok(Self { volume: Arc::clone(volume), spec: spec.clone() })
+    }
+
+    /// Performs the task and adds the run to the history.
+    pub fn run(
+        self,
+        mountpoint: Option<&Path>,
+        client: i32,
+        progress: Progress<'_>,
+    ) -> Result<ScheduleRun, Failure> {
+        let (volume, spec, log) = (&self.volume, &self.spec, &self.volume.schedule_log);
+        let (started, stopwatch) = (volume.clock.now(), Instant::now());
+        let mut done = log.read(spec, started, |record| Done {
+            backup: record.backup.clone(),
+            has_target: record.succeeded.is_some(),
+            ..Done::default()
+        });
+        let mut publish = |report: ProgressReport| {
+            if let Some(ActiveRun { progress: shown, .. }) = log.active.lock().get_mut(&spec.name) {
+                (shown.what, shown.done, shown.total) =
+                    (report.what.clone(), report.done, report.total);
+            }
+            progress(report);
+        };
+        let mut job = Job { volume, mountpoint, client, progress: &mut publish };
+        let performed = perform(&mut job, spec, &mut done).map_err(Failure::from);
+        let is_interrupted =
+            || matches!(Interruption::of_client(volume, client).cause(), Ok(Some(_)));
+        let result = match &performed {
+            Ok(()) if done.is_skipped => RunResult::Skipped,
+            Ok(()) => RunResult::Ok,
+            Err(failure) if failure.code == ErrorCode::Damaged => RunResult::Damaged,
+            Err(_) if is_interrupted() => RunResult::Interrupted,
+            Err(_) => RunResult::Failed,
+        };
+        let run = ScheduleRun {
+            started: rfc3339(started),
+            duration_ms: stopwatch.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
+            result,
+            bytes: done.bytes,
+            written_bytes: done.written_bytes,
+            detail: match &performed {
+                Ok(()) => done.detail,
+                Err(failure) => failure.message.replace("\nhint: ", "; "),
+            },
+        };
+        log.update(spec, started, |record| {
+            let had_failed = record.failure().is_some();
+            record.backup = done.backup;
+            record.add(run.clone(), started, volume.clock.now());
+            // A daemon saves no skipped run by itself, so that an unused disk can sleep.
+            ((), result != RunResult::Skipped || had_failed || !volume.is_served())
+        });
+        if volume.is_served() {
+            update_alarms(volume, spec)?;
+        }
+        performed.map(|()| run)
+    }
+}
+
+/// A reason for an alarm.
+struct Problem {
+    kind: AlarmKind,
+    text: String,
+    /// The run is only late, and may be catching up.
+    is_delay: bool,
+}
+
+fn problem(
+    volume: &Volume,
+    spec: &ScheduleSpec,
+    record: &ScheduleRecord,
+) -> Result<Option<Problem>, Error> {
+    let (task, timing) = (spec.task.as_str(), spec.timing().map_err(usage)?);
+    if let Some(run) = record.failure() {
+        let is_damage = run.result == RunResult::Damaged;
+        let kind = if is_damage { AlarmKind::Corrupt } else { AlarmKind::BelowMin };
+        let text = format!("the {task} schedule \"{}\" failed: {}", spec.name, run.detail);
+        return Ok(Some(Problem { kind, text, is_delay: false }));
+    }
+    Ok(record.overdue(spec.task, timing, volume.clock.now()).map(|due| {
+        let due = local_time(&rfc3339(due));
+        let text = format!("the {task} schedule \"{}\" is overdue since {due}", spec.name);
+        Problem { kind: AlarmKind::BelowMin, text, is_delay: true }
+    }))
+}
+
+/// Raises or clears the alarms of a schedule. They use the released kinds, so that hooks which are
+/// already configured receive them.
+pub(super) fn update_alarms(volume: &Volume, spec: &ScheduleSpec) -> Result<(), Error> {
+    let found =
+        volume.schedule_log.read(spec, volume.clock.now(), |one| problem(volume, spec, one))?;
+    let subject = format!("{ALARM_PREFIX}{}", spec.name);
+    for kind in [AlarmKind::BelowMin, AlarmKind::Corrupt] {
+        let found = found.as_ref().filter(|problem| problem.kind == kind);
+        let is_delay = found.is_some_and(|problem| problem.is_delay);
+        let wait =
+            Duration::from_secs(if is_delay { volume.config.events.alarm_after_s } else { 0 });
+        volume.events.observe(kind, &subject, found.map(|problem| problem.text.as_str()), wait);
+    }
+    Ok(())
+}
+
+pub(super) fn status(volume: &Volume, spec: &ScheduleSpec) -> Result<ScheduleStatus, Error> {
+    let (log, now) = (&volume.schedule_log, volume.clock.now());
+    let record = log.read(spec, now, Clone::clone);
+    Ok(ScheduleStatus {
+        schedule: spec.clone(),
+        next: rfc3339(record.next(spec.task, spec.timing().map_err(usage)?, now)),
+        problem: problem(volume, spec, &record)?.map(|problem| problem.text),
+        running: log.active.lock().get(&spec.name).map(|run| run.progress.clone()),
+        history: record.runs,
+    })
+}

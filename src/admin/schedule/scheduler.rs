@@ -1,0 +1,92 @@
+//! The thread that starts the schedules of a mounted volume when they are due.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::run::{Permit, update_alarms};
+use crate::admin::backup::interruption::Interruption;
+use crate::admin::error::{Error, failed, usage};
+use crate::archive::backup::schedule::ScheduleSpec;
+use crate::config::{Config, Settings};
+use crate::runtime::{Next, Schedule, Worker};
+use crate::volume::Volume;
+use crate::volume::schedule_log::ALARM_PREFIX;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+pub(crate) struct Scheduler {
+    mountpoint: Option<PathBuf>,
+    specs: Vec<ScheduleSpec>,
+    /// The inode number and change time of the `cairn.toml` that was read last.
+    stamp: Option<(u64, i64, i64)>,
+}
+
+impl Scheduler {
+    /// Starts the thread. Each run gets a thread of its own, so that a long backup delays no
+    /// snapshot.
+    pub fn start(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -> std::io::Result<()> {
+        let activity = volume.registry.activity().clone();
+        let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
+        let (volume, mut this) =
+            (Arc::downgrade(volume), Self { mountpoint, specs: Vec::new(), stamp: None });
+        Worker::new("cairn-schedule").every(schedule, move || {
+            let Some(volume) = volume.upgrade() else { return Next::Stop };
+            this.reload(&volume);
+            let Err(error) = this.start_due(&volume) else { return Next::Continue };
+            tracing::warn!(%error, "cannot start a scheduled run; retrying");
+            Next::Backoff(RETRY_DELAY)
+        })
+    }
+
+    /// Reads the schedules if the file has changed. While it is invalid, the last ones stay.
+    fn reload(&mut self, volume: &Volume) {
+        let file = std::fs::metadata(Config::path(&volume.dir));
+        let stamp = file.ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
+        if std::mem::replace(&mut self.stamp, stamp) == stamp || stamp.is_none() {
+            return;
+        }
+        match Settings::load(&volume.dir) {
+            Ok((settings, _)) => self.specs = settings.schedules,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the schedules; the previous ones stay in effect");
+                return;
+            }
+        }
+        for alarm in volume.events.alarms() {
+            let name = alarm.subject.strip_prefix(ALARM_PREFIX);
+            if name.is_some_and(|name| self.specs.iter().all(|spec| spec.name != name)) {
+                volume.events.clear(alarm.kind, &alarm.subject);
+            }
+        }
+    }
+
+    fn start_due(&self, volume: &Arc<Volume>) -> Result<(), Error> {
+        for spec in &self.specs {
+            update_alarms(volume, spec)?;
+            let (now, timing) = (volume.clock.now(), spec.timing().map_err(usage)?);
+            let is_due = || {
+                let next =
+                    volume.schedule_log.read(spec, now, |one| one.next(spec.task, timing, now));
+                next.seconds <= now.seconds
+            };
+            if !is_due() || Interruption::of_client(volume, 0).cause().map_err(failed)?.is_some() {
+                continue;
+            }
+            // Checked again, because a run may have ended in between.
+            let Some(permit) = Permit::acquire(volume, spec).ok().filter(|_| is_due()) else {
+                continue;
+            };
+            let (mountpoint, name) = (self.mountpoint.clone(), spec.name.clone());
+            let run = move || {
+                if let Err(error) = permit.run(mountpoint.as_deref(), 0, &mut |_| {}) {
+                    tracing::warn!(%error, schedule = name, "a scheduled run did not succeed");
+                }
+            };
+            Worker::new("cairn-scheduled").run(run).map_err(failed)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,176 @@
+//! The work of each kind of schedule.
+
+use std::path::PathBuf;
+
+use jiff::tz::TimeZone;
+
+use crate::admin::backup::create::create_backup;
+use crate::admin::backup::target::{Job, credentials_of};
+use crate::admin::error::{Error, failed, usage};
+use crate::archive::backup::create::Options;
+use crate::archive::backup::manifest::{Manifest, Problems};
+use crate::archive::backup::repository::Repository;
+use crate::archive::backup::retention::Retention;
+use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use crate::archive::backup::{Compression, check, prune, restore};
+use crate::metadata::{EventKind, RestorePoint};
+use crate::protocol::failure::ErrorCode;
+use crate::protocol::operations::backup::CreateBackup;
+use crate::types::{counted, printable};
+use crate::volume::Volume;
+use crate::volume::lookup::vfs_failure;
+use crate::volume::workers::restore_points::RestorePointKeeper;
+
+/// The results of a task so far, which are recorded even if a later step fails.
+#[derive(Default)]
+pub(super) struct Done {
+    pub is_skipped: bool,
+    pub bytes: u64,
+    pub written_bytes: u64,
+    pub detail: String,
+    /// The ID and the fingerprint of the schedule's last backup.
+    pub backup: Option<(String, String)>,
+    /// An earlier run has succeeded, so the target must exist.
+    pub has_target: bool,
+}
+
+pub(super) fn perform(
+    job: &mut Job<'_>,
+    spec: &ScheduleSpec,
+    done: &mut Done,
+) -> Result<(), Error> {
+    match spec.task {
+        ScheduleTask::Snapshot => snapshot(job.volume, spec, done),
+        ScheduleTask::Backup => backup(job, spec, done),
+        ScheduleTask::Verify => verify(job, spec, done),
+        ScheduleTask::Drill => drill(job, spec, done),
+    }
+}
+
+fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<(), Error> {
+    let own = || -> Vec<RestorePoint> {
+        let points = volume.namespace.restore_points();
+        let is_own = |point: &&RestorePoint| point.schedule.as_ref() == Some(&spec.name);
+        points.all.iter().filter(is_own).cloned().collect()
+    };
+    if let Some(reason) = volume.registry.fence_reason() {
+        return Err(failed(format!("this mount accepts no changes: {reason}")));
+    }
+    volume.vfs.commit_all().map_err(failed)?;
+    let state = volume.namespace.unchanged_state().map_err(failed)?;
+    let same = own().pop().filter(|last| Some(last.state) == state);
+    done.is_skipped = same.is_some();
+    let point = same.map_or_else(|| volume.vfs.create_restore_point(Some(&spec.name)), Ok);
+    let point = point.map_err(|error| vfs_failure(error, "snapshot"))?;
+    (done.bytes, done.detail) = (point.bytes, point.name());
+    if !done.is_skipped {
+        volume.events.emit(EventKind::SnapshotCreated, &done.detail, "/");
+    }
+
+    let points = own();
+    let times: Vec<_> = points.iter().map(|point| point.created).collect();
+    let reasons = spec.retention().map_err(usage)?.reasons(&times, &TimeZone::system());
+    let unkept = points.iter().zip(reasons).filter(|(point, why)| why.is_empty() && !point.held);
+    let expired: Vec<&RestorePoint> = unkept.map(|(point, _)| point).collect();
+    let numbers: Vec<u64> = expired.iter().map(|point| point.number).collect();
+    if volume.namespace.remove_restore_points(&numbers).map_err(failed)? > 0 {
+        for point in expired {
+            volume.events.emit(EventKind::SnapshotRemoved, &point.name(), "expired");
+        }
+        RestorePointKeeper::new(volume).sweep()?;
+    }
+    Ok(())
+}
+
+/// Fails with `code` if there are problems, and names the first.
+fn refuse(problems: &Problems, code: ErrorCode, what: [&str; 2], rest: &str) -> Result<(), Error> {
+    let Some(first) = problems.first.first() else { return Ok(()) };
+    let (count, reason) = (counted(problems.count, what[0], what[1]), printable(&first.reason));
+    Err(Error::new(code, format!("{count} {rest}, such as {} ({reason})", first.path)))
+}
+
+fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<(), Error> {
+    let (target, path) = (spec.location().map_err(usage)?, spec.source_path());
+    job.refuse_own_directory(&target)?;
+    // An empty mountpoint must not silently become a new target on the wrong disk.
+    if done.has_target && !Repository::exists(&target)? {
+        return Err(Error::new(
+            ErrorCode::NotFound,
+            format!(
+                "{target} no longer holds backups\nhint: mount its disk; to start a new target \
+                 there, run `cairn backup create` once"
+            ),
+        ));
+    }
+    let options = Options {
+        compression: spec.compress.unwrap_or(Compression::Zstd),
+        unless_same_as: done.backup.clone(),
+        ..Options::default()
+    };
+    let credentials = credentials_of(spec)?;
+    let request =
+        CreateBackup { path: path.clone().into(), target, backend: None, options, credentials };
+    let created = create_backup(job, &request)?;
+    (done.bytes, done.written_bytes) = (created.bytes, created.written_bytes);
+    (done.is_skipped, done.detail) = (created.unchanged, created.id.clone());
+    refuse(&created.unreadable, ErrorCode::Damaged, ["file", "files"], "could not be read")?;
+    done.backup = Some((created.id, created.fingerprint));
+
+    let rules = spec.retention().map_err(usage)?;
+    if rules == Retention::default() {
+        return Ok(());
+    }
+    let volume = job.volume.identity.id.to_string();
+    let series = Some((volume.as_str(), path.as_str(), None));
+    let repository = job.open(&request.target, &request.credentials)?;
+    let pruned = job.run("the prune", |progress| {
+        if prune::has_expired(&repository, &rules, series)? {
+            prune::prune(&repository, &rules, series, false, progress)?;
+        }
+        Ok(())
+    });
+    pruned.map_err(|error| error.after(&format!("{} exists, but pruning failed", done.detail)))
+}
+
+fn open(job: &Job<'_>, spec: &ScheduleSpec) -> Result<Repository, Error> {
+    job.open(&spec.location().map_err(usage)?, &credentials_of(spec)?)
+}
+
+fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<(), Error> {
+    let (target, fraction) = (open(job, spec)?, spec.fraction().map_err(usage)?);
+    let verified =
+        job.run("the verification", |progress| check::verify(&target, fraction, progress))?;
+    done.bytes = verified.bytes_read;
+    done.detail =
+        format!("{} of {}", verified.parts_read, counted(verified.parts, "part", "parts"));
+    for backup in &verified.backups {
+        let rest = format!("of backup {} cannot be restored", printable(&backup.id));
+        refuse(&backup.affected, ErrorCode::Damaged, ["path", "paths"], &rest)?;
+        let rest = format!("{rest} with IPFS tools");
+        refuse(&backup.lost_nodes, ErrorCode::Damaged, ["path", "paths"], &rest)?;
+    }
+    refuse(&verified.damaged_parts, ErrorCode::Damaged, ["part is", "parts are"], "damaged")
+}
+
+fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<(), Error> {
+    let target = open(job, spec)?;
+    let (volume, path) = (job.volume.identity.id.to_string(), spec.source_path());
+    let mut manifests = Vec::new();
+    for head in target.heads()? {
+        manifests.push(head.manifest.map_err(|reason| {
+            let text = format!("backup {} is damaged: {reason}", printable(&head.id));
+            Error::new(ErrorCode::Damaged, text)
+        })?);
+    }
+    let is_own = |one: &Manifest| one.volume == volume && (spec.path.is_none() || one.path == path);
+    let manifest = manifests.into_iter().rfind(is_own).ok_or_else(|| {
+        Error::new(ErrorCode::NotFound, format!("the target has no backup of this volume's {path}"))
+    })?;
+    let scratch = spec.scratch.as_ref().map_or_else(std::env::temp_dir, PathBuf::from);
+    job.refuse_in_mount(&scratch)?;
+    let drilled =
+        job.run("the drill", |progress| restore::drill(&target, &manifest, &scratch, progress))?;
+    (done.bytes, done.detail) = (drilled.bytes, printable(&manifest.id));
+    refuse(&drilled.damaged, ErrorCode::Damaged, ["path is", "paths are"], "damaged")?;
+    refuse(&drilled.failed, ErrorCode::Failed, ["path", "paths"], "could not be restored")
+}

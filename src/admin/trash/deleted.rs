@@ -1,0 +1,182 @@
+//! Finds the last path and attributes of unreferenced content, in the restore points and the local
+//! checkpoints.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+
+use crate::metadata::checkpoint::{Rows, Table, read_delta, read_table};
+use crate::metadata::{Change, InodeRecord, MetadataError, Namespace, TreeView};
+use crate::types::{Cid, FileKind, Ino, Name, printable_path};
+use crate::volume::Volume;
+
+/// Limits on the search for deleted files: checkpoint files and rows read in each of its two
+/// passes, and directories remembered.
+const MAX_CHECKPOINT_FILES: usize = 256;
+const MAX_CHECKPOINT_ROWS: usize = 2_000_000;
+const MAX_DIRECTORIES: usize = 100_000;
+/// Bounds the walk to the root, because entries from different checkpoints can form a cycle.
+const MAX_DEPTH: usize = 2048;
+
+/// The last known state of a file that had some content.
+pub(super) struct DeletedFile {
+    pub names: Vec<Name>,
+    /// The names start at the root. Otherwise the first ones are unknown.
+    pub is_rooted: bool,
+    pub inode: InodeRecord,
+}
+
+impl DeletedFile {
+    pub fn printable_path(&self) -> String {
+        let start: &[u8] = if self.is_rooted { b"" } else { b"..." };
+        let parts: Vec<&[u8]> =
+            std::iter::once(start).chain(self.names.iter().map(Name::as_bytes)).collect();
+        printable_path(&parts.join(&b'/'))
+    }
+}
+
+/// Records of deleted files, by root CID.
+pub(super) struct DeletedFiles {
+    pub files: HashMap<Cid, DeletedFile>,
+    /// The time of deletion, in seconds since the Unix epoch.
+    pub times: HashMap<Cid, i64>,
+}
+
+/// Searches for the files that had `roots` as their content.
+///
+/// The metadata keeps no names of deleted files, and replaces the time of deletion when the local
+/// copy is collected. The checkpoints keep both until a new base replaces them. Restore points keep
+/// the names for longer.
+pub(super) fn find_deleted(
+    volume: &Volume,
+    roots: &HashSet<Cid>,
+) -> Result<DeletedFiles, MetadataError> {
+    let mut found = in_checkpoints(&volume.dir.join("checkpoints"), roots);
+    let is_unknown = |root: &Cid| {
+        roots.contains(root) && found.files.get(root).is_none_or(|file| !file.is_rooted)
+    };
+    let earlier = in_restore_points(&volume.namespace, &is_unknown)?;
+    found.files.extend(earlier);
+    Ok(found)
+}
+
+fn in_restore_points(
+    namespace: &Namespace,
+    is_wanted: &dyn Fn(&Cid) -> bool,
+) -> Result<HashMap<Cid, DeletedFile>, MetadataError> {
+    let mut newest: HashMap<Cid, (u64, Ino, InodeRecord)> = HashMap::new();
+    namespace.each_file_version::<MetadataError>(&mut |version| {
+        let number = version.newest.number;
+        if is_wanted(&version.root) && newest.get(&version.root).is_none_or(|old| old.0 < number) {
+            newest.insert(version.root, (number, version.ino, version.inode));
+        }
+        Ok(())
+    })?;
+    // Grouped by point and directory, so that each directory is listed once.
+    let mut directories: BTreeMap<_, HashMap<_, _>> = BTreeMap::new();
+    for (root, (number, ino, inode)) in newest {
+        directories.entry((number, inode.parent)).or_default().insert(ino, (root, inode));
+    }
+    let mut found = HashMap::new();
+    for ((number, directory), mut files) in directories {
+        let view = match TreeView::at(namespace, number) {
+            Err(MetadataError::NotFound) => continue,
+            view => view?,
+        };
+        // A file that was unlinked but still open may have outlived its directory.
+        files.retain(|_, (_, inode)| inode.nlink > 0);
+        let parents = if files.is_empty() { None } else { view.path_of(directory)? };
+        let Some(parents) = parents else { continue };
+        view.each_entry(directory, &mut |name, ino| {
+            if let Some((root, inode)) = files.remove(&ino) {
+                let names = parents.iter().chain([name]).cloned().collect();
+                found.insert(root, DeletedFile { names, is_rooted: true, inode });
+            }
+            if files.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+    }
+    Ok(found)
+}
+
+fn in_checkpoints(dir: &Path, roots: &HashSet<Cid>) -> DeletedFiles {
+    let files = checkpoints_newest_first(dir);
+    let (mut wanted, mut inodes, mut times) = (roots.clone(), Vec::new(), HashMap::new());
+    let mut rows = rows_of(&files, Table::Inodes);
+    while !wanted.is_empty()
+        && let Some(row) = rows.next()
+    {
+        match row {
+            Change::Inode(ino, Some(inode)) => {
+                let root = inode.content.filter(|root| wanted.remove(root));
+                inodes.extend(root.map(|root| (root, ino, inode)));
+            }
+            // Rows come newest first, so this ends at the first one after the deletion.
+            Change::Content(root, Some(record)) if record.refs == 0 && wanted.contains(&root) => {
+                times.insert(root, record.accessed_s);
+            }
+            _ => {}
+        }
+    }
+    DeletedFiles { files: paths_of(&files, inodes), times }
+}
+
+/// Returns the path that each inode has in the newest of `files` that knows it.
+fn paths_of(files: &[PathBuf], inodes: Vec<(Cid, Ino, InodeRecord)>) -> HashMap<Cid, DeletedFile> {
+    if inodes.is_empty() {
+        return HashMap::new();
+    }
+    let is_wanted: HashSet<Ino> = inodes.iter().map(|(_, ino, _)| *ino).collect();
+    let mut entries: HashMap<Ino, (Ino, Name)> = HashMap::new();
+    for row in rows_of(files, Table::Dentries) {
+        if let Change::Dentry(parent, name, Some(entry)) = row
+            && (is_wanted.contains(&entry.ino)
+                || (entry.kind == FileKind::Directory && entries.len() < MAX_DIRECTORIES))
+        {
+            entries.entry(entry.ino).or_insert((parent, name));
+        }
+    }
+    let locate = |(root, mut ino, inode): (Cid, Ino, InodeRecord)| {
+        let mut names = Vec::new();
+        while let Some((parent, name)) = entries.get(&ino).filter(|_| names.len() < MAX_DEPTH) {
+            names.push(name.clone());
+            ino = *parent;
+        }
+        names.reverse();
+        let is_rooted = ino == Ino::ROOT;
+        (!names.is_empty()).then_some((root, DeletedFile { names, is_rooted, inode }))
+    };
+    inodes.into_iter().filter_map(locate).collect()
+}
+
+/// Lists the directories of the bases and the files of the deltas.
+fn checkpoints_newest_first(dir: &Path) -> Vec<PathBuf> {
+    let numbered = |entry: std::fs::DirEntry| {
+        let name = entry.file_name().into_string().ok()?;
+        let delta = || name.strip_prefix("delta-")?.strip_suffix(".parquet");
+        let sequence: u64 = name.strip_prefix("base-").or_else(delta)?.parse().ok()?;
+        Some((sequence, entry.path()))
+    };
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut files: Vec<(u64, PathBuf)> = entries.filter_map(numbered).collect();
+    files.sort_unstable();
+    files.into_iter().rev().take(MAX_CHECKPOINT_FILES).map(|(_, path)| path).collect()
+}
+
+/// Returns the rows of `files` that may belong to `table`. The checkpointer deletes old files at
+/// any time, so an unreadable one is skipped.
+fn rows_of(files: &[PathBuf], table: Table) -> impl Iterator<Item = Change> {
+    let open = move |path: &PathBuf| {
+        let rows = if path.is_dir() {
+            read_table(path, table)
+        } else {
+            read_delta(path).map(|rows| Box::new(rows.into_iter().map(Ok)) as Rows)
+        };
+        rows.inspect_err(|error| tracing::debug!(%error, "cannot search a checkpoint for paths"))
+            .ok()
+    };
+    files
+        .iter()
+        .filter_map(open)
+        .flat_map(|rows| rows.map_while(Result::ok))
+        .take(MAX_CHECKPOINT_ROWS)
+}

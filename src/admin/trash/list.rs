@@ -1,0 +1,82 @@
+//! `cairn trash ls`.
+
+use super::deleted::{DeletedFile, DeletedFiles, find_deleted};
+use crate::admin::error::{Error, failed, usage};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::metadata::ContentRecord;
+use crate::protocol::operations::gc::{ListTrash, TrashEntry, TrashPage};
+use crate::types::{Cid, printable};
+use crate::volume::Volume;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<ListTrash>()];
+
+/// Maximum number of metadata rows scanned for one page of the trash.
+const MAX_SCANNED_ROWS: usize = 10_000;
+
+/// A run of the trash in CID order, with the last known files.
+pub(super) struct Batch {
+    pub contents: Vec<(Cid, ContentRecord)>,
+    pub deleted: DeletedFiles,
+    /// The CID to continue after, unless the end was reached.
+    pub next: Option<Cid>,
+}
+
+impl Batch {
+    /// Reads up to `limit` contents, and stops once it has examined `max_rows`.
+    pub fn read(
+        volume: &Volume,
+        mut after: Option<Cid>,
+        limit: usize,
+        max_rows: usize,
+    ) -> Result<Self, Error> {
+        let (mut contents, mut scanned) = (Vec::new(), 0);
+        let more = loop {
+            let page = volume.namespace.contents_page(after.as_ref(), 1000).map_err(failed)?;
+            if page.is_empty() {
+                break false;
+            }
+            scanned += page.len();
+            for (cid, record) in page {
+                after = Some(cid);
+                if record.refs == 0 && record.good_copies().next().is_some() {
+                    contents.push((cid, record));
+                }
+                if contents.len() >= limit {
+                    break;
+                }
+            }
+            if contents.len() >= limit || scanned >= max_rows {
+                break true;
+            }
+        };
+        let roots = contents.iter().map(|(cid, _)| *cid).collect();
+        let deleted = find_deleted(volume, &roots).map_err(failed)?;
+        Ok(Self { contents, deleted, next: after.filter(|_| more) })
+    }
+}
+
+fn trash_entry(cid: &Cid, record: &ContentRecord, deleted: &DeletedFiles) -> TrashEntry {
+    TrashEntry {
+        path: deleted.files.get(cid).map(DeletedFile::printable_path),
+        cid: cid.to_string(),
+        size: record.size,
+        copies: record.good_copies().map(|copy| copy.backend.to_string()).collect(),
+        last_used_s: record.accessed_s,
+        deleted_s: deleted.times.get(cid).copied().unwrap_or(record.accessed_s),
+    }
+}
+
+impl Operation for ListTrash {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<TrashPage, Error> {
+        let after = self.after.as_deref().map(parse_cid).transpose()?;
+        let Batch { contents, deleted, next } =
+            Batch::read(volume, after, self.limit, MAX_SCANNED_ROWS)?;
+        let contents = contents.iter().map(|(cid, record)| trash_entry(cid, record, &deleted));
+        Ok(TrashPage { contents: contents.collect(), next: next.map(|cid| cid.to_string()) })
+    }
+}
+
+pub(super) fn parse_cid(text: &str) -> Result<Cid, Error> {
+    text.parse()
+        .map_err(|error| usage(format!("`{}` is not a valid CID: {error}", printable(text))))
+}

@@ -1,0 +1,5 @@
+//! `cairn trash`: lists and restores content that no file refers to any more.
+
+mod deleted;
+pub(crate) mod list;
+pub(crate) mod restore;

@@ -1,0 +1,257 @@
+//! The Backups page: the schedules with their progress and history.
+
+use maud::{Markup, html};
+
+use super::target::url_of;
+use crate::api::auth::Role;
+use crate::api::dashboard::action::Action;
+use crate::api::dashboard::components::{
+    badge, button, bytes, capital, cell, confirm_or_cancel, detail, format_duration, head, moment,
+    number, primary_button, progress, sentence,
+};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::input::Input;
+use crate::api::dashboard::response::{FormResult, Page, rejected};
+use crate::api::dashboard::view::View;
+use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use crate::protocol::operations::backup::TargetName;
+use crate::protocol::operations::schedule::{
+    ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, Schedules,
+    SetSchedule,
+};
+
+/// Number of runs in the history.
+const SHOWN_RUNS: usize = 50;
+
+const NAME: Input =
+    Input::new("name", "Name", "Letters, digits, - and _.").example("nightly").required();
+const TASK: Input =
+    Input::new("task", "Task", "A snapshot stays in the volume; a backup goes to a target.");
+const EVERY: Input = Input::new("every", "Interval", "A missed run is made up at the next mount.")
+    .example("1d")
+    .required();
+const AT: Input =
+    Input::new("at", "Time of day", "Optional, in the server's time zone.").example("02:30");
+const TARGET: Input = Input::new(
+    "target",
+    "Target",
+    "A path in a backup folder, or the target of another schedule. Not for snapshots.",
+);
+const PATH: Input = Input::new("path", "Folder to back up", "Leave empty for the whole volume.");
+const SAMPLE: Input =
+    Input::new("sample", "Share to verify", "Leave empty to read everything.").example("5%");
+const KEEP: [Input; 6] = [
+    Input::new("keep_last", "Keep last", "The newest ones."),
+    Input::new("keep_hourly", "Keep hourly", "One for each of this many hours."),
+    Input::new("keep_daily", "Keep daily", "One for each of this many days."),
+    Input::new("keep_weekly", "Keep weekly", "One for each of this many weeks."),
+    Input::new("keep_monthly", "Keep monthly", "One for each of this many months."),
+    Input::new("keep_yearly", "Keep yearly", "One for each of this many years."),
+];
+const WITHIN: Input =
+    Input::new("keep_within", "Keep within", "All up to this age.").example("30d");
+const OPEN: Input = Input::new("folder", "Open a target", "A path in a backup folder.").required();
+
+/// Serves `GET /backups`, or with `delete=NAME` the confirmation.
+pub(crate) async fn backups(view: View, query: Fields) -> Page {
+    let Some(name) = query.raw("delete") else { return page(&view, &Fields::default()).await };
+    view.caller.need(Action::RemoveSchedule.role())?;
+    let body = html! {
+        h1 { "Delete the schedule " (name) "?" }
+        p { "Its history is deleted. Its snapshots and backups stay, and no longer expire." }
+        form method="post" action="/backups" {
+            input type="hidden" name="schedule" value=(name);
+            (confirm_or_cancel("delete", "Delete schedule", "/backups"))
+        }
+    };
+    Ok(view.page("Backups", &body))
+}
+
+async fn page(view: &View, fields: &Fields) -> Page {
+    let Schedules { schedules, folders } = view.call(ListSchedules {}).await?;
+    let body = html! {
+        h1 { "Backups" }
+        p.quiet {
+            "Schedules take snapshots, make backups and check them while the volume is mounted. "
+            a href="/versions" { "Restore points" } " keep the last hours."
+        }
+        div #schedules data-live {
+            @for problem in schedules.iter().filter_map(|status| status.problem.as_ref()) {
+                p.notice.bad { (sentence(problem)) }
+            }
+            @if schedules.is_empty() { p.empty { "No schedules yet." } } @else { (table(view, &schedules)) }
+            (history(&schedules))
+        }
+        h2 { "Backup folders" }
+        @if folders.is_empty() {
+            p { (sentence("to use other targets here, run `cairn config set backup.folders=/PATH` on the machine")) }
+        } @else {
+            p { @for folder in &folders { code.whole { (folder) } " " } }
+            form.stack method="get" action="/backups/target" {
+                (OPEN.text(&Fields::default()))
+                p.actions { button type="submit" { "Open" } }
+            }
+        }
+        @if view.may(Role::Admin) { (form(fields)) }
+    };
+    Ok(view.page("Backups", &body))
+}
+
+fn result(run: &ScheduleRun) -> Markup {
+    let class = match run.result {
+        RunResult::Ok | RunResult::Skipped => "good",
+        RunResult::Interrupted => "warn",
+        RunResult::Failed | RunResult::Damaged => "bad",
+    };
+    badge(class, run.result.as_str())
+}
+
+fn table(view: &View, schedules: &[ScheduleStatus]) -> Markup {
+    let columns = ["Name", "Task", "Target", "Last run", "Next run", "#Actions"];
+    let can_run = view.may(Role::Operator);
+    html! {
+        table.files {
+            (head(&columns[..if can_run { 6 } else { 5 }]))
+            tbody {
+                @for status in schedules {
+                    @let spec = &status.schedule;
+                    tr {
+                        th scope="row" { (spec.name) }
+                        (cell("Task", html! {
+                            (capital(&spec.summary()))
+                            @if let Some(at) = &spec.at { " at " (at) }
+                        }))
+                        (cell("Target", html! {
+                            @if let Ok(target) = spec.location() {
+                                a.whole href=(url_of(&TargetName::Schedule(spec.name.clone()))) { (target) }
+                            } @else { a href="/snapshots" { "Snapshots" } }
+                        }))
+                        (cell("Last run", html! {
+                            @if let Some(run) = status.history.last() { (result(run)) " " (moment(&run.started)) } @else { "–" }
+                        }))
+                        (cell("Next run", html! {
+                            @if let Some(run) = &status.running {
+                                "Running" @if !run.what.is_empty() { ", " (run.what) ": " (progress(&run.what, run.done, run.total)) }
+                            } @else { (moment(&status.next)) }
+                        }))
+                        @if can_run {
+                            (number("", html! {
+                                form method="post" action="/backups" {
+                                    input type="hidden" name="schedule" value=(spec.name);
+                                    (button("run", "Run now"))
+                                    @if view.may(Role::Admin) {
+                                        " " a.bad href={ "/backups?delete=" (spec.name) } aria-label={ "Delete " (spec.name) } { "Delete" }
+                                    }
+                                }
+                            }))
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn history(schedules: &[ScheduleStatus]) -> Markup {
+    let mut runs: Vec<(&str, &ScheduleRun)> = Vec::new();
+    for status in schedules {
+        runs.extend(status.history.iter().map(|run| (status.schedule.name.as_str(), run)));
+    }
+    runs.sort_by_key(|(_, run)| &run.started);
+    html! {
+        @if !runs.is_empty() {
+            h2 { "History" }
+            table {
+                (head(&["Started", "Schedule", "Result", "#Duration", "#Size", "#Written", "Detail"]))
+                tbody {
+                    @for (name, run) in runs.iter().rev().take(SHOWN_RUNS) {
+                        tr {
+                            th scope="row" { (moment(&run.started)) }
+                            (cell("Schedule", name))
+                            (cell("Result", result(run)))
+                            (number("Duration", format_duration(run.duration_ms.div_ceil(1000))))
+                            (number("Size", bytes(run.bytes)))
+                            (number("Written", bytes(run.written_bytes)))
+                            (cell("Detail", html! { span.whole { (detail(&run.detail)) } }))
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn form(fields: &Fields) -> Markup {
+    let tasks = [
+        ("snapshot", "Snapshot"),
+        ("backup", "Backup"),
+        ("verify", "Verify backups"),
+        ("drill", "Restore drill"),
+    ];
+    html! {
+        h2 { "New schedule" }
+        form method="post" action="/backups" {
+            div.grid {
+                (NAME.text(fields)) (TASK.select(fields, &tasks)) (EVERY.text(fields)) (AT.text(fields))
+                (TARGET.text(fields)) (PATH.text(fields)) (SAMPLE.text(fields))
+            }
+            details open[fields.has_error_in(KEEP.iter().chain([&WITHIN]).map(|input| input.name))] {
+                summary { "Retention (default: keep everything)" }
+                div.grid { @for input in KEEP { (input.text(fields)) } (WITHIN.text(fields)) }
+            }
+            p.actions { (primary_button("add", "Add schedule")) }
+        }
+    }
+}
+
+fn parse_form(fields: &mut Fields) -> ScheduleSpec {
+    let [keep_last, keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly] =
+        KEEP.map(|input| {
+            fields.parse(input.name, |text| text.parse().map_err(|_| "use a whole number"))
+        });
+    ScheduleSpec {
+        name: fields.one("name").to_owned(),
+        task: fields.parse("task", ScheduleTask::parse).unwrap_or_default(),
+        every: fields.one("every").to_owned(),
+        at: fields.some("at"),
+        path: fields.some("path"),
+        target: fields.some("target"),
+        sample: fields.some("sample"),
+        keep_last,
+        keep_hourly,
+        keep_daily,
+        keep_weekly,
+        keep_monthly,
+        keep_yearly,
+        keep_within: fields.some("keep_within"),
+        ..ScheduleSpec::default()
+    }
+}
+
+/// Handles `POST /backups`.
+pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
+    let name = fields.one("schedule").to_owned();
+    match fields.one("do") {
+        "run" => view.change(Action::RunSchedule, RunSchedule { name }, "/backups").await,
+        "delete" => view.change(Action::RemoveSchedule, RemoveSchedule { name }, "/backups").await,
+        "add" => {
+            view.caller.need(Action::SetSchedule.role())?;
+            let schedule = parse_form(&mut fields);
+            if fields.is_valid() {
+                let job =
+                    view.run(Action::SetSchedule, SetSchedule { schedule, replace: false }).await?;
+                let Some(problem) = &job.problem else {
+                    return Ok(View::redirect("/backups", &[job]));
+                };
+                let problem = problem.replace("\nhint: ", "; ").replace(", or add --replace", "");
+                match problem.split_once(": ") {
+                    Some(("keep", cause)) => fields.reject("keep_last", cause),
+                    Some((key, cause)) if fields.raw(key).is_some() => fields.reject(key, cause),
+                    _ => fields.reject("target", &problem),
+                }
+            }
+            Ok(rejected(page(&view, &fields).await?))
+        }
+        _ => Err(fields.unknown()),
+    }
+}

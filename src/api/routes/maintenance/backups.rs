@@ -1,0 +1,372 @@
+//! Routes that create, list, verify, restore and prune backups.
+//!
+//! A request names its target by a `backup_path` in `backup.folders`, or by a `schedule`. Keys never
+//! travel over HTTP: they come from the schedules that use the target.
+
+use axum::Json;
+use axum::extract::State;
+use axum::response::Response;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::api::auth::Role;
+use crate::api::change::ChangeRequest;
+use crate::api::error::{Problem, usage};
+use crate::api::extract::{JsonBody, PathParam, QueryParams};
+use crate::api::jobs::Job;
+use crate::api::routes::types::{JsonResult, ProviderState};
+use crate::archive::backup::Compression;
+use crate::archive::backup::browse::ListedBackup;
+use crate::archive::backup::check::{Verified, parse_sample};
+use crate::archive::backup::create::{Created, Options};
+use crate::archive::backup::retention::Retention;
+use crate::protocol::operations::backup::{
+    BackupChange, ChangeBackup, DrillBackup, ExportBackup, ImportBackup, ImportedBackup,
+    ListBackups, PruneBackups, TargetName, VerifyBackups,
+};
+use crate::protocol::request::{IntoMessage, Message};
+use crate::types::input::duration::parse_duration;
+
+/// Returns the target that a request names. `default` is a path in the first backup folder.
+fn target(
+    backup_path: Option<String>,
+    schedule: Option<String>,
+    default: Option<&str>,
+) -> Result<TargetName, Problem> {
+    match (backup_path, schedule, default) {
+        (Some(_), Some(_), _) => Err(usage("send either `backup_path` or `schedule`, not both")),
+        (Some(path), None, _) => Ok(TargetName::Path(path)),
+        (None, Some(name), _) => Ok(TargetName::Schedule(name)),
+        (None, None, Some(path)) => Ok(TargetName::Path(path.to_owned())),
+        (None, None, None) => Err(usage("name the target with `backup_path` or `schedule`")),
+    }
+}
+
+fn fraction(sample: Option<&str>) -> Result<f64, Problem> {
+    sample.map_or(Ok(1.0), parse_sample).map_err(|cause| usage(format!("sample: {cause}")))
+}
+
+fn options(full: bool, compress: Option<bool>, include_metadata: Option<bool>) -> Options {
+    let compression = if compress == Some(false) { Compression::None } else { Compression::Zstd };
+    Options {
+        full,
+        compression,
+        without_metadata: include_metadata == Some(false),
+        ..Options::default()
+    }
+}
+
+/// Converts a path in a backup to its stored form.
+fn inner_path(path: Option<&str>) -> Vec<u8> {
+    path.unwrap_or_default().trim_matches('/').into()
+}
+
+/// A result with the `success` field that IPFS Kit clients check.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Checked<T> {
+    /// False if the result reports damage.
+    success: bool,
+    #[serde(flatten)]
+    result: T,
+}
+
+/// The name of a backup operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum BackupOperationKind {
+    /// Back up a directory (admin).
+    #[serde(alias = "export")]
+    Create,
+    /// Restore a backup at a new path in the volume (admin).
+    #[serde(alias = "import")]
+    Restore,
+    /// List the backups (operator).
+    List,
+    /// Read the archives and report damage (operator).
+    Verify,
+    /// Restore a backup into a temporary directory and check it (operator).
+    Drill,
+    /// Remove the backups that no rule keeps (admin).
+    Prune,
+    /// Protect a backup from removal (admin).
+    Hold,
+    /// End that protection (admin).
+    Release,
+    /// Remove one backup (admin).
+    Remove,
+}
+
+/// Retention rules. A backup is kept if any rule selects it.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct KeepRules {
+    last: u32,
+    hourly: u32,
+    daily: u32,
+    weekly: u32,
+    monthly: u32,
+    yearly: u32,
+    /// An age, such as `30d`, measured from the newest backup.
+    within: Option<String>,
+}
+
+/// An operation on a backup target. A field that the operation does not use is an error.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct BackupOperation {
+    #[serde(alias = "action")]
+    operation: BackupOperationKind,
+    /// The target: a directory in `backup.folders`. A relative path starts at the first of them.
+    backup_path: Option<String>,
+    /// The target of this schedule, instead of `backup_path`.
+    schedule: Option<String>,
+    /// create: the directory to back up. restore: the path in the backup.
+    path: Option<String>,
+    /// create, list: only what this backend holds. restore: also copy the files there.
+    #[serde(alias = "backend_name")]
+    backend: Option<String>,
+    /// restore, drill: a backup's ID or a time (default: the newest). hold, release, remove: the ID.
+    at: Option<String>,
+    /// restore: a new path in the volume (default: `restored-ID`).
+    to: Option<String>,
+    /// create: write every block again.
+    full: Option<bool>,
+    /// create: compress with zstd (default: true).
+    compress: Option<bool>,
+    /// create: include extended attributes, policies, quotas and backends (default: true).
+    include_metadata: Option<bool>,
+    /// verify: the share of the data to read, such as `5%`.
+    sample: Option<String>,
+    /// prune: the rules.
+    keep: Option<KeepRules>,
+    /// prune: report the decisions and delete nothing.
+    dry_run: Option<bool>,
+}
+
+impl BackupOperation {
+    fn check_fields(&self) -> Result<(), Problem> {
+        use BackupOperationKind::{
+            Create, Drill, Hold, List, Prune, Release, Remove, Restore, Verify,
+        };
+        let fields: [(&str, bool, &[BackupOperationKind]); 10] = [
+            ("path", self.path.is_some(), &[Create, Restore]),
+            ("backend", self.backend.is_some(), &[Create, List, Restore]),
+            ("at", self.at.is_some(), &[Restore, Drill, Hold, Release, Remove]),
+            ("to", self.to.is_some(), &[Restore]),
+            ("full", self.full.is_some(), &[Create]),
+            ("compress", self.compress.is_some(), &[Create]),
+            ("include_metadata", self.include_metadata.is_some(), &[Create]),
+            ("sample", self.sample.is_some(), &[Verify]),
+            ("keep", self.keep.is_some(), &[Prune]),
+            ("dry_run", self.dry_run.is_some(), &[Prune]),
+        ];
+        match fields.iter().find(|(_, is_set, users)| *is_set && !users.contains(&self.operation)) {
+            Some((name, ..)) => Err(usage(format!("this operation does not use `{name}`"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the required role, the job description and the request.
+    fn into_request(self) -> Result<(Role, &'static str, Message), Problem> {
+        self.check_fields()?;
+        let Self { backend, at, .. } = self;
+        let (target, path) =
+            (target(self.backup_path, self.schedule, None)?, inner_path(self.path.as_deref()));
+        let change = |change, target, at: Option<String>| {
+            let id = at.ok_or_else(|| usage("name the backup's ID in `at`"))?;
+            Ok((
+                Role::Admin,
+                "change a backup",
+                ChangeBackup { target, id, change }.into_message()?,
+            ))
+        };
+        let (role, description, message) = match self.operation {
+            BackupOperationKind::Create => {
+                let options =
+                    options(self.full == Some(true), self.compress, self.include_metadata);
+                (
+                    Role::Admin,
+                    "create a backup",
+                    ExportBackup { target, path, backend, options }.into_message(),
+                )
+            }
+            BackupOperationKind::Restore => {
+                let to = self.to.map(String::into_bytes);
+                (
+                    Role::Admin,
+                    "restore a backup",
+                    ImportBackup { target, at, path, to, backend }.into_message(),
+                )
+            }
+            BackupOperationKind::List => {
+                (Role::Operator, "list backups", ListBackups { target, backend }.into_message())
+            }
+            BackupOperationKind::Verify => {
+                let fraction = fraction(self.sample.as_deref())?;
+                (
+                    Role::Operator,
+                    "verify backups",
+                    VerifyBackups { target, fraction }.into_message(),
+                )
+            }
+            BackupOperationKind::Drill => {
+                (Role::Operator, "run a restore drill", DrillBackup { target, at }.into_message())
+            }
+            BackupOperationKind::Prune => {
+                let KeepRules { last, hourly, daily, weekly, monthly, yearly, within } =
+                    self.keep.unwrap_or_default();
+                let within = within.as_deref().map(parse_duration).transpose();
+                let within = within.map_err(|cause| usage(format!("keep.within: {cause}")))?;
+                let rules = Retention { last, hourly, daily, weekly, monthly, yearly, within };
+                let request = PruneBackups { target, rules, dry_run: self.dry_run == Some(true) };
+                (Role::Admin, "prune backups", request.into_message())
+            }
+            BackupOperationKind::Hold => return change(BackupChange::Held, target, at),
+            BackupOperationKind::Release => return change(BackupChange::Released, target, at),
+            BackupOperationKind::Remove => return change(BackupChange::Removed, target, at),
+        };
+        Ok((role, description, message?))
+    }
+}
+
+/// Run a backup operation: create, restore, list, verify, drill, prune, hold, release or remove.
+#[utoipa::path(post, path = "/api/backup/operation", tag = "backup", request_body = BackupOperation, responses((status = 200, body = Value), (status = 202, body = Job)))]
+pub(crate) async fn operate(
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    JsonBody(operation): JsonBody<BackupOperation>,
+) -> Result<Response, Problem> {
+    let (role, description, request) = operation.into_request()?;
+    let check = |result: serde_json::Value| {
+        let count = |of: &serde_json::Value, list: &str| of[list]["count"].as_u64().unwrap_or(0);
+        let lists = ["unreadable", "damaged", "damaged_parts", "failed", "affected", "lost_nodes"];
+        let is_sound = |report| lists.iter().all(|list| count(report, list) == 0);
+        let backups = result["backups"].as_array().map_or(&[][..], Vec::as_slice);
+        let success = is_sound(&result) && backups.iter().all(is_sound);
+        Ok(Checked { success, result })
+    };
+    change.submit_with(&provider, role, (description, request), check).await
+}
+
+/// The backup of a backend.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ExportBackupRequest {
+    /// A directory in `backup.folders` (default: the backend's ID in the first of them).
+    backup_path: Option<String>,
+    /// The target of this schedule, instead of `backup_path`.
+    schedule: Option<String>,
+    /// Include extended attributes, policies, quotas and each file's backends (default: true).
+    include_metadata: Option<bool>,
+    /// Compress with zstd (default: true).
+    compress: Option<bool>,
+}
+
+/// Back up the files that a backend holds, with their names (admin).
+#[utoipa::path(post, path = "/api/backup/{backend}/export", tag = "backup", params(("backend" = String, Path, description = "Backend ID, or `local`")), request_body = ExportBackupRequest, responses((status = 200, body = Checked<Created>), (status = 202, body = Job)))]
+pub(crate) async fn export(
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(backend): PathParam,
+    JsonBody(body): JsonBody<ExportBackupRequest>,
+) -> Result<Response, Problem> {
+    let request = ExportBackup {
+        target: target(body.backup_path, body.schedule, Some(&backend))?,
+        path: Vec::new(),
+        backend: Some(backend),
+        options: options(false, body.compress, body.include_metadata),
+    };
+    let check = |result: Created| Ok(Checked { success: result.unreadable.count == 0, result });
+    change.submit_with(&provider, Role::Admin, ("back up a backend", request), check).await
+}
+
+/// The backup to restore, and its destination.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ImportBackupRequest {
+    /// A directory in `backup.folders` (default: the backend's ID in the first of them).
+    backup_path: Option<String>,
+    /// The target of this schedule, instead of `backup_path`.
+    schedule: Option<String>,
+    /// A backup's ID or a time (default: the newest).
+    at: Option<String>,
+    /// Restore only this path of the backup.
+    path: Option<String>,
+    /// A new path in the volume (default: `restored-ID`).
+    to: Option<String>,
+}
+
+/// Restore a backup at a new path, and copy its files to a backend (admin).
+#[utoipa::path(post, path = "/api/backup/{backend}/import", tag = "backup", params(("backend" = String, Path, description = "Backend ID, or `local` to leave it to the policy")), request_body = ImportBackupRequest, responses((status = 200, body = Checked<ImportedBackup>), (status = 202, body = Job)))]
+pub(crate) async fn import(
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(backend): PathParam,
+    JsonBody(body): JsonBody<ImportBackupRequest>,
+) -> Result<Response, Problem> {
+    let request = ImportBackup {
+        target: target(body.backup_path, body.schedule, Some(&backend))?,
+        at: body.at,
+        path: inner_path(body.path.as_deref()),
+        to: body.to.map(String::into_bytes),
+        backend: Some(backend),
+    };
+    let check = |result: ImportedBackup| Ok(Checked { success: result.damaged.count == 0, result });
+    change.submit_with(&provider, Role::Admin, ("restore a backup", request), check).await
+}
+
+/// The target to list.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ListParams {
+    /// A directory in `backup.folders` (default: the backend's ID in the first of them).
+    backup_path: Option<String>,
+    /// The target of this schedule, instead of `backup_path`.
+    schedule: Option<String>,
+}
+
+/// The backups of one backend, oldest first.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct BackendBackups {
+    /// Always true.
+    success: bool,
+    backups: Vec<ListedBackup>,
+}
+
+/// List the backups of a backend.
+#[utoipa::path(get, path = "/api/backup/{backend}/list", tag = "backup", params(("backend" = String, Path, description = "Backend ID, or `local`"), ListParams), responses((status = 200, body = BackendBackups)))]
+pub(crate) async fn list(
+    State(provider): ProviderState,
+    PathParam(backend): PathParam,
+    QueryParams(ListParams { backup_path, schedule }): QueryParams<ListParams>,
+) -> JsonResult<BackendBackups> {
+    let target = target(backup_path, schedule, Some(&backend))?;
+    let listed = provider.call(ListBackups { target, backend: Some(backend) }).await?;
+    Ok(Json(BackendBackups { success: true, backups: listed.backups }))
+}
+
+/// The target to verify.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct VerifyBackupsRequest {
+    /// A directory in `backup.folders`. A relative path starts at the first of them.
+    backup_path: Option<String>,
+    /// The target of this schedule, instead of `backup_path`.
+    schedule: Option<String>,
+    /// The share of the data to read, such as `5%` (default: all).
+    sample: Option<String>,
+}
+
+/// Read a target's archives, and report the files and backups that damage affects (operator).
+#[utoipa::path(post, path = "/api/backup/verify", tag = "backup", request_body = VerifyBackupsRequest, responses((status = 200, body = Checked<Verified>), (status = 202, body = Job)))]
+pub(crate) async fn verify(
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    JsonBody(body): JsonBody<VerifyBackupsRequest>,
+) -> Result<Response, Problem> {
+    let target = target(body.backup_path, body.schedule, None)?;
+    let request = VerifyBackups { target, fraction: fraction(body.sample.as_deref())? };
+    let check = |result: Verified| Ok(Checked { success: result.is_sound(), result });
+    change.submit_with(&provider, Role::Operator, ("verify backups", request), check).await
+}

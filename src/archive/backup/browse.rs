@@ -1,0 +1,265 @@
+//! Reads the names and blocks of a backup without restoring it to a directory.
+
+use rusqlite::params;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::Progress;
+use super::error::{BackupError, catch_damage};
+use super::index::Index;
+use super::lock::Lock;
+use super::manifest::{Entry, Manifest, join};
+use super::reader::{Listing, Piece, Reader};
+use super::repository::{Head, Repository};
+use crate::content::inline_block;
+use crate::types::input::time::rfc3339;
+use crate::types::{Block, FileKind, Name, cid, path_in_url, printable_path};
+
+/// A backup as it is listed. A damaged one has only its ID and the reason.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ListedBackup {
+    pub id: String,
+    pub held: bool,
+    pub damage: Option<String>,
+    /// The moment that it shows (RFC 3339).
+    pub created: Option<String>,
+    pub volume: Option<String>,
+    pub path: Option<String>,
+    /// Set if it has only the files that this backend held.
+    pub backend: Option<String>,
+    pub cid: Option<String>,
+    pub files: Option<u64>,
+    pub bytes: Option<u64>,
+    pub unreadable_files: Option<u64>,
+}
+
+/// The backups of a target, oldest first.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ListedBackups {
+    pub backups: Vec<ListedBackup>,
+}
+
+impl ListedBackups {
+    pub fn of(heads: Vec<Head>) -> Self {
+        let row = |Head { id, held, manifest, .. }| match manifest {
+            Err(reason) => {
+                ListedBackup { id, held, damage: Some(reason), ..ListedBackup::default() }
+            }
+            Ok(manifest) => ListedBackup {
+                id,
+                held,
+                damage: None,
+                created: Some(rfc3339(manifest.created)),
+                volume: Some(manifest.volume),
+                path: Some(manifest.path),
+                backend: manifest.backend,
+                cid: manifest.root.cid,
+                files: Some(manifest.files),
+                bytes: Some(manifest.bytes),
+                unreadable_files: Some(manifest.unreadable_files),
+            },
+        };
+        Self { backups: heads.into_iter().map(row).collect() }
+    }
+}
+
+/// A name in a backup.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct BackupFile {
+    /// Printable path from the directory that was backed up.
+    pub path: String,
+    /// The same path, percent-encoded.
+    pub href: String,
+    pub kind: String,
+    pub size: u64,
+    /// Modification time (RFC 3339).
+    pub modified: String,
+    pub cid: Option<String>,
+    /// The backends that held the content. Recorded only in a backup of one backend.
+    pub backends: Vec<String>,
+}
+
+impl BackupFile {
+    pub fn of(path: &[u8], entry: &Entry) -> Self {
+        Self {
+            path: printable_path(path),
+            href: path_in_url(path),
+            kind: entry.kind.as_str().to_owned(),
+            size: entry.size,
+            modified: rfc3339(entry.mtime),
+            cid: entry.cid.clone(),
+            backends: entry.backends.clone(),
+        }
+    }
+}
+
+/// A step of a [`Walk`].
+pub(crate) enum Visit {
+    /// An entry, whose name is `None` at the top. The entries of a directory follow it.
+    Entry(Option<Name>, Entry),
+    /// The rest of the current directory cannot be read. Its `Leave` follows.
+    Damage(String),
+    /// The end of a directory.
+    Leave(Entry),
+}
+
+struct OpenDirectory {
+    path: Vec<u8>,
+    entry: Entry,
+    /// `None` until the first entry is read.
+    listing: Option<Listing>,
+    is_damaged: bool,
+}
+
+/// A depth-first walk of a backup in name order.
+pub(crate) struct Walk {
+    top: Option<Entry>,
+    open: Vec<OpenDirectory>,
+    /// The path of the last step.
+    pub path: Vec<u8>,
+}
+
+impl Walk {
+    pub fn new(path: &[u8], top: Entry) -> Self {
+        Self { top: Some(top), open: Vec::new(), path: path.to_vec() }
+    }
+
+    fn visit(&mut self, name: Option<Name>, entry: Entry) -> Visit {
+        if entry.kind == FileKind::Directory {
+            let (path, entry) = (self.path.clone(), entry.clone());
+            self.open.push(OpenDirectory { path, entry, listing: None, is_damaged: false });
+        }
+        Visit::Entry(name, entry)
+    }
+
+    pub fn step(&mut self, browser: &mut Browser<'_>) -> Result<Option<Visit>, BackupError> {
+        if let Some(top) = self.top.take() {
+            return Ok(Some(self.visit(None, top)));
+        }
+        let Some(directory) = self.open.last_mut() else { return Ok(None) };
+        self.path.clone_from(&directory.path);
+        let next = match &mut directory.listing {
+            _ if directory.is_damaged => Ok(None),
+            Some(listing) => listing.next_entry(),
+            none => (browser.reader.listing(&directory.entry))
+                .and_then(|listing| none.insert(listing).next_entry()),
+        };
+        Ok(match catch_damage(next)? {
+            Ok(Some((name, entry))) => {
+                self.path = join(&self.path, name.as_bytes());
+                Some(self.visit(Some(name), entry))
+            }
+            Ok(None) => self.open.pop().map(|done| Visit::Leave(done.entry)),
+            Err(reason) => {
+                directory.is_damaged = true;
+                Some(Visit::Damage(reason))
+            }
+        })
+    }
+}
+
+/// Read access to the backups of a target, which keeps them from being pruned.
+pub(crate) struct Browser<'t> {
+    reader: Reader<'t>,
+    _lock: Option<Lock<'t>>,
+}
+
+impl<'t> Browser<'t> {
+    pub fn open(target: &'t Repository) -> Result<Self, BackupError> {
+        let lock = Lock::for_reading(target.store.as_ref())?;
+        Ok(Self { reader: Reader::new(target, Index::load(target, None, false)?)?, _lock: lock })
+    }
+
+    /// Returns the entry at a path, which has no leading or trailing slash.
+    pub fn find(&mut self, manifest: &Manifest, path: &[u8]) -> Result<Entry, BackupError> {
+        let mut entry = manifest.root.clone();
+        for wanted in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+            let missing = || {
+                let path = printable_path(path);
+                BackupError::NotFound(format!("the backup of {} has no {path}", manifest.path))
+            };
+            if entry.kind != FileKind::Directory {
+                return Err(missing());
+            }
+            let mut listing = self.reader.listing(&entry)?;
+            entry = loop {
+                let (name, child) = listing.next_entry()?.ok_or_else(missing)?;
+                if name.as_bytes() == wanted {
+                    break child;
+                }
+            };
+        }
+        Ok(entry)
+    }
+
+    /// Returns up to `limit` entries of the directory at `path` whose names follow `after`.
+    pub fn page(
+        &mut self,
+        (path, directory): (&[u8], &Entry),
+        after: &[u8],
+        limit: usize,
+    ) -> Result<Vec<BackupFile>, BackupError> {
+        let (mut listing, mut page) = (self.reader.listing(directory)?, Vec::new());
+        while page.len() < limit
+            && let Some((name, entry)) = listing.next_entry()?
+        {
+            if name.as_bytes() > after {
+                page.push(BackupFile::of(&join(path, name.as_bytes()), &entry));
+            }
+        }
+        Ok(page)
+    }
+
+    /// Passes each intact block of the files at or below `top` to `sink`, reading each part once.
+    /// Damage is not reported: the blocks that it affects are left out.
+    pub fn read_blocks(
+        &mut self,
+        top: &Entry,
+        sink: &mut dyn FnMut(Block) -> Result<(), BackupError>,
+        progress: Progress<'_>,
+    ) -> Result<(), BackupError> {
+        self.reader.index.db.execute_batch(
+            "CREATE TABLE wanted (cid BLOB PRIMARY KEY) WITHOUT ROWID;
+             CREATE INDEX blocks_by_part ON blocks (part);",
+        )?;
+        let (mut walk, mut files) = (Walk::new(b"", top.clone()), 0);
+        while let Some(visit) = walk.step(self)? {
+            let Visit::Entry(_, entry @ Entry { kind: FileKind::File, size: 1.., .. }) = visit
+            else {
+                continue;
+            };
+            files += 1;
+            progress("files listed", files, None)?;
+            let mut want =
+                |index: &Index, (Piece::Loaded { cid, .. } | Piece::Leaf { cid, .. })| {
+                    if inline_block(&cid).is_none() {
+                        let sql = "INSERT OR IGNORE INTO wanted VALUES (?)";
+                        index.db.prepare_cached(sql)?.execute([cid::bytes(&cid)])?;
+                    }
+                    Ok(())
+                };
+            let listed =
+                entry.node_cid().and_then(|id| self.reader.pieces(id, entry.size, &mut want));
+            if let Err(reason) = catch_damage(listed)? {
+                tracing::debug!(reason, "a file of a backup lacks blocks");
+            }
+        }
+        let mut bytes = 0;
+        for part in 0..self.reader.index.parts.len() {
+            let needed = "SELECT 1 FROM blocks JOIN wanted USING (cid) WHERE part = ?";
+            if !self.reader.index.db.prepare_cached(needed)?.exists(params![part as u32])? {
+                continue;
+            }
+            self.reader.read_part(part, &mut |index, block| {
+                let mut delete = index.db.prepare_cached("DELETE FROM wanted WHERE cid = ?")?;
+                if delete.execute([cid::bytes(&block.cid)])? == 0 {
+                    return Ok(());
+                }
+                bytes += block.data.len() as u64;
+                progress("bytes restored", bytes, None)?;
+                sink(block)
+            })?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,349 @@
+//! A schedule as `cairn.toml` and the API spell it, and the calculation of its next run.
+
+use std::path::Path;
+use std::time::Duration;
+
+use jiff::tz::TimeZone;
+use jiff::{ToSpan, civil};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::check::parse_sample;
+use super::codec::Compression;
+use super::retention::Retention;
+use super::store::Location;
+use crate::metadata::AUTOMATIC;
+use crate::types::input::duration::parse_duration;
+use crate::types::{Timestamp, printable};
+
+const DAY_S: u64 = 86_400;
+const MAX_NAME_BYTES: usize = 64;
+const MAX_INTERVAL_S: u64 = 3660 * DAY_S;
+
+/// The work of a schedule.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ScheduleTask {
+    /// Keep the state of the whole volume, inside the volume.
+    #[default]
+    Snapshot,
+    /// Back up a directory to a target.
+    Backup,
+    /// Read the archives of a target.
+    Verify,
+    /// Restore the newest backup into a temporary directory.
+    Drill,
+}
+
+impl ScheduleTask {
+    pub const ALL: [Self; 4] = [Self::Snapshot, Self::Backup, Self::Verify, Self::Drill];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Snapshot => "snapshot",
+            Self::Backup => "backup",
+            Self::Verify => "verify",
+            Self::Drill => "drill",
+        }
+    }
+
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let found =
+            Self::ALL.into_iter().find(|task| text.trim().eq_ignore_ascii_case(task.as_str()));
+        found.ok_or_else(|| "expected snapshot, backup, verify or drill".to_owned())
+    }
+}
+
+/// A task that runs at an interval while the volume is mounted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ScheduleSpec {
+    /// Letters, digits, `-` and `_`.
+    pub name: String,
+    pub task: ScheduleTask,
+    /// The interval, such as `15m` or `1d`.
+    pub every: String,
+    /// Local time of day (`02:30`), for an interval of whole days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<String>,
+    /// The directory to back up, from the volume's root (default: the root).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    /// Directory or backend URL of the backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// `zstd` (default), `gzip` or `none`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub compress: Option<Compression>,
+    /// Public age keys that the target is encrypted to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub encrypt_to: Vec<String>,
+    /// File with the target's private age key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<String>,
+    /// File with the target's passphrase.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub passphrase_file: Option<String>,
+    /// The share of the data that a verification reads, such as `5%` (default: all).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sample: Option<String>,
+    /// The directory that a drill restores into (default: the temporary directory).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scratch: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_last: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_hourly: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_daily: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_weekly: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_monthly: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_yearly: Option<u32>,
+    /// Keep all that are at most this much older than the newest, such as `30d`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_within: Option<String>,
+}
+
+/// The times at which a schedule runs.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Timing {
+    pub every: Duration,
+    pub at: Option<civil::Time>,
+}
+
+impl Timing {
+    /// Returns when the run after the one at `last` is due. With a time of day, a late run does not
+    /// shift the following ones.
+    pub fn after(self, last: Timestamp, zone: &TimeZone) -> Timestamp {
+        let every_s = self.every.as_secs().cast_signed();
+        let on_time = || {
+            let (at, last) = (self.at?, jiff::Timestamp::from_second(last.seconds).ok()?);
+            let slot = |day: civil::Date| day.to_datetime(at).to_zoned(zone.clone()).ok();
+            let day = last.to_zoned(zone.clone()).date();
+            let days = every_s / DAY_S.cast_signed() - i64::from(last < slot(day)?.timestamp());
+            Some(slot(day.checked_add(days.days()).ok()?)?.timestamp().as_second())
+        };
+        let seconds = on_time().unwrap_or_else(|| last.seconds.saturating_add(every_s));
+        Timestamp { seconds, nanoseconds: 0 }
+    }
+}
+
+fn parse_time_of_day(text: &str) -> Option<civil::Time> {
+    let (hour, minute) = text.trim().split_once(':').filter(|(_, minute)| minute.len() == 2)?;
+    civil::Time::new(hour.parse().ok()?, minute.parse().ok()?, 0, 0).ok()
+}
+
+impl ScheduleSpec {
+    /// Describes the task and its interval, as in `backup daily` or `verify every 7d`.
+    pub fn summary(&self) -> String {
+        let (task, interval) = (self.task.as_str(), self.every.trim().to_ascii_lowercase());
+        if interval.ends_with("ly") {
+            format!("{task} {interval}")
+        } else {
+            format!("{task} every {interval}")
+        }
+    }
+
+    pub fn timing(&self) -> Result<Timing, String> {
+        let every = match self.every.trim().to_ascii_lowercase().as_str() {
+            "hour" | "hourly" => Duration::from_hours(1),
+            "day" | "daily" => Duration::from_secs(DAY_S),
+            "week" | "weekly" => Duration::from_secs(7 * DAY_S),
+            "month" | "monthly" => Duration::from_secs(30 * DAY_S),
+            _ => parse_duration(&self.every).map_err(|cause| format!("every: {cause}"))?,
+        };
+        if !(1..=MAX_INTERVAL_S).contains(&every.as_secs()) {
+            return Err("every: use an interval from 1 second to 10 years".into());
+        }
+        let Some(text) = &self.at else { return Ok(Timing { every, at: None }) };
+        let at = parse_time_of_day(text).ok_or_else(|| {
+            format!("at: `{}` is not a time of day; use 24 hours, as in 02:30", printable(text))
+        })?;
+        if !every.as_secs().is_multiple_of(DAY_S) {
+            return Err(
+                "at: a time of day needs an interval of whole days, such as 1d or 30d".into()
+            );
+        }
+        Ok(Timing { every, at: Some(at) })
+    }
+
+    pub fn retention(&self) -> Result<Retention, String> {
+        let count = |key: &str, value: Option<u32>| match value {
+            Some(0) => Err(format!("{key}: use at least 1, or leave it out")),
+            value => Ok(value.unwrap_or(0)),
+        };
+        let within = self.keep_within.as_deref().map(parse_duration).transpose();
+        Ok(Retention {
+            last: count("keep_last", self.keep_last)?,
+            hourly: count("keep_hourly", self.keep_hourly)?,
+            daily: count("keep_daily", self.keep_daily)?,
+            weekly: count("keep_weekly", self.keep_weekly)?,
+            monthly: count("keep_monthly", self.keep_monthly)?,
+            yearly: count("keep_yearly", self.keep_yearly)?,
+            within: within.map_err(|cause| format!("keep_within: {cause}"))?,
+        })
+    }
+
+    /// Returns the target. A relative path is refused, because a daemon has no working directory.
+    pub fn location(&self) -> Result<Location, String> {
+        let task = self.task.as_str();
+        let text = self.target.as_deref().map(str::trim).filter(|text| !text.is_empty());
+        let text = text.ok_or_else(|| format!("target: a {task} schedule needs one"))?;
+        if !text.starts_with('/') && !text.contains("://") {
+            return Err("target: use an absolute path or a backend URL".into());
+        }
+        Location::parse(text).map_err(|error| format!("target: {error}"))
+    }
+
+    /// Returns the share of the data that a verification reads.
+    pub fn fraction(&self) -> Result<f64, String> {
+        let fraction = self.sample.as_deref().map_or(Ok(1.0), parse_sample);
+        fraction.map_err(|cause| format!("sample: {cause}"))
+    }
+
+    /// Returns the directory as manifests record it.
+    pub fn source_path(&self) -> String {
+        let parts = self.path.as_deref().unwrap_or_default().split('/');
+        let parts: Vec<&str> = parts.filter(|part| !matches!(*part, "" | ".")).collect();
+        format!("/{}", parts.join("/"))
+    }
+
+    /// Checks everything that needs neither the volume nor the target. A message starts with the
+    /// key that it is about.
+    pub fn check(&self) -> Result<(), String> {
+        use ScheduleTask::{Backup, Drill, Snapshot, Verify};
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+        if !(1..=MAX_NAME_BYTES).contains(&self.name.len())
+            || !self.name.chars().all(is_plain)
+            || self.name.starts_with('-')
+        {
+            return Err(format!("name: use 1 to {MAX_NAME_BYTES} letters, digits, `-` and `_`"));
+        }
+        if self.name == AUTOMATIC {
+            return Err(format!("name: `{AUTOMATIC}` is reserved for automatic restore points"));
+        }
+        self.timing()?;
+        self.fraction()?;
+        let has_rules = self.retention()? != Retention::default();
+        let files = [
+            ("identity", &self.identity),
+            ("passphrase_file", &self.passphrase_file),
+            ("scratch", &self.scratch),
+        ];
+        for (key, path) in files {
+            if path.as_ref().is_some_and(|path| !Path::new(path).is_absolute()) {
+                return Err(format!("{key}: use the absolute path of a file or directory"));
+            }
+        }
+        let with_target = [Backup, Verify, Drill];
+        let uses: [(&str, bool, &[ScheduleTask]); 9] = [
+            ("path", self.path.is_some(), &[Backup, Drill]),
+            ("target", self.target.is_some(), &with_target),
+            ("compress", self.compress.is_some(), &[Backup]),
+            ("encrypt_to", !self.encrypt_to.is_empty(), &with_target),
+            ("identity", self.identity.is_some(), &with_target),
+            ("passphrase_file", self.passphrase_file.is_some(), &with_target),
+            ("sample", self.sample.is_some(), &[Verify]),
+            ("scratch", self.scratch.is_some(), &[Drill]),
+            ("keep", has_rules, &[Snapshot, Backup]),
+        ];
+        if let Some((key, ..)) = uses.iter().find(|(_, set, by)| *set && !by.contains(&self.task)) {
+            return Err(format!("{key}: a {} schedule has no such setting", self.task.as_str()));
+        }
+        if self.task != Snapshot {
+            self.location()?;
+        }
+        self.check_keys(has_rules)
+    }
+
+    fn check_keys(&self, has_rules: bool) -> Result<(), String> {
+        if self.encrypt_to.iter().any(|key| !key.trim().starts_with("age1")) {
+            // The text is not repeated, because it may be a private key.
+            return Err("encrypt_to: expected an age public key (age1…)".into());
+        }
+        let has_public_key = !self.encrypt_to.is_empty();
+        if self.passphrase_file.is_some() && (has_public_key || self.identity.is_some()) {
+            return Err("passphrase_file: give either a passphrase or age keys, not both".into());
+        }
+        let reads = has_rules || self.task != ScheduleTask::Backup;
+        if reads && has_public_key && self.identity.is_none() {
+            return Err("identity: pruning, verifying and drills need the private key".into());
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec(text: &str) -> ScheduleSpec {
+        toml::from_str(&format!("name = 'n'\n{}", text.replace("; ", "\n"))).unwrap()
+    }
+
+    fn next(every: &str, at: &str, last: &str, zone: &TimeZone) -> String {
+        let timing = spec(&format!("task = 'snapshot'; every = '{every}'; at = '{at}'")).timing();
+        let seconds = last.parse::<jiff::Timestamp>().unwrap().as_second();
+        let next = timing.unwrap().after(Timestamp { seconds, nanoseconds: 0 }, zone);
+        jiff::Timestamp::from_second(next.seconds).unwrap().to_string()
+    }
+
+    #[test]
+    fn summary_reads_well_for_each_spelling_of_an_interval() {
+        for (every, summary) in [
+            ("Daily", "snapshot daily"),
+            ("day", "snapshot every day"),
+            ("6h", "snapshot every 6h"),
+        ] {
+            assert_eq!(spec(&format!("task = 'snapshot'; every = '{every}'")).summary(), summary);
+        }
+    }
+
+    #[test]
+    fn late_run_does_not_shift_the_time_of_day() {
+        let utc = TimeZone::UTC;
+        assert_eq!(next("daily", "2:30", "2026-01-05T02:30:00Z", &utc), "2026-01-06T02:30:00Z");
+        assert_eq!(next("1d", "02:30", "2026-01-05T23:00:00Z", &utc), "2026-01-06T02:30:00Z");
+        assert_eq!(next("1d", "02:30", "2026-01-06T01:00:00Z", &utc), "2026-01-06T02:30:00Z");
+        assert_eq!(next("7d", "02:30", "2026-01-05T02:30:09Z", &utc), "2026-01-12T02:30:00Z");
+    }
+
+    #[test]
+    fn daylight_saving_neither_skips_nor_repeats_a_run() {
+        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        assert_eq!(next("1d", "02:30", "2026-03-28T01:30:00Z", &zone), "2026-03-29T01:30:00Z");
+        assert_eq!(next("1d", "02:30", "2026-03-29T01:30:00Z", &zone), "2026-03-30T00:30:00Z");
+        assert_eq!(next("1d", "02:30", "2026-10-25T00:30:00Z", &zone), "2026-10-26T01:30:00Z");
+    }
+
+    #[test]
+    fn invalid_schedule_names_its_key() {
+        for (text, key) in [
+            ("task = 'snapshot'; every = '5'", "every"),
+            ("task = 'snapshot'; every = '0s'", "every"),
+            ("task = 'snapshot'; every = '6h'; at = '02:00'", "at"),
+            ("task = 'snapshot'; every = '1d'; at = '2pm'", "at"),
+            ("task = 'snapshot'; every = '1d'; target = '/b'", "target"),
+            ("task = 'snapshot'; every = '1d'; keep_last = 0", "keep_last"),
+            ("task = 'backup'; every = '1d'", "target"),
+            ("task = 'backup'; every = '1d'; target = 'usb'", "target"),
+            (
+                "task = 'backup'; every = '1d'; target = '/b'; encrypt_to = ['AGE-SECRET']",
+                "encrypt_to",
+            ),
+            (
+                "task = 'backup'; every = '1d'; target = '/b'; encrypt_to = ['age1']; keep_last = 1",
+                "identity",
+            ),
+            ("task = 'verify'; every = '1d'; target = '/b'; sample = '5'", "sample"),
+            ("task = 'drill'; every = '1d'; target = '/b'; keep_daily = 1", "keep"),
+        ] {
+            let error = spec(text).check().unwrap_err();
+            assert!(error.starts_with(&format!("{key}: ")), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! `cairn versions`, `cairn diff` and `cairn restore`: go back to an earlier state.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+
+use super::client::Target;
+use super::output::{Output, or_dash, shell_word};
+use super::table::Table;
+use crate::protocol::failure::{ErrorCode, Failure, usage};
+use crate::protocol::operations::restore_points::{
+    ChangeKind, ChangedPath, CompareTrees, ListVersions, MAX_CHANGES, Moment, PathVersion,
+    RestorePath, RestoredPath,
+};
+use crate::types::input::duration::format_duration;
+use crate::types::input::time::local_time;
+use crate::types::{ByteSize, counted, grouped};
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn versions ~/data/thesis.tex\n  cairn versions ~/data     (every restore point and snapshot)\n\nThe path need not exist any more. Pass a name from the column AT to `cairn restore` or `cairn diff`."
+)]
+pub(super) struct Versions {
+    /// Path in a mount (with --volume, relative to the volume root) [default: the root].
+    path: Option<PathBuf>,
+    #[arg(from_global)]
+    volume: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn diff 2h now ~/data\n  cairn diff before-upgrade daily-17 ~/data/thesis\n\n+ is added, - removed, M modified, and A has other attributes. A time without an offset is in UTC."
+)]
+pub(super) struct Diff {
+    /// A time (2h, 2026-11-22T08:00Z), or the name of a restore point or snapshot.
+    from: String,
+    /// The same for the later side, or `now`.
+    to: String,
+    /// Path in a mount (with --volume, relative to the volume root) [default: the root].
+    path: Option<PathBuf>,
+    /// Maximum number of paths to list.
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_CHANGES)))]
+    limit: u32,
+    #[arg(from_global)]
+    volume: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn restore ~/data/thesis     (it was deleted)\n  cairn restore ~/data/thesis.tex --at 2h --to ~/data/thesis-old.tex\n  cairn restore ~/data --at '2026-11-22 09:00 +01:00' --delete\n\nWithout --to, files that differ are replaced. A restore point of the current state is created first, so that this can be undone. `cairn diff TIME now PATH` shows what would change."
+)]
+pub(super) struct Restore {
+    /// Path in a mount (with --volume, relative to the volume root); need not exist any more.
+    path: PathBuf,
+    /// A time, or the name of a restore point or snapshot [default: the last one that has the path].
+    #[arg(long, value_name = "TIME|NAME")]
+    at: Option<String>,
+    /// Restore to this new path in the same volume, and replace nothing.
+    #[arg(long, value_name = "DEST")]
+    to: Option<PathBuf>,
+    /// Also delete the files that did not exist then.
+    #[arg(long, conflicts_with = "to", requires = "at")]
+    delete: bool,
+    #[arg(from_global)]
+    volume: Option<PathBuf>,
+}
+
+fn locate(path: Option<&Path>, volume: Option<PathBuf>) -> Result<(Target, Vec<u8>), Failure> {
+    match path {
+        Some(path) => Target::of_path_in(path, volume),
+        None => Ok((Target::of_volume(volume)?, Vec::new())),
+    }
+}
+
+fn describe(moment: &Moment) -> String {
+    format!("{} ({})", local_time(&moment.time), moment.name)
+}
+
+fn version_row(version: &PathVersion) -> Vec<String> {
+    let content = match (&version.cid, version.kind.as_str()) {
+        (Some(_), _) if !version.restorable => "no longer stored",
+        (Some(cid), _) => cid,
+        (None, "file") => "empty",
+        (None, kind) => kind,
+    };
+    vec![
+        version.at.name.clone(),
+        local_time(&version.at.time),
+        or_dash(version.modified.as_deref().map(local_time)),
+        or_dash(version.size.map(ByteSize)),
+        content.to_owned(),
+    ]
+}
+
+pub(super) fn versions(arguments: Versions, output: &Output) -> Result<(), Failure> {
+    let (target, path) = locate(arguments.path.as_deref(), arguments.volume)?;
+    let found = target.call(&ListVersions { path }, output)?;
+    let mut table = Table::new(&["AT", "TIME", "MODIFIED", "SIZE", "CONTENT"]).right_align(&[3]);
+    found.versions.iter().for_each(|version| table.row(version_row(version)));
+    output.lines(&found, &table.lines());
+    if found.interval_s == 0 {
+        output.note(
+            "automatic restore points are off; turn them on with `cairn config set \
+             restore_points.interval_s=5m`",
+        );
+    } else if found.versions.len() == 1 {
+        let interval = format_duration(Duration::from_secs(found.interval_s));
+        output.note(&format!("no earlier version; restore points are {interval} apart"));
+    }
+    Ok(())
+}
+
+fn change_line(changed: &ChangedPath) -> String {
+    let mark = match changed.change {
+        ChangeKind::Added => '+',
+        ChangeKind::Removed => '-',
+        ChangeKind::Modified => 'M',
+        ChangeKind::Attributes => 'A',
+    };
+    format!("{mark} {}", changed.path)
+}
+
+pub(super) fn diff(arguments: Diff, output: &Output) -> Result<(), Failure> {
+    let Diff { from, to, path, limit, volume } = arguments;
+    // A snapshot may be named like a directory, so a bare name is a path only if nothing else
+    // selects a volume.
+    let is_path = || to.contains('/') || Target::of_volume(volume.clone()).is_err();
+    if path.is_none() && Path::new(&to).exists() && is_path() {
+        return Err(usage(format!(
+            "the second time is missing\nhint: run `cairn diff {} now {}`",
+            shell_word(&from),
+            shell_word(&to)
+        )));
+    }
+    let (target, path) = locate(path.as_deref(), volume)?;
+    let found = target.call(&CompareTrees { from, to, path, limit }, output)?;
+    output.lines(&found, &found.changes.iter().map(change_line).collect::<Vec<_>>());
+    let [added, removed, modified, attributes] =
+        [found.added, found.removed, found.modified, found.attributes].map(grouped);
+    output.note(&format!(
+        "from {} to {}: {added} added, {removed} removed, {modified} modified, {attributes} with \
+         other attributes",
+        describe(&found.from),
+        describe(&found.to)
+    ));
+    if found.added + found.removed + found.modified + found.attributes > u64::from(limit) {
+        output.note("not all of them are listed; raise --limit, or name a subdirectory");
+    }
+    Ok(())
+}
+
+/// Describes a restore, except for how to undo it.
+pub(super) fn restored_lines(done: &RestoredPath) -> Vec<String> {
+    let (path, from) = (&done.path, describe(&done.from));
+    let is_unchanged = done.files + done.directories + done.removed + done.lost_files == 0;
+    let mut lines = vec![if is_unchanged && done.blocked == 0 {
+        format!("{path} already has every file that it had at {from}.")
+    } else {
+        let files = counted(done.files, "file", "files");
+        format!("Restored {path} as of {from}: {files}, {}.", ByteSize(done.bytes))
+    }];
+    let counts = [
+        (done.replaced, "Replaced", "existing file", "existing files", ""),
+        (done.removed, "Deleted", "newer name", "newer names", ""),
+        (done.kept, "Kept", "newer name", "newer names", "; --delete removes them"),
+        (
+            done.blocked,
+            "Kept",
+            "directory",
+            "directories",
+            " in place of a file; --delete replaces them",
+        ),
+    ];
+    for (count, verb, one, many, rest) in counts.into_iter().filter(|(count, ..)| *count > 0) {
+        lines.push(format!("{verb} {}{rest}.", counted(count, one, many)));
+    }
+    lines
+}
+
+/// Fails if a restore had to leave out files.
+pub(super) fn restore_outcome(done: &RestoredPath) -> Result<(), Failure> {
+    if done.lost_files == 0 {
+        return Ok(());
+    }
+    let text = format!(
+        "the content of {} is no longer stored; everything else was restored\n  {}\nhint: look for \
+         them in a backup",
+        counted(done.lost_files, "file", "files"),
+        done.lost.join("\n  ")
+    );
+    Err(Failure::new(ErrorCode::Damaged, text))
+}
+
+/// Resolves a second path argument, which must be in the same volume as the first.
+pub(super) fn destination(
+    source: &Target,
+    to: Option<&Path>,
+    volume: Option<PathBuf>,
+) -> Result<Option<Vec<u8>>, Failure> {
+    let Some(to) = to else { return Ok(None) };
+    let (target, to) = Target::of_path_in(to, volume)?;
+    if target.volume() != source.volume() {
+        return Err(usage("the destination must be in the same volume; copy it from there"));
+    }
+    Ok(Some(to))
+}
+
+pub(super) fn restore(arguments: Restore, output: &Output) -> Result<(), Failure> {
+    let Restore { path: typed, at, to, delete, volume } = arguments;
+    let (target, path) = Target::of_path_in(&typed, volume.clone())?;
+    let to = destination(&target, to.as_deref(), volume.clone())?;
+    let done = target.call(&RestorePath { path, at, to, delete }, output)?;
+    let mut lines = restored_lines(&done);
+    if let Some(undo) = done.undo.as_ref().filter(|_| done.replaced + done.removed > 0) {
+        let word = |path: &Path| shell_word(&path.to_string_lossy());
+        let volume = volume.map(|dir| format!(" --volume {}", word(&dir))).unwrap_or_default();
+        lines.push(format!(
+            "To undo this: cairn restore {} --at {undo} --delete{volume}",
+            word(&typed)
+        ));
+    }
+    output.lines(&done, &lines);
+    restore_outcome(&done)
+}

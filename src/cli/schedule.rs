@@ -1,0 +1,268 @@
+//! `cairn schedule`: scheduled snapshots, backups, verifications and drills.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use super::args::target::MountOrVolume;
+use super::backup::args::{CompressionArgument, KeepArguments, PASSPHRASE_VARIABLE};
+use super::client::Target;
+use super::output::{Output, or_dash};
+use super::table::Table;
+use crate::archive::backup::Location;
+use crate::archive::backup::retention::Retention;
+use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use crate::backends::{BackendSpec, public_warning};
+use crate::protocol::failure::{ErrorCode, Failure, usage};
+use crate::protocol::operations::schedule::{
+    ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, SetSchedule,
+};
+use crate::types::input::duration::format_duration;
+use crate::types::input::time::local_time;
+use crate::types::{ByteSize, counted, printable};
+use crate::volume::file_names::printable_once;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ScheduleVerb {
+    /// Add a schedule to cairn.toml. It runs while the volume is mounted.
+    #[command(
+        after_help = "Examples:\n  cairn schedule add hourly snapshot --every 1h --keep-hourly 48 --keep-daily 30 ~/data\n  cairn schedule add nightly backup --every 1d --at 02:30 --to /mnt/usb/backups --keep-daily 7 ~/data\n  cairn schedule add check verify --every 7d --from /mnt/usb/backups --sample 5% ~/data\n  cairn schedule add practice drill --every 30d --from /mnt/usb/backups ~/data"
+    )]
+    Add(Box<Add>),
+    /// List the schedules with their last and next runs.
+    Ls {
+        #[command(flatten)]
+        target: MountOrVolume,
+    },
+    /// Show the runs of a schedule: time, size, duration and result.
+    History(Named),
+    /// Run a schedule now, and wait for it.
+    Run(Named),
+    /// Remove a schedule. Its snapshots and backups stay.
+    Rm(Named),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Named {
+    /// Name of the schedule.
+    name: String,
+    #[command(flatten)]
+    target: MountOrVolume,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Add {
+    /// Name of the schedule: letters, digits, `-` and `_`.
+    name: String,
+    /// The work: snapshot (of the whole volume), backup, verify or drill.
+    #[arg(value_parser = ScheduleTask::parse)]
+    task: ScheduleTask,
+    #[command(flatten)]
+    volume_argument: MountOrVolume,
+    /// Interval, such as 15m or 1d.
+    #[arg(long, value_name = "DURATION")]
+    every: String,
+    /// Local time of day, for an interval of whole days.
+    #[arg(long, value_name = "HH:MM")]
+    at: Option<String>,
+    /// Replace the schedule if it exists.
+    #[arg(long)]
+    replace: bool,
+    /// Directory or backend URL of the backups.
+    #[arg(long, visible_alias = "from", value_name = "TARGET")]
+    to: Option<String>,
+    /// Directory to back up, relative to the volume root [default: MOUNT, else the root].
+    #[arg(long, value_name = "DIR")]
+    path: Option<PathBuf>,
+    /// Compression of a backup's new parts [default: zstd].
+    #[arg(long, value_name = "METHOD", ignore_case = true)]
+    compress: Option<CompressionArgument>,
+    /// Verify only this share of the file data, such as 5%.
+    #[arg(long, value_name = "PERCENT")]
+    sample: Option<String>,
+    /// Directory with free space for a drill [default: the daemon's $TMPDIR, else /tmp].
+    #[arg(long, value_name = "DIR")]
+    scratch: Option<PathBuf>,
+    /// Public age key that the target is encrypted to; can be repeated.
+    #[arg(long, value_name = "AGE_RECIPIENT", help_heading = "Encryption")]
+    encrypt_to: Vec<String>,
+    /// File with the private age key, which pruning, verifying and drills need.
+    #[arg(long, value_name = "FILE", help_heading = "Encryption")]
+    identity: Option<PathBuf>,
+    /// File whose first line is the target's passphrase.
+    #[arg(long, value_name = "FILE", help_heading = "Encryption")]
+    passphrase_file: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "Retention (default: keep everything)")]
+    keep: KeepArguments,
+}
+
+fn text_of(bytes: Vec<u8>) -> Result<String, Failure> {
+    String::from_utf8(bytes).map_err(|_| usage("a path in cairn.toml must be valid UTF-8"))
+}
+
+fn absolute(path: Option<PathBuf>) -> Result<Option<String>, Failure> {
+    let path = path.map(std::path::absolute).transpose().map_err(usage)?;
+    path.map(|path| text_of(path.into_os_string().into_encoded_bytes())).transpose()
+}
+
+fn add(arguments: Add, output: &Output) -> Result<(), Failure> {
+    let MountOrVolume { mountpoint, volume } = arguments.volume_argument;
+    let target = Target::of_volume_or_path(mountpoint.clone(), volume)?;
+    let path = match (arguments.path, mountpoint) {
+        (Some(path), _) => Target::of_path_in(&path, Some(target.volume().to_owned()))?.1,
+        (None, Some(dir)) => Target::of_path(&dir)?.1,
+        (None, None) => Vec::new(),
+    };
+    let has_keys = !arguments.encrypt_to.is_empty()
+        || arguments.identity.is_some()
+        || arguments.passphrase_file.is_some();
+    if !has_keys && arguments.to.is_some() && std::env::var_os(PASSPHRASE_VARIABLE).is_some() {
+        return Err(usage(format!(
+            "a schedule cannot use {PASSPHRASE_VARIABLE}, so its backups would not be encrypted\n\
+             hint: pass --passphrase-file FILE, or unset the variable"
+        )));
+    }
+    let location = match arguments.to.as_deref().map(Location::parse).transpose()? {
+        Some(Location::Directory(path)) => absolute(Some(path))?,
+        Some(Location::Backend(url)) => {
+            let warning = public_warning(&BackendSpec::parse(&url, &[]).map_err(usage)?);
+            warning.iter().filter(|_| !has_keys).for_each(|warning| output.note(warning));
+            Some(url)
+        }
+        None => None,
+    };
+    let rules = arguments.keep.retention();
+    let count = |count: u32| (count > 0).then_some(count);
+    let schedule = ScheduleSpec {
+        name: arguments.name,
+        task: arguments.task,
+        every: arguments.every,
+        at: arguments.at,
+        path: (!path.is_empty()).then(|| text_of([b"/", &path[..]].concat())).transpose()?,
+        target: location,
+        compress: arguments.compress.map(Into::into),
+        encrypt_to: arguments.encrypt_to,
+        identity: absolute(arguments.identity)?,
+        passphrase_file: absolute(arguments.passphrase_file)?,
+        sample: arguments.sample,
+        scratch: absolute(arguments.scratch)?,
+        keep_last: count(rules.last),
+        keep_hourly: count(rules.hourly),
+        keep_daily: count(rules.daily),
+        keep_weekly: count(rules.weekly),
+        keep_monthly: count(rules.monthly),
+        keep_yearly: count(rules.yearly),
+        keep_within: rules.within.map(|age| humantime::format_duration(age).to_string()),
+    };
+    let added = target.call(&SetSchedule { schedule, replace: arguments.replace }, output)?;
+    let (name, next) = (&added.schedule.name, local_time(&added.next));
+    output.sentence(&added, &format!("Saved schedule \"{name}\". Its next run is at {next}."));
+    if target.mountpoint().is_none() {
+        output.note("schedules run only while the volume is mounted");
+    }
+    let makes_copies = matches!(arguments.task, ScheduleTask::Snapshot | ScheduleTask::Backup);
+    if makes_copies && rules == Retention::default() {
+        output.note("it has no --keep rule, so nothing that it creates expires");
+    }
+    Ok(())
+}
+
+fn table(schedules: &[ScheduleStatus]) -> Vec<String> {
+    let mut table =
+        Table::new(&["NAME", "TASK", "EVERY", "LAST RUN", "RESULT", "NEXT RUN", "TARGET"]);
+    for status in schedules {
+        let (spec, last) = (&status.schedule, status.history.last());
+        let at = spec.at.as_ref().map(|at| format!(" at {at}")).unwrap_or_default();
+        let next = status.running.as_ref().map_or_else(
+            || local_time(&status.next),
+            |run| match run.total.and_then(|total| (run.done * 100).checked_div(total)) {
+                Some(percent) => format!("running ({percent} %)"),
+                None => "running".to_owned(),
+            },
+        );
+        table.row(vec![
+            spec.name.clone(),
+            spec.task.as_str().into(),
+            printable(&format!("{}{at}", spec.every)),
+            or_dash(last.map(|run| local_time(&run.started))),
+            or_dash(last.map(|run| run.result.as_str())),
+            next,
+            spec.location().map_or_else(|_| "-".into(), |target| target.to_string()),
+        ]);
+    }
+    let problems = schedules.iter().filter_map(|status| status.problem.as_deref());
+    let problems = problems.map(|problem| format!("Warning: {}", printable_once(problem)));
+    table.lines().into_iter().chain(problems).collect()
+}
+
+fn duration(run: &ScheduleRun) -> String {
+    match run.duration_ms {
+        ms @ ..1000 => format!("{ms}ms"),
+        ms => format_duration(Duration::from_millis(ms)),
+    }
+}
+
+fn history(status: &ScheduleStatus) -> Vec<String> {
+    if status.history.is_empty() {
+        return vec![format!("No runs yet. The first is at {}.", local_time(&status.next))];
+    }
+    let headers = ["STARTED", "DURATION", "SIZE", "WRITTEN", "RESULT", "DETAIL"];
+    let mut table = Table::new(&headers).right_align(&[1, 2, 3]);
+    for run in &status.history {
+        table.row(vec![
+            local_time(&run.started),
+            duration(run),
+            ByteSize(run.bytes).to_string(),
+            ByteSize(run.written_bytes).to_string(),
+            run.result.as_str().into(),
+            printable_once(&run.detail),
+        ]);
+    }
+    table.lines()
+}
+
+pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<(), Failure> {
+    let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
+    match verb {
+        ScheduleVerb::Add(arguments) => add(*arguments, output)?,
+        ScheduleVerb::Ls { target } => {
+            let list = find(target)?.call(&ListSchedules {}, output)?;
+            if list.schedules.is_empty() {
+                output.lines(&list, &[]);
+                output.note("no schedules; add one with `cairn schedule add`");
+            } else {
+                output.lines(&list, &table(&list.schedules));
+            }
+        }
+        ScheduleVerb::History(Named { name, target }) => {
+            let all = find(target)?.call(&ListSchedules {}, output)?.schedules;
+            let status =
+                all.iter().find(|one| one.schedule.name == name.trim()).ok_or_else(|| {
+                    let name = printable(&name);
+                    let text =
+                        format!("there is no schedule `{name}`; `cairn schedule ls` lists them");
+                    Failure::new(ErrorCode::NotFound, text)
+                })?;
+            output.lines(status, &history(status));
+        }
+        ScheduleVerb::Run(Named { name, target }) => {
+            let run = find(target)?.call(&RunSchedule { name }, output)?;
+            let (detail, size) = (printable_once(&run.detail), ByteSize(run.bytes));
+            let text = match run.result {
+                RunResult::Skipped => format!("Nothing has changed since {detail}."),
+                _ => format!("Finished in {}: {detail} ({size}).", duration(&run)),
+            };
+            output.sentence(&run, &text);
+        }
+        ScheduleVerb::Rm(Named { name, target }) => {
+            let done = find(target)?.call(&RemoveSchedule { name }, output)?;
+            output.sentence(&done, &format!("Removed schedule \"{}\".", done.removed));
+            if done.snapshots > 0 {
+                let snapshots = counted(done.snapshots, "snapshot stays", "snapshots stay");
+                output.note(&format!("its {snapshots} until `cairn snapshot rm`"));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,71 @@
+//! Writes `[[schedules]]` entries, and the setting of a new volume, into `cairn.toml`.
+
+use std::path::Path;
+
+use toml_edit::{ArrayOfTables, DocumentMut, Item};
+
+use super::sections::{NEW_VOLUME, RESTORE_POINTS};
+use crate::archive::backup::schedule::ScheduleSpec;
+use crate::config::error::ConfigError;
+use crate::config::sections::Config;
+
+const SECTION: &str = "schedules";
+
+fn invalid(volume: &Path, reason: &dyn std::fmt::Display) -> ConfigError {
+    ConfigError::Invalid { path: Config::path(volume), reason: reason.to_string() }
+}
+
+fn parse(volume: &Path, text: &str) -> Result<DocumentMut, ConfigError> {
+    text.parse().map_err(|error: toml_edit::TomlError| invalid(volume, &error))
+}
+
+impl Config {
+    /// Turns automatic restore points on.
+    pub(crate) fn enable_restore_points(volume: &Path) -> Result<(), ConfigError> {
+        let mut section = parse(volume, &format!("\n{NEW_VOLUME}"))?;
+        Self::edit(volume, |document| {
+            if let Some(Item::Table(mut table)) = section.remove(RESTORE_POINTS) {
+                table.set_position(None);
+                document[RESTORE_POINTS] = Item::Table(table);
+            }
+        })
+    }
+
+    /// Adds or replaces the schedule `name`, or removes it if `spec` is `None`.
+    pub(crate) fn set_schedule(
+        volume: &Path,
+        name: &str,
+        spec: Option<&ScheduleSpec>,
+    ) -> Result<(), ConfigError> {
+        let text = spec.map(toml::to_string).transpose().map_err(|e| invalid(volume, &e))?;
+        let new = text.map(|text| parse(volume, &text)).transpose()?;
+        Self::edit_checked(volume, |document| {
+            let item = document.remove(SECTION).unwrap_or_else(|| ArrayOfTables::new().into());
+            let mut tables = match item.into_array_of_tables() {
+                Ok(tables) => tables,
+                Err(item) if item.as_array().is_some_and(toml_edit::Array::is_empty) => {
+                    ArrayOfTables::new()
+                }
+                Err(_) => return Err(invalid(volume, &"start each entry with [[schedules]]")),
+            };
+            let has_name =
+                |table: &toml_edit::Table| table.get("name").and_then(Item::as_str) == Some(name);
+            if let Some(new) = &new {
+                if !tables.iter().any(has_name) {
+                    tables.push(new.iter().map(|(key, value)| (key, value.clone())).collect());
+                }
+                for table in tables.iter_mut().filter(|table| has_name(table)) {
+                    // Keys are changed one by one, which keeps the comments above them.
+                    table.retain(|key, _| new.contains_key(key));
+                    new.iter().for_each(|(key, value)| table[key] = value.clone());
+                }
+            } else {
+                tables.retain(|table| !has_name(table));
+            }
+            if !tables.is_empty() {
+                document[SECTION] = Item::ArrayOfTables(tables);
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,51 @@
+//! `[restore_points]` and `[backup]`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::printable;
+
+pub(in crate::config) const RESTORE_POINTS: &str = "restore_points";
+pub(in crate::config) const BACKUP: &str = "backup";
+
+/// The text that a new volume's `cairn.toml` gets in addition to the template. The setting defaults
+/// to off, so that an existing volume keeps its format and its use of space.
+pub(in crate::config) const NEW_VOLUME: &str = "\
+[restore_points]
+# While files change, the state of the volume is kept at this interval for an hour, and then hourly
+# for replication.collect_grace_s. See `cairn versions`. 0 turns restore points off.
+interval_s = 300
+";
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct RestorePointsConfig {
+    interval_s: u64,
+}
+
+impl RestorePointsConfig {
+    /// Returns the time between automatic restore points, or `None` if they are off.
+    pub fn interval(self) -> Option<Duration> {
+        (self.interval_s > 0).then(|| Duration::from_secs(self.interval_s))
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct BackupConfig {
+    /// The directories in which HTTP clients may name backup targets.
+    pub folders: Vec<String>,
+}
+
+impl BackupConfig {
+    pub(in crate::config) fn check(&self) -> Result<(), String> {
+        match self.folders.iter().find(|folder| !Path::new(folder).is_absolute()) {
+            Some(folder) => {
+                Err(format!("{BACKUP}.folders: `{}` is not an absolute path", printable(folder)))
+            }
+            None => Ok(()),
+        }
+    }
+}

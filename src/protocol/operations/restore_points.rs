@@ -1,0 +1,180 @@
+//! Requests and responses of `cairn versions`, `cairn diff` and `cairn restore`.
+//!
+//! A *moment* in a request is a time, the name of a restore point or a snapshot, or `now`.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::protocol::failure::{Failure, usage};
+use crate::protocol::request::Request;
+
+/// The largest [`CompareTrees::limit`].
+pub(crate) const MAX_CHANGES: u32 = 200_000;
+
+/// Lists the earlier versions of a path.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListVersions {
+    pub path: Vec<u8>,
+}
+
+impl Request for ListVersions {
+    const NAME: &'static str = "versions";
+    type Response = Versions;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Lists the paths that differ between two moments.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CompareTrees {
+    pub from: String,
+    pub to: String,
+    pub path: Vec<u8>,
+    /// Maximum number of changes to list. All are counted.
+    pub limit: u32,
+}
+
+impl Request for CompareTrees {
+    const NAME: &'static str = "diff";
+    type Response = Differences;
+
+    fn validate(&self) -> Result<(), Failure> {
+        if self.limit > MAX_CHANGES {
+            return Err(usage(format!("the limit can be at most {MAX_CHANGES}")));
+        }
+        Ok(())
+    }
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Restores a path as it was at a moment.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RestorePath {
+    pub path: Vec<u8>,
+    /// If `None`, the path must be deleted, and its last version is restored.
+    pub at: Option<String>,
+    /// A destination that does not exist. If `None`, the path is restored in place.
+    pub to: Option<Vec<u8>>,
+    /// In place, also remove the names that did not exist then.
+    pub delete: bool,
+}
+
+impl Request for RestorePath {
+    const NAME: &'static str = "restore";
+    type Response = RestoredPath;
+
+    fn validate(&self) -> Result<(), Failure> {
+        if self.delete && self.to.is_some() {
+            return Err(usage("delete applies only to a restore in place; omit the destination"));
+        }
+        Ok(())
+    }
+}
+
+/// A restore point, a snapshot or the current tree.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Moment {
+    /// The name that selects it, or `now`.
+    pub name: String,
+    /// The time that it shows (RFC 3339).
+    pub time: String,
+}
+
+/// One state of a path.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct PathVersion {
+    /// The last moment at which the path had this state.
+    pub at: Moment,
+    /// `file`, `directory`, `symlink` and so on, or `deleted`.
+    pub kind: String,
+    /// Size of a file.
+    pub size: Option<u64>,
+    /// Modification time (RFC 3339).
+    pub modified: Option<String>,
+    /// Content of a file that is not empty.
+    pub cid: Option<String>,
+    /// False if the content is no longer stored, or the path did not exist.
+    pub restorable: bool,
+}
+
+/// The response to [`ListVersions`].
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[expect(clippy::struct_field_names, reason = "it is the JSON key")]
+pub(crate) struct Versions {
+    pub path: String,
+    /// Oldest first; the last is the current state. A directory is listed for every moment.
+    pub versions: Vec<PathVersion>,
+    /// Seconds between automatic restore points, or 0 if they are off.
+    pub interval_s: u64,
+}
+
+/// The way in which a path differs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ChangeKind {
+    Added,
+    Removed,
+    /// The content or the type differs.
+    Modified,
+    /// Only the mode, owner, extended attributes or a file's modification time differ.
+    Attributes,
+}
+
+/// A path that differs.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ChangedPath {
+    pub change: ChangeKind,
+    /// Path from the volume's root. That of a directory ends with `/`.
+    pub path: String,
+    /// Sizes of a file before and after.
+    pub old_size: Option<u64>,
+    pub new_size: Option<u64>,
+}
+
+/// The response to [`CompareTrees`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Differences {
+    pub from: Moment,
+    pub to: Moment,
+    /// The first changes, in path order.
+    pub changes: Vec<ChangedPath>,
+    /// The number of paths per kind of change.
+    pub added: u64,
+    pub removed: u64,
+    pub modified: u64,
+    pub attributes: u64,
+}
+
+/// The response to [`RestorePath`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RestoredPath {
+    /// The destination.
+    pub path: String,
+    pub from: Moment,
+    /// Number of files, symlinks and special nodes created, including the replacements.
+    pub files: u64,
+    pub directories: u64,
+    pub bytes: u64,
+    /// Number of existing names that were replaced.
+    pub replaced: u64,
+    /// Number of newer names that were removed. A directory counts once.
+    pub removed: u64,
+    /// Number of newer names that were kept. A directory counts once.
+    pub kept: u64,
+    /// Number of files whose content is no longer stored.
+    pub lost_files: u64,
+    /// The first of those files.
+    pub lost: Vec<String>,
+    /// Number of files that were not restored because a directory has their name now.
+    pub blocked: u64,
+    /// The restore point that has the state before a restore in place.
+    pub undo: Option<String>,
+}

@@ -1,0 +1,148 @@
+//! Requests and responses of `cairn schedule`.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::archive::backup::schedule::ScheduleSpec;
+use crate::protocol::request::Request;
+
+/// Lists the schedules with their state and history.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListSchedules {}
+
+impl Request for ListSchedules {
+    const NAME: &'static str = "schedule_list";
+    type Response = Schedules;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Adds a schedule to `cairn.toml`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SetSchedule {
+    pub schedule: ScheduleSpec,
+    /// Replace a schedule of the same name, instead of failing.
+    pub replace: bool,
+}
+
+impl Request for SetSchedule {
+    const NAME: &'static str = "schedule_set";
+    type Response = ScheduleStatus;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Removes a schedule. Its snapshots and backups stay.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RemoveSchedule {
+    pub name: String,
+}
+
+impl Request for RemoveSchedule {
+    const NAME: &'static str = "schedule_remove";
+    type Response = RemovedSchedule;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Runs a schedule now. A run that fails is recorded, and fails the request.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RunSchedule {
+    pub name: String,
+}
+
+impl Request for RunSchedule {
+    const NAME: &'static str = "schedule_run";
+    type Response = ScheduleRun;
+}
+
+/// The outcome of a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum RunResult {
+    Ok,
+    /// Nothing had changed since the previous snapshot or backup.
+    Skipped,
+    Failed,
+    /// The run found data that is missing or corrupt.
+    Damaged,
+    /// An unmount or the client's exit ended the run.
+    Interrupted,
+}
+
+impl RunResult {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Skipped => "skipped",
+            Self::Failed => "failed",
+            Self::Damaged => "damaged",
+            Self::Interrupted => "interrupted",
+        }
+    }
+}
+
+/// A finished run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ScheduleRun {
+    /// Start time (RFC 3339).
+    pub started: String,
+    pub duration_ms: u64,
+    pub result: RunResult,
+    /// Size of the files that it covered; for a verification, the bytes read.
+    pub bytes: u64,
+    /// Bytes that a backup added to its target.
+    pub written_bytes: u64,
+    /// The snapshot's name, the backup's ID, or the error.
+    pub detail: String,
+}
+
+/// A run in progress.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RunProgress {
+    /// Start time (RFC 3339).
+    pub started: String,
+    /// Description of the items being counted.
+    pub what: String,
+    pub done: u64,
+    pub total: Option<u64>,
+}
+
+/// A schedule with its state.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ScheduleStatus {
+    pub schedule: ScheduleSpec,
+    /// When the next run starts if the volume is mounted (RFC 3339). It may have passed.
+    pub next: String,
+    /// Why it needs attention: its last run failed, or it is overdue.
+    pub problem: Option<String>,
+    pub running: Option<RunProgress>,
+    /// The latest runs, oldest first. Of consecutive skipped runs, only the last is kept.
+    pub history: Vec<ScheduleRun>,
+}
+
+/// The response to [`ListSchedules`].
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Schedules {
+    pub schedules: Vec<ScheduleStatus>,
+    /// The directories in which HTTP clients may name backup targets.
+    pub folders: Vec<String>,
+}
+
+/// The response to [`RemoveSchedule`].
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RemovedSchedule {
+    pub removed: String,
+    /// Number of its snapshots, which no longer expire.
+    pub snapshots: u64,
+}

@@ -1,0 +1,267 @@
+//! The history of scheduled runs, kept in `schedules.json`, and the runs in progress.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use jiff::tz::TimeZone;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask, Timing};
+use crate::protocol::operations::schedule::{RunProgress, RunResult, ScheduleRun};
+use crate::runtime::replace_file;
+use crate::types::Timestamp;
+
+const FORMAT: u32 = 1;
+/// Number of runs that are kept per schedule.
+const MAX_RUNS: usize = 100;
+/// The delay after a first failure. It doubles with each further one, up to the interval.
+const RETRY_DELAY: Duration = Duration::from_mins(15);
+/// The least time by which a run must be late to count as overdue.
+const MIN_LATENESS: Duration = Duration::from_mins(1);
+
+/// The subject of a schedule's alarms is this, followed by its name.
+pub(crate) const ALARM_PREFIX: &str = "schedule:";
+
+/// The stored state of one schedule.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ScheduleRecord {
+    /// The task, directory and target that the rest is about.
+    subject: String,
+    /// When the schedule was first seen.
+    since: Timestamp,
+    /// The start of the last run that succeeded or was skipped.
+    pub succeeded: Option<Timestamp>,
+    /// The end of the last failed run, and the number of failures since the last success.
+    failed: Option<(Timestamp, u32)>,
+    /// The ID and the fingerprint of the last backup.
+    pub backup: Option<(String, String)>,
+    /// Oldest first.
+    pub runs: Vec<ScheduleRun>,
+}
+
+fn later(time: Timestamp, by: Duration) -> Timestamp {
+    let seconds = time.seconds.saturating_add(by.as_secs().try_into().unwrap_or(i64::MAX));
+    Timestamp { seconds, nanoseconds: 0 }
+}
+
+impl ScheduleRecord {
+    /// Returns when a successful run is due. A first snapshot or backup without a time of day is
+    /// due at once; the other tasks have nothing to check yet.
+    fn due(&self, task: ScheduleTask, timing: Timing, zone: &TimeZone) -> Timestamp {
+        let is_copy = matches!(task, ScheduleTask::Snapshot | ScheduleTask::Backup);
+        match self.succeeded {
+            Some(last) => timing.after(last, zone),
+            None if !is_copy => timing.after(self.since, zone),
+            None if timing.at.is_none() => self.since,
+            None => Timing { every: Duration::from_hours(24), ..timing }.after(self.since, zone),
+        }
+    }
+
+    /// Returns when the next run starts. Missed runs are made up by a single one.
+    pub fn next(&self, task: ScheduleTask, timing: Timing, now: Timestamp) -> Timestamp {
+        let next = match self.failed {
+            // Damage does not pass by itself, and finding it again reads the whole target.
+            Some((at, _)) if self.last_result() == Some(RunResult::Damaged) => {
+                later(at, timing.every)
+            }
+            Some((at, count)) => {
+                let delay = RETRY_DELAY.saturating_mul(1 << count.saturating_sub(1).min(16));
+                later(at, delay.min(timing.every))
+            }
+            None => self.due(task, timing, &TimeZone::system()),
+        };
+        // Further ahead than one interval means that the clock was set back.
+        let limit = later(now, timing.every + Duration::from_hours(2));
+        if next.seconds > limit.seconds { now } else { next }
+    }
+
+    /// Returns the time since which a successful run is lacking, once that exceeds the interval.
+    pub fn overdue(&self, task: ScheduleTask, timing: Timing, now: Timestamp) -> Option<Timestamp> {
+        let due = self.due(task, timing, &TimeZone::system());
+        (now.seconds > later(due, timing.every.max(MIN_LATENESS)).seconds).then_some(due)
+    }
+
+    /// Returns the last run, unless that succeeded. Interruptions do not count.
+    pub fn failure(&self) -> Option<&ScheduleRun> {
+        let last = self.runs.iter().rfind(|run| run.result != RunResult::Interrupted);
+        last.filter(|_| self.failed.is_some())
+    }
+
+    fn last_result(&self) -> Option<RunResult> {
+        self.failure().map(|run| run.result)
+    }
+
+    pub fn add(&mut self, run: ScheduleRun, started: Timestamp, ended: Timestamp) {
+        match run.result {
+            RunResult::Ok | RunResult::Skipped => {
+                (self.succeeded, self.failed) = (Some(started), None);
+            }
+            RunResult::Failed | RunResult::Damaged => {
+                self.failed =
+                    Some((ended, self.failed.map_or(1, |(_, count)| count.saturating_add(1))));
+            }
+            RunResult::Interrupted => {}
+        }
+        self.runs.pop_if(|last| last.result == RunResult::Skipped && run.result == last.result);
+        self.runs.push(run);
+        self.runs.drain(..self.runs.len().saturating_sub(MAX_RUNS));
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    format: u32,
+    schedules: BTreeMap<String, ScheduleRecord>,
+}
+
+/// A run in progress, and the target that it uses.
+pub(crate) struct ActiveRun {
+    pub target: Option<String>,
+    pub progress: RunProgress,
+}
+
+/// The state of a volume's schedules.
+pub(crate) struct ScheduleLog {
+    path: PathBuf,
+    records: Mutex<BTreeMap<String, ScheduleRecord>>,
+    /// By schedule name.
+    pub active: Mutex<BTreeMap<String, ActiveRun>>,
+}
+
+impl ScheduleLog {
+    /// Reads the history. Without a readable one, every schedule starts anew, which loses no data.
+    pub fn open(volume: &Path) -> Self {
+        let path = volume.join("schedules.json");
+        let read = std::fs::read(&path)
+            .and_then(|json| Ok(serde_json::from_slice::<Stored>(&json)?.schedules));
+        let records = read.unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(%error, "cannot read schedules.json; the schedules' history is lost");
+            }
+            BTreeMap::new()
+        });
+        Self { path, records: Mutex::new(records), active: Mutex::default() }
+    }
+
+    /// Changes the record of a schedule, and stores it if `change` returns true. A schedule that is
+    /// new, or has another task, directory or target, starts with an empty record.
+    pub fn update<T>(
+        &self,
+        spec: &ScheduleSpec,
+        now: Timestamp,
+        change: impl FnOnce(&mut ScheduleRecord) -> (T, bool),
+    ) -> T {
+        let target = spec.location().map(|location| location.to_string()).unwrap_or_default();
+        let subject = format!("{} {} {target}", spec.task.as_str(), spec.source_path());
+        let mut records = self.records.lock();
+        let record = records.entry(spec.name.clone()).or_default();
+        let is_new = record.subject != subject;
+        if is_new {
+            *record = ScheduleRecord { subject, since: now, ..ScheduleRecord::default() };
+        }
+        let (value, is_changed) = change(record);
+        if is_new || is_changed {
+            self.store(&records);
+        }
+        value
+    }
+
+    pub fn read<T>(
+        &self,
+        spec: &ScheduleSpec,
+        now: Timestamp,
+        read: impl FnOnce(&ScheduleRecord) -> T,
+    ) -> T {
+        self.update(spec, now, |record| (read(record), false))
+    }
+
+    /// Drops the records of schedules other than `specs`.
+    pub fn retain(&self, specs: &[ScheduleSpec]) {
+        let mut records = self.records.lock();
+        let before = records.len();
+        records.retain(|name, _| specs.iter().any(|spec| spec.name == *name));
+        if records.len() < before {
+            self.store(&records);
+        }
+    }
+
+    /// Stores the runs that were kept only in memory.
+    pub fn flush(&self) {
+        let records = self.records.lock();
+        let is_skipped = |run: &ScheduleRun| run.result == RunResult::Skipped;
+        if records.values().any(|record| record.runs.last().is_some_and(is_skipped)) {
+            self.store(&records);
+        }
+    }
+
+    /// A failure is only logged: schedules must keep running on a full disk, and at worst a run is
+    /// repeated after the next mount.
+    fn store(&self, records: &BTreeMap<String, ScheduleRecord>) {
+        let json = serde_json::to_vec(&Stored { format: FORMAT, schedules: records.clone() });
+        if let Err(error) =
+            json.map_err(io::Error::from).and_then(|j| replace_file(&self.path, &j, 0o600))
+        {
+            tracing::warn!(%error, "cannot save the history of the schedules");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BACKUP: ScheduleTask = ScheduleTask::Backup;
+    const HOURLY: Timing = Timing { every: Duration::from_hours(1), at: None };
+
+    fn minute(number: i64) -> Timestamp {
+        Timestamp { seconds: number * 60, nanoseconds: 0 }
+    }
+
+    fn add(record: &mut ScheduleRecord, result: RunResult, at: i64) {
+        let (started, detail) = (at.to_string(), String::new());
+        let run =
+            ScheduleRun { started, duration_ms: 0, result, bytes: 0, written_bytes: 0, detail };
+        record.add(run, minute(at), minute(at));
+    }
+
+    #[test]
+    fn failures_back_off_up_to_the_interval() {
+        let mut record = ScheduleRecord::default();
+        for (at, next) in [(0, 15), (15, 45), (45, 105), (105, 165)] {
+            add(&mut record, RunResult::Failed, at);
+            assert_eq!(record.next(BACKUP, HOURLY, minute(at)), minute(next));
+        }
+        add(&mut record, RunResult::Interrupted, 165);
+        assert_eq!(record.failure().unwrap().started, "105");
+        add(&mut record, RunResult::Ok, 170);
+        assert_eq!(
+            (record.failure(), record.next(BACKUP, HOURLY, minute(170))),
+            (None, minute(230))
+        );
+    }
+
+    #[test]
+    fn run_is_overdue_one_interval_after_it_was_due() {
+        let mut record = ScheduleRecord::default();
+        add(&mut record, RunResult::Ok, 0);
+        assert_eq!(record.overdue(BACKUP, HOURLY, minute(120)), None);
+        assert_eq!(record.overdue(BACKUP, HOURLY, minute(121)), Some(minute(60)));
+        add(&mut record, RunResult::Skipped, 500);
+        assert_eq!(record.overdue(BACKUP, HOURLY, minute(501)), None);
+        assert_eq!(record.next(BACKUP, HOURLY, minute(501)), minute(560), "one run catches up");
+        assert_eq!(record.next(BACKUP, HOURLY, minute(9)), minute(9), "the clock was set back");
+    }
+
+    #[test]
+    fn history_is_bounded_and_folds_skipped_runs() {
+        let mut record = ScheduleRecord::default();
+        (0..300).for_each(|at| add(&mut record, RunResult::Ok, at));
+        (300..600).for_each(|at| add(&mut record, RunResult::Skipped, at));
+        let starts: Vec<&str> = record.runs.iter().map(|run| run.started.as_str()).collect();
+        assert_eq!((starts.len(), &starts[98..]), (MAX_RUNS, &["299", "599"][..]));
+    }
+}
