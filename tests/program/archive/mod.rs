@@ -5,5 +5,7 @@ mod export_import;
 mod ipfs_car;
 mod kubo_interop;
 mod limits;
+mod restore_points;
 mod round_trip;
+mod schedules;
 mod unixfs_attributes;

@@ -58,6 +58,8 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
         ("pins", "/pins"),
         ("invalid", "/pins?min_size=huge"),
         ("snapshots", "/snapshots"),
+        ("backups", "/backups"),
+        ("versions", "/versions?path=a"),
         ("drain", "/backends/b/drain"),
         ("pin", &pin),
         ("backends", "/backends"),

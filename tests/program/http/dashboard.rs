@@ -117,6 +117,8 @@ fn pages_render_without_scripts_and_respect_roles() {
         &pin,
         "/pins?state=at_target&backend=b&find=/d",
         "/snapshots",
+        "/backups",
+        "/versions",
         "/backends",
         "/backends/b",
         "/backends/local",
@@ -401,4 +403,55 @@ fn files_are_sorted_edited_and_restored() {
     assert_has(&admin.after("/files/delete?path=many", "do=delete"), "not empty");
     assert_has(&admin.after("/files/delete?path=many", "do=delete_all"), "and 111 entries in it");
     assert!(!at("many").exists());
+}
+
+#[test]
+fn backups_are_scheduled_browsed_and_restored() {
+    let Some(world) = World::mountable("dashboard::backups") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = HttpMount::new(&volume);
+    let viewer = Browser { site: &site, cookie: site.sign_in(&site.viewer) };
+    let admin = Browser { site: &site, cookie: site.sign_in(&token(&volume, "ann", "admin")) };
+    let read = |path: &str| fs::read_to_string(site.mount.path(path)).unwrap();
+    fs::create_dir(site.mount.path("a%41 & b")).unwrap();
+    fs::write(site.mount.path("a%41 & b/<i>"), "first").unwrap();
+    let add = |form: &str| admin.post("/backups", &format!("do=add&every=1d&{form}"));
+    assert_marked(&add("name=usb&task=backup&target=usb"), "target", "usb");
+    assert_marked(&add("name=daily&task=snapshot&at=25:00"), "at", "25:00");
+    assert_marked(&add("name=daily&task=snapshot&keep_daily=many"), "keep_daily", "many");
+    let folder = format!("backup.folders={}", world.make_dir("backups").display());
+    volume.cairn(&["config", "set", &folder]).ok();
+    for form in ["name=usb&task=backup&target=usb&keep_daily=7", "name=daily&task=snapshot"] {
+        assert_eq!(add(form).status, 303);
+    }
+    wait_until("both schedules have run", || viewer.page("/backups").matches(">ok<").count() == 4);
+    assert_eq!(viewer.post("/backups", "do=delete&schedule=usb").status, 403);
+
+    let follow = |page: &str, before: &str| {
+        let link = page.split_once(before).unwrap().0.rsplit_once("href=\"").unwrap().1;
+        admin.page(&link.split_once('"').unwrap().0.replace("&amp;", "&"))
+    };
+    let backups = admin.page("/backups/target?schedule=usb");
+    let id = quoted_after(&backups, "name=\"backup\" value=\"").unwrap();
+    let top = admin.page(&format!("/backups/target?schedule=usb&backup={id}"));
+    let form = follow(&follow(&top, ">a%41 &amp; b/<"), "aria-label=\"Restore &lt;i&gt;");
+    let path = quoted_after(&form, "name=\"path\" value=\"").unwrap().replace('%', "%25");
+    let restore = format!("do=restore&schedule=usb&backup={id}&path={path}&to=back");
+    assert_has(&admin.after("/backups/target", &restore), "Restored 1 file");
+    assert_eq!(read("back"), "first");
+    assert_marked(&admin.post("/backups/target", &restore), "to", "back");
+    assert_has(
+        &admin.after("/backups/target", "do=verify&folder=usb"),
+        "No damage found in 1 of 1",
+    );
+
+    fs::write(site.mount.path("a%41 & b/<i>"), "second").unwrap();
+    let file = admin.page("/file?path=a%2541%20%26%20b/%3Ci%3E");
+    assert_has(&follow(&file, "aria-label=\"Restore daily-1"), "as of daily-1");
+    assert_has(
+        &admin.after("/versions", &format!("do=restore&path={path}&at=daily-1&to=")),
+        "Restored 1 file",
+    );
+    assert_eq!(read("a%41 & b/<i>"), "first");
+    assert_has(&admin.after("/snapshots", "do=hold&snapshot=daily-1"), "daily-1 is held");
 }

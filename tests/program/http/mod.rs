@@ -2,6 +2,7 @@
 
 pub mod api;
 mod authorization;
+mod backups;
 mod browser;
 mod dashboard;
 pub mod gateway;

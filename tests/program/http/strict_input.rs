@@ -55,7 +55,7 @@ fn every_route_rejects_unknown_input_and_is_in_the_reference() {
             continue;
         }
         let path = template.replace("{cid}", &cid).replace("{path}", "file");
-        let path = path.replace("{id}", "b").replace("{name}", "kept");
+        let path = path.replace("{id}", "b").replace("{backend}", "b").replace("{name}", "kept");
         let send = |path: &str, body: &str| site.by(&admin, method.clone(), path, body);
         let parameters = operation["parameters"].as_array().into_iter().flatten();
         let mut named: Vec<&str> = parameters

@@ -165,3 +165,23 @@ fn backup_without_a_lost_file_never_displaces_a_complete_one() {
     assert_eq!(paths(&site.restore("out", &[]).fails(6, &[]).json()["damaged"]), ["lost"]);
     assert_eq!(fs::read(world.path("out/kept")).unwrap(), b"kept");
 }
+
+#[test]
+fn verify_reports_nodes_that_only_ipfs_tools_need() {
+    let Some(world) = World::mountable("backup::lost_nodes") else { return };
+    let site = Site::new(&world);
+    site.write("dir/file", b"text");
+    let first = id(&site.create(&[]));
+    // The listings change, and the UnixFS directories stay those of the first backup.
+    world.run_ok("chmod", &["600", &site.mount.text("tree/dir/file")]);
+    site.create(&[]);
+    site.run(&["rm", &first]).ok();
+    for folder in ["parts", "index"] {
+        fs::remove_file(&site.objects(folder, "tree")[0]).unwrap();
+    }
+    let verified = site.run(&["verify"]).fails(6, &["damaged"]).json();
+    assert_eq!(paths(&verified["backups"][0]["lost_nodes"]), [".", "dir"]);
+    site.assert_restores("restored");
+    site.create(&[]);
+    site.run(&["verify"]).ok();
+}

@@ -147,3 +147,37 @@ fn killed_restore_continues() {
     assert_eq!((&resumed["files"], &resumed["unchanged"]), (&1.into(), &1.into()));
     assert_same(&site.tree(), &world.path("out"));
 }
+
+#[test]
+fn priority_paths_are_restored_first() {
+    let Some(world) = World::mountable("backup::priority") else { return };
+    let (site, mut random) = (Site::new(&world), Random::new(5));
+    let names = ["a", "b", "urgent/c", "z"];
+    names.iter().for_each(|name| site.write(name, &random.bytes(3 << 20)));
+    site.create(&["--split", "4MiB"]);
+    site.restore("out", &["--priority", "urgent"]).ok();
+    // The rename that completes a file sets its change time.
+    let completed = names.map(|name| {
+        let file = fs::metadata(world.path("out").join(name)).unwrap();
+        (file.ctime(), file.ctime_nsec())
+    });
+    assert_eq!(completed.iter().min(), Some(&completed[2]), "{completed:?}");
+}
+
+#[test]
+fn restore_copies_the_files_to_a_chosen_backend() {
+    let Some(world) = World::mountable("backup::placement") else { return };
+    let volume = world.volume(&["b", "c"], "min=2,target=2,max=3,prefer=b");
+    let (mount, target) = (volume.mount(), world.text("target"));
+    fs::write(mount.path("file"), "text").unwrap();
+    volume.cairn(&["backup", "create", "/", "--to", &target]).ok();
+    let restore = |to: &str, id| {
+        world.cairn(&["backup", "restore", "--from", &target, "--to", to, "--backend", id])
+    };
+    restore(&world.text("plain"), "c").fails(2, &["in a Cairn mount"]);
+    restore(&mount.text("back"), "d").fails(3, &["no backend `d`"]);
+    assert!(!mount.path("back").exists());
+    restore(&mount.text("back"), "c").ok();
+    let status = volume.cairn(&["--json", "pin", "status", "back/file"]).ok().stdout;
+    assert!(status.contains("\"backend\":\"c\""), "{status}");
+}

@@ -164,7 +164,7 @@ fn s3_target_is_pruned_and_safe_from_volume_gc() {
     let mount = site.mount.text("");
     world.cairn(&["backend", "add", &site.target, "--id", "mistake", "--volume", &mount]).ok();
     let collect = ["gc", &mount, "--backend", "mistake", "--run", "--no-grace"];
-    world.cairn(&collect).fails(1, &["also stores data there"]);
+    world.cairn(&collect).fails(1, &["also a backup target"]);
     site.assert_restores("out");
 
     let url = server.url("volume-backend", "");
