@@ -66,6 +66,20 @@ impl Replicator {
         shutdown: Shutdown,
         options: ReplicatorOptions,
     ) -> Result<Arc<Self>, ReplicationError> {
+        let replicator = Self::new(namespace, store, registry, bridge, clock, options)?;
+        replicator.start_threads(shutdown)?;
+        Ok(replicator)
+    }
+
+    /// Creates a replicator that does nothing until [`Replicator::start_threads`].
+    pub(crate) fn new(
+        namespace: Arc<Namespace>,
+        store: Arc<LocalStore>,
+        registry: Arc<Registry>,
+        bridge: Bridge,
+        clock: Arc<dyn Clock>,
+        options: ReplicatorOptions,
+    ) -> Result<Arc<Self>, ReplicationError> {
         let calls = BackendCalls {
             bridge,
             stop: Cancel::default(),
@@ -88,12 +102,16 @@ impl Replicator {
         let shared =
             Arc::new(Shared::new(namespace, fetcher, registry, calls, clock, options, policies));
         shared.machine.load_moves()?;
-        // Created first, so that its drop stops the running threads if a later one fails to start.
-        let replicator = Arc::new(Self { shared: Arc::clone(&shared) });
-        scheduler::start(&shared)?;
-        verifier::start(&shared)?;
-        probe::start(&shared, shutdown)?;
-        Ok(replicator)
+        Ok(Arc::new(Self { shared }))
+    }
+
+    /// Starts the background work. Define the volume's policies first: until then, every pin is
+    /// planned under the built-in default. Dropping the replicator stops the threads.
+    pub(crate) fn start_threads(&self, shutdown: Shutdown) -> Result<(), ReplicationError> {
+        scheduler::start(&self.shared)?;
+        verifier::start(&self.shared)?;
+        probe::start(&self.shared, shutdown)?;
+        Ok(())
     }
 
     #[cfg(test)]

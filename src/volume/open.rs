@@ -121,13 +121,12 @@ impl Volume {
         let definitions = config.policies.clone();
         let level_deadline = Duration::from_secs(config.replication.level_deadline_s);
         super::backend::spending::resume(&namespace, &registry);
-        let replicator = Replicator::start(
+        let replicator = Replicator::new(
             Arc::clone(&namespace),
             Arc::clone(&store),
             Arc::clone(&registry),
             bridge.clone(),
             Arc::clone(&clock),
-            shutdown.clone(),
             ReplicatorOptions {
                 call_deadline,
                 level_deadline,
@@ -141,6 +140,7 @@ impl Volume {
         )
         .map_err(failed)?;
         replicator.policies().define(&policy, &definitions).map_err(usage)?;
+        replicator.start_threads(shutdown.clone()).map_err(failed)?;
         if new_role {
             if !cache {
                 record_cached_replicas(&namespace, &store, clock.now())?;
