@@ -161,8 +161,11 @@ fn every_documented_route_responds_and_requires_auth() {
     for (path, item) in document["paths"].as_object().unwrap() {
         for method in item.as_object().unwrap().keys() {
             let method = Method::from_bytes(method.to_uppercase().as_bytes()).unwrap();
-            let with_path = path.contains("explain") || path == "/api/info";
-            let query = if with_path { "?path=/" } else { "" };
+            let query = match path.as_str() {
+                "/api/diff" => "?from=now",
+                _ if path.contains("explain") || path == "/api/info" => "?path=/",
+                _ => "",
+            };
             let at = path.replace("{cid}", "bafkqaaa").replace("{path}", "x") + query;
             if method == Method::HEAD {
                 // A HEAD response has no body, so check only the status.
