@@ -133,7 +133,7 @@ pub(crate) struct ScheduleLog {
 }
 
 impl ScheduleLog {
-    /// Reads the history. Without a readable one, every schedule starts anew, which loses no data.
+    /// Loads the run history. If the file is missing or unreadable, the history starts empty.
     pub fn open(volume: &Path) -> Self {
         let path = volume.join("schedules.json");
         let read = std::fs::read(&path)
