@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::error::BackendError;
+use super::journal::JournalStore;
 use super::leaves::Leaves;
 use crate::types::{Block, Cid};
 
@@ -172,5 +173,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns `true` if more work remains.
     async fn compact(&self) -> Result<bool, BackendError> {
         Ok(false)
+    }
+
+    /// Returns the storage for the replicated journal. Without one, acknowledgements wait for blocks
+    /// and checkpoints.
+    #[doc(hidden)]
+    fn journal(&self) -> Option<&dyn JournalStore> {
+        None
     }
 }

@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::error::BackendError;
+use crate::backends::journal::JournalStore;
 use crate::backends::leaves::Leaves;
 use crate::backends::operation::Operation;
 use crate::types::{Block, Cid};
@@ -92,6 +93,10 @@ impl<A: Around> Backend for Wrapped<A> {
     fn capabilities(&self) -> Capabilities {
         let inner = self.inner.capabilities();
         Capabilities { read_only: inner.read_only || self.around.is_closed(), ..inner }
+    }
+
+    fn journal(&self) -> Option<&dyn JournalStore> {
+        self.inner.journal().map(|_| self as &dyn JournalStore)
     }
 
     async fn put(&self, block: &Block) -> Result<(), BackendError> {

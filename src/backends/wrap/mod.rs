@@ -6,6 +6,7 @@
 mod around;
 mod credentials;
 mod fault;
+mod journal;
 mod limit;
 mod metered;
 mod read_only;

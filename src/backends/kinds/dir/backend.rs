@@ -15,6 +15,7 @@ use super::blocks::Blocks;
 use super::root::Root;
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::journal::JournalStore;
 use crate::backends::leaves::Leaves;
 use crate::backends::settings::PlaceOptions;
 use crate::runtime::{Room, Worker};
@@ -75,7 +76,7 @@ impl DirBackend {
         self.blocks.ignored()
     }
 
-    fn refuse_writes(&self) -> Result<(), BackendError> {
+    pub(super) fn refuse_writes(&self) -> Result<(), BackendError> {
         match self.read_only {
             None => Ok(()),
             Some(why) => {
@@ -139,6 +140,10 @@ impl Backend for DirBackend {
             // Enough concurrency for the filesystem journal to commit several syncs together.
             parallel_puts: 8,
         }
+    }
+
+    fn journal(&self) -> Option<&dyn JournalStore> {
+        Some(self)
     }
 
     async fn put(&self, block: &Block) -> Result<(), BackendError> {

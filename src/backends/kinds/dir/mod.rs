@@ -6,6 +6,7 @@
 //! blocks/<xx>/<cid>     a block; <xx> is given by `layout::blocks::shard_of`
 //! packs/                packs of small blocks; see `pack`
 //! names/<name>          the CID as text, followed by a newline
+//! journal/              segments of the replicated journal
 //! tmp/                  files being written
 //! ```
 //!
@@ -20,6 +21,7 @@ mod blocking;
 pub(crate) mod blocks;
 pub(crate) mod descriptor;
 mod errno;
+mod journal;
 mod names;
 mod packs;
 mod root;

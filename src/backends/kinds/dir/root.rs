@@ -19,7 +19,7 @@ use crate::runtime::Writeback;
 
 /// Entries allowed in a directory without a marker. They cover everything that an interrupted
 /// initialization can leave behind.
-const OWN_ENTRIES: [&str; 5] = ["blocks", "names", "tmp", "packs", "lost+found"];
+const OWN_ENTRIES: [&str; 6] = ["blocks", "names", "tmp", "packs", "journal", "lost+found"];
 /// On filesystems without locks, a temporary file of this age is assumed to be left over from a
 /// crash.
 const STALE_AGE: Duration = Duration::from_hours(24);
@@ -30,6 +30,9 @@ pub(super) struct Root {
     pub path: PathBuf,
     pub id: Uuid,
     pub device: u64,
+    /// The filesystem is on this host, so its lookups are never stale.
+    pub is_local: bool,
+    pub dir: OwnedFd,
     pub blocks: OwnedFd,
     pub names: OwnedFd,
     pub sync: Syncer,
@@ -130,6 +133,8 @@ impl Root {
             path: path.to_owned(),
             id: marker.id,
             device: stat.st_dev,
+            is_local: super::sync::is_local(&root),
+            dir: root,
             sync: Syncer::new(&blocks),
             identity_at_open: identity(&stat),
             blocks_identity: identity(&blocks_stat),

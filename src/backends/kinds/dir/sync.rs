@@ -124,9 +124,20 @@ fn supports_syncfs(at: impl AsFd) -> bool {
     const XFS: u32 = 0x5846_5342;
     const BTRFS: u32 = 0x9123_683e;
     const F2FS: u32 = 0xf2f5_2010;
+    has_type(at, &[EXT, XFS, BTRFS, F2FS])
+}
+
+fn has_type(at: impl AsFd, types: &[u32]) -> bool {
     // The magic numbers are 32 bits wide, regardless of the width of `f_type`.
-    rustix::fs::fstatfs(at)
-        .is_ok_and(|stat| [EXT, XFS, BTRFS, F2FS].contains(&(stat.f_type.cast_unsigned() as u32)))
+    rustix::fs::fstatfs(at).is_ok_and(|stat| types.contains(&(stat.f_type.cast_unsigned() as u32)))
+}
+
+/// Returns whether the filesystem is known not to be a client of a remote one.
+pub(super) fn is_local(at: impl AsFd) -> bool {
+    const TMPFS: u32 = 0x0102_1994;
+    const ZFS: u32 = 0x2fc1_2fc1;
+    const OVERLAY: u32 = 0x794c_7630;
+    supports_syncfs(&at) || has_type(&at, &[TMPFS, ZFS, OVERLAY])
 }
 
 /// Returns whether the kernel is Linux 5.8 or later, where `syncfs` reports write-back errors.

@@ -17,6 +17,7 @@ use crate::backends::capacity;
 use crate::backends::capacity::Counter;
 use crate::backends::error::BackendError;
 use crate::backends::http::client;
+use crate::backends::journal::JournalStore;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
@@ -62,7 +63,7 @@ impl ObjectBackend {
         Arc::new(super::packs::Packs(Arc::clone(&self.bucket)))
     }
 
-    fn refuse_writes(&self) -> Result<(), BackendError> {
+    pub(super) fn refuse_writes(&self) -> Result<(), BackendError> {
         self.options.refuse_writes(&self.bucket.store.about.location)
     }
 }
@@ -94,6 +95,10 @@ impl Backend for ObjectBackend {
             failure_domain: self.options.domain_or(&self.bucket.store.about.domain),
             parallel_puts: CONCURRENCY,
         }
+    }
+
+    fn journal(&self) -> Option<&dyn JournalStore> {
+        Some(self)
     }
 
     async fn put(&self, block: &Block) -> Result<(), BackendError> {

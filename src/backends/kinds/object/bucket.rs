@@ -68,7 +68,7 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
             continue;
         }
         // These remain after an interrupted initialization or after the marker was deleted.
-        if ["blocks/", "names/", "tmp/"].iter().any(|ours| path.starts_with(ours)) {
+        if ["blocks/", "journal/", "names/", "tmp/"].iter().any(|ours| path.starts_with(ours)) {
             return Ok(());
         }
         let message = format!(

@@ -4,6 +4,7 @@
 //! <prefix>/cairn-backend.json    {"format":1,"id":UUID,"created":SECONDS}
 //! <prefix>/blocks/<xx>/<cid>     a block; <xx> as in the directory backend
 //! <prefix>/names/<name>          the CID as text, followed by a newline
+//! <prefix>/journal/<name>        a segment of the replicated journal
 //! <prefix>/tmp/probe             written by health probes
 //! ```
 //!
@@ -20,6 +21,7 @@ mod backend;
 mod blocks;
 mod bucket;
 pub(super) mod error;
+mod journal;
 mod keys;
 mod listing;
 mod names;

@@ -21,9 +21,9 @@ const HEAD: &str = "packs/head";
 /// A copy of the latest head, written first on stores that cannot replace an object atomically.
 const NEXT: &str = "packs/head.next";
 /// Maximum number of bytes fetched by one request.
-const PART: u64 = 2 << 20;
+pub(super) const PART: u64 = 2 << 20;
 
-fn is_missing(error: &opendal::Error) -> bool {
+pub(super) fn is_missing(error: &opendal::Error) -> bool {
     error.kind() == opendal::ErrorKind::NotFound
 }
 

@@ -17,6 +17,7 @@ use crate::backends::capacity;
 use crate::backends::capacity::{Counted, Counter};
 use crate::backends::error::BackendError;
 use crate::backends::http::client;
+use crate::backends::journal::JournalStore;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
@@ -69,7 +70,7 @@ impl SftpBackend {
         Arc::new(super::packs::Packs(Arc::clone(&self.remote)))
     }
 
-    fn refuse_writes(&self) -> Result<(), BackendError> {
+    pub(super) fn refuse_writes(&self) -> Result<(), BackendError> {
         self.options.refuse_writes(&self.remote.at)
     }
 }
@@ -123,6 +124,10 @@ impl Backend for SftpBackend {
             failure_domain: self.domain.clone(),
             parallel_puts: 8,
         }
+    }
+
+    fn journal(&self) -> Option<&dyn JournalStore> {
+        Some(self)
     }
 
     async fn put(&self, block: &Block) -> Result<(), BackendError> {

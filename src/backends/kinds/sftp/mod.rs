@@ -13,6 +13,8 @@ mod blocks;
 mod connection;
 pub(crate) mod descriptor;
 mod error;
+mod folder;
+mod journal;
 mod names;
 mod packs;
 mod root;

@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::connection::Connection;
 use super::error::Failure;
+use super::folder::Folder;
 use super::root::RemoteDir;
 use crate::backends::capacity::refuse_beyond_capacity;
 use crate::backends::error::BackendError;
@@ -25,8 +26,8 @@ const LENGTH_MAX: u64 = 4 << 30;
 pub(crate) struct Packs(pub(super) Arc<RemoteDir>);
 
 impl Packs {
-    fn path(&self, name: &str) -> String {
-        self.0.path(&format!("{FOLDER}/{name}"))
+    fn folder(&self) -> Folder<'_> {
+        Folder { remote: &self.0, name: FOLDER }
     }
 
     fn fail(&self, action: &str, name: &str, failure: Failure) -> BackendError {
@@ -41,19 +42,7 @@ impl PackStore for Packs {
     }
 
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
-        let (remote, data) = (&self.0, &bytes);
-        let put = |link: Arc<Connection>| async move {
-            let file = link.write(&remote.path("tmp"), data).await?;
-            remote.publish(&link, file, FOLDER, name).await?;
-            remote.sync(&link, FOLDER).await
-        };
-        match remote.links.on(put).await {
-            Ok(()) => Ok(()),
-            Err(failure) => {
-                let action = format!("write {FOLDER}/{name} in");
-                Err(remote.explain_write(&action, failure, bytes.len() as u64).await)
-            }
-        }
+        self.folder().put(name, &bytes).await
     }
 
     async fn read(
@@ -61,20 +50,11 @@ impl PackStore for Packs {
         name: &str,
         range: Option<Range<u64>>,
     ) -> Result<Option<Bytes>, BackendError> {
-        let (path, requested) = (&self.path(name), &range);
-        let read = |link: Arc<Connection>| async move {
-            link.read(path, requested.clone(), LENGTH_MAX).await
-        };
-        match self.0.links.on(read).await {
-            Ok(Some((bytes, _))) => Ok(Some(bytes)),
-            // Report the pack as missing only if the backend itself is still available.
-            Ok(None) => self.0.check().await.map(|()| None),
-            Err(failure) => Err(self.fail("read", name, failure)),
-        }
+        self.folder().read(name, range, LENGTH_MAX).await
     }
 
     async fn length(&self, name: &str) -> Result<Option<u64>, BackendError> {
-        let path = &self.path(name);
+        let path = &self.folder().path(name);
         let lstat = |link: Arc<Connection>| async move { link.lstat(path).await };
         match self.0.links.on(lstat).await {
             Ok(Some(found)) if found.file_type().is_file() => Ok(found.size),
@@ -84,30 +64,12 @@ impl PackStore for Packs {
     }
 
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
-        let path = &self.0.path(FOLDER);
-        let found = self.0.links.on(|link| async move { link.entries(path).await }).await;
-        let found = found.map_err(|failure| self.0.fail("list the packs of", failure))?;
-        self.0.check().await?;
-        let packs = found.unwrap_or_default().into_iter();
-        let packs = packs.filter(|(name, _)| name.as_str() > after && is_pack(name));
-        let packs = packs.filter(|(_, found)| found.file_type().is_file());
-        Ok(packs.filter_map(|(name, found)| Some((name, found.size?))).take(limit).collect())
+        let files = self.folder().list().await?.into_iter();
+        Ok(files.filter(|(name, _)| name.as_str() > after && is_pack(name)).take(limit).collect())
     }
 
     async fn delete(&self, names: &[String]) -> Result<(), BackendError> {
-        if names.is_empty() {
-            return Ok(());
-        }
-        self.0.check().await?;
-        let (paths, folder) = (&names.iter().map(|name| self.path(name)), &self.0.path(FOLDER));
-        let remove = |link: Arc<Connection>| async move {
-            for path in paths.clone() {
-                link.remove(&path).await?;
-            }
-            link.sync_dir(folder).await
-        };
-        let removed = self.0.links.on(remove).await;
-        removed.map_err(|failure| self.0.fail("remove packs from", failure))
+        self.folder().delete(names).await
     }
 
     async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {

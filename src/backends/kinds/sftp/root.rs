@@ -16,7 +16,7 @@ use crate::types::{Timestamp, printable};
 
 /// Entries allowed in a directory without a marker. They cover everything that an interrupted
 /// initialization can leave behind.
-const OWN_ENTRIES: [&str; 5] = ["blocks", "names", "tmp", "packs", "lost+found"];
+const OWN_ENTRIES: [&str; 6] = ["blocks", "names", "tmp", "packs", "journal", "lost+found"];
 /// Age in seconds at which a file in `tmp` is assumed to be left over from a crash.
 const STALE_AGE_S: i64 = 24 * 3600;
 /// A generic write `Failure` is attributed to a full disk if the free space is below the write's

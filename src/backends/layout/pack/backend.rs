@@ -24,6 +24,7 @@ use super::store::{HeadState, PackStore, Tag};
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::journal::JournalStore;
 use crate::backends::leaves::Leaves;
 use crate::types::{Block, Cid, cid};
 
@@ -468,6 +469,10 @@ impl Backend for PackBackend {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities { layout: Layout::Packs, ..self.inner.capabilities() }
+    }
+
+    fn journal(&self) -> Option<&dyn JournalStore> {
+        self.inner.journal()
     }
 
     async fn put(&self, block: &Block) -> Result<(), BackendError> {

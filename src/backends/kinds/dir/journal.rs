@@ -1,0 +1,154 @@
+//! The journal of a directory backend. A segment is opened by name for each write, so that nothing
+//! is acknowledged from a file that was removed.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use rustix::fs::{AtFlags, FileType, Mode, OFlags};
+use rustix::io::Errno;
+
+use super::backend::DirBackend;
+use super::errno::errno_of;
+use super::root::{Root, entries, flush, make_dir, open_dir};
+use crate::backends::error::BackendError;
+use crate::backends::journal::{FOLDER, JournalMode, JournalStore};
+use crate::runtime::failpoint;
+
+/// Maps a missing file to `None`.
+fn optional<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
+    match result {
+        Err(Errno::NOENT) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn open(root: &Root, name: &str, flags: OFlags) -> Result<File, Errno> {
+    let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+    let path = format!("{FOLDER}/{name}");
+    rustix::fs::openat(&root.dir, path, flags, Mode::RUSR | Mode::WUSR).map(File::from)
+}
+
+fn folder(root: &Root) -> Result<Option<OwnedFd>, Errno> {
+    optional(open_dir(&root.dir, FOLDER))
+}
+
+fn create(root: &Root, name: &str, data: &[u8]) -> Result<bool, Errno> {
+    make_dir(&root.dir, FOLDER)?;
+    let mut file = match open(root, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL) {
+        Err(Errno::EXIST) => return Ok(false),
+        file => file?,
+    };
+    failpoint::reach("backend.journal.created");
+    let dir = open_dir(&root.dir, FOLDER)?;
+    let written = file.write_all(data).and_then(|()| file.sync_all()).map_err(|e| errno_of(&e));
+    let written = written.and_then(|()| flush(&file));
+    drop(file);
+    let named = written.and_then(|()| root.sync.dir(&dir)).and_then(|()| root.sync.dir(&root.dir));
+    if named.is_err() {
+        // A retry must not mistake this file for a durable one.
+        rustix::fs::unlinkat(&dir, name, AtFlags::empty())?;
+    }
+    named.map(|()| true)
+}
+
+fn append(
+    root: &Root,
+    name: &str,
+    offset: u64,
+    data: &[u8],
+    successor: &str,
+) -> Result<bool, Errno> {
+    let is_last = || optional(open(root, successor, OFlags::PATH)).map(|found| found.is_none());
+    if !is_last()? {
+        return Ok(false);
+    }
+    let file = open(root, name, OFlags::WRONLY)?;
+    file.write_all_at(data, offset).map_err(|error| errno_of(&error))?;
+    failpoint::reach("backend.journal.appended");
+    rustix::fs::fdatasync(&file)?;
+    is_last()
+}
+
+fn read(root: &Root, name: &str, len: u64) -> Result<Option<Bytes>, Errno> {
+    let Some(file) = optional(open(root, name, OFlags::RDONLY))? else { return Ok(None) };
+    let mut data = Vec::new();
+    file.take(len).read_to_end(&mut data).map_err(|error| errno_of(&error))?;
+    Ok(Some(data.into()))
+}
+
+fn list(root: &Root) -> Result<Vec<(String, u64)>, Errno> {
+    let Some(dir) = folder(root)? else { return Ok(Vec::new()) };
+    let mut found = Vec::new();
+    for name in entries(&dir)? {
+        let stat = optional(rustix::fs::statat(&dir, &name, AtFlags::SYMLINK_NOFOLLOW))?;
+        let file = stat.filter(|stat| FileType::from_raw_mode(stat.st_mode).is_file());
+        found.extend(file.map(|stat| (name, stat.st_size.cast_unsigned())));
+    }
+    Ok(found)
+}
+
+/// Not synced: a segment that returns after a crash is obsolete, and is deleted again.
+fn delete(root: &Root, names: &[String]) -> Result<(), Errno> {
+    let Some(dir) = folder(root)? else { return Ok(()) };
+    let unlink = |name| optional(rustix::fs::unlinkat(&dir, name, AtFlags::empty())).map(drop);
+    names.iter().try_for_each(unlink)
+}
+
+impl DirBackend {
+    async fn in_journal<T: Send + 'static>(
+        &self,
+        action: &'static str,
+        work: impl FnOnce(&Root) -> Result<T, Errno> + Send + 'static,
+    ) -> Result<T, BackendError> {
+        self.run(move |blocks| {
+            let root = &blocks.root_dir;
+            root.check()?;
+            work(root).map_err(|errno| root.fail(&format!("{action} the journal in"), errno))
+        })
+        .await
+    }
+}
+
+#[async_trait]
+impl JournalStore for DirBackend {
+    fn mode(&self) -> JournalMode {
+        if self.blocks.root_dir.is_local { JournalMode::Append } else { JournalMode::Overwrite }
+    }
+
+    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool, BackendError> {
+        self.refuse_writes()?;
+        let name = name.to_owned();
+        self.in_journal("write", move |root| create(root, &name, &data)).await
+    }
+
+    async fn append_to_segment(
+        &self,
+        name: &str,
+        offset: u64,
+        data: Bytes,
+        successor: &str,
+    ) -> Result<bool, BackendError> {
+        self.refuse_writes()?;
+        let (name, successor) = (name.to_owned(), successor.to_owned());
+        self.in_journal("write", move |root| append(root, &name, offset, &data, &successor)).await
+    }
+
+    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>, BackendError> {
+        let name = name.to_owned();
+        self.in_journal("read", move |root| read(root, &name, len)).await
+    }
+
+    async fn list_segments(&self) -> Result<Vec<(String, u64)>, BackendError> {
+        self.in_journal("list", list).await
+    }
+
+    async fn delete_segments(&self, names: &[String]) -> Result<(), BackendError> {
+        self.refuse_writes()?;
+        let names = names.to_vec();
+        self.in_journal("trim", move |root| delete(root, &names)).await
+    }
+}

@@ -1,0 +1,83 @@
+//! The journal of an object store. A segment is one conditional PUT, in the default storage class
+//! because it is deleted within minutes.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use opendal::options::{ReadOptions, WriteOptions};
+
+use super::backend::ObjectBackend;
+use super::error::{already_exists, status_of};
+use super::packs::{PART, is_missing};
+use super::store::VersionTags;
+use crate::backends::error::BackendError;
+use crate::backends::journal::{FOLDER, JournalMode, JournalStore};
+
+fn key(name: &str) -> String {
+    format!("{FOLDER}/{name}")
+}
+
+#[async_trait]
+impl JournalStore for ObjectBackend {
+    fn mode(&self) -> JournalMode {
+        if self.bucket.is_conditional() && self.bucket.store.tags != VersionTags::None {
+            JournalMode::Exclusive
+        } else {
+            JournalMode::Overwrite
+        }
+    }
+
+    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool, BackendError> {
+        self.refuse_writes()?;
+        let (bucket, key) = (&self.bucket, key(name));
+        let fail = |error| bucket.fail_to_write("the journal", error);
+        if bucket.is_conditional() {
+            let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
+            match bucket.store.small.write_options(&key, data.clone(), if_new).await {
+                Ok(_) => return Ok(true),
+                Err(error) if already_exists(&error) => return Ok(false),
+                Err(error) if status_of(&error) == Some(501) => bucket.without_conditions(),
+                Err(error) => return Err(fail(error)),
+            }
+        }
+        bucket.store.small.write(&key, data).await.map(|_| true).map_err(fail)
+    }
+
+    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>, BackendError> {
+        let (key, mut data) = (key(name), Vec::new());
+        for start in (0..len).step_by(PART as usize) {
+            let mut options = ReadOptions::default();
+            if len > PART {
+                options.range = (start..len.min(start + PART)).into();
+            }
+            match self.bucket.store.small.read_options(&key, options).await {
+                Ok(part) => data.extend_from_slice(&part.to_bytes()),
+                Err(error) if is_missing(&error) => {
+                    return self.bucket.check().await.map(|()| None);
+                }
+                Err(error) => return Err(self.bucket.fail("read the journal of", error)),
+            }
+        }
+        Ok(Some(data.into()))
+    }
+
+    async fn list_segments(&self) -> Result<Vec<(String, u64)>, BackendError> {
+        let fail = |error| self.bucket.fail("list the journal of", error);
+        let mut lister = self.bucket.store.small.lister(&key("")).await.map_err(fail)?;
+        let mut found = Vec::new();
+        while let Some(entry) = lister.try_next().await.map_err(fail)? {
+            if entry.metadata().is_file() {
+                found.push((entry.name().to_owned(), entry.metadata().content_length()));
+            }
+        }
+        Ok(found)
+    }
+
+    async fn delete_segments(&self, names: &[String]) -> Result<(), BackendError> {
+        self.refuse_writes()?;
+        match self.bucket.remove(names.iter().map(|name| key(name)).collect()).await {
+            Err(error) if is_missing(&error) => self.bucket.check().await,
+            removed => removed.map_err(|error| self.bucket.fail("trim the journal of", error)),
+        }
+    }
+}

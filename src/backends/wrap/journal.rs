@@ -1,0 +1,58 @@
+//! Applies middleware to a backend's journal. Its writes count as operations on names.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use super::around::{Around, Wrapped};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::journal::{JournalMode, JournalStore};
+use crate::backends::operation::Operation;
+
+impl<A> Wrapped<A> {
+    fn inner_journal(&self) -> Result<&dyn JournalStore, BackendError> {
+        let none = || BackendError::new(ErrorKind::Unsupported, "the backend has no journal");
+        self.inner.journal().ok_or_else(none)
+    }
+}
+
+#[async_trait]
+impl<A: Around> JournalStore for Wrapped<A> {
+    fn mode(&self) -> JournalMode {
+        self.inner.journal().map_or(JournalMode::Overwrite, JournalStore::mode)
+    }
+
+    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool, BackendError> {
+        let inner = self.inner_journal()?;
+        let attempt = || inner.create_segment(name, data.clone());
+        self.around.around(Operation::PutName, data.len() as u64, &attempt).await
+    }
+
+    async fn append_to_segment(
+        &self,
+        name: &str,
+        offset: u64,
+        data: Bytes,
+        successor: &str,
+    ) -> Result<bool, BackendError> {
+        let inner = self.inner_journal()?;
+        let attempt = || inner.append_to_segment(name, offset, data.clone(), successor);
+        self.around.around(Operation::PutName, data.len() as u64, &attempt).await
+    }
+
+    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>, BackendError> {
+        let inner = self.inner_journal()?;
+        let read =
+            self.around.around(Operation::Get, len, &|| inner.read_segment(name, len)).await?;
+        Ok(read.map(|data| self.around.received(data)))
+    }
+
+    async fn list_segments(&self) -> Result<Vec<(String, u64)>, BackendError> {
+        let inner = self.inner_journal()?;
+        self.around.around(Operation::Names, 0, &|| inner.list_segments()).await
+    }
+
+    async fn delete_segments(&self, names: &[String]) -> Result<(), BackendError> {
+        let inner = self.inner_journal()?;
+        self.around.around(Operation::DeleteName, 0, &|| inner.delete_segments(names)).await
+    }
+}
