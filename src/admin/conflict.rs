@@ -203,11 +203,17 @@ impl Walk<'_> {
         let b = theirs.map(|ino| self.theirs.inode(ino)).transpose()?;
         let is_directory = |inode: &InodeRecord| inode.kind == FileKind::Directory;
         let content = |one: &InodeRecord| (one.kind, one.content, one.target.clone(), one.rdev);
+        // Patches have no CID until they are replayed.
+        let chain = theirs.and_then(|ino| self.theirs.chain(ino));
+        let differs = |a: &InodeRecord, b: &InodeRecord| match &chain {
+            Some(chain) if !chain.is_sealed(b) => !chain.ends_at(a.size, a.mtime),
+            _ => content(a) != content(b),
+        };
         let attributes = |one: &InodeRecord| (one.mode, one.uid, one.gid, one.policy.clone());
         let difference = match (&a, &b) {
             (Some(_), None) => Some(Difference::OnlyMine),
             (None, Some(_)) => Some(Difference::OnlyTheirs),
-            (Some(a), Some(b)) if content(a) != content(b) => Some(Difference::Content),
+            (Some(a), Some(b)) if differs(a, b) => Some(Difference::Content),
             (Some(a), Some(b)) if attributes(a) != attributes(b) => Some(Difference::Attributes),
             _ => None,
         };

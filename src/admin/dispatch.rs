@@ -62,6 +62,8 @@ fn operations() -> impl Iterator<Item = &'static Registered> {
 /// Runs a request with the permissions of the volume's owner.
 pub(crate) fn dispatch(message: &Message, context: Context<'_>) -> Result<Value, Failure> {
     let found = operations().find(|operation| operation.name == message.name());
+    // A request sees the pins and replicas of the files that were closed before it.
+    context.volume.vfs.seal_closed_files();
     (found.ok_or_else(|| message.unknown())?.run)(message, context)
 }
 

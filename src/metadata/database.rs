@@ -19,6 +19,7 @@ use super::catalog::policy_set::KeepStrictest;
 use super::catalog::stats::{Stats, StatsDelta};
 use super::engine::traits::{Commit, Engine, Transaction};
 use super::error::MetadataError;
+use super::journal::tracker::{JournalEffects, Tracker};
 use super::keys;
 use super::namespace::quota::ledger::{Charges, Quotas, detached_directory_error};
 use super::records::{InodeRecord, Stored, decode, encode};
@@ -62,6 +63,7 @@ pub(crate) struct CommitState {
 pub struct Namespace {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) commit_state: Mutex<CommitState>,
+    pub(super) journal: Mutex<Tracker>,
     /// Incremented after each commit is reflected in [`Namespace::stats`].
     pub(super) commits: AtomicU64,
     pub(super) numbers: Mutex<std::ops::Range<u64>>,
@@ -84,6 +86,7 @@ pub(crate) struct Tx<'t> {
     pub(super) delta: StatsDelta,
     pub(super) charges: Charges,
     pub(super) marked: Vec<Vec<u8>>,
+    pub(super) journal: JournalEffects,
     /// The changes correct damage, so restore points get no version of the damaged rows.
     pub(super) is_repair: bool,
     /// Cached `trusted_since` of the backends that hold replicas of the changed content records.
@@ -216,6 +219,7 @@ impl Namespace {
             delta: StatsDelta::default(),
             charges: Charges::default(),
             marked: Vec::new(),
+            journal: JournalEffects::default(),
             is_repair: false,
             trusted_since: TrustedSince::new(),
         };
@@ -223,8 +227,8 @@ impl Namespace {
         if !tx.is_repair {
             tx.capture_versions(&begun.points)?;
         }
-        let Tx { delta, charges, marked, .. } = tx;
-        Ok((value, SideEffects { delta, charges, marked }))
+        let Tx { delta, charges, marked, journal, .. } = tx;
+        Ok((value, SideEffects { delta, charges, marked, journal }))
     }
 
     pub(super) fn commit(
@@ -234,7 +238,7 @@ impl Namespace {
         changes: &SideEffects,
     ) -> Result<Commit, MetadataError> {
         let OpenTransaction { mut inner, generation, points } = begun;
-        let SideEffects { delta, charges, marked } = changes;
+        let SideEffects { delta, charges, marked, journal } = changes;
         let has_stale_points = !marked.is_empty() && !Arc::ptr_eq(&points, &self.points.read());
         if has_stale_points || self.quotas.is_stale(generation, charges) {
             return Ok(Commit::Conflict);
@@ -259,8 +263,12 @@ impl Namespace {
         if let Some(stats) = &stats {
             inner.put(keys::STATS, &encode(stats));
         }
+        if self.journal.lock().is_covered && journal.changes_files(marked) {
+            inner.delete(keys::COVERED);
+        }
         let commit = inner.commit()?;
         if commit == Commit::Done {
+            self.journal.lock().committed(marked, journal);
             for ino in marked.iter().filter_map(ino_in) {
                 commit_state.marked[ino as usize % MARK_CACHE_SLOTS] = (ino, epoch);
             }
@@ -315,4 +323,5 @@ pub(crate) struct SideEffects {
     pub(super) delta: StatsDelta,
     pub(super) charges: Charges,
     pub(super) marked: Vec<Vec<u8>>,
+    pub(super) journal: JournalEffects,
 }

@@ -9,6 +9,7 @@
 //! | `R` ino:8 parent:8 | number of links in that parent, for an inode with several links |
 //! | `X` ino:8 name | extended attribute (the raw value) |
 //! | `X` 0:8 … | restore points and earlier versions of rows (`restore_points::records`) |
+//! | `X` 0:8 `j` ino:8 | a file's patches in the journal (`journal::chain`) |
 //! | `O` ino:8 | orphan: an inode that is unlinked or not yet linked |
 //! | `U` ino:8 | quota usage of a directory |
 //! | `T` ino:8 | staged bytes that are durable and not sealed |
@@ -39,7 +40,7 @@
 //! | `Fcache` | the local store is a cache and holds no replicas |
 //! | `Fcheckpoint` | newest checkpoint that was started |
 //! | `Funchanged` | restore point since which the tree has not changed |
-//! | `Flineage`, `Fchanged`, `Fsession`, `Fbackend:` id, `Fcoverage` | JSON notes (`catalog::notes`) |
+//! | `Flineage`, `Fchanged`, `Fsession`, `Fbackend:` id, `Fcoverage`, `Frecord`, `Fcovered` | JSON notes (`catalog::notes`) |
 //! | `Fpolicies` | fingerprint of the configured policies last applied to all pins |
 //!
 //! Mark epochs and event numbers only increase, and scans of their tables start at
@@ -86,6 +87,7 @@ pub(crate) const CACHE: &[u8] = b"Fcache";
 pub(crate) const CHECKPOINT: &[u8] = b"Fcheckpoint";
 pub(crate) const UNCHANGED_SINCE: &[u8] = b"Funchanged";
 pub(crate) const POLICIES: &[u8] = b"Fpolicies";
+pub(crate) const COVERED: &[u8] = b"Fcovered";
 
 /// Builds a key from a table byte and a number.
 pub(crate) fn number(table: u8, value: u64) -> Vec<u8> {

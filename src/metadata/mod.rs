@@ -21,6 +21,7 @@ mod engine;
 mod error;
 mod events;
 mod history;
+mod journal;
 pub(crate) mod keys;
 mod namespace;
 mod open;
@@ -52,6 +53,8 @@ pub use self::events::{
     check_event_file, check_events_of,
 };
 pub use self::history::{History, HistoryQuery, HistorySeries, Metric, Unit};
+pub(crate) use self::journal::chain::Chain;
+pub(crate) use self::journal::tracker::JournalCover;
 pub(crate) use self::namespace::compare::{Compared, Comparison, Pair, TreeNode};
 pub use self::namespace::directory::DirectoryPage;
 pub use self::namespace::entries::{Created, NewNode, Removed};

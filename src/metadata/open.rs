@@ -85,6 +85,7 @@ impl Namespace {
         let tree = Self {
             engine,
             commit_state: Mutex::new(commit_state),
+            journal: Mutex::default(),
             commits: AtomicU64::new(0),
             numbers: Mutex::new(next..next),
             quotas: Quotas::default(),
@@ -115,6 +116,7 @@ impl Namespace {
             })?;
         }
         tree.open_restore_points()?;
+        tree.open_journal()?;
         tree.open_quotas()?;
         tree.open_coverage()?;
         Ok(tree)

@@ -20,6 +20,7 @@ mod error;
 mod fetch;
 mod gc;
 mod history;
+mod journal;
 pub mod loss;
 pub mod machine;
 mod maintenance;
@@ -56,6 +57,10 @@ pub use self::gc::{BackendCollector, CollectMode, Collected, Mark};
 pub(crate) use self::history::{
     BackendNote, Conflict, Conflicts, Head, LocalHistory, Relation, Version, VolumeSummary,
 };
+pub(crate) use self::journal::patches::{PATCH_FILE, SavedPatches};
+pub(crate) use self::journal::quorum::Quorum;
+pub(crate) use self::journal::record::Edit;
+pub(crate) use self::journal::writer::{Journal, Receipt};
 pub use self::options::ReplicatorOptions;
 pub(crate) use self::ownership::{Description, Host, OwnerRecord, Ownership};
 pub use self::policy::assign::Assignment;

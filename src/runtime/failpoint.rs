@@ -99,6 +99,20 @@ pub const NAMES: &[&str] = &[
     "backend.pack.shown",
     "backend.name.written",
     "backend.name.shown",
+    // The replicated journal. `tests/program/durability/journal.rs` crashes at these.
+    "journal.patch.staged",
+    "journal.record.captured",
+    "journal.record.persisted",
+    "backend.journal.created",
+    "backend.journal.appended",
+    "journal.record.stored",
+    "journal.record.acknowledged",
+    "journal.chain.released",
+    "journal.trim.begun",
+    "journal.trim.deleted",
+    "journal.fenced",
+    "journal.replay.staged",
+    "journal.replay.persisted",
     // A FUSE request is received but has no reply yet.
     "fuse.getattr.taken",
     // Import.

@@ -51,6 +51,20 @@ impl WriterId {
     pub fn random() -> Self {
         Self(Uuid::new_v4())
     }
+
+    /// Returns the id of this writer's journal stream: the same UUID with version 8. A stream's id
+    /// maps to itself.
+    pub(crate) fn stream(self) -> Self {
+        Self(
+            uuid::Builder::from_bytes(self.0.into_bytes())
+                .with_version(uuid::Version::Custom)
+                .into_uuid(),
+        )
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        text.parse().ok().map(Self)
+    }
 }
 
 impl fmt::Display for WriterId {

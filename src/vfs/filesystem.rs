@@ -27,7 +27,7 @@ use super::write::hash_queue::HashQueue;
 use super::write::retry_schedule::RetrySchedule;
 use crate::content::{Link, Zeros};
 use crate::metadata::{ContentRecord, InodeRecord, MetadataError, Namespace, SetAttributes};
-use crate::replication::{Checkpointer, Policy, Replicator, WriteResult};
+use crate::replication::{Checkpointer, Journal, Policy, Replicator, WriteResult};
 use crate::runtime::{Clock, Spool};
 use crate::store::LocalStore;
 use crate::types::{FileKind, Ino, Name, Timestamp};
@@ -56,6 +56,9 @@ pub struct Vfs {
     pub(super) store: Arc<LocalStore>,
     pub(super) replicator: Arc<Replicator>,
     pub(super) checkpointer: Arc<Checkpointer>,
+    pub(super) journal: Arc<Journal>,
+    /// A wait for the sealing of closed files has timed out.
+    pub(super) sealing_is_slow: AtomicBool,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) options: VfsOptions,
     pub(super) zeros: Zeros,
@@ -102,6 +105,8 @@ impl Vfs {
     pub fn open(parts: VfsParts) -> Result<Arc<Self>, VfsError> {
         let spool = Spool::new(parts.store.root(), parts.options.held_bytes);
         let vfs = Arc::new(Self {
+            journal: Journal::new(&parts.replicator, &parts.checkpointer),
+            sealing_is_slow: AtomicBool::new(false),
             namespace: parts.namespace,
             store: parts.store,
             replicator: parts.replicator,
@@ -137,8 +142,12 @@ impl Vfs {
             spool,
             blocked_commits: BlockedCommits::default(),
         });
-        if !vfs.options.read_only {
+        vfs.replay_patches()?;
+        // A read-only mount must show what a replicated level has acknowledged.
+        if !vfs.options.read_only || vfs.namespace.chain_count() > 0 {
             vfs.adopt_staged()?;
+        }
+        if !vfs.options.read_only {
             for ino in vfs.namespace.orphans()? {
                 vfs.namespace.reap(ino)?;
             }
@@ -213,6 +222,10 @@ impl Vfs {
         }
     }
 
+    pub(crate) fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
     /// Returns the underlying namespace.
     pub fn namespace(&self) -> &Arc<Namespace> {
         &self.namespace
@@ -278,6 +291,7 @@ impl Vfs {
             done += 1;
             progress(done, done + stack.len() as u64);
         }
+        self.release_chains(self.namespace.chains(), true)?;
         Ok(worst.max(self.checkpointer.acknowledge(&self.policy_of(ino)?)?))
     }
 
@@ -354,7 +368,8 @@ impl Vfs {
         self.committer.stop();
         self.policy_walker.stop();
         let kept = if committed.is_err() { self.record_uncommitted() } else { Ok(()) };
-        let result = committed.and(kept);
+        self.journal.stop();
+        let result = committed.and(kept).and(self.release_chains(self.namespace.chains(), false));
         // No batch limit, so that every pending access time is written.
         let written = self.write_access_times(usize::MAX);
         result.and(written).and(self.write_reads())?;
@@ -366,6 +381,7 @@ impl Vfs {
     pub(crate) fn abandon(&self) {
         self.commit_timer.stop();
         self.committer.abandon();
+        self.journal.stop();
         self.policy_walker.stop();
     }
 

@@ -17,6 +17,7 @@ mod cache;
 mod error;
 mod filesystem;
 mod handle;
+mod journal;
 mod node;
 mod ops;
 mod options;

@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::error::{Errno, VfsError};
+use super::journal::dirty_ranges::DirtyRanges;
 use super::write::leaf_hashes::LeafHashes;
 use super::write::pending::Pending;
 use crate::content::LeafSpan;
-use crate::metadata::InodeRecord;
+use crate::metadata::{Chain, InodeRecord};
 use crate::store::Staging;
 use crate::types::Ino;
 
@@ -133,6 +134,9 @@ pub(crate) struct NodeState {
     pub stored_size: u64,
     /// Uncommitted data.
     pub staging: Option<Staging>,
+    /// The patches of `staging` that this session has journaled, and the changes after them.
+    pub chain: Option<Chain>,
+    pub unjournaled: DirtyRanges,
     /// This file's share of the dirty-memory total, in bytes.
     pub charged: u64,
     /// This file's share of the bytes that still need disk space.
@@ -206,6 +210,8 @@ impl NodeTable {
             stored_size: record.size,
             record,
             staging: None,
+            chain: None,
+            unjournaled: DirtyRanges::default(),
             charged: 0,
             owed: 0,
             hashes: LeafHashes::default(),

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::metadata::checkpoint::Manifest;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
-use crate::replication::Conflict;
+use crate::replication::{Conflict, PATCH_FILE};
 
 pub(crate) fn find(all: &[Conflict], id: Option<&String>) -> Result<Conflict, Failure> {
     let ids = || all.iter().map(|one| one.id.as_str()).collect::<Vec<_>>().join(", ");
@@ -30,7 +30,8 @@ pub(crate) fn copy_checkpoint(conflict: &Conflict, to: &Path) -> Result<(), Fail
         );
         return Err(Failure::new(ErrorCode::Damaged, text));
     }
-    for name in conflict.head.manifest.files().map(Manifest::local_name) {
+    let patches = conflict.dir.join(PATCH_FILE).exists().then(|| PATCH_FILE.to_owned());
+    for name in conflict.head.manifest.files().map(Manifest::local_name).chain(patches) {
         let path = to.join(&name);
         fs::create_dir_all(path.parent().unwrap_or(to)).map_err(failed)?;
         fs::copy(conflict.dir.join(&name), &path).map_err(failed)?;

@@ -202,6 +202,9 @@ impl Volume {
         let intervals =
             CommitIntervals { local: commit.interval(), replication: commit.replicate_open() };
         vfs.start_commit_timer(intervals).map_err(failed)?;
+        if start.intent.writes() {
+            vfs.start_sealer(shutdown.clone()).map_err(failed)?;
+        }
         let event_log_worker = EventLogWorker {
             events: events.clone(),
             log: Arc::clone(&log),

@@ -159,6 +159,7 @@ impl Stage {
         let mut merged = LocalHistory::of(&head.manifest);
         merged.merge(&history.vector);
         merged.store(new)?;
+        new.note_covered(&Version::of(&head.manifest))?;
         new.note_checkpoint(merged.highest())?;
         new.set_queue_paused(old.is_queue_paused()?)?;
         new.note_cache(old.is_cache_noted()?)?;
@@ -210,8 +211,20 @@ impl Stage {
     /// Counts the pins that exist only on this disk and that the new tree does not reference.
     fn stranded(&self, old: &Namespace) -> Result<u64, ReplicationError> {
         let (mut stranded, mut failure) = (0, None);
+        // The journal has replicated these, so the new tree descends from them.
+        let mut journaled = BTreeMap::new();
+        for (ino, chain) in old.chains() {
+            let inode =
+                old.linked_inode(ino)?.filter(|inode| chain.ends_at(inode.size, inode.mtime));
+            if let Some(root) = inode.and_then(|inode| inode.content) {
+                *journaled.entry(root).or_insert(0) += 1;
+            }
+        }
         old.each_content(&mut |root, record| {
-            if record.refs > 0 && !record.is_elsewhere() && inline_block(root).is_none() {
+            if record.refs > journaled.get(root).copied().unwrap_or(0)
+                && !record.is_elsewhere()
+                && inline_block(root).is_none()
+            {
                 match self.namespace.content(root) {
                     Ok(new) => stranded += u64::from(new.is_none_or(|new| new.refs == 0)),
                     Err(error) => failure = Some(error),

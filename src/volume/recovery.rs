@@ -125,13 +125,22 @@ pub(crate) fn complete_folder(
     failpoint::reach("recover.identified");
     drop(lock);
     let volume = Volume::start(dir, &VolumeMode::default(), &StartOptions::new(Intent::Inspect))?;
-    // File data is downloaded later, by the mount.
+    // Sealing the replayed files fetches the rest of the leaves that they changed.
+    let sealed = volume.vfs.commit_all();
+    // Other file data is downloaded later, by the mount.
     volume.replicator.stop();
     volume.vfs.converge_recovered(recovered.ruled).map_err(failed)?;
     failpoint::reach("recover.replanned");
     // The recovery's own changes must not cause a conflict if the original volume advances.
     volume.checkpointer.checkpoint_as(Version::of(manifest)).map_err(failed)?;
     let conflicts = volume.checkpointer.conflicts().len();
+    if let Err(error) = sealed {
+        tracing::warn!(%error, "cannot seal every file from the journal; the mount retries");
+        volume.namespace.note_covered(&Version::of(manifest)).map_err(failed)?;
+        volume.namespace.engine().persist().map_err(failed)?;
+        volume.stop();
+        return Ok(conflicts);
+    }
     volume.close().map(|()| conflicts)
 }
 
@@ -154,7 +163,7 @@ fn load(
     let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
 
     let (namespace, checkpoints) = (new_namespace(dir)?, dir.join("checkpoints"));
-    let loaded = load_newest(&survey, &namespace, &checkpoints, &source.backend.location());
+    let loaded = load_newest(&mut survey, &namespace, &checkpoints, &source.backend.location());
     let loaded = loaded.map_err(|error| not_found(&error))?;
     let answers_at = |spec: &BackendSpec| {
         let index = addresses.iter().position(|address| address.is_same_place(spec))?;

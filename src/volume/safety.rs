@@ -58,12 +58,12 @@ const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 4] = [
 /// Maximum number of queue entries that one `cairn status` reads.
 const BACKLOG_SAMPLE: usize = 512;
 
-/// Measures the head of the replication queue.
-pub(crate) fn backlog(volume: &Volume) -> Result<Option<Backlog>, MetadataError> {
+/// Measures the head of the replication queue, and adds the files in it to the lag.
+pub(crate) fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), MetadataError> {
     let namespace = &volume.namespace;
     let queued = namespace.stats().queued;
     if queued == 0 {
-        return Ok(None);
+        return Ok(());
     }
     let limits = (BACKLOG_SAMPLE, BACKLOG_SAMPLE);
     let page = namespace.pins_page(&PinOrder::Waiting, None, limits, &mut |_, _| true)?;
@@ -73,9 +73,14 @@ pub(crate) fn backlog(volume: &Volume) -> Result<Option<Backlog>, MetadataError>
         let since = namespace.queue_row(&pin.root)?.map_or(now, |row| row.since.seconds);
         backlog.bytes =
             backlog.bytes.saturating_add(pin.record.size.saturating_sub(pin.record.holes));
-        backlog.oldest_s = backlog.oldest_s.max(now.saturating_sub(since).try_into().unwrap_or(0));
+        let age_s = now.saturating_sub(since).try_into().unwrap_or(0);
+        backlog.oldest_s = backlog.oldest_s.max(age_s);
+        if !pin.record.is_elsewhere() {
+            safety.lag_ms = safety.lag_ms.max(age_s.saturating_mul(1000));
+        }
     }
-    Ok(Some(backlog))
+    safety.backlog = Some(backlog);
+    Ok(())
 }
 
 /// Returns the recommended action for an alarm.
@@ -136,7 +141,8 @@ impl Assessor {
     pub fn assess(&self) -> Safety {
         let (stats, coverage) = (self.namespace.stats(), self.namespace.coverage());
         let places = self.registry.fleet().read().places();
-        let metadata = self.checkpointer.metadata_state();
+        let mut metadata = self.checkpointer.metadata_state();
+        metadata.holders.retain(|id| self.vfs.journal().is_complete_at(id));
         let protects = |id: &BackendId| places.get(id).is_some_and(|one| protects(one, &places));
         let conflicts: Vec<_> = self.checkpointer.conflicts().iter().map(summary).collect();
         let mut conditions = Vec::new();
@@ -189,6 +195,20 @@ impl Assessor {
             let detail = format!("Backend \"{id}\" has newer changes; the next mount loads them.");
             add(ConditionKind::Behind, detail);
         }
+        match self.namespace.unreplayed_chains().map(|chains| chains.len() as u64) {
+            Ok(0) => {}
+            Ok(count) => {
+                let detail =
+                    "newer changes in a backend's journal; a mount with all backends loads them";
+                add(ConditionKind::Behind, format!("{} {detail}.", files(count)));
+            }
+            Err(error) => add(ConditionKind::Behind, format!("Cannot check the journal: {error}.")),
+        }
+        let lag = if has_remote && !self.vfs.is_read_only() {
+            self.vfs.journal().lag().max(open.oldest_closed)
+        } else {
+            Duration::ZERO
+        };
         if let Some(id) = metadata.unchecked.first() {
             add(ConditionKind::BackendUnchecked, format!("Backend \"{id}\" is being checked."));
         }
@@ -224,6 +244,8 @@ impl Assessor {
             public_backends,
             unreplicated,
             backlog: None,
+            lag_ms: lag.as_millis() as u64,
+            journal_files: self.namespace.chain_count() as u64,
         }
     }
 

@@ -18,8 +18,9 @@ use crate::config::{Config, MemoryPlan};
 use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{
-    BackendNote, Conflicts, Description, Events, Head, Host, LocalHistory, OwnerRecord, Ownership,
-    Registry, Relation, ReplicationError, Session, Survey, Takeover, alias_error,
+    BackendNote, Conflicts, Description, Events, Host, LocalHistory, OwnerRecord, Ownership,
+    PATCH_FILE, Registry, Relation, ReplicationError, SavedPatches, Session, Survey, Surveyed,
+    Takeover, alias_error,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
 use crate::types::BackendId;
@@ -132,13 +133,16 @@ impl Startup<'_> {
                 rebuild::switch(self.dir, (&namespace, &history), &conflict, &survey)?;
                 true
             }
-            None => self.fast_forward((&namespace, &history), &conflicts, &survey)?,
+            None => self.fast_forward((&namespace, &history), &conflicts, &mut survey)?,
         };
         if rebuilt {
             drop((namespace, backends, reachable, survey));
             rebuild::finish(self.dir)?;
             namespace = self.open_namespace()?;
             backends = self.attach_backends(&namespace)?;
+        } else {
+            self.fetch_patches((&namespace, &history), &mut survey, backends.len())
+                .map_err(failed)?;
         }
         Ok(Started { namespace, backends, session, slow })
     }
@@ -256,7 +260,9 @@ impl Startup<'_> {
         match survey.take_ownership(&session.ownership, &own, &waiting, SURVEY_DEADLINE) {
             Ok(Takeover::Unowned) => Ok(()),
             Ok(Takeover::Taken) => {
-                let highest = survey.backends.iter().map(|one| one.heads.highest()).max();
+                let records = survey.backends.iter().flat_map(|one| &one.last_record);
+                let checkpoints = survey.backends.iter().map(|one| one.heads.highest());
+                let highest = checkpoints.chain(records.map(|record| record.sequence)).max();
                 session.floor = highest.unwrap_or(0) + TAKEOVER_GAP;
                 Ok(())
             }
@@ -275,20 +281,49 @@ impl Startup<'_> {
         }
     }
 
+    /// Downloads the patches that this folder lacks, as after a repair of its metadata, or a recovery
+    /// during which a backend was unreachable.
+    fn fetch_patches(
+        &self,
+        (namespace, history): (&Namespace, &LocalHistory),
+        survey: &mut Survey,
+        configured: usize,
+    ) -> Result<(), ReplicationError> {
+        let checkpoints = self.dir.join("checkpoints");
+        if namespace.unreplayed_chains()?.is_empty() || checkpoints.join(PATCH_FILE).exists() {
+            return Ok(());
+        }
+        let journal = survey.read_journal();
+        journal.copy.save_patches(&history.vector, &checkpoints)?;
+        if journal.failures.is_empty() && survey.backends.len() == configured {
+            let lost = SavedPatches::open(&checkpoints)?.release_lost_chains(namespace)?;
+            if lost > 0 {
+                let files = crate::types::counted(lost as u64, "file", "files");
+                (self.options.notify)(&format!("no backend has the latest changes to {files}"));
+            }
+        }
+        Ok(())
+    }
+
     /// Stages a fast-forward to the best head that is ahead; returns whether there is one.
     fn fast_forward(
         &self,
         (namespace, history): (&Namespace, &LocalHistory),
         conflicts: &Conflicts,
-        survey: &Survey,
+        survey: &mut Survey,
     ) -> Result<bool, Failure> {
-        let dirty = history.is_dirty(namespace).map_err(failed)?;
-        let is_ahead = |head: &Head| {
-            history.relation(&head.manifest, dirty) == Relation::Ahead
-                && !conflicts.contain(&head.manifest)
+        let is_known = |one: &Surveyed| {
+            one.heads.newest.iter().all(|head| history.contains(&head.manifest))
+                && one.last_record.iter().all(|record| record.is_in(&history.vector))
         };
-        for head in survey.heads().into_iter().filter(is_ahead) {
-            if conflicts.contain(&head.manifest) {
+        if survey.backends.iter().all(is_known) {
+            return Ok(false);
+        }
+        let journal = survey.read_journal();
+        for head in survey.heads() {
+            let head = head.with_journal(&journal.copy).map_err(failed)?;
+            let relation = history.relation_to(&head.manifest, namespace).map_err(failed)?;
+            if relation != Relation::Ahead || conflicts.contain(&head.manifest) {
                 continue;
             }
             match rebuild::fast_forward(self.dir, (namespace, history), &head, survey)? {

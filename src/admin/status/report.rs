@@ -53,10 +53,9 @@ fn build_report(volume: &Volume) -> VolumeStatus {
     let assessor = Assessor::new(volume);
     let mut safety = assessor.assess();
     safety.warnings.extend(open_folder_warning(&volume.dir));
-    match crate::volume::safety::backlog(volume) {
-        Ok(backlog) => safety.backlog = backlog,
-        // Status must still answer when rows are damaged.
-        Err(error) => safety.warnings.push(format!("cannot read the replication queue: {error}")),
+    // Status must still answer when rows are damaged.
+    if let Err(error) = crate::volume::safety::add_backlog(volume, &mut safety) {
+        safety.warnings.push(format!("cannot read the replication queue: {error}"));
     }
     let stats = volume.namespace.stats();
     let progress = volume.replicator.progress();

@@ -183,6 +183,16 @@ impl Report<'_> {
         if let Some(safety) = self.safety().filter(|safety| safety.unreplicated.files > 0) {
             self.field("open files", &safety.unreplicated.to_string());
         }
+        if let Some(ms) = self.safety().map(|safety| safety.lag_ms).filter(|ms| *ms >= 100) {
+            let age = format!("{}.{} s", ms / 1000, ms % 1000 / 100);
+            self.field(
+                "lag",
+                &format!("the oldest closed file or name on no backend is {age} old"),
+            );
+        }
+        if let Some(count) = self.safety().map(|safety| safety.journal_files).filter(|n| *n > 0) {
+            self.field("journal", &format!("holds changes to {}", counted(count, "file", "files")));
+        }
         let moves = moves.iter().map(|job| {
             let moved = counted(job.moved, "file", "files");
             let (bytes, left) = (ByteSize(job.moved_bytes), grouped(job.left));

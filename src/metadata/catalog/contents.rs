@@ -6,6 +6,7 @@ use super::policy_set::merge_policies;
 use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
+use crate::metadata::journal::chain::Chain;
 use crate::metadata::keys;
 use crate::metadata::records::{
     ContentRecord, CopyRecord, CopyState, InodeRecord, PinState, QueueRecord, Stored, damaged,
@@ -261,6 +262,11 @@ impl Tx<'_> {
                 }
             }
             self.take_content(root, commit, changed)?;
+        }
+        let is_all =
+            |chain: Chain| !chain.is_sealed(&before) && chain.ends_at(commit.size, commit.mtime);
+        if self.chain(commit.ino)?.is_some_and(is_all) {
+            self.journal.unchanged.insert(commit.ino.0);
         }
         let mut inode = before.clone();
         if let Some(root) = before.content.as_ref().filter(|_| changed)

@@ -23,6 +23,10 @@ pub(crate) enum Note<'a> {
     Backend(&'a BackendId),
     /// File counts by the set of locations that hold them.
     Coverage,
+    /// The last journal record that this folder wrote.
+    LastRecord,
+    /// A record or checkpoint that contains every file change. The next change removes the note.
+    Covered,
 }
 
 impl Note<'_> {
@@ -33,6 +37,8 @@ impl Note<'_> {
             Self::LastSession => b"Fsession".to_vec(),
             Self::Backend(id) => format!("Fbackend:{id}").into_bytes(),
             Self::Coverage => b"Fcoverage".to_vec(),
+            Self::LastRecord => b"Frecord".to_vec(),
+            Self::Covered => keys::COVERED.to_vec(),
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::metadata::database::Namespace;
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::traits::{Engine, Reader};
 use crate::metadata::error::MetadataError;
+use crate::metadata::journal::tracker::JournalCover;
 use crate::metadata::keys;
 use crate::metadata::records::{Stored, damaged, decode, encode};
 use crate::metadata::restore_points::records::OWNER;
@@ -29,10 +30,14 @@ pub struct MarkToken {
     pub(crate) events: u64,
     /// Number of rows visited.
     pub rows: u64,
+    pub(crate) journal: JournalCover,
 }
 
 /// Decodes a row into a [`Change`]. Returns `None` for tables that are not checkpointed.
-fn change_of(key: &[u8], value: Option<&[u8]>) -> Result<Option<Change>, MetadataError> {
+pub(in crate::metadata) fn change_of(
+    key: &[u8],
+    value: Option<&[u8]>,
+) -> Result<Option<Change>, MetadataError> {
     fn row<T: Stored>(key: &[u8], value: Option<&[u8]>) -> Result<Option<T>, MetadataError> {
         value.map(|value| decode(key, value)).transpose()
     }
@@ -192,7 +197,12 @@ impl Namespace {
             // A base replaces the preceding deltas, so it must include their events.
             let taken = if only_marked { commit_state.events_taken } else { 0 };
             let events = commit_state.events_sealed.max(taken);
-            MarkToken { epoch: commit_state.marks_taken, events, rows: 0 }
+            MarkToken {
+                epoch: commit_state.marks_taken,
+                events,
+                rows: 0,
+                journal: JournalCover::default(),
+            }
         };
         self.take_rows(&since, only_marked, visit)
     }
@@ -220,8 +230,12 @@ impl Namespace {
             let mut commit_state = self.commit_state.lock();
             // Changes after this snapshot are marked in the next epoch.
             commit_state.epoch += 1;
-            let token =
-                MarkToken { epoch: commit_state.epoch, events: commit_state.event, rows: 0 };
+            let token = MarkToken {
+                epoch: commit_state.epoch,
+                events: commit_state.event,
+                rows: 0,
+                journal: self.journal.lock().snapshot(),
+            };
             (self.engine.snapshot()?, token)
         };
         let mut rows = 0;
@@ -328,6 +342,7 @@ impl Namespace {
                 epoch: commit_state.marks_taken,
                 events: commit_state.events_taken,
                 rows: 0,
+                journal: JournalCover::default(),
             }
         };
         self.has_changed_since(&taken)

@@ -47,7 +47,7 @@ pub struct Manifest {
     pub format: u32,
     /// The volume that this checkpoint belongs to.
     pub volume: VolumeId,
-    /// Increases by one with each manifest of the volume.
+    /// Increases with each manifest of the volume. Journal records take the numbers in between.
     pub sequence: u64,
     /// CID of the previous manifest, as text.
     pub previous: Option<String>,
@@ -121,8 +121,10 @@ impl Manifest {
     /// Returns whether the base was written by a different writer than the manifest.
     #[must_use]
     pub fn has_inherited_base(&self) -> bool {
-        let own = self.writer.to_string();
-        self.versions.iter().any(|(writer, last)| *writer != own && *last >= self.base.sequence)
+        let own = [self.writer, self.writer.stream()].map(|id| id.to_string());
+        self.versions
+            .iter()
+            .any(|(writer, last)| !own.contains(writer) && *last >= self.base.sequence)
     }
 
     /// Returns the base files followed by the deltas.

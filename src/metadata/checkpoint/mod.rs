@@ -9,6 +9,7 @@
 
 pub(super) mod change;
 pub(super) mod dirty_marks;
+mod json_rows;
 mod manifest;
 mod read;
 mod restore;
@@ -16,6 +17,7 @@ mod sql;
 pub(super) mod tables;
 mod write;
 
+pub(crate) use self::json_rows::{decode_rows, encode_row};
 pub use self::manifest::{BaseEntry, FileEntry, Manifest};
 pub(crate) use self::read::read_table_in_batches;
 pub use self::read::{Rows, load_checkpoint, load_events, load_tables, read_delta, read_table};

@@ -43,6 +43,7 @@ impl Namespace {
             }
         }))?;
         self.open_restore_points()?;
+        self.open_journal()?;
         let points = self.restore_points();
         // Versions may exist of inodes that have no row any more.
         let highest = highest.max(points.all.last().map_or(0, |point| point.first_new_ino));

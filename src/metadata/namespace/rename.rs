@@ -170,7 +170,10 @@ impl Namespace {
                 tx.put_inode(to.0, &new);
             }
             let former = match &removed {
-                Some(Removed { inode, .. }) if inode.nlink == 0 => tx.settled_content(inode)?,
+                Some(Removed { ino, inode, .. }) if inode.nlink == 0 => {
+                    tx.inherit_chain(source.ino, *ino)?;
+                    tx.settled_content(inode)?
+                }
                 _ => None,
             };
             move_inode(tx, source.ino, from.0, to.0, now, former)?;

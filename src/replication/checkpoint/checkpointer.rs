@@ -31,11 +31,12 @@ use super::local_manifests::{entry, highest_local, newest_local, remove_before};
 use super::remote_check::RemoteChecks;
 use super::transfer::Source;
 use crate::metadata::checkpoint::{BaseEntry, BaseWriter, DeltaWriter, FileEntry, Manifest};
-use crate::metadata::{MarkToken, Namespace, Note};
+use crate::metadata::{JournalCover, MarkToken, Namespace, Note};
 use crate::replication::alerts::events::Events;
 use crate::replication::backend::registry::Registry;
 use crate::replication::error::ReplicationError;
 use crate::replication::history::{BackendNote, Conflict, Conflicts, LocalHistory, Version};
+use crate::replication::journal::streams::Streams;
 use crate::replication::machine::BackendAccess;
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Policy;
@@ -134,6 +135,8 @@ struct State {
     failed: Option<(u64, String)>,
     /// The last damaged local file that was replaced by a new base.
     mended: Option<PathBuf>,
+    /// The newest checkpoint of this session, and the part of the journal that it replaces.
+    cover: Option<(u64, JournalCover)>,
 }
 
 /// Writes bases and deltas, and replicates them to the backends.
@@ -149,6 +152,7 @@ pub struct Checkpointer {
     /// Counts the syncs that were acknowledged without a checkpoint.
     local_syncs: AtomicU64,
     remote_checks: RemoteChecks,
+    streams: Arc<Streams>,
     state: Mutex<State>,
     changed: Condvar,
     /// The async counterpart of `changed`.
@@ -227,6 +231,7 @@ impl Checkpointer {
             namespace.write_note(&Note::LastSession, &session.ownership.session())?;
             namespace.engine().persist()?;
         }
+        namespace.start_journal(options.writer.stream(), state.floor);
         registry.set_ownership(Arc::clone(&session.ownership));
         let checkpointer = Arc::new(Self {
             namespace,
@@ -238,6 +243,7 @@ impl Checkpointer {
             conflicts,
             local_syncs,
             remote_checks: RemoteChecks::default(),
+            streams: Arc::default(),
             options,
             state: Mutex::new(state),
             changed: Condvar::new(),
@@ -280,7 +286,7 @@ impl Checkpointer {
             };
             let synced =
                 self.local_syncs.load(Ordering::Acquire) > self.state.lock().local_syncs_written;
-            match self.namespace.has_marks().map(|marks| marks || base || synced) {
+            match self.has_changes().map(|marks| marks || base || synced) {
                 Ok(true) => {
                     if let Err(error) = self.write_shared(base) {
                         tracing::error!(%error, "cannot write a checkpoint; retrying");
@@ -334,6 +340,11 @@ impl Checkpointer {
         let done = state.manifest.as_ref().is_some_and(|newest| newest.sequence > sequence);
         drop(state);
         if done { Ok(()) } else { self.write_shared(true).map(drop) }
+    }
+
+    /// Returns the folder of the local checkpoints.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.options.dir
     }
 
     pub(crate) fn history(&self) -> LocalHistory {
@@ -571,6 +582,12 @@ impl Checkpointer {
         }
     }
 
+    /// Returns whether rows have changed, or journal records were written, since the last checkpoint.
+    fn has_changes(&self) -> Result<bool, ReplicationError> {
+        let newest = self.newest().map_or(0, |(manifest, _)| manifest.sequence);
+        Ok(self.namespace.journal_position() > newest || self.namespace.has_marks()?)
+    }
+
     fn needs_base(&self, state: &State) -> bool {
         let Some(manifest) = &state.manifest else { return true };
         if manifest.base.files.is_empty() {
@@ -625,12 +642,13 @@ impl Checkpointer {
         sequence: u64,
         (policy, policies): (Policy, BTreeMap<String, String>),
     ) -> Result<Option<(Manifest, Cid)>, ReplicationError> {
-        if !base && !self.namespace.has_marks()? {
+        if !base && !self.has_changes()? {
             return Ok(None);
         }
+        let sequence = self.namespace.reserve_checkpoint(sequence);
         let start = Instant::now();
         let dir = &self.options.dir;
-        let versions = self.advance_history(sequence)?;
+        let mut versions = self.advance_history(sequence)?;
         self.namespace.note_checkpoint(sequence)?;
         failpoint::reach("checkpoint.write.noted");
         let (token, base_entry, deltas) = match previous {
@@ -664,6 +682,10 @@ impl Checkpointer {
                 (token, BaseEntry { sequence, files }, deltas)
             }
         };
+        if token.journal.position > 0 {
+            versions.insert(self.options.writer.stream().to_string(), token.journal.position);
+            self.state.lock().history.merge(&versions);
+        }
         let stats = self.namespace.stats();
         let manifest = Manifest {
             format: match self.namespace.restore_points().last_number {
@@ -721,6 +743,7 @@ impl Checkpointer {
             remove_before(dir, previous.map_or(0, |manifest| manifest.base.sequence));
             failpoint::reach("checkpoint.old.removed");
         }
+        self.state.lock().cover = Some((sequence, token.journal));
         Ok(Some((manifest, cid::of_raw(&bytes))))
     }
 }

@@ -378,6 +378,9 @@ impl Pass<'_> {
         })?;
         outcome?;
         // Read after the pins, so that content that was released meanwhile is in one of the two.
+        for base in namespace.chains().values().filter_map(|chain| chain.base) {
+            self.keep_part(&mut mark, &base)?;
+        }
         namespace.each_file_version(&mut |version| {
             self.check_running()?;
             let record = namespace.content(&version.root)?;

@@ -12,6 +12,8 @@ use crate::metadata::MetadataError;
 use crate::metadata::checkpoint::Manifest;
 use crate::replication::checkpoint::transfer::{Source, is_damage};
 use crate::replication::error::ReplicationError;
+use crate::replication::journal::reader::JournalCopy;
+use crate::runtime::replace_file;
 use crate::types::{Cid, Timestamp, VolumeId, cid};
 
 /// Local checkpoint files have 12 digits for the sequence.
@@ -49,12 +51,46 @@ pub(crate) struct Head {
     pub cid: Cid,
     pub bytes: Bytes,
     pub manifest: Arc<Manifest>,
+    pub journal: Option<AppliedJournal>,
+}
+
+/// The journal that was read for a head.
+#[derive(Debug, Clone)]
+pub(crate) struct AppliedJournal {
+    copy: Arc<JournalCopy>,
+    /// The manifest's last delta, if it was built from records. No backend has that file.
+    delta: Option<Bytes>,
+    /// Why the replay stopped before the end of the stream.
+    pub damage: Option<String>,
 }
 
 impl Head {
     pub fn decode(bytes: Bytes) -> Result<Self, MetadataError> {
         let manifest = Arc::new(Manifest::decode(&bytes)?);
-        Ok(Self { cid: cid::of_raw(&bytes), bytes, manifest })
+        Ok(Self { cid: cid::of_raw(&bytes), bytes, manifest, journal: None })
+    }
+
+    pub fn read_journal(
+        &self,
+        sources: &[Source<'_>],
+    ) -> Result<Arc<JournalCopy>, ReplicationError> {
+        let mut copy = JournalCopy::default();
+        sources.iter().try_for_each(|source| copy.download(source, self.manifest.volume))?;
+        Ok(Arc::new(copy))
+    }
+
+    /// Returns this head with the records that follow it applied.
+    pub fn with_journal(&self, copy: &Arc<JournalCopy>) -> Result<Self, ReplicationError> {
+        let tail = copy.tail(&self.manifest)?;
+        let (head, delta) = match tail.applied {
+            Some((manifest, delta)) => {
+                let manifest = Manifest { previous: Some(self.cid.to_string()), ..manifest };
+                (Self::decode(manifest.encode()?.into())?, Some(delta))
+            }
+            None => (self.clone(), None),
+        };
+        let journal = AppliedJournal { copy: Arc::clone(copy), delta, damage: tail.damage };
+        Ok(Self { journal: Some(journal), ..head })
     }
 
     pub fn read(source: &Source<'_>, id: &Cid) -> Result<Self, ReplicationError> {
@@ -75,11 +111,21 @@ impl Head {
         }
     }
 
-    /// Downloads and verifies the checkpoint's files into `dir`. Each file comes from the first
-    /// source that has it intact.
+    /// Downloads and verifies the checkpoint's files and patches into `dir`. Each file comes from
+    /// the first source that has it intact.
     pub fn download(&self, sources: &[Source<'_>], dir: &Path) -> Result<(), ReplicationError> {
+        fs::create_dir_all(dir)?;
+        let (copy, delta) = match &self.journal {
+            Some(journal) => (Arc::clone(&journal.copy), journal.delta.as_ref()),
+            None => (self.read_journal(sources)?, None),
+        };
+        copy.save_patches(&self.manifest.versions, dir)?;
         for file in self.manifest.files() {
             let path = dir.join(Manifest::local_name(file));
+            if let Some(delta) = delta.filter(|_| file.sequence == self.manifest.sequence) {
+                replace_file(&path, delta, 0o644)?;
+                continue;
+            }
             fs::create_dir_all(path.parent().unwrap_or(dir))?;
             let root = file.cid.parse().map_err(std::io::Error::other)?;
             let mut result =

@@ -23,8 +23,8 @@ use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{MarkToken, MetadataError, Namespace, Note};
 use crate::types::{BackendId, WriterId};
 
-/// Sessions that a version vector remembers. A head from a forgotten session looks diverged, which
-/// is safe: it is reported as a conflict.
+/// Sessions and journal streams that a version vector remembers. A head from a forgotten session
+/// looks diverged, which is safe: it is reported as a conflict.
 const MAX_SESSIONS: usize = 256;
 
 /// Identifies one manifest within all histories of a volume.
@@ -119,7 +119,11 @@ impl LocalHistory {
             vector: namespace.read_note(&Note::Lineage)?.unwrap_or_default(),
             last_change: namespace.read_note(&Note::LastChange)?.flatten(),
         };
-        if known <= history.highest() {
+        let is_current = known <= history.highest();
+        if let Some(Version { writer, sequence }) = namespace.read_note(&Note::LastRecord)? {
+            history.merge(&[(writer, sequence)].into());
+        }
+        if is_current {
             return Ok(history);
         }
         let newest = newest_local(checkpoints)?.map(|(manifest, _)| manifest);
@@ -178,6 +182,25 @@ impl LocalHistory {
         } else {
             Relation::Diverged
         }
+    }
+
+    /// Compares `head` with the tree. Changes that are in no local checkpoint do not diverge from a
+    /// head that has their journal records.
+    pub fn relation_to(
+        &self,
+        head: &Manifest,
+        namespace: &Namespace,
+    ) -> Result<Relation, MetadataError> {
+        let relation = self.relation(head, self.is_dirty(namespace)?);
+        let covered = namespace.read_note::<Version>(&Note::Covered)?;
+        if relation != Relation::Diverged || covered.is_none_or(|last| !last.is_in(&head.versions))
+        {
+            return Ok(relation);
+        }
+        let all_journaled = namespace.staged()?.iter().all(|(ino, staged)| {
+            namespace.chain(*ino).is_some_and(|chain| chain.ends_at(staged.size, staged.mtime))
+        });
+        Ok(if all_journaled { Relation::Ahead } else { Relation::Diverged })
     }
 
     /// Returns whether files changed after the last checkpoint (and before the snapshot of

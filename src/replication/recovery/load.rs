@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::availability::check_copies;
-use super::rollback::{Unsent, roll_back};
+use super::rollback::{Unsent, rewind_to_chains, roll_back};
 use super::survey::{Survey, Surveyed, ranked};
 use crate::backends::{Backend, BackendSpec};
 use crate::metadata::checkpoint::{Manifest, Table, load_tables};
@@ -16,6 +16,7 @@ use crate::replication::checkpoint::local_manifests::newest_local;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
 use crate::replication::history::{Head, LocalHistory, VolumeSummary, manifest_prefix, volumes_on};
+use crate::replication::journal::patches::SavedPatches;
 use crate::replication::policy::Policy;
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, replace_file, side_by_side};
 use crate::types::{BackendId, Cid, VolumeId};
@@ -45,7 +46,7 @@ pub struct Recovered {
     pub rows: u64,
     /// Whether any inode has its own policy.
     pub ruled: bool,
-    /// Newer manifests that were incomplete, with the reason.
+    /// Newer manifests and journal records that were incomplete, with the reason.
     pub skipped: Vec<String>,
     /// Files whose latest content was never uploaded from the lost disk.
     pub unsent: Unsent,
@@ -83,8 +84,8 @@ pub fn recover(
     // The backend's id in the volume is unknown, so its replicas are recorded under a placeholder
     // that is removed afterwards.
     let only = Surveyed::read(BackendId::local(), Arc::clone(&source.backend), volume, bridge)?;
-    let survey = Survey { volume, bridge: bridge.clone(), backends: vec![only] };
-    let loaded = load_newest(&survey, namespace, checkpoints, &source.backend.location())?;
+    let mut survey = Survey { volume, bridge: bridge.clone(), backends: vec![only] };
+    let loaded = load_newest(&mut survey, namespace, checkpoints, &source.backend.location())?;
     let recovered = loaded.check(namespace, &survey)?;
     namespace.forget_backend(&BackendId::local())?;
     Ok(recovered)
@@ -120,6 +121,9 @@ pub(crate) fn choose_volume(
 /// A tree that was loaded from a checkpoint, with replica records that are not checked yet.
 pub(crate) struct Loaded {
     pub recovered: Recovered,
+    checkpoints: PathBuf,
+    /// The journal of every backend was read, so a patch that is missing will not turn up.
+    has_whole_journal: bool,
 }
 
 impl Loaded {
@@ -131,18 +135,31 @@ impl Loaded {
         survey: &Survey,
     ) -> Result<Recovered, ReplicationError> {
         let unsent = check_copies(namespace, survey, SystemClock.now())?;
-        self.recovered.unsent = roll_back(namespace, &unsent)?;
+        let patches = SavedPatches::open(&self.checkpoints)?;
+        let incomplete = rewind_to_chains(namespace, &patches, survey)?;
+        if self.has_whole_journal {
+            patches.release_lost_chains(namespace)?;
+        }
+        self.recovered.unsent = roll_back(namespace, &unsent, &incomplete)?;
         Ok(self.recovered)
     }
 }
 
-/// Loads the newest head on the surveyed backends whose files are all intact on one of them.
+/// Loads the newest head on the surveyed backends whose files are all intact on one of them, with
+/// the journal records after it. The journal of the first backend must be readable.
 pub(crate) fn load_newest(
-    survey: &Survey,
+    survey: &mut Survey,
     namespace: &Namespace,
     checkpoints: &Path,
     location: &str,
 ) -> Result<Loaded, ReplicationError> {
+    let (journal, mut unread) = (survey.read_journal(), Vec::new());
+    for (id, error) in journal.failures {
+        if survey.backends.first().is_some_and(|first| first.id == id) {
+            return Err(error);
+        }
+        unread.push(format!("the journal of backend \"{id}\": {error}"));
+    }
     let name = |sequence: u64| format!("{}{sequence:020}", manifest_prefix(&survey.volume));
     let (mut heads, mut failures) = (Vec::<Head>::new(), Vec::new());
     for one in &survey.backends {
@@ -160,11 +177,16 @@ pub(crate) fn load_newest(
         newer.map(|(sequence, error)| format!("{}: {error}", name(*sequence))).collect()
     };
     for head in ranked(heads) {
-        match head.download(&survey.sources_of(&head), checkpoints) {
+        let tip = head.with_journal(&journal.copy)?;
+        match tip.download(&survey.sources_of(&head), checkpoints) {
             Ok(()) => {
                 failpoint::reach("recover.fetched");
-                let mut loaded = load_head(&head, (namespace, checkpoints), false)?;
+                let mut loaded = load_head(&tip, (namespace, checkpoints), false)?;
                 loaded.recovered.skipped = describe(&failures, head.manifest.sequence);
+                loaded.has_whole_journal =
+                    unread.is_empty() && survey.backends.len() >= head.manifest.backends.len();
+                loaded.recovered.skipped.extend(unread);
+                loaded.recovered.skipped.extend(tip.journal.and_then(|journal| journal.damage));
                 return Ok(loaded);
             }
             Err(error) => failures.push((head.manifest.sequence, error)),
@@ -242,5 +264,5 @@ pub(crate) fn load_head(
         manifest,
         unsent: Unsent::default(),
     };
-    Ok(Loaded { recovered })
+    Ok(Loaded { recovered, checkpoints: checkpoints.to_owned(), has_whole_journal: false })
 }

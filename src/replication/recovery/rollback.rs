@@ -2,15 +2,17 @@
 //!
 //! When writes do not wait for replicas, a checkpoint can reach a backend before the data that it
 //! references. Such a file is rolled back to its last replicated content, which its inode records
-//! in [`InodeRecord::former`].
+//! in [`InodeRecord::former`], or to the state that its patches in the journal give.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
+use super::survey::Survey;
 use crate::content::inline_block;
-use crate::metadata::{ContentCommit, ContentRecord, InodeRecord, MetadataError, Namespace};
+use crate::metadata::{Chain, ContentCommit, ContentRecord, InodeRecord, MetadataError, Namespace};
 use crate::replication::error::ReplicationError;
-use crate::types::{Cid, Ino, Name, cid};
+use crate::replication::journal::patches::SavedPatches;
+use crate::types::{BackendId, Cid, Ino, Name, cid};
 
 /// Maximum number of files listed by path.
 const MAX_LISTED_PATHS: usize = 100;
@@ -34,13 +36,52 @@ pub struct Unsent {
     pub missing: NamedFiles,
 }
 
-/// Rolls back every file whose content is in `lost`.
+/// Gives each file whose sealed content is on no surveyed backend the base of its chain, so that
+/// the patches are replayed. Returns the files that will still lack their latest changes.
+pub(crate) fn rewind_to_chains(
+    namespace: &Namespace,
+    patches: &SavedPatches,
+    survey: &Survey,
+) -> Result<HashSet<Ino>, ReplicationError> {
+    let mut incomplete = HashSet::new();
+    for (ino, mut chain) in namespace.chains() {
+        let Some(inode) = namespace.linked_inode(ino)? else { continue };
+        let edits = patches.of(chain.id);
+        let mut is_whole = edits.len() as u64 >= chain.patches;
+        if chain.is_sealed(&inode) {
+            let sealed = inode.content.map(|root| namespace.content(&root)).transpose()?.flatten();
+            let Some(sealed) = sealed else { continue };
+            let is_surveyed = |id: &BackendId| survey.backends.iter().any(|one| one.id == *id);
+            let is_readable =
+                sealed.is_here() || sealed.good_copies().map(|copy| &copy.backend).any(is_surveyed);
+            // An unreachable backend that has everything is better than part of a chain.
+            if is_readable || edits.is_empty() || (!is_whole && sealed.is_elsewhere()) {
+                continue;
+            }
+            let former = Some(chain.base.unwrap_or_else(cid::of_nothing));
+            if !replace(namespace, ino, &InodeRecord { former, ..inode.clone() })? {
+                continue;
+            }
+            is_whole &= chain.ends_at(inode.size, inode.mtime);
+            (chain.version, chain.mtime) = (Some(inode.version + 1), inode.mtime);
+        }
+        if !is_whole {
+            incomplete.insert(ino);
+        }
+        let size = edits.last().map_or(chain.size, |last| last.edit.size);
+        namespace.put_chain(ino, &Chain { size, ..chain })?;
+    }
+    Ok(incomplete)
+}
+
+/// Rolls back every file whose content is in `lost`. Reports those and the `incomplete` ones.
 pub(crate) fn roll_back(
     namespace: &Namespace,
     lost: &HashSet<Cid>,
+    incomplete: &HashSet<Ino>,
 ) -> Result<Unsent, ReplicationError> {
     let mut unsent = Unsent::default();
-    if lost.is_empty() {
+    if lost.is_empty() && incomplete.is_empty() {
         return Ok(unsent);
     }
     let mut seen = HashSet::new();
@@ -53,6 +94,8 @@ pub(crate) fn roll_back(
             let back = replace(namespace, dentry.ino, &inode)?;
             let list = if back { &mut unsent.earlier } else { &mut unsent.missing };
             list.add(namespace, parent, name)?;
+        } else if incomplete.contains(&dentry.ino) && seen.insert(dentry.ino) {
+            unsent.earlier.add(namespace, parent, name)?;
         }
         Ok(ControlFlow::Continue(()))
     })?;

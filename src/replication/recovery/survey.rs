@@ -8,9 +8,13 @@ use crate::backends::Backend;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
 use crate::replication::history::{Head, Heads, Version};
+use crate::replication::journal::reader::JournalCopy;
+use crate::replication::journal::segments;
 use crate::replication::ownership::{Claim, Claims, OwnerRecord, Ownership};
 use crate::runtime::{Bridge, Shutdown, in_parallel, within};
 use crate::types::{BackendId, VolumeId};
+
+const JOURNAL_ATTEMPTS: usize = 4;
 
 /// The volume's claims and heads on one backend.
 #[derive(Clone)]
@@ -19,6 +23,8 @@ pub(crate) struct Surveyed {
     pub backend: Arc<dyn Backend>,
     pub claims: Claims,
     pub heads: Heads,
+    /// The last journal record of the session that wrote the newest head.
+    pub last_record: Option<Version>,
 }
 
 impl Surveyed {
@@ -30,7 +36,13 @@ impl Surveyed {
     ) -> Result<Self, ReplicationError> {
         let source = Source { backend: &backend, bridge };
         let (claims, heads) = (Claims::read(&source, &volume)?, Heads::read(&source, &volume)?);
-        Ok(Self { id, backend, claims, heads })
+        let mut last_record = None;
+        if let Some(stream) = heads.newest.as_ref().map(|head| head.manifest.writer.stream()) {
+            let sequence =
+                segments::last_record(&source, &segments::list(&source, volume)?, stream)?;
+            last_record = (sequence > 0).then(|| Version { writer: stream.to_string(), sequence });
+        }
+        Ok(Self { id, backend, claims, heads, last_record })
     }
 }
 
@@ -81,6 +93,31 @@ impl Survey {
     /// Returns the newest head of each backend, best first.
     pub fn heads(&self) -> Vec<Head> {
         ranked(self.backends.iter().filter_map(|one| one.heads.newest.clone()).collect())
+    }
+
+    /// Downloads the journal from all backends. A running owner trims it after each checkpoint, so
+    /// the heads are read again until they have stayed the same during a download.
+    pub fn read_journal(&mut self) -> SurveyedJournal {
+        let (mut copy, mut failures) = (JournalCopy::default(), Vec::new());
+        for one in self.backends.iter_mut().filter(|one| one.backend.journal().is_some()) {
+            let source = Source { backend: &one.backend, bridge: &self.bridge };
+            let mut read = || {
+                for _ in 0..JOURNAL_ATTEMPTS {
+                    copy.download(&source, self.volume)?;
+                    let heads = Heads::read(&source, &self.volume)?;
+                    if heads.highest() <= one.heads.highest() {
+                        return Ok(());
+                    }
+                    one.heads = heads;
+                }
+                copy.download(&source, self.volume)
+            };
+            if let Err(error) = read() {
+                tracing::warn!(%error, backend = %one.id, "cannot read the journal");
+                failures.push((one.id.clone(), error));
+            }
+        }
+        SurveyedJournal { copy: Arc::new(copy), failures }
     }
 
     /// Returns the records of the sessions that own the backends, latest first.
@@ -137,7 +174,10 @@ impl Survey {
             return Ok(Takeover::Unowned);
         }
         let acquire = |(one, _): &(&Surveyed, &Claim)| {
-            ownership.acquire(&one.id, &self.source(one), &one.claims)
+            let source = self.source(one);
+            ownership.acquire(&one.id, &source, &one.claims)?;
+            let verify = || ownership.verify(&one.id, &source).map(drop);
+            segments::fence_others(&source, (self.volume, None), &verify).map(drop)
         };
         for ((one, _), result) in dead.iter().zip(in_parallel(&dead, acquire)) {
             match result {
@@ -153,6 +193,13 @@ impl Survey {
         *self = Self::run(self.volume, &backends, &self.bridge, deadline);
         Ok(Takeover::Taken)
     }
+}
+
+/// The outcome of [`Survey::read_journal`].
+pub(crate) struct SurveyedJournal {
+    pub copy: Arc<JournalCopy>,
+    /// The backends whose records may be missing from the copy.
+    pub failures: Vec<(BackendId, ReplicationError)>,
 }
 
 /// The outcome of [`Survey::take_ownership`].

@@ -8,7 +8,7 @@ use super::base::BaseReader;
 use super::header::{encode_header, parse_header};
 use super::overlay::{Body, Staging, StagingOptions, create};
 use super::page_map::PAGE;
-use super::record::{APPEND_LEAVES, ROW_BYTES};
+use super::record::APPEND_LEAVES;
 use crate::runtime::failpoint;
 use crate::store::disk::{Disk, DiskFile, OpenMode};
 use crate::store::error::StoreError;
@@ -88,6 +88,7 @@ impl Staging {
         let (size, bytes) = row.split_first_chunk::<8>()?;
         self.original_size = u64::from_le_bytes(*size);
         self.len = bytes.len() as u64;
+        self.allow_large_row();
         self.body = Body::Memory(bytes.to_vec());
         Some(self.len)
     }
@@ -96,7 +97,7 @@ impl Staging {
     /// data and its record durable.
     #[must_use]
     pub fn is_row(&self) -> bool {
-        matches!(&self.body, Body::Memory(bytes) if (1..=ROW_BYTES).contains(&bytes.len()))
+        matches!(&self.body, Body::Memory(bytes) if (1..=self.record.row_limit()).contains(&bytes.len()))
     }
 
     /// Adopts the file at `path`, or a copy if the file is sealed or has another link.

@@ -11,6 +11,8 @@ use crate::store::error::StoreError;
 /// Maximum bytes inlined in a record per sync. They are written twice, which is cheaper than a
 /// second flush.
 pub(super) const ROW_BYTES: usize = 16 << 10;
+/// The limit for a file's first record after [`Staging::allow_large_row`].
+const LARGE_ROW_BYTES: usize = 128 << 10;
 /// Reserved leaf indexes that log, in order, the appends that the file may lose in a crash. Each
 /// entry is an offset (8 bytes, little endian) followed by the data. When the range is used up, the
 /// file itself is synced.
@@ -33,6 +35,7 @@ pub(crate) struct Record {
     pages: BTreeMap<u64, Vec<u8>>,
     /// Set while the file has only been appended to since it was synced and recorded.
     tail: Option<Tail>,
+    allows_large_row: bool,
 }
 
 /// Data appended since the last record update. It is buffered instead of read back, because pages
@@ -44,6 +47,10 @@ struct Tail {
 }
 
 impl Record {
+    pub fn row_limit(&self) -> usize {
+        if self.allows_large_row && self.pages.is_empty() { LARGE_ROW_BYTES } else { ROW_BYTES }
+    }
+
     pub fn memory_bytes(&self) -> u64 {
         (self.pages.len() * 96 + self.tail.as_ref().map_or(0, |tail| tail.bytes.capacity())) as u64
     }
@@ -61,6 +68,12 @@ impl Record {
 }
 
 impl Staging {
+    /// Lets the first record inline a larger file. Most are written once, and a staging file of their
+    /// own would cost two more flushes.
+    pub(crate) fn allow_large_row(&mut self) {
+        self.record.allows_large_row = true;
+    }
+
     /// Notes a change that can only be made durable by syncing the file.
     pub(super) fn mark_unsynced(&mut self) {
         (self.synced, self.record.tail) = (false, None);

@@ -166,7 +166,9 @@ impl Vfs {
             state.apply_stored_record(row);
             if let Some(mtime) = mtime {
                 state.record.mtime = mtime;
-                if state.dirty {
+                if node.pending.is_journaled() {
+                    self.namespace.set_chain_mtime(ino, mtime)?;
+                } else if state.dirty {
                     // The staged record has an mtime of its own.
                     node.pending.changed();
                 }

@@ -153,6 +153,7 @@ impl Vfs {
         self.change(&handle.node, &mut state, len, |staging, base| {
             staging.write_at(at, data, base)
         })?;
+        state.unjournaled.wrote(at..end);
         handle.node.pending.update(|changes| changes.written += data.len() as u64);
         self.note_written(&handle.node, &mut state, (at, data.len() as u64));
         handle.note_write();
@@ -234,6 +235,7 @@ impl Vfs {
                 // Nothing changed, so the committed content is still complete.
                 staging.discard()?;
             } else {
+                state.unjournaled.invalidate();
                 self.undo_growth(state);
                 if state.dirty {
                     node.pending.changed();
@@ -280,7 +282,9 @@ impl Vfs {
         if state.record.size == size && state.staging.is_none() && state.record.content.is_none() {
             return Ok(());
         }
-        self.change(node, &mut state, size, |staging, base| staging.set_len(size, base))
+        self.change(node, &mut state, size, |staging, base| staging.set_len(size, base))?;
+        state.unjournaled.truncated(size);
+        Ok(())
     }
 
     /// Implements `fallocate`: preallocates, punches a hole (keeping the size) or zeroes a range.
@@ -317,6 +321,10 @@ impl Vfs {
             }
             _ => Err(Errno::OPNOTSUPP.into()),
         };
+        if changed.is_ok() && !(flags - F::KEEP_SIZE).is_empty() {
+            // A patch cannot describe a hole.
+            state.unjournaled.invalidate();
+        }
         handle.changed();
         changed
     }
@@ -503,7 +511,7 @@ impl Vfs {
             return self.release_orphan(node.ino);
         }
         if dirty {
-            self.commit_later(&node);
+            self.commit_closed(&node);
         } else {
             self.nodes.retire(&node);
         }

@@ -1,5 +1,6 @@
 //! The filesystem operations: the methods of `Vfs` that FUSE and the admin layer call.
 
+mod acknowledge;
 mod atime;
 pub(super) mod attr;
 pub(super) mod dir;

@@ -3,19 +3,14 @@
 
 use std::sync::Arc;
 
-use crate::replication::Policy;
+use super::acknowledge::NameSync;
+use crate::replication::Quorum;
 use crate::runtime::{Bridge, Step};
 use crate::types::Ino;
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::HandleId;
 use crate::vfs::read::fetched_blocks::Brought;
-
-/// The next stage of a directory sync.
-enum Stage {
-    Begin,
-    End,
-}
 
 impl Vfs {
     /// Returns the bridge to the async runtime, where requests wait without a thread.
@@ -36,30 +31,18 @@ impl Vfs {
         }
     }
 
-    /// Makes the metadata as durable as the policy's level requires.
-    pub(crate) fn checkpoint_names(&self, policy: &Policy) -> Result<Step<(), VfsError>, VfsError> {
-        Ok(match self.persisting(|| Ok(self.checkpointer.record(policy)?))? {
-            None => Step::Done(()),
-            Some(sequence) => {
-                let reached = self.checkpointer.reached(sequence, policy);
-                // A checkpoint that is only queued is reported through the volume's status.
-                Step::wait(async move { Ok(reached.await.map(drop)?) })
-            }
-        })
-    }
-
     /// The steps of [`Vfs::sync_directory`].
     pub fn sync_directory_steps(
         self: &Arc<Self>,
         ino: Ino,
     ) -> impl FnMut() -> Result<Step<(), VfsError>, VfsError> + Send + use<> {
-        let (vfs, mut stage) = (Arc::clone(self), Stage::Begin);
-        move || match stage {
-            Stage::Begin => {
-                stage = Stage::End;
-                vfs.checkpoint_names(&vfs.policy_of(ino)?)
-            }
-            Stage::End => Ok(Step::Done(())),
+        let (vfs, mut names, mut quorum) = (Arc::clone(self), NameSync::Begin, None);
+        move || {
+            let quorum = match &mut quorum {
+                Some(quorum) => quorum,
+                none => none.insert(Quorum { policy: vfs.policy_of(ino)?, with_metadata: true }),
+            };
+            names.step(&vfs, quorum)
         }
     }
 

@@ -1,21 +1,27 @@
 //! The steps of `close` and `fsync`, which make a file's data and name as durable as its policy
 //! requires.
 //!
-//! A sync waits for the file's current content. If another writer's commit replaces the content
+//! Small changes go into the replicated journal. Otherwise the file is committed, and the sync waits
+//! for its replicas and then for its name.
+//!
+//! Such a sync waits for the current content. If another writer's commit replaces the content
 //! meanwhile, the sync waits for the new one, because the metadata that it makes durable refers to
 //! the newest content.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use rustix::io::Errno;
 
-use crate::replication::{Level, OnDegraded, Policy, ReplicationError, WaitOn};
+use super::acknowledge::{NameSync, Next, RecordWait};
+use crate::replication::{Level, OnDegraded, Quorum, Receipt, ReplicationError, WaitOn};
 use crate::runtime::{Step, failpoint};
 use crate::types::Cid;
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::{Handle, HandleId};
+use crate::vfs::journal::patch::Patched;
 
 /// Maximum number of times that a sync waits for content that other writers keep replacing.
 const MAX_ROUNDS: u32 = 64;
@@ -25,22 +31,22 @@ enum Stage {
     Begin,
     /// The content is committed.
     Committed,
-    /// The metadata is replicated.
-    Checkpointed,
+    /// The changes are in a journal record.
+    Journaled(RecordWait),
+    /// The content is replicated, and the name follows.
+    Naming(NameSync),
 }
 
 /// A `close` or `fsync` in progress.
 struct SyncRequest {
     vfs: Arc<Vfs>,
     handle: Arc<Handle>,
-    policy: Policy,
+    quorum: Quorum,
     stage: Stage,
     /// The root whose replicas were last waited for.
     copied: Option<Cid>,
     rounds: u32,
 }
-
-type Next = Result<Step<(), VfsError>, VfsError>;
 
 impl Vfs {
     /// The steps of [`Vfs::flush`].
@@ -93,9 +99,9 @@ impl Vfs {
 
 impl SyncRequest {
     fn new(vfs: &Arc<Vfs>, handle: Arc<Handle>) -> Result<Self, VfsError> {
-        let policy = vfs.policy_of(handle.node.ino)?;
+        let quorum = Quorum { policy: vfs.policy_of(handle.node.ino)?, with_metadata: false };
         let vfs = Arc::clone(vfs);
-        Ok(Self { vfs, handle, policy, stage: Stage::Begin, copied: None, rounds: 0 })
+        Ok(Self { vfs, handle, quorum, stage: Stage::Begin, copied: None, rounds: 0 })
     }
 
     fn flush(&mut self) -> Next {
@@ -103,8 +109,8 @@ impl SyncRequest {
             if self.has_no_name() {
                 return Ok(Step::Done(()));
             }
-            if self.policy.wait_on == WaitOn::Fsync {
-                self.vfs.commit_later(&self.handle.node);
+            if self.quorum.policy.wait_on == WaitOn::Fsync {
+                self.vfs.commit_closed(&self.handle.node);
                 return Ok(Step::Done(()));
             }
             if self.handle.interrupted.load(Ordering::Acquire) {
@@ -112,51 +118,94 @@ impl SyncRequest {
                 self.vfs.commit_later(&self.handle.node);
                 return Err(Errno::INTR.into());
             }
-            return Ok(self.commit());
         }
-        if let Some(wait) = self.copies()? {
-            return Ok(wait);
+        let next = self.replicate()?;
+        if let (Step::Done(()), Stage::Journaled(_)) = (&next, &self.stage) {
+            self.handle.node.pending.update(|changes| changes.closed = Some(Instant::now()));
         }
-        if self.policy.level == Level::LocalDurability {
-            self.vfs.persist()?;
-        }
-        Ok(Step::Done(()))
+        Ok(next)
     }
 
     fn fsync(&mut self) -> Next {
+        if let Stage::Begin = self.stage {
+            self.quorum.with_metadata = true;
+            if self.has_no_name() && !self.is_linkable() {
+                // An unlinked file's data survives anything but a crash, synced or not. Only the
+                // unlink needs to be made durable.
+                self.vfs.persist()?;
+                return Ok(Step::Done(()));
+            }
+            if self.is_local() && self.vfs.sync_staged(&self.handle)? {
+                self.vfs.persist()?;
+                self.vfs.checkpointer.note_local_sync();
+                return self.synced();
+            }
+        }
+        match self.replicate()? {
+            Step::Done(()) => self.synced(),
+            wait @ Step::Wait(_) => Ok(wait),
+        }
+    }
+
+    /// Takes the next step towards the policy's level.
+    fn replicate(&mut self) -> Next {
+        let ino = self.handle.node.ino;
         loop {
-            match self.stage {
-                Stage::Begin if self.has_no_name() && !self.is_linkable() => {
-                    // An unlinked file's data survives anything but a crash, synced or not. Only
-                    // the unlink needs to be made durable.
-                    self.vfs.persist()?;
-                    return Ok(Step::Done(()));
-                }
-                Stage::Begin => {
-                    let local = self.policy.level == Level::LocalDurability;
-                    if local && self.vfs.sync_staged(&self.handle)? {
-                        self.vfs.persist()?;
-                        self.vfs.checkpointer.note_local_sync();
-                        return self.synced();
+            match &mut self.stage {
+                Stage::Begin => return self.journal_or_commit(),
+                Stage::Journaled(wait) => {
+                    match wait.receipt() {
+                        Receipt::Stored => {}
+                        Receipt::Late => self.vfs.commit_later(&self.handle.node),
+                        Receipt::Refused => return Ok(self.commit()),
                     }
-                    return Ok(self.commit());
+                    return Ok(Step::Done(()));
                 }
                 Stage::Committed => {
                     if let Some(wait) = self.copies()? {
                         return Ok(wait);
                     }
-                    if self.copied.is_none() && self.policy.level != Level::LocalDurability {
-                        self.vfs.namespace.settle_empty(self.handle.node.ino)?;
+                    self.vfs.release_chains(
+                        self.vfs.namespace.chain(ino).map(|one| (ino, one)),
+                        true,
+                    )?;
+                    // Without a journal, a checkpoint for each `close` would cost too much.
+                    if !self.quorum.with_metadata && !self.vfs.journal.serves(&self.quorum) {
+                        if self.is_local() {
+                            self.vfs.persist()?;
+                        }
+                        return Ok(Step::Done(()));
                     }
-                    self.stage = Stage::Checkpointed;
-                    if let Step::Wait(wait) = self.vfs.checkpoint_names(&self.policy)? {
-                        return Ok(Step::Wait(wait));
+                    if self.copied.is_none() && self.quorum.with_metadata && !self.is_local() {
+                        self.vfs.namespace.settle_empty(ino)?;
                     }
+                    self.stage = Stage::Naming(NameSync::Begin);
                 }
-                Stage::Checkpointed if self.is_replaced() => self.stage = Stage::Committed,
-                Stage::Checkpointed => return self.synced(),
+                Stage::Naming(names) => match names.step(&self.vfs, &self.quorum)? {
+                    Step::Done(()) if self.is_replaced() => self.stage = Stage::Committed,
+                    next => return Ok(next),
+                },
             }
         }
+    }
+
+    fn journal_or_commit(&mut self) -> Next {
+        if self.is_local() || !self.vfs.journal.serves(&self.quorum) {
+            return Ok(self.commit());
+        }
+        match self.vfs.patch(&self.handle, &self.quorum)? {
+            Patched::Added(chain) => {
+                let wait = RecordWait::default();
+                self.stage = Stage::Journaled(wait.clone());
+                wait.begin(&self.vfs, &self.quorum, Some(&chain))
+            }
+            Patched::NeedsBase => Ok(self.copies()?.unwrap_or_else(|| self.commit())),
+            Patched::Unsuitable => Ok(self.commit()),
+        }
+    }
+
+    fn is_local(&self) -> bool {
+        self.quorum.policy.level == Level::LocalDurability
     }
 
     fn has_no_name(&self) -> bool {
@@ -193,7 +242,7 @@ impl SyncRequest {
     /// Returns whether the file's content differs from the one last waited for, as after another
     /// writer's commit.
     fn is_replaced(&self) -> bool {
-        self.policy.level != Level::LocalDurability && self.content() != self.copied
+        !self.is_local() && self.content() != self.copied
     }
 
     /// Returns a wait for the replicas of the file's current content, or `None` if no wait is
@@ -207,12 +256,12 @@ impl SyncRequest {
         self.rounds += 1;
         if self.rounds > MAX_ROUNDS {
             let text = "concurrent writers replace the file faster than it can be replicated";
-            return match self.policy.on_degraded {
+            return match self.quorum.policy.on_degraded {
                 OnDegraded::Queue => Ok(None),
                 OnDegraded::Fail => Err(ReplicationError::Io(std::io::Error::other(text)).into()),
             };
         }
-        let level = self.vfs.replicator.level(&root, &self.policy);
+        let level = self.vfs.replicator.level(&root, &self.quorum.policy);
         Ok(Some(Step::wait(async move {
             level.await?;
             failpoint::reach("vfs.fsync.replicated");

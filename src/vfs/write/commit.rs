@@ -10,6 +10,7 @@ use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::RwLockWriteGuard;
@@ -27,6 +28,7 @@ use crate::telemetry;
 use crate::types::{BackendId, Block, Cid, FileKind, Ino, Timestamp};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
+use crate::vfs::journal::dirty_ranges::DirtyRanges;
 use crate::vfs::node::{Node, NodeState};
 use crate::vfs::ops::graft::GraftContent;
 
@@ -70,6 +72,15 @@ impl Vfs {
         self.committer.push(node, None);
         if self.memory_bytes.load(Ordering::Relaxed) > self.options.dirty_bytes / 2 {
             self.committer.expedite();
+        }
+    }
+
+    /// Queues a closed file for commit, or leaves it to the sealer if the journal has its changes.
+    pub(crate) fn commit_closed(&self, node: &Arc<Node>) {
+        node.pending.update(|changes| changes.closed = Some(Instant::now()));
+        let is_short = self.memory_bytes.load(Ordering::Relaxed) > self.options.dirty_bytes / 2;
+        if is_short || !node.pending.is_journaled() {
+            self.commit_later(node);
         }
     }
 
@@ -315,6 +326,7 @@ impl Vfs {
         commit: &ContentCommit,
         kept: bool,
     ) -> Result<(), VfsError> {
+        (state.chain, state.unjournaled) = (None, DirtyRanges::default());
         if let Some(staging) = state.staging.take() {
             self.account_dirty_bytes(state);
             staging.discard_unless_sealed()?;

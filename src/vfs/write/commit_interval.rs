@@ -25,12 +25,14 @@ const FLUSH_AFTER_TICKS: u32 = 3;
 /// A write holds a file's lock only briefly. A commit holds it longer, and makes it durable itself.
 const LOCK_WAIT: Duration = Duration::from_millis(100);
 
-/// Changes to files that are not committed yet, and therefore on no backend.
+/// Changes to files that are neither committed nor journaled, and therefore on no backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Uncommitted {
     pub files: u64,
     pub bytes: u64,
     pub oldest: Duration,
+    /// The longest time that one of the files has been closed.
+    pub oldest_closed: Duration,
     /// Files that need copies and are still uncommitted long after the replication interval.
     pub overdue: u64,
     /// An `fsync` has acknowledged some of the changes.
@@ -132,7 +134,9 @@ impl Vfs {
     ) -> Uncommitted {
         let limit = intervals.map_or(Duration::MAX, |all| (all.replication + all.local) * 2);
         let mut total = Uncommitted::default();
-        for (node, changes) in self.changed_files() {
+        for (node, changes) in self.changed_files().filter(|(_, changes)| !changes.journaled) {
+            let closed = changes.closed.map(|at| now.saturating_duration_since(at));
+            total.oldest_closed = total.oldest_closed.max(closed.unwrap_or_default());
             total.files += 1;
             total.bytes += changes.written;
             total.acknowledged |= changes.acknowledged;

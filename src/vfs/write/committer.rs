@@ -146,9 +146,10 @@ impl Committer {
         }
     }
 
-    /// Ends the batching delay because memory is short.
+    /// Ends the batching delay of the queued files.
     pub fn expedite(&self) {
-        self.queue.lock().urgent = true;
+        let mut queue = self.queue.lock();
+        queue.urgent |= !queue.waiting.is_empty();
         self.wake.notify_one();
     }
 

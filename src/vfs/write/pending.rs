@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 #[derive(Default)]
 pub(crate) struct Pending(Mutex<Option<Changes>>);
 
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Changes {
     /// The first change since the last commit.
@@ -25,6 +26,10 @@ pub(crate) struct Changes {
     pub commit_queued: bool,
     /// A timed flush has failed, and the failure was reported.
     pub flush_failed: bool,
+    /// All of them are in the journal.
+    pub journaled: bool,
+    /// When the file was closed, if it has not changed since.
+    pub closed: Option<Instant>,
 }
 
 impl Changes {
@@ -48,8 +53,15 @@ impl Pending {
             acknowledged: false,
             commit_queued: false,
             flush_failed: false,
+            journaled: false,
+            closed: None,
         });
         changes.unflushed_since.get_or_insert_with(Instant::now);
+        (changes.journaled, changes.closed) = (false, None);
+    }
+
+    pub fn is_journaled(&self) -> bool {
+        self.get().is_some_and(|changes| changes.journaled)
     }
 
     /// Does nothing if the file is clean.

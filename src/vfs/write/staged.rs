@@ -53,7 +53,11 @@ impl Vfs {
     }
 
     /// Syncs the staging file for an `fsync`. A failure is latched for the file's other handles.
-    fn sync_bytes_of(&self, handle: &Handle, state: &mut NodeState) -> Result<(), VfsError> {
+    pub(crate) fn sync_bytes_of(
+        &self,
+        handle: &Handle,
+        state: &mut NodeState,
+    ) -> Result<(), VfsError> {
         let node = &handle.node;
         let synced = self.sync_staging(node, state);
         synced.inspect_err(|error| {
@@ -187,6 +191,7 @@ impl Vfs {
             state.record.mtime = staged.mtime;
             state.record.ctime = state.record.ctime.max(staged.mtime);
             state.staging = Some(staging);
+            state.unjournaled.invalidate();
             state.dirty = true;
             node.pending.changed();
             node.pending.update(|changes| {

@@ -52,6 +52,12 @@ pub struct Safety {
     pub unreplicated: UnreplicatedChanges,
     /// Committed data in the replication queue; absent while the queue is empty.
     pub backlog: Option<Backlog>,
+    /// Age of the oldest closed file or name that is on no backend yet, in milliseconds.
+    #[serde(default)]
+    pub lag_ms: u64,
+    /// Number of files that the journal protects until their blocks are replicated.
+    #[serde(default)]
+    pub journal_files: u64,
 }
 
 /// The size and age of the replication queue.

@@ -99,10 +99,18 @@ impl Checkpointer {
         state.required = state.required.max(sequence.min(changed));
     }
 
-    fn standing(&self, sequence: u64, policy: &Policy) -> CopyCount {
+    /// Returns the number of failure domains that must have the metadata for an `fsync`.
+    pub(crate) fn quorum(&self, policy: &Policy) -> usize {
+        self.wanted(policy).max(self.least(policy))
+    }
+
+    fn least(&self, policy: &Policy) -> usize {
         let configured = self.registry.places().configured(&DomainSet::default(), policy);
-        let local_counts = !self.registry.is_local_cache();
-        let least = policy.copies_to_wait_for(configured, local_counts).min(configured);
+        policy.copies_to_wait_for(configured, !self.registry.is_local_cache()).min(configured)
+    }
+
+    fn standing(&self, sequence: u64, policy: &Policy) -> CopyCount {
+        let least = self.least(policy);
         let state = self.state.lock();
         let have = self.copies_of(&state, sequence);
         CopyCount { have, want: self.wanted(policy), least }

@@ -10,6 +10,8 @@ use crate::backends::Backend;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
 use crate::replication::history::BackendNote;
+use crate::replication::journal::segments::SegmentId;
+use crate::replication::journal::streams::{Streams, Trim};
 use crate::replication::machine::BackendAccess;
 use crate::runtime::within;
 use crate::types::BackendId;
@@ -59,6 +61,46 @@ impl Checkpointer {
                 && !opening.down.is_cancelled()
                 && opening.backend.ptr_eq(&Arc::downgrade(&current))
         })
+    }
+
+    /// Waits until a backend is reconciled. Returns false if that fails or takes too long.
+    pub(crate) fn await_backend(&self, id: &BackendId) -> bool {
+        let start = Instant::now();
+        loop {
+            let seen = *self.events.borrow();
+            if self.is_reconciled(id) {
+                return true;
+            }
+            let is_over =
+                self.is_fenced() || self.shutdown.is_triggered() || self.registry.get(id).is_none();
+            if is_over || start.elapsed() >= self.options.level_deadline {
+                return false;
+            }
+            self.wait_for_change(seen, POLL_INTERVAL);
+        }
+    }
+
+    /// Returns a receiver that fires when the state of a backend changes.
+    pub(crate) fn subscribe(&self) -> tokio::sync::watch::Receiver<u64> {
+        self.events.subscribe()
+    }
+
+    /// Returns the state of this session's journal on each backend.
+    pub(crate) fn streams(&self) -> &Streams {
+        &self.streams
+    }
+
+    /// Returns the id of a segment in this session's stream.
+    pub(crate) fn segment_id(&self, number: u64) -> SegmentId {
+        SegmentId { volume: self.options.volume, stream: self.options.writer.stream(), number }
+    }
+
+    /// Returns the part of the journal that is obsolete on a backend with checkpoint `sequence`.
+    pub(super) fn trim_for(&self, sequence: u64) -> Option<Trim> {
+        let (_, cover) = self.state.lock().cover.filter(|(newest, _)| *newest == sequence)?;
+        // Another history may need the other streams, as it may need blocks.
+        let foreign = !cover.has_inherited && self.collection_blocker().is_none();
+        Some(Trim { through: cover.obsolete, foreign, is_final: false })
     }
 
     /// Marks the unreachable backends as unchecked. Another copy of the volume has used `used`, so
@@ -181,16 +223,26 @@ impl Checkpointer {
     /// Releases this session's claims on the backends. A failure only delays the next owner.
     pub(crate) fn release(&self) -> std::io::Result<()> {
         let writes = self.registry.access() == BackendAccess::Write;
-        let held: Vec<(BackendId, Arc<dyn Backend>)> = self
+        let held: Vec<(Option<Trim>, BackendId, Arc<dyn Backend>)> = self
             .backend_ids()
             .into_iter()
             .filter(|_| writes)
-            .filter_map(|id| self.registry.get(&id).map(|backend| (id, backend)))
+            .filter_map(|id| {
+                self.registry
+                    .get(&id)
+                    .map(|backend| (self.trim_for(self.held_by(&id)), id, backend))
+            })
             .collect();
         let (ownership, bridge) = (Arc::clone(&self.session.ownership), self.bridge.clone());
-        let release = move |(id, backend): &(BackendId, Arc<dyn Backend>)| {
-            if let Err(error) = ownership.release(id, &Source { backend, bridge: &bridge }) {
+        let streams = Arc::clone(&self.streams);
+        let release = move |(trim, id, backend): &(Option<Trim>, BackendId, Arc<dyn Backend>)| {
+            let source = Source { backend, bridge: &bridge };
+            if let Err(error) = ownership.release(id, &source) {
                 tracing::warn!(%error, backend = %id, "cannot release the claim");
+            } else if let Some(trim) = trim
+                && let Err(error) = streams.trim(id, &source, Trim { is_final: true, ..*trim })
+            {
+                tracing::warn!(%error, backend = %id, "cannot trim the journal; the next mount does");
             }
         };
         within(RELEASE_DEADLINE, move || crate::runtime::in_parallel(&held, release)).map(drop)

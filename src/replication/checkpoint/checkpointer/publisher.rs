@@ -19,6 +19,7 @@ use crate::replication::history::{
     BackendNote, Conflict, Head, Heads, Relation, Version, conflict_prefix, manifest_names,
     manifest_prefix,
 };
+use crate::replication::journal::segments::{self, Segment};
 use crate::replication::machine::BackendAccess;
 use crate::replication::ownership::{Claim, ClaimState, Claims, OwnerRecord, claim_prefix};
 use crate::runtime::failpoint;
@@ -151,7 +152,12 @@ impl<'c> Publisher<'c> {
         if manifest.sequence > have && !manifest.base.files.is_empty() {
             if self.check_with_head(source)? {
                 let bytes = manifest.encode()?.into();
-                self.publish(source, Head { cid, bytes, manifest }, have)?;
+                let (sequence, trim) =
+                    (manifest.sequence, checkpointer.trim_for(manifest.sequence));
+                self.publish(source, Head { cid, bytes, manifest, journal: None }, have)?;
+                if let Some(trim) = trim.filter(|_| checkpointer.held_by(id) == sequence) {
+                    checkpointer.streams.trim(id, source, trim)?;
+                }
             }
             return Ok(true);
         }
@@ -240,9 +246,11 @@ impl<'c> Publisher<'c> {
         if writable {
             note.claim = Some(session.ownership.session().to_owned());
         }
+        let journal = self.list_journal(source, writable)?;
         let last_seen = note.head.as_ref().map_or(0, |head| head.sequence);
         let heads = relist(|| Heads::read(source, volume), |heads| heads.highest() >= last_seen)?;
-        let diverged = self.compare(source, &heads)?;
+        let tip = heads.newest.as_ref().map(|head| self.tip(source, head, &journal)).transpose()?;
+        let diverged = self.compare(source, &Heads { newest: tip.clone(), ..heads.clone() })?;
         let marker = source.backend.id();
         let reason = if note.marker.is_some() && note.marker != marker {
             Some("its marker has a different id")
@@ -262,7 +270,44 @@ impl<'c> Publisher<'c> {
         }
         (note.marker, note.unchecked) = (marker, false);
         self.heads = heads;
-        self.save(note)
+        self.save(note, tip.as_ref())
+    }
+
+    /// Lists the journal. An owner also fences the other streams, and audits its own.
+    fn list_journal(
+        &self,
+        source: &Source<'_>,
+        writable: bool,
+    ) -> Result<Vec<Segment>, ReplicationError> {
+        let (checkpointer, own) = (self.checkpointer, self.checkpointer.segment_id(0));
+        if !writable {
+            return segments::list(source, own.volume);
+        }
+        let verify = || checkpointer.session.ownership.verify(self.id, source).map(drop);
+        let fence = || segments::fence_others(source, (own.volume, Some(own.stream)), &verify);
+        checkpointer.streams.audit((self.id, own.stream), fence)
+    }
+
+    /// Returns a head with the journal records that follow it. An owner skips those that it knows.
+    fn tip(
+        &self,
+        source: &Source<'_>,
+        head: &Head,
+        journal: &[Segment],
+    ) -> Result<Head, ReplicationError> {
+        let (checkpointer, stream) = (self.checkpointer, head.manifest.writer.stream());
+        let sequence = segments::last_record(source, journal, stream)?;
+        let last = Version { writer: stream.to_string(), sequence };
+        let is_known = if stream == checkpointer.options.writer.stream() {
+            sequence <= checkpointer.namespace.journal_position()
+        } else {
+            checkpointer.registry.access() == BackendAccess::Write
+                && last.is_in(&checkpointer.history().vector)
+        };
+        if sequence == 0 || is_known || last.is_in(&head.manifest.versions) {
+            return Ok(head.clone());
+        }
+        head.with_journal(&head.read_journal(std::slice::from_ref(source))?)
     }
 
     /// Records diverged heads as conflicts. Returns whether the backend's own head is a new one.
@@ -282,10 +327,10 @@ impl<'c> Publisher<'c> {
         checkpointer.update_peer(self.id, |peer| peer.ahead = false);
         let Some(head) = unknown else { return Ok(false) };
         let owns = checkpointer.registry.access() == BackendAccess::Write;
-        let dirty = history.is_dirty(&checkpointer.namespace)?;
         // This session's own writer id is ahead when a running virtual machine was rolled back.
-        let ahead = head.manifest.writer == checkpointer.options.writer
-            || checkpointer.history().relation(&head.manifest, dirty) == Relation::Ahead;
+        let ahead = head.manifest.writer.stream() == checkpointer.options.writer.stream()
+            || checkpointer.history().relation_to(&head.manifest, &checkpointer.namespace)?
+                == Relation::Ahead;
         if ahead && owns {
             // The tree cannot be replaced under a mount, and any write would now diverge.
             let (known, found) = (history.highest(), head.manifest.sequence);
@@ -316,11 +361,11 @@ impl<'c> Publisher<'c> {
         Ok(())
     }
 
-    fn save(&self, mut note: BackendNote) -> Result<(), ReplicationError> {
+    fn save(&self, mut note: BackendNote, tip: Option<&Head>) -> Result<(), ReplicationError> {
         let checkpointer = self.checkpointer;
         let newest = self.heads.newest.as_ref().map(|head| head.manifest.as_ref());
         note.head = newest.map(Version::of);
-        note.covers = newest.map_or(0, |head| checkpointer.history().covered_by(head));
+        note.covers = tip.map_or(0, |tip| checkpointer.history().covered_by(&tip.manifest));
         if note != checkpointer.peer(self.id).note && checkpointer.registry.contains(self.id) {
             note.store(&checkpointer.namespace, self.id)?;
             checkpointer.update_peer(self.id, |peer| peer.note = note);
@@ -396,7 +441,7 @@ impl<'c> Publisher<'c> {
             self.heads.names.push((manifest.sequence, head.cid));
         }
         self.heads.newest = Some(head);
-        self.save(checkpointer.peer(id).note)?;
+        self.save(checkpointer.peer(id).note, self.heads.newest.as_ref())?;
         checkpointer.state.lock().complete.insert(id.clone(), manifest.sequence);
         checkpointer.update_peer(id, |peer| peer.failed = false);
         self.trim(source, &manifest)

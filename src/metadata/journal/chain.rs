@@ -1,0 +1,71 @@
+//! The row that ties a file to its patches in the journal.
+//!
+//! Like restore points, these rows are extended attributes of inode 0, so checkpoints include them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::metadata::error::MetadataError;
+use crate::metadata::records::{InodeRecord, damaged};
+use crate::types::{Cid, Ino, Timestamp, WriterId};
+
+/// Followed by the file's inode number.
+pub(crate) const CHAINS: &[u8] = b"X\0\0\0\0\0\0\0\0j";
+
+/// A sequence of patches that turns `base` into a file's last acknowledged content. The row is
+/// removed once a newer content of the file is replicated.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Chain {
+    /// A random number that the patches carry.
+    pub id: u64,
+    pub stream: WriterId,
+    /// All patches are in records after this one.
+    pub after: u64,
+    pub patches: u64,
+    #[serde(with = "cid_text")]
+    pub base: Option<Cid>,
+    /// The inode's version while `base` is its content. `None` if the chain is that of a file that
+    /// this one replaced by rename.
+    pub version: Option<u64>,
+    pub size: u64,
+    pub mtime: Timestamp,
+}
+
+impl Chain {
+    pub(in crate::metadata) fn key(ino: Ino) -> Vec<u8> {
+        [CHAINS, &ino.0.to_be_bytes()].concat()
+    }
+
+    pub(in crate::metadata) fn ino_of(key: &[u8]) -> Option<Ino> {
+        Some(Ino(u64::from_be_bytes(key.strip_prefix(CHAINS)?.try_into().ok()?)))
+    }
+
+    pub(in crate::metadata) fn decode(key: &[u8], value: &[u8]) -> Result<Self, MetadataError> {
+        serde_json::from_slice(value).map_err(|error| damaged(key, error.to_string()))
+    }
+
+    /// Returns whether the file has been committed since the chain began.
+    pub fn is_sealed(&self, inode: &InodeRecord) -> bool {
+        self.version != Some(inode.version)
+    }
+
+    /// Returns whether a file with these attributes has no changes beyond the chain.
+    pub fn ends_at(&self, size: u64, mtime: Timestamp) -> bool {
+        self.version.is_some() && (self.size, self.mtime) == (size, mtime)
+    }
+}
+
+mod cid_text {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use crate::types::Cid;
+
+    #[expect(clippy::ref_option, reason = "serde passes a reference to the field")]
+    pub fn serialize<S: Serializer>(cid: &Option<Cid>, to: S) -> Result<S::Ok, S::Error> {
+        cid.map(|cid| cid.to_string()).serialize(to)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Cid>, D::Error> {
+        let text = Option::<String>::deserialize(from)?;
+        text.map(|text| text.parse().map_err(serde::de::Error::custom)).transpose()
+    }
+}

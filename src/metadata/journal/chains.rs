@@ -1,0 +1,159 @@
+//! Reads and writes the rows of patch chains.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use super::chain::{CHAINS, Chain};
+use crate::metadata::catalog::notes::Note;
+use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{InodeRecord, StagedRecord, damaged, encode};
+use crate::types::{FileKind, Ino, Timestamp, cid};
+
+impl Tx<'_> {
+    pub(in crate::metadata) fn chain(&self, ino: Ino) -> Result<Option<Chain>, MetadataError> {
+        // Most files have no chain, and need no lookup in the engine.
+        if !self.tree.journal.lock().chains.contains_key(&ino) {
+            return Ok(None);
+        }
+        let key = Chain::key(ino);
+        self.inner.get(&key)?.map(|value| Chain::decode(&key, &value)).transpose()
+    }
+
+    fn set_chain(&mut self, ino: Ino, chain: Option<Chain>) -> Result<(), MetadataError> {
+        let key = Chain::key(ino);
+        match chain.as_ref().map(serde_json::to_vec) {
+            Some(json) => self.inner.put(&key, &json.map_err(|e| damaged(&key, e.to_string()))?),
+            None => self.inner.delete(&key),
+        }
+        self.marked.push(key);
+        self.journal.chains.push((ino, chain));
+        Ok(())
+    }
+
+    /// Lets recovery fall back on the chain of a file that `ino` replaces by rename.
+    pub(in crate::metadata) fn inherit_chain(
+        &mut self,
+        ino: Ino,
+        replaced: Ino,
+    ) -> Result<(), MetadataError> {
+        let Some(chain) = self.chain(replaced)? else { return Ok(()) };
+        let inode = self.inode(ino)?;
+        if inode.kind == FileKind::File
+            && self.chain(ino)?.is_none()
+            && self.settled_content(&inode)?.is_none()
+        {
+            self.set_chain(ino, Some(Chain { version: None, ..chain }))?;
+        }
+        Ok(())
+    }
+
+    /// Keeps recovery from falling back on content that is older than a chain that is ending. A
+    /// newer content does that by itself once it is replicated, but an empty file does not.
+    fn supersede_chain(&mut self, ino: Ino, chain: &Chain) -> Result<(), MetadataError> {
+        let inode = self.get::<InodeRecord>(&keys::inode(ino))?;
+        if let Some(inode) = inode.filter(|one| one.content.is_none() && chain.is_sealed(one)) {
+            self.put_inode(ino, &InodeRecord { former: Some(cid::of_nothing()), ..inode });
+            self.journal.unchanged.insert(ino.0);
+        }
+        Ok(())
+    }
+}
+
+impl Namespace {
+    pub(in crate::metadata) fn open_journal(&self) -> Result<(), MetadataError> {
+        let mut rows = Vec::new();
+        self.engine.snapshot()?.scan(CHAINS, &keys::end_of(CHAINS), &mut |key, value| {
+            rows.extend(
+                Chain::ino_of(key).map(|ino| Chain::decode(key, value).map(|row| (ino, row))),
+            );
+            ControlFlow::Continue(())
+        })?;
+        let chains = rows.into_iter().collect::<Result<_, _>>()?;
+        let is_covered = self.engine.get(&Note::Covered.key())?.is_some();
+        let mut journal = self.journal.lock();
+        (journal.chains, journal.is_covered) = (chains, is_covered);
+        Ok(())
+    }
+
+    pub(crate) fn chains(&self) -> BTreeMap<Ino, Chain> {
+        self.journal.lock().chains.clone()
+    }
+
+    pub(crate) fn chain(&self, ino: Ino) -> Option<Chain> {
+        self.journal.lock().chains.get(&ino).cloned()
+    }
+
+    pub(crate) fn chain_count(&self) -> usize {
+        self.journal.lock().chains.len()
+    }
+
+    /// Returns the record after which the oldest chain of this session begins.
+    pub(crate) fn oldest_chain(&self) -> Option<u64> {
+        self.journal.lock().oldest_chain()
+    }
+
+    /// Returns a file's inode, unless it has no name.
+    pub(crate) fn linked_inode(&self, ino: Ino) -> Result<Option<InodeRecord>, MetadataError> {
+        match self.inode(ino) {
+            Err(MetadataError::NotFound) => Ok(None),
+            inode => inode.map(|inode| (inode.nlink > 0).then_some(inode)),
+        }
+    }
+
+    /// Returns the chains of earlier sessions whose bytes are neither committed nor staged here.
+    pub(crate) fn unreplayed_chains(&self) -> Result<BTreeMap<Ino, Chain>, MetadataError> {
+        let (own, mut found) = (self.journal.lock().stream, BTreeMap::new());
+        for (ino, chain) in self.chains() {
+            // In this order, a concurrent commit is seen by one of the two lookups.
+            if Some(chain.stream) != own
+                && self.engine.get(&keys::number(keys::STAGED, ino.0))?.is_none()
+                && self.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode))
+            {
+                found.insert(ino, chain);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Starts or extends a file's chain.
+    pub(crate) fn put_chain(&self, ino: Ino, chain: &Chain) -> Result<(), MetadataError> {
+        self.run(|tx| {
+            if let Some(old) = tx.chain(ino)?.filter(|old| old.id != chain.id) {
+                tx.supersede_chain(ino, &old)?;
+            }
+            tx.set_chain(ino, Some(chain.clone()))
+        })
+    }
+
+    /// Changes the modification time that a replay or an adoption gives a journaled file.
+    pub(crate) fn set_chain_mtime(&self, ino: Ino, mtime: Timestamp) -> Result<(), MetadataError> {
+        self.run(|tx| {
+            let key = keys::number(keys::STAGED, ino.0);
+            if let Some(staged) = tx.get::<StagedRecord>(&key)? {
+                tx.inner.put(&key, &encode(&StagedRecord { mtime, ..staged }));
+            }
+            tx.chain(ino)?.map_or(Ok(()), |chain| tx.set_chain(ino, Some(Chain { mtime, ..chain })))
+        })
+    }
+
+    /// Removes the given chains, unless they were replaced or extended meanwhile.
+    pub(crate) fn release_chains(
+        &self,
+        chains: &BTreeMap<Ino, Chain>,
+    ) -> Result<(), MetadataError> {
+        if chains.is_empty() {
+            return Ok(());
+        }
+        self.run(|tx| {
+            for (ino, chain) in chains {
+                if tx.chain(*ino)?.as_ref() == Some(chain) {
+                    tx.supersede_chain(*ino, chain)?;
+                    tx.set_chain(*ino, None)?;
+                }
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,124 @@
+//! The in-memory state from which journal records are captured.
+//!
+//! Checkpoints and records share one series of sequence numbers. A checkpoint with a higher number
+//! than a record contains that record's rows.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use super::chain::Chain;
+use crate::metadata::keys;
+use crate::types::{Ino, WriterId};
+
+/// With more changed rows than this, a checkpoint takes the place of a record's rows.
+const MAX_KEYS: usize = 16_384;
+const MAX_CHANGE_TIMES: usize = 1024;
+
+/// How much of the journal a checkpoint makes obsolete.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct JournalCover {
+    /// The last record whose rows the checkpoint contains, or 0.
+    pub position: u64,
+    /// This session's records up to this one are not needed for their patches either.
+    pub obsolete: u64,
+    /// Some file needs patches of an earlier session.
+    pub has_inherited: bool,
+}
+
+/// Lock order: after the commit lock.
+#[derive(Default)]
+pub(crate) struct Tracker {
+    pub stream: Option<WriterId>,
+    /// The last record of this session, or 0.
+    pub position: u64,
+    /// The last checkpoint that was started.
+    pub checkpoint: u64,
+    /// The record or checkpoint that last read the tree.
+    pub last_snapshot: u64,
+    /// The oldest checkpoint to which the next record can be applied.
+    pub anchor: u64,
+    /// The rows changed since the last record, each with `checkpoint` as of its change. `None` before
+    /// the first record and after an overflow.
+    pub keys: Option<HashMap<Vec<u8>, u64>>,
+    /// The time of the first file change after each `last_snapshot`.
+    change_times: VecDeque<(u64, Instant)>,
+    /// Whether the note `Covered` exists.
+    pub is_covered: bool,
+    /// A copy of the chain rows.
+    pub chains: BTreeMap<Ino, Chain>,
+}
+
+impl Tracker {
+    pub fn committed(&mut self, marked: &[Vec<u8>], effects: &JournalEffects) {
+        for (ino, chain) in &effects.chains {
+            match chain {
+                Some(chain) => self.chains.insert(*ino, chain.clone()),
+                None => self.chains.remove(ino),
+            };
+        }
+        if let Some(keys) = &mut self.keys {
+            keys.extend(marked.iter().map(|key| (key.clone(), self.checkpoint)));
+        }
+        self.keys.take_if(|keys| keys.len() > MAX_KEYS);
+        if !effects.changes_files(marked) {
+            return;
+        }
+        self.is_covered = false;
+        let is_full = self.change_times.len() == MAX_CHANGE_TIMES;
+        match self.change_times.back_mut() {
+            Some((after, _)) if is_full || *after == self.last_snapshot => {
+                *after = self.last_snapshot;
+            }
+            _ => self.change_times.push_back((self.last_snapshot, Instant::now())),
+        }
+    }
+
+    /// Returns the age of the oldest file change that no record or checkpoint has.
+    pub fn uncaptured_age(&self) -> Option<Duration> {
+        let last = self.change_times.back().filter(|(after, _)| *after == self.last_snapshot);
+        last.map(|(_, at)| at.elapsed())
+    }
+
+    /// Returns the age of the oldest file change after the record or checkpoint `replicated`.
+    pub fn lag(&mut self, replicated: u64) -> Duration {
+        self.change_times.retain(|(after, _)| *after >= replicated);
+        self.change_times.front().map_or(Duration::ZERO, |(_, at)| at.elapsed())
+    }
+
+    /// Returns the lowest `after` of this session's chains.
+    pub fn oldest_chain(&self) -> Option<u64> {
+        let own = self.chains.values().filter(|chain| Some(chain.stream) == self.stream);
+        own.map(|chain| chain.after).min()
+    }
+
+    /// Notes that the current checkpoint is reading the tree.
+    pub fn snapshot(&mut self) -> JournalCover {
+        self.last_snapshot = self.last_snapshot.max(self.checkpoint);
+        JournalCover {
+            position: self.position,
+            obsolete: self.oldest_chain().unwrap_or(self.position),
+            has_inherited: self.chains.values().any(|chain| Some(chain.stream) != self.stream),
+        }
+    }
+}
+
+/// What a transaction means for the journal.
+#[derive(Default)]
+pub(crate) struct JournalEffects {
+    /// The chains that it writes or removes.
+    pub chains: Vec<(Ino, Option<Chain>)>,
+    /// Inodes whose rows change although their files do not, as when a chain is sealed.
+    pub unchanged: BTreeSet<u64>,
+}
+
+impl JournalEffects {
+    /// Returns whether a user could see the difference that the transaction makes.
+    pub fn changes_files(&self, marked: &[Vec<u8>]) -> bool {
+        let is_file = |key: &Vec<u8>| {
+            key.first() != Some(&keys::CONTENT)
+                && keys::number_in(key)
+                    .is_some_and(|ino| ino != 0 && !self.unchanged.contains(&ino))
+        };
+        marked.iter().any(is_file) || self.chains.iter().any(|(_, chain)| chain.is_some())
+    }
+}

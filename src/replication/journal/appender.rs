@@ -1,0 +1,131 @@
+//! The thread that writes a session's records to one backend.
+//!
+//! Where segments are created exclusively, the write is also the fencing check: a new owner fences
+//! the stream before it reads it. That needs a segment for the new owner to find, so the first write
+//! of a run is followed by a check of the claim. On other stores, every write is.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::segments::{Segment, SegmentId};
+use super::streams::Batch;
+use crate::backends::{BackendError, ErrorKind, JournalMode, JournalStore};
+use crate::replication::backend::calls::BackendCalls;
+use crate::replication::checkpoint::checkpointer::Checkpointer;
+use crate::replication::checkpoint::transfer::Source;
+use crate::replication::error::ReplicationError;
+use crate::replication::shared::Shared;
+use crate::runtime::{Cancel, failpoint};
+use crate::types::BackendId;
+
+/// Segments that take appends are filled with zeros, so that a flush changes no filesystem metadata.
+/// Their size doubles within these bounds.
+const PREALLOCATE_MIN: u64 = 64 << 10;
+const PREALLOCATE_MAX: u64 = 2 << 20;
+
+/// The last segment of the current run.
+struct OpenSegment {
+    run: u64,
+    segment: Segment,
+    used: u64,
+    /// The store was seen to refuse an existing name. Some accept the condition and ignore it.
+    is_exclusive: bool,
+}
+
+pub(super) struct Appender {
+    pub shared: Arc<Shared>,
+    pub checkpointer: Arc<Checkpointer>,
+    pub id: BackendId,
+    pub stop: Cancel,
+}
+
+impl Appender {
+    pub fn run(self) {
+        let (streams, mut open) = (self.checkpointer.streams(), None::<OpenSegment>);
+        while let Some(batch) = streams.next_batch(&self.id, &self.stop) {
+            match self.write(&batch, open.take().filter(|open| open.run == batch.run.after)) {
+                Ok(next) => {
+                    failpoint::reach("journal.record.stored");
+                    open = Some(next);
+                    streams.stored(&batch);
+                }
+                Err(error) => {
+                    if let ReplicationError::Backend(error) = &error {
+                        tracing::warn!(%error, backend = %self.id, "cannot write the journal; using checkpoints instead");
+                        self.shared.registry.failed(&self.id, error);
+                    }
+                    streams.fail(&self.id);
+                }
+            }
+        }
+    }
+
+    fn write(
+        &self,
+        batch: &Batch,
+        open: Option<OpenSegment>,
+    ) -> Result<OpenSegment, ReplicationError> {
+        let (checkpointer, backend) = (&self.checkpointer, &batch.target.backend);
+        let calls = self.shared.calls.until(batch.target.down.clone());
+        let store = backend.journal().ok_or(ReplicationError::WentDown)?;
+        if open.is_none() && !checkpointer.await_backend(&self.id) {
+            return Err(ReplicationError::WentDown);
+        }
+        let verify =
+            || checkpointer.verify_claim(&self.id, &Source { backend, bridge: &calls.bridge });
+        let refused = |id: SegmentId| {
+            verify()?;
+            let text =
+                format!("{} already has the journal segment {}", backend.location(), id.name());
+            Err(BackendError::new(ErrorKind::Invalid, text).into())
+        };
+        let mut data = batch.records.concat();
+        let used = data.len() as u64;
+        if let Some(open) = open.as_ref().filter(|open| open.used + used <= open.segment.len) {
+            let (id, next) = (open.segment.id, open.segment.id.plus(1));
+            checkpointer.streams().writing(batch, open.segment);
+            if !calls.wait(store.append_to_segment(
+                &id.name(),
+                open.used,
+                data.into(),
+                &next.name(),
+            ))? {
+                return refused(next);
+            }
+            return Ok(OpenSegment { used: open.used + used, ..*open });
+        }
+        if store.mode() == JournalMode::Append {
+            let len = open.as_ref().map_or(0, |open| open.segment.len * 2);
+            data.resize(len.clamp(PREALLOCATE_MIN, PREALLOCATE_MAX).max(used) as usize, 0);
+        }
+        // A segment's number never exceeds its last record's, so a new run cannot reuse one.
+        let first = checkpointer.segment_id(batch.run.stored);
+        let id = open.as_ref().map_or(first, |open| open.segment.id.plus(1));
+        let (segment, data) = (Segment { id, len: data.len() as u64 }, Bytes::from(data));
+        checkpointer.streams().writing(batch, segment);
+        if !create(&calls, store, &id.name(), &data)? {
+            return refused(id);
+        }
+        let is_exclusive = store.mode() == JournalMode::Exclusive
+            && match &open {
+                Some(open) => open.is_exclusive,
+                None => !calls.wait(store.create_segment(&id.name(), data))?,
+            };
+        if open.is_none() || !is_exclusive {
+            verify()?;
+        }
+        Ok(OpenSegment { run: batch.run.after, segment, used, is_exclusive })
+    }
+}
+
+/// Creates a segment. It may exist already because the response to an earlier attempt was lost.
+fn create(
+    calls: &BackendCalls,
+    store: &dyn JournalStore,
+    name: &str,
+    data: &Bytes,
+) -> Result<bool, ReplicationError> {
+    Ok(calls.wait(store.create_segment(name, data.clone()))?
+        || calls.wait(store.read_segment(name, data.len() as u64))?.as_ref() == Some(data))
+}

@@ -1,0 +1,18 @@
+//! The replicated journal, which separates durability from content addressing (decision 0040).
+//!
+//! An acknowledgement writes one `record` to each backend. It holds the metadata rows that changed
+//! since the previous record, and the changed bytes of the files that callers wait for. Hashing,
+//! block uploads and checkpoints follow in the background, and make the records obsolete.
+//!
+//! A session's records form a *stream*, which each backend stores in `segments`. The `writer`
+//! captures records, `streams` queues them per backend, and an `appender` thread stores them. Recovery
+//! downloads them with the `reader`, and keeps the file data as `patches` until it is replayed.
+
+mod appender;
+pub(super) mod patches;
+pub(super) mod quorum;
+pub(super) mod reader;
+pub(super) mod record;
+pub(super) mod segments;
+pub(super) mod streams;
+pub(super) mod writer;

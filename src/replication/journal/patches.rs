@@ -1,0 +1,94 @@
+//! The file data of a downloaded journal, kept beside its checkpoint until it is replayed.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::ErrorKind;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use super::record::{Edit, PREFIX_LEN, Prefix, Record};
+use crate::metadata::Namespace;
+use crate::replication::error::ReplicationError;
+
+/// The name of the file in a checkpoint folder. It is a concatenation of records.
+pub(crate) const PATCH_FILE: &str = "patches";
+
+/// An edit, and the offset of its data in the file.
+pub(crate) struct SavedEdit {
+    pub edit: Edit,
+    offset: u64,
+}
+
+pub(crate) struct SavedPatches {
+    path: PathBuf,
+    chains: HashMap<u64, Vec<SavedEdit>>,
+}
+
+impl SavedPatches {
+    /// Indexes the patches in a checkpoint folder, which need not have any.
+    pub fn open(checkpoints: &Path) -> Result<Self, ReplicationError> {
+        let mut saved = Self { path: checkpoints.join(PATCH_FILE), chains: HashMap::new() };
+        let file = match File::open(&saved.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(saved),
+            file => file?,
+        };
+        let damaged = || {
+            let path = saved.path.display();
+            std::io::Error::other(format!(
+                "{path} is damaged; delete it, and the next mount downloads it again"
+            ))
+        };
+        let (mut at, end) = (0, file.metadata()?.len());
+        while at < end {
+            let mut bytes = vec![0; PREFIX_LEN];
+            file.read_exact_at(&mut bytes, at)?;
+            let len = Prefix::parse(&bytes).map(|prefix| prefix.record_len());
+            bytes.resize(len.filter(|len| *len as u64 <= end - at).ok_or_else(damaged)?, 0);
+            file.read_exact_at(&mut bytes, at)?;
+            at += bytes.len() as u64;
+            let record = Record::decode(&bytes.into())?.ok_or_else(damaged)?;
+            let mut offset = at - record.data.len() as u64;
+            for patch in record.header.patches {
+                let (chain, len) =
+                    (saved.chains.entry(patch.chain).or_default(), patch.edit.bytes());
+                if patch.index == chain.len() as u64 {
+                    chain.push(SavedEdit { edit: patch.edit, offset });
+                }
+                offset += len;
+            }
+        }
+        Ok(saved)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.chains.is_empty()
+    }
+
+    /// Returns the edits of a chain, up to the first one that is missing.
+    pub fn of(&self, chain: u64) -> &[SavedEdit] {
+        self.chains.get(&chain).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the bytes of an edit's ranges, in order.
+    pub fn data(&self, saved: &SavedEdit) -> Result<Vec<u8>, ReplicationError> {
+        let mut data = vec![0; saved.edit.bytes() as usize];
+        File::open(&self.path)?.read_exact_at(&mut data, saved.offset)?;
+        Ok(data)
+    }
+
+    /// Removes the unreplayed chains that have no patch here, and returns their number.
+    pub fn release_lost_chains(&self, namespace: &Namespace) -> Result<usize, ReplicationError> {
+        let mut lost = namespace.unreplayed_chains()?;
+        lost.retain(|_, chain| self.of(chain.id).is_empty());
+        namespace.release_chains(&lost)?;
+        Ok(lost.len())
+    }
+
+    /// Deletes the file.
+    pub fn remove(self) -> Result<(), ReplicationError> {
+        match std::fs::remove_file(&self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => Ok(removed?),
+        }
+    }
+}

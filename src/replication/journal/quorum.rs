@@ -1,0 +1,42 @@
+//! Decides whether a set of backends satisfies an acknowledgement.
+
+use crate::replication::machine::{Candidate, DomainSet, LevelProgress, Places};
+use crate::replication::policy::{Domain, Policy, Strategy};
+use crate::types::BackendId;
+
+/// The copies of a record that a caller waits for.
+#[derive(Debug, Clone)]
+pub(crate) struct Quorum {
+    pub policy: Policy,
+    /// As for `fsync`, the metadata quorum is needed in addition to the level's copies.
+    pub with_metadata: bool,
+}
+
+impl Quorum {
+    /// Returns the number of failure domains that the policy's level needs.
+    pub(super) fn level_copies(&self, places: &Places) -> usize {
+        LevelProgress::of(None, &self.policy, places).want
+    }
+
+    /// Returns whether a backend may hold `bytes` more of this policy's file data.
+    pub(super) fn allows_data(&self, place: &Candidate, bytes: u64) -> bool {
+        let policy = &self.policy;
+        let weightless =
+            policy.strategy == Strategy::Custom && policy.weights.get(&place.id) == Some(&0);
+        policy.tiers.is_empty()
+            && !policy.exclude.contains(&place.id)
+            && !weightless
+            && (!place.available
+                || (!place.draining && place.settings.bandwidth.is_none() && place.takes(bytes)))
+    }
+}
+
+/// Counts the failure domains of the local replica and of `backends`.
+pub(super) fn domains(places: &Places, backends: &[&BackendId], kind: Domain) -> usize {
+    let mut found = DomainSet::default();
+    let numbers = backends.iter().filter_map(|id| places.number(id));
+    for number in numbers.chain(places.local_replica()) {
+        found.insert(places.domain(number, kind));
+    }
+    found.len()
+}

@@ -1,0 +1,178 @@
+//! Downloads the journal, and turns the records after a checkpoint into one more delta.
+//!
+//! The result is an ordinary manifest whose writer is the stream, so recovery, fast-forwards and
+//! conflicts treat it like any other head.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+
+use super::patches::PATCH_FILE;
+use super::record::Record;
+use super::segments::{self, Segment};
+use crate::metadata::checkpoint::{DeltaWriter, Manifest, decode_rows};
+use crate::replication::checkpoint::local_manifests::entry;
+use crate::replication::checkpoint::transfer::Source;
+use crate::replication::error::ReplicationError;
+use crate::types::{VolumeId, WriterId};
+
+/// Limits on the segments that are downloaded at once.
+const BATCH_SEGMENTS: usize = 32;
+const BATCH_BYTES: u64 = 16 << 20;
+
+/// The intact records of one or more backends, in a temporary file.
+#[derive(Debug, Default)]
+pub(crate) struct JournalCopy {
+    file: Option<File>,
+    len: u64,
+    records: BTreeMap<(WriterId, u64), Range<u64>>,
+    /// For each stream, the last record that is followed by a damaged one.
+    torn_after: BTreeMap<WriterId, u64>,
+}
+
+/// The records after a checkpoint.
+#[derive(Default)]
+pub(crate) struct Tail {
+    /// The checkpoint with the records applied, and its additional delta.
+    pub applied: Option<(Manifest, Bytes)>,
+    /// Why the replay stopped before the end of the stream.
+    pub damage: Option<String>,
+}
+
+impl JournalCopy {
+    /// Adds the records of a backend.
+    pub fn download(
+        &mut self,
+        source: &Source<'_>,
+        volume: VolumeId,
+    ) -> Result<(), ReplicationError> {
+        let Some(store) = source.backend.journal() else { return Ok(()) };
+        let mut listed = segments::list(source, volume)?;
+        listed.retain(|segment| !segment.is_fence());
+        let (mut rest, mut last) = (listed.as_slice(), BTreeMap::new());
+        while !rest.is_empty() {
+            let batch;
+            (batch, rest) = rest.split_at(batch_len(rest));
+            let read =
+                source.call(try_join_all(batch.iter().map(|segment| segment.read(store))))?;
+            for (segment, decoded) in batch.iter().zip(read) {
+                let (stream, decoded) = (segment.id.stream, decoded?);
+                let last = last.entry(stream).or_insert(0);
+                for record in decoded.records.iter().filter(|one| one.header.stream == stream) {
+                    *last = record.header.sequence;
+                    self.insert(record)?;
+                }
+                if decoded.is_torn {
+                    let torn = self.torn_after.entry(stream).or_default();
+                    *torn = (*torn).max(*last);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, record: &Record) -> std::io::Result<()> {
+        let key = (record.header.stream, record.header.sequence);
+        if !self.records.contains_key(&key) {
+            let file = self.file.take().map_or_else(tempfile::tempfile, Ok)?;
+            self.file.insert(file).write_all_at(&record.encoded, self.len)?;
+            let start = self.len;
+            self.len += record.encoded.len() as u64;
+            self.records.insert(key, start..self.len);
+        }
+        Ok(())
+    }
+
+    fn read(&self, at: &Range<u64>) -> Result<Record, ReplicationError> {
+        let damaged = || std::io::Error::other("the temporary copy of the journal is damaged");
+        let mut bytes = vec![0; (at.end - at.start) as usize];
+        self.file.as_ref().ok_or_else(damaged)?.read_exact_at(&mut bytes, at.start)?;
+        Ok(Record::decode(&bytes.into())?.ok_or_else(damaged)?)
+    }
+
+    /// Applies the records that follow `manifest`, up to the first one that is missing.
+    pub fn tail(&self, manifest: &Manifest) -> Result<Tail, ReplicationError> {
+        let stream = manifest.writer.stream();
+        let mut position = manifest.versions.get(&stream.to_string()).copied().unwrap_or(0);
+        let (mut tail, mut usable, mut last) = (Tail::default(), Vec::new(), None);
+        let mut problem = None;
+        for (_, at) in self.records.range((stream, position.saturating_add(1))..=(stream, u64::MAX))
+        {
+            let header = self.read(at)?.header;
+            if header.previous != position {
+                problem = Some("is missing or damaged");
+            } else if header.anchor > manifest.sequence {
+                problem = Some("needs a checkpoint that is missing");
+            }
+            if problem.is_some() {
+                break;
+            }
+            position = header.sequence;
+            usable.push(at);
+            last = Some(header);
+        }
+        let is_torn = self.torn_after.get(&stream) >= Some(&position);
+        tail.damage = problem.or(is_torn.then_some("is incomplete")).map(|problem| {
+            format!("the journal after record {position}: the next record {problem}")
+        });
+        let Some(last) = last else { return Ok(tail) };
+        let scratch = tempfile::tempdir()?;
+        let mut delta = DeltaWriter::create(scratch.path().join("delta.parquet"), position)?;
+        for at in usable {
+            decode_rows(&self.read(at)?.rows)?.iter().try_for_each(|row| delta.push(row))?;
+        }
+        let delta = delta.finish()?;
+        let mut applied = Manifest {
+            // The records may have added the first snapshot or restore point.
+            format: Manifest::FORMAT_WITH_RESTORE_POINTS,
+            writer: stream,
+            sequence: position,
+            created: last.created,
+            files: last.files,
+            bytes: last.bytes,
+            ..manifest.clone()
+        };
+        applied.versions.insert(stream.to_string(), position);
+        applied.deltas.push(entry(&delta, position)?);
+        tail.applied = Some((applied, std::fs::read(&delta.path)?.into()));
+        Ok(tail)
+    }
+
+    /// Saves the patches of the history `versions` in the checkpoint folder `dir`.
+    pub fn save_patches(
+        &self,
+        versions: &BTreeMap<String, u64>,
+        dir: &Path,
+    ) -> Result<(), ReplicationError> {
+        if self.records.is_empty() {
+            return Ok(());
+        }
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        for ((stream, sequence), at) in &self.records {
+            if versions.get(&stream.to_string()) >= Some(sequence) {
+                let record = self.read(at)?;
+                if !record.header.patches.is_empty() {
+                    file.write_all(&record.encoded)?;
+                }
+            }
+        }
+        file.as_file().sync_all()?;
+        file.persist(dir.join(PATCH_FILE)).map_err(|failed| failed.error)?;
+        Ok(File::open(dir)?.sync_all()?)
+    }
+}
+
+fn batch_len(segments: &[Segment]) -> usize {
+    let mut bytes = 0u64;
+    let fits = |segment: &&Segment| {
+        bytes = bytes.saturating_add(segment.len);
+        bytes <= BATCH_BYTES
+    };
+    segments.iter().take(BATCH_SEGMENTS).take_while(fits).count().max(1)
+}

@@ -1,0 +1,198 @@
+//! The encoding of a journal record; see `src/docs/reference/journal-format.md`.
+
+use std::ops::Range;
+
+use bytes::{Buf, Bytes};
+use serde::{Deserialize, Serialize};
+
+use crate::metadata::MetadataError;
+use crate::types::{Timestamp, WriterId, cid};
+
+const MAGIC: &[u8; 8] = b"CAIRNJNL";
+const FORMAT: u32 = 1;
+/// The checksum covers everything from this offset.
+const CHECKED_FROM: usize = MAGIC.len() + 32;
+/// The magic, the checksum, the format, and the lengths of the header, the rows and the data.
+pub(super) const PREFIX_LEN: usize = CHECKED_FROM + 16;
+
+/// A change to a file: truncate it to `keep`, extend it to `size`, then write the `ranges`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Edit {
+    pub keep: u64,
+    pub size: u64,
+    pub ranges: Vec<Range<u64>>,
+}
+
+impl Edit {
+    /// Returns the total length of the ranges.
+    pub fn bytes(&self) -> u64 {
+        self.ranges.iter().fold(0, |sum, range| sum.saturating_add(range.end - range.start))
+    }
+}
+
+/// An edit and its place in a [`crate::metadata::Chain`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Patch {
+    pub chain: u64,
+    pub index: u64,
+    #[serde(flatten)]
+    pub edit: Edit,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub stream: WriterId,
+    pub sequence: u64,
+    /// The sequence of the stream's previous record, or 0.
+    pub previous: u64,
+    /// The oldest checkpoint to which the rows can be applied.
+    pub anchor: u64,
+    pub created: Timestamp,
+    /// The volume's number of files and their total size.
+    pub files: u64,
+    pub bytes: u64,
+    pub patches: Vec<Patch>,
+}
+
+impl Header {
+    /// Encodes a record. `data` holds the ranges of all patches, in order.
+    pub fn encode(&self, rows: &[u8], data: &[u8]) -> std::io::Result<Bytes> {
+        let parts = [&serde_json::to_vec(self)?[..], rows, data];
+        let mut prefix = [&MAGIC[..], &[0; 32], &FORMAT.to_le_bytes()].concat();
+        for part in parts {
+            prefix.extend(u32::try_from(part.len()).map_err(std::io::Error::other)?.to_le_bytes());
+        }
+        let mut record = [&prefix, parts[0], rows, data].concat();
+        let checksum = cid::sha256(&record[CHECKED_FROM..]);
+        record[MAGIC.len()..CHECKED_FROM].copy_from_slice(&checksum);
+        Ok(record.into())
+    }
+
+    fn describes(&self, data: &[u8]) -> bool {
+        let mut edits = self.patches.iter().map(|patch| &patch.edit);
+        let is_valid =
+            |edit: &Edit| edit.ranges.iter().all(|at| at.start <= at.end && at.end <= edit.size);
+        edits.clone().all(is_valid)
+            && edits.try_fold(data.len() as u64, |left, edit| left.checked_sub(edit.bytes()))
+                == Some(0)
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Record {
+    pub header: Header,
+    pub rows: Bytes,
+    pub data: Bytes,
+    pub encoded: Bytes,
+}
+
+/// The format and the lengths of a record's parts.
+pub(super) struct Prefix {
+    format: u32,
+    lengths: [usize; 3],
+}
+
+impl Prefix {
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        let mut fields =
+            bytes.get(CHECKED_FROM..PREFIX_LEN).filter(|_| bytes.starts_with(MAGIC))?;
+        let format = fields.get_u32_le();
+        Some(Self { format, lengths: std::array::from_fn(|_| fields.get_u32_le() as usize) })
+    }
+
+    pub fn record_len(&self) -> usize {
+        PREFIX_LEN + self.lengths.iter().sum::<usize>()
+    }
+}
+
+impl Record {
+    /// Decodes the record at the start of `bytes`. Returns `None` if it is torn or damaged.
+    ///
+    /// # Errors
+    /// `TooNew` for an intact record of a later format.
+    pub fn decode(bytes: &Bytes) -> Result<Option<Self>, MetadataError> {
+        let prefix = Prefix::parse(bytes).filter(|prefix| prefix.record_len() <= bytes.len());
+        let Some(prefix) = prefix else { return Ok(None) };
+        let encoded = bytes.slice(..prefix.record_len());
+        if cid::sha256(&encoded[CHECKED_FROM..])[..] != encoded[MAGIC.len()..CHECKED_FROM] {
+            return Ok(None);
+        }
+        if prefix.format > FORMAT {
+            return Err(MetadataError::TooNew { found: prefix.format, supported: FORMAT });
+        }
+        let mut body = encoded.slice(PREFIX_LEN..);
+        let [header, rows, data] = prefix.lengths.map(|len| body.split_to(len));
+        let header = serde_json::from_slice::<Header>(&header).ok();
+        let header = header.filter(|header| header.describes(&data));
+        Ok(header.map(|header| Self { header, rows, data, encoded }))
+    }
+}
+
+/// The records of a segment, up to the first damaged one. Later bytes are not searched, because
+/// file data could imitate a record.
+#[derive(Debug, Default)]
+pub(crate) struct Decoded {
+    pub records: Vec<Record>,
+    pub is_torn: bool,
+}
+
+impl Decoded {
+    pub fn of(mut segment: Bytes) -> Result<Self, MetadataError> {
+        let mut records = Vec::new();
+        while let Some(record) = Record::decode(&segment)? {
+            segment.advance(record.encoded.len());
+            records.push(record);
+        }
+        // Preallocated space is zeros.
+        Ok(Self { is_torn: records.is_empty() || segment.iter().any(|byte| *byte != 0), records })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn header(sequence: u64) -> Header {
+        let edit = Edit { keep: 0, size: 9, ranges: vec![0..1, 7..9] };
+        Header {
+            stream: WriterId::random().stream(),
+            sequence,
+            previous: sequence - 1,
+            anchor: 1,
+            created: Timestamp::default(),
+            files: 1,
+            bytes: 9,
+            patches: vec![Patch { chain: u64::MAX, index: 0, edit }],
+        }
+    }
+
+    #[test]
+    fn damage_at_any_byte_ends_the_segment_at_the_last_complete_record() {
+        let headers = [header(1), header(2)];
+        let [first, second] = headers.each_ref().map(|one| one.encode(b"rows", b"abc").unwrap());
+        let decode = |tail: &[u8]| Decoded::of([&first, tail, &[0; 500]].concat().into()).unwrap();
+        let whole = decode(&second);
+        assert!(!whole.is_torn && whole.records.iter().map(|record| &record.header).eq(&headers));
+        for at in 1..second.len() {
+            let mut flipped = second.to_vec();
+            flipped[at] ^= 4;
+            for found in [decode(&flipped), decode(&second[..at])] {
+                assert!(found.is_torn && found.records.len() == 1, "byte {at}");
+            }
+        }
+    }
+
+    #[test]
+    fn ranges_must_match_the_data() {
+        assert!(Record::decode(&header(1).encode(b"", b"ab").unwrap()).unwrap().is_none());
+    }
+
+    #[test]
+    fn newer_format_is_an_error() {
+        let mut record = header(1).encode(b"", b"abc").unwrap().to_vec();
+        record[CHECKED_FROM] = 2;
+        let checksum = cid::sha256(&record[CHECKED_FROM..]);
+        record[MAGIC.len()..CHECKED_FROM].copy_from_slice(&checksum);
+        assert!(matches!(Record::decode(&record.into()), Err(MetadataError::TooNew { .. })));
+    }
+}

@@ -1,0 +1,143 @@
+//! Names, lists, reads and fences the segments of a volume's journal on one backend.
+//!
+//! A writer creates the segments of its stream with consecutive numbers. A new owner takes the next
+//! number with a *fence*, so the writer's next request fails. Fences are never deleted, because a
+//! suspended writer can resume at any time.
+
+use bytes::Bytes;
+
+use super::record::Decoded;
+use crate::backends::{BackendError, ErrorKind, JournalStore};
+use crate::metadata::MetadataError;
+use crate::replication::checkpoint::transfer::Source;
+use crate::replication::error::ReplicationError;
+use crate::runtime::failpoint;
+use crate::types::{VolumeId, WriterId};
+
+/// The content of a fence. It is shorter than any record, so a listing identifies it.
+const FENCE: &[u8] = b"fenced\n";
+/// Longer objects are not read. A writer's segments stay below a third of this.
+const MAX_SEGMENT_BYTES: u64 = 128 << 20;
+/// Fences written at once. A busy writer takes the next numbers while the listing is in transit.
+const FENCE_SPAN: u64 = 8;
+const FENCE_ROUNDS: u64 = 16;
+/// Reads after which damage is attributed to the segment and not to the network.
+const READ_ATTEMPTS: usize = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SegmentId {
+    pub volume: VolumeId,
+    pub stream: WriterId,
+    pub number: u64,
+}
+
+impl SegmentId {
+    pub fn name(&self) -> String {
+        format!("{}.{}.{:012}", self.volume, self.stream, self.number)
+    }
+
+    pub fn plus(self, count: u64) -> Self {
+        Self { number: self.number.saturating_add(count), ..self }
+    }
+
+    fn parse(name: &str) -> Option<Self> {
+        let mut parts = name.split('.');
+        let (volume, stream) = (parts.next()?.parse().ok()?, WriterId::parse(parts.next()?)?);
+        Some(Self { volume, stream, number: parts.next()?.parse().ok()? })
+            .filter(|id| id.name() == name)
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Segment {
+    pub id: SegmentId,
+    pub len: u64,
+}
+
+impl Segment {
+    pub fn is_fence(&self) -> bool {
+        self.len == FENCE.len() as u64
+    }
+
+    /// Downloads the records. A segment that was deleted meanwhile has none.
+    pub async fn read(
+        &self,
+        store: &dyn JournalStore,
+    ) -> Result<Result<Decoded, MetadataError>, BackendError> {
+        let mut best = Decoded { records: Vec::new(), is_torn: true };
+        for _ in (0..READ_ATTEMPTS).filter(|_| self.len <= MAX_SEGMENT_BYTES) {
+            let data = store.read_segment(&self.id.name(), self.len).await?;
+            match data.map_or_else(|| Ok(Decoded::default()), Decoded::of) {
+                Ok(read) if read.is_torn => {
+                    best = std::cmp::max_by_key(best, read, |one| one.records.len());
+                }
+                intact => return Ok(intact),
+            }
+        }
+        Ok(Ok(best))
+    }
+}
+
+/// Lists a volume's segments and fences, by stream and number. Ignores foreign files.
+pub(crate) fn list(
+    source: &Source<'_>,
+    volume: VolumeId,
+) -> Result<Vec<Segment>, ReplicationError> {
+    let Some(store) = source.backend.journal() else { return Ok(Vec::new()) };
+    let parse = |(name, len): (String, u64)| Some(Segment { id: SegmentId::parse(&name)?, len });
+    let all = source.call(store.list_segments())?.into_iter().filter_map(parse);
+    let mut segments: Vec<_> = all.filter(|segment| segment.id.volume == volume).collect();
+    segments.sort_by_key(|segment| (segment.id.stream, segment.id.number));
+    Ok(segments)
+}
+
+/// Returns the sequence of the last intact record of `stream` in a listing, or 0.
+pub(crate) fn last_record(
+    source: &Source<'_>,
+    listed: &[Segment],
+    stream: WriterId,
+) -> Result<u64, ReplicationError> {
+    let Some(store) = source.backend.journal() else { return Ok(0) };
+    for segment in listed.iter().rev().filter(|one| one.id.stream == stream && !one.is_fence()) {
+        if let Some(record) = source.call(segment.read(store))??.records.last() {
+            return Ok(record.header.sequence);
+        }
+    }
+    Ok(0)
+}
+
+/// Ends every stream but `own`, and returns the final listing. `verify` must fail unless this
+/// session owns the backend. It runs after each listing, so no later owner's stream is fenced.
+pub(crate) fn fence_others(
+    source: &Source<'_>,
+    (volume, own): (VolumeId, Option<WriterId>),
+    verify: &dyn Fn() -> Result<(), ReplicationError>,
+) -> Result<Vec<Segment>, ReplicationError> {
+    let Some(store) = source.backend.journal() else { return Ok(Vec::new()) };
+    for round in 0..FENCE_ROUNDS {
+        let listed = list(source, volume)?;
+        let others = listed.chunk_by(|a, b| a.id.stream == b.id.stream);
+        let open: Vec<_> =
+            others.filter_map(unfenced_end).filter(|id| Some(id.stream) != own).collect();
+        if open.is_empty() {
+            return Ok(listed);
+        }
+        verify()?;
+        for end in open {
+            let names: Vec<_> = (1..=1 + round * FENCE_SPAN).map(|n| end.plus(n).name()).collect();
+            let fences =
+                names.iter().map(|name| store.create_segment(name, Bytes::from_static(FENCE)));
+            source.call(futures_util::future::try_join_all(fences))?;
+            failpoint::reach("journal.fenced");
+        }
+    }
+    let text = format!("the previous owner keeps writing to {}", source.backend.location());
+    Err(BackendError::new(ErrorKind::Other, text).into())
+}
+
+/// Returns the last segment of a stream, unless a fence follows it directly.
+fn unfenced_end(stream: &[Segment]) -> Option<SegmentId> {
+    let last = stream.iter().rposition(|segment| !segment.is_fence())?;
+    let id = stream[last].id;
+    stream.get(last + 1).is_none_or(|fence| fence.id != id.plus(1)).then_some(id)
+}

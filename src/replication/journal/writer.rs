@@ -1,0 +1,384 @@
+//! Captures records, and waits until enough backends have them.
+//!
+//! One caller at a time builds a record for all that have arrived (group commit). A record leaves the
+//! machine only after the local metadata is durable, so a backend is never ahead of its owner.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::appender::Appender;
+use super::quorum::{Quorum, domains};
+use super::record::{Edit, Header, Patch};
+use super::streams::{Run, Target};
+use crate::metadata::{Chain, InodeRecord};
+use crate::replication::checkpoint::checkpointer::Checkpointer;
+use crate::replication::error::ReplicationError;
+use crate::replication::machine::{Candidate, LevelProgress, is_aged};
+use crate::replication::policy::{Domain, OnDegraded, Policy};
+use crate::replication::replicator::Replicator;
+use crate::replication::shared::Shared;
+use crate::runtime::{Cancel, Worker, failpoint};
+use crate::types::{BackendId, Cid, Ino};
+
+/// Beyond these limits, file data bypasses the journal. They bound the work of a recovery.
+const MAX_BYTES: u64 = 256 << 20;
+const MAX_CHAINS: usize = 8192;
+const MAX_PENDING_BYTES: usize = 8 << 20;
+const DEFAULT_DELAY: Duration = Duration::from_secs(1);
+/// A backend that goes down does not wake the waiters.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A point in the stream that a caller waits for.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Ticket {
+    record: u64,
+    anchor: u64,
+    /// The patches after this record are needed too, so a checkpoint is no substitute.
+    patches_after: Option<u64>,
+}
+
+impl Ticket {
+    /// Returns whether a backend with this run has received, or will receive, what the ticket needs.
+    fn is_within(&self, run: &Run) -> bool {
+        run.after < self.record && self.patches_after.is_none_or(|after| run.after <= after)
+    }
+
+    fn is_stored(&self, run: Option<Run>, checkpoint: u64) -> bool {
+        let in_run =
+            |run: Run| self.is_within(&run) && run.stored >= self.record && checkpoint > run.after;
+        let in_checkpoint = self.patches_after.is_none() && checkpoint > self.record;
+        checkpoint >= self.anchor && (in_checkpoint || run.is_some_and(in_run))
+    }
+}
+
+/// How the wait for a ticket ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Receipt {
+    Stored,
+    /// The deadline passed, and the policy accepts degraded writes.
+    Late,
+    /// The journal cannot reach the quorum. Use blocks and a checkpoint instead.
+    Refused,
+}
+
+/// The patches for the next record.
+#[derive(Default)]
+struct Pending {
+    patches: Vec<Patch>,
+    data: Vec<u8>,
+    /// Counts the captures that have begun.
+    captures: u64,
+}
+
+/// The last capture that succeeded.
+#[derive(Default)]
+struct Built {
+    capture: u64,
+    ticket: Ticket,
+}
+
+/// A volume's replicated journal. Lock order: `built`, then `pending`.
+pub(crate) struct Journal {
+    shared: Arc<Shared>,
+    checkpointer: Arc<Checkpointer>,
+    pending: Mutex<Pending>,
+    built: Mutex<Built>,
+    /// The highest record and anchor of any acknowledgement.
+    acknowledged: AtomicU64,
+    acknowledged_anchor: AtomicU64,
+    stop: Cancel,
+}
+
+impl Drop for Journal {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl Journal {
+    pub fn new(replicator: &Replicator, checkpointer: &Arc<Checkpointer>) -> Arc<Self> {
+        Arc::new(Self {
+            shared: Arc::clone(&replicator.shared),
+            checkpointer: Arc::clone(checkpointer),
+            pending: Mutex::default(),
+            built: Mutex::default(),
+            acknowledged: AtomicU64::new(0),
+            acknowledged_anchor: AtomicU64::new(0),
+            stop: Cancel::default(),
+        })
+    }
+
+    /// Ends the stream. Later acknowledgements use checkpoints.
+    pub fn stop(&self) {
+        self.stop.cancel();
+        self.checkpointer.streams().notify();
+    }
+
+    /// Returns the reachable, writable backends that have a journal.
+    fn targets(&self) -> Vec<Target> {
+        let registry = &self.shared.registry;
+        if self.stop.is_cancelled()
+            || self.shared.is_stopped()
+            || registry.write_refusal().is_some()
+        {
+            return Vec::new();
+        }
+        let target = |place: &Candidate| {
+            let (backend, down) = registry.get_with_cancel(&place.id)?;
+            backend.journal().is_some().then(|| Target { id: place.id.clone(), backend, down })
+        };
+        let places = registry.places();
+        places.all.iter().filter(|one| one.available && one.durable).filter_map(target).collect()
+    }
+
+    /// Like [`Self::targets`], without the backends on which a write has just failed.
+    fn ready_targets(&self) -> Vec<Target> {
+        let mut targets = self.targets();
+        targets.retain(|target| !self.checkpointer.streams().is_backing_off(&target.id));
+        targets
+    }
+
+    fn suffice<'t>(&self, targets: impl IntoIterator<Item = &'t Target>, quorum: &Quorum) -> bool {
+        let places = self.shared.registry.places();
+        let ids: Vec<&BackendId> = targets.into_iter().map(|target| &target.id).collect();
+        domains(&places, &ids, quorum.policy.distinct) >= quorum.level_copies(&places)
+            && (!quorum.with_metadata
+                || domains(&places, &ids, Domain::Device)
+                    >= self.checkpointer.quorum(&quorum.policy))
+    }
+
+    /// Returns whether the level needs a backend, and those with a journal can reach the quorum.
+    pub fn serves(&self, quorum: &Quorum) -> bool {
+        let places = self.shared.registry.places();
+        quorum.level_copies(&places) > usize::from(places.local_replica().is_some())
+            && self.suffice(&self.targets(), quorum)
+    }
+
+    /// Returns whether the journal takes `bytes` of file data. Every backend gets the same records,
+    /// so the policy must allow the data on all of them.
+    pub fn takes_data(&self, quorum: &Quorum, bytes: u64) -> bool {
+        let (places, total) = (self.shared.registry.places(), self.bytes() + bytes);
+        let mut backends = places.all.iter().filter(|place| !place.id.is_local());
+        total < MAX_BYTES
+            && self.shared.namespace.chain_count() < MAX_CHAINS
+            && self.pending.lock().data.len() < MAX_PENDING_BYTES
+            && backends.all(|place| quorum.allows_data(place, total))
+            && self.suffice(&self.ready_targets(), quorum)
+    }
+
+    /// Returns the replication progress of a content, without the replicas that need an audit.
+    pub fn progress(
+        &self,
+        root: &Cid,
+        policy: &Policy,
+    ) -> Result<Option<LevelProgress>, ReplicationError> {
+        let shared = &self.shared;
+        let (age, now) = (shared.machine.options().dedup_proof, shared.clock.now());
+        Ok(shared.namespace.content(root)?.map(|mut record| {
+            record.copies.retain(|copy| !is_aged(copy, age, now));
+            LevelProgress::of(Some(&record), policy, &shared.registry.places())
+        }))
+    }
+
+    /// Adds an edit of `inode` to the next record, and returns the file's chain. It continues
+    /// `chain`, or else begins at the committed content.
+    pub fn add_patch(
+        &self,
+        (ino, inode): (Ino, &InodeRecord),
+        chain: Option<Chain>,
+        edit: Edit,
+        data: &[u8],
+    ) -> Result<Chain, ReplicationError> {
+        let namespace = &self.shared.namespace;
+        // The lock puts the row and its patch into the same record.
+        let mut pending = self.pending.lock();
+        let (id, after, index) = match chain {
+            Some(chain) => (chain.id, chain.after, chain.patches),
+            None => {
+                (getrandom::u64().map_err(std::io::Error::other)?, namespace.journal_position(), 0)
+            }
+        };
+        let chain = Chain {
+            id,
+            stream: self.checkpointer.segment_id(0).stream,
+            after,
+            patches: index + 1,
+            base: inode.content,
+            version: Some(inode.version),
+            size: edit.size,
+            mtime: inode.mtime,
+        };
+        namespace.put_chain(ino, &chain)?;
+        pending.patches.push(Patch { chain: id, index, edit });
+        pending.data.extend_from_slice(data);
+        Ok(chain)
+    }
+
+    /// Makes all changes so far durable locally, and queues a record of them for the backends. The
+    /// ticket also covers `chain`.
+    pub fn flush(&self, chain: Option<&Chain>) -> Result<Ticket, ReplicationError> {
+        let begun = self.pending.lock().captures;
+        let mut built = self.built.lock();
+        let targets = self.ready_targets();
+        let streams = self.checkpointer.streams();
+        if built.capture <= begun {
+            *built = self.build(&targets).inspect_err(|_| streams.end_all())?;
+        }
+        let ticket = Ticket { patches_after: chain.map(|chain| chain.after), ..built.ticket };
+        drop(built);
+        let gaps =
+            targets.iter().filter_map(|target| streams.run_at(target)).map(|run| run.after + 1);
+        let newest = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence);
+        if gaps.fold(ticket.anchor, u64::max) > newest {
+            self.checkpointer.write_local()?;
+        }
+        Ok(ticket)
+    }
+
+    fn build(&self, targets: &[Target]) -> Result<Built, ReplicationError> {
+        let (namespace, streams) = (&self.shared.namespace, self.checkpointer.streams());
+        let held = targets.iter().map(|target| self.checkpointer.held_by(&target.id)).min();
+        let mut pending = self.pending.lock();
+        pending.captures += 1;
+        let capture = namespace.capture_record(held.unwrap_or(0), !pending.patches.is_empty())?;
+        let (patches, data) =
+            (std::mem::take(&mut pending.patches), std::mem::take(&mut pending.data));
+        let ticket =
+            Ticket { record: capture.sequence, anchor: capture.anchor, patches_after: None };
+        let built = Built { capture: pending.captures, ticket };
+        drop(pending);
+        failpoint::reach("journal.record.captured");
+        namespace.engine().persist()?;
+        if capture.sequence == capture.previous {
+            return Ok(built);
+        }
+        failpoint::reach("journal.record.persisted");
+        let stats = namespace.stats();
+        let header = Header {
+            stream: self.checkpointer.segment_id(0).stream,
+            sequence: capture.sequence,
+            previous: capture.previous,
+            anchor: capture.anchor,
+            created: self.shared.clock.now(),
+            files: stats.files,
+            bytes: stats.bytes,
+            patches,
+        };
+        let record = header.encode(&capture.rows, &data)?;
+        self.shared.registry.activity().note();
+        for target in targets {
+            streams.push(target, (&header, &record), || self.start_appender(&target.id))?;
+        }
+        streams.notify();
+        Ok(built)
+    }
+
+    fn start_appender(&self, id: &BackendId) -> std::io::Result<()> {
+        // A backend that was just added needs a publisher for the anchor.
+        self.checkpointer.serve_backends();
+        let appender = Appender {
+            shared: Arc::clone(&self.shared),
+            checkpointer: Arc::clone(&self.checkpointer),
+            id: id.clone(),
+            stop: self.stop.clone(),
+        };
+        Worker::new("cairn-append").run(move || appender.run())
+    }
+
+    /// Waits until the quorum has stored a ticket. Does not occupy a thread.
+    ///
+    /// # Errors
+    /// Fails in a fenced session, or if the deadline passes and the policy fails degraded writes.
+    pub async fn wait(&self, ticket: Ticket, quorum: &Quorum) -> Result<Receipt, ReplicationError> {
+        let (streams, start) = (self.checkpointer.streams(), Instant::now());
+        let (mut records, mut checkpoints) = (streams.subscribe(), self.checkpointer.subscribe());
+        let receipt = loop {
+            self.shared.registry.refuse_if_fenced()?;
+            let (mut stored, mut expected) = (Vec::new(), Vec::new());
+            for target in self.targets() {
+                let run = streams.run_at(&target);
+                if ticket.is_stored(run, self.checkpointer.held_by(&target.id)) {
+                    stored.push(target);
+                } else if run.is_some_and(|run| ticket.is_within(&run)) {
+                    expected.push(target);
+                }
+            }
+            if self.suffice(&stored, quorum) {
+                break Receipt::Stored;
+            }
+            if !self.suffice(stored.iter().chain(&expected), quorum) {
+                return Ok(Receipt::Refused);
+            }
+            if start.elapsed() >= self.shared.options.level_deadline {
+                if quorum.policy.on_degraded == OnDegraded::Queue {
+                    break Receipt::Late;
+                }
+                let places = self.shared.registry.places();
+                let have = stored.len() + usize::from(places.local_replica().is_some());
+                let (want, reason) = (
+                    quorum.level_copies(&places).max(have + 1),
+                    "the backends are too slow".to_owned(),
+                );
+                return Err(ReplicationError::BelowLevel { have, want, reason });
+            }
+            tokio::select! {
+                _ = records.changed() => {}
+                _ = checkpoints.changed() => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
+            }
+        };
+        self.acknowledged_anchor.fetch_max(ticket.anchor, Ordering::AcqRel);
+        self.acknowledged.fetch_max(ticket.record, Ordering::AcqRel);
+        failpoint::reach("journal.record.acknowledged");
+        Ok(receipt)
+    }
+
+    /// Returns whether a backend has everything that was acknowledged through the journal.
+    pub fn is_complete_at(&self, id: &BackendId) -> bool {
+        let record = self.acknowledged.load(Ordering::Acquire);
+        let anchor = self.acknowledged_anchor.load(Ordering::Acquire);
+        let patches_after = self.shared.namespace.oldest_chain().filter(|after| *after < record);
+        let target = self.targets().into_iter().find(|target| target.id == *id);
+        let run = target.and_then(|target| self.checkpointer.streams().run_at(&target));
+        record == 0
+            || Ticket { record, anchor, patches_after }
+                .is_stored(run, self.checkpointer.held_by(id))
+    }
+
+    /// Returns the age of the oldest change to the tree that no backend has.
+    pub fn lag(&self) -> Duration {
+        let held = |id: &BackendId| self.checkpointer.held_by(id);
+        let in_run = |target: &Target| {
+            let (run, held) = (self.checkpointer.streams().run_at(target)?, held(&target.id));
+            (held > run.after && held >= run.anchor).then_some(run.stored)
+        };
+        let checkpoints = self.shared.registry.places().all.iter().map(|one| held(&one.id)).max();
+        let records = self.targets().iter().filter_map(in_run).max();
+        self.shared.namespace.change_lag(checkpoints.max(records).unwrap_or(0))
+    }
+
+    /// Returns the shortest `gather=` of the backends that take records now, if there are any.
+    pub fn batching_delay(&self) -> Option<Duration> {
+        let places = self.shared.registry.places();
+        let delay = |target: &Target| places.get(&target.id).and_then(|one| one.settings.gather);
+        self.ready_targets().iter().map(|target| delay(target).unwrap_or(DEFAULT_DELAY)).min()
+    }
+
+    /// Returns the size of the journal on a backend.
+    pub fn bytes(&self) -> u64 {
+        self.checkpointer.streams().bytes()
+    }
+
+    /// Returns whether the journal should be trimmed before the next periodic checkpoint.
+    pub fn is_large(&self) -> bool {
+        self.bytes() > MAX_BYTES / 2
+    }
+
+    /// Returns whether a backend has dropped out of the stream since the last call.
+    pub fn take_interrupted(&self) -> bool {
+        self.checkpointer.streams().take_interrupted(&self.targets())
+    }
+}

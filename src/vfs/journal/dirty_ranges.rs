@@ -1,0 +1,95 @@
+//! The byte ranges of a file that changed since its last patch or commit.
+
+use std::ops::Range;
+
+use crate::replication::Edit;
+
+/// Within the committed content, patches cover whole pages, so that a replay need not read it.
+const PAGE: u64 = 4096;
+/// A file with more separate ranges than half of this is committed instead.
+const MAX_RANGES: usize = 2048;
+
+#[derive(Debug, Default)]
+pub(crate) struct DirtyRanges {
+    ranges: Vec<Range<u64>>,
+    /// The smallest size that the file was truncated to.
+    keep: Option<u64>,
+    /// Some change is not described here, so only a commit can replicate the file.
+    unknown: bool,
+}
+
+impl DirtyRanges {
+    pub fn wrote(&mut self, range: Range<u64>) {
+        match self.ranges.last_mut() {
+            _ if self.unknown => {}
+            Some(last) if last.end == range.start => last.end = range.end,
+            _ => self.ranges.push(range),
+        }
+        if self.ranges.len() == MAX_RANGES {
+            merge(&mut self.ranges);
+            if self.ranges.len() > MAX_RANGES / 2 {
+                self.invalidate();
+            }
+        }
+    }
+
+    pub fn truncated(&mut self, size: u64) {
+        self.keep = Some(self.keep.map_or(size, |keep| keep.min(size)));
+    }
+
+    pub fn invalidate(&mut self) {
+        *self = Self { unknown: true, ..Self::default() };
+    }
+
+    /// Returns the changes to a file of `size` bytes, of which `base_size` overlay committed content.
+    pub fn edit(&self, size: u64, base_size: u64) -> Option<Edit> {
+        let overlay_end = base_size.next_multiple_of(PAGE);
+        let widen = |range: &Range<u64>| {
+            let start =
+                if range.start < overlay_end { range.start / PAGE * PAGE } else { range.start };
+            let end =
+                if range.end < overlay_end { range.end.next_multiple_of(PAGE) } else { range.end };
+            start..end.min(size)
+        };
+        let mut ranges = self.ranges.iter().filter(|range| !range.is_empty()).map(widen).collect();
+        merge(&mut ranges);
+        (!self.unknown).then(|| Edit { keep: self.keep.unwrap_or(size), size, ranges })
+    }
+}
+
+fn merge(ranges: &mut Vec<Range<u64>>) {
+    ranges.retain(|range| !range.is_empty());
+    ranges.sort_unstable_by_key(|range| range.start);
+    ranges.dedup_by(|next, last| {
+        let touches = next.start <= last.end;
+        if touches {
+            last.end = last.end.max(next.end);
+        }
+        touches
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_ranges_within_the_base_grow_to_pages() {
+        let mut dirty = DirtyRanges::default();
+        for range in [20_000..20_010, 10..20, 4000..4100, 30_000..40_000] {
+            dirty.wrote(range);
+        }
+        dirty.truncated(35_000);
+        let ranges = vec![0..8192, 20_000..20_010, 30_000..35_000];
+        assert_eq!(dirty.edit(35_000, 5000), Some(Edit { keep: 35_000, size: 35_000, ranges }));
+    }
+
+    #[test]
+    fn rewrites_merge_and_scattered_writes_overflow() {
+        let mut dirty = DirtyRanges::default();
+        (0..10_000).for_each(|_| dirty.wrote(5..6));
+        assert_eq!(dirty.edit(1 << 20, 0).unwrap().bytes(), 1);
+        (0..10_000).for_each(|n| dirty.wrote(n * 2..n * 2 + 1));
+        assert_eq!(dirty.edit(1 << 20, 0), None);
+    }
+}
