@@ -181,4 +181,22 @@ pub trait Backend: Send + Sync + 'static {
     fn journal(&self) -> Option<&dyn JournalStore> {
         None
     }
+
+    /// Like `presence`, to plan an upload. To save requests it may report a stored block as absent.
+    #[doc(hidden)]
+    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+        self.presence(cids).await
+    }
+
+    /// Like `get` of a whole block, for a reader that may want the blocks stored beside it next.
+    #[doc(hidden)]
+    async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes, BackendError> {
+        self.get(cid, None).await
+    }
+
+    /// Returns whether the store has confirmed a checksum of the uploads so far.
+    #[doc(hidden)]
+    fn confirms_checksums(&self) -> bool {
+        false
+    }
 }

@@ -177,4 +177,19 @@ impl<A: Around> Backend for Wrapped<A> {
     async fn compact(&self) -> Result<bool, BackendError> {
         self.around.around(Operation::Compact, 0, &|| self.inner.compact()).await
     }
+
+    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+        self.around.before(cids).await?;
+        self.around.around(Operation::Presence, 0, &|| self.inner.presence_for_upload(cids)).await
+    }
+
+    async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes, BackendError> {
+        let attempt = || self.inner.get_with_neighbours(cid);
+        let got = self.around.around(Operation::Get, Block::MAX_LEN as u64, &attempt).await?;
+        Ok(self.around.received(got))
+    }
+
+    fn confirms_checksums(&self) -> bool {
+        self.inner.confirms_checksums()
+    }
 }

@@ -52,7 +52,7 @@ async fn request(
     wanted: &Wanted,
 ) -> (ReadSource, Result<Bytes, BackendError>, Duration) {
     let (start, busy) = (Instant::now(), source.enter());
-    let answer = source.backend.get(&wanted.cid, None).await;
+    let answer = source.backend.get_with_neighbours(&wanted.cid).await;
     let took = start.elapsed();
     drop(busy);
     (source, answer, took)

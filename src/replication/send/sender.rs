@@ -171,7 +171,7 @@ impl<'s> Sender<'s> {
             let wanted: Vec<_> = wanted.iter().filter(|(id, _)| queried.insert(*id)).collect();
             let cids: Vec<Cid> = wanted.iter().map(|(id, _)| *id).collect();
             let is_late = |len: &Option<u64>| len.is_some_and(|len| len >= late_from);
-            let ask = |cids: &[Cid]| calls.wait(backend.presence(cids)).map_err(fail);
+            let ask = |cids: &[Cid]| calls.wait(backend.presence_for_upload(cids)).map_err(fail);
             // Leaves are uploaded in order, so if both ends of a run are missing, assume that all
             // of it is.
             let found = match cids.as_slice() {

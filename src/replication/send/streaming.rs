@@ -95,7 +95,7 @@ async fn put(registry: &Registry, id: &BackendId, run: &Weak<Leaves>) -> Result<
         return Ok(());
     }
     let cids: Vec<Cid> = run.rows().iter().map(|(id, _)| *id).collect();
-    let found = backend.presence(&cids).await?;
+    let found = backend.presence_for_upload(&cids).await?;
     let absent = run.only(found.iter().map(|presence| *presence == Presence::Absent));
     if absent.rows().is_empty() { Ok(()) } else { backend.put_leaves(&absent).await }
 }

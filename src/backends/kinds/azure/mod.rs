@@ -119,7 +119,7 @@ impl AzureSettings {
             Some(AzureKey::Sas(token)) => builder.sas_token(token.expose().trim_start_matches('?')),
             None => builder,
         };
-        let operator = self.common.operator(builder, &self.location())?;
+        let (operator, checksums) = self.common.operator(builder, &self.location())?;
         Ok(Store {
             blocks: operator.clone(),
             small: operator,
@@ -132,6 +132,7 @@ impl AzureSettings {
             conditional: self.common.conditional,
             tags: VersionTags::Etags,
             durable: true,
+            checksums,
             dav: None,
         })
     }

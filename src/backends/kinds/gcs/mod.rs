@@ -115,7 +115,7 @@ impl GoogleSettings {
             self.common.operator(builder, &self.location())
         };
         // Names and the marker are accessed often, so only blocks use the configured storage class.
-        let (small, blocks) = (made(None)?, made(self.storage_class.as_deref())?);
+        let ((small, _), (blocks, checksums)) = (made(None)?, made(self.storage_class.as_deref())?);
         Ok(Store {
             blocks,
             small,
@@ -128,6 +128,7 @@ impl GoogleSettings {
             conditional: self.common.conditional,
             tags: VersionTags::Versions,
             durable: true,
+            checksums,
             dav: None,
         })
     }

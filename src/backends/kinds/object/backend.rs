@@ -169,4 +169,12 @@ impl Backend for ObjectBackend {
         self.bucket.check().await?;
         if self.options.read_only { Ok(()) } else { self.bucket.try_write().await }
     }
+
+    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+        self.bucket.look_up(cids).await
+    }
+
+    fn confirms_checksums(&self) -> bool {
+        self.bucket.store.checksums.are_confirmed()
+    }
 }

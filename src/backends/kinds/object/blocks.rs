@@ -180,11 +180,15 @@ impl Bucket {
         }
     }
 
+    /// Returns whether each block's object exists.
+    pub(crate) async fn look_up(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+        let requests: Vec<_> = cids.iter().map(|cid| self.presence_of(cid)).collect();
+        stream::iter(requests).buffered(CONCURRENCY).try_collect().await
+    }
+
     /// Returns whether each block is stored.
     pub(crate) async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        let requests: Vec<_> = cids.iter().map(|cid| self.presence_of(cid)).collect();
-        let found: Vec<Presence> =
-            stream::iter(requests).buffered(CONCURRENCY).try_collect().await?;
+        let found = self.look_up(cids).await?;
         // Check after the lookups: `Absent` is valid only if the backend still exists.
         if found.contains(&Presence::Absent) {
             self.check().await?;

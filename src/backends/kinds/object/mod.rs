@@ -20,6 +20,7 @@ mod as_is;
 mod backend;
 mod blocks;
 mod bucket;
+mod checksums;
 pub(super) mod error;
 mod journal;
 mod keys;

@@ -11,8 +11,8 @@ use crate::backends::layout::as_is::AsIsBackend;
 use crate::backends::layout::pack::{Limits, PackBackend};
 use crate::backends::registry::config::OpenContext;
 
-/// Opens the store that `make_store` builds. With `packs`, small blocks are combined into objects
-/// of about `pack_size` bytes. With `as_is=1`, the backend reads files written by other tools.
+/// Opens the store that `make_store` builds. With `packs`, blocks are combined into objects
+/// according to `pack_size`. With `as_is=1`, the backend reads files written by other tools.
 pub(crate) fn open_store(
     kind: &'static str,
     make_store: impl Fn() -> Result<Store, BackendError> + Send + 'static,
@@ -29,5 +29,6 @@ pub(crate) fn open_store(
     // Existing packs must stay readable even when packing is disabled.
     let limits = if packs { Limits::small_blocks(pack_size) } else { Limits::none(pack_size) };
     let (id, pack_store) = (backend.id(), backend.packs());
-    Ok(Arc::new(PackBackend::new(kind, (backend, pack_store), id, limits, cache_dir)?))
+    let backend = PackBackend::new(kind, (backend, pack_store), id, limits, cache_dir)?;
+    Ok(Arc::new(if packs { backend.with_leaf_packs() } else { backend }))
 }

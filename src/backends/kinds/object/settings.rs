@@ -1,10 +1,12 @@
 //! URL settings shared by the object store kinds.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use opendal::{Builder, Operator};
 use url::Url;
 
+use super::checksums::Checksums;
 use super::transport::Transport;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
@@ -141,11 +143,16 @@ impl CommonSettings {
         format!("{scheme}://{container}{slash}{} at {host}", self.prefix)
     }
 
-    /// Builds an operator that sends its requests through [`Transport`].
-    pub fn operator(&self, builder: impl Builder, at: &str) -> Result<Operator, BackendError> {
+    /// Builds an operator that sends its requests through [`Transport`], and its checksum observer.
+    pub fn operator(
+        &self,
+        builder: impl Builder,
+        at: &str,
+    ) -> Result<(Operator, Arc<Checksums>), BackendError> {
         let invalid = |reason: String| BackendError::new(ErrorKind::Invalid, reason);
         let transport = Transport::open(self.ca.as_deref(), self.is_loopback()).map_err(invalid)?;
-        let operator = Operator::new(builder).map(|operator| transport.serve(operator));
+        let operator =
+            Operator::new(builder).map(|operator| (transport.serve(operator), transport.checksums));
         operator.map_err(|error| {
             let message = format!("{at}: {}", error.message());
             BackendError::new(ErrorKind::Invalid, message).caused_by(error)

@@ -1,10 +1,13 @@
 //! [`Store`]: the operators and capabilities that each kind supplies to the object backend.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use opendal::options::{ReadOptions, WriteOptions};
 use opendal::{Metadata, OperationContext, Operator};
+
+use super::checksums::Checksums;
 
 /// Maximum number of concurrent uploads, lookups or downloads within one call.
 pub(crate) const CONCURRENCY: usize = 16;
@@ -32,6 +35,8 @@ pub(crate) struct Store {
     /// Whether writes use preconditions (create if absent, replace if unchanged).
     pub conditional: bool,
     pub tags: VersionTags,
+    /// The upload checksums that `blocks` has seen.
+    pub checksums: Arc<Checksums>,
     /// Whether acknowledged writes survive a crash of the store.
     pub durable: bool,
     /// The quota query, if the store is a `WebDAV` server.

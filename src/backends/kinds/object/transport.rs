@@ -14,6 +14,7 @@ use opendal::{Buffer, HttpBody, HttpTransport, HttpTransporter, OperationContext
 use reqwest::{Client, Method, Url};
 use tokio::sync::Semaphore;
 
+use super::checksums::Checksums;
 use super::error::{Cause, Failure};
 use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
@@ -32,6 +33,7 @@ const ERROR_BODY_MAX: usize = 64 << 10;
 pub(crate) struct Transport {
     client: Client,
     turns: Arc<Semaphore>,
+    pub checksums: Arc<Checksums>,
 }
 
 impl Transport {
@@ -41,7 +43,7 @@ impl Transport {
     /// Returns a message if the certificates cannot be loaded.
     pub fn open(ca: Option<&Path>, is_loopback: bool) -> Result<Self, String> {
         let client = client::client(ca, is_loopback)?;
-        Ok(Self { client, turns: Arc::new(Semaphore::new(REQUESTS)) })
+        Ok(Self { client, turns: Arc::new(Semaphore::new(REQUESTS)), checksums: Arc::default() })
     }
 
     /// Returns `operator` configured to send its requests through this transport.
@@ -89,6 +91,7 @@ impl Transport {
         let data = if is_head { Bytes::new() } else { read(answer, max).await? };
         let mut response = http::Response::new(data);
         (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        self.checksums.observe(&parts, &body, &response);
         Ok(response)
     }
 }

@@ -305,6 +305,7 @@ impl S3Settings {
             conditional: self.conditional,
             tags: VersionTags::Etags,
             durable: true,
+            checksums: transport.checksums,
             dav: None,
         })
     }

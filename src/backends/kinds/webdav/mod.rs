@@ -158,7 +158,7 @@ impl WebdavSettings {
     ) -> Result<Store, BackendError> {
         let host = self.common.endpoint.as_ref().map(Url::as_str).unwrap_or_default();
         let dav = Dav::new(host, &self.common.prefix, secret.cloned(), is_read_only);
-        let operator = self.common.operator(dav.clone(), &self.location())?;
+        let (operator, _) = self.common.operator(dav.clone(), &self.location())?;
         let name = self.common.endpoint.as_ref().and_then(Url::host_str).unwrap_or_default();
         let name = if self.common.is_loopback() { "localhost" } else { name };
         Ok(Store {
@@ -174,6 +174,7 @@ impl WebdavSettings {
             conditional: true,
             tags: VersionTags::None,
             durable: self.durable,
+            checksums: std::sync::Arc::default(),
             dav: Some(Box::new(dav)),
         })
     }

@@ -16,7 +16,8 @@ use super::commit::Waiting;
 use super::format::PackFormat;
 use super::head::{HEAD_MAX, Head, LISTS_MAX, Positions, dead_name, decode_dead, encode_dead};
 use super::index::{BlockLocation, Index};
-use super::label::{BLOCKS_MAX, Label, NEWER, Read, Sealed};
+use super::label::{BLOCK_MAX, BLOCKS_MAX, Label, NEWER, Read, Sealed};
+use super::leaf_packs::LeafPacks;
 use super::limits::{Limits, UPLOADS_MAX};
 use super::name::{before, is_pack};
 use super::readahead::Readahead;
@@ -64,6 +65,8 @@ pub(crate) struct PackBackend {
     pub(super) opened: OnceCell<()>,
     pub(super) waiting: Mutex<Vec<Waiting>>,
     pub(super) turns: Semaphore,
+    /// Set for a remote store, where a request costs more than a larger transfer.
+    leaf_packs: Option<LeafPacks>,
 }
 
 impl PackBackend {
@@ -91,7 +94,13 @@ impl PackBackend {
             opened: OnceCell::new(),
             waiting: Mutex::default(),
             turns: Semaphore::new(UPLOADS_MAX),
+            leaf_packs: None,
         })
+    }
+
+    /// Also packs the leaves of large files, and prefetches the neighbours of small blocks.
+    pub fn with_leaf_packs(self) -> Self {
+        Self { leaf_packs: Some(LeafPacks::new(self.limits.pack)), ..self }
     }
 
     fn corrupt(&self, what: &str, why: &str) -> BackendError {
@@ -282,7 +291,10 @@ impl PackBackend {
     }
 
     /// Returns the live location of each block, after confirming that its pack exists.
-    async fn locate(&self, cids: &[Cid]) -> Result<Vec<Option<BlockLocation>>, BackendError> {
+    pub(super) async fn locate(
+        &self,
+        cids: &[Cid],
+    ) -> Result<Vec<Option<BlockLocation>>, BackendError> {
         for _ in 0..ATTEMPTS_MAX {
             if self.found(cids)?.iter().any(Option::is_some) {
                 // Another volume may have deleted these blocks since the last refresh.
@@ -367,7 +379,13 @@ impl PackBackend {
             if let Some(len) = self.index.length(&at.pack).filter(|len| *len > within.start) {
                 within.end = within.end.min(len);
             }
-            let Some(read) = self.pieces.read(&*self.pack_store, &at.pack, within).await? else {
+            let read = if self.leaf_packs.is_some() && at.len as usize > BLOCK_MAX {
+                // The caller has its own readahead for large files.
+                self.pack_store.read(&at.pack, Some(within)).await?
+            } else {
+                self.pieces.read(&*self.pack_store, &at.pack, within).await?
+            };
+            let Some(read) = read else {
                 self.forget([at.pack.as_str()]);
                 self.refresh(false).await?;
                 continue;
@@ -503,10 +521,16 @@ impl Backend for PackBackend {
 
     fn leaves_from(&self) -> Option<u64> {
         let packed = self.limits.block.unwrap_or(0) as u64;
+        if self.leaf_packs.is_some() {
+            return Some(packed + 1);
+        }
         self.inner.leaves_from().filter(|from| *from > packed)
     }
 
     async fn put_leaves(&self, leaves: &Leaves) -> Result<(), BackendError> {
+        if let Some(packs) = self.leaf_packs.as_ref().filter(|_| !self.capabilities().read_only) {
+            return packs.put(self, leaves).await;
+        }
         match self.leaves_from() {
             Some(from) if leaves.rows().iter().all(|(_, len)| *len >= from) => {
                 self.inner.put_leaves(leaves).await
@@ -640,5 +664,29 @@ impl Backend for PackBackend {
             return Ok(false);
         }
         self.compact_some().await
+    }
+
+    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+        match &self.leaf_packs {
+            Some(packs) => packs.presence(self, cids).await,
+            None => self.presence(cids).await,
+        }
+    }
+
+    async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes, BackendError> {
+        if self.leaf_packs.is_some() {
+            self.ready().await?;
+            let found = self.index.find(cid).map_err(|error| local(&error))?;
+            if let Some(at) = found.filter(|at| at.len as usize <= BLOCK_MAX)
+                && let Some(len) = self.index.length(&at.pack)
+            {
+                self.pieces.include_neighbours(&at.pack, len, at.offset);
+            }
+        }
+        self.get(cid, None).await
+    }
+
+    fn confirms_checksums(&self) -> bool {
+        self.inner.confirms_checksums()
     }
 }

@@ -126,9 +126,13 @@ impl PackBackend {
             return self.inner.put_many(blocks).await;
         }
         let (name, sealed) = self.seal(self.limits.form, blocks.to_vec()).await?;
+        self.upload(&name, &sealed).await
+    }
+
+    pub(super) async fn upload(&self, name: &str, sealed: &Sealed) -> Result<(), BackendError> {
         self.pack_store.refuse_beyond_capacity(sealed.bytes.len() as u64).await?;
-        self.pack_store.put(&name, sealed.bytes.clone()).await?;
-        self.learn(&name, &sealed);
+        self.pack_store.put(name, sealed.bytes.clone()).await?;
+        self.learn(name, sealed);
         Ok(())
     }
 

@@ -55,7 +55,7 @@ pub(crate) const PACK_SIZE: &str = "pack_size";
 pub(crate) const BYTES: usize = 8 << 20;
 
 /// Allowed pack sizes. Packs are built and unpacked in memory.
-const SIZES: std::ops::RangeInclusive<usize> = 1 << 20..=64 << 20;
+pub(super) const SIZES: std::ops::RangeInclusive<usize> = 1 << 20..=64 << 20;
 
 /// Parses the value of [`PACK_SIZE`].
 pub(crate) fn size(value: &str) -> Result<usize, String> {

@@ -5,7 +5,7 @@
 //! marks as dead. A local index (`index`) caches the location of each block, and `compact` reclaims
 //! the space of dead blocks.
 //!
-//! Large blocks, names and probes are delegated to the inner backend.
+//! Names, probes, and large blocks outside `leaf_packs` are delegated to the inner backend.
 
 mod backend;
 mod car;
@@ -19,6 +19,7 @@ mod golden_tests;
 mod head;
 mod index;
 pub(crate) mod label;
+mod leaf_packs;
 mod limits;
 mod name;
 mod parquet;

@@ -11,7 +11,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::label::BLOCK_MAX;
 use super::store::PackStore;
 use crate::backends::error::BackendError;
 
@@ -28,6 +30,10 @@ const SEQUENTIAL_GAP: u64 = 64 << 10;
 const RANDOM_READS_THRESHOLD: usize = 4;
 /// How long cached data is trusted to reflect the backend.
 const EXTENT_TTL: Duration = Duration::from_secs(10);
+/// A chunk is prefetched at most once in this period, and only so many chunks are. That bounds the
+/// waste for readers without locality.
+const PREFETCH_PERIOD: Duration = Duration::from_hours(1);
+const PREFETCHED_MAX: usize = 16_384;
 
 /// A range of a pack that is cached or being fetched.
 #[derive(Debug)]
@@ -50,9 +56,38 @@ type Data = Arc<OnceCell<Option<Bytes>>>;
 /// Repeated random access to one pack fetches whole chunks; verification causes this pattern
 /// because it orders blocks by age, and by CID within a second.
 #[derive(Debug, Default)]
-pub(super) struct Readahead(Mutex<VecDeque<Extent>>);
+pub(super) struct Readahead {
+    extents: Mutex<VecDeque<Extent>>,
+    prefetched: Mutex<Prefetched>,
+}
+
+/// Hashes of the chunks that were prefetched in the current period.
+#[derive(Debug, Default)]
+struct Prefetched {
+    since: Option<Instant>,
+    chunks: HashSet<u64>,
+}
+
+impl Prefetched {
+    fn insert(&mut self, pack: &str, start: u64) -> bool {
+        if self.since.is_none_or(|since| since.elapsed() >= PREFETCH_PERIOD) {
+            *self = Self { since: Some(Instant::now()), chunks: HashSet::new() };
+        }
+        self.chunks.len() < PREFETCHED_MAX
+            && self.chunks.insert(xxh3_64_with_seed(pack.as_bytes(), start))
+    }
+}
 
 impl Readahead {
+    /// Makes the next read at `offset` fetch all small blocks that start in the same aligned chunk.
+    pub fn include_neighbours(&self, pack: &str, pack_len: u64, offset: u64) {
+        let start = offset / READ_MAX * READ_MAX;
+        if offset < pack_len && self.prefetched.lock().insert(pack, start) {
+            let range = start..pack_len.min(start + READ_MAX + BLOCK_MAX as u64);
+            register(&mut self.extents.lock(), pack, range, HashSet::new());
+        }
+    }
+
     /// Reads a range, which is cut short if the pack ends first. Returns `None` if the pack does
     /// not exist.
     pub async fn read(
@@ -76,7 +111,7 @@ impl Readahead {
 
     /// Returns the cached extent that covers `wanted`, or registers a new one.
     fn piece(&self, pack: &str, wanted: &Range<u64>) -> (Range<u64>, Data) {
-        let mut pieces = self.0.lock();
+        let mut pieces = self.extents.lock();
         let now = Instant::now();
         let stale = pieces.partition_point(|piece| now.duration_since(piece.since) >= EXTENT_TTL);
         pieces.drain(..stale);
@@ -106,19 +141,28 @@ impl Readahead {
             }
             None => wanted.clone(),
         };
-        let data = Data::default();
-        pieces.push_back(Extent {
-            pack: pack.to_owned(),
-            range: range.clone(),
-            since: now,
-            given: HashSet::from([wanted.start]),
-            data: Arc::clone(&data),
-        });
-        let mut kept: u64 = pieces.iter().map(|piece| piece.range.end - piece.range.start).sum();
-        while (kept > BUDGET || pieces.len() > EXTENTS_MAX) && pieces.len() > 1 {
-            let oldest = pieces.pop_front().map_or(0, |piece| piece.range.end - piece.range.start);
-            kept -= oldest;
-        }
-        (range, data)
+        (range.clone(), register(&mut pieces, pack, range, HashSet::from([wanted.start])))
     }
+}
+
+/// Adds an extent that is fetched on first use, and evicts the oldest ones beyond the limits.
+fn register(
+    extents: &mut VecDeque<Extent>,
+    pack: &str,
+    range: Range<u64>,
+    given: HashSet<u64>,
+) -> Data {
+    let (data, since) = (Data::default(), Instant::now());
+    extents.push_back(Extent {
+        pack: pack.to_owned(),
+        range,
+        since,
+        given,
+        data: Arc::clone(&data),
+    });
+    let mut kept: u64 = extents.iter().map(|one| one.range.end - one.range.start).sum();
+    while (kept > BUDGET || extents.len() > EXTENTS_MAX) && extents.len() > 1 {
+        kept -= extents.pop_front().map_or(0, |one| one.range.end - one.range.start);
+    }
+    data
 }

@@ -1,0 +1,181 @@
+//! Uploads the leaves of large files to an object store as packs, without a request per leaf.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use tokio::sync::{Mutex as AsyncMutex, Notify, Semaphore};
+use tokio::time::Instant;
+
+use super::backend::PackBackend;
+use super::index::BlockLocation;
+use super::limits::SIZES;
+use super::runs::Key;
+use crate::backends::backend::Presence;
+use crate::backends::error::BackendError;
+use crate::backends::leaves::{Leaves, join_read};
+use crate::types::{Block, Cid};
+
+/// Fewer bytes of leaves are stored as separate objects, which need no repacking when deleted.
+const MIN_PACK_BYTES: u64 = 8 << 20;
+/// Packs in flight. They are held in memory, beside the leaves of the one that is being built.
+const UPLOADS: usize = 3;
+/// How long a pack that this process wrote is assumed to exist.
+const FRESH: Duration = Duration::from_mins(1);
+/// Among more than `FEW` unindexed blocks, one in `SAMPLE_STEP` is looked up as a separate object.
+const FEW: usize = 8;
+const SAMPLE_STEP: usize = 32;
+
+pub(super) struct LeafPacks {
+    pack_bytes: u64,
+    uploads: Semaphore,
+    building: AsyncMutex<()>,
+    /// The leaves in flight. A file's regular upload starts while its streaming upload still runs.
+    reserved: Mutex<HashSet<Cid>>,
+    released: Notify,
+    fresh: Mutex<HashMap<String, Instant>>,
+}
+
+struct Reservation<'r> {
+    packs: &'r LeafPacks,
+    leaves: Leaves,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        let mut reserved = self.packs.reserved.lock();
+        for (cid, _) in self.leaves.rows() {
+            reserved.remove(cid);
+        }
+        self.packs.released.notify_waiters();
+    }
+}
+
+impl LeafPacks {
+    pub fn new(pack_size: usize) -> Self {
+        Self {
+            pack_bytes: (2 * pack_size as u64).clamp(MIN_PACK_BYTES, *SIZES.end() as u64),
+            uploads: Semaphore::new(UPLOADS),
+            building: AsyncMutex::default(),
+            reserved: Mutex::default(),
+            released: Notify::new(),
+            fresh: Mutex::default(),
+        }
+    }
+
+    /// Returns which blocks are in packs. Needs no request for fresh packs.
+    async fn packed(
+        &self,
+        backend: &PackBackend,
+        cids: &[Cid],
+    ) -> Result<Vec<Presence>, BackendError> {
+        backend.ready().await?;
+        let is_fresh = |at: &BlockLocation| {
+            self.fresh.lock().get(&at.pack).is_some_and(|at| at.elapsed() < FRESH)
+        };
+        let mut found = backend.found(cids)?;
+        if !found.iter().flatten().all(is_fresh) {
+            found = backend.locate(cids).await?;
+        }
+        let presence = |at: Option<BlockLocation>| {
+            at.map_or(Presence::Absent, |at| Presence::Present(at.len.into()))
+        };
+        Ok(found.into_iter().map(presence).collect())
+    }
+
+    /// See [`crate::backends::Backend::presence_for_upload`].
+    pub async fn presence(
+        &self,
+        backend: &PackBackend,
+        cids: &[Cid],
+    ) -> Result<Vec<Presence>, BackendError> {
+        let mut found = self.packed(backend, cids).await?;
+        let (others, slots): (Vec<Cid>, Vec<_>) = cids
+            .iter()
+            .copied()
+            .zip(&mut found)
+            .filter(|(_, one)| **one == Presence::Absent)
+            .unzip();
+        if others.len() > FEW {
+            let sample: Vec<Cid> =
+                others.chunks(SAMPLE_STEP).map(|run| run[run.len() / 2]).collect();
+            if backend
+                .inner
+                .presence_for_upload(&sample)
+                .await?
+                .iter()
+                .all(|one| *one == Presence::Absent)
+            {
+                return Ok(found);
+            }
+        }
+        for (slot, presence) in
+            slots.into_iter().zip(backend.inner.presence_for_upload(&others).await?)
+        {
+            *slot = presence;
+        }
+        Ok(found)
+    }
+
+    /// Stores the leaves that are in no pack, and waits for those that another call is uploading.
+    pub async fn put(&self, backend: &PackBackend, leaves: &Leaves) -> Result<(), BackendError> {
+        let mut left = leaves.clone();
+        while !left.rows().is_empty() {
+            let released = self.released.notified();
+            let is_ours: Vec<bool> = {
+                let mut reserved = self.reserved.lock();
+                left.rows().iter().map(|(cid, _)| reserved.insert(*cid)).collect()
+            };
+            if is_ours.contains(&true) {
+                let reservation =
+                    Reservation { packs: self, leaves: left.only(is_ours.iter().copied()) };
+                self.put_reserved(backend, &reservation.leaves).await?;
+                left = left.only(is_ours.iter().map(|ours| !ours));
+            } else {
+                released.await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn put_reserved(
+        &self,
+        backend: &PackBackend,
+        leaves: &Leaves,
+    ) -> Result<(), BackendError> {
+        let cids: Vec<Cid> = leaves.rows().iter().map(|(cid, _)| *cid).collect();
+        let found = self.packed(backend, &cids).await?;
+        let due = leaves.only(
+            leaves.rows().iter().zip(found).map(|((_, len), one)| one != Presence::Present(*len)),
+        );
+        if due.bytes() < MIN_PACK_BYTES || cids.iter().any(|cid| Key::of(cid).is_none()) {
+            return due.put_by_parts(backend).await;
+        }
+        let per_pack = due.rows().len().div_ceil(due.bytes().div_ceil(self.pack_bytes) as usize);
+        let uploads: Vec<_> =
+            due.rows().chunks(per_pack).map(|rows| self.put_pack(backend, &due, rows)).collect();
+        stream::iter(uploads).buffer_unordered(UPLOADS).try_collect().await
+    }
+
+    async fn put_pack(
+        &self,
+        backend: &PackBackend,
+        leaves: &Leaves,
+        rows: &[(Cid, u64)],
+    ) -> Result<(), BackendError> {
+        let _permit = self.uploads.acquire().await.map_err(|_| backend.contended())?;
+        let building = self.building.lock().await;
+        let mut blocks = Vec::with_capacity(rows.len());
+        for row in rows {
+            blocks.push(Block { cid: row.0, data: join_read(leaves.begin(*row).await)? });
+        }
+        let (name, sealed) = backend.seal(backend.limits.form, blocks).await?;
+        drop(building);
+        backend.upload(&name, &sealed).await?;
+        let mut fresh = self.fresh.lock();
+        fresh.retain(|_, at| at.elapsed() < FRESH);
+        fresh.insert(name, Instant::now());
+        Ok(())
+    }
+}
