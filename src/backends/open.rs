@@ -145,6 +145,11 @@ fn apply_settings(
                 };
             }
             "complete" => drop(flag("complete", &value).map_err(invalid)?),
+            "scrub_budget" => {
+                value
+                    .parse::<ByteSize>()
+                    .map_err(|error| invalid(format!("scrub_budget: {error}")))?;
+            }
             "as_is" => options.as_is = flag("as_is", &value).map_err(invalid)?,
             other => {
                 let applied = policy.set(other, &value).or_else(|| {

@@ -11,9 +11,9 @@ use url::Url;
 use super::open::{InvalidBackendUrl, kind_of, parse};
 use super::registry::setting::{Setting, SettingRole};
 use super::registry::table::kind_for_scheme;
-use super::settings::PlaceSettings;
+use super::settings::{PlaceSettings, Scrub};
 use super::url_input::{self, parse_input};
-use crate::types::BackendId;
+use crate::types::{BackendId, ByteSize};
 
 /// Keys that are treated as credential settings in any URL, even if this process does not know its
 /// kind and so has no descriptor to consult.
@@ -21,6 +21,10 @@ const CREDENTIAL_KEYS: [&str; 7] =
     ["auth", "profile", "kubo_auth", "gateway_auth", "identity", "config", "known_hosts"];
 /// Default `gather=` for backends that batch small blocks into a shared object or pin.
 const GATHER: Duration = Duration::from_secs(1);
+
+/// The URL key for the bytes that may be downloaded in a month before the scrub stops reading data.
+const SCRUB_BUDGET: &str = "scrub_budget";
+const DEFAULT_SCRUB_BUDGET: u64 = 10 << 30;
 
 /// Whether a URL, which was validated when it was added, turns on the setting `key`.
 pub(crate) fn has_flag(url: &str, key: &str) -> bool {
@@ -153,7 +157,31 @@ impl BackendSpec {
         if parse(&self.url).is_ok_and(|parsed| parsed.config.delays_small_uploads()) {
             settings.gather.get_or_insert(GATHER);
         }
+        if self.scrub_budget().is_some() {
+            settings.scrub = Scrub::Audit;
+        }
         settings
+    }
+
+    fn value_of(&self, key: &str) -> Option<String> {
+        let url = Url::parse(&self.url).ok()?;
+        url.query_pairs().filter(|(name, _)| name == key).last().map(|(_, value)| value.into())
+    }
+
+    /// Returns whether the URL asks for every byte to be read back, whatever that costs.
+    pub(crate) fn reads_everything_back(&self) -> bool {
+        self.value_of("scrub").is_some_and(|mode| mode == "full")
+    }
+
+    /// Returns the monthly egress budget of the scrub, unless `scrub=` selects a mode. Cloud object
+    /// stores have one by default.
+    pub(crate) fn scrub_budget(&self) -> Option<u64> {
+        let set = self.value_of(SCRUB_BUDGET).and_then(|size| size.parse::<ByteSize>().ok());
+        let is_cloud = || {
+            parse(&self.url).is_ok_and(|parsed| matches!(parsed.kind.name, "s3" | "azure" | "gcs"))
+        };
+        let budget = set.map(u64::from).or_else(|| is_cloud().then_some(DEFAULT_SCRUB_BUDGET));
+        budget.filter(|_| self.value_of("scrub").is_none())
     }
 
     /// Returns the host name, or `None` if the backend is on this machine.
@@ -225,7 +253,7 @@ impl BackendSpec {
         // `endpoint` and the access settings belong to the old address. The others describe the
         // backend's role in the volume.
         let stays = |key: &str, value: &str| {
-            matches!(key, "domain" | "capacity" | "read_only" | "as_is" | "complete")
+            matches!(key, "domain" | "capacity" | "read_only" | "as_is" | "complete" | SCRUB_BUDGET)
                 || PlaceSettings::default().set(key, value).is_some()
                 || one_kind && key != "endpoint" && !self.is_access_setting(key)
         };

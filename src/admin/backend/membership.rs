@@ -156,6 +156,7 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
     let contents = volume.replicator.replan().map_err(failed)?;
     let twin = shares_domain(volume, &spec.id);
     Ok(Addition::Done(AddedBackend {
+        notes: super::forecast::notes(volume, &spec),
         warning: public_warning(&spec),
         id: spec.id,
         url: spec.url,
@@ -198,6 +199,7 @@ fn relocate(
         url: spec.url.clone(),
         contents_considered: contents,
         same_place_as: None,
+        notes: Vec::new(),
         moved: true,
         warning: public_warning(spec),
     })

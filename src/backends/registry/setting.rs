@@ -144,4 +144,6 @@ pub(crate) const POLICY: &[Setting] = &[
         .with_help("Set to 0 if other writers share the storage."),
     Setting::new("scrub", "Scrub mode", "audit")
         .with_help("Either full, which reads everything, or audit, which reads a sample."),
+    Setting::new("scrub_budget", "Scrub budget", "10GiB")
+        .with_help("Downloads per month after which the scrub reads no file data."),
 ];

@@ -378,6 +378,7 @@ fn print_added(added: &AddedBackend, output: &Output) {
              another disk or, if they do fail separately, run `cairn backend set {id} domain=NAME`"
         ));
     }
+    added.notes.iter().for_each(|note| output.note(note));
     if let Some(warning) = &added.warning {
         output.note(&format!("warning: {warning}"));
     }

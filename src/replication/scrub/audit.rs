@@ -13,18 +13,19 @@ use crate::types::{Cid, cid};
 
 /// Number of leaves that one audit reads. If 10% of a file's leaves are corrupt, 16 samples detect
 /// that with 81% probability.
-const SAMPLE_LEAVES: usize = 16;
+pub(super) const SAMPLE_LEAVES: usize = 16;
 
 /// A uniform random sample of leaves (reservoir sampling, Vitter's algorithm R).
 struct Sample {
     leaves: Vec<Cid>,
     met: usize,
+    size: usize,
 }
 
 impl Sample {
     fn add(&mut self, leaf: Cid, random: &mut fastrand::Rng) {
         self.met += 1;
-        if self.leaves.len() < SAMPLE_LEAVES {
+        if self.leaves.len() < self.size {
             self.leaves.push(leaf);
         } else if let Some(slot) = self.leaves.get_mut(random.usize(..self.met)) {
             *slot = leaf;
@@ -41,6 +42,24 @@ pub(crate) fn audit(
     root: &Cid,
     random: &mut fastrand::Rng,
 ) -> Result<(Found, u64), ReplicationError> {
+    audit_sample(backend, calls, root, SAMPLE_LEAVES, random)
+}
+
+/// Like [`audit`], with a sample of `leaves` leaves.
+pub(super) fn audit_sample(
+    backend: &Arc<dyn Backend>,
+    calls: &BackendCalls,
+    root: &Cid,
+    leaves: usize,
+    random: &mut fastrand::Rng,
+) -> Result<(Found, u64), ReplicationError> {
+    // Reading settles any other response.
+    if leaves == 0
+        && root.codec() == cid::RAW
+        && matches!(calls.wait(backend.presence(&[*root]))?[..], [Presence::Present(_)])
+    {
+        return Ok((Found::Sound, 0));
+    }
     let failure = RefCell::new(None);
     let fail = |error| {
         *failure.borrow_mut() = Some(error);
@@ -61,7 +80,8 @@ pub(crate) fn audit(
         }
         Err(error) => Err(fail(error)),
     };
-    let (mut met, mut sample) = (VisitedBlocks::default(), Sample { leaves: Vec::new(), met: 0 });
+    let (mut met, mut sample) =
+        (VisitedBlocks::default(), Sample { leaves: Vec::new(), met: 0, size: leaves });
     let mut walk = || -> Result<(), ContentError> {
         walk_post_order(
             root,
@@ -95,7 +115,7 @@ pub(crate) fn audit(
         sample.leaves.iter().try_for_each(|leaf| read(leaf).map(drop))
     };
     let looked = walk();
-    let all = sample.met <= SAMPLE_LEAVES;
+    let all = sample.met <= leaves;
     let bytes = bytes.into_inner();
     match (failure.into_inner(), looked) {
         (Some(error), _) => Err(error),

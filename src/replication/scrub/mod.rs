@@ -1,6 +1,7 @@
 //! Verifies replicas in the background, by reading them back in full or by auditing a sample.
 
 pub(super) mod audit;
+mod budget;
 pub(super) mod read_back;
 mod summary;
 pub(super) mod suspects;

@@ -11,10 +11,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::audit::audit;
+use super::audit::audit_sample;
+use super::budget::{Depth, depth};
 use super::read_back::{Found, read_back};
 use super::summary::ScrubSummary;
-use crate::backends::{Backend, Scrub};
+use crate::backends::Backend;
 use crate::metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::Outcome;
@@ -179,13 +180,12 @@ fn verify_remote(
     (id, backend): (&BackendId, &Arc<dyn Backend>),
     root: &Cid,
 ) -> Result<Option<Verification>, ReplicationError> {
-    let places = shared.registry.places();
-    let audits = places.get(id).is_some_and(|place| place.settings.scrub == Scrub::Audit);
     let Some(before) = current_copy(shared, id, root)? else { return Ok(Some((Vec::new(), 0))) };
-    let looked = if audits {
-        audit(backend, &shared.calls, root, &mut fastrand::Rng::new())
-    } else {
-        read_back(backend, &shared.calls, root)
+    let looked = match depth(shared, id, root)? {
+        Depth::Full => read_back(backend, &shared.calls, root),
+        Depth::Sample(leaves) => {
+            audit_sample(backend, &shared.calls, root, leaves, &mut fastrand::Rng::new())
+        }
     };
     match looked {
         Ok((found, bytes)) => {

@@ -325,14 +325,18 @@ impl From<ReplicationError> for Failure {
 fn send(shared: &Shared, (id, down): (&BackendId, Cancel), tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let Some(backend) = shared.registry.paced(id) else { return Vec::new() };
     let calls = shared.calls.until(down);
-    let verifies = backend.capabilities().verifies;
+    let results = send_batch(shared, (id, &backend, &calls), tasks);
+    let trusts_checksums =
+        || shared.registry.spec_of(id).is_some_and(|spec| !spec.reads_everything_back());
+    let verifies =
+        backend.capabilities().verifies || (backend.confirms_checksums() && trusts_checksums());
     let stored = if verifies {
         Outcome::Stored(CopyState::Verified, VerifyMethod::Service)
     } else {
         Outcome::Stored(CopyState::Claimed, VerifyMethod::Written)
     };
     let (mut outcomes, mut sent, mut blamed) = (Vec::new(), Vec::new(), false);
-    for (task, result) in tasks.iter().zip(send_batch(shared, (id, &backend, &calls), tasks)) {
+    for (task, result) in tasks.iter().zip(results) {
         let outcome = match result {
             Ok(()) => {
                 shared.bytes_sent.fetch_add(task.bytes, Ordering::Relaxed);

@@ -145,6 +145,9 @@ pub(crate) struct AddedBackend {
     pub moved: bool,
     /// Warning that the backend makes data public.
     pub warning: Option<String>,
+    /// The expected monthly cost, and advice for a distant backend.
+    #[serde(default)]
+    pub notes: Vec<String>,
 }
 
 /// A backend after a change of its settings.

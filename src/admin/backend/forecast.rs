@@ -1,0 +1,89 @@
+//! Tells the user what a new backend will cost, in money and in latency.
+
+use std::time::{Duration, Instant};
+
+use crate::backends::{BackendSpec, Micros, Price};
+use crate::replication::{Level, WaitOn};
+use crate::types::ByteSize;
+use crate::volume::Volume;
+
+/// From this round trip on, waiting for each `close` limits a copy to 100 files a second.
+const FAR: Duration = Duration::from_millis(10);
+const PROBE_DEADLINE: Duration = Duration::from_secs(2);
+/// The size that a forecast assumes for a volume that is smaller than a hundredth of it.
+const EXAMPLE_BYTES: u64 = 100 << 30;
+
+pub(super) fn notes(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
+    let scrub_days = volume.upkeep.read().replication.scrub_days;
+    let cost = cost(spec, volume.namespace.stats().bytes, scrub_days);
+    cost.into_iter().chain(latency(volume, spec)).collect()
+}
+
+fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String> {
+    let (price, budget, id) = (spec.settings().price, spec.scrub_budget(), &spec.id);
+    let (bytes, basis) = if volume_bytes < EXAMPLE_BYTES / 100 {
+        (EXAMPLE_BYTES, "for example")
+    } else {
+        (volume_bytes, "the whole volume")
+    };
+    let scrubbed = (bytes.saturating_mul(30) / scrub_days.max(1)).min(budget.unwrap_or(u64::MAX));
+    let usage = format!(
+        "{} stored ({basis}) and up to {} downloaded by the scrub",
+        ByteSize(bytes),
+        ByteSize(scrubbed)
+    );
+    if price == Price::default() {
+        return budget.map(|_| {
+            format!(
+                "expected use per month: {usage}; to track the cost, run `cairn backend set {id} \
+             price_gb_month=PRICE price_gb_out=PRICE price_request=PRICE`"
+            )
+        });
+    }
+    let total = price.of_month(bytes).0.saturating_add(price.of_use(scrubbed, 0).0);
+    let (cents, requests) = (total.div_ceil(10_000), price.of_use(0, 1000));
+    let requests = (requests != Micros(0))
+        .then(|| format!(", plus {requests} per 1,000 files closed or synced"));
+    Some(format!(
+        "expected cost per month: {}.{:02} for {usage}{}",
+        cents / 100,
+        cents % 100,
+        requests.unwrap_or_default()
+    ))
+}
+
+fn latency(volume: &Volume, spec: &BackendSpec) -> Option<String> {
+    let policy = volume.replicator.policies().base();
+    if policy.wait_on == WaitOn::Fsync
+        || matches!(policy.level, Level::LocalDurability | Level::Progressive)
+    {
+        return None;
+    }
+    let backend = volume.registry.get(&spec.id)?;
+    // A failed request gives no advice; the backend's health check reports it.
+    let request = |_| {
+        let start = Instant::now();
+        volume.bridge.wait(PROBE_DEADLINE, backend.usage()).ok()?.ok().map(|_| start.elapsed())
+    };
+    let millis = (0..3).map_while(request).min().filter(|took| *took >= FAR)?.as_millis();
+    Some(format!(
+        "a request to this backend takes {millis} ms, so copying 1,000 files takes about {millis} s \
+         if each `close` waits for it; with `wait_on=fsync` in the policy, closed files are \
+         replicated in the background"
+    ))
+}
+
+#[cfg(all(test, feature = "s3"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cost_counts_storage_and_the_scrub() {
+        let of = |url: &str| cost(&BackendSpec::parse(url, &[]).unwrap(), 1_000_000_000_000, 30);
+        let priced = "s3://bucket/p?region=us-east-1&price_gb_month=0.02&price_gb_out=0.1";
+        assert!(of(priced).unwrap().contains("month: 21.08 for"));
+        assert!(of(&format!("{priced}&scrub=full")).unwrap().contains("month: 120.00 for"));
+        assert!(of("s3://bucket/p?region=us-east-1").unwrap().contains("price_gb_month=PRICE"));
+        assert_eq!(of("file:///disk"), None);
+    }
+}

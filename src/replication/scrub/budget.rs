@@ -1,0 +1,80 @@
+//! Decides how much of a replica the scrub reads from a backend with an egress budget.
+
+use super::audit::SAMPLE_LEAVES;
+use crate::backends::Scrub;
+use crate::replication::error::ReplicationError;
+use crate::replication::shared::Shared;
+use crate::types::{BackendId, Cid};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    Full,
+    /// Check that every block exists, and read this many leaves.
+    Sample(usize),
+}
+
+struct Budget {
+    monthly: u64,
+    /// All downloads of this month, and the bytes of all replicas on the backend.
+    spent: u64,
+    stored: u64,
+}
+
+impl Budget {
+    /// Selects replicas at random, so that each has the same chance in every scrub period.
+    fn depth(&self, bytes: u64, random: &mut fastrand::Rng) -> Depth {
+        let left = self.monthly.saturating_sub(self.spent);
+        let is_selected = random.u64(..self.stored.max(1)) < self.monthly;
+        if is_selected && bytes <= left {
+            Depth::Full
+        } else if is_selected || bytes > self.monthly {
+            Depth::Sample(SAMPLE_LEAVES.min((left >> 20) as usize))
+        } else {
+            Depth::Sample(0)
+        }
+    }
+}
+
+pub(super) fn depth(
+    shared: &Shared,
+    id: &BackendId,
+    root: &Cid,
+) -> Result<Depth, ReplicationError> {
+    let registry = &shared.registry;
+    if registry.places().get(id).is_none_or(|place| place.settings.scrub == Scrub::Full) {
+        return Ok(Depth::Full);
+    }
+    let Some(monthly) = registry.spec_of(id).and_then(|spec| spec.scrub_budget()) else {
+        return Ok(Depth::Sample(SAMPLE_LEAVES));
+    };
+    registry.settle_spending();
+    let spent = registry.fleet().read().spent().get(id).map_or(0, |spent| spent.bytes_out);
+    let stored = shared.namespace.stats().backends.get(id).map_or(0, |(_, bytes)| *bytes);
+    let bytes = shared.namespace.content(root)?.map_or(0, |record| record.stored_bytes());
+    Ok(Budget { monthly, spent, stored }.depth(bytes, &mut fastrand::Rng::new()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scrub_spreads_the_budget_over_all_replicas() {
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut budget = Budget { monthly: 1000 << 20, spent: 0, stored: 10_000 << 20 };
+        assert_eq!(budget.depth(2000 << 20, &mut random), Depth::Sample(SAMPLE_LEAVES));
+        let mut halves = [0, 0];
+        for replica in 0..10_000 {
+            if budget.depth(1 << 20, &mut random) == Depth::Full {
+                budget.spent += 1 << 20;
+                halves[replica / 5000] += 1;
+            }
+        }
+        assert!(
+            budget.spent <= budget.monthly && halves.iter().all(|read| *read > 400),
+            "{halves:?}"
+        );
+        budget.spent = budget.monthly;
+        assert_eq!(budget.depth(2000 << 20, &mut random), Depth::Sample(0));
+    }
+}
