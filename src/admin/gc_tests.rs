@@ -139,7 +139,8 @@ fn local_gc_frees_dead_files_and_spares_backends() {
     }
     assert!(volume.drain(None, &mut |_| {}).unwrap());
     let store = world.path("volume/store");
-    let (before, (backend_bytes, backend_files)) = (used(&store).0, used(&world.path("b")));
+    let stored = || ["b/blocks", "b/packs"].map(|folder| used(&world.path(folder)));
+    let (before, on_backend) = (used(&store).0, stored());
     volume.vfs.unlink(Ino::ROOT, &name("large")).unwrap();
     write(&volume, "changed", 1 << 20, &random(4, 2 << 20), false);
     for n in (0..400).filter(|n| n % 8 != 0) {
@@ -155,8 +156,9 @@ fn local_gc_frees_dead_files_and_spares_backends() {
     assert!(after + (21 << 20) <= before, "{before} to {after}");
     assert_eq!(is_clean(&volume).reclaimable_bytes, Some(0));
     // The backend has lost no blocks.
-    let now = used(&world.path("b"));
-    assert!(now.0 >= backend_bytes && now.1 >= backend_files, "{now:?}");
+    for (now, before) in stored().iter().zip(on_backend) {
+        assert!(now.0 >= before.0 && now.1 >= before.1, "{now:?}");
+    }
     let mut changed = random(2, 8 << 20);
     changed[1 << 20..3 << 20].copy_from_slice(&random(4, 2 << 20));
     volume.close().unwrap();

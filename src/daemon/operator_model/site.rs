@@ -75,15 +75,22 @@ impl Site {
         fs::rename(copy, location).unwrap();
     }
 
-    /// Returns whether any backend has the file's block, by reading the directories directly.
+    /// Returns whether any backend has the file's bytes, in a block or in the journal.
     pub fn has_block_of(&self, file: u64) -> bool {
         let wanted = content(file);
         let is_block = |path: &PathBuf| {
             fs::metadata(path).is_ok_and(|found| found.len() == FILE_BYTES as u64)
                 && fs::read(path).is_ok_and(|found| found == wanted)
         };
-        (0..BACKENDS)
-            .any(|one| files_below(&self.location(one).join("blocks")).iter().any(is_block))
+        let has_patch = |path: &PathBuf| {
+            fs::read(path).is_ok_and(|found| found.windows(FILE_BYTES).any(|part| part == wanted))
+        };
+        let files = |folder| {
+            (0..BACKENDS).flat_map(move |one| files_below(&self.location(one).join(folder)))
+        };
+        // Blocks last as well: a patch may be sealed and trimmed during the search.
+        let has_block = || files("blocks").any(|path| is_block(&path));
+        has_block() || files("journal").any(|path| has_patch(&path)) || has_block()
     }
 }
 

@@ -13,7 +13,7 @@ use crate::metadata::records::encode;
 use crate::types::WriterId;
 
 /// With more bytes of rows than this, a checkpoint takes their place.
-const MAX_ROW_BYTES: usize = 4 << 20;
+const MAX_ROW_BYTES: usize = 2 << 20;
 
 /// The state of the tree at one record.
 pub(crate) struct Capture {

@@ -11,7 +11,7 @@ use crate::metadata::keys;
 use crate::types::{Ino, WriterId};
 
 /// With more changed rows than this, a checkpoint takes the place of a record's rows.
-const MAX_KEYS: usize = 16_384;
+const MAX_KEYS: usize = 8192;
 const MAX_CHANGE_TIMES: usize = 1024;
 
 /// How much of the journal a checkpoint makes obsolete.

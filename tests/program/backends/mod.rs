@@ -13,5 +13,6 @@ pub mod s3;
 mod sftp;
 pub mod storage_nodes;
 mod tls;
+mod traffic;
 mod unresponsive;
 mod webdav;

@@ -226,6 +226,8 @@ fn blocked_closes_do_not_stall_other_calls() {
     let volume = volume(&world, "min=1,target=2,max=2", 3600);
     let mount = volume.mount();
     fs::write(mount.path("warm"), b"cached").unwrap();
+    let journaled = || volume.status()["safety"]["journal_files"].clone();
+    wait_until("the first file is sealed", || journaled() == 0);
     hanging.hang();
     // Use another process, because every child of this one would close its inherited descriptors.
     let script = "import os, sys, threading\n\
@@ -237,7 +239,7 @@ fn blocked_closes_do_not_stall_other_calls() {
     let count = CLOSES.to_string();
     let words = ["python3", "-c", script, mount.at.to_str().unwrap(), &count];
     let mut closer = start(&world, &words);
-    wait_until("all files are committed", || volume.status()["queue"]["pending"] == CLOSES);
+    wait_until("all files are in the journal", || journaled() == CLOSES);
     for n in 0..CLOSES {
         assert!(fs::metadata(mount.path(&format!("{n}"))).unwrap().len() > 9);
     }

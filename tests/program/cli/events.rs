@@ -166,6 +166,7 @@ fn offline_backend_alarm_notifies_once_and_clears() {
     );
     let mount = volume.mount();
     fs::write(mount.path("a"), b"a").unwrap();
+    volume.cairn(&["sync"]).ok();
     let lines = || -> Vec<Value> {
         let text = fs::read_to_string(&told).unwrap_or_default();
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()

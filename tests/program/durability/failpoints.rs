@@ -107,7 +107,7 @@ impl<'w> Case<'w> {
         let volume = world.volume_on(&[world.backend_url("b1"), b2], policy);
         world.make_dir("mnt");
         let mut far = Writer::new(FAR, seed);
-        (far.ack, far.in_place) = (Ack::Remote, false);
+        far.ack = Ack::Remote;
         let (near, random) = (Writer::new(NEAR, seed + 1), Random::new(seed + 2));
         Self { volume, writers: [far, near], random, half_empty: false, archives }
     }
@@ -640,6 +640,8 @@ fn crash_at_any_failpoint_keeps_acknowledged_data() {
         .enumerate()
         // These are crashes of a backup target, which `archive::backup::model` covers.
         .filter(|(_, name)| !name.starts_with("backup."))
+        // `durability::journal` covers these.
+        .filter(|(_, name)| !name.contains("journal."))
         .filter(|(_, name)| only.as_ref().is_none_or(|only| name.starts_with(only.as_str())))
         .collect();
     let queue = Mutex::new(names.into_iter());

@@ -5,6 +5,7 @@ pub mod corruption;
 mod crash;
 mod data_loss;
 mod failpoints;
+mod journal;
 mod ownership;
 mod recovery;
 mod soak;

@@ -88,11 +88,13 @@ fn fenced_writer_fails_sync_and_keeps_unsent_data() {
     let mount = volume.mount();
     write_files(&mount.at, 0..1);
     let mut unsent = fs::File::create(mount.path("f1")).unwrap();
-    unsent.write_all(&content(1)).unwrap();
     let (second, _) = world.recover("b", "second");
     let (new_owner, _) = second.mount_apart(&["--take-over"]);
     write_files(&new_owner.at, 2..4);
 
+    second.cairn(&["sync"]).ok();
+    // Not earlier: starting a program closes a copy of the descriptor, which replicates the data.
+    unsent.write_all(&content(1)).unwrap();
     assert_eq!(Errno::from_io_error(&unsent.sync_all().unwrap_err()), Some(Errno::IO));
     drop(unsent);
     assert_eq!(Errno::from_io_error(&mount.try_write(4).unwrap_err()), Some(Errno::ROFS));

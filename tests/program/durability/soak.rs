@@ -292,10 +292,9 @@ impl<'w> Soak<'w> {
             if let Err(reason) = writer.check_after_crash(&at) {
                 panic!("cycle {cycle}: {reason}");
             }
-            (writer.ack, writer.in_place) = match level {
-                Level::Local => (Ack::Local, true),
-                Level::Queue => (Ack::Local, false),
-                Level::Quorum | Level::All => (Ack::Remote, false),
+            writer.ack = match level {
+                Level::Local | Level::Queue => Ack::Local,
+                Level::Quorum | Level::All => Ack::Remote,
             };
             match writer.begin(&at) {
                 Ok(()) => {}
@@ -485,7 +484,7 @@ fn what_fsync_acknowledged_survives_kill_9() {
         if cycle % CHECK_EVERY == 0 {
             soak.fsck(cycle % (4 * CHECK_EVERY) == 0);
         }
-        if cycle % LOSE_EVERY == 0 {
+        if cycle % number("CAIRN_SOAK_LOSE_EVERY", LOSE_EVERY) == 0 {
             soak.lose(cycle);
         }
         let sum = |of: fn(&Writer) -> u64| soak.writers.iter().map(of).sum::<u64>();

@@ -62,7 +62,9 @@ fn lacking(value: &Value, typed: &Value, at: &str) -> Vec<String> {
 
 /// Removes fields that vary over time.
 fn settled(mut value: Value) -> Value {
-    const PASSING: [&str; 10] = [
+    const PASSING: [&str; 12] = [
+        "lag_ms",
+        "journal_files",
         "memory",
         "age_s",
         "latency_ms",

@@ -56,8 +56,6 @@ pub struct Writer {
     open: Vec<(u64, File)>,
     in_flight: Option<InFlight>,
     pub ack: Ack,
-    /// Synced files are written in place (`LOCAL_DURABILITY`).
-    pub in_place: bool,
     pub calls: u64,
     pub acknowledged: u64,
     pub refused: u64,
@@ -82,7 +80,6 @@ impl Writer {
             open: Vec::new(),
             in_flight: None,
             ack: Ack::Local,
-            in_place: true,
             calls: 0,
             acknowledged: 0,
             refused: 0,
@@ -147,10 +144,10 @@ impl Writer {
         next: Vec<u8>,
         act: impl FnOnce() -> io::Result<()>,
     ) -> Result<(), Stop> {
-        let in_place = self.in_place;
         let file = self.files.entry(id).or_default();
         file.states.push(Arc::new(next));
-        file.mixes |= in_place;
+        // A synced file is overwritten in place until it is committed.
+        file.mixes = true;
         self.in_flight = Some(InFlight::Bytes(id));
         self.note(what.clone());
         act().map_err(|e| self.failed(&what, &e))?;

@@ -66,10 +66,19 @@ struct ProxyState {
     harmed: BTreeSet<u64>,
     /// Requests by method.
     methods: BTreeMap<String, u64>,
+    traffic: Traffic,
     mode: Mode,
     /// Port of an alternative server for listings. `listed` counts the requests sent there.
     listings: Option<u16>,
     listed: u64,
+}
+
+/// Requests, and bytes in each direction, headers included.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Traffic {
+    pub requests: u64,
+    pub up: usize,
+    pub down: usize,
 }
 
 /// Selects which faults the proxy injects.
@@ -87,6 +96,8 @@ enum Mode {
 impl ProxyState {
     fn fault(&mut self, request: &Request) -> Option<Fault> {
         self.asked += 1;
+        self.traffic.requests += 1;
+        self.traffic.up += request.data.len();
         *self.methods.entry(request.method.clone()).or_default() += 1;
         let due = match self.mode {
             Mode::Fault => self.asked.is_multiple_of(FAULT_INTERVAL),
@@ -146,6 +157,15 @@ impl Proxy {
     /// Returns the number of requests so far, by method.
     pub fn methods(&self) -> BTreeMap<String, u64> {
         self.counts.lock().unwrap().methods.clone()
+    }
+
+    /// Returns the traffic while `work` runs.
+    pub fn measure(&self, work: impl FnOnce()) -> Traffic {
+        self.counts.lock().unwrap().traffic = Traffic::default();
+        work();
+        let traffic = self.counts.lock().unwrap().traffic;
+        eprintln!("{traffic:?}");
+        traffic
     }
 
     fn start_with(server: u16, mode: Mode) -> Self {
@@ -269,6 +289,7 @@ fn serve(mut client: TcpStream, server: u16, counts: &Mutex<ProxyState>) -> io::
     if answer.is_empty() {
         return sent;
     }
+    counts.lock().unwrap().traffic.down += answer.len();
     match fault {
         Some(Fault::Swallowed) => Ok(()),
         Some(Fault::Half) => client.write_all(&answer[..answer.len() / 2]),

@@ -194,3 +194,32 @@ fn postgresql_keeps_commits_after_daemon_kill() {
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
 }
+
+#[test]
+fn postgresql_keeps_commits_after_disk_loss() {
+    let Some(world) = World::mountable("postgres") else { return };
+    let mount = world.mount_new_volume(&[]);
+    let Some(database) = database(&world, &mount.at) else { return };
+    database.run("initdb", &["-k", "-A", "trust", "-D", database.data.to_str().unwrap()]);
+    let mut server = database.serve();
+    database.run("pgbench", &["-i", "-q", "-s", "1"]);
+    // Until the bulk load is on both backends, losing one of them as well is a fault too many.
+    database.query("CHECKPOINT");
+    let volume = world.folder("volume");
+    volume.cairn(&["sync"]).ok();
+    wait_until("both backends have the tables", || volume.status()["queue"]["pending"] == 0);
+    let mut clients = database.work("first", 600);
+    wait_until("transactions are acknowledged", || database.noted("first") > 1000);
+    mount.kill();
+    clients.wait().unwrap();
+    server.kill().unwrap();
+    server.wait().unwrap();
+    for lost in ["volume", "c"] {
+        fs::remove_dir_all(world.path(lost)).unwrap();
+    }
+    let _mount = world.recover("b", "volume").0.mount();
+    let mut server = database.serve();
+    database.check(database.noted("first"));
+    database.run("pg_ctl", &["-D", database.data.to_str().unwrap(), "-m", "fast", "stop"]);
+    assert!(server.wait().unwrap().success(), "{}", database.log());
+}
