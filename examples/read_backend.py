@@ -4,18 +4,20 @@ usage: read_backend.py BACKEND [--volume UUID] [--into DIRECTORY]
 
 Prints a line for each path (kind, mode, size, CID or target, path), or makes
 the tree below DIRECTORY: files, directories, links, modes and times, and user
-attributes; owners when run as root. Written from src/docs/reference/formats.md alone; needs
-pyarrow for Parquet.
+attributes; owners when run as root. Written from src/docs/reference/formats.md and
+journal-format.md alone; needs pyarrow for Parquet.
 """
 
 import argparse
 import base64
 import functools
 import hashlib
+import itertools
 import json
 import os
 import pathlib
 import stat
+import struct
 import sys
 
 import pyarrow as pa
@@ -141,6 +143,9 @@ class Place:
             raise Damaged(f"block {cid} does not match its hash")
         return data
 
+    def has(self, cid: str) -> bool:
+        return cid in self.packed or (self.path / "blocks" / cid[-3:-1].lower() / cid).exists()
+
     def leaves(self, cid):
         """The bytes of a UnixFS file, leaf by leaf."""
         data = self.block(cid)
@@ -169,8 +174,76 @@ class Place:
         return table.to_pylist()
 
 
+def records_of(place: Place, volume: str) -> dict:
+    """The intact journal records by stream and sequence: header, rows and data."""
+    records = {}
+    for path in place.path.glob(f"journal/{volume}.*"):
+        segment, at = path.read_bytes(), 0
+        while segment.startswith(b"CAIRNJNL", at) and at + 56 <= len(segment):
+            version, *lengths = struct.unpack_from("<4I", segment, at + 40)
+            rows_at = at + 56 + lengths[0]
+            data_at = rows_at + lengths[1]
+            end = data_at + lengths[2]
+            if hashlib.sha256(segment[at + 40 : end]).digest() != segment[at + 8 : at + 40]:
+                break
+            if version > 1:
+                sys.exit(f"{path} has a newer format than this program knows")
+            header = json.loads(segment[at + 56 : rows_at])
+            records[header["stream"], header["sequence"]] = header, segment[rows_at:data_at], segment[data_at:end]
+            at = end
+        if segment != b"fenced\n" and segment[at:].strip(b"\0"):
+            print(f"{path.name}: the record at byte {at} is incomplete", file=sys.stderr)
+    return records
+
+
+def journal_of(place: Place, manifest: dict) -> tuple[list, dict]:
+    """The row changes after a manifest, and the patches of each chain."""
+    own = manifest["writer"][:14] + "8" + manifest["writer"][15:]
+    versions, changes, chains = dict(manifest["versions"]), [], {}
+    for (stream, sequence), (header, rows, data) in sorted(records_of(place, manifest["volume"]).items()):
+        if stream == own and sequence > versions.get(own, 0):
+            if header["previous"] != versions.get(own, 0) or header["anchor"] > manifest["sequence"]:
+                print(f"journal record {sequence} follows a gap and is skipped", file=sys.stderr)
+                continue
+            versions[own] = sequence
+            for change in map(json.loads, rows.splitlines()):
+                row = change[change["table"]]
+                for column in ("name", "value", "target"):
+                    if isinstance(row.get(column), str):
+                        row[column] = base64.b64decode(row[column])
+                changes.append(change)
+        at = 0
+        for patch in header["patches"] if sequence <= versions.get(stream, 0) else ():
+            for part in patch["ranges"]:
+                part["data"] = data[at : at + part["end"] - part["start"]]
+                at += len(part["data"])
+            chain = chains.setdefault(patch["chain"], [])
+            if patch["index"] == len(chain):
+                chain.append(patch)
+    return changes, chains
+
+
+def attach_patches(place: Place, state: dict, chains: dict) -> None:
+    """Gives each inode whose newest bytes are in the journal its base and its patches."""
+    for (owner, name), row in state["xattrs"].items():
+        if owner != 0 or not name.startswith(b"j"):
+            continue
+        chain, inode = json.loads(row["value"]), state["inodes"].get((int.from_bytes(name[1:], "big"),))
+        if inode is None:
+            continue
+        if chain["version"] == inode["version"]:
+            inode.update(mtime_s=chain["mtime"]["seconds"], mtime_ns=chain["mtime"]["nanoseconds"])
+        elif not inode["content"] or place.has(inode["content"]):
+            continue
+        patches = chains.get(chain["id"], [])
+        if len(patches) < chain["patches"]:
+            print(f"inode {inode['ino']} lacks its latest changes", file=sys.stderr)
+        if patches:
+            inode.update(content=chain["base"], patches=patches, size=patches[-1]["size"])
+
+
 def state_of(place, manifest):
-    """All rows by table and key: the base, then the deltas in order."""
+    """All rows by table and key: the base, then the deltas in order, then the journal."""
     state = {table: {} for table in KEYS}
 
     def key(table, row):
@@ -179,8 +252,9 @@ def state_of(place, manifest):
     for file in manifest["base"]["files"]:
         for row in place.table(file):
             state[file["table"]][key(file["table"], row)] = row
-    for file in manifest["deltas"]:
-        for change in place.table(file):
+    tail, chains = journal_of(place, manifest)
+    for changes in itertools.chain(map(place.table, manifest["deltas"]), [tail]):
+        for change in changes:
             table = change["table"]
             row = change[table]
             if table == "contents":
@@ -191,6 +265,7 @@ def state_of(place, manifest):
                 state[table][key(table, row)] = row
             else:
                 state[table].pop(key(table, row), None)
+    attach_patches(place, state, chains)
     return state
 
 
@@ -231,6 +306,13 @@ def make(place, state, paths, into):
             with open(at, "xb") as out:
                 for leaf in place.leaves(inode["content"]) if inode["content"] else ():
                     out.write(leaf)
+                for patch in inode.get("patches", ()):
+                    out.truncate(patch["keep"])
+                    out.truncate(patch["size"])
+                    for part in patch["ranges"]:
+                        out.seek(part["start"])
+                        out.write(part["data"])
+                    out.seek(0, os.SEEK_END)
                 if out.tell() != inode["size"]:
                     raise Damaged(f"{path!r} has {out.tell()} bytes, not {inode['size']}")
         elif kind == "fifo":
@@ -279,7 +361,7 @@ def main():
     letters = {"file": stat.S_IFREG, "directory": stat.S_IFDIR, "symlink": stat.S_IFLNK}
     for path, inode in paths:
         mode = stat.filemode(letters.get(inode["kind"], 0) | inode["mode"])
-        what = inode["content"] or os.fsdecode(inode["target"]) or "-"
+        what = "(journal)" if "patches" in inode else inode["content"] or os.fsdecode(inode["target"]) or "-"
         shown = path.decode("utf-8", "backslashreplace") or "/"
         print(f"{inode['kind']:12} {mode} {inode['size']:12} {what} {shown}")
 
