@@ -142,7 +142,7 @@ fn exhausted_scrub_budget_reads_no_data() {
     let mount = site.mount();
     let traffic = site.proxy.measure(|| {
         fs::write(mount.path("file"), Random::new(1).bytes(3 * MIB)).unwrap();
-        let methods = || site.volume.cairn(&["sql", "select method from copies"]).ok().stdout;
+        let methods = || site.volume.cairn(&["query", "select method from copies"]).ok().stdout;
         wait_until("the copy is audited", || methods().contains("audit"));
     });
     assert!(traffic.down < MIB / 2);
