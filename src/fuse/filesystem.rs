@@ -493,13 +493,14 @@ impl Filesystem for CairnFs {
         _: LockOwner,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.busy_poll.enter(request.pid());
+        let guard = self.busy_poll.enter(request.pid());
         let (vfs, id) = (Arc::clone(&self.vfs), HandleId(handle.0));
         let waits = vfs.flush_waits(id);
         let job = Job::new("flush", request, vfs.flush_steps(id), |done| send_empty(reply, done))
             .on_interrupt(move || vfs.interrupted(id));
         // A flush that does not wait only queues the commit, and can run on this thread.
-        if waits { self.requests.begin(job) } else { self.requests.run(job) }
+        let permit = waits.then(|| guard.try_flush_permit()).flatten();
+        if waits && permit.is_none() { self.requests.begin(job) } else { self.requests.run(job) }
     }
 
     fn release(
