@@ -158,7 +158,7 @@ impl Vfs {
                     self.replicator.level(&root, &self.policy_of_locked(&inode)?).await?;
                 }
             }
-            Ok::<_, VfsError>(())
+            self.release_chains(chains, false)
         };
         match self.bridge().wait(SETTLE_DEADLINE, settle) {
             Ok(Ok(())) => {}

@@ -22,6 +22,8 @@ fn status_and_recovery_report_backend_contents() {
     write_files(&mount.at, 0..30);
     volume.cairn(&["heal", "--wait"]).ok();
     wait_until("one backend is complete", || coverage(&volume, "all")["complete"] == true);
+    // Until then, the journal lets every backend restore the small files.
+    wait_until("all files are sealed", || volume.status()["safety"]["journal_files"] == 0);
     let held = coverage(&volume, "d")["files"].as_u64().unwrap();
     assert!(held < 30);
     let shown = volume.cairn(&["status"]).ok().stdout;
