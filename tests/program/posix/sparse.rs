@@ -37,6 +37,11 @@ fn data_runs(path: &Path) -> Vec<(u64, u64)> {
     }
 }
 
+/// Asks for the CID, which commits a file that `close` or `fsync` has only journaled.
+fn commit(path: &Path) {
+    rustix::fs::getxattr(path, "user.cairn.cid", &mut [0; 99]).unwrap();
+}
+
 fn blocks(path: &Path) -> u64 {
     fs::metadata(path).unwrap().blocks() * 512
 }
@@ -117,6 +122,7 @@ fn holes_survive_commit_remount_and_recovery() {
         assert!(bytes.drain(from..from + 64 * 1024).all(|byte| byte == 7), "{when}");
         assert!(bytes.iter().all(|byte| *byte == 0), "{when}");
     };
+    volume.cairn(&["sync"]).ok();
     check(&mount, "after the commit");
     mount.umount().ok();
     let mount = volume.mount();
@@ -134,6 +140,7 @@ fn holes_survive_commit_remount_and_recovery() {
     let first = data_runs(&mount.path("sparse"))[0];
     assert!([(0, 4096), (0, MIB)].contains(&first), "{first:?}");
     file.sync_all().unwrap();
+    commit(&mount.path("sparse"));
     assert_eq!(data_runs(&mount.path("sparse")), [(0, MIB), (2 * MIB, 5 * MIB)]);
     assert_eq!(blocks(&mount.path("sparse")), 4 * MIB);
     fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, 3 * MIB).unwrap();
@@ -156,12 +163,14 @@ fn sparse_aware_tools_copy_only_data() {
     file.write_all_at(b"middle", (5 << 30) + 4090).unwrap();
     file.sync_all().unwrap();
     drop(file);
+    commit(&mount.path("ten"));
     program(&mount, "cp", &["--sparse=auto", "ten", "copy"]);
     program(&mount, "tar", &["-cSf", "ten.tar", "ten"]);
     fs::create_dir(mount.path("out")).unwrap();
     program(&mount, "tar", &["-xSf", "ten.tar", "-C", "out"]);
     for copy in ["copy", "out/ten"] {
         let path = mount.path(copy);
+        commit(&path);
         assert_eq!(fs::metadata(&path).unwrap().len(), 10 << 30, "{copy}");
         assert_eq!(blocks(&path), 2 * MIB, "{copy}");
         assert_eq!(data_runs(&path), [(0, MIB), (5 << 30, (5 << 30) + MIB)], "{copy}");
@@ -195,6 +204,7 @@ fn terabyte_sparse_file_uses_bounded_time_and_memory() {
         other => other.map(|()| 8 * TIB).unwrap(),
     };
     drop(file);
+    commit(&mount.path("large"));
     assert_eq!(blocks(&mount.path("large")), 0);
     let file = open();
     file.write_all_at(b"the end", size - 7).unwrap();
@@ -204,9 +214,11 @@ fn terabyte_sparse_file_uses_bounded_time_and_memory() {
     let mut end = [0; 8];
     file.read_exact_at(&mut end, size - 8).unwrap();
     assert_eq!(&end, b"\0the end");
+    commit(&mount.path("large"));
     assert_eq!(seek(&file, SeekFrom::Data(0)).unwrap(), size - MIB);
     file.write_all_at(b"middle", size / 2).unwrap();
     file.sync_all().unwrap();
+    commit(&mount.path("large"));
     assert_eq!(blocks(&mount.path("large")), 2 * MIB);
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     fallocate(&file, hole, 4096, size - 8192).unwrap();
@@ -214,6 +226,7 @@ fn terabyte_sparse_file_uses_bounded_time_and_memory() {
     drop(file);
     assert_eq!(data_runs(&mount.path("large")), [(size - MIB, size)]);
     open().set_len(size / 4 + 1).unwrap();
+    commit(&mount.path("large"));
     assert_eq!((data_runs(&mount.path("large")), blocks(&mount.path("large"))), (vec![], 0));
     open().set_len(size).unwrap();
     open().read_exact_at(&mut end, size - 8).unwrap();
