@@ -88,6 +88,8 @@ fn fenced_writer_fails_sync_and_keeps_unsent_data() {
     let mount = volume.mount();
     write_files(&mount.at, 0..1);
     let mut unsent = fs::File::create(mount.path("f1")).unwrap();
+    // Pending background work would notice the takeover before the write below.
+    volume.cairn(&["sync"]).ok();
     let (second, _) = world.recover("b", "second");
     let (new_owner, _) = second.mount_apart(&["--take-over"]);
     write_files(&new_owner.at, 2..4);
