@@ -102,7 +102,7 @@ impl Tracker {
     }
 }
 
-/// What a transaction means for the journal.
+/// The journal state that a metadata transaction changes.
 #[derive(Default)]
 pub(crate) struct JournalEffects {
     /// The chains that it writes or removes.
