@@ -14,14 +14,14 @@ use super::error::{is_broken, status_of};
 use super::store::{CONCURRENCY, VersionTags};
 use crate::backends::capacity::refuse_beyond_capacity;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
+use crate::backends::layout::pack::{HeadState, MAX_REQUEST_BYTES, PackStore, Tag, is_pack};
 
 const PACKS: &str = "packs/";
 const HEAD: &str = "packs/head";
 /// A copy of the latest head, written first on stores that cannot replace an object atomically.
 const NEXT: &str = "packs/head.next";
 /// Maximum number of bytes fetched by one request.
-pub(super) const PART: u64 = 2 << 20;
+pub(super) const PART: u64 = MAX_REQUEST_BYTES;
 
 pub(super) fn is_missing(error: &opendal::Error) -> bool {
     error.kind() == opendal::ErrorKind::NotFound

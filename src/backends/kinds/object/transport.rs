@@ -21,8 +21,8 @@ use crate::backends::http::client::TransportFailure;
 
 /// Maximum number of in-flight requests per backend.
 const REQUESTS: usize = 32;
-/// Maximum response size. The largest block is 2 MiB, and a listing page is smaller.
-const RESPONSE_MAX: usize = 4 << 20;
+/// Maximum response size: that of the largest range of a pack. Blocks and listing pages are smaller.
+const RESPONSE_MAX: usize = super::packs::PART as usize;
 /// Maximum size of a `PROPFIND` response, which lists a whole directory. Enough for 100,000 files.
 const FOLDER_MAX: usize = 64 << 20;
 /// Maximum size of an error response body that is read.

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell, Semaphore};
 use uuid::Uuid;
 
+use super::coalesce::ReadCoalescer;
 use super::commit::Waiting;
 use super::format::PackFormat;
 use super::head::{HEAD_MAX, Head, LISTS_MAX, Positions, dead_name, decode_dead, encode_dead};
@@ -61,6 +62,7 @@ pub(crate) struct PackBackend {
     pub(super) limits: Limits,
     /// Readahead cache of recently read pack ranges.
     pub(super) pieces: Readahead,
+    leaf_reads: ReadCoalescer,
     pub(super) known: AsyncMutex<Option<CachedHead>>,
     pub(super) opened: OnceCell<()>,
     pub(super) waiting: Mutex<Vec<Waiting>>,
@@ -90,6 +92,7 @@ impl PackBackend {
             index,
             limits,
             pieces: Readahead::default(),
+            leaf_reads: ReadCoalescer::default(),
             known: AsyncMutex::new(None),
             opened: OnceCell::new(),
             waiting: Mutex::default(),
@@ -213,9 +216,9 @@ impl PackBackend {
             }
         }
         if all {
-            let known = self.index.packs();
-            let gone = known.iter().filter(|(name, _)| !seen.contains(name));
-            self.forget(gone.map(|(name, _)| name.as_str()));
+            // A listing can be stale, or older than an upload, so ask for each pack that it omits.
+            let known = self.index.packs().into_iter().map(|(name, _)| name);
+            self.there(known.filter(|name| !seen.contains(name)).collect()).await?;
             if let Err(error) = self.index.keep() {
                 tracing::warn!(%error, "cannot save the pack index");
             }
@@ -381,7 +384,7 @@ impl PackBackend {
             }
             let read = if self.leaf_packs.is_some() && at.len as usize > BLOCK_MAX {
                 // The caller has its own readahead for large files.
-                self.pack_store.read(&at.pack, Some(within)).await?
+                self.leaf_reads.read(&*self.pack_store, &at.pack, within).await?
             } else {
                 self.pieces.read(&*self.pack_store, &at.pack, within).await?
             };

@@ -9,6 +9,7 @@
 
 mod backend;
 mod car;
+mod coalesce;
 mod commit;
 mod compact;
 mod format;
@@ -31,6 +32,7 @@ mod store;
 mod tests;
 
 pub(crate) use self::backend::PackBackend;
+pub(crate) use self::coalesce::MAX_REQUEST_BYTES;
 pub(crate) use self::format::PackFormat;
 pub(crate) use self::index::{BlockLocation, Index};
 pub(crate) use self::limits::{BYTES, Limits, PACK_SIZE, size};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::backend::PackBackend;
+use super::coalesce::ReadCoalescer;
 use super::format::PackFormat;
 use super::head::LISTS_MAX;
 use super::limits::Limits;
@@ -43,6 +44,8 @@ struct MemoryShelf {
     delay: Duration,
     /// Number of the first request to fail, and whether that request still takes effect.
     cut: Mutex<Option<(u64, bool)>>,
+    /// Listings omit every pack.
+    is_listing_stale: AtomicBool,
 }
 
 impl MemoryShelf {
@@ -105,6 +108,9 @@ impl PackStore for MemoryShelf {
 
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
         self.ask(|objects| {
+            if self.is_listing_stale.load(Ordering::SeqCst) {
+                return Vec::new();
+            }
             let later =
                 objects.all.iter().filter(|(name, _)| name.as_str() > after && is_pack(name));
             later.take(limit).map(|(name, bytes)| (name.clone(), bytes.len() as u64)).collect()
@@ -181,10 +187,19 @@ impl Fixture {
     fn open_with(&self, delay: Duration) -> (Arc<MemoryShelf>, PackBackend) {
         let objects = Arc::clone(&self.objects);
         let fixture = Arc::clone(&self.inner);
-        let (requests, puts, reads) = Default::default();
+        let (requests, puts, reads, is_listing_stale) = Default::default();
         let (cut, ends) = (Mutex::new(None), Mutex::default());
-        let pack_store =
-            Arc::new(MemoryShelf { objects, requests, puts, reads, ends, fixture, delay, cut });
+        let pack_store = Arc::new(MemoryShelf {
+            objects,
+            requests,
+            puts,
+            reads,
+            ends,
+            fixture,
+            delay,
+            cut,
+            is_listing_stale,
+        });
         let inner = Arc::clone(&self.inner) as Arc<dyn Backend>;
         let dynamic = Arc::clone(&pack_store) as Arc<dyn PackStore>;
         let limits = Limits { form: self.form, least: self.least, ..SMALL };
@@ -209,6 +224,30 @@ async fn pack_backend_passes_conformance() {
             conformance::run(made).await.unwrap();
         }
     }
+}
+
+#[tokio::test]
+async fn pack_that_a_listing_omits_stays_readable() {
+    let ((store, backend), block) = (Fixture::new().open(), block(1, 100));
+    backend.put(&block).await.unwrap();
+    store.is_listing_stale.store(true, Ordering::SeqCst);
+    backend.list(None, 10).await.unwrap();
+    assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
+}
+
+#[tokio::test(start_paused = true)]
+async fn adjacent_leaves_share_requests() {
+    const LEAF: u64 = 1 << 20;
+    let ((store, _), pack) = (Fixture::new().open(), block(1, 12 << 20).data);
+    store.put("pack", pack.clone()).await.unwrap();
+    let coalescer = ReadCoalescer::default();
+    let ranges = [3, 0, 1, 2, 4, 5, 8, 11].map(|n| n * (LEAF + 40)..n * (LEAF + 40) + LEAF);
+    let reads = ranges.clone().map(|range| coalescer.read(&*store, "pack", range));
+    for (range, data) in ranges.iter().zip(futures_util::future::join_all(reads).await) {
+        let end = pack.len().min(range.end as usize);
+        assert!(data.unwrap().unwrap() == pack[range.start as usize..end]);
+    }
+    assert_eq!(store.reads.load(Ordering::SeqCst), 4);
 }
 
 #[tokio::test]

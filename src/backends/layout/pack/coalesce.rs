@@ -1,0 +1,89 @@
+//! Merges concurrent reads of adjacent leaves in a pack into one range request.
+//!
+//! A sequential reader's readahead requests several leaves at once. Only requested bytes are
+//! fetched, so a random read still costs one leaf.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+
+use super::store::PackStore;
+use crate::backends::error::BackendError;
+
+/// Four leaves of 1 MiB with their framing. Larger requests would leave too few in flight.
+pub(crate) const MAX_REQUEST_BYTES: u64 = (4 << 20) + MAX_GAP;
+/// Ranges this close count as adjacent: a header separates the blocks of a pack.
+const MAX_GAP: u64 = 4 << 10;
+/// How long a read waits for its neighbours.
+const BATCHING_DELAY: Duration = Duration::from_millis(1);
+
+/// A range request. Any of its readers may send it, so cancelling one does not affect the others.
+struct Request {
+    range: Range<u64>,
+    data: OnceCell<Option<Bytes>>,
+}
+
+struct PendingRead {
+    pack: String,
+    range: Range<u64>,
+    request: OnceLock<Arc<Request>>,
+}
+
+/// The reads that have no request yet. The backend's concurrency limit bounds their number.
+#[derive(Default)]
+pub(super) struct ReadCoalescer(Mutex<Vec<Weak<PendingRead>>>);
+
+impl ReadCoalescer {
+    /// Like [`PackStore::read`] of a range.
+    pub async fn read(
+        &self,
+        store: &dyn PackStore,
+        pack: &str,
+        wanted: Range<u64>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        let (range, request) = (wanted.clone(), OnceLock::new());
+        let read = Arc::new(PendingRead { pack: pack.to_owned(), range, request });
+        self.0.lock().push(Arc::downgrade(&read));
+        tokio::time::sleep(BATCHING_DELAY).await;
+        self.assign_requests();
+        let Some(request) = read.request.get().filter(|request| request.range != wanted) else {
+            return store.read(pack, Some(wanted)).await;
+        };
+        let send = || store.read(pack, Some(request.range.clone()));
+        let Ok(data) = request.data.get_or_try_init(send).await else {
+            // The failure may be in a neighbour's range.
+            return store.read(pack, Some(wanted)).await;
+        };
+        Ok(data.as_ref().map(|data| {
+            let index = |offset: u64| ((offset - request.range.start) as usize).min(data.len());
+            data.slice(index(wanted.start)..index(wanted.end))
+        }))
+    }
+
+    /// Groups all pending reads into requests.
+    fn assign_requests(&self) {
+        let mut pending = self.0.lock();
+        let mut reads: Vec<_> = pending.drain(..).filter_map(|read| read.upgrade()).collect();
+        reads.sort_by(|a, b| (&a.pack, a.range.start).cmp(&(&b.pack, b.range.start)));
+        let mut rest = reads.as_slice();
+        while let Some(first) = rest.first() {
+            let (mut range, mut count) = (first.range.clone(), 1);
+            while let Some(next) = rest.get(count)
+                && next.pack == first.pack
+                && next.range.start <= range.end + MAX_GAP
+                && next.range.end <= range.start + MAX_REQUEST_BYTES
+            {
+                (range.end, count) = (range.end.max(next.range.end), count + 1);
+            }
+            let request = Arc::new(Request { range, data: OnceCell::new() });
+            for read in &rest[..count] {
+                read.request.get_or_init(|| Arc::clone(&request));
+            }
+            rest = &rest[count..];
+        }
+    }
+}
