@@ -1,160 +1,28 @@
 //! Tests of the pack layout against an in-memory store with injected failures.
 
-use std::collections::BTreeSet;
-use std::collections::{BTreeMap, HashMap};
-use std::ops::Range;
+mod memory_store;
+
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
+use self::memory_store::{MemoryStore, Objects};
 use super::backend::PackBackend;
 use super::coalesce::ReadCoalescer;
 use super::format::PackFormat;
 use super::head::LISTS_MAX;
 use super::limits::Limits;
 use super::name::is_pack;
-use super::store::{HeadState, PackStore, Tag};
+use super::store::PackStore;
 use crate::backends::backend::{Backend, Presence};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::error::ErrorKind;
 use crate::backends::{MemoryBackend, conformance};
 use crate::types::{Block, Cid, cid};
-
-/// Objects by name.
-#[derive(Clone, Default, PartialEq)]
-struct Objects {
-    all: BTreeMap<String, Bytes>,
-    head: Option<(Bytes, u64)>,
-}
-
-/// An in-memory pack store. Requests are numbered from 1.
-struct MemoryShelf {
-    objects: Arc<Mutex<Objects>>,
-    requests: AtomicU64,
-    puts: AtomicU64,
-    reads: AtomicU64,
-    /// End offset of each range read.
-    ends: Mutex<Vec<u64>>,
-    fixture: Arc<MemoryBackend>,
-    /// Latency of each put.
-    delay: Duration,
-    /// Number of the first request to fail, and whether that request still takes effect.
-    cut: Mutex<Option<(u64, bool)>>,
-    /// Listings omit every pack.
-    is_listing_stale: AtomicBool,
-}
-
-impl MemoryShelf {
-    /// Returns whether the next request takes effect, and whether it reports success.
-    fn next(&self) -> (bool, bool) {
-        let number = self.requests.fetch_add(1, Ordering::SeqCst) + 1;
-        match *self.cut.lock() {
-            Some((at, done)) if number == at => (done, false),
-            Some((at, _)) if number > at => (false, false),
-            _ => (true, true),
-        }
-    }
-
-    fn ask<T>(&self, work: impl FnOnce(&mut Objects) -> T) -> Result<T, BackendError> {
-        let (done, answered) = self.next();
-        let error = || BackendError::new(ErrorKind::Unavailable, "the power is gone");
-        if !done {
-            return Err(error());
-        }
-        let value = work(&mut self.objects.lock());
-        if answered { Ok(value) } else { Err(error()) }
-    }
-}
-
-#[async_trait]
-impl PackStore for MemoryShelf {
-    fn location(&self) -> String {
-        "memory".into()
-    }
-
-    async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
-        self.puts.fetch_add(1, Ordering::SeqCst);
-        if !self.delay.is_zero() {
-            tokio::time::sleep(self.delay).await;
-        }
-        self.ask(|objects| {
-            objects.all.insert(name.to_owned(), bytes);
-        })
-    }
-
-    async fn read(
-        &self,
-        name: &str,
-        range: Option<Range<u64>>,
-    ) -> Result<Option<Bytes>, BackendError> {
-        self.reads.fetch_add(1, Ordering::SeqCst);
-        self.ends.lock().extend(range.as_ref().map(|range| range.end));
-        self.ask(|objects| {
-            objects.all.get(name).map(|bytes| {
-                let len = bytes.len() as u64;
-                let range = range.unwrap_or(0..len);
-                bytes.slice(range.start.min(len) as usize..range.end.min(len) as usize)
-            })
-        })
-    }
-
-    async fn length(&self, name: &str) -> Result<Option<u64>, BackendError> {
-        self.ask(|objects| objects.all.get(name).map(|bytes| bytes.len() as u64))
-    }
-
-    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
-        self.ask(|objects| {
-            if self.is_listing_stale.load(Ordering::SeqCst) {
-                return Vec::new();
-            }
-            let later =
-                objects.all.iter().filter(|(name, _)| name.as_str() > after && is_pack(name));
-            later.take(limit).map(|(name, bytes)| (name.clone(), bytes.len() as u64)).collect()
-        })
-    }
-
-    async fn delete(&self, names: &[String]) -> Result<(), BackendError> {
-        if names.is_empty() {
-            return Ok(());
-        }
-        self.ask(|objects| objects.all.retain(|name, _| !names.contains(name)))
-    }
-
-    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {
-        self.ask(|objects| match &objects.head {
-            None => HeadState::None,
-            Some((_, tag)) if known == Some(&Tag(tag.to_string())) => HeadState::Same,
-            Some((bytes, tag)) => HeadState::Is(bytes.clone(), Tag(tag.to_string())),
-        })
-    }
-
-    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
-        self.ask(|objects| {
-            let now = objects.head.as_ref().map(|(_, tag)| Tag(tag.to_string()));
-            if now.as_ref() != before {
-                return false;
-            }
-            let tag = objects.head.as_ref().map_or(1, |(_, tag)| tag + 1);
-            objects.head = Some((head, tag));
-            true
-        })
-    }
-
-    fn hold(&self, bytes: u64) {
-        self.fixture.hold(bytes);
-    }
-
-    async fn refuse_beyond_capacity(&self, more: u64) -> Result<(), BackendError> {
-        if self.fixture.room().is_none_or(|room| room >= more) {
-            return Ok(());
-        }
-        Err(BackendError::new(ErrorKind::Full, "there is no room"))
-    }
-}
 
 const SMALL: Limits =
     Limits { block: Some(1 << 10), pack: 1 << 14, form: PackFormat::Car, least: 1 };
@@ -180,16 +48,16 @@ impl Fixture {
     }
 
     /// Opens a backend with its own index, and returns its store for failure injection.
-    fn open(&self) -> (Arc<MemoryShelf>, PackBackend) {
+    fn open(&self) -> (Arc<MemoryStore>, PackBackend) {
         self.open_with(Duration::ZERO)
     }
 
-    fn open_with(&self, delay: Duration) -> (Arc<MemoryShelf>, PackBackend) {
+    fn open_with(&self, delay: Duration) -> (Arc<MemoryStore>, PackBackend) {
         let objects = Arc::clone(&self.objects);
         let fixture = Arc::clone(&self.inner);
         let (requests, puts, reads, is_listing_stale) = Default::default();
         let (cut, ends) = (Mutex::new(None), Mutex::default());
-        let pack_store = Arc::new(MemoryShelf {
+        let pack_store = Arc::new(MemoryStore {
             objects,
             requests,
             puts,

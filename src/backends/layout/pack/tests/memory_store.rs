@@ -1,0 +1,147 @@
+//! An in-memory pack store with injected failures.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::backends::MemoryBackend;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
+
+/// Objects by name.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Objects {
+    pub all: BTreeMap<String, Bytes>,
+    pub head: Option<(Bytes, u64)>,
+}
+
+/// An in-memory pack store. Requests are numbered from 1.
+pub(super) struct MemoryStore {
+    pub objects: Arc<Mutex<Objects>>,
+    pub requests: AtomicU64,
+    pub puts: AtomicU64,
+    pub reads: AtomicU64,
+    /// End offset of each range read.
+    pub ends: Mutex<Vec<u64>>,
+    pub fixture: Arc<MemoryBackend>,
+    /// Latency of each put.
+    pub delay: Duration,
+    /// Number of the first request to fail, and whether that request still takes effect.
+    pub cut: Mutex<Option<(u64, bool)>>,
+    /// Listings omit every pack.
+    pub is_listing_stale: AtomicBool,
+}
+
+impl MemoryStore {
+    /// Returns whether the next request takes effect, and whether it reports success.
+    fn next(&self) -> (bool, bool) {
+        let number = self.requests.fetch_add(1, Ordering::SeqCst) + 1;
+        match *self.cut.lock() {
+            Some((at, done)) if number == at => (done, false),
+            Some((at, _)) if number > at => (false, false),
+            _ => (true, true),
+        }
+    }
+
+    fn ask<T>(&self, work: impl FnOnce(&mut Objects) -> T) -> Result<T, BackendError> {
+        let (done, answered) = self.next();
+        let error = || BackendError::new(ErrorKind::Unavailable, "the power is gone");
+        if !done {
+            return Err(error());
+        }
+        let value = work(&mut self.objects.lock());
+        if answered { Ok(value) } else { Err(error()) }
+    }
+}
+
+#[async_trait]
+impl PackStore for MemoryStore {
+    fn location(&self) -> String {
+        "memory".into()
+    }
+
+    async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
+        self.puts.fetch_add(1, Ordering::SeqCst);
+        if !self.delay.is_zero() {
+            tokio::time::sleep(self.delay).await;
+        }
+        self.ask(|objects| {
+            objects.all.insert(name.to_owned(), bytes);
+        })
+    }
+
+    async fn read(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        self.reads.fetch_add(1, Ordering::SeqCst);
+        self.ends.lock().extend(range.as_ref().map(|range| range.end));
+        self.ask(|objects| {
+            objects.all.get(name).map(|bytes| {
+                let len = bytes.len() as u64;
+                let range = range.unwrap_or(0..len);
+                bytes.slice(range.start.min(len) as usize..range.end.min(len) as usize)
+            })
+        })
+    }
+
+    async fn length(&self, name: &str) -> Result<Option<u64>, BackendError> {
+        self.ask(|objects| objects.all.get(name).map(|bytes| bytes.len() as u64))
+    }
+
+    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
+        self.ask(|objects| {
+            if self.is_listing_stale.load(Ordering::SeqCst) {
+                return Vec::new();
+            }
+            let later =
+                objects.all.iter().filter(|(name, _)| name.as_str() > after && is_pack(name));
+            later.take(limit).map(|(name, bytes)| (name.clone(), bytes.len() as u64)).collect()
+        })
+    }
+
+    async fn delete(&self, names: &[String]) -> Result<(), BackendError> {
+        if names.is_empty() {
+            return Ok(());
+        }
+        self.ask(|objects| objects.all.retain(|name, _| !names.contains(name)))
+    }
+
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {
+        self.ask(|objects| match &objects.head {
+            None => HeadState::None,
+            Some((_, tag)) if known == Some(&Tag(tag.to_string())) => HeadState::Same,
+            Some((bytes, tag)) => HeadState::Is(bytes.clone(), Tag(tag.to_string())),
+        })
+    }
+
+    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
+        self.ask(|objects| {
+            let now = objects.head.as_ref().map(|(_, tag)| Tag(tag.to_string()));
+            if now.as_ref() != before {
+                return false;
+            }
+            let tag = objects.head.as_ref().map_or(1, |(_, tag)| tag + 1);
+            objects.head = Some((head, tag));
+            true
+        })
+    }
+
+    fn hold(&self, bytes: u64) {
+        self.fixture.hold(bytes);
+    }
+
+    async fn refuse_beyond_capacity(&self, more: u64) -> Result<(), BackendError> {
+        if self.fixture.room().is_none_or(|room| room >= more) {
+            return Ok(());
+        }
+        Err(BackendError::new(ErrorKind::Full, "there is no room"))
+    }
+}
