@@ -375,10 +375,11 @@ fn existing_blocks_are_adopted_without_upload() {
     let (all, files) = (FILES as u64 + 5, copies_at(&volume, "b"));
     assert_eq!(files, all);
     volume.cairn(&["backend", "read-only", "c", "--off"]).ok();
-    // Remove the backend from the volume and delete one file's block. Others hold checkpoints.
+    // Remove the backend from the volume and delete the leaf of `long`, which is too large for a
+    // pack.
     volume.cairn(&["backend", "remove", "b", "--force"]).ok();
     wait_until("c has all files, verified", || settled(&volume) && copies_at(&volume, "c") == all);
-    let block = cairnfs::types::cid::of_raw(b"content 0").to_string();
+    let block = cairnfs::types::cid::of_raw(&vec![7u8; 1 << 20]).to_string();
     let lost = tree(&world.path("b/blocks")).into_iter().find(|path| path.ends_with(&block));
     let lost = lost.unwrap();
     fs::remove_file(&lost).unwrap();
