@@ -200,6 +200,11 @@ impl Backend for AsIsBackend {
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
         let files = &self.source.files;
+        // The first read starts the scan. Failing at once would mark the backend as down.
+        if !self.is_scanned() && self.candidates(cid)?.is_empty() {
+            self.absent().await?;
+            self.ended().await?;
+        }
         for spot in self.candidates(cid)? {
             let (path, start, len) = match &spot {
                 Candidate::File { path, len } => (path, 0, *len),

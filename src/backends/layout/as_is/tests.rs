@@ -223,3 +223,12 @@ async fn listing_ignores_a_survey_that_started_earlier() {
     files.release.add_permits(2);
     assert_eq!(listed(&backend).await, [(new.cid, 10)]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_read_waits_for_the_scan() {
+    let (folder, index) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let blocks = [block(1, 100)];
+    fs::write(folder.path().join("one.car"), archive(&blocks)).unwrap();
+    let backend = open(folder.path(), index.path());
+    assert_eq!(backend.get(&blocks[0].cid, None).await.unwrap(), blocks[0].data);
+}
