@@ -6,18 +6,23 @@
 mod error;
 mod index;
 mod reader;
+mod stream;
 mod writer;
 
 pub use self::error::CarError;
+pub(crate) use self::index::IndexBuilder;
 pub use self::index::{IndexRow, read_index, write_index};
 pub use self::reader::{CarHeader, CarReader, ReadSection, Section};
+pub(crate) use self::stream::CarStream;
+pub(crate) use self::writer::encode_wide_header;
 pub use self::writer::{
     encode_header, put_section, put_section_head, put_v2_header, section_len, varint_len,
 };
 
-use ipld_core::cid::Cid as IpldCid;
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::types::WideCid;
 
 /// The first 11 bytes of a `CARv2`: a header that declares version 2.
 const PRAGMA: &[u8] = &[0x0a, 0xa1, 0x67, b'v', b'e', b'r', b's', b'i', b'o', b'n', 0x02];
@@ -26,25 +31,25 @@ const V2_HEADER: u64 = 40;
 /// The smallest valid data offset in a `CARv2`, which is the one the writer uses.
 pub const V2_DATA_OFFSET: u64 = PRAGMA.len() as u64 + V2_HEADER;
 
-/// Maximum roots in a header. A root can take as little as 8 bytes encoded, but 96 in memory.
+/// Maximum roots in a header. A root can take as little as 8 bytes encoded, but 160 in memory.
 const MAX_ROOTS: usize = 1 << 18;
 
 /// The dag-cbor map of a `CARv1` header, in its canonical order.
 #[derive(Serialize, Deserialize)]
 struct HeaderMap {
     #[serde(default, deserialize_with = "limited_roots")]
-    roots: Option<Vec<IpldCid>>,
+    roots: Option<Vec<WideCid>>,
     version: u64,
 }
 
-fn limited_roots<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<IpldCid>>, D::Error> {
+fn limited_roots<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<WideCid>>, D::Error> {
     from.deserialize_option(Roots)
 }
 
 struct Roots;
 
 impl<'de> Visitor<'de> for Roots {
-    type Value = Option<Vec<IpldCid>>;
+    type Value = Option<Vec<WideCid>>;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("a list of CIDs")

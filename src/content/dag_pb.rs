@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use crate::types::Cid;
+use crate::types::{Cid, WideCid};
 
 /// Values of the `UnixFS` `Data.Type` field.
 pub(super) const TYPE_RAW: u64 = 0;
@@ -28,6 +28,8 @@ pub(super) struct PbLink {
 pub(super) struct PbNode {
     pub links: Vec<PbLink>,
     pub data: Option<Bytes>,
+    /// The position and block of each link that inlines more than a [`Cid`] holds.
+    pub long_inline: Vec<(usize, Bytes)>,
 }
 
 /// The `UnixFS` message in a node's data.
@@ -209,7 +211,11 @@ pub(super) fn decode(bytes: &Bytes) -> Result<PbNode, String> {
             }
             (1, Value::Bytes(_)) => return Err("two data fields".into()),
             (2, Value::Bytes(_)) if links_ended => return Err("links around the data".into()),
-            (2, Value::Bytes(link)) => node.links.push(decode_link(link)?),
+            (2, Value::Bytes(link)) => {
+                let (link, inline) = decode_link(link)?;
+                node.long_inline.extend(inline.map(|block| (node.links.len(), block)));
+                node.links.push(link);
+            }
             (field, _) => return Err(format!("unknown field {field} in PBNode")),
         }
     }
@@ -217,10 +223,10 @@ pub(super) fn decode(bytes: &Bytes) -> Result<PbNode, String> {
 }
 
 /// Decodes a link. Its fields must be in the order hash, name, size, each at most once.
-fn decode_link(bytes: Bytes) -> Result<PbLink, String> {
+fn decode_link(bytes: Bytes) -> Result<(PbLink, Option<Bytes>), String> {
     let mut fields = Fields { rest: bytes };
     let (mut cid, mut name, mut tsize) = (None, Vec::new(), 0);
-    let mut last = 0;
+    let (mut last, mut inline) = (0, None);
     while let Some((field, value)) = fields.next()? {
         if field <= last {
             return Err(format!("field {field} after field {last} in PBLink"));
@@ -228,9 +234,16 @@ fn decode_link(bytes: Bytes) -> Result<PbLink, String> {
         last = field;
         match (field, value) {
             (1, Value::Bytes(bytes)) => {
-                let id = Cid::try_from(&bytes[..]).map_err(|e| format!("link CID: {e}"))?;
-                // The CID parser ignores trailing bytes, so reject them here.
-                if id.encoded_len() != bytes.len() {
+                let mut rest = &bytes[..];
+                let id = if let Ok(id) = Cid::read_bytes(&mut rest) {
+                    id
+                } else {
+                    rest = &bytes[..];
+                    let id = WideCid::read(&mut rest).map_err(|e| format!("link CID: {e}"))?;
+                    inline = id.long_inline_block().map(Bytes::copy_from_slice);
+                    id.narrow()
+                };
+                if !rest.is_empty() {
                     return Err("trailing bytes after a link CID".into());
                 }
                 cid = Some(id);
@@ -240,7 +253,7 @@ fn decode_link(bytes: Bytes) -> Result<PbLink, String> {
             (field, _) => return Err(format!("unknown field {field} in PBLink")),
         }
     }
-    Ok(PbLink { cid: cid.ok_or("a link without a CID")?, name, tsize })
+    Ok((PbLink { cid: cid.ok_or("a link without a CID")?, name, tsize }, inline))
 }
 
 fn once<T>(slot: &mut Option<T>, value: T, what: &str) -> Result<(), String> {

@@ -5,6 +5,7 @@
 //! [`Load`] callback. Its CIDs equal those of `ipfs add` under the same profile (IPIP-499), which
 //! `tests/` checks against published vectors.
 
+pub(crate) mod block_file;
 pub mod car;
 mod dag;
 mod dag_pb;
@@ -12,6 +13,7 @@ mod directory;
 mod error;
 mod hamt;
 mod holes;
+pub(crate) mod ipld;
 mod link;
 mod measure;
 mod names;

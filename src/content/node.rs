@@ -5,10 +5,10 @@ use bytes::Bytes;
 use super::dag_pb::{self, PbNode, UnixFs};
 use super::error::ContentError;
 use super::link::{DirectoryEntry, Link};
+use super::names::escape_name;
 use crate::types::{Cid, Timestamp, cid};
 
-/// Maximum digest length of an identity CID (ipfs/specs, CVE-2023-25568). `Cid` holds only 64
-/// bytes, so longer digests already fail to decode.
+/// Maximum digest length of an identity CID (ipfs/specs, CVE-2023-25568).
 const MAX_IDENTITY: usize = 128;
 /// Maximum HAMT fanout accepted (CVE-2023-23625).
 const MAX_FANOUT: u64 = 1024;
@@ -165,7 +165,8 @@ fn file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<Node, 
 }
 
 fn entry(link: dag_pb::PbLink, prefix: usize) -> Result<DirectoryEntry, String> {
-    let name = String::from_utf8(link.name).map_err(|_| "a name that is not UTF-8".to_owned())?;
+    // Kubo stores the bytes of a file name as they are.
+    let name = String::from_utf8(link.name).unwrap_or_else(|name| escape_name(name.as_bytes()));
     let name = name.get(prefix..).ok_or("a shard link with a short name")?.to_owned();
     Ok(DirectoryEntry { name, link: Link { cid: link.cid, size: 0, tsize: link.tsize } })
 }

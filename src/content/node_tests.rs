@@ -104,7 +104,7 @@ fn invalid_unixfs_is_rejected() {
     let file = UnixFs { file_size: Some(5), block_sizes: vec![4], ..unixfs(TYPE_FILE) };
     refused(&encode(&[link(b"", 1)], &file), "file size is 5");
     refused(&encode(&[link(b"", 1)], &unixfs(TYPE_SYMLINK)), "symlink with links");
-    refused(&encode(&[link(b"\xff", 1)], &unixfs(TYPE_DIRECTORY)), "not UTF-8");
+    assert!(parse(&encode(&[link(b"\xff", 1)], &unixfs(TYPE_DIRECTORY))).is_ok());
     let cbor = cid::v1(cid::DAG_CBOR, &cid::sha256(b"\xa0"));
     let error = parse_node(&cbor, &Bytes::from_static(b"\xa0")).unwrap_err();
     assert!(matches!(error, ContentError::UnsupportedCodec { codec: 0x71, .. }), "{error}");

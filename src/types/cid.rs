@@ -1,5 +1,5 @@
-//! Content identifiers, and the two codecs and two hash functions that Cairn
-//! reads and writes (multiformats table; CID spec v1).
+//! Content identifiers (multiformats table; CID spec v1). Cairn writes sha2-256, and also verifies
+//! the functions in `hash`.
 
 pub use ::cid::Cid;
 use multihash::Multihash;
@@ -8,7 +8,7 @@ use multihash::Multihash;
 pub const RAW: u64 = 0x55;
 /// Multicodec of a dag-pb node.
 pub const DAG_PB: u64 = 0x70;
-/// Multicodec of dag-cbor, used by the CAR header only.
+/// Multicodec of dag-cbor.
 pub const DAG_CBOR: u64 = 0x71;
 /// Multihash code of sha2-256.
 pub const SHA2_256: u64 = 0x12;
@@ -119,8 +119,41 @@ pub fn verify(cid: &Cid, data: &[u8]) -> Verdict {
         SHA2_256 if cid.hash().digest() == sha256(data) => Verdict::Match,
         IDENTITY if cid.hash().digest() == data => Verdict::Match,
         SHA2_256 | IDENTITY => Verdict::Mismatch,
-        _ => Verdict::UnknownHash,
+        code => match super::hash::matches(code, cid.hash().digest(), data) {
+            Some(true) => Verdict::Match,
+            Some(false) => Verdict::Mismatch,
+            None => Verdict::UnknownHash,
+        },
     }
+}
+
+/// Returns the CID that names the same bytes as a raw block, which has no links.
+pub(crate) fn raw_alias(id: &Cid) -> Cid {
+    Cid::new_v1(RAW, *id.hash())
+}
+
+/// Returns the `CIDv1` of a `CIDv0` or the reverse, if there is one.
+pub(crate) fn other_version(id: &Cid) -> Option<Cid> {
+    match id.version() {
+        ::cid::Version::V0 => Some(Cid::new_v1(DAG_PB, *id.hash())),
+        ::cid::Version::V1 => Cid::new_v0(*id.hash()).ok().filter(|_| id.codec() == DAG_PB),
+    }
+}
+
+/// Returns whether two CIDs name the same node, in any version.
+pub(crate) fn is_equivalent(a: &Cid, b: &Cid) -> bool {
+    a.codec() == b.codec() && a.hash() == b.hash()
+}
+
+/// Returns the CIDs under which the bytes of a block may be stored, the likeliest first.
+pub(crate) fn stored_forms(id: &Cid) -> Vec<Cid> {
+    let node = Cid::new_v1(DAG_PB, *id.hash());
+    let forms = match id.codec() {
+        DAG_PB => [Some(*id), Some(raw_alias(id)), other_version(id)],
+        RAW => [Some(*id), Some(node), other_version(&node)],
+        _ => [Some(raw_alias(id)), None, None],
+    };
+    forms.into_iter().flatten().collect()
 }
 
 #[cfg(test)]

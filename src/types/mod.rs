@@ -6,6 +6,7 @@
 pub mod acl;
 mod block;
 pub mod cid;
+pub(crate) mod hash;
 mod ids;
 mod inode;
 pub(crate) mod input;
@@ -13,6 +14,7 @@ mod name;
 mod secret;
 mod text;
 mod units;
+mod wide_cid;
 
 pub use self::acl::Acl;
 pub use self::block::Block;
@@ -24,3 +26,4 @@ pub use self::secret::Secret;
 pub(crate) use self::text::{counted, readable_url};
 pub use self::text::{grouped, hex, path_in_url, printable, printable_path};
 pub use self::units::{ByteSize, InvalidByteSize, Timestamp};
+pub(crate) use self::wide_cid::WideCid;

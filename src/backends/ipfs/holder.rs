@@ -31,15 +31,10 @@ use unsigned_varint::{decode, encode};
 
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::cid::{self, Cid};
+use crate::types::hash::OTHER_256_BIT_CODES;
 
 /// Identifies a holder as Cairn's.
 const MARK: &[u8; 5] = b"cairn";
-/// The `CIDv1` prefix, up to the digest, of a raw block.
-const RAW_SHA2: [u8; 4] = [1, cid::RAW as u8, cid::SHA2_256 as u8, 32];
-/// The `CIDv1` prefix of a dag-pb node.
-const PB_SHA2: [u8; 4] = [1, cid::DAG_PB as u8, cid::SHA2_256 as u8, 32];
-/// The `CIDv1` prefix of a dag-cbor node.
-const CBOR_SHA2: [u8; 4] = [1, cid::DAG_CBOR as u8, cid::SHA2_256 as u8, 32];
 /// Prefix of every pin name.
 const NAME_MARK: &str = "cairn";
 
@@ -101,12 +96,18 @@ pub(crate) fn codec_of(id: &Cid) -> Option<u8> {
     }
 }
 
-/// Rebuilds a block's CID from its digest and the byte from [`codec_of`].
-pub(crate) fn cid_of(codec: u8, digest: &[u8; 32]) -> Cid {
+/// Rebuilds a block's CID from a link to it and the byte from [`codec_of`].
+pub(crate) fn cid_of(codec: u8, link: &Cid) -> Option<Cid> {
     match codec {
-        0 => cid::v0(digest),
-        codec => cid::v1(codec.into(), digest),
+        0 => Cid::new_v0(*link.hash()).ok(),
+        codec => Some(alias(link, codec.into())),
     }
+}
+
+/// Returns whether a CID has a 256-bit digest. A longer one does not fit into a holder.
+pub(crate) fn has_supported_hash(id: &Cid) -> bool {
+    let code = id.hash().code();
+    id.hash().size() == 32 && (code == cid::SHA2_256 || OTHER_256_BIT_CODES.contains(&code))
 }
 
 impl Holders {
@@ -140,14 +141,13 @@ impl Holders {
     /// `Invalid` if the CID uses a hash function or codec that Cairn's blocks never use.
     pub fn of(&self, id: &Cid, len: u64) -> Result<Cid, BackendError> {
         let refuse = || {
-            let message = format!("{id} has an unsupported hash function or codec");
+            let message = format!(
+                "{id} has an unsupported hash function or codec; IPFS backends need a 256-bit digest"
+            );
             BackendError::new(ErrorKind::Invalid, message)
         };
         let codec = codec_of(id).ok_or_else(refuse)?;
-        let hash = id.hash();
-        let digest: Option<&[u8; 32]> = hash.digest().try_into().ok();
-        let digest = digest.filter(|_| hash.code() == cid::SHA2_256);
-        self.node(RAW_SHA2, digest.ok_or_else(refuse)?, len, codec).ok_or_else(refuse)
+        self.node(&raw(id), len, codec).ok_or_else(refuse)
     }
 
     /// Returns the holder for an inventory of `count` blocks, or `None` if `id` cannot be an
@@ -156,30 +156,27 @@ impl Holders {
         if id.codec() != cid::DAG_CBOR || id.hash().code() != cid::SHA2_256 {
             return None;
         }
-        self.node(CBOR_SHA2, id.hash().digest().try_into().ok()?, count, cid::DAG_CBOR as u8)
+        self.node(id, count, cid::DAG_CBOR as u8)
     }
 
     /// Returns the holder that pins the whole DAG under `root`.
     pub fn of_tree(&self, root: &Cid) -> Option<Cid> {
-        let digest = root.hash().digest().try_into().ok()?;
-        let link = if root.codec() == cid::RAW { RAW_SHA2 } else { PB_SHA2 };
-        let known = [cid::RAW, cid::DAG_PB].contains(&root.codec());
-        let known = known && root.hash().code() == cid::SHA2_256;
-        known.then(|| self.node(link, digest, 0, codec_of(root)?)).flatten()
+        self.node(&alias(root, root.codec()), 0, codec_of(root)?)
+            .filter(|_| [cid::RAW, cid::DAG_PB].contains(&root.codec()))
     }
 
     /// Returns the root of the DAG that `holder` pins.
     pub fn tree_of(&self, holder: &Cid) -> Option<Cid> {
-        let found = self.linked(PB_SHA2, holder).or_else(|| self.linked(RAW_SHA2, holder));
-        found.map(|(digest, _, codec)| cid_of(codec, &digest))
+        let found = self.linked(cid::DAG_PB, holder).or_else(|| self.linked(cid::RAW, holder));
+        found.and_then(|(link, _, codec)| cid_of(codec, &link))
     }
 
-    fn node(&self, link: [u8; 4], digest: &[u8; 32], len: u64, codec: u8) -> Option<Cid> {
+    fn node(&self, link: &Cid, len: u64, codec: u8) -> Option<Cid> {
+        let link = has_supported_hash(link).then(|| link.to_bytes())?;
         let mut buffer = encode::u64_buffer();
         let len = encode::u64(len, &mut buffer);
-        let mut node = vec![0x12, (2 + 36 + 2 + 1 + len.len()) as u8, 0x0a, 36];
+        let mut node = vec![0x12, (2 + link.len() + 3 + len.len()) as u8, 0x0a, link.len() as u8];
         node.extend_from_slice(&link);
-        node.extend_from_slice(digest);
         node.extend_from_slice(&[0x12, 0, 0x18]);
         node.extend_from_slice(len);
         node.extend_from_slice(&[0x0a, (MARK.len() + 1 + 8) as u8]);
@@ -189,34 +186,27 @@ impl Holders {
         inline(cid::DAG_PB, &node)
     }
 
-    /// Returns the digest, length and codec in `holder`, if it belongs to this folder and links
-    /// with the CID prefix `link`.
-    fn linked(&self, link: [u8; 4], holder: &Cid) -> Option<([u8; 32], u64, u8)> {
-        let hash = holder.hash();
-        if holder.codec() != cid::DAG_PB || hash.code() != cid::IDENTITY {
-            return None;
-        }
-        let (_, rest) = hash.digest().strip_prefix(&[0x12])?.split_first()?;
-        let rest = rest.strip_prefix(&[0x0a, 36])?.strip_prefix(&link)?;
-        let (digest, rest) = rest.split_first_chunk::<32>()?;
+    /// Returns the link, length and codec in `holder`, if it belongs to this folder and its link
+    /// has `link_codec`.
+    fn linked(&self, link_codec: u64, holder: &Cid) -> Option<(Cid, u64, u8)> {
+        let mut rest = holder.hash().digest().get(4..)?;
+        let link = Cid::read_bytes(&mut rest).ok().filter(|link| link.codec() == link_codec)?;
         let (len, rest) = decode::u64(rest.strip_prefix(&[0x12, 0, 0x18])?).ok()?;
-        let data = rest.strip_prefix(&[0x0a, 14])?.strip_prefix(MARK)?;
-        let (codec, folder) = data.split_first()?;
+        let codec = *rest.strip_prefix(&[0x0a, 14])?.strip_prefix(MARK)?.first()?;
         // Accept only the exact encoding that `node` produces.
-        let same = folder == self.tag && self.node(link, digest, len, *codec)? == *holder;
-        same.then_some((*digest, len, *codec))
+        (self.node(&link, len, codec)? == *holder).then_some((link, len, codec))
     }
 
     /// Returns the CID and length of the block that `holder` pins, or `None` for a foreign pin.
     pub fn block_of(&self, holder: &Cid) -> Option<(Cid, u64)> {
-        let (digest, len, codec) = self.linked(RAW_SHA2, holder)?;
-        Some((cid_of(codec, &digest), len))
+        let (link, len, codec) = self.linked(cid::RAW, holder)?;
+        Some((cid_of(codec, &link)?, len))
     }
 
     /// Returns the CID of the inventory that `holder` pins, if it belongs to this folder.
     pub fn inventory_of(&self, holder: &Cid) -> Option<Cid> {
-        let (digest, _, codec) = self.linked(CBOR_SHA2, holder)?;
-        (u64::from(codec) == cid::DAG_CBOR).then(|| cid::v1(cid::DAG_CBOR, &digest))
+        let (link, _, codec) = self.linked(cid::DAG_CBOR, holder)?;
+        (u64::from(codec) == cid::DAG_CBOR).then_some(link)
     }
 
     /// Returns the pin name for blocks, on services where block pins are named too.
@@ -300,7 +290,8 @@ mod tests {
             }
             assert_eq!(here.block_of(&id), None);
         }
-        let other = Cid::new_v1(cid::RAW, Multihash::wrap(0x1e, &digest).unwrap());
+        let other =
+            Cid::new_v1(cid::RAW, Multihash::wrap(0x13, &[digest, digest].concat()).unwrap());
         assert_eq!(here.of(&other, 1).unwrap_err().kind, ErrorKind::Invalid);
     }
 

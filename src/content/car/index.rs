@@ -11,9 +11,10 @@
 //! ```
 //! Offsets are relative to the start of the data and point to a section's length varint.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
-use crate::types::cid::SHA2_256;
+use crate::types::cid::{self, Cid};
 
 /// Multicodec of `MultihashIndexSorted`.
 const MULTIHASH_INDEX_SORTED: u64 = 0x0401;
@@ -26,28 +27,47 @@ const MAX_WIDTH: u32 = 136;
 ///
 /// # Errors
 /// Fails if writing to `out` fails.
-pub fn write_index(out: &mut dyn Write, mut rows: Vec<([u8; 32], u64)>) -> std::io::Result<u64> {
-    const WIDTH: u32 = 40;
-    rows.sort_unstable();
-    let mut buffer = unsigned_varint::encode::u64_buffer();
-    let codec = unsigned_varint::encode::u64(MULTIHASH_INDEX_SORTED, &mut buffer);
-    out.write_all(codec)?;
-    let hash_count = u32::from(!rows.is_empty());
-    out.write_all(&hash_count.to_le_bytes())?;
-    let mut len = codec.len() as u64 + 4;
-    if hash_count > 0 {
-        let bytes = rows.len() as u64 * u64::from(WIDTH);
-        out.write_all(&SHA2_256.to_le_bytes())?;
-        out.write_all(&1u32.to_le_bytes())?;
-        out.write_all(&WIDTH.to_le_bytes())?;
-        out.write_all(&bytes.to_le_bytes())?;
-        len += 24 + bytes;
+pub fn write_index(out: &mut dyn Write, rows: Vec<([u8; 32], u64)>) -> std::io::Result<u64> {
+    let mut index = IndexBuilder::default();
+    rows.into_iter().for_each(|(digest, offset)| index.push(&cid::v0(&digest), offset));
+    index.write(out)
+}
+
+/// The rows of a `MultihashIndexSorted`, by multihash code and row width.
+#[derive(Default)]
+pub(crate) struct IndexBuilder(BTreeMap<u64, BTreeMap<usize, Vec<u8>>>);
+
+impl IndexBuilder {
+    pub fn push(&mut self, id: &Cid, offset: u64) {
+        let (code, digest) = (id.hash().code(), id.hash().digest());
+        let rows = self.0.entry(code).or_default().entry(digest.len() + 8).or_default();
+        rows.extend_from_slice(digest);
+        rows.extend_from_slice(&offset.to_le_bytes());
     }
-    for (digest, offset) in rows {
-        out.write_all(&digest)?;
-        out.write_all(&offset.to_le_bytes())?;
+
+    /// Writes the index and returns its length in bytes.
+    pub fn write(&self, out: &mut dyn Write) -> std::io::Result<u64> {
+        let mut len = 0;
+        let mut put = |bytes: &[u8]| {
+            len += bytes.len() as u64;
+            out.write_all(bytes)
+        };
+        let mut buffer = unsigned_varint::encode::u64_buffer();
+        put(unsigned_varint::encode::u64(MULTIHASH_INDEX_SORTED, &mut buffer))?;
+        put(&(self.0.len() as u32).to_le_bytes())?;
+        for (code, buckets) in &self.0 {
+            put(&code.to_le_bytes())?;
+            put(&(buckets.len() as u32).to_le_bytes())?;
+            for (width, bytes) in buckets {
+                put(&(*width as u32).to_le_bytes())?;
+                put(&(bytes.len() as u64).to_le_bytes())?;
+                let mut rows: Vec<&[u8]> = bytes.chunks(*width).collect();
+                rows.sort_by_key(|row| &row[..width - 8]);
+                rows.into_iter().try_for_each(&mut put)?;
+            }
+        }
+        Ok(len)
     }
-    Ok(len)
 }
 
 /// One decoded row of an index.
@@ -85,7 +105,7 @@ fn varint(input: &mut dyn Read) -> Result<u64, String> {
     Err("a varint over 63 bits".into())
 }
 
-/// Reads an index, calling `visit` for each row. The index must extend to the end of `input`.
+/// Reads an index, calling `visit` for each row. Only zeros may follow the index.
 ///
 /// # Errors
 /// Returns a description of the defect, or the error from `visit`.
@@ -108,9 +128,22 @@ pub fn read_index(
             bucket(input, code, visit)?;
         }
     }
-    match input.read(&mut [0]).map_err(|e| e.to_string())? {
-        0 => Ok(()),
-        _ => Err("it has trailing bytes".into()),
+    let is_padding = skip_zeros(input).map_err(|e| e.to_string())?;
+    if is_padding { Ok(()) } else { Err("it has trailing bytes".into()) }
+}
+
+/// Consumes `input`, and returns whether it has only zeros, like the padding of a Filecoin piece.
+pub(super) fn skip_zeros(input: &mut dyn Read) -> std::io::Result<bool> {
+    let mut buffer = vec![0; 1 << 16];
+    loop {
+        match input.read(&mut buffer) {
+            Ok(0) => return Ok(true),
+            Ok(len) if buffer[..len].iter().fold(0, |all, byte| all | byte) != 0 => {
+                return Ok(false);
+            }
+            Err(error) if error.kind() != std::io::ErrorKind::Interrupted => return Err(error),
+            _ => {}
+        }
     }
 }
 

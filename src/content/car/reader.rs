@@ -6,9 +6,10 @@ use std::io::{BufRead, BufReader, ErrorKind, Read};
 use bytes::Bytes;
 
 use super::error::CarError;
+use super::index::skip_zeros;
 use super::{HeaderMap, PRAGMA, V2_DATA_OFFSET, V2_HEADER};
 use crate::runtime::buffers;
-use crate::types::{Block, Cid, cid};
+use crate::types::{Block, Cid, WideCid, cid};
 
 /// Maximum header length, matching go-car's limit.
 const MAX_HEADER: u64 = 32 << 20;
@@ -60,6 +61,8 @@ pub struct CarReader<R> {
     first_section: u64,
     /// Offset of the end of the payload (`CARv2` only).
     end: Option<u64>,
+    roots: Vec<WideCid>,
+    allows_padding: bool,
 }
 
 /// A reader that tracks its offset.
@@ -154,7 +157,7 @@ impl<R: Read> Counted<R> {
     }
 }
 
-fn roots_of(map: HeaderMap) -> Result<Vec<Cid>, CarError> {
+fn roots_of(map: HeaderMap) -> Result<Vec<WideCid>, CarError> {
     match map {
         HeaderMap { roots: Some(roots), version: 1 } => Ok(roots),
         HeaderMap { roots: None, version: 1 } => {
@@ -180,15 +183,16 @@ impl<R: Read> CarReader<R> {
         if first.version == 2 && first.roots.is_none() {
             return Self::version_2(input);
         }
+        let roots = roots_of(first)?;
         let header = CarHeader {
             version: 1,
-            roots: roots_of(first)?,
+            roots: roots.iter().map(WideCid::narrow).collect(),
             data_offset: 0,
             data_size: None,
             index_offset: 0,
         };
         let first_section = input.offset;
-        Ok(Self { input, header, first_section, end: None })
+        Ok(Self { input, header, first_section, end: None, roots, allows_padding: false })
     }
 
     fn version_2(mut input: Counted<R>) -> Result<Self, CarError> {
@@ -221,10 +225,25 @@ impl<R: Read> CarReader<R> {
                 "the data size {data_size} is shorter than the data's header"
             )));
         }
-        let header =
-            CarHeader { version: 2, roots, data_offset, data_size: Some(data_size), index_offset };
+        let header = CarHeader {
+            version: 2,
+            roots: roots.iter().map(WideCid::narrow).collect(),
+            data_offset,
+            data_size: Some(data_size),
+            index_offset,
+        };
         let first_section = input.offset;
-        Ok(Self { input, header, first_section, end: Some(end) })
+        Ok(Self { input, header, first_section, end: Some(end), roots, allows_padding: false })
+    }
+
+    /// Accepts zeros after the last section. In Cairn's own files they would mean a torn write.
+    pub(crate) fn with_padding(self) -> Self {
+        Self { allows_padding: true, ..self }
+    }
+
+    /// Returns the roots as the header spells them.
+    pub(crate) fn wide_roots(&self) -> &[WideCid] {
+        &self.roots
     }
 
     /// Returns the archive's header.
@@ -268,6 +287,11 @@ impl<R: Read> CarReader<R> {
         let bad = |reason: String| CarError::Malformed { offset: start, reason };
         let len = self.input.varint()?;
         if len == 0 {
+            let rest = self.end.map_or(u64::MAX, |end| end.saturating_sub(self.input.offset));
+            if self.allows_padding && skip_zeros(&mut self.input.input.by_ref().take(rest))? {
+                self.input.offset = self.end.unwrap_or(start);
+                return Ok(None);
+            }
             return Err(bad("an empty section".into()));
         }
         if len > Block::MAX_LEN as u64 + MAX_CID {
@@ -281,7 +305,7 @@ impl<R: Read> CarReader<R> {
         }
         let body = buffers::filled(len as usize, |buf| self.input.exact(buf, "a section"))?;
         let mut rest = &body[..];
-        let id = Cid::read_bytes(&mut rest).map_err(|e| bad(format!("invalid CID: {e}")))?;
+        let id = WideCid::read(&mut rest).map_err(|e| bad(format!("invalid CID: {e}")))?.narrow();
         let data = body.slice(body.len() - rest.len()..);
         if data.len() > Block::MAX_LEN {
             let reason =

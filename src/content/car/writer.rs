@@ -1,10 +1,10 @@
-//! Writes a CAR to a stream.
+//! Encodes the parts of a CAR, for writers that need their offsets or lengths.
 
 use std::io::Write;
 
 use super::error::CarError;
 use super::{HeaderMap, PRAGMA, V2_DATA_OFFSET};
-use crate::types::Cid;
+use crate::types::{Cid, WideCid};
 
 /// Returns the length of `value` encoded as a varint.
 #[must_use]
@@ -17,6 +17,11 @@ pub fn varint_len(value: u64) -> u64 {
 /// # Errors
 /// Not expected to fail, because any list of roots can be encoded.
 pub fn encode_header(roots: &[Cid]) -> Result<Vec<u8>, CarError> {
+    Ok(encode_wide_header(&roots.iter().map(|root| (*root).into()).collect::<Vec<_>>())?)
+}
+
+/// Like [`encode_header`], for roots that may be long inline CIDs.
+pub(crate) fn encode_wide_header(roots: &[WideCid]) -> std::io::Result<Vec<u8>> {
     let map = HeaderMap { roots: Some(roots.to_vec()), version: 1 };
     let body = serde_ipld_dagcbor::to_vec(&map).map_err(std::io::Error::other)?;
     let mut buffer = unsigned_varint::encode::u64_buffer();

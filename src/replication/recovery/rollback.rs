@@ -12,7 +12,7 @@ use crate::content::inline_block;
 use crate::metadata::{Chain, ContentCommit, ContentRecord, InodeRecord, MetadataError, Namespace};
 use crate::replication::error::ReplicationError;
 use crate::replication::journal::patches::SavedPatches;
-use crate::types::{BackendId, Cid, Ino, Name, cid};
+use crate::types::{BackendId, Cid, FileKind, Ino, Name, cid};
 
 /// Maximum number of files listed by path.
 const MAX_LISTED_PATHS: usize = 100;
@@ -90,7 +90,11 @@ pub(crate) fn roll_back(
             Err(MetadataError::NotFound) => return Ok(ControlFlow::Continue(())),
             other => other?,
         };
-        if inode.content.is_some_and(|root| lost.contains(&root)) && seen.insert(dentry.ino) {
+        let is_lost = inode.content.is_some_and(|root| lost.contains(&root));
+        if is_lost && inode.kind == FileKind::Directory {
+            // Only its imported CID is lost, not its entries.
+            namespace.set_directory_blocks(dentry.ino, None)?;
+        } else if is_lost && seen.insert(dentry.ino) {
             let back = replace(namespace, dentry.ino, &inode)?;
             let list = if back { &mut unsent.earlier } else { &mut unsent.missing };
             list.add(namespace, parent, name)?;

@@ -2,6 +2,7 @@
 //! dashboard. Each accepts whatever Cairn prints, and its error names the input and the cause.
 
 pub(crate) mod address;
+pub(crate) mod cid;
 pub(crate) mod duration;
 pub(crate) mod encoding;
 pub(crate) mod number;

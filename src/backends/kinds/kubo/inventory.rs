@@ -18,7 +18,7 @@ use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::ipfs::holder::{cid_of, codec_of, raw};
+use crate::backends::ipfs::holder::{cid_of, codec_of, has_supported_hash, raw};
 use crate::types::{Block, Cid, cid};
 
 /// Version of the inventory format.
@@ -36,14 +36,18 @@ pub(crate) type Row = (Cid, u64);
 /// `Invalid` if a CID uses a hash function or codec that Cairn's blocks never use.
 pub(crate) fn encode(id: Uuid, rows: &[Row]) -> Result<Block, BackendError> {
     let row = |(id, len): &Row| {
-        let codec = codec_of(id).filter(|_| id.hash().code() == cid::SHA2_256)?;
+        let codec = codec_of(id).filter(|_| has_supported_hash(id))?;
         let len = Ipld::Integer((*len).into());
         Some(Ipld::List(vec![Ipld::Link(raw(id)), Ipld::Integer(codec.into()), len]))
     };
     let invalid = |why: String| BackendError::new(ErrorKind::Invalid, why);
     let list: Option<Vec<Ipld>> = rows.iter().map(row).collect();
-    let list =
-        list.ok_or_else(|| invalid("a CID has an unsupported hash function or codec".into()))?;
+    let list = list.ok_or_else(|| {
+        invalid(
+            "a CID has an unsupported hash function or codec; IPFS backends need a 256-bit digest"
+                .into(),
+        )
+    })?;
     let map = Ipld::Map(BTreeMap::from([
         ("format".to_owned(), Ipld::Integer(FORMAT)),
         ("id".to_owned(), Ipld::Bytes(id.as_bytes().to_vec())),
@@ -85,9 +89,8 @@ fn decode_row(row: &Ipld) -> Option<Row> {
     let [Ipld::Link(link), Ipld::Integer(codec), Ipld::Integer(len)] = row.as_slice() else {
         return None;
     };
-    let digest = link.hash().digest().try_into().ok()?;
     let len = u64::try_from(*len).ok().filter(|len| *len <= Block::MAX_LEN as u64)?;
-    Some((cid_of(u8::try_from(*codec).ok()?, digest), len))
+    Some((cid_of(u8::try_from(*codec).ok()?, link).filter(has_supported_hash)?, len))
 }
 
 #[cfg(test)]

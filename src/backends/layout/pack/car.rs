@@ -9,7 +9,8 @@ use uuid::Uuid;
 
 use super::label::{self, BLOCKS_MAX, FormatError, Label, Read, Row, Sealed, lost};
 use crate::content::car::{
-    V2_DATA_OFFSET, encode_header, put_section, put_v2_header, section_len, varint_len, write_index,
+    IndexBuilder, V2_DATA_OFFSET, encode_header, put_section, put_v2_header, section_len,
+    varint_len,
 };
 use crate::types::{Block, Cid, cid};
 
@@ -49,19 +50,17 @@ pub(super) fn seal(
     let (header_len, label_len) = (header.len() as u64, label.data.len() as u64);
     let (rows, end) = rows_of(&lens, header_len, &label.cid, label_len);
     let mut out = Vec::with_capacity(end as usize + 64 + blocks.len() * 40);
-    let mut index = vec![(cid::sha256(&label.data), header_len)];
+    let mut index = IndexBuilder::default();
+    index.push(&label.cid, header_len);
     let mut write = || -> std::io::Result<()> {
         put_v2_header(&mut out, end - V2_DATA_OFFSET)?;
         out.extend_from_slice(&header);
         put_section(&mut out, &label.cid, &label.data)?;
         for block in blocks {
-            // The `CARv2` index maps each digest to its section.
-            if let Ok(digest) = block.cid.hash().digest().try_into() {
-                index.push((digest, out.len() as u64 - V2_DATA_OFFSET));
-            }
+            index.push(&block.cid, out.len() as u64 - V2_DATA_OFFSET);
             put_section(&mut out, &block.cid, &block.data)?;
         }
-        write_index(&mut out, std::mem::take(&mut index)).map(drop)
+        index.write(&mut out).map(drop)
     };
     write().map_err(|error| message(&error))?;
     let label = Label { backend, created, rows, end };

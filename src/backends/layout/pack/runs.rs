@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::types::hash::OTHER_256_BIT_CODES;
 use crate::types::{Cid, cid};
 
 const PAGE: usize = 4096;
@@ -42,17 +43,18 @@ impl PartialOrd for Key {
 impl Key {
     pub const FIRST: Self = Self([0; 33]);
 
-    /// Returns the key for a CID, or `None` unless it is the sha2-256 of a raw block or dag-pb
-    /// node.
+    /// Returns the key for a CID, or `None` unless it is a 256-bit hash of a raw block or dag-pb
+    /// node. The last byte is 0 for a `CIDv0`, and otherwise numbers the hash function and codec.
     pub fn of(id: &Cid) -> Option<Self> {
         let digest: [u8; 32] = id.hash().digest().try_into().ok()?;
-        if id.hash().code() != cid::SHA2_256 {
-            return None;
-        }
+        let function = match id.hash().code() {
+            cid::SHA2_256 => 0,
+            code => OTHER_256_BIT_CODES.iter().position(|other| *other == code)? as u8 + 1,
+        };
         let kind = match (id.version(), id.codec()) {
             (::cid::Version::V0, _) => 0,
-            (_, cid::RAW) => 1,
-            (_, cid::DAG_PB) => 2,
+            (_, cid::RAW) => 2 * function + 1,
+            (_, cid::DAG_PB) => 2 * function + 2,
             _ => return None,
         };
         let mut key = [kind; 33];
@@ -63,11 +65,10 @@ impl Key {
     pub fn cid(self) -> Cid {
         let mut digest = [0; 32];
         digest.copy_from_slice(&self.0[..32]);
-        match self.0[32] {
-            0 => cid::v0(&digest),
-            1 => cid::v1(cid::RAW, &digest),
-            _ => cid::v1(cid::DAG_PB, &digest),
-        }
+        let Some(kind) = self.0[32].checked_sub(1) else { return cid::v0(&digest) };
+        let other = usize::from(kind / 2).checked_sub(1).and_then(|n| OTHER_256_BIT_CODES.get(n));
+        let hash = multihash::Multihash::wrap(other.copied().unwrap_or(cid::SHA2_256), &digest);
+        Cid::new_v1(if kind % 2 == 0 { cid::RAW } else { cid::DAG_PB }, hash.unwrap_or_default())
     }
 }
 

@@ -1,0 +1,68 @@
+//! Builds a *block file*: a `UnixFS` file whose leaves are the blocks of another DAG.
+//!
+//! Each block is a leaf under its raw alias. Replication, scrubbing and garbage collection then
+//! handle it like any file's data, and do not follow its own links (decision 0041).
+
+use bytes::Bytes;
+
+use super::car::{encode_wide_header, put_section_head};
+use super::dag::FileBuilder;
+use super::error::ContentError;
+use super::link::{Link, Sink};
+use super::profile::Profile;
+use crate::types::{Cid, WideCid, cid};
+
+/// The most that an identity CID inside a [`Link`] holds.
+const INLINE_LEAF_BYTES: usize = 64;
+
+pub(crate) struct BlockFile {
+    builder: FileBuilder,
+    is_car: bool,
+}
+
+impl BlockFile {
+    /// Starts a file that is the concatenation of its blocks.
+    pub fn concatenation() -> Self {
+        Self { builder: FileBuilder::new(Profile::UNIXFS_V1_2025), is_car: false }
+    }
+
+    /// Starts a file that is a `CARv1`. Its header and section heads are inline leaves.
+    pub fn car(root: WideCid, sink: &mut Sink<'_>) -> Result<Self, ContentError> {
+        let mut file = Self { is_car: true, ..Self::concatenation() };
+        file.push_inline(&encode_wide_header(&[root])?, sink)?;
+        Ok(file)
+    }
+
+    fn push_leaf(&mut self, cid: Cid, len: u64, sink: &mut Sink<'_>) -> Result<(), ContentError> {
+        self.builder.push(Link { cid, size: len, tsize: len }, sink)
+    }
+
+    fn push_inline(&mut self, bytes: &[u8], sink: &mut Sink<'_>) -> Result<(), ContentError> {
+        for part in bytes.chunks(INLINE_LEAF_BYTES) {
+            let id =
+                WideCid::inline(cid::RAW, part).ok_or(ContentError::Missing(Cid::default()))?;
+            self.push_leaf(id.narrow(), part.len() as u64, sink)?;
+        }
+        Ok(())
+    }
+
+    /// Appends a block. `sink` receives it under its raw alias, and any completed nodes.
+    pub fn push(&mut self, id: &Cid, data: Bytes, sink: &mut Sink<'_>) -> Result<(), ContentError> {
+        let (alias, len) = (cid::raw_alias(id), data.len() as u64);
+        if self.is_car {
+            let mut head = Vec::new();
+            put_section_head(&mut head, id, len)?;
+            self.push_inline(&head, sink)?;
+        }
+        if len == 0 {
+            return Ok(());
+        }
+        sink(alias, data)?;
+        self.push_leaf(alias, len, sink)
+    }
+
+    /// Returns the file's root and its number of blocks, or `None` if it is empty.
+    pub fn finish(self, sink: &mut Sink<'_>) -> Result<Option<(Link, u64)>, ContentError> {
+        (self.builder.blocks() > 0).then(|| self.builder.finish_counted(sink)).transpose()
+    }
+}

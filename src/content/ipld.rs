@@ -1,0 +1,207 @@
+//! The links and paths of a block in any supported codec, whether or not it is `UnixFS`.
+
+use bytes::Bytes;
+use ipld_core::ipld::Ipld;
+use serde_json::Value;
+
+use super::dag_pb::{self, TYPE_DIRECTORY, TYPE_FILE, TYPE_HAMT, TYPE_RAW, TYPE_SYMLINK};
+use super::error::ContentError;
+use super::node::inline_block;
+use crate::types::{Cid, WideCid, cid};
+
+pub(crate) const CBOR: u64 = 0x51;
+pub(crate) const DAG_JSON: u64 = 0x0129;
+pub(crate) const JSON: u64 = 0x0200;
+/// Encoded as dag-cbor.
+const DAG_JOSE: u64 = 0x85;
+const CBOR_LINK_TAG: u64 = 42;
+
+/// The target of a link.
+#[derive(Debug, Clone)]
+pub(crate) struct Child {
+    pub cid: Cid,
+    /// The block, if the link contains it.
+    pub inline: Option<Bytes>,
+    /// The content size, if the parent is a `UnixFS` file.
+    pub size: Option<u64>,
+}
+
+impl From<WideCid> for Child {
+    fn from(id: WideCid) -> Self {
+        Self { cid: id.narrow(), inline: id.inline_block().map(Bytes::copy_from_slice), size: None }
+    }
+}
+
+impl From<Cid> for Child {
+    fn from(cid: Cid) -> Self {
+        Self { cid, inline: inline_block(&cid), size: None }
+    }
+}
+
+/// Returns whether [`children`] finds the links of a codec. Other blocks count as leaves.
+pub(crate) fn is_known_codec(codec: u64) -> bool {
+    matches!(codec, cid::RAW | cid::DAG_PB | cid::DAG_CBOR | DAG_JOSE | DAG_JSON | CBOR | JSON)
+}
+
+/// Returns whether a block is meant as `UnixFS`. It may still break the rules of its type.
+pub(crate) fn is_unixfs(id: &Cid, data: &Bytes) -> bool {
+    let kinds = [TYPE_RAW, TYPE_DIRECTORY, TYPE_FILE, TYPE_SYMLINK, TYPE_HAMT];
+    // The type is the first field, and is readable even if a later one is invalid.
+    let kind = || dag_pb::decode_unixfs(&dag_pb::decode(data).ok()?.data.map(type_field)?).ok();
+    id.codec() == cid::RAW
+        || id.codec() == cid::DAG_PB && kind().is_some_and(|found| kinds.contains(&found.kind))
+}
+
+fn type_field(message: Bytes) -> Bytes {
+    if message.len() > 2 && message[0] == 0x08 { message.slice(..2) } else { message }
+}
+
+/// Returns the targets of a block's links, in stored order.
+pub(crate) fn children(id: &Cid, data: &Bytes) -> Result<Vec<Child>, ContentError> {
+    let (codec, found) = match id.codec() {
+        cid::DAG_PB => ("dag-pb", pb_children(data)),
+        cid::DAG_CBOR | DAG_JOSE => ("dag-cbor", cbor_children(data)),
+        DAG_JSON => ("dag-json", json_children(data)),
+        _ => return Ok(Vec::new()),
+    };
+    found.map_err(|reason| ContentError::Malformed { cid: *id, codec, reason })
+}
+
+fn pb_children(data: &Bytes) -> Result<Vec<Child>, String> {
+    let node = dag_pb::decode(data)?;
+    let mut children: Vec<Child> = node.links.iter().map(|link| link.cid.into()).collect();
+    for (position, block) in node.long_inline {
+        children[position].inline = Some(block);
+    }
+    let unixfs = node.data.and_then(|data| dag_pb::decode_unixfs(&data).ok());
+    if let Some(file) = unixfs.filter(|message| [TYPE_RAW, TYPE_FILE].contains(&message.kind)) {
+        children.iter_mut().zip(file.block_sizes).for_each(|(one, size)| one.size = Some(size));
+    }
+    Ok(children)
+}
+
+/// Reads the head of a CBOR item: its major type and its argument (RFC 8949, section 3).
+fn cbor_head(rest: &mut &[u8]) -> Option<(u8, u64)> {
+    let first = *rest.split_off_first()?;
+    let argument = match first & 0x1f {
+        short @ ..24 => u64::from(short),
+        long @ 24..28 => {
+            let bytes = rest.split_off(..1usize << (long - 24))?;
+            bytes.iter().fold(0, |value, byte| value << 8 | u64::from(*byte))
+        }
+        _ => return None,
+    };
+    Some((first >> 5, argument))
+}
+
+/// Scans the items without building them, so nesting costs no memory and any inline CID fits.
+fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>, String> {
+    let (mut children, mut expected, mut is_link) = (Vec::new(), 1u64, false);
+    while expected > 0 {
+        let (major, argument) = cbor_head(&mut rest).ok_or("an invalid or truncated item")?;
+        let follows_tag = std::mem::replace(&mut is_link, major == 6 && argument == CBOR_LINK_TAG);
+        let nested = match major {
+            2 | 3 => {
+                let bytes = rest.split_off(..argument as usize).ok_or("a truncated string")?;
+                if follows_tag {
+                    let mut id = bytes.strip_prefix(&[0]).ok_or("a link without its prefix")?;
+                    children.push(WideCid::read(&mut id)?.into());
+                }
+                0
+            }
+            4 => argument,
+            5 => argument.saturating_mul(2),
+            6 => 1,
+            _ => 0,
+        };
+        expected = (expected - 1).saturating_add(nested);
+    }
+    if rest.is_empty() { Ok(children) } else { Err("trailing bytes".into()) }
+}
+
+fn json_link(value: &Value) -> Option<WideCid> {
+    WideCid::parse(value.as_object().filter(|map| map.len() == 1)?.get("/")?.as_str()?)
+}
+
+fn json_children(data: &[u8]) -> Result<Vec<Child>, String> {
+    let top: Value = serde_json::from_slice(data).map_err(|error| error.to_string())?;
+    let (mut children, mut stack) = (Vec::new(), vec![&top]);
+    while let Some(value) = stack.pop() {
+        match (json_link(value), value) {
+            (Some(link), _) => children.push(link.into()),
+            (None, Value::Array(items)) => stack.extend(items.iter().rev()),
+            (None, Value::Object(map)) => stack.extend(map.values().rev()),
+            _ => {}
+        }
+    }
+    Ok(children)
+}
+
+/// Where a path inside a dag-cbor or dag-json block ends.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum PathEnd {
+    /// At a link, after this many names.
+    Link(Cid, usize),
+    /// At a value that is not a link.
+    Value,
+    Missing,
+}
+
+/// Follows `names` through the maps and lists of a block, up to the first link.
+pub(crate) fn follow(id: &Cid, data: &[u8], names: &[&str]) -> PathEnd {
+    fn walk<T>(
+        top: Option<T>,
+        names: &[&str],
+        member: impl for<'v> Fn(&'v T, &str) -> Option<&'v T>,
+        link: impl Fn(&T) -> Option<Cid>,
+    ) -> Option<PathEnd> {
+        let mut value = top.as_ref()?;
+        for (position, name) in names.iter().enumerate() {
+            value = member(value, name)?;
+            if let Some(target) = link(value) {
+                return Some(PathEnd::Link(target, position + 1));
+            }
+        }
+        Some(PathEnd::Value)
+    }
+    let end = match id.codec() {
+        DAG_JSON => walk(
+            serde_json::from_slice::<Value>(data).ok(),
+            names,
+            |value, name| value.get(name).or_else(|| value.get(name.parse::<usize>().ok()?)),
+            |value| json_link(value).map(|link| link.narrow()),
+        ),
+        cid::DAG_CBOR | DAG_JOSE => walk(
+            serde_ipld_dagcbor::from_slice::<Ipld>(data).ok(),
+            names,
+            |value, name| value.get(name).ok().flatten(),
+            |value| if let Ipld::Link(target) = value { Some(*target) } else { None },
+        ),
+        _ => None,
+    };
+    end.unwrap_or(PathEnd::Missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use ipld_core::ipld;
+
+    use super::*;
+
+    #[test]
+    fn links_and_paths_agree_in_both_codecs() {
+        let (a, b) = (cid::of_raw(b"a"), cid::of_raw(b"b"));
+        let cbor = ipld!({"k": [1.5, a, "text"], "m": {"n": b}});
+        let cbor = serde_ipld_dagcbor::to_vec(&cbor).unwrap();
+        let json = format!(r#"{{"k":[1.5,{{"/":"{a}"}},"text"],"m":{{"n":{{"/":"{b}"}}}}}}"#);
+        for (codec, data) in [(cid::DAG_CBOR, cbor), (DAG_JSON, json.into_bytes())] {
+            let (id, data) = (cid::v1(codec, &cid::sha256(&data)), Bytes::from(data));
+            let found: Vec<Cid> = children(&id, &data).unwrap().iter().map(|one| one.cid).collect();
+            assert_eq!(found, [a, b]);
+            assert_eq!(follow(&id, &data, &["k", "1", "below"]), PathEnd::Link(a, 2));
+            assert_eq!(follow(&id, &data, &["m"]), PathEnd::Value);
+            assert_eq!(follow(&id, &data, &["m", "x"]), PathEnd::Missing);
+            assert!((0..data.len()).all(|len| children(&id, &data.slice(..len)).is_err()));
+        }
+    }
+}
