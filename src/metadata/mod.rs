@@ -61,6 +61,7 @@ pub use self::namespace::entries::{Created, NewNode, Removed};
 pub use self::namespace::fsck::problem::Problem;
 pub use self::namespace::inodes::SetAttributes;
 pub use self::namespace::limits::SNAPSHOTS_FOLDER;
+pub(crate) use self::namespace::origin::{DIRECTORY_PROFILE, EntriesDigest, Origin};
 pub(crate) use self::namespace::path_finder::PathFinder;
 pub(crate) use self::namespace::permissions::{Principal, TreeCheck};
 #[cfg(test)]

@@ -35,7 +35,8 @@ pub struct InodeRecord {
     pub ctime: Timestamp,
     /// Creation time.
     pub btime: Timestamp,
-    /// Root of the sealed content. `None` for an empty file and for other file types.
+    /// Root of the sealed content, or of the original blocks of an imported directory. `None` for
+    /// an empty file and for other inodes.
     pub content: Option<Cid>,
     /// Name of the profile that the content was built with; empty means the volume's profile. A
     /// different profile results from an import and lasts until the first modification.

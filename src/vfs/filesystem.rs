@@ -284,7 +284,8 @@ impl Vfs {
                         break;
                     }
                 }
-            } else if let Some(root) = &inode.content {
+            }
+            if let Some(root) = &inode.content {
                 let reached = self.replicator.wait(root, &self.policy_of(at)?)?;
                 worst = worst.max(reached);
             }

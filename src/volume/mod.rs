@@ -28,6 +28,7 @@
 //! | `daemon.log` | the daemon's log |
 
 pub(crate) mod backend;
+pub(crate) mod blocks;
 mod close;
 pub(crate) mod conflicts;
 pub(crate) mod create;
@@ -42,7 +43,6 @@ mod options;
 pub(crate) mod rebuild;
 pub(crate) mod recovery;
 pub(crate) mod safety;
-mod saved_settings;
 pub(crate) mod schedule_log;
 pub(crate) mod settings;
 pub(crate) mod spool;

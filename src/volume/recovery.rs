@@ -11,7 +11,7 @@ use super::handle::Volume;
 use super::identity::{Identity, Lock};
 use super::options::{RecoverOptions, VolumeMode, check_local};
 use super::rebuild::{new_namespace, note_backends};
-use super::saved_settings::{RestoredSettings, SavedSettings};
+use super::settings::saved::{RestoredSettings, SavedSettings};
 use super::startup::{Intent, StartOptions};
 use crate::backends::{Backend, BackendSpec};
 use crate::config::{Config, LocalChange, LocalRole};

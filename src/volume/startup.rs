@@ -12,7 +12,7 @@ use super::conflicts;
 use super::identity::Identity;
 use super::options::VolumeMode;
 use super::rebuild::{self, Outcome};
-use super::saved_settings::SavedSettings;
+use super::settings::saved::SavedSettings;
 use crate::backends::{Backend, BackendError, BackendSpec, wrap};
 use crate::config::{Config, MemoryPlan};
 use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};

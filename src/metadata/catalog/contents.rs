@@ -308,6 +308,29 @@ impl Namespace {
         Ok(done)
     }
 
+    /// Attaches the block file of an imported directory, or without `commit`, detaches it together
+    /// with the directory's origin. The commit's size and time are not used.
+    pub(crate) fn set_directory_blocks(
+        &self,
+        ino: Ino,
+        commit: Option<&ContentCommit>,
+    ) -> Result<(), MetadataError> {
+        self.run(|tx| {
+            let mut inode = tx.inode(ino)?;
+            if let Some(root) = inode.content.take() {
+                tx.release_content(&root, inode.ctime.seconds)?;
+            }
+            if let Some(commit @ ContentCommit { root: Some(root), .. }) = commit {
+                tx.take_content(root, commit, true)?;
+                inode.content = Some(*root);
+            } else {
+                tx.remove_origin(ino, &mut inode)?;
+            }
+            tx.put_inode(ino, &inode);
+            Ok(())
+        })
+    }
+
     /// Prevents recovery from falling back on an empty file's earlier content. Call this before
     /// acknowledging the file at a durability level above the local disk. Has no effect on a file
     /// with content.

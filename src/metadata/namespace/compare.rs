@@ -30,7 +30,8 @@ impl TreeNode {
     /// Compares the type and the data. The entries of directories are not examined.
     pub fn has_content_of(&self, other: &Self) -> bool {
         let (a, b) = (&self.inode, &other.inode);
-        (a.kind, a.content, &a.target, a.rdev) == (b.kind, b.content, &b.target, b.rdev)
+        (a.kind, &a.target, a.rdev) == (b.kind, &b.target, b.rdev)
+            && (self.is_directory() || a.content == b.content)
     }
 
     /// Compares mode, owner, extended attributes and, except for a directory, modification time.

@@ -9,6 +9,7 @@ pub(super) mod entries;
 pub(super) mod fsck;
 pub(super) mod inodes;
 pub(super) mod limits;
+pub(super) mod origin;
 mod orphans;
 pub(super) mod path_finder;
 pub(super) mod permissions;

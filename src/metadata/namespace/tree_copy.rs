@@ -8,6 +8,7 @@ use std::collections::HashMap;
 
 use super::entries::{count_link, dentry_key, order_key};
 use super::limits::FIRST_COOKIE;
+use super::origin::ATTRIBUTE as ORIGIN;
 use super::view::TreeView;
 use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::engine::traits::Reader;
@@ -55,7 +56,7 @@ impl Restoration {
         ino: Ino,
         inode: &InodeRecord,
     ) -> Result<bool, MetadataError> {
-        let root = inode.content.filter(|_| self.skips_lost_files);
+        let root = inode.content.filter(|_| self.skips_lost_files && inode.kind == FileKind::File);
         if root.map_or(Ok(true), |root| tree.is_stored(&root))? {
             return Ok(false);
         }
@@ -174,7 +175,20 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         let is_directory = row.kind == FileKind::Directory;
         let linked = !is_directory && row.nlink > 1;
         let new = self.number_of(ino, linked)?;
-        let xattrs = if row.has_xattrs { self.from.xattrs(ino)? } else { Vec::new() };
+        let mut xattrs = Vec::new();
+        if row.has_xattrs {
+            xattrs = self.from.xattrs(ino)?;
+            let origin = self.from.rows.get(&keys::under(keys::XATTR, ino, ORIGIN))?;
+            xattrs.extend(origin.map(|value| (ORIGIN.to_vec(), value)));
+        }
+        let mut row = row;
+        if let Some(root) = row.content.filter(|_| is_directory)
+            && !self.tree.is_stored(&root)?
+        {
+            // The directory's imported blocks have expired, so it gets a new CID.
+            row.content = None;
+            xattrs.retain(|(name, _)| name != ORIGIN);
+        }
         let mut inode = InodeRecord {
             parent: slot.parent,
             nlink: if is_directory { 2 } else { 1 },

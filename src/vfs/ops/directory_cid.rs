@@ -1,14 +1,18 @@
-//! Computes the CID of the current content of a file or a directory tree.
+//! Computes the CID of the current content of a file or a directory tree. An imported inode keeps its
+//! original CID while it is unchanged.
 
 use std::sync::Arc;
 
+use data_encoding::BASE64;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use crate::content::{DirectoryEntry, Link, build_directory, escape_name, leaf, symlink};
-use crate::metadata::{DentryRecord, MetadataError};
+use crate::content::{
+    DirectoryEntry, Link, build_directory, escape_name, inline_block, leaf, symlink, unescape_name,
+};
+use crate::metadata::{DentryRecord, EntriesDigest, InodeRecord, MetadataError, Origin};
 use crate::runtime::Step;
-use crate::types::{Block, FileKind, Ino, Name};
+use crate::types::{Block, FileKind, Ino, Name, WideCid};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 
@@ -109,6 +113,11 @@ impl Vfs {
     /// file.
     fn leaf_link(&self, ino: Ino) -> Result<Option<Link>, VfsError> {
         let record = self.record(ino)?;
+        if let Some(link) =
+            self.imported_link(ino, &record, || Origin::state_of(record.content.as_ref()))?
+        {
+            return Ok(Some(link));
+        }
         let profile = &self.options.profile;
         Ok(match record.kind {
             FileKind::File => Some(if let Some(root) = &record.content {
@@ -129,6 +138,54 @@ impl Vfs {
             }
             _ => None,
         })
+    }
+
+    /// Returns the link that an inode was imported with, if it is still in that `state`.
+    fn imported_link(
+        &self,
+        ino: Ino,
+        record: &InodeRecord,
+        state: impl FnOnce() -> String,
+    ) -> Result<Option<Link>, VfsError> {
+        let origin = self.namespace.origin(ino, record)?.filter(|origin| origin.state == state());
+        let Some(origin) = origin else { return Ok(None) };
+        let cid = origin.wide_cid().ok_or(Errno::IO)?.narrow();
+        if let Some(block) = origin.block.filter(|_| inline_block(&cid).is_none()) {
+            let data = BASE64.decode(block.as_bytes()).map_err(|_| Errno::IO)?.into();
+            self.store.append(&[Block { cid, data }])?;
+        }
+        let size = if record.kind == FileKind::Directory { 0 } else { record.size };
+        Ok(Some(Link { cid, size, tsize: origin.tsize }))
+    }
+
+    /// Returns the CID to show for an inode's current `link`, which cannot hold a long inline CID.
+    pub(crate) fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid, VfsError> {
+        let imported =
+            self.namespace.origin(ino, &self.record(ino)?)?.and_then(|one| one.wide_cid());
+        Ok(imported.filter(|id| id.narrow() == link.cid).unwrap_or_else(|| link.cid.into()))
+    }
+
+    /// Returns the link to a directory with these entries, and stores any new nodes.
+    fn directory_link(&self, ino: Ino, entries: Vec<DirectoryEntry>) -> Result<Link, VfsError> {
+        let state = || {
+            let mut digest = EntriesDigest::default();
+            entries
+                .iter()
+                .for_each(|entry| digest.add(&unescape_name(&entry.name), &entry.link.cid));
+            digest.state()
+        };
+        match self.record(ino).and_then(|record| self.imported_link(ino, &record, state)) {
+            Ok(Some(link)) => return Ok(link),
+            Ok(None) => {}
+            Err(error) => is_gone(error)?,
+        }
+        let mut nodes = Vec::new();
+        let link = build_directory(&self.options.profile, entries, &mut |cid, data| {
+            nodes.push(Block { cid, data });
+            Ok(())
+        })?;
+        self.store.append(&nodes)?;
+        Ok(link)
     }
 
     fn frame(&self, ino: Ino, name: String) -> Result<Frame, VfsError> {
@@ -180,12 +237,7 @@ impl Vfs {
             return Ok(None);
         }
         let Some(done) = stack.pop() else { return Err(Errno::IO.into()) };
-        let mut nodes = Vec::new();
-        let link = build_directory(&self.options.profile, done.built, &mut |cid, data| {
-            nodes.push(Block { cid, data });
-            Ok(())
-        })?;
-        self.store.append(&nodes)?;
+        let link = self.directory_link(done.ino, done.built)?;
         self.directory_cids.insert(done.ino, link, *version);
         Ok(match stack.last_mut() {
             Some(parent) => {

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::content::Link;
-use crate::metadata::{Created, InodeRecord, NewNode, SNAPSHOTS_FOLDER, SetAttributes};
+use crate::metadata::{
+    Created, DIRECTORY_PROFILE, InodeRecord, NewNode, Origin, SNAPSHOTS_FOLDER, SetAttributes,
+};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::cache::external_creates::CreateScope;
 use crate::vfs::error::VfsError;
@@ -76,6 +78,31 @@ impl Making {
         vfs.reload(&[parent, created.ino])?;
         vfs.invalidate_directory_cids(parent)?;
         Ok(created.ino)
+    }
+
+    /// Records the CID that an inode was imported with. A directory also gets the block file of
+    /// its own nodes, which must be durable in the store.
+    pub(crate) fn set_origin(
+        &self,
+        ino: Ino,
+        origin: &Origin,
+        blocks: Option<GraftContent>,
+    ) -> Result<(), VfsError> {
+        let vfs = &self.vfs;
+        if let Some(blocks) = blocks {
+            let blocks = GraftContent { profile: DIRECTORY_PROFILE.to_owned(), ..blocks };
+            let commit = vfs.content_commit(ino, &vfs.namespace.inode(ino)?, &blocks, vfs.now())?;
+            vfs.namespace.set_directory_blocks(ino, Some(&commit))?;
+            vfs.replicator.submit(&[blocks.link.cid]);
+        }
+        vfs.namespace.set_origin(ino, origin)?;
+        vfs.reload(&[ino])?;
+        let inode = vfs.namespace.inode(ino)?;
+        vfs.invalidate_directory_cids(if inode.kind == FileKind::Directory {
+            ino
+        } else {
+            inode.parent
+        })
     }
 
     /// Sets the policy of a new inode, from its text form.

@@ -222,7 +222,7 @@ impl Vfs {
         above: impl Fn(Ino) -> Result<Vec<String>, VfsError>,
     ) -> Result<Vec<u32>, VfsError> {
         let parents = match record.nlink {
-            0 | 1 => vec![record.parent],
+            links if links <= 1 || record.kind == FileKind::Directory => vec![record.parent],
             _ => self.namespace.parents(ino)?,
         };
         let mut numbers: Option<Vec<u32>> = None;
@@ -406,6 +406,7 @@ impl Vfs {
         let mut walk = Walk { vfs: self, whole, seen, batch, contents: 0 };
         match self.namespace.inode(top) {
             Ok(inode) if inode.kind == FileKind::Directory => {
+                self.walk_file(&mut walk, top, &inode, Some(&Arc::new(self.rules_stored(top)?)))?;
                 self.walk_directory(&mut walk, top, progress)?;
             }
             Ok(inode) => self.walk_file(&mut walk, top, &inode, None)?,
@@ -443,10 +444,9 @@ impl Vfs {
                     if !inode.policy.is_empty() {
                         Arc::make_mut(&mut below).push(inode.policy.clone());
                     }
+                    self.walk_file(walk, dentry.ino, &inode, Some(&below))?;
                     if inode.kind == FileKind::Directory {
                         stack.push((dentry.ino, below));
-                    } else {
-                        self.walk_file(walk, dentry.ino, &inode, Some(&below))?;
                     }
                 }
                 progress(walk.contents);
@@ -471,7 +471,8 @@ impl Vfs {
         rules: Option<&Arc<Vec<String>>>,
     ) -> Result<(), VfsError> {
         let Some(root) = inode.content else { return Ok(()) };
-        let numbers = match rules.filter(|_| inode.nlink <= 1) {
+        let numbers = match rules.filter(|_| inode.nlink <= 1 || inode.kind == FileKind::Directory)
+        {
             Some(rules) => match self.number_of("", rules)? {
                 0 => Vec::new(),
                 number => vec![number],

@@ -55,7 +55,7 @@ impl Vfs {
             match link()? {
                 Step::Wait(wait) => Ok(Step::Wait(wait)),
                 Step::Done(link) if name == b"cid" => {
-                    Ok(Step::Done(link.cid.to_string().into_bytes()))
+                    Ok(Step::Done(vfs.public_cid(ino, &link)?.to_string().into_bytes()))
                 }
                 Step::Done(_) => vfs.virtual_xattr(ino, &name).map(Step::Done),
             }

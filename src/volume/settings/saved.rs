@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::workers::hooks::hook_name;
 use crate::config::{Config, ConfigError, LocalRole, Origin, Settings};
 use crate::replication::{OwnerRecord, Registry};
 use crate::types::{BackendId, printable};
+use crate::volume::workers::hooks::hook_name;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

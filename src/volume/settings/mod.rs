@@ -1,5 +1,7 @@
 //! Derives the options of the lower layers from the settings of a volume.
 
+pub(super) mod saved;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

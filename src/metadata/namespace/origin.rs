@@ -1,0 +1,108 @@
+//! The CID that an inode was imported with (decision 0041).
+//!
+//! No operation clears an origin. It names the state that it was recorded for, and applies
+//! whenever the inode is in that state.
+
+use serde::{Deserialize, Serialize};
+
+use super::view::TreeView;
+use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{InodeRecord, damaged};
+use crate::types::{Cid, Ino, WideCid, cid};
+
+pub(super) const ATTRIBUTE: &[u8] = b"system.cairn.origin";
+
+/// The profile name of the content that holds an imported directory's own blocks.
+pub(crate) const DIRECTORY_PROFILE: &str = "directory";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    /// The CID as the archive spelled it.
+    pub cid: String,
+    /// The cumulative size of its DAG, for links to it.
+    pub tsize: u64,
+    /// A directory's [`EntriesDigest`], or the CID of a file's content. Otherwise empty.
+    pub state: String,
+    /// The node of a symbolic link or an empty file, in Base64.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block: Option<String>,
+}
+
+impl Origin {
+    /// Returns the state of an inode that is not a directory.
+    pub fn state_of(content: Option<&Cid>) -> String {
+        content.map(cid::text).unwrap_or_default()
+    }
+
+    pub fn wide_cid(&self) -> Option<WideCid> {
+        WideCid::parse(&self.cid)
+    }
+
+    fn decode(key: &[u8], value: Option<Vec<u8>>) -> Result<Option<Self>, MetadataError> {
+        let origin = value.map(|value| serde_json::from_slice(&value)).transpose();
+        origin.map_err(|error| damaged(key, error.to_string()))
+    }
+}
+
+/// A digest of a directory's names and CIDs that does not depend on their order: the sum of the
+/// entries' sha2-256 hashes, as two little-endian halves.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct EntriesDigest([u128; 2]);
+
+impl EntriesDigest {
+    pub fn add(&mut self, name: &[u8], target: &Cid) {
+        let hash = cid::sha256(&[&cid::bytes(target), name].concat());
+        for (sum, half) in self.0.iter_mut().zip(hash.as_chunks().0) {
+            *sum = sum.wrapping_add(u128::from_le_bytes(*half));
+        }
+    }
+
+    pub fn state(&self) -> String {
+        format!("{:032x}{:032x}", self.0[0], self.0[1])
+    }
+}
+
+impl Tx<'_> {
+    /// Removes an inode's origin. The caller stores `inode`.
+    pub(in crate::metadata) fn remove_origin(
+        &mut self,
+        ino: Ino,
+        inode: &mut InodeRecord,
+    ) -> Result<(), MetadataError> {
+        self.remove(keys::under(keys::XATTR, ino, ATTRIBUTE));
+        inode.has_xattrs = self.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
+        Ok(())
+    }
+}
+
+impl Namespace {
+    pub(crate) fn origin(
+        &self,
+        ino: Ino,
+        inode: &InodeRecord,
+    ) -> Result<Option<Origin>, MetadataError> {
+        let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
+        Origin::decode(&key, if inode.has_xattrs { self.engine.get(&key)? } else { None })
+    }
+
+    pub(crate) fn set_origin(&self, ino: Ino, origin: &Origin) -> Result<(), MetadataError> {
+        let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
+        let value = serde_json::to_vec(origin).map_err(|e| damaged(&key, e.to_string()))?;
+        self.run(|tx| {
+            let inode = tx.inode(ino)?;
+            tx.inner.put(&key, &value);
+            tx.marked.push(key.clone());
+            tx.put_inode(ino, &InodeRecord { has_xattrs: true, ..inode });
+            Ok(())
+        })
+    }
+}
+
+impl TreeView<'_> {
+    pub fn origin(&self, ino: Ino, inode: &InodeRecord) -> Result<Option<Origin>, MetadataError> {
+        let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
+        Origin::decode(&key, if inode.has_xattrs { self.rows.get(&key)? } else { None })
+    }
+}

@@ -1,0 +1,52 @@
+//! Reads a block by any of its CIDs. It may be stored under the other CID version, or as a leaf of
+//! a block file.
+
+use bytes::Bytes;
+
+use super::handle::Volume;
+use crate::replication::{ReplicationError, Wanted};
+use crate::types::{Cid, cid};
+
+/// Returns the form of `id` to ask for first: one that is local, or else one that is a pin.
+fn likeliest(volume: &Volume, forms: &[Cid]) -> Result<usize, ReplicationError> {
+    for (position, form) in forms.iter().enumerate() {
+        if volume.replicator.is_here(form)? {
+            return Ok(position);
+        }
+    }
+    for (position, form) in forms.iter().enumerate() {
+        if volume.namespace.content(form)?.is_some_and(|record| record.refs > 0) {
+            return Ok(position);
+        }
+    }
+    Ok(0)
+}
+
+/// Returns the verified block, from the local store or a backend.
+pub(crate) fn fetch(volume: &Volume, id: &Cid) -> Result<Bytes, ReplicationError> {
+    if cid::verify(id, b"") == cid::Verdict::Match {
+        return Ok(Bytes::new());
+    }
+    let mut forms = cid::stored_forms(id);
+    let first = forms.remove(likeliest(volume, &forms)?);
+    let mut found = volume.replicator.fetch(&first);
+    for form in &forms {
+        if matches!(found, Err(ReplicationError::NoGoodCopy { .. })) {
+            found = match volume.replicator.fetch(form) {
+                Err(ReplicationError::NoGoodCopy { .. }) => found,
+                other => other,
+            };
+        }
+    }
+    found
+}
+
+/// Starts fetching a block that will be read soon. Errors are left to that read.
+pub(crate) fn prefetch(volume: &Volume, id: &Cid, len: Option<u64>) {
+    let forms = cid::stored_forms(id);
+    let Ok(form) = likeliest(volume, &forms).map(|position| forms[position]) else { return };
+    if !volume.replicator.is_here(&form).unwrap_or(true) {
+        let wanted = Wanted::new(form);
+        volume.replicator.ahead(&Wanted { bytes: len.unwrap_or(wanted.bytes), ..wanted }, true);
+    }
+}
