@@ -1,60 +1,67 @@
 //! An in-memory index of the blocks in an archive, using about 64 bytes per block.
 
+use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
+use bytes::Bytes;
 use hashbrown::HashTable;
+use multihash::Multihash;
 
+use super::scan::spool::Spool;
+use crate::content::inline_block;
 use crate::types::{Cid, cid};
 
-/// A sha2-256 CID, stored in half the space of [`Cid`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Key {
-    codec: u64,
-    version: u8,
-    digest: [u8; 32],
+/// A CID, stored in less than half the space of [`Cid`] if its digest has 256 bits.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum Key {
+    Compact { is_v0: bool, codec: u16, code: u16, digest: [u8; 32] },
+    Other(Box<Cid>),
 }
 
 impl Key {
-    /// Converts a CID, or returns `None` if its hash is not sha2-256.
-    pub fn of(id: &Cid) -> Option<Self> {
-        let digest = <[u8; 32]>::try_from(id.hash().digest()).ok()?;
-        let version = id.version() as u64 as u8;
-        (id.hash().code() == cid::SHA2_256).then_some(Self { codec: id.codec(), version, digest })
-    }
-
-    /// Converts the key back to a CID.
-    pub fn cid(&self) -> Cid {
-        match self.version {
-            0 => cid::v0(&self.digest),
-            _ => cid::v1(self.codec, &self.digest),
+    pub fn of(id: &Cid) -> Self {
+        let (codec, hash) = (id.codec(), id.hash());
+        match (codec.try_into(), hash.code().try_into(), hash.digest().try_into()) {
+            (Ok(codec), Ok(code), Ok(digest)) => {
+                Self::Compact { is_v0: id.version() == ::cid::Version::V0, codec, code, digest }
+            }
+            _ => Self::Other(Box::new(*id)),
         }
     }
 
-    pub fn digest(&self) -> [u8; 32] {
-        self.digest
+    pub fn cid(&self) -> Cid {
+        match self {
+            Self::Compact { is_v0: true, digest, .. } => cid::v0(digest),
+            Self::Compact { codec, code, digest, .. } => {
+                let hash = Multihash::wrap((*code).into(), digest).unwrap_or_default();
+                Cid::new_v1((*codec).into(), hash)
+            }
+            Self::Other(id) => **id,
+        }
     }
 }
 
 /// The location and scan state of a block.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) struct BlockEntry {
-    // The key's fields are inlined, because a nested struct would add eight bytes of padding.
-    codec: u64,
-    version: u8,
-    digest: [u8; 32],
-    /// Offset of the block's section in the archive.
+    pub key: Key,
+    /// Offset of the block's section in the spool.
     pub offset: u64,
     /// Length of the block's data.
     pub len: u32,
+    /// Length of the section's prefix and CID.
+    pub head: u8,
     /// The block is reachable from a root.
     pub reached: bool,
+    /// It is reachable under another CID with the same hash.
+    aliased: bool,
     /// The `CARv2` index has a row for the block.
     pub indexed: bool,
 }
 
 impl BlockEntry {
-    pub fn key(&self) -> Key {
-        Key { codec: self.codec, version: self.version, digest: self.digest }
+    pub fn is_extra(&self) -> bool {
+        !self.reached && !self.aliased
     }
 }
 
@@ -66,45 +73,77 @@ pub(super) struct BlockTable {
     /// Row numbers by key. The block limit keeps them within 32 bits.
     table: HashTable<u32>,
     hasher: RandomState,
+    /// The blocks of long inline CIDs, which have no section.
+    long_inline: HashMap<Key, Bytes>,
 }
 
 impl BlockTable {
     /// Adds a block. Returns false if it is already present.
-    pub fn insert(&mut self, key: Key, offset: u64, len: u32) -> bool {
-        if self.row_of(&key).is_some() {
+    pub fn insert(&mut self, id: &Cid, offset: u64, head: u8, len: u32) -> bool {
+        if self.row_of(id).is_some() {
             return false;
         }
-        let (Self { rows, table, hasher }, Key { codec, version, digest }) = (self, key);
-        rows.push(BlockEntry {
-            codec,
-            version,
-            digest,
-            offset,
-            len,
-            reached: false,
-            indexed: false,
-        });
-        let hash_of = |row: &u32| hasher.hash_one(rows[*row as usize].key());
-        table.insert_unique(hasher.hash_one(key), rows.len() as u32 - 1, hash_of);
+        let (Self { rows, table, hasher, .. }, key) = (self, Key::of(id));
+        let hash = hasher.hash_one(&key);
+        let (reached, aliased, indexed) = (false, false, false);
+        rows.push(BlockEntry { key, offset, len, head, reached, aliased, indexed });
+        let hash_of = |row: &u32| hasher.hash_one(&rows[*row as usize].key);
+        table.insert_unique(hash, rows.len() as u32 - 1, hash_of);
         true
+    }
+
+    /// Adds the block of a long inline CID that the section at `offset` links to.
+    pub fn insert_inline(&mut self, id: &Cid, offset: u64, data: Bytes) {
+        if self.insert(id, offset, 0, data.len() as u32) {
+            self.long_inline.insert(Key::of(id), data);
+        }
+    }
+
+    /// Adds `id` if the archive has its bytes under another version or codec. IPFS tools look
+    /// blocks up by hash alone.
+    pub fn insert_alias(&mut self, id: &Cid) -> bool {
+        let forms = cid::stored_forms(id).into_iter().filter(|form| self.inline(form).is_none());
+        let Some(row) = forms.filter_map(|form| self.row_of(&form)).min() else { return false };
+        self.rows[row].aliased = true;
+        let BlockEntry { offset, head, len, .. } = self.rows[row];
+        self.insert(id, offset, head, len)
     }
 
     pub fn len(&self) -> u64 {
         self.rows.len() as u64
     }
 
-    fn row_of(&self, key: &Key) -> Option<usize> {
-        let matches_key = |row: &u32| self.rows[*row as usize].key() == *key;
-        self.table.find(self.hasher.hash_one(key), matches_key).map(|row| *row as usize)
+    /// Returns the number of blocks that would take as much memory as the table.
+    pub fn weight(&self) -> u64 {
+        self.len() + 2 * self.long_inline.len() as u64
+    }
+
+    fn row_of(&self, id: &Cid) -> Option<usize> {
+        let key = Key::of(id);
+        let matches_key = |row: &u32| self.rows[*row as usize].key == key;
+        self.table.find(self.hasher.hash_one(&key), matches_key).map(|row| *row as usize)
     }
 
     pub fn get(&self, id: &Cid) -> Option<&BlockEntry> {
-        self.rows.get(self.row_of(&Key::of(id)?)?)
+        self.rows.get(self.row_of(id)?)
+    }
+
+    /// Returns the block that `id` stands for, if the archive has it in a long inline CID.
+    pub fn inline(&self, id: &Cid) -> Option<&Bytes> {
+        self.long_inline.get(&Key::of(id))
+    }
+
+    /// Reads a block, or returns `None` if the archive lacks it.
+    pub fn load(&self, spool: &Spool, id: &Cid) -> std::io::Result<Option<Bytes>> {
+        match inline_block(id).or_else(|| self.inline(id).cloned()) {
+            None => self.get(id).map(|stored| spool.block(id, stored)).transpose(),
+            inline => Ok(inline),
+        }
     }
 
     /// Returns a block's row number and entry.
     pub fn find_mut(&mut self, id: &Cid) -> Option<(usize, &mut BlockEntry)> {
-        let row = self.row_of(&Key::of(id)?)?;
+        let row = self.row_of(id)?;
         Some((row, &mut self.rows[row]))
     }
 
@@ -113,21 +152,13 @@ impl BlockTable {
         self.rows.iter()
     }
 
-    /// Returns a block that the `CARv2` index omits, both under its own CID and under any other
-    /// with the same hash.
-    pub fn not_indexed(&self) -> Option<Cid> {
-        let sibling = |key: &Key, codec, version| {
-            self.row_of(&Key { codec, version, ..*key }).is_some_and(|row| self.rows[row].indexed)
-        };
-        let absent = |key: &Key| {
-            ![(cid::RAW, 1), (cid::DAG_PB, 1), (cid::DAG_PB, 0)]
-                .into_iter()
-                .any(|(codec, version)| sibling(key, codec, version))
-        };
-        self.iter()
-            .filter(|stored| !stored.indexed)
-            .map(BlockEntry::key)
-            .find(absent)
-            .map(|key| key.cid())
+    /// Returns a block from `first_row` on that the `CARv2` index omits, both under its own CID and
+    /// under any other with the same hash.
+    pub fn not_indexed(&self, first_row: usize) -> Option<Cid> {
+        let is_indexed = |id: &Cid| self.get(id).is_some_and(|stored| stored.indexed);
+        let unindexed = self.rows[first_row..].iter().filter(|stored| !stored.indexed);
+        unindexed
+            .map(|stored| stored.key.cid())
+            .find(|id| !cid::stored_forms(&cid::raw_alias(id)).iter().any(is_indexed))
     }
 }

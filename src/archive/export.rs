@@ -6,11 +6,12 @@ use std::io::Write;
 
 use super::block_index::Key;
 use super::error::ArchiveError;
+use crate::content::Load;
 use crate::content::car::{
-    V2_DATA_OFFSET, encode_header, put_section, put_v2_header, section_len, write_index,
+    CarStream, IndexBuilder, V2_DATA_OFFSET, encode_wide_header, put_v2_header, section_len,
 };
-use crate::content::{Load, Node, inline_block, parse_node};
-use crate::types::{Block, Cid, cid};
+use crate::content::ipld::{Child, children};
+use crate::types::{Block, Cid, WideCid, cid};
 
 /// Statistics of an export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,42 +29,39 @@ type ListedBlock = (Key, Option<u32>);
 pub type Soon<'a> = dyn FnMut(&Cid, Option<u64>) + 'a;
 
 /// Prefetch distance, in blocks.
-const LOOKAHEAD_BLOCKS: usize = 16;
+pub(super) const LOOKAHEAD_BLOCKS: usize = 16;
 
 /// Lists the blocks under `roots` in export order, omitting identity CIDs. A raw leaf is loaded
 /// only if `lengths` is set and its parent does not declare its length.
 fn list(
-    roots: &[Cid],
+    roots: &[WideCid],
     lengths: bool,
     load: &mut Load<'_>,
     soon: &mut Soon<'_>,
 ) -> Result<Vec<ListedBlock>, ArchiveError> {
-    let mut announce = |(id, declared_len): &(Cid, Option<u64>)| {
-        if id.codec() != cid::RAW || (lengths && declared_len.is_none()) {
-            soon(id, *declared_len);
+    let mut announce = |next: &Child| {
+        let is_loaded = next.cid.codec() != cid::RAW || (lengths && next.size.is_none());
+        if is_loaded && next.inline.is_none() {
+            soon(&next.cid, next.size);
         }
     };
-    let mut seen = HashSet::new();
-    let mut inlined = HashSet::new();
-    let mut order = Vec::new();
-    let mut stack: Vec<(Cid, Option<u64>)> = roots.iter().rev().map(|id| (*id, None)).collect();
-    while let Some((id, declared_len)) = stack.pop() {
+    let (mut seen, mut inlined, mut order) = (HashSet::new(), HashSet::new(), Vec::new());
+    let mut stack: Vec<Child> = roots.iter().rev().map(|id| (*id).into()).collect();
+    while let Some(Child { cid: id, inline, size }) = stack.pop() {
         if let Some(at) = stack.len().checked_sub(LOOKAHEAD_BLOCKS) {
             announce(&stack[at]);
         }
-        if let Some(block) = inline_block(&id) {
-            if inlined.insert(id) {
-                push_children(&parse_node(&id, &block)?, &mut stack);
+        if let Some(block) = inline {
+            if id.codec() != cid::RAW && inlined.insert(id) {
+                stack.extend(children(&id, &block)?.into_iter().rev());
             }
             continue;
         }
-        let Some(key) = Key::of(&id) else {
-            return Err(ArchiveError::Unusable(format!("block {id} does not use a sha2-256 hash")));
-        };
-        if !seen.insert(key) {
+        let key = Key::of(&id);
+        if !seen.insert(key.clone()) {
             continue;
         }
-        let declared_len = declared_len.and_then(|len| u32::try_from(len).ok());
+        let declared_len = size.and_then(|len| u32::try_from(len).ok());
         if id.codec() == cid::RAW && (declared_len.is_some() || !lengths) {
             order.push((key, declared_len));
             continue;
@@ -75,20 +73,10 @@ fn list(
             return Err(ArchiveError::Unusable(reason));
         }
         order.push((key, Some(block.len() as u32)));
-        push_children(&parse_node(&id, &block)?, &mut stack);
+        stack.extend(children(&id, &block)?.into_iter().rev());
         stack.iter().rev().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
     }
     Ok(order)
-}
-
-fn push_children(node: &Node, stack: &mut Vec<(Cid, Option<u64>)>) {
-    match node {
-        Node::File { links, .. } => {
-            stack.extend(links.iter().rev().map(|link| (link.cid, Some(link.size))));
-        }
-        // Sizes in directory links are unverified hints.
-        other => stack.extend(other.children().into_iter().rev().map(|id| (id, None))),
-    }
 }
 
 /// Writes everything under `roots` as a CAR of `version` 1, or 2 with a `MultihashIndexSorted`.
@@ -122,7 +110,8 @@ pub fn export_telling(
     (load, soon): (&mut Load<'_>, &mut Soon<'_>),
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<ExportReport, ArchiveError> {
-    export_measured(out, version, roots, (load, soon), &mut |written| {
+    let roots: Vec<WideCid> = roots.iter().map(|root| (*root).into()).collect();
+    export_measured(out, version, &roots, (load, soon), &mut |written| {
         progress(written.blocks, written.total_blocks);
     })
 }
@@ -142,7 +131,7 @@ pub(crate) struct ExportProgress {
 pub(crate) fn export_measured(
     out: &mut dyn Write,
     version: u8,
-    roots: &[Cid],
+    roots: &[WideCid],
     (load, soon): (&mut Load<'_>, &mut Soon<'_>),
     progress: &mut dyn FnMut(ExportProgress),
 ) -> Result<ExportReport, ArchiveError> {
@@ -152,7 +141,7 @@ pub(crate) fn export_measured(
         _ => return Err(ArchiveError::Unusable(format!("unsupported CAR version {version}"))),
     };
     let order = list(roots, indexed, load, soon)?;
-    let header = encode_header(roots)?;
+    let header = encode_wide_header(roots)?;
     let mut before = 0;
     if indexed {
         let sections =
@@ -160,9 +149,9 @@ pub(crate) fn export_measured(
         put_v2_header(out, header.len() as u64 + sections.sum::<u64>())?;
         before = V2_DATA_OFFSET;
     }
-    out.write_all(&header)?;
+    let mut stream = CarStream::start(out, roots)?;
     let mut offset = header.len() as u64;
-    let mut rows = Vec::with_capacity(if indexed { order.len() } else { 0 });
+    let mut index = IndexBuilder::default();
     let mut announce = |(key, len): &ListedBlock| soon(&key.cid(), len.map(u64::from));
     order.iter().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
     let total_bytes = order.iter().map(|(_, len)| len.map(u64::from)).sum();
@@ -178,9 +167,9 @@ pub(crate) fn export_measured(
             let reason = format!("block {id} has {} bytes; expected {len:?}", data.len());
             return Err(ArchiveError::Unusable(reason));
         }
-        put_section(out, &id, &data)?;
+        stream.write(out, &id, &data)?;
         if indexed {
-            rows.push((key.digest(), offset));
+            index.push(&id, offset);
         }
         offset += section_len(&id, data.len() as u64);
         written.blocks += 1;
@@ -189,7 +178,7 @@ pub(crate) fn export_measured(
     }
     let mut bytes = before + offset;
     if indexed {
-        bytes += write_index(out, rows)?;
+        bytes += index.write(out)?;
     }
     out.flush()?;
     Ok(ExportReport { blocks: order.len() as u64, bytes })

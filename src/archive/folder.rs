@@ -69,12 +69,16 @@ impl Shelf {
         self.files.push(path.to_owned());
         let mut reader = CarReader::new(File::open(path)?)?;
         while let Some(ReadSection { section, verdict, body }) = reader.next_unchecked()? {
-            let (cid::Verdict::Match, Some(key)) = (verdict, Key::of(&section.cid)) else {
+            if verdict != cid::Verdict::Match || section.cid.hash().code() == cid::IDENTITY {
                 continue;
-            };
+            }
             let before = varint_len(body.len() as u64) + (body.len() - section.data.len()) as u64;
             let (offset, len) = (section.offset + before, section.data.len() as u32);
-            self.blocks.entry(key).or_insert(BlockLocation { archive, offset, len });
+            self.blocks.entry(Key::of(&section.cid)).or_insert(BlockLocation {
+                archive,
+                offset,
+                len,
+            });
             if self.blocks.len() > MAX_BLOCKS {
                 let reason = format!(
                     "the archives have more than {MAX_BLOCKS} blocks; use fewer archives at a time"
@@ -103,7 +107,7 @@ impl Shelf {
     /// # Errors
     /// Fails on an I/O error, including `UnexpectedEof` if the archive has since been truncated.
     pub fn block(&self, id: &Cid) -> std::io::Result<Option<Bytes>> {
-        let Some(at) = Key::of(id).and_then(|key| self.blocks.get(&key)) else { return Ok(None) };
+        let Some(at) = self.blocks.get(&Key::of(id)) else { return Ok(None) };
         let Some(path) = self.files.get(at.archive as usize) else { return Ok(None) };
         let mut data = vec![0; at.len as usize];
         File::open(path)?.read_exact_at(&mut data, at.offset)?;

@@ -90,6 +90,8 @@ pub(super) enum Edge {
     Shard,
     /// A part of a file.
     Part,
+    /// A link of a block that is not `UnixFS`. Such a DAG is stored, but never expanded.
+    Opaque,
 }
 
 /// The expanded size of a block, with repeated blocks counted each time. All sums saturate.
@@ -123,6 +125,9 @@ impl Totals {
     }
 
     pub fn add(&mut self, edge: Edge, child: &Self) {
+        if edge == Edge::Opaque {
+            return;
+        }
         let is_part = edge == Edge::Part;
         if !is_part {
             self.bytes = self.bytes.saturating_add(child.bytes);
@@ -147,6 +152,8 @@ pub(super) struct DagStats {
     pub all: Totals,
     /// Number of links in the distinct blocks reachable from the roots.
     pub links: u64,
+    /// A codec whose links could not be followed.
+    pub unknown_codec: Option<u64>,
     largest_file: u64,
     max_small_blocks: u64,
 }
@@ -170,7 +177,7 @@ impl DagStats {
         let refuse = |cause: String, limit: &str, next: &str| {
             Err(ArchiveError::Unusable(format!("{cause} ({limit} limit); {next}")))
         };
-        let Self { all, links, largest_file, max_small_blocks } = self;
+        let Self { all, links, largest_file, max_small_blocks, .. } = self;
         // The root and the innermost entry are not levels below the root.
         if u64::from(all.depth) > MAX_DEPTH + 2 {
             let cause = format!("directories nest too deep, over {} levels", grouped(MAX_DEPTH));

@@ -82,7 +82,7 @@ pub(super) struct Metadata {
 
 /// Reads the tables under `root`, or returns `None` if it is not a metadata directory.
 pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Metadata>, ArchiveError> {
-    if !matches!(parse_node(root, &archive.load(root)?)?, Node::Directory { .. }) {
+    if !matches!(parse_node(root, &archive.load(root)?), Ok(Node::Directory { .. })) {
         return Ok(None);
     }
     let mut files = Vec::new();

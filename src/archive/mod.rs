@@ -8,7 +8,6 @@
 //! volume. An [`ImportPlan`] describes what to create, and [`Archive::load`] supplies the blocks.
 pub(crate) mod backup;
 mod block_index;
-mod dag_scan;
 mod error;
 mod export;
 mod folder;
@@ -17,9 +16,12 @@ mod limits;
 mod metadata;
 mod metadata_db;
 mod node;
+mod origin;
 mod parquet_limits;
+pub(crate) mod pieces;
 mod plan;
 mod report;
+mod scan;
 mod tree;
 
 pub use self::error::{ArchiveError, io_error};
@@ -32,6 +34,9 @@ pub use self::metadata::encode_metadata;
 pub use self::node::{ImportContent, ImportNode};
 pub use self::plan::{ImportEntry, ImportPlan};
 pub use self::report::{Finding, Findings, IndexState, Report};
+pub(crate) use self::scan::input::{Decompressed, Interruptible};
+pub(crate) use self::scan::sections::{Roots, Scanner};
+pub(crate) use self::scan::spool::Rereadable;
 pub(crate) use self::tree::{Step, Tree};
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ pub struct Findings {
 
 impl Findings {
     /// Bounds the size of a report, however damaged the archive is.
-    const MAX_LISTED: usize = 1000;
+    pub(super) const MAX_LISTED: usize = 1000;
 
     pub(super) fn push(&mut self, cid: Cid, offset: Option<u64>, note: impl Into<String>) {
         self.count += 1;
@@ -113,12 +113,16 @@ impl fmt::Display for Report {
         let mut parts: Vec<String> = Vec::new();
         parts.extend(self.fault.iter().map(ToString::to_string));
         for (what, found) in [("damaged", &self.damaged), ("missing", &self.missing)] {
-            let shown = found.listed.iter().take(MAX_SHOWN);
+            // The missing blocks of one file follow each other, and have the same note.
+            let groups = found.listed.chunk_by(|a, b| what == "missing" && a.note == b.note);
+            let shown: Vec<_> = groups.filter_map(<[_]>::first).take(MAX_SHOWN).collect();
+            let is_partial = found.count > shown.len() as u64;
+            let shown = shown.into_iter();
             parts.extend(shown.map(|one| match what {
                 "missing" => format!("missing: {one}"),
                 _ => one.to_string(),
             }));
-            if found.count > MAX_SHOWN as u64 {
+            if is_partial {
                 parts.push(format!("{} blocks are {what} in total", found.count));
             }
         }

@@ -1,7 +1,10 @@
 //! Walks the directory tree in an archive. Entries are streamed to the caller, so memory does not
 //! grow with their number.
 
+use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
+
+use bytes::Bytes;
 
 use super::error::ArchiveError;
 use super::import::Archive;
@@ -9,21 +12,23 @@ use super::limits::{MAX_PENDING, too_many_pending};
 use super::metadata::{self, Metadata};
 use super::metadata_db::{CreatedNode, Lookup, MetadataDb};
 use super::node::{ImportContent, ImportNode};
+use super::origin::{self, DirectoryOrigin};
 use crate::content::{
-    ContentError, DirectoryEntry, Node, Profile, measure_file, parse_node, read_directory,
-    unescape_name,
+    ContentError, DirectoryEntry, Node, Profile, Sink, ipld, measure_file, parse_node,
+    read_directory, unescape_name,
 };
+use crate::metadata::Origin;
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid, printable};
 
 /// Longest target of a symbolic link (Linux `PATH_MAX`, its NUL not counted).
 const MAX_TARGET: usize = 4095;
 /// Maximum decoded nodes cached, for trees that repeat them.
 const CACHED_NODES: usize = 4096;
+const AS_CAR: &str = "`--as-car` stores the DAG as one file, with its CID";
 /// Maximum notes collected.
 const MAX_NOTES: usize = 100;
 
 /// One step in creating a tree. Nodes are identified by the ids that the visitor returned.
-#[expect(clippy::large_enum_variant, reason = "steps are passed on, never stored")]
 pub(crate) enum Step {
     /// Creates a node, with its parent directory and name unless it is the root.
     Make { place: Option<(u64, Name)>, node: ImportNode },
@@ -31,6 +36,15 @@ pub(crate) enum Step {
     Link { parent: u64, name: Name, node: u64 },
     /// A directory has all of its entries, so its times can be set.
     Filled { node: u64, atime: Option<Timestamp>, mtime: Option<Timestamp> },
+    /// Records a node's original CID, and for a directory the block file of its own nodes.
+    Origin { node: u64, origin: Origin, blocks: Option<ImportContent> },
+}
+
+impl Step {
+    /// Returns whether the step creates a name.
+    pub fn is_entry(&self) -> bool {
+        matches!(self, Self::Make { .. } | Self::Link { .. })
+    }
 }
 
 /// Executes a step. The returned id is used only for [`Step::Make`].
@@ -40,6 +54,10 @@ pub(crate) type Visit<'v> = dyn FnMut(Step) -> Result<u64, ArchiveError> + 'v;
 pub(crate) struct Tree<'a> {
     archive: &'a Archive,
     metadata: Option<Metadata>,
+    /// Each root becomes one file, a CAR of its DAG.
+    as_car: bool,
+    /// The number of distinct CAR files in the last walk.
+    car_files: Cell<u64>,
 }
 
 impl<'a> Tree<'a> {
@@ -50,14 +68,27 @@ impl<'a> Tree<'a> {
             [_, second] => metadata::find(archive, second)?,
             _ => None,
         };
-        Ok(Self { archive, metadata })
+        Ok(Self { archive, metadata, as_car: false, car_files: Cell::default() })
+    }
+
+    /// Treats each root as a DAG without files. Nothing is expanded, so no limit applies.
+    pub fn as_car(archive: &'a Archive) -> Self {
+        Self { archive, metadata: None, as_car: true, car_files: Cell::default() }
+    }
+
+    pub fn car_files(&self) -> u64 {
+        self.car_files.get()
     }
 
     /// Visits every step, each directory before its entries. Content with the profile `own` gets an
     /// empty profile name. Returns notes on disagreements between the metadata and the tree.
+    ///
+    /// `sink` receives the blocks of block files, which the archive itself lacks. Without it, the
+    /// steps have no origins, and a DAG that is not `UnixFS` is an error.
     pub fn walk(
         &self,
         own: Option<&Profile>,
+        sink: Option<&mut Sink<'_>>,
         visit: &mut Visit<'_>,
     ) -> Result<Vec<String>, ArchiveError> {
         let tables = self.metadata.as_ref().map(|metadata| &metadata.tables);
@@ -66,6 +97,10 @@ impl<'a> Tree<'a> {
             own: own.map(|profile| profile.name),
             rows: tables.map(MetadataDb::lookup).transpose()?,
             visit,
+            sink,
+            as_car: self.as_car,
+            car_files: 0,
+            opaque_budget: self.archive.dag_stats().max_entries(),
             stack: Vec::new(),
             nodes: HashMap::new(),
             notes: Vec::new(),
@@ -77,6 +112,7 @@ impl<'a> Tree<'a> {
         while let Some(open) = walk.stack.pop() {
             walk.fill(&open)?;
         }
+        self.car_files.set(walk.car_files);
         Ok(walk.notes)
     }
 }
@@ -91,26 +127,32 @@ struct PendingDirectory {
     mtime: Option<Timestamp>,
 }
 
-struct Walk<'a, 'v> {
+struct Walk<'a, 'v, 's> {
     archive: &'a Archive,
     own: Option<&'static str>,
     rows: Option<Lookup<'a>>,
     visit: &'a mut Visit<'v>,
+    sink: Option<&'a mut Sink<'s>>,
+    as_car: bool,
+    car_files: u64,
+    /// The number of blocks that may still go into CAR files.
+    opaque_budget: u64,
     stack: Vec<PendingDirectory>,
-    nodes: HashMap<Cid, ImportNode>,
+    nodes: HashMap<Cid, (ImportNode, Option<Origin>)>,
     notes: Vec<String>,
 }
 
-impl Walk<'_, '_> {
+impl Walk<'_, '_, '_> {
     /// Creates a directory that contains each of several roots, named by its CID.
     fn forest(&mut self, roots: &[Cid]) -> Result<(), ArchiveError> {
         let top =
             self.step(Step::Make { place: None, node: ImportNode::of(FileKind::Directory) })?;
         let mut seen = HashSet::new();
         for root in roots.iter().filter(|root| seen.insert(*root)) {
-            let name = Name::new(root.to_string().into_bytes()).map_err(|e| {
-                ArchiveError::Unusable(format!("cannot use root {root} as a name: {e}"))
-            })?;
+            let name = Name::new(self.archive.original_cid(root).to_string().into_bytes())
+                .map_err(|e| {
+                    ArchiveError::Unusable(format!("cannot use root {root} as a name: {e}"))
+                })?;
             let node = self.node(root)?;
             self.make(Some((top, name)), node, *root, None)?;
         }
@@ -118,13 +160,13 @@ impl Walk<'_, '_> {
     }
 
     fn root(&mut self, root: &Cid, ino: Option<Ino>) -> Result<(), ArchiveError> {
-        let mut node = self.node(root)?;
+        let (mut node, origin) = self.node(root)?;
         if let (Some(rows), Some(ino)) = (&mut self.rows, ino)
             && !rows.describe(ino, &mut node)?
         {
             return Err(ArchiveError::Unusable("its metadata describes another tree".into()));
         }
-        self.make(None, node, *root, ino)
+        self.make(None, (node, origin), *root, ino)
     }
 
     fn step(&mut self, step: Step) -> Result<u64, ArchiveError> {
@@ -136,13 +178,16 @@ impl Walk<'_, '_> {
     fn make(
         &mut self,
         place: Option<(u64, Name)>,
-        node: ImportNode,
+        (node, origin): (ImportNode, Option<Origin>),
         cid: Cid,
         ino: Option<Ino>,
     ) -> Result<(), ArchiveError> {
         let (is_directory, atime, mtime) =
             (node.kind == FileKind::Directory, node.atime, node.mtime);
         let node = self.step(Step::Make { place, node })?;
+        if let Some(origin) = origin.filter(|_| self.sink.is_some()) {
+            self.step(Step::Origin { node, origin, blocks: None })?;
+        }
         if let (Some(rows), Some(ino)) = (&mut self.rows, ino) {
             // Directories cannot be hard-linked, so store `None`, which matches no CID.
             rows.set_made(ino, &CreatedNode { node, cid: (!is_directory).then_some(cid) })?;
@@ -166,8 +211,9 @@ impl Walk<'_, '_> {
     /// hard links and the nodes that `UnixFS` cannot express.
     fn fill(&mut self, open: &PendingDirectory) -> Result<(), ArchiveError> {
         let (archive, mut names, mut failure) = (self.archive, HashSet::new(), None);
+        let mut original = DirectoryOrigin::default();
         let read = read_directory(&open.cid, &mut |id| archive.load_node(id), &mut |entry| {
-            self.entry(open, &entry, &mut names).map_err(|error| {
+            self.entry(open, &entry, &mut names, &mut original).map_err(|error| {
                 // This error only stops the traversal; `failure` is the one reported.
                 failure = Some(error);
                 ContentError::Missing(open.cid)
@@ -176,6 +222,10 @@ impl Walk<'_, '_> {
         failure.map_or(Ok(()), Err)?;
         read?;
         self.create_special_files(open)?;
+        if let Some(sink) = &mut self.sink {
+            let (origin, blocks) = original.finish(archive, &open.cid, sink)?;
+            self.step(Step::Origin { node: open.node, origin, blocks })?;
+        }
         self.step(Step::Filled { node: open.node, atime: open.atime, mtime: open.mtime }).map(drop)
     }
 
@@ -185,19 +235,30 @@ impl Walk<'_, '_> {
         open: &PendingDirectory,
         entry: &DirectoryEntry,
         names: &mut HashSet<u128>,
+        original: &mut DirectoryOrigin,
     ) -> Result<(), ArchiveError> {
         let name = Name::new(unescape_name(&entry.name)).map_err(|e| {
             let shown: String = entry.name.chars().take(Name::MAX_LEN).collect();
-            ArchiveError::Unusable(format!("cannot use the name `{}`: {e}", printable(&shown)))
+            ArchiveError::Unusable(format!(
+                "cannot use the name `{}`: {e}; {AS_CAR}",
+                printable(&shown)
+            ))
         })?;
         let hash = xxhash_rust::xxh3::xxh3_128(name.as_bytes());
         // The set stops growing at its memory limit. Creating a duplicate name fails later anyway.
         let within_budget = (names.len() as u64) < self.archive.allowance().blocks / 4;
         let is_repeated = if within_budget { !names.insert(hash) } else { names.contains(&hash) };
         if is_repeated {
-            return Err(ArchiveError::Unusable(format!("{name:?} occurs twice in a directory")));
+            return Err(ArchiveError::Unusable(format!(
+                "{name:?} occurs twice in a directory; {AS_CAR}"
+            )));
         }
         let (cid, mut ino) = (entry.link.cid, None);
+        let (mut node, origin) = self.node(&cid)?;
+        original.add_entry(&name, &cid);
+        if origin.as_ref().is_some_and(|origin| origin.block.is_some()) {
+            original.add_node(&cid);
+        }
         if let (Some(rows), Some(directory)) = (&mut self.rows, open.ino)
             && let Some(found) = rows.take(directory, &name)?
         {
@@ -210,7 +271,6 @@ impl Walk<'_, '_> {
                 None => ino = Some(found),
             }
         }
-        let mut node = self.node(&cid)?;
         if let (Some(rows), Some(found)) = (&mut self.rows, ino)
             && !rows.describe(found, &mut node)?
         {
@@ -219,7 +279,7 @@ impl Walk<'_, '_> {
         if ino.is_none() && open.ino.is_some() {
             self.note(|| format!("{name:?} is in the tree but has no matching metadata"));
         }
-        self.make(Some((open.node, name)), node, cid, ino)
+        self.make(Some((open.node, name)), (node, origin), cid, ino)
     }
 
     /// Creates the entries that exist only in the metadata.
@@ -244,17 +304,49 @@ impl Walk<'_, '_> {
         Ok(())
     }
 
-    /// Decodes the node that `id` refers to.
-    fn node(&mut self, id: &Cid) -> Result<ImportNode, ArchiveError> {
-        if id.codec() == cid::RAW {
-            // A raw block is always a file, so it need not be loaded.
-            let content = self.content(id)?;
-            return Ok(ImportNode { content, ..ImportNode::of(FileKind::File) });
+    /// Decodes the node that `id` refers to. Returns an origin too, unless it is a directory or
+    /// its content has that CID.
+    fn node(&mut self, id: &Cid) -> Result<(ImportNode, Option<Origin>), ArchiveError> {
+        if let Some(known) = self.nodes.get(id) {
+            return Ok(known.clone());
         }
-        if let Some(node) = self.nodes.get(id) {
-            return Ok(node.clone());
+        let (archive, file) = (self.archive, ImportNode::of(FileKind::File));
+        let is_raw = id.codec() == cid::RAW && !self.as_car;
+        // A raw block is always a file, so it need not be loaded.
+        let block = if is_raw { Bytes::new() } else { archive.load(id)? };
+        let found = if self.as_car || !ipld::is_unixfs(id, &block) {
+            let no_files = || ArchiveError::Unusable(format!("block {id} is not UnixFS"));
+            let sink = self.sink.as_mut().ok_or_else(no_files)?;
+            let content = origin::car_file(archive, id, &mut self.opaque_budget, sink)?;
+            let origin = origin::of_file(archive, id, &content.link);
+            self.car_files += 1;
+            (ImportNode { content: Some(content), ..file }, Some(origin))
+        } else {
+            let node = if is_raw {
+                ImportNode { content: self.content(id)?, ..file }
+            } else {
+                self.unixfs_node(id, parse_node(id, &block)?)?
+            };
+            let is_long_inline = archive.original_cid(id).long_inline_block().is_some();
+            let origin = match &node.content {
+                _ if node.kind == FileKind::Directory => None,
+                Some(content) => {
+                    is_long_inline.then(|| origin::of_file(archive, id, &content.link))
+                }
+                None => Some(origin::of_node(archive, id, &block)),
+            };
+            (node, origin)
+        };
+        if !is_raw {
+            if self.nodes.len() >= CACHED_NODES {
+                self.nodes.clear();
+            }
+            self.nodes.insert(*id, found.clone());
         }
-        let parsed = parse_node(id, &self.archive.load(id)?)?;
+        Ok(found)
+    }
+
+    fn unixfs_node(&self, id: &Cid, parsed: Node) -> Result<ImportNode, ArchiveError> {
         let extra = parsed.metadata();
         let mut node = match parsed {
             Node::Raw(_) | Node::File { .. } => {
@@ -263,7 +355,7 @@ impl Walk<'_, '_> {
             Node::Directory { .. } | Node::Shard { .. } => ImportNode::of(FileKind::Directory),
             Node::Symlink { target, .. } => {
                 if target.is_empty() || target.len() > MAX_TARGET || target.contains(&0) {
-                    let reason = format!("symlink {id} has an invalid target");
+                    let reason = format!("symlink {id} has an invalid target; {AS_CAR}");
                     return Err(ArchiveError::Unusable(reason));
                 }
                 ImportNode { target: target.to_vec(), ..ImportNode::of(FileKind::Symlink) }
@@ -271,10 +363,6 @@ impl Walk<'_, '_> {
         };
         node.mode = extra.mode.map(|mode| mode & 0o7777);
         node.mtime = extra.mtime;
-        if self.nodes.len() >= CACHED_NODES {
-            self.nodes.clear();
-        }
-        self.nodes.insert(*id, node.clone());
         Ok(node)
     }
 

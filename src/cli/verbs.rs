@@ -13,7 +13,7 @@ use super::backend::heal::Heal;
 use super::backend::loss::SimulateLoss;
 use super::backend::migrate::Migrate;
 use super::backup::args::BackupVerb;
-use super::car::CarVerb;
+use super::car::inspect::CarVerb;
 use super::http::TokenVerb;
 use super::output::Output;
 use super::pins::PinVerb;
@@ -203,36 +203,9 @@ pub(super) enum Verb {
     /// Bring back a file or directory as it was at an earlier time.
     Restore(super::restore_points::Restore),
     /// Export a file or directory to a CAR archive.
-    #[command(
-        after_help = "Examples:\n  cairn export ~/data/set -o set.car\n  cairn export ~/data/set -o - --car-version 1 | ssh host 'ipfs dag import'\n  cairn export ~/data/set -o set.car --metadata     (includes modes, owners, times, xattrs and hard links)"
-    )]
-    Export {
-        /// Path in a mount (with --volume, relative to the volume root).
-        path: PathBuf,
-        /// Archive to write; `-` for standard output.
-        #[arg(short, long)]
-        output: PathBuf,
-        /// CAR format version: 1, or 2 (includes an index).
-        #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=2))]
-        car_version: u8,
-        /// Include file metadata as Parquet tables under a second root.
-        #[arg(long)]
-        metadata: bool,
-        #[arg(from_global)]
-        volume: Option<PathBuf>,
-    },
-    /// Import a CAR archive atomically to a new path.
-    #[command(
-        after_help = "Examples:\n  cairn import set.car ~/data/set\n  ipfs dag export CID | cairn import - ~/data/set"
-    )]
-    Import {
-        /// Archive to read; `-` for standard input.
-        file: PathBuf,
-        /// Destination in a mount (with --volume, relative to the volume root); must not exist.
-        dest: PathBuf,
-        #[arg(from_global)]
-        volume: Option<PathBuf>,
-    },
+    Export(super::car::export::ExportArguments),
+    /// Import CAR archives atomically to a new path.
+    Import(super::car::import::ImportArguments),
     /// Publish a file or directory on IPFS through Kubo.
     Publish(super::publish::Publish),
     /// Inspect and verify CAR archives.
@@ -406,12 +379,10 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
         Verb::Versions(request) => super::restore_points::versions(request, &output),
         Verb::Diff(request) => super::restore_points::diff(request, &output),
         Verb::Restore(request) => super::restore_points::restore(request, &output),
-        Verb::Export { path, output: file, car_version, metadata, volume } => {
-            super::car::export(&path, &file, car_version, metadata, volume, &output)
-        }
-        Verb::Import { file, dest, volume } => super::car::import(&file, &dest, volume, &output),
+        Verb::Export(arguments) => super::car::export::export(arguments, &output),
+        Verb::Import(arguments) => super::car::import::import(arguments, &output),
         Verb::Publish(request) => super::publish::publish(&request, &output),
-        Verb::Car { verb } => super::car::car(&verb, &output),
+        Verb::Car { verb } => super::car::inspect::car(&verb, &output),
         Verb::Checkpoint { now, base, target } => {
             super::volume::checkpoint::checkpoint(target, now, base, &output)
         }

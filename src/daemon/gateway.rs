@@ -30,7 +30,7 @@ use crate::replication::{BackendState, ReplicationError};
 use crate::runtime::{Step, Worker};
 use crate::types::{Cid, FileKind, Ino, Name};
 use crate::vfs::{Brought, HIDDEN, HandleId, OpenOptions, VfsError};
-use crate::volume::Volume;
+use crate::volume::{Volume, blocks};
 
 /// Maximum number of concurrent gateways per volume.
 const MAX_GATEWAYS: usize = 4;
@@ -65,7 +65,7 @@ fn block_not_found(id: &Cid) -> BackendError {
 }
 
 fn fetch_block(volume: &Volume, id: &Cid) -> Result<Bytes, BackendError> {
-    volume.replicator.fetch(id).map_err(|error| match error {
+    blocks::fetch(volume, id).map_err(|error| match error {
         ReplicationError::NoGoodCopy { .. } => {
             let is_up = |state| matches!(state, BackendState::Up | BackendState::ReadOnly);
             if volume.registry.statuses().iter().all(|status| is_up(status.state)) {

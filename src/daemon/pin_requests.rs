@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::state::DaemonState;
-use crate::admin::backup::transfer::import;
+use crate::admin::backup::car_import::{Unpacking, import};
 use crate::admin::files::info::{describe as describe_path, sync};
 use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::files::upload::resolve_entry;
@@ -35,7 +35,8 @@ use crate::protocol::operations::pin_requests::{
     PinRequests, RequestFilter, RequestState, WantedPin,
 };
 use crate::runtime::{Bridge, Worker, replace_file};
-use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
+use crate::types::input::cid::parse_cid;
+use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::VfsError;
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
@@ -142,8 +143,8 @@ fn name_matches(name: &str, wanted: &str, matching: NameMatch) -> bool {
 }
 
 fn is_same_cid(one: &str, other: &str) -> bool {
-    match (one.parse::<Cid>(), other.parse::<Cid>()) {
-        (Ok(one), Ok(other)) => one.hash() == other.hash(),
+    match (parse_cid(one), parse_cid(other)) {
+        (Ok(one), Ok(other)) => one.narrow().hash() == other.narrow().hash(),
         _ => false,
     }
 }
@@ -172,7 +173,9 @@ impl StoredRequest {
         // Leave space for the suffix that distinguishes duplicate names.
         let end = name.floor_char_boundary(200);
         match &name[..end] {
-            "" | "." | ".." => self.pin.cid.clone(),
+            "" | "." | ".." => {
+                parse_cid(&self.pin.cid).map_or_else(|_| self.id.clone(), |id| id.to_string())
+            }
             name => name.to_owned(),
         }
     }
@@ -300,9 +303,7 @@ impl PinRequestQueue {
         pins: Vec<WantedPin>,
         existing: &HashSet<String>,
     ) -> Result<Vec<StoredRequest>, Failure> {
-        if let Some(pin) = pins.iter().find(|pin| pin.cid.parse::<Cid>().is_err()) {
-            return Err(usage(format!("`{}` is not a valid CID", pin.cid.escape_debug())));
-        }
+        pins.iter().try_for_each(|pin| parse_cid(&pin.cid).map(drop)).map_err(usage)?;
         if pins.iter().filter_map(|pin| pin.name.as_ref()).any(|name| name.len() > MAX_NAME_BYTES) {
             return Err(usage(format!("a pin name must be at most {MAX_NAME_BYTES} bytes")));
         }
@@ -517,7 +518,7 @@ fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<F
         (PinRequestQueue::retriever(&volume)?, volume.dir.clone())
     };
     let archive = tempfile::tempfile_in(dir).map_err(failed)?;
-    let root: Cid = request.pin.cid.parse().map_err(failed)?;
+    let root = parse_cid(&request.pin.cid).map_err(failed)?.narrow();
     let origins = request.pin.origins.clone().unwrap_or_default();
     let mut to = tokio::fs::File::from_std(archive.try_clone().map_err(failed)?);
     let cancelled = async {
@@ -554,15 +555,13 @@ fn fetch_and_import(
     let volume = daemon_state.volume()?;
     let path = free_path(&volume, request)?;
     daemon_state.requests.set(&request.id, |stored| stored.path = Some(path.clone()))?;
-    import(&volume, path.as_bytes(), archive, &mut |_| {})?;
+    import(&volume, path.as_bytes(), (archive, Unpacking::FilesIfPossible), &mut |_| {})?;
     let cid = cid_at(&volume, &path)?;
     if !is_same_cid(&cid, &request.pin.cid) {
         if let Some((entry, kind)) = find_entry(&volume, &path)? {
             daemon_state.name_editor.remove_all(&volume, &entry, kind)?;
         }
-        let text = format!(
-            "the DAG uses a different directory layout; its CID in this volume would be {cid}"
-        );
+        let text = format!("Kubo returned another DAG, whose CID is {cid}");
         return Err(failed(text));
     }
     // Missing replicas are created later and do not fail the request.

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::gateway::{backend_error, upgrade};
 use crate::backends::{BackendError, ErrorKind};
-use crate::content::{Node, inline_block, parse_node, unescape_name};
+use crate::content::{Node, inline_block, ipld, parse_node, unescape_name};
 use crate::metadata::{InodeRecord, MetadataError, Principal, SNAPSHOTS_FOLDER};
 use crate::node::{CidPolicy, Source, Tree};
 use crate::types::{Cid, FileKind, Ino, Name, cid};
@@ -41,7 +41,10 @@ struct Origin {
 
 /// The kind of entry that a search must find.
 enum Wanted {
-    File,
+    /// A file with this content.
+    File(Cid),
+    /// A file that was imported with the CID, but whose content has another.
+    Imported,
     /// A directory, with the name of one of its entries if the node lists any.
     Directory(Option<Name>),
 }
@@ -116,7 +119,8 @@ impl PublicCids {
         if origin.verified_at.load(Ordering::Acquire) == commits {
             return Ok(true);
         }
-        let holds = if_visible(self.tree.cid(&found))? == Some(origin.root);
+        let holds = if_visible(self.tree.cid(&found))?
+            .is_some_and(|id| cid::is_equivalent(&id, &origin.root));
         if holds {
             origin.verified_at.store(commits, Ordering::Release);
         }
@@ -144,18 +148,31 @@ impl PublicCids {
 
     /// Returns the kind of entry that could have this CID, or `None` if no path can.
     async fn classify(self: &Arc<Self>, id: Cid) -> Result<Option<Wanted>, BackendError> {
-        let content =
-            self.blocking(move |_, volume| volume.namespace.content(&id).map_err(metadata_error));
-        if content.await?.is_some_and(|record| record.refs > 0) {
-            return Ok(Some(Wanted::File));
+        let content = self.blocking(move |_, volume| {
+            for form in [Some(id), cid::other_version(&id)].into_iter().flatten() {
+                if volume
+                    .namespace
+                    .content(&form)
+                    .map_err(metadata_error)?
+                    .is_some_and(|one| one.refs > 0)
+                {
+                    return Ok(Some(form));
+                }
+            }
+            Ok(None)
+        });
+        if let Some(content) = content.await? {
+            return Ok(Some(Wanted::File(content)));
         }
-        if id.codec() != cid::DAG_PB {
+        if id.codec() == cid::RAW {
             return Ok(None);
         }
         // Do not reveal to this user why a block is unreadable.
-        let node = self.blocks.whole(&id).await.ok().and_then(|data| parse_node(&id, &data).ok());
-        let Some(Node::Directory { entries, .. } | Node::Shard { entries, .. }) = node else {
-            return Ok(None);
+        let Ok(data) = self.blocks.whole(&id).await else { return Ok(None) };
+        let entries = match parse_node(&id, &data) {
+            Ok(Node::Directory { entries, .. } | Node::Shard { entries, .. }) => entries,
+            Ok(Node::File { size: 1.., .. }) => return Ok(None),
+            _ => return Ok(Some(Wanted::Imported)),
         };
         let name = entries.first().and_then(|entry| Name::new(unescape_name(&entry.name)).ok());
         Ok(Some(Wanted::Directory(name)))
@@ -197,14 +214,21 @@ impl PublicCids {
                     let below = [&path, &b"/"[..], name.as_bytes()].concat();
                     if entry.kind == FileKind::Directory {
                         pending.push((entry.ino, below));
-                    } else if matches!(wanted, Wanted::File)
-                        && let Some(content) = inode(entry.ino)?.and_then(|file| file.content)
-                    {
-                        if content != id {
-                            self.hints.insert(hint_key(&content), below);
-                        } else if let Some(origin) = self.try_path(volume, below, id)? {
-                            return Ok(Some(origin));
+                        continue;
+                    }
+                    let Some(file) = inode(entry.ino)? else { continue };
+                    let is_candidate = match (wanted, file.content) {
+                        (Wanted::File(root), Some(content)) if content != *root => {
+                            self.hints.insert(hint_key(&content), below.clone());
+                            false
                         }
+                        (Wanted::File(_), content) => content.is_some(),
+                        _ => (namespace.origin(entry.ino, &file).map_err(metadata_error)?)
+                            .and_then(|imported| imported.wide_cid())
+                            .is_some_and(|imported| cid::is_equivalent(&imported.narrow(), &id)),
+                    };
+                    if is_candidate && let Some(origin) = self.try_path(volume, below, id)? {
+                        return Ok(Some(origin));
                     }
                 }
             }
@@ -254,12 +278,8 @@ struct Admitted {
 impl Source for Admitted {
     async fn whole(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let data = self.policy.blocks.whole(id).await?;
-        if id.codec() == cid::DAG_PB
-            && let Ok(node) = parse_node(id, &data)
-        {
-            for child in node.children() {
-                self.policy.origins.insert(child, Arc::clone(&self.origin));
-            }
+        for child in ipld::children(id, &data).unwrap_or_default() {
+            self.policy.origins.insert(child.cid, Arc::clone(&self.origin));
         }
         Ok(data)
     }

@@ -143,6 +143,15 @@ impl Builder<'_> {
         if let Some(content) = &content {
             self.making.fill(ino, content, &attributes).map_err(fail)?;
         }
+        if let Some(origin) = &entry.origin {
+            let blocks = entry.data().filter(|_| entry.kind == FileKind::Directory);
+            match catch_damage(blocks.map(|file| content_of(volume, &file)).transpose())? {
+                Ok(blocks) => self.making.set_origin(ino, origin, blocks).map_err(fail)?,
+                Err(reason) => {
+                    self.report.warnings.add(path, format_args!("it gets a new CID: {reason}"));
+                }
+            }
+        }
         self.links.extend(entry.link.map(|link| (link, ino)));
         Ok(ino)
     }

@@ -1,5 +1,6 @@
 //! Backup and restore through CAR archives.
 
+pub(crate) mod car_import;
 pub(crate) mod create;
 pub(crate) mod import;
 pub(crate) mod interruption;

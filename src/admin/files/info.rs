@@ -25,7 +25,7 @@ impl Operation for GetCid {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<PathCid, Error> {
         let (ino, label) = resolve(volume, &self.path)?;
         let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &label))?;
-        Ok(PathCid { cid: link.cid.to_string() })
+        Ok(PathCid { cid: volume.vfs.public_cid(ino, &link).map_err(failed)?.to_string() })
     }
 }
 
@@ -51,13 +51,13 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info, Error> {
             method: copy.method,
         })
         .collect();
-    let pin: Vec<_> = info.content.iter().map(|content| (info.link.cid, content.clone())).collect();
+    let pin: Vec<_> = info.inode.content.zip(info.content.clone()).into_iter().collect();
     let shown = volume.replicator.show_pins(&pin).map_err(failed)?;
     Ok(Info {
         path: label,
         inode: ino.0,
         kind: info.inode.kind.as_str().to_owned(),
-        cid: info.link.cid.to_string(),
+        cid: volume.vfs.public_cid(ino, &info.link).map_err(failed)?.to_string(),
         size: info.inode.size,
         blocks: info.content.as_ref().map_or(u64::from(!directory), |content| content.blocks),
         dag_bytes: info.link.tsize,

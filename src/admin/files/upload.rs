@@ -10,7 +10,8 @@ use std::sync::Arc;
 use super::access::{may_change, may_replace};
 use super::info::{describe, sync};
 use super::names::{EntryPath, NameEditor, found};
-use crate::admin::backup::transfer::{import, resolve_new_entry};
+use crate::admin::backup::car_import::{Unpacking, import};
+use crate::admin::backup::transfer::resolve_new_entry;
 use crate::metadata::RenameMode;
 use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
@@ -194,10 +195,12 @@ impl Upload for ArchiveUpload {
     fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
         self.file.rewind().map_err(failed)?;
         let Self { volume, path, file } = *self;
-        import(&volume, &path, file, &mut |_| {}).map_err(|failure| match failure.code {
-            // The damage is in the client's archive, not in the volume.
-            ErrorCode::Damaged => Failure { code: ErrorCode::Usage, ..failure },
-            _ => failure,
+        import(&volume, &path, (file, Unpacking::Files), &mut |_| {}).map_err(|failure| {
+            match failure.code {
+                // The damage is in the client's archive, not in the volume.
+                ErrorCode::Damaged => Failure { code: ErrorCode::Usage, ..failure },
+                _ => failure,
+            }
         })?;
         written_response(&volume, &path, true)
     }

@@ -5,7 +5,8 @@ use crate::admin::files::tree_walk::TreeWalk;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::operations::pins::{ListPins, PinListing, What};
 use crate::replication::{PinFilter, PinQuery};
-use crate::types::{BackendId, Cid, FileKind, printable};
+use crate::types::input::cid::{is_cid_reference, parse_cid};
+use crate::types::{BackendId, FileKind, printable};
 use crate::volume::Volume;
 use crate::volume::lookup::{known_backend, resolve};
 
@@ -24,7 +25,8 @@ const BASE_32: &[u8] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 /// Returns the start and end of the range of binary CIDs whose text form begins with `text`.
 fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>), Error> {
-    if let Ok(cid) = Cid::try_from(text) {
+    if is_cid_reference(text) {
+        let cid = parse_cid(text).map_err(usage)?.narrow();
         let bytes = stored_cid_version(volume, cid)?.to_bytes();
         let end = [bytes.as_slice(), &[0]].concat();
         return Ok((bytes, end));

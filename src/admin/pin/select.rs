@@ -8,6 +8,7 @@ use crate::admin::files::tree_walk::TreeWalk;
 use crate::metadata::ContentRecord;
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::pins::What;
+use crate::types::input::cid::parse_cid;
 use crate::types::{Cid, FileKind, Ino, cid};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
@@ -26,7 +27,7 @@ pub(crate) fn content_of(volume: &Volume, ino: Ino) -> Result<Option<(Cid, Conte
 
 /// Looks up a pin by CID. Fails unless a file references it.
 pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord), Error> {
-    let root = Cid::try_from(text).map_err(|_| usage(format!("`{text}` is not a valid CID")))?;
+    let root = parse_cid(text).map_err(usage)?.narrow();
     let root = stored_cid_version(volume, root)?;
     let not_found = |text: String| Error::new(ErrorCode::NotFound, text);
     match volume.namespace.content(&root).map_err(failed)? {
@@ -40,21 +41,16 @@ pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecor
     }
 }
 
-/// Returns the CID version under which `root` is stored, since `CIDv0` and `CIDv1` can name the
-/// same DAG.
-pub(super) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid, Error> {
-    if volume.namespace.content(&root).map_err(failed)?.is_some() {
-        return Ok(root);
+/// Returns the CID under which the pin of `root` is stored: that of either version, or the block
+/// file of an imported directory.
+pub(crate) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid, Error> {
+    let alias = Some(cid::raw_alias(&root)).filter(|_| root.codec() == cid::DAG_PB);
+    for form in [Some(root), cid::other_version(&root), alias].into_iter().flatten() {
+        if volume.namespace.content(&form).map_err(failed)?.is_some() {
+            return Ok(form);
+        }
     }
-    let other = match root.version() {
-        ::cid::Version::V0 => root.into_v1().ok(),
-        ::cid::Version::V1 if root.codec() == cid::DAG_PB => Cid::new_v0(*root.hash()).ok(),
-        ::cid::Version::V1 => None,
-    };
-    match other {
-        Some(other) if volume.namespace.content(&other).map_err(failed)?.is_some() => Ok(other),
-        _ => Ok(root),
-    }
+    Ok(root)
 }
 
 /// Calls `each` once for every selected pin, with the path of one of its files. Returns the number
@@ -118,7 +114,7 @@ pub(crate) fn each_content(
         }
         let mut walk = TreeWalk::below(ino, path.clone());
         while let Some((path, dentry)) = walk.next(&volume.namespace).map_err(failed)? {
-            if dentry.kind != FileKind::File {
+            if !matches!(dentry.kind, FileKind::File | FileKind::Directory) {
                 continue;
             }
             if let Some((root, record)) = content_of(volume, dentry.ino)? {

@@ -122,7 +122,7 @@ fn status(volume: &Volume, of: &[What], progress: Progress<'_>) -> Result<Vec<Se
                     pins.push(SelectedPin::directory(display_path(path), totals));
                     continue;
                 }
-                (Some(path), info.content.map(|record| (info.link.cid, record)))
+                (Some(path), info.inode.content.zip(info.content))
             }
         };
         let Some(content) = content else {

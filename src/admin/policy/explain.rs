@@ -45,7 +45,7 @@ impl Operation for ExplainPolicy {
         }
         let plan = volume
             .replicator
-            .explain(info.content.as_ref().map(|record| (&info.link.cid, record)), &resolved.policy)
+            .explain(info.inode.content.as_ref().zip(info.content.as_ref()), &resolved.policy)
             .map_err(failed)?;
         let content = info.content.as_ref().map(|record| {
             let numbers = if record.policies.is_empty() { &[0][..] } else { &record.policies };

@@ -3,9 +3,9 @@
 use super::deleted::{DeletedFile, DeletedFiles, find_deleted};
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::ContentRecord;
+use crate::metadata::{ContentRecord, DIRECTORY_PROFILE};
 use crate::protocol::operations::gc::{ListTrash, TrashEntry, TrashPage};
-use crate::types::{Cid, printable};
+use crate::types::{Cid, input};
 use crate::volume::Volume;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListTrash>()];
@@ -38,7 +38,10 @@ impl Batch {
             scanned += page.len();
             for (cid, record) in page {
                 after = Some(cid);
-                if record.refs == 0 && record.good_copies().next().is_some() {
+                if record.refs == 0
+                    && record.profile != DIRECTORY_PROFILE
+                    && record.good_copies().next().is_some()
+                {
                     contents.push((cid, record));
                 }
                 if contents.len() >= limit {
@@ -77,6 +80,5 @@ impl Operation for ListTrash {
 }
 
 pub(super) fn parse_cid(text: &str) -> Result<Cid, Error> {
-    text.parse()
-        .map_err(|error| usage(format!("`{}` is not a valid CID: {error}", printable(text))))
+    Ok(input::cid::parse_cid(text).map_err(usage)?.narrow())
 }

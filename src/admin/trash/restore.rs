@@ -6,6 +6,7 @@ use super::list::{Batch, parse_cid};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::admin::pin::select::stored_cid_version;
 use crate::content::Link;
 use crate::metadata::{ContentRecord, InodeRecord, MetadataError, NewNode, SetAttributes};
 use crate::protocol::failure::ErrorCode;
@@ -84,7 +85,7 @@ fn create_file(
 
 impl Operation for RestoreTrash {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<RestoredFile, Error> {
-        let root = parse_cid(&self.cid)?;
+        let root = stored_cid_version(volume, parse_cid(&self.cid)?)?;
         let record = restorable(volume, &root)?;
         let (mut parents, path) = split_path(&self.path)?;
         let name = parents

@@ -224,10 +224,8 @@ impl<'t> Browser<'t> {
         )?;
         let (mut walk, mut files) = (Walk::new(b"", top.clone()), 0);
         while let Some(visit) = walk.step(self)? {
-            let Visit::Entry(_, entry @ Entry { kind: FileKind::File, size: 1.., .. }) = visit
-            else {
-                continue;
-            };
+            let Visit::Entry(_, entry) = visit else { continue };
+            let Some(entry) = entry.data() else { continue };
             files += 1;
             progress("files listed", files, None)?;
             let mut want =

@@ -125,6 +125,11 @@ impl<'r, 't> Marker<'r, 't> {
         if entry.kind == FileKind::File && entry.size > 0 {
             return self.mark_file(entry);
         }
+        if let Some(file) = entry.data()
+            && let Some(reason) = self.mark_file(&file)?
+        {
+            self.lost_nodes.add(path, reason);
+        }
         // Cairn restores these from the listing, so only IPFS tools need their nodes.
         let marked = match entry.kind {
             FileKind::Directory => entry.node_cid().and_then(|root| self.mark_directory(&root)),

@@ -241,6 +241,11 @@ fn describe(
             String::new()
         },
         backends: Vec::new(),
+        origin: view.origin(ino, inode)?,
+        block_file: match inode.content.filter(|_| is_directory) {
+            Some(root) => Some((cid::text(&root), view.content(&root)?.size)),
+            None => None,
+        },
     })
 }
 
@@ -261,6 +266,9 @@ fn store_tree(
         progress("files listed", files, None)?;
         let Some((name, ino)) = frame.next(&view)? else {
             directories += 1;
+            if let Some(file) = frame.entry.data() {
+                PendingFile::write(pending, &frame.path, &file.node_cid()?, file.size)?;
+            }
             let (entry, links) = frame.finish(&source.profile, blocks)?;
             let Some(parent) = parents.pop() else { break (entry, links) };
             frame = parent;
@@ -475,7 +483,11 @@ pub(crate) fn create(
     let read = || {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while bytes < BATCH_BYTES {
-            progress("bytes backed up", leaves.done_bytes, Some(manifest.bytes))?;
+            progress(
+                "bytes backed up",
+                leaves.done_bytes.min(manifest.bytes),
+                Some(manifest.bytes),
+            )?;
             let before = batch.len();
             if !leaves.step(&mut batch)? {
                 break;

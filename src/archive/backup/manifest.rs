@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::error::BackupError;
+use crate::metadata::Origin;
 use crate::types::{Cid, FileKind, Timestamp, cid, printable};
 
 /// The newest format of targets and manifests.
@@ -75,6 +76,12 @@ pub(crate) struct Entry {
     /// The backends that held a good copy. Recorded only in a backup of one backend.
     #[serde(default, skip_serializing_if = "is_default")]
     pub backends: Vec<String>,
+    /// The CID that the inode was imported with.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub origin: Option<Origin>,
+    /// The CID and size of the block file of an imported directory.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub block_file: Option<(String, u64)>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -82,6 +89,14 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Entry {
+    /// Returns the entry as a file with data: itself, or a directory's block file.
+    pub fn data(&self) -> Option<Self> {
+        match &self.block_file {
+            Some((cid, size)) => Some(Self { cid: Some(cid.clone()), size: *size, ..self.clone() }),
+            None => (self.kind == FileKind::File && self.size > 0).then(|| self.clone()),
+        }
+    }
+
     pub fn node_cid(&self) -> Result<Cid, BackupError> {
         required_cid(self.cid.as_deref())
     }

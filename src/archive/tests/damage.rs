@@ -38,7 +38,8 @@ fn bad_length_is_rejected_before_allocation() {
     refused(&[&head[..], &varint(2 * 1024 * 1024 + 161)].concat(), "a section of");
     let error = refused(&[&head[..], &varint(2 * 1024 * 1024)].concat(), "truncated");
     assert!(error.is_damage());
-    refused(&[&car[..], &[0]].concat(), "an empty section");
+    refused(&[&car[..], &[0, 0, 1]].concat(), "an empty section");
+    assert!(read(&[&car[..], &[0; 100]].concat()).is_ok(), "zeros at the end are padding");
     refused(&[&head[..], &[0xaf, 0x00]].concat(), "over-long");
     refused(&[&head[..], &[0xff; 10]].concat(), "over 63 bits");
     let large = vec![0; 2 * 1024 * 1024 + 1];
@@ -133,13 +134,17 @@ fn all_damaged_blocks_are_named_with_their_offsets() {
 }
 
 #[test]
-fn unverifiable_blocks_count_as_damaged() {
+fn unverifiable_blocks_are_refused() {
     let blake = Cid::new_v1(cid::RAW, multihash::Multihash::wrap(0x1e, &[7; 32]).unwrap());
-    refused(&car_v1(&[blake], &[(blake, b"x")]), "unknown hash function (0x1e)");
+    assert!(refused(&car_v1(&[blake], &[(blake, b"x")]), "does not match its hash").is_damage());
+    let md5 = Cid::new_v1(cid::RAW, multihash::Multihash::wrap(0xd5, &[7; 16]).unwrap());
+    assert!(!refused(&car_v1(&[md5], &[(md5, b"x")]), "hash function (0xd5)").is_damage());
     let pb = cid::of_dag_pb(b"not protobuf");
     refused(&car_v1(&[pb], &[(pb, b"not protobuf")]), "is not valid UnixFS");
     let cbor = cid::v1(cid::DAG_CBOR, &cid::sha256(b"\xa0"));
-    refused(&car_v1(&[cbor], &[(cbor, b"\xa0")]), "codec 0x71");
+    assert!(read(&car_v1(&[cbor], &[(cbor, b"\xa0")])).is_ok());
+    let torn = cid::v1(cid::DAG_CBOR, &cid::sha256(b"\xa1"));
+    refused(&car_v1(&[torn], &[(torn, b"\xa1")]), "dag-cbor");
     let (id, _) = one();
     let mut wrong = header(&[id], 1);
     wrong.extend(with_length(&[9; 40]));
@@ -243,7 +248,7 @@ fn invalid_index_is_detected() {
     wrong(&index(&[(id, u64::MAX)]), "where no block with its hash starts");
     wrong(&index(&[(other, at)]), "where no block with its hash starts");
     wrong(&index(&[]), "is not indexed");
-    wrong(&[&index(&[(id, at)])[..], &[0]].concat(), "trailing bytes");
+    wrong(&[&index(&[(id, at)])[..], &[0, 1]].concat(), "trailing bytes");
     wrong(&index(&[(id, at)])[..50], "truncated");
     wrong(&[0x82, 0x08], "unknown index codec");
     wrong(&[0x81, 0x88, 0x00], "over-long");

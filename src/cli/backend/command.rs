@@ -12,7 +12,7 @@ use super::table::{detail_lines, print_table};
 use super::text;
 use crate::backends::BackendSpec;
 use crate::cli::args::target::MountOrVolume;
-use crate::cli::car::{describe_backend_export, export_to};
+use crate::cli::car::export::{describe_backend_export, export_to};
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::{Failure, failed, usage};

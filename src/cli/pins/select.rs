@@ -9,7 +9,7 @@ use crate::cli::output::Output;
 use crate::protocol::failure::{Failure, usage};
 use crate::protocol::operations::pins::What;
 use crate::protocol::request::Request;
-use crate::types::Cid;
+use crate::types::input::cid::is_cid_reference;
 use crate::volume::identity::Identity;
 
 /// Total length of paths and CIDs, in bytes, at which a request is split.
@@ -71,7 +71,7 @@ pub(super) fn parse_selector(
     if let Some(inner) = path.strip_prefix("./").ok().filter(|_| volume.is_some()) {
         return Ok((None, What::Path(inner.as_os_str().as_bytes().to_vec())));
     }
-    let is_cid = |text: &&str| Cid::try_from(*text).is_ok() || allow_prefix && !text.contains('/');
+    let is_cid = |text: &&str| is_cid_reference(text) || allow_prefix && !text.contains('/');
     if let Some(cid) = text.to_str().filter(is_cid).filter(|_| path.symlink_metadata().is_err()) {
         return Ok((None, What::Cid(cid.to_owned())));
     }

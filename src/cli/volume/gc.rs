@@ -14,8 +14,9 @@ use crate::protocol::operations::gc::{
     CollectGarbage, GcPass, ListTrash, RestoreTrash, RestoreTrashPath, TrashPage,
 };
 use crate::replication::Collected;
+use crate::types::input::cid::is_cid_reference;
 use crate::types::input::time::local_time;
-use crate::types::{ByteSize, Cid, Timestamp, counted, printable};
+use crate::types::{ByteSize, Timestamp, counted, printable};
 use crate::volume::file_names::printable_once;
 
 #[derive(Debug, Args)]
@@ -177,7 +178,7 @@ fn trash_table(page: &TrashPage) -> Table {
 /// slash is taken for one, so that a mistyped CID is reported as such.
 fn as_cid(source: &Path, has_destination: bool) -> Option<&str> {
     let text = source.to_str()?.trim();
-    (text.parse::<Cid>().is_ok() || has_destination && !text.contains(['.', '/'])).then_some(text)
+    (is_cid_reference(text) || has_destination && !text.contains(['.', '/'])).then_some(text)
 }
 
 fn restore_path(

@@ -48,7 +48,39 @@ impl Request for Export {
     }
 }
 
-/// Imports a CAR archive.
+/// Exports a file or directory as Filecoin pieces with a manifest.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ExportPieces {
+    pub path: Vec<u8>,
+    /// The client's file descriptor of an empty directory.
+    pub fd: i32,
+    /// The largest padded size of a piece.
+    pub piece_size: u64,
+}
+
+impl Request for ExportPieces {
+    const NAME: &'static str = "export_pieces";
+    type Response = ExportedPieces;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// The response to [`ExportPieces`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ExportedPieces {
+    pub path: String,
+    pub cid: String,
+    pub pieces: u64,
+    /// Bytes of all CARs.
+    pub bytes: u64,
+    /// The sum of their padded sizes.
+    pub padded_bytes: u64,
+}
+
+/// Imports one or more CAR archives as one tree.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Import {
@@ -56,6 +88,15 @@ pub(crate) struct Import {
     pub path: Vec<u8>,
     /// The client's file descriptor to read from.
     pub fd: i32,
+    /// The descriptors of further archives with blocks of the same DAGs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_fds: Vec<i32>,
+    /// The CIDs to import, in place of the roots that the archives name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub roots: Vec<String>,
+    /// Stores each root as one file, a CAR of its DAG.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub as_car: bool,
 }
 
 impl Request for Import {
@@ -107,4 +148,7 @@ pub(crate) struct ImportedTree {
     pub nodes: u64,
     /// Number of blocks in the archive.
     pub blocks: u64,
+    /// Number of DAGs without files, each of which became a CAR file.
+    #[serde(default)]
+    pub car_files: u64,
 }

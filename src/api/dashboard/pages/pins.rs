@@ -21,8 +21,9 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::protocol::operations::pins::{ListPins, ListedPin, Pin, What};
 use crate::protocol::operations::status::report::ListBackends;
 use crate::protocol::operations::status::volume::Location;
+use crate::types::input::cid::is_cid_reference;
 use crate::types::input::duration::parse_duration;
-use crate::types::{ByteSize, Cid, Timestamp, path_in_url};
+use crate::types::{ByteSize, Timestamp, path_in_url};
 
 /// Number of pins per page.
 const PAGE_SIZE: u16 = 100;
@@ -116,8 +117,7 @@ fn parse_filters(fields: &mut Fields, backends: &[Location]) -> ListPins {
 /// Returns whether `text` is a CID, or begins like the CID of a file.
 fn is_cid_prefix(text: &str) -> bool {
     let is_base32 = text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'2'..=b'7'));
-    Cid::try_from(text).is_ok()
-        || is_base32 && (text.starts_with("bafk") || text.starts_with("bafy"))
+    is_cid_reference(text) || is_base32 && (text.starts_with("bafk") || text.starts_with("bafy"))
 }
 
 /// Names a pin by a current file in preference to that file's versions in snapshots.

@@ -1,0 +1,120 @@
+//! Collects what an import needs to keep its CIDs: origins and block files (decision 0041).
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+use data_encoding::BASE64;
+
+use super::block_index::Key;
+use super::error::ArchiveError;
+use super::import::Archive;
+use super::node::ImportContent;
+use crate::content::block_file::BlockFile;
+use crate::content::{Link, Node, Sink, inline_block, ipld, parse_node};
+use crate::metadata::{EntriesDigest, Origin};
+use crate::types::{Cid, Name};
+
+fn content((link, blocks): (Link, u64)) -> ImportContent {
+    ImportContent { link, blocks, profile: "foreign".to_owned() }
+}
+
+/// Returns the origin of a symbolic link or an empty file.
+pub(super) fn of_node(archive: &Archive, id: &Cid, block: &Bytes) -> Origin {
+    let (cid, tsize) = (archive.original_cid(id).to_string(), block.len() as u64);
+    Origin { cid, tsize, state: String::new(), block: Some(BASE64.encode(block)) }
+}
+
+/// Returns the origin of a file whose content does not have the CID `id` itself.
+pub(super) fn of_file(archive: &Archive, id: &Cid, content: &Link) -> Origin {
+    let (cid, state) = (archive.original_cid(id).to_string(), Origin::state_of(Some(&content.cid)));
+    Origin { cid, tsize: content.tsize, state, block: None }
+}
+
+/// Stores the DAG under `root` as a file that is a CAR of it. Each block counts against `budget`.
+pub(super) fn car_file(
+    archive: &Archive,
+    root: &Cid,
+    budget: &mut u64,
+    sink: &mut Sink<'_>,
+) -> Result<ImportContent, ArchiveError> {
+    if let Some(codec) = archive.dag_stats().unknown_codec.filter(|_| !archive.extra.is_empty()) {
+        return Err(ArchiveError::Unusable(format!(
+            "the links of codec 0x{codec:x} cannot be followed, so an import could lose blocks; \
+             copy the archive into the mount as a file instead"
+        )));
+    }
+    let mut file = BlockFile::car(archive.original_cid(root), sink)?;
+    let (mut stack, mut seen) = (vec![Key::of(root)], HashSet::new());
+    while let Some(key) = stack.pop() {
+        let id = key.cid();
+        if !seen.insert(key) {
+            continue;
+        }
+        *budget = budget.checked_sub(1).ok_or_else(|| {
+            let reason = "its DAGs repeat too many blocks (expansion limit); use --as-car";
+            ArchiveError::Unusable(reason.into())
+        })?;
+        let data = archive.load(&id)?;
+        stack.extend(ipld::children(&id, &data)?.iter().rev().map(|child| Key::of(&child.cid)));
+        if inline_block(&id).is_none() {
+            file.push(&id, data, sink)?;
+        }
+    }
+    Ok(content(file.finish(sink)?.ok_or(ArchiveError::Missing(*root))?))
+}
+
+/// A directory whose entries are being created.
+#[derive(Default)]
+pub(super) struct DirectoryOrigin {
+    digest: EntriesDigest,
+    /// The nodes of its symbolic links and empty files, which are no inode's content.
+    nodes: Vec<Key>,
+}
+
+impl DirectoryOrigin {
+    pub fn add_entry(&mut self, name: &Name, target: &Cid) {
+        self.digest.add(name.as_bytes(), target);
+    }
+
+    pub fn add_node(&mut self, id: &Cid) {
+        let key = Key::of(id);
+        if self.nodes.last() != Some(&key) {
+            self.nodes.push(key);
+        }
+    }
+
+    /// Returns the origin of the directory `root`, and the block file of its own nodes.
+    pub fn finish(
+        self,
+        archive: &Archive,
+        root: &Cid,
+        sink: &mut Sink<'_>,
+    ) -> Result<(Origin, Option<ImportContent>), ArchiveError> {
+        let (mut file, mut seen, mut tsize) = (BlockFile::concatenation(), HashSet::new(), 0);
+        let mut stack = self.nodes;
+        stack.push(Key::of(root));
+        while let Some(key) = stack.pop() {
+            let id = key.cid();
+            if !seen.insert(key) {
+                continue;
+            }
+            let data = archive.load(&id)?;
+            let (entries, below) = match parse_node(&id, &data)? {
+                Node::Directory { entries, .. } => (entries, Vec::new()),
+                Node::Shard { entries, shards, .. } => (entries, shards),
+                Node::File { links, .. } => (Vec::new(), links),
+                Node::Raw(_) | Node::Symlink { .. } => (Vec::new(), Vec::new()),
+            };
+            stack.extend(below.iter().map(|link| Key::of(&link.cid)));
+            if id == *root {
+                let links = entries.iter().map(|entry| &entry.link).chain(&below);
+                tsize = links.fold(data.len() as u64, |sum, link| sum.saturating_add(link.tsize));
+            }
+            if inline_block(&id).is_none() {
+                file.push(&id, data, sink)?;
+            }
+        }
+        let (cid, state) = (archive.original_cid(root).to_string(), self.digest.state());
+        Ok((Origin { cid, tsize, state, block: None }, file.finish(sink)?.map(content)))
+    }
+}

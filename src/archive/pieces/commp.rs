@@ -1,0 +1,135 @@
+//! Computes a Filecoin piece commitment (`CommP`) and its CIDs (FRC-0069).
+//!
+//! Each 127 bytes become four 254-bit leaves (Fr32 padding). The commitment is the root of their
+//! binary SHA-256 tree, in which each node has its two highest bits cleared.
+
+use std::io::{self, Write};
+
+use multihash::Multihash;
+
+use crate::types::{Cid, cid};
+
+const UNSEALED_COMMITMENT: u64 = 0xf101;
+const SHA2_256_TRUNC254_PADDED: u64 = 0x1012;
+const FR32_SHA2_256_TRUNC254_PADDED_BINARY_TREE: u64 = 0x1011;
+const QUAD_BYTES: usize = 127;
+
+type TreeNode = [u8; 32];
+
+/// Returns the bytes of data that fit into a piece of a padded size.
+pub(super) fn capacity(piece_size: u64) -> u64 {
+    piece_size / 128 * QUAD_BYTES as u64
+}
+
+fn parent(left: &TreeNode, right: &TreeNode) -> TreeNode {
+    let mut node = cid::sha256([*left, *right].as_flattened());
+    node[31] &= 0x3f;
+    node
+}
+
+pub(super) struct Commitment {
+    pub v1: Cid,
+    pub v2: Cid,
+    pub data_size: u64,
+    /// The padded size: a power of two.
+    pub piece_size: u64,
+}
+
+/// Hashes the bytes that are written to it.
+#[derive(Default)]
+pub(super) struct CommP {
+    partial: Vec<u8>,
+    len: u64,
+    /// The roots of the complete subtrees with their heights, tallest first.
+    peaks: Vec<(u8, TreeNode)>,
+}
+
+impl CommP {
+    fn push(&mut self, mut height: u8, mut node: TreeNode) {
+        while let Some((_, left)) = self.peaks.pop_if(|peak| peak.0 == height) {
+            (height, node) = (height + 1, parent(&left, &node));
+        }
+        self.peaks.push((height, node));
+    }
+
+    /// Hashes `partial`, filled up with zeros.
+    fn push_quad(&mut self) {
+        let mut bytes = [0; QUAD_BYTES + 1];
+        bytes[..self.partial.len()].copy_from_slice(&self.partial);
+        self.partial.clear();
+        for first_bit in [0, 254, 508, 762] {
+            let (start, shift) = (first_bit / 8, first_bit % 8);
+            let mut leaf: TreeNode = std::array::from_fn(|n| {
+                (u16::from_le_bytes([bytes[start + n], bytes[start + n + 1]]) >> shift) as u8
+            });
+            leaf[31] &= 0x3f;
+            self.push(0, leaf);
+        }
+    }
+
+    pub fn finish(mut self) -> io::Result<Commitment> {
+        if !self.partial.is_empty() || self.len == 0 {
+            self.push_quad();
+        }
+        let mut zeros = (0, [0; 32]);
+        while let [.., _, (height, _)] = self.peaks[..] {
+            while zeros.0 < height {
+                zeros = (zeros.0 + 1, parent(&zeros.1, &zeros.1));
+            }
+            self.push(height, zeros.1);
+        }
+        let (height, root) = self.peaks.pop().unwrap_or_default();
+        let piece_size = 32 << height;
+        let mut buffer = unsigned_varint::encode::u64_buffer();
+        let padding = unsigned_varint::encode::u64(capacity(piece_size) - self.len, &mut buffer);
+        let hash = |code, digest: &[u8]| Multihash::wrap(code, digest).map_err(io::Error::other);
+        let v2 =
+            hash(FR32_SHA2_256_TRUNC254_PADDED_BINARY_TREE, &[padding, &[height], &root].concat())?;
+        Ok(Commitment {
+            v1: Cid::new_v1(UNSEALED_COMMITMENT, hash(SHA2_256_TRUNC254_PADDED, &root)?),
+            v2: Cid::new_v1(cid::RAW, v2),
+            data_size: self.len,
+            piece_size,
+        })
+    }
+}
+
+impl Write for CommP {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let len = data.len().min(QUAD_BYTES - self.partial.len());
+        self.partial.extend_from_slice(&data[..len]);
+        self.len += len as u64;
+        if self.partial.len() == QUAD_BYTES {
+            self.push_quad();
+        }
+        Ok(len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn piece_cids_match_the_vectors() {
+        let vectors = include_str!("../../../tests/fixtures/commp.json");
+        let vectors: Vec<Value> = serde_json::from_str(vectors).unwrap();
+        assert_eq!(vectors.len(), 10);
+        for vector in vectors {
+            let data: Vec<u8> =
+                (0..vector["size"].as_u64().unwrap()).map(|n| (n % 251) as u8).collect();
+            let mut hasher = CommP::default();
+            hasher.write_all(&data).unwrap();
+            let found = hasher.finish().unwrap();
+            assert_eq!(vector["piece_cid_v1"], found.v1.to_string());
+            assert_eq!(vector["piece_cid_v2"], found.v2.to_string());
+            assert_eq!(vector["padded_piece_size"], found.piece_size);
+        }
+    }
+}

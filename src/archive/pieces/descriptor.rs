@@ -1,0 +1,78 @@
+//! The root of one piece among several: a directory of its subtrees, with a file that names the
+//! root of the whole tree.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::archive::error::ArchiveError;
+use crate::content::{DirectoryEntry, Link, Node, Profile, build_directory, parse_node};
+use crate::types::{Block, Cid, WideCid, cid};
+
+const FORMAT: u32 = 1;
+const DESCRIPTOR_NAME: &str = "cairn-piece.json";
+const SUBTREES_NAME: &str = "subtrees";
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    format: u32,
+    root: String,
+    piece: usize,
+    pieces: usize,
+}
+
+pub(in crate::archive) struct Descriptor {
+    /// The root of the tree that was split.
+    pub root: WideCid,
+}
+
+impl Descriptor {
+    /// Returns the root and the blocks for piece number `piece` of `pieces`, counted from 1.
+    pub fn build(
+        &self,
+        (piece, pieces): (usize, usize),
+        subtrees: impl Iterator<Item = Link>,
+    ) -> Result<(Cid, Vec<Block>), ArchiveError> {
+        let stored = Stored { format: FORMAT, root: self.root.to_string(), piece, pieces };
+        let file = Block::raw(serde_json::to_vec(&stored).map_err(std::io::Error::other)?.into());
+        let len = file.data.len() as u64;
+        let link = Link { cid: file.cid, size: len, tsize: len };
+        let mut blocks = vec![file];
+        let mut directory = |entries| {
+            build_directory(&Profile::UNIXFS_V1_2025, entries, &mut |cid, data| {
+                blocks.push(Block { cid, data });
+                Ok(())
+            })
+        };
+        let mut entries: Vec<_> =
+            subtrees.map(|link| DirectoryEntry { name: cid::text(&link.cid), link }).collect();
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        entries.dedup_by(|a, b| a.name == b.name);
+        let subtrees = DirectoryEntry { name: SUBTREES_NAME.into(), link: directory(entries)? };
+        let root =
+            directory(vec![DirectoryEntry { name: DESCRIPTOR_NAME.into(), link }, subtrees])?;
+        blocks.reverse();
+        Ok((root.cid, blocks))
+    }
+
+    /// Returns the descriptor under `root`, if that is the root of a piece.
+    pub fn find(
+        root: &Cid,
+        load: &dyn Fn(&Cid) -> std::io::Result<Option<Bytes>>,
+    ) -> Result<Option<Self>, ArchiveError> {
+        let node = if root.codec() == cid::DAG_PB { load(root)? } else { None };
+        let Some(Ok(Node::Directory { entries, .. })) = node.map(|data| parse_node(root, &data))
+        else {
+            return Ok(None);
+        };
+        let file = match entries.as_slice() {
+            [file, other] if file.name == DESCRIPTOR_NAME && other.name == SUBTREES_NAME => {
+                load(&file.link.cid)?
+            }
+            _ => None,
+        };
+        let stored = file.and_then(|data| serde_json::from_slice::<Stored>(&data).ok());
+        let root =
+            stored.filter(|one| one.format == FORMAT).and_then(|one| WideCid::parse(&one.root));
+        Ok(root.map(|root| Self { root }))
+    }
+}

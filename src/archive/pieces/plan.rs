@@ -1,0 +1,126 @@
+//! Assigns the blocks of a DAG to pieces, children first, at about 200 bytes of memory per block.
+
+use std::collections::HashMap;
+
+use crate::archive::block_index::Key;
+use crate::archive::error::ArchiveError;
+use crate::content::Load;
+use crate::content::car::section_len;
+use crate::content::ipld::{Child, children};
+use crate::types::{ByteSize, Cid, WideCid, cid};
+
+/// Reserved in each piece for the header and the fixed part of its root.
+const FIXED_BYTES: u64 = 2048;
+
+/// Returns the bytes reserved for a subtree in its piece's root: its link, its name, and a
+/// generous share of HAMT shards.
+fn entry_bytes(id: &Cid) -> u64 {
+    200 + 3 * id.encoded_len() as u64
+}
+
+pub(super) struct PlannedBlock {
+    pub key: Key,
+    pub len: u32,
+    /// The size of the block and its descendants in this piece.
+    pub tsize: u64,
+    /// All of its descendants are in this piece.
+    pub is_complete: bool,
+    /// No complete block of this piece links to it.
+    pub is_top: bool,
+}
+
+struct Frame {
+    cid: Cid,
+    /// `None` for an inline block, which needs no section.
+    len: Option<u32>,
+    pending: std::vec::IntoIter<Child>,
+    /// The nearest descendants that are not inline.
+    below: Vec<Key>,
+}
+
+struct Planner {
+    capacity: u64,
+    pieces: Vec<Vec<PlannedBlock>>,
+    current: Vec<PlannedBlock>,
+    used: u64,
+    /// The piece and position of each block.
+    placed: HashMap<Key, (usize, usize)>,
+}
+
+impl Planner {
+    fn place(&mut self, id: &Cid, len: u32, below: &[Key]) -> Result<(), ArchiveError> {
+        // A `CIDv0` grows by two bytes as a raw alias, and its length prefix by at most one.
+        let bytes = section_len(id, len.into()) + 3 + entry_bytes(id);
+        if FIXED_BYTES + bytes > self.capacity {
+            return Err(ArchiveError::Unusable(format!(
+                "block {id} of {} does not fit into a piece; raise --piece-size",
+                ByteSize(len.into())
+            )));
+        }
+        if self.used + bytes > self.capacity {
+            self.pieces.push(std::mem::take(&mut self.current));
+            self.used = FIXED_BYTES;
+        }
+        let piece = self.pieces.len();
+        let complete_here = |key: &Key| {
+            let (_, at) = self.placed.get(key).filter(|(number, _)| *number == piece)?;
+            self.current[*at].is_complete.then_some(*at)
+        };
+        let positions: Option<Vec<usize>> = below.iter().map(complete_here).collect();
+        let mut tsize = u64::from(len);
+        for at in positions.iter().flatten() {
+            let child = &mut self.current[*at];
+            tsize = tsize.saturating_add(child.tsize);
+            if std::mem::take(&mut child.is_top) {
+                self.used -= entry_bytes(&child.key.cid());
+            }
+        }
+        self.used += bytes;
+        let (key, is_complete) = (Key::of(id), positions.is_some());
+        self.placed.insert(key.clone(), (piece, self.current.len()));
+        self.current.push(PlannedBlock { key, len, tsize, is_complete, is_top: true });
+        Ok(())
+    }
+}
+
+/// Returns the blocks of each piece. No piece is longer than `capacity` bytes.
+pub(super) fn plan(
+    root: WideCid,
+    capacity: u64,
+    load: &mut Load<'_>,
+) -> Result<Vec<Vec<PlannedBlock>>, ArchiveError> {
+    let (pieces, current, placed) = Default::default();
+    let mut planner = Planner { capacity, pieces, current, used: FIXED_BYTES, placed };
+    let pending = vec![Child::from(root)].into_iter();
+    let mut stack = vec![Frame { cid: root.narrow(), len: None, pending, below: Vec::new() }];
+    while let Some(frame) = stack.last_mut() {
+        let Some(Child { cid: id, inline, size }) = frame.pending.next() else {
+            let Some(done) = stack.pop() else { break };
+            match (done.len, stack.last_mut()) {
+                (Some(len), _) => planner.place(&done.cid, len, &done.below)?,
+                (None, Some(parent)) => parent.below.extend(done.below),
+                (None, None) => {}
+            }
+            continue;
+        };
+        let is_inline = inline.is_some();
+        if !is_inline {
+            frame.below.push(Key::of(&id));
+            if planner.placed.contains_key(&Key::of(&id)) {
+                continue;
+            }
+            if let Some(len) =
+                size.filter(|_| id.codec() == cid::RAW).and_then(|len| len.try_into().ok())
+            {
+                planner.place(&id, len, &[])?;
+                continue;
+            }
+        }
+        let data = inline.map_or_else(|| load(&id), Ok)?;
+        let (len, pending) =
+            ((!is_inline).then_some(data.len() as u32), children(&id, &data)?.into_iter());
+        stack.push(Frame { cid: id, len, pending, below: Vec::new() });
+    }
+    planner.pieces.push(planner.current);
+    Ok(planner.pieces)
+}

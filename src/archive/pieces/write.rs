@@ -1,0 +1,167 @@
+//! Writes the pieces of a DAG and their manifest into a directory.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::commp::{CommP, capacity};
+use super::descriptor::Descriptor;
+use super::plan::{PlannedBlock, plan};
+use crate::archive::error::ArchiveError;
+use crate::archive::export::{LOOKAHEAD_BLOCKS, Soon};
+use crate::content::car::CarStream;
+use crate::content::{Link, Load};
+use crate::types::{Block, ByteSize, Cid, WideCid, cid};
+
+pub(crate) const MANIFEST_NAME: &str = "manifest.json";
+const PARTIAL_NAME: &str = "piece.partial";
+/// From the smallest useful size to Filecoin's largest sector.
+const PIECE_SIZES: std::ops::RangeInclusive<u64> = 4 << 10..=64 << 30;
+
+/// The content of `manifest.json`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub format: u32,
+    pub root_cid: String,
+    pub pieces: Vec<Piece>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Piece {
+    pub file: String,
+    pub payload_cid: String,
+    #[serde(rename = "piece_cid")]
+    pub cid: String,
+    #[serde(rename = "piece_cid_v2")]
+    pub cid_v2: String,
+    pub car_size: u64,
+    /// The padded size.
+    #[serde(rename = "piece_size")]
+    pub size: u64,
+}
+
+/// Fails unless `bytes` is a padded piece size.
+pub(crate) fn check_piece_size(bytes: u64) -> Result<(), String> {
+    if bytes.is_power_of_two() && PIECE_SIZES.contains(&bytes) {
+        return Ok(());
+    }
+    let size = ByteSize(bytes);
+    Err(format!(
+        "a piece size must be a power of two from 4KiB to 64GiB, such as 32GiB; {size} is not"
+    ))
+}
+
+/// A piece's file and its commitment.
+struct Output(BufWriter<File>, CommP);
+
+impl Write for Output {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.0.write_all(data)?;
+        self.1.write_all(data).map(|()| data.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+/// Creates a file that only its owner can read, because the tree may have private files.
+fn create_partial(dir: &Path) -> io::Result<File> {
+    File::options().write(true).create_new(true).mode(0o600).open(dir.join(PARTIAL_NAME))
+}
+
+/// A node whose descendants are in other pieces is a raw block in its own, so that it has no links.
+fn cid_in_piece(block: &PlannedBlock) -> Cid {
+    if block.is_complete { block.key.cid() } else { cid::raw_alias(&block.key.cid()) }
+}
+
+struct Writer<'w, 'l, 's> {
+    dir: &'w Path,
+    load: &'w mut Load<'l>,
+    soon: &'w mut Soon<'s>,
+    /// Receives the length of each block that was written.
+    progress: &'w mut dyn FnMut(u64),
+}
+
+impl Writer<'_, '_, '_> {
+    fn write(
+        &mut self,
+        (payload, root_blocks): (WideCid, Vec<Block>),
+        blocks: &[PlannedBlock],
+    ) -> Result<Piece, ArchiveError> {
+        let mut out =
+            Output(BufWriter::with_capacity(1 << 20, create_partial(self.dir)?), CommP::default());
+        let mut stream = CarStream::start(&mut out, &[payload])?;
+        for block in root_blocks {
+            stream.write(&mut out, &block.cid, &block.data)?;
+        }
+        let mut upcoming = blocks.iter();
+        for (position, block) in blocks.iter().enumerate() {
+            for later in upcoming.by_ref().take(if position == 0 { LOOKAHEAD_BLOCKS } else { 1 }) {
+                (self.soon)(&later.key.cid(), Some(later.len.into()));
+            }
+            let data = (self.load)(&block.key.cid())?;
+            stream.write(&mut out, &cid_in_piece(block), &data)?;
+            (self.progress)(block.len.into());
+        }
+        out.flush()?;
+        out.0.get_ref().sync_all()?;
+        let commitment = out.1.finish()?;
+        let file = format!("{}.car", commitment.v1);
+        fs::rename(self.dir.join(PARTIAL_NAME), self.dir.join(&file))?;
+        Ok(Piece {
+            file,
+            payload_cid: payload.to_string(),
+            cid: commitment.v1.to_string(),
+            cid_v2: commitment.v2.to_string(),
+            car_size: commitment.data_size,
+            size: commitment.piece_size,
+        })
+    }
+}
+
+/// Writes the DAG under `root` into the empty directory `dir`, in pieces of at most `piece_size`.
+/// The manifest comes last. `progress` receives the bytes written and their total.
+pub(crate) fn write_pieces(
+    dir: &Path,
+    (root, piece_size): (WideCid, u64),
+    (load, soon): (&mut Load<'_>, &mut Soon<'_>),
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<Manifest, ArchiveError> {
+    let planned = plan(root, capacity(piece_size), load)?;
+    let total = planned.iter().flatten().map(|block| u64::from(block.len)).sum();
+    let mut done = 0;
+    let progress = &mut |bytes| {
+        done += bytes;
+        progress(done, total);
+    };
+    let mut writer = Writer { dir, load, soon, progress };
+    let mut manifest = Manifest { format: 1, root_cid: root.to_string(), pieces: Vec::new() };
+    for (number, blocks) in (1..).zip(&planned) {
+        let payload = if planned.len() == 1 {
+            (root, Vec::new())
+        } else {
+            let tops = blocks.iter().filter(|block| block.is_top);
+            let links = tops.map(|top| Link { cid: cid_in_piece(top), size: 0, tsize: top.tsize });
+            let (payload, root_blocks) =
+                Descriptor { root }.build((number, planned.len()), links)?;
+            (payload.into(), root_blocks)
+        };
+        let piece = writer.write(payload, blocks)?;
+        if piece.size > piece_size {
+            let reason =
+                format!("piece {number} is larger than planned; choose another --piece-size");
+            return Err(ArchiveError::Unusable(reason));
+        }
+        manifest.pieces.push(piece);
+    }
+    let mut file = create_partial(dir)?;
+    file.write_all(&serde_json::to_vec_pretty(&manifest).map_err(io::Error::other)?)?;
+    file.sync_all()?;
+    fs::rename(dir.join(PARTIAL_NAME), dir.join(MANIFEST_NAME))?;
+    File::open(dir)?.sync_all()?;
+    Ok(manifest)
+}

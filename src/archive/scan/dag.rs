@@ -1,0 +1,293 @@
+//! The first walk of an archive's DAG. It enters each distinct block once, reports what is
+//! missing or malformed, and adds up the figures that the limits are checked against.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+
+use super::spool::Spool;
+use crate::archive::block_index::BlockTable;
+use crate::archive::error::ArchiveError;
+use crate::archive::limits::{Allowance, DagStats, Edge, MAX_PENDING, Totals, too_many_pending};
+use crate::archive::report::{Findings, Report};
+use crate::content::{ContentError, Node, inline_block, ipld, parse_node};
+use crate::types::{Cid, WideCid, cid, printable};
+
+/// Maximum characters of a path in a report. A longer one loses its start.
+const MAX_PATH_CHARS: usize = 1024;
+/// Maximum bad blocks tracked for deduplicating reports. Further ones may be counted twice.
+const MAX_REPORTED: usize = 1 << 16;
+/// Memory cost of a frame, in units of pending links.
+const FRAME_COST: u64 = 4;
+
+/// A node whose children are being walked.
+struct Frame {
+    cid: Cid,
+    /// The node's row in the block table. An identity block has none.
+    row: Option<usize>,
+    /// Offset of the section that contains the node.
+    offset: u64,
+    /// How its parent links to it.
+    edge: Edge,
+    /// Its name in its parent, once a report has needed it.
+    name: Option<String>,
+    /// Its long inline links are in the block table.
+    has_inlined: bool,
+    is_file: bool,
+    children: std::vec::IntoIter<(Cid, Edge)>,
+    cost: u64,
+    totals: Totals,
+}
+
+pub(in crate::archive) struct DagScan<'a> {
+    block_table: &'a mut BlockTable,
+    report: &'a mut Report,
+    spool: &'a Spool,
+    allowance: &'a Allowance,
+    reported: HashSet<Cid>,
+    /// Totals of completed nodes, indexed by row.
+    totals: Vec<Totals>,
+    stack: Vec<Frame>,
+    /// The sum of the costs on the stack.
+    pending: u64,
+    dag_stats: DagStats,
+}
+
+impl<'a> DagScan<'a> {
+    pub fn new(
+        block_table: &'a mut BlockTable,
+        report: &'a mut Report,
+        spool: &'a Spool,
+        allowance: &'a Allowance,
+    ) -> Self {
+        // Do not also report a damaged block as missing.
+        let reported = report.damaged.listed.iter().map(|found| found.cid).collect();
+        let totals = vec![Totals::default(); block_table.len() as usize];
+        let (stack, dag_stats) = (Vec::new(), DagStats::default());
+        Self {
+            block_table,
+            report,
+            spool,
+            allowance,
+            reported,
+            totals,
+            stack,
+            pending: 0,
+            dag_stats,
+        }
+    }
+
+    pub fn run(mut self, roots: &[WideCid]) -> Result<DagStats, ArchiveError> {
+        for root in roots {
+            if let Some(block) = root.long_inline_block() {
+                self.block_table.insert_inline(&root.narrow(), 0, Bytes::copy_from_slice(block));
+            }
+            self.enter(root.narrow(), Edge::Entry)?;
+            while let Some(frame) = self.stack.last_mut() {
+                match frame.children.next() {
+                    Some((child, edge)) => self.enter(child, edge)?,
+                    None => self.leave(),
+                }
+            }
+        }
+        Ok(self.dag_stats)
+    }
+
+    fn load(&self, id: &Cid) -> Result<Bytes, ArchiveError> {
+        self.allowance.proceed()?;
+        self.block_table.load(self.spool, id)?.ok_or(ArchiveError::Missing(*id))
+    }
+
+    /// Adds a block that has no section of its own: it is inline, or stored under another CID.
+    fn find_elsewhere(&mut self, id: &Cid) -> Result<(), ArchiveError> {
+        if let Some(parent) = self.stack.last_mut()
+            && !std::mem::replace(&mut parent.has_inlined, true)
+        {
+            let (parent, offset) = (parent.cid, parent.offset);
+            for child in ipld::children(&parent, &self.load(&parent)?)? {
+                if let Some(block) = child.inline.filter(|_| inline_block(&child.cid).is_none()) {
+                    self.block_table.insert_inline(&child.cid, offset, block);
+                }
+            }
+        }
+        self.block_table.insert_alias(id);
+        if self.block_table.weight() > self.allowance.blocks {
+            return Err(self.allowance.too_many_blocks());
+        }
+        Ok(())
+    }
+
+    /// Returns the name under which a directory or shard links to `child`, or an empty string.
+    fn name_in(&self, parent: &Cid, child: &Cid) -> Result<String, ArchiveError> {
+        let entries = match parse_node(parent, &self.load(parent)?) {
+            Ok(Node::Directory { entries, .. } | Node::Shard { entries, .. }) => entries,
+            _ => Vec::new(),
+        };
+        let entry = entries.into_iter().find(|entry| entry.link.cid == *child);
+        Ok(entry.map(|entry| entry.name.chars().take(255).collect()).unwrap_or_default())
+    }
+
+    /// Returns the path of the file or directory that `id`, the next child, belongs to.
+    fn path_to(&mut self, id: &Cid, edge: Edge) -> Result<String, ArchiveError> {
+        let mut names = Vec::new();
+        if let Some(parent) = self.stack.last().filter(|_| edge == Edge::Entry) {
+            names.push(self.name_in(&parent.cid, id)?);
+        }
+        let mut chars = 0;
+        for level in (1..self.stack.len()).rev() {
+            let (parent, frame) = (&self.stack[level - 1], &self.stack[level]);
+            if frame.edge != Edge::Entry {
+                continue;
+            }
+            let name =
+                frame.name.clone().map_or_else(|| self.name_in(&parent.cid, &frame.cid), Ok)?;
+            chars += name.len() + 1;
+            names.push(self.stack[level].name.insert(name).clone());
+            if chars > MAX_PATH_CHARS {
+                names.push("...".to_owned());
+                break;
+            }
+        }
+        names.reverse();
+        Ok(format!("/{}", printable(&names.join("/"))))
+    }
+
+    fn report_missing(&mut self, id: Cid, edge: Edge) -> Result<(), ArchiveError> {
+        if !self.is_unreported(id) {
+            return Ok(());
+        }
+        let parent = self.stack.last().map(|frame| (frame.cid, frame.offset));
+        let note = match parent {
+            None => "is a root".to_owned(),
+            Some(_) if self.report.missing.listed.len() >= Findings::MAX_LISTED => String::new(),
+            Some((parent, _)) => format!("is linked from {parent} in {}", self.path_to(&id, edge)?),
+        };
+        self.report.missing.push(id, parent.map(|(_, offset)| offset), note);
+        Ok(())
+    }
+
+    fn enter(&mut self, id: Cid, edge: Edge) -> Result<(), ArchiveError> {
+        let inline = inline_block(&id);
+        if inline.is_none() && self.block_table.get(&id).is_none() {
+            self.find_elsewhere(&id)?;
+        }
+        self.totals.resize(self.block_table.len() as usize, Totals::default());
+        let (block, row, offset) = if let Some(inline) = inline {
+            (inline, None, self.stack.last().map_or(0, |parent| parent.offset))
+        } else if let Some((row, stored)) = self.block_table.find_mut(&id) {
+            // A DAG has no cycles, so a block that was reached before is complete.
+            if !std::mem::replace(&mut stored.reached, true) && id.codec() != cid::RAW {
+                let offset = stored.offset;
+                (self.load(&id)?, Some(row), offset)
+            } else {
+                let leaf = Totals::leaf(stored.len.into());
+                let known = if id.codec() == cid::RAW { leaf } else { self.totals[row] };
+                self.finish(None, edge, known);
+                return Ok(());
+            }
+        } else {
+            return self.report_missing(id, edge);
+        };
+        if !ipld::is_known_codec(id.codec()) {
+            self.dag_stats.unknown_codec = Some(id.codec());
+        }
+        let Decoded { children, is_file, totals } = match decode(&id, &block) {
+            Ok(decoded) => decoded,
+            Err(error) => {
+                if row.is_some() || self.is_unreported(id) {
+                    let note = format!("is not valid UnixFS or IPLD: {error}");
+                    self.report.damaged.push(id, Some(offset), note);
+                }
+                return Ok(());
+            }
+        };
+        let cost = children.len() as u64 + FRAME_COST;
+        self.dag_stats.links += children.len() as u64;
+        self.pending += cost;
+        if self.pending > MAX_PENDING {
+            return Err(too_many_pending());
+        }
+        let children = children.into_iter();
+        self.stack.push(Frame {
+            cid: id,
+            row,
+            offset,
+            edge,
+            name: None,
+            has_inlined: false,
+            is_file,
+            children,
+            cost,
+            totals,
+        });
+        Ok(())
+    }
+
+    fn leave(&mut self) {
+        let Some(frame) = self.stack.pop() else { return };
+        self.pending -= frame.cost;
+        if frame.is_file {
+            self.dag_stats.add_file(&frame.totals);
+        }
+        self.finish(frame.row, frame.edge, frame.totals);
+    }
+
+    /// Records a block's totals and adds them to its parent's.
+    fn finish(&mut self, row: Option<usize>, edge: Edge, totals: Totals) {
+        if let Some(row) = row {
+            self.totals[row] = totals;
+        }
+        let parent =
+            self.stack.last_mut().map_or(&mut self.dag_stats.all, |frame| &mut frame.totals);
+        parent.add(edge, &totals);
+    }
+
+    fn is_unreported(&mut self, id: Cid) -> bool {
+        if self.reported.len() < MAX_REPORTED {
+            self.reported.insert(id)
+        } else {
+            !self.reported.contains(&id)
+        }
+    }
+}
+
+struct Decoded {
+    children: Vec<(Cid, Edge)>,
+    is_file: bool,
+    totals: Totals,
+}
+
+fn decode(id: &Cid, block: &Bytes) -> Result<Decoded, ContentError> {
+    let leaf = Totals::leaf(block.len() as u64);
+    let node = match parse_node(id, block) {
+        Err(_) if !ipld::is_unixfs(id, block) => {
+            let children = ipld::children(id, block)?.into_iter();
+            let children = children.map(|child| (child.cid, Edge::Opaque)).collect();
+            return Ok(Decoded { children, is_file: false, totals: leaf });
+        }
+        node => node?,
+    };
+    let children = edges(&node);
+    let (is_file, totals) = match node {
+        Node::Directory { .. } | Node::Shard { .. } => (false, Totals::directory(block.len())),
+        Node::File { size, .. } if !children.is_empty() => {
+            (true, Totals::file(size, children.len()))
+        }
+        _ => (false, leaf),
+    };
+    Ok(Decoded { children, is_file, totals })
+}
+
+/// Returns a node's children and their edge kinds, in stored order.
+fn edges(node: &Node) -> Vec<(Cid, Edge)> {
+    let children = node.children().into_iter();
+    match node {
+        Node::Shard { shards, .. } => {
+            let mut shards = shards.iter().peekable();
+            let mut edge = |id| shards.next_if(|shard| shard.cid == id).map(|_| Edge::Shard);
+            children.map(|id| (id, edge(id).unwrap_or(Edge::Entry))).collect()
+        }
+        Node::File { .. } => children.map(|id| (id, Edge::Part)).collect(),
+        _ => children.map(|id| (id, Edge::Entry)).collect(),
+    }
+}

@@ -1,0 +1,100 @@
+//! The byte stream of an archive: decompression, and reads that can be cancelled.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::{self, Cursor, ErrorKind, Read};
+use std::rc::Rc;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::archive::limits::Allowance;
+use crate::content::car::CarError;
+
+/// A reader that fails once the caller cancels, even while a non-blocking pipe is idle.
+pub(crate) struct Interruptible<'a> {
+    pub file: File,
+    pub allowance: &'a Allowance,
+}
+
+impl Read for Interruptible<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
+        loop {
+            self.allowance.proceed()?;
+            match self.file.read(buf) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    poll(&mut [PollFd::new(&self.file, PollFlags::IN)], Some(&PAUSE))?;
+                }
+                read => return read,
+            }
+        }
+    }
+}
+
+/// Notes whether the source failed, which tells its errors from the decompressor's.
+struct Source<R> {
+    input: R,
+    failed: Rc<Cell<bool>>,
+}
+
+impl<R: Read> Read for Source<R> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let read = self.input.read(buf);
+        self.failed.set(read.is_err());
+        read
+    }
+}
+
+/// An error in the compressed data itself.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot decompress it: {0}")]
+struct Undecodable(io::Error);
+
+/// An archive, decompressed if it starts with the magic number of zstd or gzip. No CAR does.
+pub(crate) struct Decompressed<'a> {
+    input: Box<dyn Read + 'a>,
+    source_failed: Rc<Cell<bool>>,
+    pub is_compressed: bool,
+}
+
+impl<'a> Decompressed<'a> {
+    pub fn open(mut input: impl Read + 'a) -> io::Result<Self> {
+        let mut magic = Vec::new();
+        input.by_ref().take(4).read_to_end(&mut magic)?;
+        let source_failed = Rc::<Cell<bool>>::default();
+        let input = Cursor::new(magic.clone()).chain(input);
+        let source = Source { input, failed: Rc::clone(&source_failed) };
+        let (input, is_compressed): (Box<dyn Read + 'a>, _) = match magic[..] {
+            // A frame, or the skippable frame with which `pzstd` starts.
+            [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
+                (Box::new(zstd::Decoder::new(source)?), true)
+            }
+            [0x1f, 0x8b, ..] => (Box::new(flate2::read::MultiGzDecoder::new(source)), true),
+            _ => (Box::new(source), false),
+        };
+        Ok(Self { input, source_failed, is_compressed })
+    }
+
+    /// Reports an error in the compressed data as damage, and no longer as an I/O error.
+    pub fn classify(error: CarError, offset: u64) -> CarError {
+        match error {
+            CarError::Io(error) if matches!(error.get_ref(), Some(inner) if inner.is::<Undecodable>()) => {
+                CarError::Malformed { offset, reason: error.to_string() }
+            }
+            other => other,
+        }
+    }
+}
+
+impl Read for Decompressed<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        self.input.read(buf).map_err(|error| match error {
+            _ if self.source_failed.get() => error,
+            // The file is sound, but its window exceeds the decoder's 128 MiB.
+            _ if error.to_string().contains("too much memory") => io::Error::other(
+                "its zstd window is too large; pipe it through `zstd -dc --long=31`",
+            ),
+            _ => io::Error::other(Undecodable(error)),
+        })
+    }
+}

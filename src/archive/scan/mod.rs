@@ -1,0 +1,6 @@
+//! Validates archives before any of their data is used: first the `sections`, then the `dag`.
+
+pub(super) mod dag;
+pub(super) mod input;
+pub(super) mod sections;
+pub(super) mod spool;

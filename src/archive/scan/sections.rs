@@ -1,0 +1,265 @@
+//! Reads the sections of one or more archives into one table of blocks.
+
+use std::collections::HashSet;
+use std::io::Read;
+use std::path::Path;
+
+use super::dag::DagScan;
+use super::input::Decompressed;
+use super::spool::{Rereadable, Spool};
+use crate::archive::block_index::BlockTable;
+use crate::archive::error::ArchiveError;
+use crate::archive::limits::{Allowance, DagStats};
+use crate::archive::pieces::descriptor::Descriptor;
+use crate::archive::report::{IndexState, Report};
+use crate::content::car::{
+    self, CarError, CarHeader, CarReader, IndexRow, ReadSection, varint_len,
+};
+use crate::content::inline_block;
+use crate::types::{Cid, WideCid, cid};
+
+/// The same limit as for one header.
+const MAX_ROOTS: usize = 1 << 18;
+
+/// Which DAGs must be complete.
+#[derive(Clone, Copy)]
+pub(crate) enum Roots<'r> {
+    /// Those that the headers name, if any.
+    Declared,
+    /// Those that the headers name, at least one. Filecoin pieces stand for their whole tree.
+    ToImport,
+    Given(&'r [WideCid]),
+}
+
+/// The blocks of the archives, and what was found about them.
+pub(in crate::archive) struct Scanned {
+    /// The first archive's header, with the roots of all.
+    pub header: CarHeader,
+    pub roots: Vec<WideCid>,
+    pub spool: Spool,
+    pub block_table: BlockTable,
+    pub report: Report,
+    pub dag_stats: DagStats,
+    pub allowance: Allowance,
+}
+
+pub(crate) struct Scanner {
+    first_header: Option<CarHeader>,
+    archives: usize,
+    roots: Vec<WideCid>,
+    spool: Spool,
+    /// The offset at which the next archive begins.
+    end: u64,
+    block_table: BlockTable,
+    report: Report,
+    allowance: Allowance,
+}
+
+impl Scanner {
+    pub fn new(spool_dir: &Path, allowance: &Allowance) -> Self {
+        Self {
+            first_header: None,
+            archives: 0,
+            roots: Vec::new(),
+            spool: Spool::new(spool_dir),
+            end: 0,
+            block_table: BlockTable::default(),
+            report: Report::default(),
+            allowance: allowance.clone(),
+        }
+    }
+
+    /// Reads one archive, which may be compressed or padded. Damage after its header goes into the
+    /// report. `progress` receives the number of sections read so far.
+    pub fn add(
+        &mut self,
+        input: &mut dyn Read,
+        file: Option<Rereadable>,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<(), ArchiveError> {
+        let input = Decompressed::open(input)?;
+        let file = file.filter(|_| !input.is_compressed);
+        let reader = CarReader::new(input).map_err(|error| Decompressed::classify(error, 0))?;
+        let (mut reader, base) = (reader.with_padding(), self.end);
+        let header = reader.header_of().clone();
+        self.roots.extend_from_slice(reader.wide_roots());
+        if self.roots.len() > MAX_ROOTS {
+            let reason = format!("the archives have more than {MAX_ROOTS} roots (root limit)");
+            return Err(ArchiveError::Unusable(reason));
+        }
+        self.spool.begin(base, reader.first_section(), file)?;
+        self.end += reader.first_section();
+        let first_row = self.block_table.len() as usize;
+        // Offsets of duplicate sections, which an index may refer to.
+        let mut repeated = HashSet::new();
+        let read = loop {
+            match reader.next_unchecked() {
+                Ok(Some(read)) => {
+                    let offset = self.end;
+                    if self.block_table.len() + repeated.len() as u64 >= self.allowance.blocks {
+                        return Err(self.allowance.too_many_blocks());
+                    }
+                    if !self.add_section(&read)? && header.index_offset != 0 {
+                        repeated.insert(offset);
+                    }
+                    progress(self.report.sections);
+                }
+                Ok(None) => break Ok(()),
+                Err(error) => break Err(error),
+            }
+        };
+        self.spool.flush()?;
+        let read = read.and_then(|()| {
+            if header.version == 2 && header.index_offset == 0 {
+                self.report.trailing_bytes += reader.drain()?;
+            } else if header.version == 2 && self.report.damaged.is_empty() {
+                let data_offset = base + header.data_offset;
+                self.report.index =
+                    self.check_index(&mut reader, data_offset, first_row, &repeated);
+            }
+            Ok(())
+        });
+        match read.map_err(|error| Decompressed::classify(error, self.end - base)) {
+            Ok(()) => {}
+            Err(CarError::Io(error)) => return Err(error.into()),
+            Err(error) => self.report.fault = Some(Box::new(error.into())),
+        }
+        self.first_header.get_or_insert(header);
+        self.archives += 1;
+        Ok(self.allowance.proceed()?)
+    }
+
+    /// Fails if an archive that was added is damaged.
+    pub fn require_intact(&mut self) -> Result<(), ArchiveError> {
+        if self.report.is_whole() {
+            return Ok(());
+        }
+        Err(ArchiveError::Faulty(Box::new(std::mem::take(&mut self.report))))
+    }
+
+    /// Returns false for a duplicate.
+    fn add_section(&mut self, read: &ReadSection) -> Result<bool, ArchiveError> {
+        let ReadSection { section, verdict, body } = read;
+        let (id, at, len) = (section.cid, Some(section.offset), section.data.len());
+        let (offset, prefix) = (self.end, varint_len(body.len() as u64));
+        self.end += prefix + body.len() as u64;
+        self.report.sections += 1;
+        self.spool.append(body)?;
+        match verdict {
+            // An identity CID contains its own block. The reader has replaced a long one.
+            cid::Verdict::Match
+                if inline_block(&id).is_some() || id.encoded_len() + len != body.len() => {}
+            cid::Verdict::Match => {
+                let head = prefix as u8 + id.encoded_len() as u8;
+                if !self.block_table.insert(&id, offset, head, len as u32) {
+                    self.report.duplicates.push(id, at, "");
+                    return Ok(false);
+                }
+                self.report.bytes += len as u64;
+            }
+            cid::Verdict::Mismatch => self.report.damaged.push(id, at, "does not match its hash"),
+            cid::Verdict::UnknownHash => {
+                return Err(ArchiveError::Unusable(format!(
+                    "block {id} uses an unknown hash function (0x{:x}), so it cannot be verified",
+                    id.hash().code()
+                )));
+            }
+        }
+        Ok(true)
+    }
+
+    /// Validates an index: every row must point to a block with its hash, and every block from
+    /// `first_row` on must have a row.
+    fn check_index(
+        &mut self,
+        reader: &mut CarReader<impl Read>,
+        data_offset: u64,
+        first_row: usize,
+        repeated: &HashSet<u64>,
+    ) -> IndexState {
+        let (spool, block_table) = (&self.spool, &mut self.block_table);
+        let mut visit = |row: &IndexRow<'_>| {
+            let offset = data_offset.saturating_add(row.offset);
+            let nothing = || {
+                format!("an entry points to offset {offset}, where no block with its hash starts")
+            };
+            let id = spool.cid_at(offset).ok_or_else(nothing)?;
+            if let Some(block) = id.inline_block() {
+                let is_right =
+                    block == row.digest && row.code.is_none_or(|code| code == cid::IDENTITY);
+                return if is_right { Ok(()) } else { Err(nothing()) };
+            }
+            let id = id.narrow();
+            if id.hash().digest() != row.digest
+                || row.code.is_some_and(|code| code != id.hash().code())
+            {
+                return Err(nothing());
+            }
+            // Data inside a block could be mistaken for a section.
+            match block_table.find_mut(&id) {
+                Some((_, stored)) if stored.offset == offset || repeated.contains(&offset) => {
+                    stored.indexed = true;
+                    Ok(())
+                }
+                _ => Err(nothing()),
+            }
+        };
+        let read = match reader.index() {
+            Ok(input) => car::read_index(input, &mut visit),
+            Err(error) => Err(error.to_string()),
+        };
+        match read.map(|()| self.block_table.not_indexed(first_row)) {
+            Err(reason) => IndexState::Bad(reason),
+            Ok(Some(id)) => IndexState::Bad(format!("block {id} is not indexed")),
+            Ok(None) => IndexState::Good,
+        }
+    }
+
+    /// Returns the roots to import. Each piece is replaced by the root of its tree.
+    fn roots_to_import(&self) -> Result<Vec<WideCid>, ArchiveError> {
+        let load = |id: &Cid| self.block_table.load(&self.spool, id);
+        let (mut roots, mut seen) = (Vec::new(), HashSet::new());
+        for root in &self.roots {
+            let root = Descriptor::find(&root.narrow(), &load)?.map_or(*root, |one| one.root);
+            // Tools that split an archive give the other shards this placeholder.
+            let is_placeholder = self.archives > 1 && root.narrow() == cid::of_nothing();
+            if !is_placeholder && (seen.insert(root) || self.archives == 1) {
+                roots.push(root);
+            }
+        }
+        if roots.is_empty() {
+            return Err(ArchiveError::Unusable(
+                "it has no root; add the shard that names the root, or give --root CID".into(),
+            ));
+        }
+        Ok(roots)
+    }
+
+    /// Walks the DAGs, and reports the blocks that are missing or do not decode.
+    pub(in crate::archive) fn finish(self, roots: Roots<'_>) -> Result<Scanned, ArchiveError> {
+        let roots = match roots {
+            Roots::Declared => self.roots.clone(),
+            Roots::ToImport => self.roots_to_import()?,
+            Roots::Given(roots) => roots.to_vec(),
+        };
+        let Self { first_header, archives, spool, mut block_table, mut report, allowance, .. } =
+            self;
+        let header =
+            first_header.ok_or_else(|| ArchiveError::Unusable("there is no archive".into()))?;
+        report.blocks = block_table.len();
+        let dag_stats =
+            DagScan::new(&mut block_table, &mut report, &spool, &allowance).run(&roots)?;
+        // Reachability is unknown if a section is damaged or the archive is truncated.
+        if report.is_whole() && !roots.is_empty() {
+            for stored in block_table.iter().filter(|stored| stored.is_extra()) {
+                report.extra.push(stored.key.cid(), Some(stored.offset), "");
+            }
+        }
+        if archives > 1 {
+            let findings = report.missing.listed.iter_mut().chain(&mut report.extra.listed);
+            findings.for_each(|finding| finding.offset = None);
+        }
+        let header = CarHeader { roots: roots.iter().map(WideCid::narrow).collect(), ..header };
+        Ok(Scanned { header, roots, spool, block_table, report, dag_stats, allowance })
+    }
+}

@@ -1,0 +1,131 @@
+//! Random access to the sections of one or more archives, laid end to end in one offset space.
+//!
+//! A plain regular file is reread in place. Other input is copied to an unlinked file, which a
+//! crash cannot leave behind.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quick_cache::sync::Cache;
+
+use crate::archive::block_index::BlockEntry;
+use crate::runtime::buffers;
+use crate::types::{Cid, WideCid, cid};
+
+/// Archives that are kept open. There may be thousands.
+const OPEN_FILES: usize = 16;
+
+/// A regular file that holds an archive from its first byte.
+pub(crate) enum Rereadable {
+    Open(Arc<File>),
+    /// Opened again on demand.
+    Path(PathBuf),
+}
+
+struct Part {
+    /// The offset of the first section.
+    start: u64,
+    /// The position of that section in the file.
+    position: u64,
+    /// `None` if the sections were copied. Other processes may modify a file, so its blocks are
+    /// verified again on each read.
+    file: Option<Rereadable>,
+}
+
+pub(in crate::archive) struct Spool {
+    dir: PathBuf,
+    parts: Vec<Part>,
+    copy: Option<BufWriter<File>>,
+    copied: u64,
+    open: Cache<usize, Arc<File>>,
+}
+
+impl Spool {
+    pub fn new(dir: &Path) -> Self {
+        let open = Cache::new(OPEN_FILES);
+        Self { dir: dir.to_owned(), parts: Vec::new(), copy: None, copied: 0, open }
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Begins an archive at offset `base`, whose header has `header_len` bytes.
+    pub fn begin(
+        &mut self,
+        base: u64,
+        header_len: u64,
+        file: Option<Rereadable>,
+    ) -> io::Result<()> {
+        if file.is_none() && self.copy.is_none() {
+            self.copy = Some(BufWriter::with_capacity(1 << 20, tempfile::tempfile_in(&self.dir)?));
+        }
+        let position = if file.is_some() { header_len } else { self.copied };
+        self.parts.push(Part { start: base + header_len, position, file });
+        Ok(())
+    }
+
+    /// Adds the next section of the current archive, without its length prefix.
+    pub fn append(&mut self, body: &[u8]) -> io::Result<()> {
+        let is_copied = self.parts.last().is_some_and(|part| part.file.is_none());
+        let Some(copy) = self.copy.as_mut().filter(|_| is_copied) else { return Ok(()) };
+        let mut buffer = unsigned_varint::encode::u64_buffer();
+        let prefix = unsigned_varint::encode::u64(body.len() as u64, &mut buffer);
+        self.copied += (prefix.len() + body.len()) as u64;
+        copy.write_all(prefix)?;
+        copy.write_all(body)
+    }
+
+    pub fn flush(&mut self) -> io::Result<()> {
+        self.copy.as_mut().map_or(Ok(()), Write::flush)
+    }
+
+    /// Calls `read` with the file and position of `offset`, and whether the file is shared.
+    fn at<T>(
+        &self,
+        offset: u64,
+        read: impl FnOnce(&File, u64, bool) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let number = self.parts.partition_point(|part| part.start <= offset).checked_sub(1);
+        let number = number.ok_or(io::ErrorKind::InvalidInput)?;
+        let part = &self.parts[number];
+        let position = part.position.saturating_add(offset - part.start);
+        match &part.file {
+            None => {
+                read(self.copy.as_ref().ok_or(io::ErrorKind::NotFound)?.get_ref(), position, false)
+            }
+            Some(Rereadable::Open(file)) => read(file, position, true),
+            Some(Rereadable::Path(path)) => {
+                let file =
+                    self.open.get_or_insert_with(&number, || File::open(path).map(Arc::new))?;
+                read(&file, position, true)
+            }
+        }
+    }
+
+    pub fn block(&self, id: &Cid, stored: &BlockEntry) -> io::Result<Bytes> {
+        self.at(stored.offset, |file, position, is_shared| {
+            let read = |buf: &mut [u8]| file.read_exact_at(buf, position + u64::from(stored.head));
+            let bytes = buffers::filled(stored.len as usize, read)?;
+            if is_shared && cid::verify(id, &bytes) != cid::Verdict::Match {
+                return Err(io::Error::other(format!(
+                    "block {id} changed while the archive was being read; retry when nothing is \
+                     writing to it"
+                )));
+            }
+            Ok(bytes)
+        })
+    }
+
+    /// Parses the CID of the section at `offset`, or returns `None` if none can be parsed.
+    pub fn cid_at(&self, offset: u64) -> Option<WideCid> {
+        let mut head = [0; 192];
+        let len = self.at(offset, |file, position, _| file.read_at(&mut head, position)).ok()?;
+        let (_, mut rest) = unsigned_varint::decode::u64(&head[..len]).ok()?;
+        WideCid::read(&mut rest).ok()
+    }
+}

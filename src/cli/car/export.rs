@@ -1,0 +1,199 @@
+//! `cairn export`: writes a CAR archive or Filecoin pieces.
+
+use std::fs::File;
+use std::io::{IsTerminal, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+
+use super::files::cid_line;
+use super::files::failure;
+use crate::archive::pieces::write::{MANIFEST_NAME, check_piece_size};
+use crate::cli::client::Target;
+use crate::cli::output::{Output, shown};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::archive::{Export, ExportPieces, ExportedBackend};
+use crate::runtime::Worker;
+use crate::types::{ByteSize, counted};
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn export ~/data/set -o set.car\n  cairn export ~/data/set -o - --car-version 1 | ssh host 'ipfs dag import'\n  cairn export ~/data/set -o set.car --metadata     (includes modes, owners, times, xattrs and hard links)\n  cairn export ~/data/set --pieces pieces --piece-size 32GiB"
+)]
+pub(in crate::cli) struct ExportArguments {
+    /// Path in a mount (with --volume, relative to the volume root).
+    path: PathBuf,
+    /// Archive to write; `-` for standard output.
+    #[arg(short, long, required_unless_present = "pieces")]
+    output: Option<PathBuf>,
+    /// CAR format version: 1, or 2 (includes an index).
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=2))]
+    car_version: u8,
+    /// Include file metadata as Parquet tables under a second root.
+    #[arg(long)]
+    metadata: bool,
+    /// Write Filecoin pieces and their manifest into this new or empty directory.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["output", "car_version", "metadata"])]
+    pieces: Option<PathBuf>,
+    /// Largest padded size of a piece, a power of two [default: 32GiB].
+    #[arg(long, value_name = "SIZE", conflicts_with = "output")]
+    piece_size: Option<ByteSize>,
+    #[arg(from_global)]
+    volume: Option<PathBuf>,
+}
+
+pub(in crate::cli) fn export(arguments: ExportArguments, output: &Output) -> Result<(), Failure> {
+    let ExportArguments { path, output: file, car_version, metadata, pieces, piece_size, volume } =
+        arguments;
+    match (pieces, file) {
+        (Some(dir), _) => {
+            export_pieces(&path, &dir, piece_size.map_or(32 << 30, |size| size.0), volume, output)
+        }
+        (None, file) => {
+            export_car(&path, &file.unwrap_or_default(), car_version, metadata, volume, output)
+        }
+    }
+}
+
+fn export_pieces(
+    path: &Path,
+    dir: &Path,
+    piece_size: u64,
+    volume: Option<PathBuf>,
+    output: &Output,
+) -> Result<(), Failure> {
+    check_piece_size(piece_size).map_err(|text| Failure::new(ErrorCode::Usage, text))?;
+    let (target, inner) = Target::of_path_in(path, volume)?;
+    match std::fs::create_dir(dir) {
+        Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
+            return Err(failure(dir, error));
+        }
+        _ => {}
+    }
+    if dir.read_dir().map_err(|e| failure(dir, e))?.next().is_some() {
+        let text = format!("{} is not empty; give --pieces a new or empty directory", shown(dir));
+        return Err(Failure::new(ErrorCode::Usage, text));
+    }
+    let opened = File::open(dir).map_err(|e| failure(dir, e))?;
+    let done =
+        target.call(&ExportPieces { path: inner, fd: opened.as_raw_fd(), piece_size }, output)?;
+    let (pieces, padded) = (counted(done.pieces, "piece", "pieces"), ByteSize(done.padded_bytes));
+    let lines = [
+        format!(
+            "Exported {} as {pieces} ({}, padded {padded}).",
+            shown(path),
+            ByteSize(done.bytes)
+        ),
+        cid_line(&done.cid),
+        format!("Manifest: {}", shown(&dir.join(MANIFEST_NAME))),
+    ];
+    output.lines(&done, &lines);
+    Ok(())
+}
+
+fn export_car(
+    path: &Path,
+    file: &Path,
+    version: u8,
+    metadata: bool,
+    volume: Option<PathBuf>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let (target, inner) = Target::of_path_in(path, volume)?;
+    let export = |fd| target.call(&Export { path: inner, fd, version, metadata }, output);
+    if let Some(exported) = export_to(file, export)? {
+        let (size, blocks) =
+            (ByteSize(exported.bytes), counted(exported.blocks, "block", "blocks"));
+        let lines = [
+            format!("Exported {} to {} ({size}, {blocks}).", shown(path), shown(file)),
+            cid_line(&exported.cid),
+        ];
+        output.lines(&exported, &lines);
+        if exported.unrestored_rules > 0 {
+            output.note(&format!(
+                "an import does not restore the tree's {}; `cairn backup` keeps them",
+                counted(exported.unrestored_rules, "policy or quota", "policy and quota settings")
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Describes the archive that `cairn backend export` wrote to `file`.
+pub(in crate::cli) fn describe_backend_export(
+    exported: &ExportedBackend,
+    file: &Path,
+) -> Vec<String> {
+    let ExportedBackend { id, cid, contents, blocks, bytes, .. } = exported;
+    let (files, blocks) =
+        (counted(*contents, "file", "files"), counted(*blocks, "block", "blocks"));
+    let (file, size) = (shown(file), ByteSize(*bytes));
+    vec![
+        format!("Exported {files} of backend \"{id}\" to {file} ({size}, {blocks})."),
+        cid_line(cid),
+    ]
+}
+
+/// Exports to a temporary file next to `file` and renames it on success, so a failed export leaves
+/// no partial archive. `export` writes to the descriptor that it receives. Returns the summary to
+/// print, if any.
+pub(in crate::cli) fn export_to<T>(
+    file: &Path,
+    export: impl FnOnce(i32) -> Result<T, Failure>,
+) -> Result<Option<T>, Failure> {
+    if file == Path::new("-") {
+        // Standard output carries the archive, so no summary is printed.
+        return to_stdout(export).map(|()| None);
+    }
+    if file.symlink_metadata().is_ok_and(|meta| meta.is_dir()) {
+        return Err(failed(format!("{} is a directory; give -o a file name", shown(file))));
+    }
+    let mut temporary = file.as_os_str().to_owned();
+    temporary.push(".partial");
+    let temporary = PathBuf::from(temporary);
+    // The archive may contain private files. Remove any leftover file, which would keep its old
+    // mode.
+    let out = match std::fs::remove_file(&temporary) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+        _ => File::options().write(true).create_new(true).mode(0o600).open(&temporary),
+    };
+    let out = out.map_err(|error| match error.kind() {
+        std::io::ErrorKind::NotFound => Failure::new(
+            ErrorCode::NotFound,
+            format!("cannot write {}: its directory does not exist", shown(file)),
+        ),
+        _ => failure(&temporary, error),
+    })?;
+    match export(out.as_raw_fd()) {
+        Ok(summary) => {
+            std::fs::rename(&temporary, file).map_err(|e| failure(file, e))?;
+            Ok(Some(summary))
+        }
+        Err(error) => {
+            std::fs::remove_file(&temporary).map_err(|e| failure(&temporary, e))?;
+            Err(error)
+        }
+    }
+}
+
+/// Exports to standard output through a pipe. The daemon reopens the descriptors it is given, which
+/// would lose the file offset of a redirected stream (`>> all.car`).
+fn to_stdout<T>(export: impl FnOnce(i32) -> Result<T, Failure>) -> Result<(), Failure> {
+    if std::io::stdout().is_terminal() {
+        let text = "cannot write an archive to a terminal; use -o FILE or a pipe";
+        return Err(Failure::new(ErrorCode::Usage, text));
+    }
+    let (mut from, to) = std::io::pipe().map_err(failed)?;
+    let copy = Worker::new("cairn-stdout").spawn(move || {
+        let mut out = std::io::stdout().lock();
+        std::io::copy(&mut from, &mut out).and_then(|_| out.flush())
+    });
+    let copy = copy.map_err(failed)?;
+    let exported = export(to.as_raw_fd());
+    drop(to);
+    let copied = copy.join().map_err(|_| failed("the output thread panicked"))?;
+    exported?;
+    copied.map_err(|e| failed(format!("standard output: {e}")))
+}

@@ -1,0 +1,52 @@
+//! Finds the archives that the arguments name, and reports errors about them.
+
+use std::path::{Path, PathBuf};
+
+use crate::archive::ArchiveError;
+use crate::cli::output::shown;
+use crate::protocol::failure::{ErrorCode, Failure};
+
+const SUFFIXES: [&str; 4] = [".car", ".car.zst", ".car.zstd", ".car.gz"];
+
+pub(super) fn failure(path: &Path, error: std::io::Error) -> Failure {
+    let missing = error.kind() == std::io::ErrorKind::NotFound;
+    let code = if missing { ErrorCode::NotFound } else { ErrorCode::Failed };
+    Failure::new(code, format!("{}: {error}", path.display()))
+}
+
+pub(super) fn archive_failure(path: &Path, error: &ArchiveError) -> Failure {
+    let code = if error.is_damage() { ErrorCode::Damaged } else { ErrorCode::Failed };
+    Failure::new(code, format!("{}: {error}", path.display()))
+}
+
+/// Replaces each directory by the archives directly in it.
+pub(super) fn archives_in(arguments: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
+    let mut archives = Vec::new();
+    for path in arguments {
+        if !path.is_dir() {
+            archives.push(path.clone());
+            continue;
+        }
+        let mut found = Vec::new();
+        for entry in path.read_dir().map_err(|e| failure(path, e))? {
+            let entry = entry.map_err(|e| failure(path, e))?;
+            let name = entry.file_name().to_string_lossy().to_lowercase();
+            // macOS leaves `._NAME` beside each file on a foreign disk.
+            if SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) && !name.starts_with("._") {
+                found.push(entry.path());
+            }
+        }
+        if found.is_empty() {
+            let text = format!("{} has no files named *.car, *.car.zst or *.car.gz", shown(path));
+            return Err(Failure::new(ErrorCode::NotFound, text));
+        }
+        found.sort();
+        archives.extend(found);
+    }
+    Ok(archives)
+}
+
+/// Formats the root CID of an import or export. Scripts select the line by its first word.
+pub(super) fn cid_line(cid: &str) -> String {
+    format!("cid {cid}")
+}

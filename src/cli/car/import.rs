@@ -1,0 +1,78 @@
+//! `cairn import`: creates a tree from one or more CAR archives.
+
+use std::fs::File;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use rustix::process::{Resource, getrlimit, setrlimit};
+
+use super::files::{archives_in, failure};
+use crate::cli::client::Target;
+use crate::cli::output::{Output, shown};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::archive::Import;
+use crate::runtime::Worker;
+use crate::types::counted;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn import set.car ~/data/set\n  ipfs dag export CID | cairn import - ~/data/set\n  cairn import shards/ ~/data/set --root CID"
+)]
+pub(in crate::cli) struct ImportArguments {
+    /// Archives to read as one, or directories of them; `-` for standard input. They may be
+    /// compressed with zstd or gzip.
+    #[arg(required = true, value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Destination in a mount (with --volume, relative to the volume root); must not exist.
+    dest: PathBuf,
+    /// Import this CID instead of the roots that the archives name. May be repeated.
+    #[arg(long, value_name = "CID")]
+    root: Vec<String>,
+    /// Store the DAG as one CAR file with the DAG's CID, even if it has files.
+    #[arg(long)]
+    as_car: bool,
+    #[arg(from_global)]
+    volume: Option<PathBuf>,
+}
+
+fn open(file: &Path) -> Result<OwnedFd, Failure> {
+    if file != Path::new("-") {
+        return Ok(File::open(file).map_err(|e| failure(file, e))?.into());
+    }
+    let (from, mut to) = std::io::pipe().map_err(failed)?;
+    // The thread is not joined: it stops at end of input or when the process exits.
+    let copy = move || std::io::copy(&mut std::io::stdin().lock(), &mut to);
+    Worker::new("cairn-stdin").spawn(copy).map_err(failed)?;
+    Ok(from.into())
+}
+
+pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Result<(), Failure> {
+    let ImportArguments { files, dest, root: roots, as_car, volume } = arguments;
+    let (target, path) = Target::of_path_in(&dest, volume)?;
+    let files = archives_in(&files)?;
+    if files.len() > 1 {
+        // The daemon reads each archive through a descriptor of this process.
+        let mut limit = getrlimit(Resource::Nofile);
+        limit.current = limit.maximum;
+        setrlimit(Resource::Nofile, limit).map_err(failed)?;
+    }
+    let inputs = files.iter().map(|file| open(file)).collect::<Result<Vec<_>, _>>()?;
+    let mut fds = inputs.iter().map(AsRawFd::as_raw_fd);
+    let fd = fds.next().ok_or_else(|| Failure::new(ErrorCode::Usage, "name an archive"))?;
+    let summary =
+        target.call(&Import { path, fd, more_fds: fds.collect(), roots, as_car }, output)?;
+    let nodes = counted(summary.nodes, "file or directory", "files and directories");
+    let mut lines = vec![format!("Imported {nodes} to {}.", shown(&dest))];
+    if summary.car_files > 0 {
+        let dags = counted(
+            summary.car_files,
+            "DAG is stored as a CAR file",
+            "DAGs are stored as CAR files",
+        );
+        lines.push(format!("{dags}; `cairn cid` and `cairn export` give the original CID."));
+    }
+    lines.extend(summary.cid.as_deref().map(super::files::cid_line));
+    output.lines(&summary, &lines);
+    Ok(())
+}

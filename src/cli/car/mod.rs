@@ -1,0 +1,6 @@
+//! `cairn export`, `cairn import` and `cairn car`: write, read and inspect CAR archives.
+
+pub(super) mod export;
+mod files;
+pub(super) mod import;
+pub(super) mod inspect;
