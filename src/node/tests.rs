@@ -252,12 +252,13 @@ async fn gateway_follows_the_trustless_specification() {
     ] {
         let (path, more) =
             path.split_once('&').map_or((path, String::new()), |(p, m)| (p, format!("&{m}")));
+        let end_of_path = wanted[usize::from(!path.is_empty())].cid;
         let path = format!("/ipfs/{}{path}?format=car{more}", folder.cid);
         let car = served.ask(&path, READ, None).await;
         assert!(car.headers()["content-type"].to_str().unwrap().starts_with(wire::CAR));
         let bytes = car.bytes().await.unwrap();
         let mut reader = crate::content::car::CarReader::new(&bytes[..]).unwrap();
-        assert_eq!(reader.header_of().roots, [folder.cid]);
+        assert_eq!(reader.header_of().roots, [end_of_path]);
         let mut found = Vec::new();
         while let Some(section) = reader.next_section().unwrap() {
             found.push(section.cid);

@@ -1,11 +1,12 @@
-//! Reads DAG nodes and resolves a path through directories and HAMT shards.
+//! Reads DAG nodes and resolves a path through directories, HAMT shards and IPLD links.
 
 use axum::body::Bytes;
 
 use crate::backends::{BackendError, ErrorKind};
+use crate::content::ipld::{self, PathEnd};
 use crate::content::{Node, bucket_of, inline_block, parse_node};
 use crate::node::source::Source;
-use crate::types::Cid;
+use crate::types::{Cid, WideCid, cid};
 
 pub(super) async fn block(source: &dyn Source, id: &Cid) -> Result<Bytes, BackendError> {
     match inline_block(id) {
@@ -34,20 +35,49 @@ pub(super) fn check_pending(links: usize) -> Result<(), BackendError> {
     Err(BackendError::new(ErrorKind::Unsupported, message))
 }
 
-/// Returns the blocks along a path, from `root` to the target.
+/// A path below a root CID.
+pub(super) struct Resolved {
+    /// The CID and block at its end.
+    pub cid: Cid,
+    pub data: Bytes,
+    /// The blocks that lead there, including HAMT shards.
+    pub parents: Vec<(Cid, Bytes)>,
+    /// The root, and the CID after each link that was followed.
+    pub roots: Vec<Cid>,
+}
+
 pub(super) async fn resolve(
     source: &dyn Source,
-    root: Cid,
-    names: &[&str],
-) -> Result<Vec<(Cid, Bytes)>, BackendError> {
-    let mut chain = vec![(root, block(source, &root).await?)];
-    for name in names {
-        let (id, data) = chain.last().cloned().ok_or_else(|| not_found(name))?;
-        let found =
-            entry(source, (id, data), name, &mut chain).await?.ok_or_else(|| not_found(name))?;
-        chain.push((found, block(source, &found).await?));
+    root: WideCid,
+    mut names: &[&str],
+) -> Result<Resolved, BackendError> {
+    let cid = root.narrow();
+    let data = match root.inline_block() {
+        Some(inline) => Bytes::copy_from_slice(inline),
+        None => block(source, &cid).await?,
+    };
+    let mut path = Resolved { cid, data, parents: Vec::new(), roots: vec![cid] };
+    while let Some(name) = names.first() {
+        let here = (path.cid, path.data.clone());
+        path.parents.push(here.clone());
+        let end = if path.cid.codec() == cid::DAG_PB {
+            let found = entry(source, here, name, &mut path.parents).await?;
+            found.map_or(PathEnd::Missing, |found| PathEnd::Link(found, 1))
+        } else {
+            ipld::follow(&path.cid, &path.data, names)
+        };
+        let (found, used) = match end {
+            PathEnd::Link(found, used) => (found, used),
+            PathEnd::Missing => return Err(not_found(name)),
+            PathEnd::Value => {
+                let message = "the path ends inside a block; only links can be followed";
+                return Err(BackendError::new(ErrorKind::Unsupported, message));
+            }
+        };
+        (path.cid, path.data, names) = (found, block(source, &found).await?, &names[used..]);
+        path.roots.push(found);
     }
-    Ok(chain)
+    Ok(path)
 }
 
 fn not_found(name: &str) -> BackendError {

@@ -101,11 +101,16 @@ pub(super) async fn get(
         let hold = gateway.source.hold();
         let scope = scope(&query)?;
         let root = run_blocking(move || tree.cid(&found)).await?;
-        let response =
-            dag(&gateway.source, root, &[], (form, scope, wants_dups(&query, &headers)), &headers)
-                .await;
+        let response = dag(
+            &gateway.source,
+            root.into(),
+            &[],
+            (form, scope, wants_dups(&query, &headers)),
+            &headers,
+        )
+        .await;
         drop(hold);
-        return response.map(|mut response| {
+        return response.map(|(mut response, _)| {
             // The content at a path is mutable, unlike a CID.
             response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
             response

@@ -6,7 +6,7 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_O
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
-use crate::types::{ByteSize, path_in_url};
+use crate::types::{ByteSize, Cid, path_in_url};
 
 /// One entry of a listing.
 pub(super) struct Line {
@@ -16,6 +16,14 @@ pub(super) struct Line {
     /// Modification time, formatted for display.
     pub modified: Option<String>,
     pub cid: Option<String>,
+}
+
+impl Line {
+    /// Returns the line for a link that has no name.
+    pub fn of_link(target: &Cid) -> Self {
+        let cid = Some(target.to_string());
+        Self { name: Vec::new(), is_directory: false, size: None, modified: None, cid }
+    }
 }
 
 /// One page of a listing.
@@ -45,6 +53,9 @@ fn escaped(text: &str) -> String {
 }
 
 fn href(line: &Line) -> String {
+    if let Some(cid) = line.cid.as_ref().filter(|_| line.name.is_empty()) {
+        return format!("/ipfs/{cid}");
+    }
     // The `./` prefix keeps a name with a colon from being parsed as a URL scheme.
     format!("./{}{}", path_in_url(&line.name), if line.is_directory { "/" } else { "" })
 }
@@ -74,7 +85,7 @@ pub(super) fn html(page: &Page<'_>) -> Response {
          margin:1rem auto;max-width:60rem;padding:0 1rem}}table{{border-collapse:collapse;\
          width:100%}}td,th{{padding:.2rem .5rem;text-align:left;overflow-wrap:anywhere}}\
          td:nth-child(n+2),th:nth-child(n+2){{text-align:right;white-space:nowrap}}\
-         </style><h1>{title}</h1>"
+         </style><h1>Index of {title}</h1>"
     );
     if let Some(cid) = &page.cid {
         out.extend(["<p><code>", &escaped(cid), "</code></p>"]);
@@ -86,7 +97,10 @@ pub(super) fn html(page: &Page<'_>) -> Response {
         out.push_str("<tr><td><a href=\"../\">../</a><td><td>");
     }
     for line in &page.lines {
-        let name = escaped(&String::from_utf8_lossy(&line.name));
+        let name = match &line.cid {
+            Some(cid) if line.name.is_empty() => cid.clone(),
+            _ => escaped(&String::from_utf8_lossy(&line.name)),
+        };
         let slash = if line.is_directory { "/" } else { "" };
         let size = line.size.map(|bytes| ByteSize(bytes).to_string()).unwrap_or_default();
         let time = line.modified.as_deref().unwrap_or_default();
@@ -110,6 +124,7 @@ pub(super) fn html(page: &Page<'_>) -> Response {
     if let Some(next) = &page.next {
         out.extend(["<p><a href=\"?", &escaped(next), "\">More</a></p>"]);
     }
+    out.push_str("</html>");
     let kind = HeaderValue::from_static("text/html; charset=utf-8");
     let policy = HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'");
     let mut response =

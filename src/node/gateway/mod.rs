@@ -9,6 +9,7 @@
 //! a truncated response cannot be mistaken for a complete one.
 
 mod car;
+mod codec;
 mod dag;
 pub(super) mod files;
 mod listing;
@@ -17,6 +18,7 @@ mod request;
 pub(super) mod response;
 pub(super) mod routes;
 pub(super) mod state;
+mod tar;
 mod tree;
 mod trustless;
 mod unixfs;

@@ -10,13 +10,13 @@ fn text(headers: &HeaderMap, name: axum::http::HeaderName) -> Option<&str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-/// Parses a single byte range. Multiple ranges and other units are ignored, as section 14.2 allows.
-/// Returns `Err` if the range is unsatisfiable.
+/// Parses the first byte range. Further ranges and other units are ignored (sections 14.2 and
+/// 15.3.7). Returns `Err` if the range is unsatisfiable.
 pub(super) fn range_of(headers: &HeaderMap, len: u64) -> Result<Option<Range<u64>>, ()> {
     let Some(text) = text(headers, RANGE).and_then(|text| text.strip_prefix("bytes=")) else {
         return Ok(None);
     };
-    let Some((first, last)) = text.trim().split_once('-').filter(|_| !text.contains(',')) else {
+    let Some((first, last)) = text.split(',').next().and_then(|first| first.split_once('-')) else {
         return Ok(None);
     };
     let (first, last) = (first.trim(), last.trim());
@@ -91,7 +91,7 @@ mod tests {
             ("bytes=99-500", Ok(Some(99..100))),
             ("bytes=100-", Err(())),
             ("bytes=-0", Err(())),
-            ("bytes=0-1,5-6", Ok(None)),
+            ("bytes=0-1,5-6", Ok(Some(0..2))),
             ("bytes=9-1", Ok(None)),
             ("bytes=a-b", Ok(None)),
             ("bytes=-", Ok(None)),

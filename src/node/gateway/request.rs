@@ -9,7 +9,9 @@ use percent_encoding::percent_decode_str;
 
 use crate::backends::peer::wire::{CAR, RAW};
 use crate::backends::{BackendError, ErrorKind};
+use crate::content::ipld::{CBOR, DAG_JSON, JSON};
 use crate::node::error::HttpError;
+use crate::types::cid::DAG_CBOR;
 
 /// The `dag-scope` of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,8 +60,61 @@ impl EntityBytes {
 pub(super) enum ResponseFormat {
     Raw,
     Car,
+    Tar,
+    /// The block as it is, which must have this encoding.
+    Codec(Encoding),
     /// The deserialized file or directory.
     Plain,
+}
+
+/// A `format` for blocks that are not `UnixFS`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Encoding {
+    pub name: &'static str,
+    pub media_type: &'static str,
+    /// The codecs whose blocks have this encoding. It is the default for the first.
+    pub codecs: &'static [u64],
+}
+
+pub(super) const ENCODINGS: [Encoding; 4] = [
+    Encoding { name: "dag-json", media_type: "application/vnd.ipld.dag-json", codecs: &[DAG_JSON] },
+    Encoding { name: "dag-cbor", media_type: "application/vnd.ipld.dag-cbor", codecs: &[DAG_CBOR] },
+    Encoding { name: "json", media_type: "application/json", codecs: &[JSON, DAG_JSON] },
+    Encoding { name: "cbor", media_type: "application/cbor", codecs: &[CBOR, DAG_CBOR] },
+];
+pub(super) const TAR: &str = "application/x-tar";
+
+impl ResponseFormat {
+    /// Returns the value of `format=` that selects it.
+    pub fn name(self) -> Option<&'static str> {
+        match self {
+            Self::Raw => Some("raw"),
+            Self::Car => Some("car"),
+            Self::Tar => Some("tar"),
+            Self::Codec(encoding) => Some(encoding.name),
+            Self::Plain => None,
+        }
+    }
+}
+
+/// Like [`form`], with the formats that only `/ipfs` has.
+pub(super) fn form_by_cid(
+    query: &HashMap<String, String>,
+    headers: &HeaderMap,
+    is_plain_too: bool,
+) -> Result<ResponseFormat, HttpError> {
+    let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let is_trustless = accept.contains(RAW) || accept.contains(CAR);
+    let codecs = ENCODINGS.map(|one| (ResponseFormat::Codec(one), one.media_type));
+    let mut formats = codecs.into_iter().chain([(ResponseFormat::Tar, TAR)]);
+    let found = formats.find(|(format, media_type)| match query.get("format") {
+        Some(name) => format.name() == Some(name),
+        None => !is_trustless && accept.contains(media_type),
+    });
+    match found {
+        Some((format, _)) if is_plain_too => Ok(format),
+        _ => form(query, headers, is_plain_too),
+    }
 }
 
 pub(super) fn invalid(message: impl Into<String>) -> HttpError {

@@ -15,6 +15,7 @@ use super::range::{if_range_matches, range_of};
 use super::request::invalid;
 use crate::backends::ErrorKind;
 use crate::node::error::HttpError;
+use crate::types::path_in_url;
 
 /// `Cache-Control` for immutable content, which may be cached for about a year.
 pub(crate) const CACHE_IMMUTABLE: HeaderValue =
@@ -34,22 +35,34 @@ pub(super) fn redirect(path: &str) -> Response {
     (StatusCode::MOVED_PERMANENTLY, [(LOCATION, to)]).into_response()
 }
 
-/// Sets the headers of a raw block or CAR response.
+pub(super) fn header_value(text: &str) -> Result<HeaderValue, HttpError> {
+    HeaderValue::from_str(text).map_err(|error| invalid(format!("invalid header value: {error}")))
+}
+
+/// Returns a `Content-Disposition` for any file name (RFC 6266).
+pub(super) fn disposition(is_attachment: bool, file: &str) -> Result<HeaderValue, HttpError> {
+    let is_safe = |c: char| c == ' ' || c.is_ascii_graphic() && !"\"\\%".contains(c);
+    let ascii: String = file.chars().map(|c| if is_safe(c) { c } else { '_' }).collect();
+    let kind = if is_attachment { "attachment" } else { "inline" };
+    if ascii == file {
+        return header_value(&format!("{kind}; filename=\"{ascii}\""));
+    }
+    let encoded = path_in_url(file.as_bytes()).replace('/', "%2F");
+    header_value(&format!("{kind}; filename=\"{ascii}\"; filename*=UTF-8''{encoded}"))
+}
+
+/// Sets the headers of a response that is not a deserialized file.
 pub(super) fn set_block_headers(
     response: &mut Response,
     file: &str,
     (kind, tag): (&'static str, &str),
 ) -> Result<(), HttpError> {
-    let value = |text: &str| {
-        HeaderValue::from_str(text)
-            .map_err(|error| invalid(format!("invalid header value: {error}")))
-    };
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    headers.insert(ETAG, value(tag)?);
+    headers.insert(ETAG, header_value(tag)?);
     headers.insert(CACHE_CONTROL, CACHE_IMMUTABLE);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(CONTENT_DISPOSITION, value(&format!("attachment; filename=\"{file}\""))?);
+    headers.insert(CONTENT_DISPOSITION, disposition(true, file)?);
     Ok(())
 }
 

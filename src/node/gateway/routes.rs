@@ -4,21 +4,23 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::extract::{Query, State};
-use axum::http::header::VARY;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use axum::http::header::{CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_LOCATION, VARY};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use axum::routing::get;
 use axum::{Extension, Router};
 
 use super::dag::resolve;
-use super::request::{ResponseFormat, form, invalid, path_after, scope, wants_dups};
-use super::response::redirect;
+use super::request::{ResponseFormat, form_by_cid, invalid, path_after, scope, wants_dups};
+use super::response::{disposition, header_value, redirect};
 use super::state::{Gateway, SharedGateway};
 use super::trustless::dag;
+use super::{codec, tar, unixfs};
 use crate::backends::peer::wire::Role;
+use crate::content::ipld;
 use crate::node::auth::role::require_role;
-use crate::node::error::HttpResult;
+use crate::node::error::{HttpError, HttpResult};
 use crate::node::source::CidPolicy;
-use crate::types::{Cid, path_in_url};
+use crate::types::{WideCid, path_in_url};
 
 /// Returns the gateway's router. `/files` is served only if the gateway has a file tree.
 pub(crate) fn router(gateway: Gateway) -> Router {
@@ -49,27 +51,68 @@ async fn by_cid(
         .map_err(|_| invalid("names in a DAG must be UTF-8"))?;
     let mut names = path.split('/').filter(|name| !name.is_empty());
     let text = names.next().unwrap_or_default();
-    let root: Cid = text.parse().map_err(|error| {
-        invalid(format!("`{}` is not a valid CID: {error}", text.escape_debug()))
-    })?;
+    let root = WideCid::parse(text)
+        .ok_or_else(|| invalid(format!("`{}` is not a valid CID", text.escape_debug())))?;
     let names: Vec<&str> = names.collect();
-    let form = form(&query, &headers, gateway.tree.is_some())?;
-    let source = match policy {
-        Some(Extension(policy)) => policy.admit(root).await?,
-        None => Arc::clone(&gateway.source),
+    let form = form_by_cid(&query, &headers, gateway.tree.is_some())?;
+    let filename = query.get("filename").map(String::as_str).filter(|name| !name.is_empty());
+    let respond = async {
+        let source = match policy {
+            Some(Extension(policy)) => policy.admit(root.narrow()).await?,
+            None => Arc::clone(&gateway.source),
+        };
+        if matches!(form, ResponseFormat::Raw | ResponseFormat::Car) {
+            let dups = wants_dups(&query, &headers);
+            return dag(&source, root, &names, (form, scope(&query)?, dups), &headers).await;
+        }
+        let resolved = resolve(&*source, root, &names).await?;
+        let (roots, is_unixfs) =
+            (resolved.roots.clone(), ipld::is_unixfs(&resolved.cid, &resolved.data));
+        let response = match form {
+            ResponseFormat::Tar => tar::respond(&source, &resolved, &headers),
+            // A file may contain plain JSON or CBOR, but is never an IPLD block of that codec.
+            ResponseFormat::Codec(encoding) if !is_unixfs || encoding.name.starts_with("dag-") => {
+                codec::respond(resolved, Some(encoding), &headers)
+            }
+            _ if is_unixfs => unixfs::respond(&source, resolved, (&path, filename), &headers).await,
+            _ => codec::respond(resolved, None, &headers),
+        };
+        Ok((response?, roots))
     };
-    let mut response = if form == ResponseFormat::Plain {
-        let chain = resolve(&*source, root, &names).await?;
-        super::unixfs::respond(&source, chain, &path, &headers).await?
-    } else {
-        let dups = wants_dups(&query, &headers);
-        dag(&source, root, &names, (form, scope(&query)?, dups), &headers).await?
-    };
-    let path = HeaderValue::from_str(&format!("/ipfs/{}", path_in_url(path.as_bytes())));
-    let path = path.map_err(|error| invalid(format!("invalid header value: {error}")))?;
-    response.headers_mut().insert(HeaderName::from_static("x-ipfs-path"), path);
-    response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
+    let (mut response, roots) = respond.await.map_err(|error| unless_cached(error, &headers))?;
+    let is_success = response.status().is_success();
+    let sent = response.headers_mut();
+    let is_download = query.get("download").is_some_and(|value| value == "true");
+    let is_attachment = sent
+        .get(CONTENT_DISPOSITION)
+        .is_some_and(|value| value.as_bytes().starts_with(b"attachment"));
+    if is_success && (filename.is_some() || is_download && !is_attachment) {
+        let name = filename.or(names.last().copied()).unwrap_or(text);
+        sent.insert(CONTENT_DISPOSITION, disposition(is_download || is_attachment, name)?);
+    }
+    let path = format!("/ipfs/{}", path_in_url(path.as_bytes()));
+    // Tells caches that ignore `Vary` the URL of the format that `Accept` selected.
+    if let Some(format) = form.name().filter(|_| is_success && !query.contains_key("format")) {
+        let rest = uri.query().map(|query| format!("{query}&")).unwrap_or_default();
+        sent.insert(CONTENT_LOCATION, header_value(&format!("{path}?{rest}format={format}"))?);
+    }
+    let roots: Vec<String> = roots.iter().map(ToString::to_string).collect();
+    sent.insert(HeaderName::from_static("x-ipfs-roots"), header_value(&roots.join(","))?);
+    sent.insert(HeaderName::from_static("x-ipfs-path"), header_value(&path)?);
+    sent.insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
+}
+
+/// Turns 404 into 412 for `Cache-Control: only-if-cached`. The gateway never searches the IPFS
+/// network, so all that it can serve counts as cached.
+fn unless_cached(error: HttpError, headers: &HeaderMap) -> HttpError {
+    let directives = headers.get(CACHE_CONTROL).and_then(|value| value.to_str().ok());
+    if error.status == StatusCode::NOT_FOUND
+        && directives.is_some_and(|text| text.contains("only-if-cached"))
+    {
+        return HttpError { status: StatusCode::PRECONDITION_FAILED, ..error };
+    }
+    error
 }
 
 /// Returns a router that serves a volume's files without authentication. The caller must have

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use axum::body::{Body, Bytes};
 use axum::http::header::{ACCEPT_RANGES, ETAG};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::dag::{block, resolve};
 use super::range::{if_range_matches, is_not_modified};
@@ -16,52 +17,57 @@ use crate::backends::peer::wire::RAW;
 use crate::content::{Node, inline_block, parse_node};
 use crate::node::error::{HttpError, HttpResult};
 use crate::node::source::Source;
-use crate::types::Cid;
+use crate::types::{Cid, WideCid};
 
-/// Responds with the raw block or the CAR of the path `names` under `root`.
+/// Responds with the raw block or the CAR of the path `names` under `root`. Also returns the CIDs
+/// along the path.
 pub(super) async fn dag(
     source: &Arc<dyn Source>,
-    root: Cid,
+    root: WideCid,
     names: &[&str],
     (form, (mut scope, part), dups): (ResponseFormat, (Scope, Option<EntityBytes>), bool),
     headers: &HeaderMap,
-) -> HttpResult {
+) -> Result<(Response, Vec<Cid>), HttpError> {
+    let not_modified = |tag: &str| (StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response();
     if form == ResponseFormat::Raw {
-        let id = if names.is_empty() {
-            root
-        } else {
-            resolve(&**source, root, names).await?.last().map_or(root, |(id, _)| *id)
+        // A range of a single block needs no more than that range.
+        let roots = match names {
+            [] => vec![root.narrow()],
+            _ => resolve(&**source, root, names).await?.roots,
         };
+        let id = roots.last().copied().unwrap_or_default();
         let tag = format!("\"{id}.raw\"");
         if is_not_modified(headers, &tag, None) {
-            return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
+            return Ok((not_modified(&tag), roots));
         }
         let mut response = raw(&**source, &id, headers, &tag).await?;
         set_block_headers(&mut response, &format!("{id}.bin"), (RAW, &tag))?;
-        return Ok(response);
+        return Ok((response, roots));
     }
     // The entity tag is weak because different CARs can encode the same DAG.
     let of_part = part.map_or_else(String::new, |part| {
         format!(".{}:{}", part.from, part.to.map_or("*".to_owned(), |to| to.to_string()))
     });
+    let of_path = xxh3_64(names.join("/").as_bytes());
     let tag = format!(
-        "W/\"{root}.{}.car.{scope:?}{of_part}{}\"",
-        names.len(),
+        "W/\"{root}.{of_path:x}.car.{scope:?}{of_part}{}\"",
         if dups { ".dups" } else { "" }
     );
-    if names.is_empty() && is_not_modified(headers, &tag, None) {
-        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
+    if is_not_modified(headers, &tag, None) {
+        return Ok((not_modified(&tag), vec![root.narrow()]));
     }
-    let chain = resolve(&**source, root, names).await?;
-    let id = chain.last().map_or(root, |(id, _)| *id);
-    let bytes = match (part, chain.last()) {
-        (Some(part), Some((id, data))) => bytes_of(part, id, data)?,
-        _ => None,
-    };
+    let path = resolve(&**source, root, names).await?;
+    let (id, roots) = (path.cid, path.roots.clone());
+    let bytes = part.map(|part| bytes_of(part, &id, &path.data)).transpose()?.flatten();
     if bytes.as_ref().is_some_and(Range::is_empty) {
         scope = Scope::Block;
     }
-    let mut response = super::car::car(source, root, chain, (scope, bytes, dups))?;
+    let mut response = super::car::car(
+        source,
+        if names.is_empty() { root } else { id.into() },
+        path,
+        (scope, bytes, dups),
+    );
     let kind = if dups {
         "application/vnd.ipld.car; version=1; order=dfs; dups=y"
     } else {
@@ -69,7 +75,7 @@ pub(super) async fn dag(
     };
     set_block_headers(&mut response, &format!("{id}.car"), (kind, &tag))?;
     response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("none"));
-    Ok(response)
+    Ok((response, roots))
 }
 
 /// Resolves `entity-bytes` against a file. Returns `None` for other nodes, which are sent whole.

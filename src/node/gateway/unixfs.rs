@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::mpsc;
 
-use super::dag::{block, check_pending, node};
+use super::dag::{Resolved, block, check_pending, entry, node};
 use super::listing;
 use super::listing::{Line, Page};
 use super::range::is_not_modified;
@@ -21,7 +21,7 @@ use crate::node::source::Source;
 use crate::types::{Cid, path_in_url};
 
 /// Number of chunks buffered for a slow client.
-const BUFFERED_CHUNKS: usize = 2;
+pub(super) const BUFFERED_CHUNKS: usize = 2;
 /// Maximum number of entries in a directory listing.
 const MAX_LISTED_ENTRIES: usize = 10_000;
 /// Maximum number of HAMT shards read for one listing.
@@ -29,30 +29,34 @@ const SHARDS_MAX: usize = 100_000;
 /// File that is served in place of its directory's listing.
 const INDEX: &str = "index.html";
 
-/// Responds with the file or directory at the end of `chain`, the blocks along the resolved path.
+/// Responds with the file or directory at the end of `path`. `filename` replaces the last name as
+/// the source of the media type.
 pub(super) async fn respond(
     source: &Arc<dyn Source>,
-    mut chain: Vec<(Cid, Bytes)>,
-    path: &str,
+    Resolved { cid: id, data, .. }: Resolved,
+    (path, filename): (&str, Option<&str>),
     headers: &HeaderMap,
 ) -> HttpResult {
-    let Some((mut id, data)) = chain.pop() else { return Err(HttpError::from(nothing())) };
-    let mut name = path.rsplit('/').next().unwrap_or_default().to_owned();
+    let mut name = filename.or(path.rsplit('/').next()).unwrap_or_default();
     let mut top = node(&id, &data)?;
     if matches!(top, Node::Directory { .. } | Node::Shard { .. }) {
         if !path.ends_with('/') {
             // Relative links in the listing need the trailing slash.
             return Ok(redirect(&format!("/ipfs/{}/", path_in_url(path.as_bytes()))));
         }
-        let (entries, more) = entries_of(&**source, top).await?;
-        match entries.iter().find(|entry| entry.name == INDEX) {
-            Some(index) => {
-                id = index.link.cid;
-                INDEX.clone_into(&mut name);
-                top = node(&id, &block(&**source, &id).await?)?;
+        let Some(index) = entry(&**source, (id, data), INDEX, &mut Vec::new()).await? else {
+            let form = if wants_json(headers) { "json" } else { "html" };
+            let tag = format!("\"DirIndex-{form}1_CID-{id}\"");
+            if is_not_modified(headers, &tag, None) {
+                return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
             }
-            None => return Ok(listing(path, &id, entries, more, headers)),
-        }
+            let (entries, more) = entries_of(&**source, top).await?;
+            return Ok(([(ETAG, tag)], listing(path, &id, entries, more, headers)).into_response());
+        };
+        (name, top) = (INDEX, node(&index, &block(&**source, &index).await?)?);
+    }
+    if !name.contains('.') && is_json(&top) {
+        name = "file.json";
     }
     let tag = format!("\"{id}\"");
     if is_not_modified(headers, &tag, None) {
@@ -84,6 +88,13 @@ pub(super) async fn respond(
     Ok(response)
 }
 
+/// Returns whether a file of one block is a JSON object or array.
+fn is_json(file: &Node) -> bool {
+    let (Node::Raw(data) | Node::File { data, .. }) = file else { return false };
+    matches!(data.trim_ascii_start().first(), Some(b'{' | b'['))
+        && serde_json::from_slice::<serde::de::IgnoredAny>(data).is_ok()
+}
+
 fn nothing() -> BackendError {
     BackendError::new(ErrorKind::Unsupported, "the entry is neither a file nor a directory")
 }
@@ -97,7 +108,7 @@ pub(super) fn body_of(receive: mpsc::Receiver<Result<Bytes, BackendError>>) -> B
 }
 
 /// Streams a range of a file, block by block.
-async fn read(
+pub(super) async fn read(
     source: &dyn Source,
     top: Node,
     range: Range<u64>,

@@ -1,0 +1,145 @@
+//! Streams a `UnixFS` file or directory as a tar archive.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use axum::body::Bytes;
+use axum::http::header::ETAG;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::IntoResponse;
+use tar::{Builder, EntryType, Header};
+use tokio::sync::mpsc;
+
+use super::dag::{Resolved, block, check_pending, node};
+use super::range::is_not_modified;
+use super::request::TAR;
+use super::response::set_block_headers;
+use super::unixfs::{BUFFERED_CHUNKS, body_of, read};
+use crate::backends::{BackendError, ErrorKind};
+use crate::content::{Node, unescape_name};
+use crate::node::error::HttpResult;
+use crate::node::source::Source;
+use crate::types::{Cid, Name};
+
+const RECORD_BYTES: u64 = 512;
+/// Linux cannot extract a longer path.
+const MAX_PATH_BYTES: usize = 4095;
+/// A limit on the bytes of the paths that wait in a traversal, per pending link.
+const PENDING_UNIT: usize = 100;
+
+/// A node with its path. A child shard has the path of its directory, and no header.
+struct Pending {
+    cid: Cid,
+    path: PathBuf,
+    is_shard: bool,
+}
+
+fn unsupported(error: impl std::fmt::Display) -> BackendError {
+    BackendError::new(ErrorKind::Unsupported, format!("cannot write a tar archive: {error}"))
+}
+
+/// Returns the entries and shards of a node. Refuses names that could leave the archive's root.
+fn children(node: &Node, path: &Path) -> Result<Vec<Pending>, BackendError> {
+    let (entries, shards) = match node {
+        Node::Directory { entries, .. } => (&entries[..], &[][..]),
+        Node::Shard { entries, shards, .. } => (&entries[..], &shards[..]),
+        _ => return Ok(Vec::new()),
+    };
+    if path.as_os_str().len() > MAX_PATH_BYTES {
+        return Err(unsupported("a path is too long"));
+    }
+    let mut found = Vec::new();
+    for entry in entries {
+        let name = Name::new(unescape_name(&entry.name)).map_err(unsupported)?;
+        let path = path.join(OsStr::from_bytes(name.as_bytes()));
+        found.push(Pending { cid: entry.link.cid, path, is_shard: false });
+    }
+    found.extend(shards.iter().map(|link| Pending {
+        cid: link.cid,
+        path: path.into(),
+        is_shard: true,
+    }));
+    Ok(found)
+}
+
+/// Returns the header records of a node, and the length of the data that must follow them.
+fn header_of(node: &Node, path: &Path) -> std::io::Result<(Bytes, u64)> {
+    let (kind, mode, len) = match node {
+        Node::Raw(data) => (EntryType::Regular, 0o644, data.len() as u64),
+        Node::File { size, .. } => (EntryType::Regular, 0o644, *size),
+        Node::Symlink { .. } => (EntryType::Symlink, 0o777, 0),
+        Node::Directory { .. } | Node::Shard { .. } => (EntryType::Directory, 0o755, 0),
+    };
+    let (mut header, metadata, mut records) =
+        (Header::new_gnu(), node.metadata(), Builder::new(Vec::new()));
+    header.set_entry_type(kind);
+    header.set_mode(metadata.mode.map_or(mode, |mode| mode & 0o777));
+    header.set_mtime(metadata.mtime.and_then(|time| time.seconds.try_into().ok()).unwrap_or(0));
+    header.set_size(len);
+    header.set_uid(0);
+    header.set_gid(0);
+    match node {
+        Node::Symlink { target, .. } => {
+            records.append_link(&mut header, path, OsStr::from_bytes(target))
+        }
+        _ => records.append_data(&mut header, path, std::io::empty()),
+    }?;
+    Ok((std::mem::take(records.get_mut()).into(), len))
+}
+
+async fn write(
+    source: &dyn Source,
+    top: Cid,
+    send: &mpsc::Sender<Result<Bytes, BackendError>>,
+) -> Result<(), BackendError> {
+    let gone = |_| BackendError::new(ErrorKind::Unavailable, "the client disconnected");
+    let zeros = |len: u64| Ok(Bytes::from(vec![0; len as usize]));
+    let mut stack = vec![Pending { cid: top, path: top.to_string().into(), is_shard: false }];
+    let mut path_bytes = 0;
+    while let Some(Pending { cid, path, is_shard }) = stack.pop() {
+        let found = node(&cid, &block(source, &cid).await?)?;
+        let below = children(&found, &path)?;
+        path_bytes += below.iter().map(|one| one.path.as_os_str().len()).sum::<usize>();
+        path_bytes = path_bytes.saturating_sub(path.as_os_str().len());
+        stack.extend(below.into_iter().rev());
+        check_pending(stack.len() + path_bytes / PENDING_UNIT)?;
+        if is_shard {
+            // An empty chunk notices a client that has left.
+            send.send(zeros(0)).await.map_err(gone)?;
+            continue;
+        }
+        let (header, len) = header_of(&found, &path).map_err(unsupported)?;
+        send.send(Ok(header)).await.map_err(gone)?;
+        read(source, found, 0..len, send).await?;
+        send.send(zeros(len.wrapping_neg() % RECORD_BYTES)).await.map_err(gone)?;
+    }
+    send.send(zeros(2 * RECORD_BYTES)).await.map_err(gone)
+}
+
+pub(super) fn respond(
+    source: &Arc<dyn Source>,
+    path: &Resolved,
+    headers: &HeaderMap,
+) -> HttpResult {
+    let (id, source) = (path.cid, Arc::clone(source));
+    let tag = format!("W/\"{id}.x-tar\"");
+    if is_not_modified(headers, &tag, None) {
+        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
+    }
+    // Errors further down can only abort the response.
+    children(&node(&id, &path.data)?, "".as_ref())?;
+    let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
+    tokio::spawn(async move {
+        let _all = source.hold();
+        if let Err(error) = write(&*source, id, &send).await {
+            tracing::debug!(%error, %id, "cannot stream the tar archive; aborting the response");
+            // The client may have disconnected.
+            drop(send.send(Err(error)).await);
+        }
+    });
+    let mut response = body_of(receive).into_response();
+    set_block_headers(&mut response, &format!("{id}.tar"), (TAR, &tag))?;
+    Ok(response)
+}
