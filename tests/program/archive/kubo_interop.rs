@@ -9,11 +9,11 @@ use std::time::Duration;
 use crate::support::{Random, Run, World, run, skip};
 
 /// The Kubo command line with a private repository and no network access.
-struct Kubo<'w>(&'w World);
+pub(super) struct Kubo<'w>(&'w World);
 
 impl<'w> Kubo<'w> {
     /// Returns `None` if Kubo is not installed (a failure in CI).
-    fn new(world: &'w World, test: &str) -> Option<Self> {
+    pub(super) fn new(world: &'w World, test: &str) -> Option<Self> {
         if Command::new("ipfs").arg("version").output().is_err() {
             skip(test, "ipfs (Kubo) is not in the PATH");
             return None;
@@ -23,10 +23,27 @@ impl<'w> Kubo<'w> {
         Some(kubo)
     }
 
-    fn run(&self, words: &[&str]) -> Run {
+    pub(super) fn run(&self, words: &[&str]) -> Run {
         let mut command = self.0.command("ipfs");
         command.env("IPFS_PATH", self.0.path("kubo")).arg("--offline").args(words);
         run(command, Duration::from_mins(2))
+    }
+
+    /// Writes the DAG under `root` to the file `name`, and returns its path.
+    pub(super) fn export(&self, root: &str, name: &str) -> String {
+        let mut export = self.0.command("ipfs");
+        export
+            .env("IPFS_PATH", self.0.path("kubo"))
+            .args(["--offline", "dag", "export", "--progress=false", root])
+            .stdout(fs::File::create(self.0.path(name)).unwrap());
+        assert!(export.status().unwrap().success());
+        self.0.text(name)
+    }
+
+    /// Replaces the repository by an empty one.
+    pub(super) fn empty(&self) {
+        fs::remove_dir_all(self.0.path("kubo")).unwrap();
+        self.run(&["init", "--empty-repo", "--profile=test,unixfs-v1-2025"]).ok();
     }
 }
 
@@ -47,11 +64,11 @@ fn plant(world: &World) -> String {
     top.to_str().unwrap().to_owned()
 }
 
-fn first_word(run: Run) -> String {
+pub(super) fn first_word(run: Run) -> String {
     run.ok().stdout.split_whitespace().next().unwrap().to_owned()
 }
 
-fn same(world: &World, a: &str, b: &str) {
+pub(super) fn same(world: &World, a: &str, b: &str) {
     let mut diff = world.command("diff");
     diff.args(["-r", "--no-dereference", a, b]);
     run(diff, Duration::from_mins(1)).ok();
@@ -93,14 +110,7 @@ fn archives_interoperate_with_kubo() {
         same(&world, &tree, out);
     }
     // Kubo's export of the same tree imports with the same CID.
-    let car = world.path("theirs.car");
-    let mut export = world.command("ipfs");
-    export
-        .env("IPFS_PATH", world.path("kubo"))
-        .args(["--offline", "dag", "export", "--progress=false", &cid])
-        .stdout(fs::File::create(&car).unwrap());
-    assert!(export.status().unwrap().success());
-    let car = car.to_str().unwrap();
+    let car = &kubo.export(&cid, "theirs.car");
     world.cairn(&["car", "verify", car]).ok();
     world.cairn(&["import", car, &mount.text("back")]).ok();
     same(&world, &tree, &mount.text("back"));
@@ -133,7 +143,7 @@ const CHUNK: usize = 1 << 20;
 
 /// Creates a small tree of files, symlinks and directories, some empty. Every twentieth tree has a
 /// file of about one or two chunks.
-fn plant_random(at: &Path, number: usize, random: &mut Random) {
+pub(super) fn plant_random(at: &Path, number: usize, random: &mut Random) {
     fs::create_dir(at).unwrap();
     let mut dirs = vec![at.to_owned()];
     for _ in 0..random.below(8) {
@@ -236,14 +246,8 @@ fn mode_and_time_of_unixfs_1_5_are_kept() {
             tree.to_str().unwrap(),
         ])
         .ok();
-    let car = world.path("kept.car");
-    let mut export = world.command("ipfs");
-    export
-        .env("IPFS_PATH", world.path("kubo"))
-        .args(["--offline", "dag", "export", "--progress=false", added.stdout.trim()])
-        .stdout(fs::File::create(&car).unwrap());
-    assert!(export.status().unwrap().success());
-    world.cairn(&["import", car.to_str().unwrap(), &mount.text("back")]).ok();
+    let car = kubo.export(added.stdout.trim(), "kept.car");
+    world.cairn(&["import", &car, &mount.text("back")]).ok();
     for name in ["run", "sub", "sub/secret"] {
         let (theirs, ours) = (
             fs::metadata(tree.join(name)).unwrap(),

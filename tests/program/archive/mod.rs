@@ -2,6 +2,8 @@
 
 mod backup;
 mod export_import;
+mod foreign;
+mod imported_cids;
 mod ipfs_car;
 mod kubo_interop;
 mod limits;

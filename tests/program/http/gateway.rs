@@ -26,7 +26,7 @@ pub struct Gateway {
 type HttpResponse = (u16, HeaderMap, Vec<u8>);
 
 impl Gateway {
-    fn start(world: &World, volume: &Volume<'_>, more: &[&str]) -> Self {
+    pub fn start(world: &World, volume: &Volume<'_>, more: &[&str]) -> Self {
         let words = ["gateway", "--volume", &volume.text(), "--listen", "127.0.0.1:0"];
         Self::run(world, &[&words, more].concat())
     }
@@ -45,7 +45,7 @@ impl Gateway {
         Self { url, runtime: Runtime::new().unwrap(), client, child, _said: said }
     }
 
-    fn get_with(&self, path: &str, head: &[(&str, &str)]) -> HttpResponse {
+    pub fn get_with(&self, path: &str, head: &[(&str, &str)]) -> HttpResponse {
         self.ask(Method::GET, path, head, "")
     }
 
@@ -67,7 +67,7 @@ impl Gateway {
         })
     }
 
-    fn get(&self, path: &str) -> HttpResponse {
+    pub fn get(&self, path: &str) -> HttpResponse {
         self.get_with(path, &[])
     }
 

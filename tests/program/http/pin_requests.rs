@@ -36,7 +36,10 @@ fn kubo_pins_and_unpins_through_volume() {
         let added = theirs.ipfs(&["add", "-r", "-Q", path]).ok().stdout;
         added.trim().to_owned()
     };
-    let cid = add(tree.to_str().unwrap());
+    // Kubo's own defaults, whose directory nodes differ from Cairn's.
+    let defaults =
+        ["add", "-r", "-Q", "--cid-version=0", "--raw-leaves=false", tree.to_str().unwrap()];
+    let cid = theirs.ipfs(&defaults).ok().stdout.trim().to_owned();
     let service = format!("{}/psa", site.url);
     theirs.ipfs(&["pin", "remote", "service", "add", "cairn", &service, &admin]).ok();
     let remote = |words: &[&str]| {
@@ -57,7 +60,7 @@ fn kubo_pins_and_unpins_through_volume() {
     let (small, id) = (here.join("small"), kubo["id"].as_str().unwrap());
     world.cairn(&["pin", "replicate", small.to_str().unwrap(), "--to", id, "--wait"]).ok();
     let page = site.by(&admin, Method::GET, "/file?path=pinned%2Fa%20tree%2Fsmall", "").body;
-    assert!(page.contains("https://dweb.link/ipfs/baf"), "{page}");
+    assert!(page.contains("https://dweb.link/ipfs/Qm"), "{page}");
     let page = site.by(&admin, Method::GET, "/file?path=pinned%2Fa%20tree%2Fbelow%2Flarge", "");
     assert_eq!(page.status, 200);
     let listed = remote(&["ls", "--name=a tree"]).ok().stdout;
