@@ -8,7 +8,7 @@ use super::block_index::Key;
 use super::error::ArchiveError;
 use crate::content::Load;
 use crate::content::car::{
-    CarStream, IndexBuilder, V2_DATA_OFFSET, encode_wide_header, put_v2_header, section_len,
+    IndexBuilder, V2_DATA_OFFSET, encode_wide_header, put_v2_header, section_len, stream::CarStream,
 };
 use crate::content::ipld::{Child, children};
 use crate::types::{Block, Cid, WideCid, cid};

@@ -6,14 +6,13 @@
 mod error;
 mod index;
 mod reader;
-mod stream;
+pub(crate) mod stream;
 mod writer;
 
 pub use self::error::CarError;
 pub(crate) use self::index::IndexBuilder;
 pub use self::index::{IndexRow, read_index, write_index};
 pub use self::reader::{CarHeader, CarReader, ReadSection, Section};
-pub(crate) use self::stream::CarStream;
 pub(crate) use self::writer::encode_wide_header;
 pub use self::writer::{
     encode_header, put_section, put_section_head, put_v2_header, section_len, varint_len,

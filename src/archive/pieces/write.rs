@@ -12,7 +12,7 @@ use super::descriptor::Descriptor;
 use super::plan::{PlannedBlock, plan};
 use crate::archive::error::ArchiveError;
 use crate::archive::export::{LOOKAHEAD_BLOCKS, Soon};
-use crate::content::car::CarStream;
+use crate::content::car::stream::CarStream;
 use crate::content::{Link, Load};
 use crate::types::{Block, ByteSize, Cid, WideCid, cid};
 

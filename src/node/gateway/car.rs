@@ -12,7 +12,7 @@ use super::dag::{Resolved, block, check_pending};
 use super::request::Scope;
 use super::unixfs::body_of;
 use crate::backends::{BackendError, ErrorKind};
-use crate::content::car::CarStream;
+use crate::content::car::stream::CarStream;
 use crate::content::ipld::{Child, children};
 use crate::content::{Node, inline_block, parse_node};
 use crate::node::source::Source;
