@@ -199,4 +199,10 @@ pub trait Backend: Send + Sync + 'static {
     fn confirms_checksums(&self) -> bool {
         false
     }
+
+    /// Gives access to the pack layout, on which compression and encryption are built.
+    #[doc(hidden)]
+    fn as_any(&self) -> Option<&dyn std::any::Any> {
+        None
+    }
 }

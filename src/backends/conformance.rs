@@ -370,11 +370,16 @@ async fn reports_itself(backend: &dyn Backend) -> Check {
     hold("it is not read-only", !can.read_only, &can)?;
     done("it answers a probe", backend.probe().await)?;
     let before = done("it reports its usage", backend.usage().await)?;
-    done("a block can be put", backend.put(&block(1, 1000)).await)?;
-    done("a block can be put again", backend.put(&block(1, 1000)).await)?;
+    // Large enough that padding and framing are less than a second copy.
+    done("a block can be put", backend.put(&block(1, 100_000)).await)?;
+    done("a block can be put again", backend.put(&block(1, 100_000)).await)?;
     let after = done("it reports its usage", backend.usage().await)?;
     if let (Some(before), Some(after)) = (before.used_bytes, after.used_bytes) {
-        hold("a block counts once", (1000..2000).contains(&(after - before)), (before, after))?;
+        hold(
+            "a block counts once",
+            (100_000..120_000).contains(&(after - before)),
+            (before, after),
+        )?;
     }
     let listed = done("names can be listed", backend.names("").await)?;
     equal("blocks are not listed as names", &listed, &Vec::new())

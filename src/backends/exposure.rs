@@ -4,9 +4,14 @@ use super::open::parse;
 use super::registry::setting::Setting;
 use super::spec::{BackendSpec, has_flag};
 
+/// Returns whether anyone may be able to fetch what the backend stores, encrypted or not.
+pub(crate) fn is_public(url: &str) -> bool {
+    parse(url).is_ok_and(|parsed| parsed.config.exposure().is_some())
+}
+
 /// The warning for a backend that may be public without the user's consent. Does no I/O.
 pub(crate) fn public_warning(spec: &BackendSpec) -> Option<String> {
-    if has_flag(&spec.url, Setting::PUBLIC.key) {
+    if has_flag(&spec.url, Setting::PUBLIC.key) || spec.is_encrypted() {
         return None;
     }
     let cause = parse(&spec.url).ok()?.config.exposure()?;
@@ -14,7 +19,8 @@ pub(crate) fn public_warning(spec: &BackendSpec) -> Option<String> {
     Some(format!(
         "backend \"{id}\" is public: {cause}, so anyone can read the files stored there, whatever \
          their permissions, and the checkpoints with all file names. To accept this, run \
-         `cairn backend set {id} public=1`"
+         `cairn backend set {id} public=1`; a backend that is added with encrypt=1 holds only \
+         ciphertext"
     ))
 }
 

@@ -8,6 +8,9 @@ use super::error::{BackendError, ErrorKind};
 /// The folder of the journal, beside `blocks` and `names`.
 pub(super) const FOLDER: &str = "journal";
 
+/// The first bytes of an unencrypted record.
+pub(crate) const RECORD_MAGIC: &[u8; 8] = b"CAIRNJNL";
+
 /// The strongest way in which a store can write journal records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JournalMode {
@@ -19,11 +22,33 @@ pub enum JournalMode {
     Overwrite,
 }
 
+/// Encrypts and authenticates the records of an encrypted backend.
+pub trait RecordCipher: Send + Sync {
+    /// Returns an envelope that holds `records`.
+    fn encrypt(&self, records: &[u8]) -> Result<Vec<u8>, BackendError>;
+
+    /// Does part of the work of the next `encrypt`, while no caller waits for it.
+    fn prepare(&self);
+
+    /// Returns the records in the envelope at the start of `bytes`, and the envelope's length.
+    /// Returns `None` unless it is authentic.
+    fn decrypt(&self, bytes: &[u8]) -> Option<(Vec<u8>, usize)>;
+
+    /// Returns whether the backend is still being converted, so that bare records are valid.
+    fn accepts_plaintext(&self) -> bool;
+}
+
 /// A flat set of objects. A write returns when it is durable. It need not be atomic, because
 /// records have checksums.
 #[async_trait]
 pub trait JournalStore: Send + Sync {
     fn mode(&self) -> JournalMode;
+
+    /// Returns the cipher that callers must apply to records. Use it only after a call to the
+    /// backend has succeeded, which loads its keys.
+    fn cipher(&self) -> Option<&dyn RecordCipher> {
+        None
+    }
 
     /// Creates an object. Returns false if it exists.
     async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool, BackendError>;

@@ -24,6 +24,7 @@ mod backend;
 mod capacity;
 pub(crate) mod check;
 pub mod conformance;
+pub(crate) mod encryption;
 mod error;
 mod exposure;
 mod http;
@@ -48,8 +49,8 @@ pub mod wrap;
 
 pub use self::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 pub use self::error::{BackendError, ErrorKind};
-pub(crate) use self::exposure::public_warning;
-pub(crate) use self::journal::{JournalMode, JournalStore};
+pub(crate) use self::exposure::{is_public, public_warning};
+pub(crate) use self::journal::{JournalMode, JournalStore, RECORD_MAGIC, RecordCipher};
 pub use self::kinds::cluster::ClusterBackend;
 pub use self::kinds::dir::DirBackend;
 pub use self::kinds::kubo::{KuboBackend, Publisher, Retriever};

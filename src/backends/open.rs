@@ -8,6 +8,9 @@ use std::sync::Arc;
 use url::Url;
 
 use super::backend::Backend;
+use super::encryption::key_store::KeyStore;
+use super::encryption::open::Plain;
+use super::encryption::state::StateFile;
 use super::error::{BackendError, ErrorKind};
 use super::http::client;
 use super::kinds::kubo::descriptor::KuboConfig;
@@ -17,7 +20,7 @@ use super::registry::kind::BackendKind;
 use super::registry::setting::Setting;
 use super::registry::table;
 use super::settings::{CONTROL_CHARACTER, PlaceOptions, PlaceSettings, flag, is_name};
-use super::spec::BackendSpec;
+use super::spec::{BackendSpec, has_flag};
 use crate::runtime::{SecretSource, is_secret_name};
 use crate::types::{BackendId, ByteSize, printable};
 
@@ -105,7 +108,32 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     }
     let (id, options) = apply_settings(text, &url, kind, config.as_mut())?;
     config.check().map_err(invalid)?;
+    check_encoding(&url, kind, &options).map_err(|reason| invalid(reason.to_owned()))?;
     Ok(Parsed { url, kind, config, id, options })
+}
+
+fn has_pair(url: &Url, wanted: (&str, &str)) -> bool {
+    url.query_pairs().any(|(key, value)| (&*key, &*value) == wanted)
+}
+
+/// Rejects the settings that contradict `encrypt=1` or `compress=zstd`.
+fn check_encoding(
+    url: &Url,
+    kind: &BackendKind,
+    options: &PlaceOptions,
+) -> Result<(), &'static str> {
+    let encrypt = has_flag(url.as_str(), Setting::ENCRYPT.key);
+    if !encrypt && !has_pair(url, (Setting::COMPRESS.key, "zstd")) {
+        Ok(())
+    } else if options.as_is {
+        Err("as_is=1 reads the files of other tools, so it cannot encrypt or compress")
+    } else if has_pair(url, (Setting::PACKS.key, "0")) {
+        Err("encrypt=1 and compress=zstd store everything in packs; remove packs=0")
+    } else if kind.is_on_ipfs && !encrypt {
+        Err("compressed blocks would not match their CIDs; on IPFS, compress= needs encrypt=1")
+    } else {
+        Ok(())
+    }
 }
 
 /// Applies the query parameters of `url` to `config`, and returns those common to all kinds.
@@ -154,8 +182,15 @@ fn apply_settings(
             other => {
                 let applied = policy.set(other, &value).or_else(|| {
                     kind.setting(other)?;
-                    if other == Setting::PUBLIC.key {
+                    if other == Setting::PUBLIC.key || other == Setting::ENCRYPT.key {
                         Some(flag(other, &value).map(drop))
+                    } else if other == Setting::COMPRESS.key {
+                        let is_known = matches!(&*value, "zstd" | "none");
+                        Some(
+                            is_known
+                                .then_some(())
+                                .ok_or_else(|| format!("compress={value}: write zstd or none")),
+                        )
                     } else {
                         config.set(other, &value)
                     }
@@ -231,7 +266,8 @@ pub fn open(spec: &BackendSpec, create: bool) -> Result<Arc<dyn Backend>, Backen
 }
 
 /// Like [`open`], but caches backend state such as pack indexes under `dir`. Without `dir`, that
-/// state is fetched again on every open.
+/// state is fetched again on every open. An encrypted backend takes its keys from the volume
+/// folder, which must be the parent of `dir`.
 ///
 /// # Errors
 /// As [`open`].
@@ -240,8 +276,56 @@ pub fn open_in(
     create: bool,
     dir: Option<&Path>,
 ) -> Result<Arc<dyn Backend>, BackendError> {
-    let dir = dir.map(|dir| dir.join(spec.id.as_str()));
-    let parsed = parse(&spec.url)
-        .map_err(|error| BackendError::new(ErrorKind::Invalid, error.to_string()))?;
-    parsed.config.open(OpenContext { options: parsed.options, create, cache_dir: dir.as_deref() })
+    open_with_keys(spec, create, dir, dir.and_then(Path::parent).map(KeyStore::of_volume))
+}
+
+/// Like [`open_in`], with the keys of any volume.
+pub(crate) fn open_with_keys(
+    spec: &BackendSpec,
+    create: bool,
+    dir: Option<&Path>,
+    keys: Option<KeyStore>,
+) -> Result<Arc<dyn Backend>, BackendError> {
+    let parsed = parse_spec(spec)?;
+    let (encrypt, is_on_ipfs) = (spec.is_encrypted(), parsed.kind.is_on_ipfs);
+    let is_set = |value| has_pair(&parsed.url, (Setting::COMPRESS.key, value));
+    let compress = is_set("zstd") || encrypt && !is_set("none");
+    let own_dir = dir.map(|dir| dir.join(spec.id.as_str()));
+    // An IPFS backend keeps its own index. Elsewhere, the encoded layout replaces the plain one.
+    let (plain_dir, index) = match (encrypt || compress, is_on_ipfs) {
+        (false, _) => (own_dir, None),
+        (true, false) => (None, own_dir),
+        (true, true) => (own_dir, dir.map(|dir| dir.join(format!("{}.encrypted", spec.id)))),
+    };
+    let state = keys.map(|keys| StateFile::new(keys, &spec.url));
+    if encrypt && state.is_none() {
+        let text = "encrypt=1 is for the backends of a volume; a backup is encrypted with \
+                    --encrypt-to or a passphrase";
+        return Err(BackendError::new(ErrorKind::Invalid, text));
+    }
+    let plain = open_parsed(parsed, create, plain_dir.as_deref())?;
+    match state {
+        Some(state) if encrypt => return plain.encrypted(state, compress, index.as_deref()),
+        Some(state) => plain.refuse_encrypted(&state)?,
+        None => {}
+    }
+    if compress { plain.compressed(index.as_deref()) } else { Ok(plain.backend) }
+}
+
+/// Opens a backend without its compression or encryption, to reach its key files.
+pub(crate) fn open_plain(spec: &BackendSpec, create: bool) -> Result<Plain, BackendError> {
+    open_parsed(parse_spec(spec)?, create, None)
+}
+
+fn parse_spec(spec: &BackendSpec) -> Result<Parsed, BackendError> {
+    parse(&spec.url).map_err(|error| BackendError::new(ErrorKind::Invalid, error.to_string()))
+}
+
+fn open_parsed(
+    parsed: Parsed,
+    create: bool,
+    cache_dir: Option<&Path>,
+) -> Result<Plain, BackendError> {
+    let backend = parsed.config.open(OpenContext { options: parsed.options, create, cache_dir })?;
+    Ok(Plain { backend, is_on_ipfs: parsed.kind.is_on_ipfs })
 }

@@ -143,6 +143,29 @@ impl BackendSpec {
         self.keeping(|key| key != "read_only", &[("read_only".into(), "1".into())])
     }
 
+    pub(crate) fn is_encrypted(&self) -> bool {
+        has_flag(&self.url, Setting::ENCRYPT.key)
+    }
+
+    /// Returns whether the URL says `encrypt=1` or `encrypt=0`.
+    pub(crate) fn mentions_encryption(&self) -> bool {
+        self.value_of(Setting::ENCRYPT.key).is_some()
+    }
+
+    /// Returns a copy with `encrypt=1`, unless it has that.
+    pub(crate) fn encrypted(&self) -> Self {
+        if self.is_encrypted() {
+            return self.clone();
+        }
+        let (encrypt, packs) = (Setting::ENCRYPT.key, Setting::PACKS.key);
+        self.keeping(|key| key != encrypt && key != packs, &[(encrypt.into(), "1".into())])
+    }
+
+    /// Returns a copy without `encrypt=` and `compress=`.
+    pub(crate) fn unencoded(&self) -> Self {
+        self.keeping(|key| key != Setting::ENCRYPT.key && key != Setting::COMPRESS.key, &[])
+    }
+
     /// Whether the URL itself forbids writes.
     pub(crate) fn is_read_only(&self) -> bool {
         has_flag(&self.url, "as_is") || has_flag(&self.url, "read_only")
@@ -254,6 +277,7 @@ impl BackendSpec {
         // backend's role in the volume.
         let stays = |key: &str, value: &str| {
             matches!(key, "domain" | "capacity" | "read_only" | "as_is" | "complete" | SCRUB_BUDGET)
+                || matches!(key, "encrypt" | "compress")
                 || PlaceSettings::default().set(key, value).is_some()
                 || one_kind && key != "endpoint" && !self.is_access_setting(key)
         };
@@ -298,6 +322,11 @@ impl BackendSpec {
         let given: Vec<(String, String)> = given.filter(|(_, value)| !value.is_empty()).collect();
         let changed = self.keeping(|key| !settings.contains_key(key), &given);
         let kind = parse(&changed.url)?.kind;
+        if self.is_encrypted() && !changed.is_encrypted() {
+            let reason = "a backend cannot be decrypted in place: use `cairn backend replace` with a \
+                 new location and encrypt=0";
+            return Err(invalid(reason.into()));
+        }
         let is_known = |key: &str| Setting::common(key).or_else(|| kind.setting(key)).is_some();
         if let Some(unknown) = settings.keys().find(|key| !is_known(key)) {
             return Err(invalid(kind.unknown_setting_error(unknown)));

@@ -14,13 +14,14 @@ use crate::types::input::path::parse_path;
 use crate::types::input::word::{keyword, parse_bool};
 
 /// Settings that are stored as `1` or `0`.
-const FLAGS: [&str; 11] = [
+const FLAGS: [&str; 12] = [
     "anonymous",
     "as_is",
     "collect",
     "complete",
     "conditional",
     "durable",
+    "encrypt",
     "fetch",
     "keep",
     "packs",
@@ -94,7 +95,7 @@ pub(super) fn setting(key: &str, value: &str) -> (String, String) {
     let stored = match key.as_str() {
         key if FLAGS.contains(&key) => parse_bool(value).ok().map(|on| u8::from(on).to_string()),
         key if PATHS.contains(&key) => expanded(value),
-        "checksum" | "scrub" | "style" => Some(value.to_ascii_lowercase()),
+        "checksum" | "compress" | "scrub" | "style" => Some(value.to_ascii_lowercase()),
         "storage_class" => Some(value.to_ascii_uppercase()),
         key if key.ends_with("auth") => {
             value.split_once(':').and_then(|(source, rest)| match keyword(source).as_str() {

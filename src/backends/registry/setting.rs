@@ -81,6 +81,12 @@ impl Setting {
         .with_help("Target size of a pack, from 1MiB to 64MiB.")
         .expert();
 
+    pub(crate) const ENCRYPT: Self = Self::new("encrypt", "Encrypt", "1")
+        .with_help("Set to 1 to encrypt everything. Create the keys first, with `cairn key add`.");
+
+    pub(crate) const COMPRESS: Self = Self::new("compress", "Compression", "zstd")
+        .with_help("Either zstd or none. An encrypted backend uses zstd by default.");
+
     pub(crate) const AS_IS: Self = Self::new("as_is", "Read existing files in place", "0")
         .with_help("Set to 1 for read-only access to blocks and archives written by other tools.")
         .expert();

@@ -146,8 +146,9 @@ fn every_listed_setting_is_accepted_by_its_parser() {
         let scheme = tls.map_or(kind.default_scheme(), |(scheme, _)| scheme);
         let url = Url::parse(&format!("{scheme}://{}", kind.address_example)).unwrap();
         for Setting { key, example, .. } in kind.settings {
-            // These two are handled for all kinds before the parser sees them.
-            if [Setting::AS_IS.key, Setting::PUBLIC.key].contains(key) {
+            // These are handled for all kinds before the parser sees them.
+            let common = [Setting::AS_IS, Setting::PUBLIC, Setting::ENCRYPT, Setting::COMPRESS];
+            if common.iter().any(|setting| setting.key == *key) {
                 continue;
             }
             let example = example.split(" or ").next().unwrap();

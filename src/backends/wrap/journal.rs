@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::around::{Around, Wrapped};
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::journal::{JournalMode, JournalStore};
+use crate::backends::journal::{JournalMode, JournalStore, RecordCipher};
 use crate::backends::operation::Operation;
 
 impl<A> Wrapped<A> {
@@ -19,6 +19,10 @@ impl<A> Wrapped<A> {
 impl<A: Around> JournalStore for Wrapped<A> {
     fn mode(&self) -> JournalMode {
         self.inner.journal().map_or(JournalMode::Overwrite, JournalStore::mode)
+    }
+
+    fn cipher(&self) -> Option<&dyn RecordCipher> {
+        self.inner.journal()?.cipher()
     }
 
     async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool, BackendError> {

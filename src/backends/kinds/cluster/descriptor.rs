@@ -53,6 +53,8 @@ const SETTINGS: &[Setting] = &[
         .with_help("Pins that expire do not count as copies.")
         .expert(),
     Setting::PUBLIC,
+    Setting::ENCRYPT,
+    Setting::COMPRESS,
 ];
 
 fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {

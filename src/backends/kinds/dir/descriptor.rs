@@ -19,7 +19,13 @@ use crate::backends::registry::setting::Setting;
 use crate::backends::settings::CONTROL_CHARACTER;
 
 pub(crate) static KIND: BackendKind = directory("dir", &[("file", "Plain blocks")], "file:///path")
-    .with_settings(&[Setting::PACKS, Setting::PACK_SIZE, Setting::AS_IS]);
+    .with_settings(&[
+        Setting::ENCRYPT,
+        Setting::COMPRESS,
+        Setting::PACKS,
+        Setting::PACK_SIZE,
+        Setting::AS_IS,
+    ]);
 
 pub(crate) static CAR: BackendKind = directory("car", &[("car", "CAR archives")], "car:///path");
 

@@ -34,6 +34,8 @@ const SETTINGS: &[Setting] = &[
     Setting::PACKS,
     Setting::PACK_SIZE,
     Setting::AS_IS,
+    Setting::ENCRYPT,
+    Setting::COMPRESS,
 ];
 
 fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {

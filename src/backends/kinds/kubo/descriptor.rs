@@ -27,8 +27,14 @@ pub(crate) static KIND: BackendKind = BackendKind::new(
 .on_ipfs()
 .with_read_only_probe();
 
-const SETTINGS: &[Setting] =
-    &[Setting::PUBLIC, Setting::AUTH, Setting::CA, Setting::DURABLE.expert()];
+const SETTINGS: &[Setting] = &[
+    Setting::PUBLIC,
+    Setting::AUTH,
+    Setting::CA,
+    Setting::DURABLE.expert(),
+    Setting::ENCRYPT,
+    Setting::COMPRESS,
+];
 
 /// The parsed URL of a Kubo backend.
 pub(crate) struct KuboConfig {

@@ -20,8 +20,8 @@ const PACKS: &str = "packs/";
 const HEAD: &str = "packs/head";
 /// A copy of the latest head, written first on stores that cannot replace an object atomically.
 const NEXT: &str = "packs/head.next";
-/// Maximum number of bytes fetched by one request.
-pub(super) const PART: u64 = MAX_REQUEST_BYTES;
+/// Maximum number of bytes fetched by one request. An encrypted range is aligned to 64 KiB chunks.
+pub(super) const PART: u64 = MAX_REQUEST_BYTES + (132 << 10);
 
 pub(super) fn is_missing(error: &opendal::Error) -> bool {
     error.kind() == opendal::ErrorKind::NotFound

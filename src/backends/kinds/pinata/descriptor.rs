@@ -38,6 +38,8 @@ const SETTINGS: &[Setting] = &[
         .expert(),
     Setting::CA.expert(),
     Setting::PUBLIC,
+    Setting::ENCRYPT,
+    Setting::COMPRESS,
 ];
 
 fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {

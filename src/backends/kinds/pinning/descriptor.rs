@@ -43,6 +43,8 @@ const SETTINGS: &[Setting] = &[
         .with_help("Set to 1 to keep blocks on the staging node after they are pinned.")
         .expert(),
     Setting::PUBLIC,
+    Setting::ENCRYPT,
+    Setting::COMPRESS,
 ];
 
 fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {

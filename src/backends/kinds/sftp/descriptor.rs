@@ -31,6 +31,8 @@ const SETTINGS: &[Setting] = &[
     Setting::new("known_hosts", "Known hosts file", "/etc/cairn/known")
         .with_help("Replaces the user's known hosts.")
         .credential(),
+    Setting::ENCRYPT,
+    Setting::COMPRESS,
 ];
 
 fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {

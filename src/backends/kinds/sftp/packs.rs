@@ -1,4 +1,5 @@
-//! The pack store of an SFTP backend, used to read and garbage-collect existing packs.
+//! The pack store of an SFTP backend. New packs are written only if they are compressed or
+//! encrypted.
 //!
 //! SFTP has no locks, so the head is updated by a non-atomic compare and rename. Like an object
 //! store without conditional writes, this relies on fencing through names.

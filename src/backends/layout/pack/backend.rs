@@ -1,5 +1,6 @@
 //! [`PackBackend`]: implements [`Backend`] over a pack store and its local index.
 
+use std::any::Any;
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
 use std::path::Path;
@@ -14,15 +15,19 @@ use uuid::Uuid;
 
 use super::coalesce::ReadCoalescer;
 use super::commit::Waiting;
+use super::encoded::decoder::{EncodedPack, Tables};
+use super::encoded::encoding::Encoding;
 use super::format::PackFormat;
-use super::head::{HEAD_MAX, Head, LISTS_MAX, Positions, dead_name, decode_dead, encode_dead};
+use super::head::{
+    ENCRYPTED, HEAD_MAX, Head, LISTS_MAX, Positions, dead_name, decode_dead, encode_dead,
+};
 use super::index::{BlockLocation, Index};
 use super::label::{BLOCK_MAX, BLOCKS_MAX, Label, NEWER, Read, Sealed};
 use super::leaf_packs::LeafPacks;
 use super::limits::{Limits, UPLOADS_MAX};
-use super::name::{before, is_pack};
+use super::name::{before, is_encoded, is_pack};
 use super::readahead::Readahead;
-use super::store::{HeadState, PackStore, Tag};
+use super::store::{HeadState, PackReader, PackStore, Tag};
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -67,8 +72,12 @@ pub(crate) struct PackBackend {
     pub(super) opened: OnceCell<()>,
     pub(super) waiting: Mutex<Vec<Waiting>>,
     pub(super) turns: Semaphore,
-    /// Set for a remote store, where a request costs more than a larger transfer.
+    /// Set for a remote store, where a request costs more than a larger transfer, and for encoded
+    /// packs.
     leaf_packs: Option<LeafPacks>,
+    pub(super) encoding: Encoding,
+    tables: Tables,
+    pub(super) compacting: AsyncMutex<()>,
 }
 
 impl PackBackend {
@@ -98,12 +107,31 @@ impl PackBackend {
             waiting: Mutex::default(),
             turns: Semaphore::new(UPLOADS_MAX),
             leaf_packs: None,
+            encoding: Encoding::default(),
+            tables: Tables::default(),
+            compacting: AsyncMutex::default(),
         })
     }
 
     /// Also packs the leaves of large files, and prefetches the neighbours of small blocks.
     pub fn with_leaf_packs(self) -> Self {
         Self { leaf_packs: Some(LeafPacks::new(self.limits.pack)), ..self }
+    }
+
+    /// Stores every block in a CAR pack with this encoding.
+    pub fn with_encoding(self, encoding: Encoding) -> Self {
+        let limits = Limits::archives(PackFormat::Car, self.limits.pack);
+        Self { limits, encoding, ..self }.with_leaf_packs()
+    }
+
+    /// Returns the storage below the layout, and the target size of a pack.
+    pub fn storage(&self) -> (Arc<dyn Backend>, Arc<dyn PackStore>, usize) {
+        (Arc::clone(&self.inner), Arc::clone(&self.pack_store), self.limits.pack)
+    }
+
+    pub(super) fn encoded<'p>(&'p self, name: &'p str, len: u64) -> EncodedPack<'p> {
+        let (store, encoding, tables) = (&*self.pack_store, &self.encoding, &self.tables);
+        EncodedPack { store, encoding, tables, name, len }
     }
 
     fn corrupt(&self, what: &str, why: &str) -> BackendError {
@@ -114,6 +142,10 @@ impl PackBackend {
     /// Returns the error for a damaged head or dead list. It is `Unavailable`, because without them
     /// the state of every block is unknown.
     pub(super) fn damaged(&self, what: &str, why: &str) -> BackendError {
+        if why == ENCRYPTED {
+            let message = format!("{} is encrypted; add encrypt=1 to its URL", self.location());
+            return BackendError::new(ErrorKind::Unavailable, message);
+        }
         let message = format!(
             "{what} in {} is damaged: {why}; it will be read again; if the error persists, \
              restore it from a backup of the backend (docs: backends, `packs/head`)",
@@ -150,9 +182,9 @@ impl PackBackend {
     /// Fetches the current head and applies it to the index.
     pub(super) async fn refresh_head(&self) -> Result<CachedHead, BackendError> {
         let mut known = self.known.lock().await;
-        for _ in 0..ATTEMPTS_MAX {
+        for attempt in 1..=ATTEMPTS_MAX {
             let before = known.as_ref().and_then(|known| known.tag.as_ref());
-            let (head, tag) = match self.pack_store.head(before).await? {
+            let (mut head, tag) = match self.pack_store.head(before).await? {
                 HeadState::None => (Head::new(), None),
                 HeadState::Same => match known.as_ref() {
                     Some(known) => return Ok(known.clone()),
@@ -166,7 +198,8 @@ impl PackBackend {
                     (head.map_err(|why| self.damaged(HEAD, &why))?, Some(tag))
                 }
             };
-            let Some(dead) = self.read_dead(&head).await? else { continue };
+            let is_last = attempt == ATTEMPTS_MAX;
+            let Some(dead) = self.read_dead(&mut head, is_last).await? else { continue };
             let retired = head.retired.keys().cloned().collect();
             let now = known.insert(CachedHead { head, tag, dead });
             self.index.set_dead(&now.dead, retired);
@@ -177,15 +210,29 @@ impl PackBackend {
 
     /// Reads all dead lists that `head` names. Returns `None` if one is missing, which means that
     /// the head has been replaced.
-    async fn read_dead(&self, head: &Head) -> Result<Option<Positions>, BackendError> {
-        let mut dead = Positions::new();
+    ///
+    /// An encrypted backend must survive tampering, so it drops a list that is damaged, or still
+    /// missing at the last attempt. Garbage collection deletes those blocks again.
+    async fn read_dead(
+        &self,
+        head: &mut Head,
+        is_last_attempt: bool,
+    ) -> Result<Option<Positions>, BackendError> {
+        let (mut dead, may_drop) = (Positions::new(), self.encoding.encryption.is_some());
         let reads: Vec<_> = head.dead.iter().map(|name| self.pack_store.read(name, None)).collect();
         let lists: Vec<Option<Bytes>> =
             stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
-        for (name, list) in head.dead.iter().zip(lists) {
-            let Some(list) = list else { return Ok(None) };
-            decode_dead(name, &list, BLOCKS_MAX as u32, &mut dead)
-                .map_err(|why| self.damaged(name, &why))?;
+        for (name, list) in std::mem::take(&mut head.dead).into_iter().zip(lists) {
+            let decoded = match list {
+                Some(list) => decode_dead(&name, &list, BLOCKS_MAX as u32, &mut dead),
+                None if may_drop && is_last_attempt => Err("it is missing".into()),
+                None => return Ok(None),
+            };
+            match decoded {
+                Ok(()) => head.dead.push(name),
+                Err(why) if may_drop => tracing::warn!(list = name, why, "dropping a dead list"),
+                Err(why) => return Err(self.damaged(&name, &why)),
+            }
         }
         Ok(Some(dead))
     }
@@ -230,6 +277,16 @@ impl PackBackend {
     /// Indexes a pack from its label. If the label is damaged, scans the pack and indexes the
     /// blocks that can be recovered.
     async fn load_pack(&self, name: &str, len: u64) -> Result<(), BackendError> {
+        if is_encoded(name) {
+            return match self.encoded(name, len).label(self.id).await {
+                Ok(Some(label)) => self.index.add(name, len, &label).map_err(|error| local(&error)),
+                Err(error) if error.kind == ErrorKind::Corrupt => {
+                    tracing::warn!(%error, "ignoring a pack");
+                    Ok(())
+                }
+                other => other.map(drop),
+            };
+        }
         let form = PackFormat::of(name);
         let mut wanted = form.label_read_len().min(len);
         let mut why = "it is truncated".to_owned();
@@ -266,7 +323,7 @@ impl PackBackend {
         }
     }
 
-    fn is_small(&self, block: &Block) -> bool {
+    pub(super) fn is_small(&self, block: &Block) -> bool {
         self.limits.block.is_some_and(|max| block.data.len() <= max)
             && super::runs::Key::of(&block.cid).is_some()
     }
@@ -321,7 +378,7 @@ impl PackBackend {
     }
 
     /// Stores the small blocks that have no live copy, sharing packs with concurrent calls.
-    async fn put_small(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    pub(super) async fn put_small(&self, blocks: &[Block]) -> Result<(), BackendError> {
         if blocks.is_empty() {
             return Ok(());
         }
@@ -376,18 +433,7 @@ impl PackBackend {
                 return Ok(Some(Bytes::new()));
             }
             let form = PackFormat::of(&at.pack);
-            let mut within = form.range((at.offset, at.len), &part);
-            // Clamp to the pack's length. A long range may be split into requests, and stores
-            // reject one that starts past the end.
-            if let Some(len) = self.index.length(&at.pack).filter(|len| *len > within.start) {
-                within.end = within.end.min(len);
-            }
-            let read = if self.leaf_packs.is_some() && at.len as usize > BLOCK_MAX {
-                // The caller has its own readahead for large files.
-                self.leaf_reads.read(&*self.pack_store, &at.pack, within).await?
-            } else {
-                self.pieces.read(&*self.pack_store, &at.pack, within).await?
-            };
+            let read = self.read_block(&at, form.range((at.offset, at.len), &part)).await?;
             let Some(read) = read else {
                 self.forget([at.pack.as_str()]);
                 self.refresh(false).await?;
@@ -397,6 +443,30 @@ impl PackBackend {
             return data.map(Some).map_err(|why| self.corrupt(&at.pack, &why));
         }
         Err(self.contended())
+    }
+
+    /// Reads a range of the block at `at`. Returns `None` if its pack is gone.
+    async fn read_block(
+        &self,
+        at: &BlockLocation,
+        mut range: Range<u64>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        let (pack, len) = (at.pack.as_str(), self.index.length(&at.pack));
+        // Clamp to the pack's length. A long range may be split into requests, and stores reject
+        // one that starts past the end.
+        if let Some(len) = len.filter(|len| *len > range.start && !is_encoded(pack)) {
+            range.end = range.end.min(len);
+        }
+        if self.leaf_packs.is_some() && at.len as usize > BLOCK_MAX {
+            // The caller has its own readahead for large files.
+            return self.leaf_reads.read(self, pack, range).await;
+        }
+        let unit = match len.filter(|_| is_encoded(pack)) {
+            Some(len) => self.encoded(pack, len).widen(&range).await?,
+            None => Some(range.clone()),
+        };
+        let Some(unit) = unit else { return Ok(None) };
+        self.pieces.read(self, pack, range, &unit).await
     }
 
     /// Marks every live packed copy of these blocks as dead.
@@ -475,6 +545,21 @@ fn local(error: &std::io::Error) -> BackendError {
 }
 
 #[async_trait]
+impl PackReader for PackBackend {
+    async fn read_content(
+        &self,
+        pack: &str,
+        range: Range<u64>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        if !is_encoded(pack) {
+            return self.pack_store.read(pack, Some(range)).await;
+        }
+        let Some(len) = self.index.length(pack) else { return Ok(None) };
+        self.encoded(pack, len).read(range).await
+    }
+}
+
+#[async_trait]
 impl Backend for PackBackend {
     fn kind(&self) -> &'static str {
         self.kind
@@ -525,7 +610,7 @@ impl Backend for PackBackend {
     fn leaves_from(&self) -> Option<u64> {
         let packed = self.limits.block.unwrap_or(0) as u64;
         if self.leaf_packs.is_some() {
-            return Some(packed + 1);
+            return Some(packed.min(BLOCK_MAX as u64) + 1);
         }
         self.inner.leaves_from().filter(|from| *from > packed)
     }
@@ -666,7 +751,10 @@ impl Backend for PackBackend {
         if self.capabilities().read_only {
             return Ok(false);
         }
-        self.compact_some().await
+        match &self.encoding.encryption {
+            Some(encryption) => self.compact_encrypted(encryption.as_ref()).await,
+            None => self.compact_some().await,
+        }
     }
 
     async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
@@ -683,6 +771,8 @@ impl Backend for PackBackend {
             if let Some(at) = found.filter(|at| at.len as usize <= BLOCK_MAX)
                 && let Some(len) = self.index.length(&at.pack)
             {
+                // The decoder cuts a range at the end of the content.
+                let len = if is_encoded(&at.pack) { u64::MAX } else { len };
                 self.pieces.include_neighbours(&at.pack, len, at.offset);
             }
         }
@@ -691,5 +781,9 @@ impl Backend for PackBackend {
 
     fn confirms_checksums(&self) -> bool {
         self.inner.confirms_checksums()
+    }
+
+    fn as_any(&self) -> Option<&dyn Any> {
+        Some(self)
     }
 }

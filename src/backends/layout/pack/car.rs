@@ -4,6 +4,8 @@
 //! roots has nothing else to fetch. A pack's contents can therefore be read from its first bytes
 //! and checked against the root CID in the header. The trailing index exists only for other tools.
 
+use std::ops::Range;
+
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
@@ -30,15 +32,23 @@ fn rows_of(blocks: &[(Cid, u32)], header_len: u64, label: &Cid, label_len: u64) 
     (rows, at)
 }
 
-/// Encodes distinct blocks, in order, as a pack with the given `id`.
+/// A pack without the sections of its blocks.
+pub(super) struct Outline {
+    /// The headers and the label, which precede the sections.
+    pub start: Vec<u8>,
+    pub index: Vec<u8>,
+    pub label: Label,
+}
+
+/// Lays out distinct blocks, in order, as a pack with the given `id`.
 ///
 /// # Errors
 /// Fails if there are no blocks, or too many. Encoder errors do not occur in practice.
-pub(super) fn seal(
+pub(super) fn outline(
     backend: Uuid,
     (id, created): (Uuid, i64),
     blocks: &[Block],
-) -> Result<Sealed, FormatError> {
+) -> Result<Outline, FormatError> {
     let message = |error: &dyn std::fmt::Display| error.to_string();
     let rows = blocks.iter().map(|block| {
         vec![Ipld::Bytes(block.cid.to_bytes()), Ipld::Integer(block.data.len() as i128)]
@@ -49,21 +59,35 @@ pub(super) fn seal(
         blocks.iter().map(|block| (block.cid, block.data.len() as u32)).collect();
     let (header_len, label_len) = (header.len() as u64, label.data.len() as u64);
     let (rows, end) = rows_of(&lens, header_len, &label.cid, label_len);
-    let mut out = Vec::with_capacity(end as usize + 64 + blocks.len() * 40);
-    let mut index = IndexBuilder::default();
-    index.push(&label.cid, header_len);
+    let mut builder = IndexBuilder::default();
+    builder.push(&label.cid, header_len);
+    for Row { cid, offset, len } in &rows {
+        let section = offset + u64::from(*len) - section_len(cid, u64::from(*len));
+        builder.push(cid, section - V2_DATA_OFFSET);
+    }
+    let (mut start, mut index) = (Vec::new(), Vec::new());
     let mut write = || -> std::io::Result<()> {
-        put_v2_header(&mut out, end - V2_DATA_OFFSET)?;
-        out.extend_from_slice(&header);
-        put_section(&mut out, &label.cid, &label.data)?;
-        for block in blocks {
-            index.push(&block.cid, out.len() as u64 - V2_DATA_OFFSET);
-            put_section(&mut out, &block.cid, &block.data)?;
-        }
-        index.write(&mut out).map(drop)
+        put_v2_header(&mut start, end - V2_DATA_OFFSET)?;
+        start.extend_from_slice(&header);
+        put_section(&mut start, &label.cid, &label.data)?;
+        builder.write(&mut index).map(drop)
     };
     write().map_err(|error| message(&error))?;
-    let label = Label { backend, created, rows, end };
+    Ok(Outline { start, index, label: Label { backend, created, rows, end } })
+}
+
+/// Encodes a pack. Fails like [`outline`].
+pub(super) fn seal(
+    backend: Uuid,
+    name: (Uuid, i64),
+    blocks: &[Block],
+) -> Result<Sealed, FormatError> {
+    let Outline { start: mut out, index, label } = outline(backend, name, blocks)?;
+    out.reserve_exact(label.end as usize + index.len() - out.len());
+    for block in blocks {
+        put_section(&mut out, &block.cid, &block.data).map_err(|error| error.to_string())?;
+    }
+    out.extend(index);
     Ok(Sealed { bytes: out.into(), label })
 }
 
@@ -141,12 +165,17 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
     let message = bytes.get(start - 16..start - 8).and_then(|field| field.try_into().ok());
     let end = V2_DATA_OFFSET.saturating_add(message.map_or(u64::MAX, u64::from_le_bytes));
     let end = usize::try_from(end).unwrap_or(usize::MAX).min(bytes.len());
-    let mut rows = Vec::new();
-    let mut at = start + header;
+    let (mut rows, end) = scan_sections(bytes, start + header..end);
     // The first section is the label.
-    let mut is_label = true;
-    while at < end && rows.len() < BLOCKS_MAX {
-        let Ok((len, prefix)) = varint(&bytes[at..end]) else { break };
+    rows.drain(..rows.len().min(1));
+    Label { backend, created: 0, rows, end: end as u64 }
+}
+
+/// Returns a row for each section in `range`, and the offset at which the walk ended.
+pub(super) fn scan_sections(bytes: &[u8], range: Range<usize>) -> (Vec<Row>, usize) {
+    let (mut rows, mut at) = (Vec::new(), range.start);
+    while at < range.end && rows.len() <= BLOCKS_MAX {
+        let Ok((len, prefix)) = varint(&bytes[at..range.end]) else { break };
         let section = usize::try_from(len).ok().and_then(|len| {
             let body = bytes.get(at + prefix..(at + prefix).checked_add(len)?)?;
             (!body.is_empty()).then_some(body)
@@ -154,18 +183,15 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
         let Some(body) = section else { break };
         let mut rest = body;
         let read = Cid::read_bytes(&mut rest).ok().filter(|_| rest.len() <= Block::MAX_LEN);
-        if !std::mem::take(&mut is_label) {
-            let offset = (at + prefix + body.len() - rest.len()) as u64;
-            // A corrupt block gets a placeholder that matches no real CID.
-            let good = read.filter(|id| cid::verify(id, rest) == cid::Verdict::Match);
-            rows.push(match good {
-                Some(cid) => Row { cid, offset, len: rest.len() as u32 },
-                None => lost(offset),
-            });
-        }
+        let offset = (at + prefix + body.len() - rest.len()) as u64;
+        // A corrupt block gets a placeholder that matches no real CID.
+        rows.push(match read.filter(|id| cid::verify(id, rest) == cid::Verdict::Match) {
+            Some(cid) => Row { cid, offset, len: rest.len() as u32 },
+            None => lost(offset),
+        });
         at += prefix + body.len();
     }
-    Label { backend, created: 0, rows, end: at as u64 }
+    (rows, at)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use super::store::PackStore;
+use super::store::PackReader;
 use crate::backends::error::BackendError;
 
 /// Four leaves of 1 MiB with their framing. Larger requests would leave too few in flight.
@@ -38,10 +38,10 @@ struct PendingRead {
 pub(super) struct ReadCoalescer(Mutex<Vec<Weak<PendingRead>>>);
 
 impl ReadCoalescer {
-    /// Like [`PackStore::read`] of a range.
+    /// Like [`PackReader::read_content`].
     pub async fn read(
         &self,
-        store: &dyn PackStore,
+        store: &dyn PackReader,
         pack: &str,
         wanted: Range<u64>,
     ) -> Result<Option<Bytes>, BackendError> {
@@ -51,12 +51,12 @@ impl ReadCoalescer {
         tokio::time::sleep(BATCHING_DELAY).await;
         self.assign_requests();
         let Some(request) = read.request.get().filter(|request| request.range != wanted) else {
-            return store.read(pack, Some(wanted)).await;
+            return store.read_content(pack, wanted).await;
         };
-        let send = || store.read(pack, Some(request.range.clone()));
+        let send = || store.read_content(pack, request.range.clone());
         let Ok(data) = request.data.get_or_try_init(send).await else {
             // The failure may be in a neighbour's range.
-            return store.read(pack, Some(wanted)).await;
+            return store.read_content(pack, wanted).await;
         };
         Ok(data.as_ref().map(|data| {
             let index = |offset: u64| ((offset - request.range.start) as usize).min(data.len());

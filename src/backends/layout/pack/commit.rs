@@ -142,9 +142,12 @@ impl PackBackend {
         form: PackFormat,
         blocks: Vec<Block>,
     ) -> Result<(String, Sealed), BackendError> {
-        let id = self.id;
+        let (id, encoding) = (self.id, self.encoding.clone());
         let make = move || {
             let at = now();
+            if !encoding.is_plain() {
+                return encoding.seal(id, at, &blocks);
+            }
             form.seal(id, at, &blocks).map(|sealed| (pack_name(form, at, &sealed.bytes), sealed))
         };
         let made = tokio::task::spawn_blocking(make).await.map_err(|error| error.to_string());

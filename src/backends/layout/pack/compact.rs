@@ -6,16 +6,18 @@
 //! deleted later.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend};
 use super::format::PackFormat;
 use super::head::Positions;
 use super::label::{BLOCKS_MAX, Label, Read, Sealed};
-use super::name::now;
+use super::name::{is_encoded, now};
 use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::Block;
 
 /// Seconds for which retired packs are kept, for readers with a stale index.
@@ -26,6 +28,8 @@ const SMALL_PACK_DIVISOR: u64 = 8;
 const FEW: usize = 16;
 /// Maximum number of packs merged at once.
 const MERGE_MAX: usize = 64;
+/// How long one step of a re-encryption continues. Each step starts with a full listing.
+pub(super) const STEP_TIME: Duration = Duration::from_secs(3);
 
 /// A live block being repacked, with its source pack and position.
 struct Moved {
@@ -67,25 +71,29 @@ impl PackBackend {
         self.refresh(true).await?;
         let deleted = self.delete_retired().await?;
         let groups = self.groups().await?;
+        let (start, is_encrypted) = (Instant::now(), self.encoding.encryption.is_some());
         for (n, group) in groups.iter().enumerate() {
             let (retired, written) = self.repack(group).await?;
             // Skip a group that cannot be read.
             if retired > 0 {
                 let backend = self.location();
                 tracing::info!(backend, deleted, retired, written, "compacted packs");
-                return Ok(n + 1 < groups.len());
+                if !is_encrypted || start.elapsed() >= STEP_TIME {
+                    return Ok(n + 1 < groups.len());
+                }
             }
         }
         Ok(false)
     }
 
     /// Deletes retired packs whose grace period has expired and removes them from the head. Returns
-    /// their number.
-    async fn delete_retired(&self) -> Result<u64, BackendError> {
+    /// their number. Plaintext and older keys get no grace period.
+    pub(super) async fn delete_retired(&self) -> Result<u64, BackendError> {
         let CachedHead { head, .. } = self.refresh_head().await?;
         let due = now().seconds - READER_GRACE_S;
-        let old: Vec<String> =
-            head.retired.iter().filter(|(_, at)| **at <= due).map(|(n, _)| n.clone()).collect();
+        let is_outdated = self.encoding.outdated();
+        let old = head.retired.iter().filter(|(name, at)| **at <= due || is_outdated(name));
+        let old: Vec<String> = old.map(|(name, _)| name.clone()).collect();
         if old.is_empty() {
             return Ok(0);
         }
@@ -105,18 +113,19 @@ impl PackBackend {
         Err(self.contended())
     }
 
-    /// Returns the groups worth repacking: mostly dead packs first, then small ones.
+    /// Returns the groups worth repacking: mostly dead and outdated packs first, then small ones.
     async fn groups(&self) -> Result<Vec<Vec<String>>, BackendError> {
         let CachedHead { head, dead, .. } = self.refresh_head().await?;
         let target = self.limits.pack as u64;
         let (mut worn, mut small) = (Groups::new(target), Groups::new(target));
+        let is_outdated = self.encoding.outdated();
         for (name, bytes) in self.index.sizes() {
             if head.retired.contains_key(&name) {
                 continue;
             }
             let rows = self.index.rows(&name) as u64;
             let gone = dead.get(&name).map_or(0, BTreeSet::len) as u64;
-            if gone * 2 > rows {
+            if gone * 2 > rows || is_outdated(&name) {
                 worn.add(name, bytes / rows.max(1) * rows.saturating_sub(gone));
             } else if bytes < target / SMALL_PACK_DIVISOR && rows * 2 < BLOCKS_MAX as u64 {
                 small.add(name, bytes);
@@ -127,6 +136,27 @@ impl PackBackend {
         Ok(worn.all.into_iter().chain(small).collect())
     }
 
+    /// Returns a pack's content and label, or `None` if it is missing or cannot be decoded.
+    async fn download(&self, name: &str) -> Result<Option<(Bytes, Label)>, BackendError> {
+        if is_encoded(name) {
+            let Some(len) = self.index.length(name) else { return Ok(None) };
+            return match self.encoded(name, len).read_whole(self.id).await {
+                Err(error) if error.kind == ErrorKind::Corrupt => {
+                    tracing::warn!(%error, "pack not compacted");
+                    Ok(None)
+                }
+                read => read,
+            };
+        }
+        let Some(bytes) = self.pack_store.read(name, None).await? else { return Ok(None) };
+        let form = PackFormat::of(name);
+        let label = match form.read_label(&bytes, bytes.len() as u64) {
+            Ok(Read::Whole(label)) => label,
+            _ => form.scan(self.id, &bytes),
+        };
+        Ok(Some((bytes, label)))
+    }
+
     /// Downloads a pack and verifies its live blocks. Returns `None` if the pack is missing or a
     /// live block is corrupt.
     async fn read_pack(
@@ -134,15 +164,17 @@ impl PackBackend {
         name: &str,
         dead: Option<&BTreeSet<u32>>,
     ) -> Result<Option<Vec<Moved>>, BackendError> {
-        let Some(bytes) = self.pack_store.read(name, None).await? else { return Ok(None) };
+        let is_dead = |position| dead.is_some_and(|dead| dead.contains(&position));
+        let rows = self.index.rows(name) as u32;
+        if is_encoded(name) && rows > 0 && (0..rows).all(is_dead) {
+            // Its header may be damaged, and then nothing in it can be read.
+            return Ok(Some(Vec::new()));
+        }
+        let Some((bytes, label)) = self.download(name).await? else { return Ok(None) };
         let form = PackFormat::of(name);
-        let label: Label = match form.read_label(&bytes, bytes.len() as u64) {
-            Ok(Read::Whole(label)) => label,
-            _ => form.scan(self.id, &bytes),
-        };
         let mut moved = Vec::new();
         for (position, row) in (0u32..).zip(&label.rows) {
-            if dead.is_some_and(|dead| dead.contains(&position)) {
+            if is_dead(position) {
                 continue;
             }
             let whole = 0..u64::from(row.len);

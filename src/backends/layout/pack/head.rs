@@ -17,6 +17,8 @@ const FORMAT: u32 = 1;
 pub(super) const HEAD_MAX: usize = 4 << 20;
 /// Number of dead lists at which they are merged into one.
 pub(super) const LISTS_MAX: usize = 64;
+/// The error for the head of an encrypted backend.
+pub(super) const ENCRYPTED: &str = "it is encrypted";
 /// First and last lines of a dead list.
 const TITLE: &str = "cairn dead 1";
 const END: &str = "end";
@@ -66,6 +68,9 @@ impl Head {
         let value: serde_json::Value =
             serde_json::from_str(text).map_err(|error| error.to_string())?;
         let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
+        if value.get("encrypted").is_some() {
+            return Err(ENCRYPTED.into());
+        }
         if format != u64::from(FORMAT) {
             return Err(format!(
                 "it has format {format}, but this version supports {FORMAT}: use a newer cairn"
@@ -73,6 +78,11 @@ impl Head {
         }
         serde_json::from_value(value).map_err(|error| error.to_string())
     }
+}
+
+/// Returns an encoded head under which every stored block is live.
+pub(crate) fn empty_head() -> Result<Vec<u8>, String> {
+    Head::new().encode()
 }
 
 /// Block positions, keyed by pack name.

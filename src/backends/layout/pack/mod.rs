@@ -5,6 +5,8 @@
 //! marks as dead. A local index (`index`) caches the location of each block, and `compact` reclaims
 //! the space of dead blocks.
 //!
+//! A CAR pack may be compressed or encrypted (`encoded`).
+//!
 //! Names, probes, and large blocks outside `leaf_packs` are delegated to the inner backend.
 
 mod backend;
@@ -12,6 +14,7 @@ mod car;
 mod coalesce;
 mod commit;
 mod compact;
+pub(crate) mod encoded;
 mod format;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
@@ -34,6 +37,7 @@ mod tests;
 pub(crate) use self::backend::PackBackend;
 pub(crate) use self::coalesce::MAX_REQUEST_BYTES;
 pub(crate) use self::format::PackFormat;
+pub(crate) use self::head::empty_head;
 pub(crate) use self::index::{BlockLocation, Index};
 pub(crate) use self::limits::{BYTES, Limits, PACK_SIZE, size};
 pub(crate) use self::name::is_pack;

@@ -16,16 +16,41 @@ pub(super) fn now() -> Timestamp {
     Timestamp::from_system(std::time::SystemTime::now())
 }
 
-/// Returns `<ms>-<digest>.<format>`, which sorts by creation time.
-pub(super) fn pack_name(form: PackFormat, at: Timestamp, bytes: &[u8]) -> String {
+/// The extensions of a compressed pack, and of an encrypted one after the ID of its key.
+const COMPRESSED: &str = "car.zst";
+const ENCRYPTED: &str = ".car.zst.age";
+
+fn name(at: Timestamp, digest: &[u8], extension: &str) -> String {
     let ms = at.seconds.max(0) * 1000 + i64::from(at.nanoseconds / 1_000_000);
-    let digest = Base::Base32Lower.encode(cid::sha256(bytes));
-    format!("{ms:0DIGITS$}-{digest}.{}", form.name())
+    format!("{ms:0DIGITS$}-{}.{extension}", Base::Base32Lower.encode(digest))
 }
 
-/// Returns whether `name` has the form that [`pack_name`] produces.
+/// Returns `<ms>-<digest>.<format>`, which sorts by creation time.
+pub(super) fn pack_name(form: PackFormat, at: Timestamp, bytes: &[u8]) -> String {
+    name(at, &cid::sha256(bytes), form.name())
+}
+
+/// Returns the name of a compressed pack, or of one that is encrypted with `key`.
+pub(super) fn encoded_name(at: Timestamp, key: Option<&str>, bytes: &[u8]) -> String {
+    let extension = key.map_or_else(|| COMPRESSED.to_owned(), |key| format!("{key}{ENCRYPTED}"));
+    name(at, blake3::hash(bytes).as_bytes(), &extension)
+}
+
+/// Returns the ID of the key that a pack is encrypted with.
+pub(super) fn key_of(pack: &str) -> Option<&str> {
+    let key = pack.split_once('.')?.1.strip_suffix(ENCRYPTED)?;
+    (key.len() == 8 && key.bytes().all(|b| b.is_ascii_hexdigit())).then_some(key)
+}
+
+/// Returns whether a pack is compressed or encrypted.
+pub(super) fn is_encoded(pack: &str) -> bool {
+    pack.split_once('.').is_some_and(|(_, end)| end == COMPRESSED) || key_of(pack).is_some()
+}
+
+/// Returns whether `name` has the form of a pack's name.
 pub(crate) fn is_pack(name: &str) -> bool {
-    let ended = name.rsplit_once('.').filter(|(_, end)| PackFormat::named(end).is_some());
+    let is_known = |end: &str| PackFormat::named(end).is_some() || is_encoded(name);
+    let ended = name.split_once('.').filter(|(_, end)| is_known(end));
     let parts = ended.and_then(|(rest, _)| rest.split_once('-'));
     parts.is_some_and(|(ms, digest)| {
         ms.len() == DIGITS

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::label::BLOCK_MAX;
-use super::store::PackStore;
+use super::store::PackReader;
 use crate::backends::error::BackendError;
 
 /// Maximum readahead size. A read of a larger block may exceed it.
@@ -89,18 +89,19 @@ impl Readahead {
     }
 
     /// Reads a range, which is cut short if the pack ends first. Returns `None` if the pack does
-    /// not exist.
+    /// not exist. A fetch covers at least `unit`, which costs no more than `wanted`.
     pub async fn read(
         &self,
-        pack_store: &dyn PackStore,
+        reader: &dyn PackReader,
         pack: &str,
         wanted: Range<u64>,
+        unit: &Range<u64>,
     ) -> Result<Option<Bytes>, BackendError> {
-        let (range, data) = self.piece(pack, &wanted);
-        let read = || pack_store.read(pack, Some(range.clone()));
+        let (range, data) = self.piece(pack, &wanted, unit);
+        let read = || reader.read_content(pack, range.clone());
         let whole = match data.get_or_try_init(read).await {
             // The failure may be in the readahead region, so retry with the exact range.
-            Err(_) if range != wanted => return pack_store.read(pack, Some(wanted)).await,
+            Err(_) if range != wanted => return reader.read_content(pack, wanted).await,
             other => other?,
         };
         let Some(whole) = whole else { return Ok(None) };
@@ -110,7 +111,7 @@ impl Readahead {
     }
 
     /// Returns the cached extent that covers `wanted`, or registers a new one.
-    fn piece(&self, pack: &str, wanted: &Range<u64>) -> (Range<u64>, Data) {
+    fn piece(&self, pack: &str, wanted: &Range<u64>, unit: &Range<u64>) -> (Range<u64>, Data) {
         let mut pieces = self.extents.lock();
         let now = Instant::now();
         let stale = pieces.partition_point(|piece| now.duration_since(piece.since) >= EXTENT_TTL);
@@ -141,6 +142,7 @@ impl Readahead {
             }
             None => wanted.clone(),
         };
+        let range = range.start.min(unit.start)..range.end.max(unit.end);
         (range.clone(), register(&mut pieces, pack, range, HashSet::from([wanted.start])))
     }
 }

@@ -86,3 +86,14 @@ pub(crate) trait PackStore: Send + Sync + 'static {
     /// Fails with `Full` if `more` additional bytes would exceed `capacity=`.
     async fn refuse_beyond_capacity(&self, more: u64) -> Result<(), BackendError>;
 }
+
+/// Reads a pack's content, whether or not it is stored in an encoded form.
+#[async_trait]
+pub(super) trait PackReader: Sync {
+    /// Like [`PackStore::read`] of a range.
+    async fn read_content(
+        &self,
+        pack: &str,
+        range: Range<u64>,
+    ) -> Result<Option<Bytes>, BackendError>;
+}

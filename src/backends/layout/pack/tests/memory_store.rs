@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use crate::backends::MemoryBackend;
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::layout::pack::store::PackReader;
 use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
 
 /// Objects by name.
@@ -143,5 +144,16 @@ impl PackStore for MemoryStore {
             return Ok(());
         }
         Err(BackendError::new(ErrorKind::Full, "there is no room"))
+    }
+}
+
+#[async_trait]
+impl PackReader for MemoryStore {
+    async fn read_content(
+        &self,
+        pack: &str,
+        range: Range<u64>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        self.read(pack, Some(range)).await
     }
 }

@@ -1,0 +1,306 @@
+//! The backend below the pack layout of an encrypted backend: its names and its journal.
+//!
+//! It stores no block. Requests for blocks would show their CIDs to the provider, so they are
+//! passed on only while a conversion is unfinished.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use tokio::sync::RwLock;
+use uuid::Uuid;
+
+use super::head::AuthenticatedStore;
+use super::journal::{self, EnvelopeWriter};
+use super::names;
+use super::session::Session;
+use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
+use crate::backends::check;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::journal::{JournalMode, JournalStore, RecordCipher};
+use crate::backends::layout::pack::encoded::age_payload::{Identity, Recipient};
+use crate::backends::layout::pack::encoded::encoding::PackEncryption;
+use crate::types::{Block, Cid, cid};
+
+/// Names that one step of a conversion rewrites.
+const NAMES_PER_STEP: usize = 16;
+/// Shorter objects in the journal are fences, and longer ones are never read.
+const SEGMENT_BYTES: Range<u64> = 8..128 << 20;
+
+pub(super) struct EncryptedBase {
+    session: Arc<Session>,
+    envelopes: EnvelopeWriter,
+    /// Held exclusively to rewrite names, so that none is brought back after its deletion.
+    names: RwLock<()>,
+}
+
+impl EncryptedBase {
+    pub fn new(session: Arc<Session>, compress: bool) -> Self {
+        // On a local disk, compressing a short-lived record takes longer than writing it.
+        let is_local =
+            session.storage.base.journal().is_some_and(|store| store.mode() == JournalMode::Append);
+        Self {
+            session,
+            envelopes: EnvelopeWriter::new(compress && !is_local),
+            names: RwLock::default(),
+        }
+    }
+
+    fn base(&self) -> &dyn Backend {
+        &*self.session.storage.base
+    }
+
+    /// Returns the storage of unencrypted blocks, if a conversion is unfinished.
+    async fn converting(&self) -> Result<Option<&dyn Backend>, BackendError> {
+        self.session.ready().await?;
+        Ok(self.unencrypted_blocks().filter(|_| self.session.accepts_plaintext()))
+    }
+
+    fn refuse_writes(&self) -> Result<(), BackendError> {
+        if !self.base().capabilities().read_only {
+            return Ok(());
+        }
+        Err(BackendError::new(ErrorKind::ReadOnly, format!("{} is read-only", self.location())))
+    }
+
+    async fn segments(&self) -> Result<&dyn JournalStore, BackendError> {
+        self.session.ready().await?;
+        let none = || BackendError::new(ErrorKind::Unsupported, "the backend has no journal");
+        self.base().journal().ok_or_else(none)
+    }
+
+    /// Rewrites some names with the current key. Returns whether there were any.
+    async fn reencrypt_names(&self) -> Result<bool, BackendError> {
+        let session = &self.session;
+        let (keys, key, oldest_epoch) = (session.keys(), session.key(), session.oldest_epoch());
+        if oldest_epoch >= key.number {
+            return Ok(false);
+        }
+        let _alone = self.names.write().await;
+        let mut outdated = Vec::new();
+        for (name, value) in session.storage.names("").await? {
+            match names::decrypt(&keys, oldest_epoch, &name, &value) {
+                Some((target, id)) if id != key.id => outdated.push((name, target)),
+                _ => {}
+            }
+        }
+        for (name, target) in outdated.iter().take(NAMES_PER_STEP) {
+            session.storage.put_name(name, &names::encrypt(&key, name, target)?).await?;
+        }
+        Ok(!outdated.is_empty())
+    }
+
+    async fn has_outdated_segment(&self, key: &str) -> Result<bool, BackendError> {
+        let Some(store) = self.base().journal() else { return Ok(false) };
+        for (name, len) in store.list_segments().await? {
+            if SEGMENT_BYTES.contains(&len)
+                && let Some(segment) = store.read_segment(&name, len).await?
+                && journal::is_outdated(&segment, key)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+#[async_trait]
+impl Backend for EncryptedBase {
+    fn kind(&self) -> &'static str {
+        self.base().kind()
+    }
+
+    fn location(&self) -> String {
+        self.base().location()
+    }
+
+    fn id(&self) -> Option<Uuid> {
+        self.base().id()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        // A service cannot check that ciphertext holds the block.
+        Capabilities { verifies: false, range_reads: true, ..self.base().capabilities() }
+    }
+
+    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+        self.refuse_writes()?;
+        let text = format!(
+            "{} has an unsupported hash function or codec; encrypted backends need a 256-bit digest",
+            block.cid
+        );
+        Err(BackendError::new(ErrorKind::Invalid, text))
+    }
+
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+        let Some(plain) = self.converting().await? else {
+            let text = format!("{} has no block {cid}", self.location());
+            return Err(BackendError::new(ErrorKind::NotFound, text));
+        };
+        plain.get(cid, range).await
+    }
+
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+        match self.converting().await? {
+            Some(plain) => plain.presence(cids).await,
+            None => Ok(vec![Presence::Absent; cids.len()]),
+        }
+    }
+
+    /// Even during a conversion, the CIDs of new data are not sent.
+    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+        Ok(vec![Presence::Absent; cids.len()])
+    }
+
+    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+        self.delete_many(std::slice::from_ref(cid)).await
+    }
+
+    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+        self.refuse_writes()?;
+        match self.converting().await? {
+            Some(plain) => plain.delete_many(cids).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+        match self.converting().await? {
+            Some(plain) => plain.list(from, limit).await,
+            None => Ok(ListPage::default()),
+        }
+    }
+
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+        check::name(name)?;
+        self.session.ready().await?;
+        let _shared = self.names.read().await;
+        self.session.storage.put_name(name, &names::encrypt(&self.session.key(), name, cid)?).await
+    }
+
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+        self.session.ready().await?;
+        let oldest_epoch = self.session.oldest_epoch();
+        let (mut found, keys) = (self.session.storage.names(prefix).await?, self.session.keys());
+        for (name, value) in &mut found {
+            let target = names::decrypt(&keys, oldest_epoch, name, value);
+            *value = target.map_or_else(cid::of_nothing, |(target, _)| target);
+        }
+        Ok(found)
+    }
+
+    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+        self.session.ready().await?;
+        let _shared = self.names.read().await;
+        self.session.storage.delete_name(name).await
+    }
+
+    async fn usage(&self) -> Result<Usage, BackendError> {
+        self.base().usage().await
+    }
+
+    async fn probe(&self) -> Result<(), BackendError> {
+        self.base().probe().await?;
+        self.session.ready().await
+    }
+
+    /// Brings the key files, the head and the names up to date, in that order.
+    async fn compact(&self) -> Result<bool, BackendError> {
+        self.session.ready().await?;
+        self.session.publish(0).await?;
+        AuthenticatedStore(Arc::clone(&self.session)).sign().await?;
+        self.session.remember(|state| state.needs_repair = false)?;
+        Ok(self.reencrypt_names().await? || self.base().compact().await?)
+    }
+
+    fn journal(&self) -> Option<&dyn JournalStore> {
+        self.base().journal().map(|_| self as &dyn JournalStore)
+    }
+
+    fn confirms_checksums(&self) -> bool {
+        self.base().confirms_checksums()
+    }
+}
+
+#[async_trait]
+impl PackEncryption for EncryptedBase {
+    fn recipient(&self) -> (String, Recipient) {
+        let key = self.session.key();
+        (key.id.clone(), key.recipient(self.session.uses_post_quantum()))
+    }
+
+    fn identities(&self, key: &str) -> Vec<Identity> {
+        self.session.keys().find(key).map(|key| key.identities()).unwrap_or_default()
+    }
+
+    fn unencrypted_blocks(&self) -> Option<&dyn Backend> {
+        self.session.storage.ipfs.is_none().then(|| self.base())
+    }
+
+    async fn blocks_converted(&self, id: &str) -> Result<(), BackendError> {
+        let key = self.session.key();
+        if key.id != id
+            || self.session.oldest_epoch() >= key.number
+            || self.has_outdated_segment(id).await?
+        {
+            return Ok(());
+        }
+        self.session.publish(key.number).await
+    }
+}
+
+impl RecordCipher for EncryptedBase {
+    fn encrypt(&self, records: &[u8]) -> Result<Vec<u8>, BackendError> {
+        self.envelopes.encrypt(&self.session, records)
+    }
+
+    fn prepare(&self) {
+        self.envelopes.prepare(&self.session);
+    }
+
+    fn decrypt(&self, bytes: &[u8]) -> Option<(Vec<u8>, usize)> {
+        journal::decrypt(&self.session, bytes)
+    }
+
+    fn accepts_plaintext(&self) -> bool {
+        self.session.accepts_plaintext()
+    }
+}
+
+#[async_trait]
+impl JournalStore for EncryptedBase {
+    fn mode(&self) -> JournalMode {
+        self.base().journal().map_or(JournalMode::Overwrite, JournalStore::mode)
+    }
+
+    fn cipher(&self) -> Option<&dyn RecordCipher> {
+        Some(self)
+    }
+
+    async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool, BackendError> {
+        self.segments().await?.create_segment(name, data).await
+    }
+
+    async fn append_to_segment(
+        &self,
+        name: &str,
+        offset: u64,
+        data: Bytes,
+        successor: &str,
+    ) -> Result<bool, BackendError> {
+        self.segments().await?.append_to_segment(name, offset, data, successor).await
+    }
+
+    async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>, BackendError> {
+        self.segments().await?.read_segment(name, len).await
+    }
+
+    async fn list_segments(&self) -> Result<Vec<(String, u64)>, BackendError> {
+        self.segments().await?.list_segments().await
+    }
+
+    async fn delete_segments(&self, names: &[String]) -> Result<(), BackendError> {
+        self.segments().await?.delete_segments(names).await
+    }
+}

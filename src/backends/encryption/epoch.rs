@@ -1,0 +1,82 @@
+//! The parsed keys of an epoch, and the keys that are derived from them.
+
+use std::sync::Arc;
+
+use ring::{aead, hmac};
+
+use super::age_keys::{KeyPair, failure};
+use super::keyring::{Epoch, Keyring};
+use crate::backends::error::BackendError;
+use crate::backends::layout::pack::encoded::age_payload::{Identity, Recipient};
+
+pub(super) struct EpochKeys {
+    pub number: u32,
+    pub id: String,
+    classic: KeyPair,
+    post_quantum: KeyPair,
+    secret: hmac::Key,
+    /// Encrypts the values of names.
+    pub names: aead::LessSafeKey,
+}
+
+fn mac(key: &hmac::Key, purpose: &str, data: &[u8]) -> hmac::Tag {
+    let mut context = hmac::Context::with_key(key);
+    for part in [purpose.as_bytes(), b"\0", data] {
+        context.update(part);
+    }
+    context.sign()
+}
+
+impl EpochKeys {
+    fn new(epoch: &Epoch) -> Result<Self, BackendError> {
+        let damaged = || failure(format!("epoch {} of the keyring is damaged", epoch.number));
+        let secret = hmac::Key::new(hmac::HMAC_SHA256, epoch.secret.as_bytes());
+        let names =
+            aead::UnboundKey::new(&aead::CHACHA20_POLY1305, mac(&secret, "name key", b"").as_ref());
+        Ok(Self {
+            number: epoch.number,
+            id: epoch.id.clone(),
+            classic: KeyPair::parse(&epoch.classic).ok_or_else(damaged)?,
+            post_quantum: KeyPair::parse(&epoch.post_quantum).ok_or_else(damaged)?,
+            secret,
+            names: aead::LessSafeKey::new(names.map_err(|_| damaged())?),
+        })
+    }
+
+    /// Returns the HMAC of `data`. `purpose` has no NUL, and keeps the uses of the key apart.
+    pub fn mac(&self, purpose: &str, data: &[u8]) -> hmac::Tag {
+        mac(&self.secret, purpose, data)
+    }
+
+    pub fn verifies(&self, purpose: &str, data: &[u8], tag: &[u8]) -> bool {
+        subtle::ConstantTimeEq::ct_eq(self.mac(purpose, data).as_ref(), tag).into()
+    }
+
+    pub fn recipient(&self, post_quantum: bool) -> Recipient {
+        if post_quantum { &self.post_quantum } else { &self.classic }.recipient.clone()
+    }
+
+    pub fn identities(&self) -> Vec<Identity> {
+        vec![self.classic.identity.clone(), self.post_quantum.identity.clone()]
+    }
+}
+
+/// A keyring with the parsed keys of its epochs.
+pub(super) struct Keys {
+    pub keyring: Keyring,
+    pub newest: Arc<EpochKeys>,
+    pub epochs: Vec<Arc<EpochKeys>>,
+}
+
+impl Keys {
+    pub fn new(keyring: Keyring) -> Result<Self, BackendError> {
+        let epochs = keyring.epochs.iter().map(|epoch| EpochKeys::new(epoch).map(Into::into));
+        let epochs: Vec<Arc<EpochKeys>> = epochs.collect::<Result<_, _>>()?;
+        let newest = epochs.last().cloned().ok_or_else(|| failure("the keyring has no epoch"))?;
+        Ok(Self { keyring, newest, epochs })
+    }
+
+    pub fn find(&self, id: &str) -> Option<&Arc<EpochKeys>> {
+        self.epochs.iter().find(|epoch| epoch.id == id)
+    }
+}

@@ -1,0 +1,151 @@
+//! Authenticates the pack head, and detects an older one that was put back.
+//!
+//! A head that fails is read as an empty one, under which every stored block is live. That loses
+//! nothing: garbage collection deletes the dead blocks again.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::age_keys::failure;
+use super::session::Session;
+use super::signed::Signed;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::layout::pack::{HeadState, PackStore, Tag, empty_head};
+
+#[derive(Serialize, Deserialize)]
+struct Body {
+    generation: u64,
+    head: String,
+}
+
+/// The pack store of an encrypted backend. Only the head is changed on its way through.
+pub(super) struct AuthenticatedStore(pub Arc<Session>);
+
+impl AuthenticatedStore {
+    fn inner(&self) -> &dyn PackStore {
+        &*self.0.storage.packs
+    }
+
+    fn purpose(&self) -> String {
+        format!("head {}", self.0.storage.id)
+    }
+
+    /// Returns the head, and whether it is signed with the current key.
+    async fn read_head(&self, known: Option<&Tag>) -> Result<(HeadState, bool), BackendError> {
+        let session = &self.0;
+        session.ready().await?;
+        // Taken first, so that a concurrent update does not make this read look like a replay.
+        let (seen, oldest_epoch) = (session.generation(), session.oldest_epoch());
+        let (bytes, tag) = match self.inner().head(known).await? {
+            HeadState::Is(bytes, tag) => (bytes, tag),
+            HeadState::None if seen > 0 => {
+                session.report_damage("the pack head is missing")?;
+                return Ok((HeadState::None, false));
+            }
+            other => return Ok((other, false)),
+        };
+        let keys = session.keys();
+        match Signed::decode(&bytes)? {
+            Some(signed) if keys.find(&signed.key).is_none() => return Err(session.unknown_key()),
+            Some(signed) if signed.is_authentic(&keys, &self.purpose(), oldest_epoch) => {
+                let body: Body = serde_json::from_str(&signed.body).map_err(failure)?;
+                if body.generation >= seen {
+                    self.saw(body.generation)?;
+                    let is_current = signed.key == session.key().id;
+                    return Ok((HeadState::Is(body.head.into(), tag), is_current));
+                }
+            }
+            None if oldest_epoch == 0 && seen == 0 => {
+                return Ok((HeadState::Is(bytes, tag), false));
+            }
+            _ => {}
+        }
+        session.report_damage("the pack head is damaged, forged or replayed")?;
+        Ok((HeadState::Is(empty_head().map_err(failure)?.into(), tag), false))
+    }
+
+    fn saw(&self, generation: u64) -> Result<(), BackendError> {
+        if generation <= self.0.generation() {
+            return Ok(());
+        }
+        self.0.remember(|state| state.generation = state.generation.max(generation))
+    }
+
+    /// Rewrites the head unless it is authentic and signed with the current key.
+    pub async fn sign(&self) -> Result<(), BackendError> {
+        for _ in 0..8 {
+            let (head, tag) = match self.read_head(None).await? {
+                (_, true) => return Ok(()),
+                (HeadState::Is(head, tag), _) => (head, Some(tag)),
+                _ => (empty_head().map_err(failure)?.into(), None),
+            };
+            if self.swap(tag.as_ref(), head).await? {
+                return Ok(());
+            }
+        }
+        let text = format!("the pack head in {} keeps changing", self.location());
+        Err(BackendError::new(ErrorKind::Other, text))
+    }
+}
+
+#[async_trait]
+impl PackStore for AuthenticatedStore {
+    fn location(&self) -> String {
+        self.inner().location()
+    }
+
+    async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
+        self.inner().put(name, bytes).await
+    }
+
+    async fn read(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        self.inner().read(name, range).await
+    }
+
+    async fn length(&self, name: &str) -> Result<Option<u64>, BackendError> {
+        self.inner().length(name).await
+    }
+
+    fn page(&self) -> usize {
+        self.inner().page()
+    }
+
+    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
+        self.inner().list(after, limit).await
+    }
+
+    async fn delete(&self, names: &[String]) -> Result<(), BackendError> {
+        self.inner().delete(names).await
+    }
+
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {
+        self.read_head(known).await.map(|(head, _)| head)
+    }
+
+    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
+        let head = String::from_utf8(head.into()).map_err(failure)?;
+        let body = Body { generation: self.0.generation() + 1, head };
+        let signed = Signed::encode(&self.0.key(), &self.purpose(), &body)?;
+        let swapped = self.inner().swap(before, signed.into()).await?;
+        if swapped {
+            self.saw(body.generation)?;
+        }
+        Ok(swapped)
+    }
+
+    fn hold(&self, bytes: u64) {
+        self.inner().hold(bytes);
+    }
+
+    async fn refuse_beyond_capacity(&self, more: u64) -> Result<(), BackendError> {
+        self.inner().refuse_beyond_capacity(more).await
+    }
+}

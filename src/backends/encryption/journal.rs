@@ -1,0 +1,98 @@
+//! The envelope of journal records: an age file of one zstd frame, with an HMAC.
+//!
+//! A record names its stream, its sequence and its predecessor, so an authentic envelope that is
+//! moved or replayed changes nothing.
+
+use std::io::Read;
+
+use parking_lot::Mutex;
+
+use super::age_keys::{self, failure};
+use super::session::Session;
+use crate::backends::error::BackendError;
+use crate::backends::journal::RECORD_MAGIC;
+use crate::backends::layout::pack::encoded::age_payload::NewFile;
+use crate::backends::layout::pack::encoded::frames::{self, FrameWriter};
+
+const MAGIC: &[u8; 8] = b"CAIRNENC";
+const PURPOSE: &str = "journal";
+const PADDING_STEP: usize = 1 << 10;
+/// More than a writer ever queues.
+const MAX_RECORD_BYTES: u64 = 256 << 20;
+
+struct Envelope<'b> {
+    key: &'b str,
+    tag: &'b [u8],
+    file: &'b [u8],
+    len: usize,
+}
+
+impl<'b> Envelope<'b> {
+    fn parse(bytes: &'b [u8]) -> Option<Self> {
+        let (key, rest) = bytes.strip_prefix(MAGIC)?.split_at_checked(8)?;
+        let (tag, rest) = rest.split_at_checked(32)?;
+        let (len, rest) = rest.split_first_chunk()?;
+        let (file, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+        Some(Self { key: std::str::from_utf8(key).ok()?, tag, file, len: bytes.len() - rest.len() })
+    }
+}
+
+/// Makes envelopes.
+pub(super) struct EnvelopeWriter {
+    compress: bool,
+    /// The header of the next envelope, and the ID of its key.
+    next: Mutex<Option<(String, NewFile)>>,
+}
+
+impl EnvelopeWriter {
+    pub fn new(compress: bool) -> Self {
+        Self { compress, next: Mutex::default() }
+    }
+
+    /// Does the key agreement for the next envelope. If it fails, so will that envelope.
+    pub fn prepare(&self, session: &Session) {
+        let key = session.key();
+        let file = NewFile::new(&key.recipient(session.uses_post_quantum()));
+        *self.next.lock() = file.ok().map(|file| (key.id.clone(), file));
+    }
+
+    pub fn encrypt(&self, session: &Session, records: &[u8]) -> Result<Vec<u8>, BackendError> {
+        let key = session.key();
+        let prepared = self.next.lock().take().filter(|(id, _)| *id == key.id);
+        let new = || NewFile::new(&key.recipient(session.uses_post_quantum()));
+        let mut file = Vec::with_capacity(records.len() + records.len() / 16 + 4 * PADDING_STEP);
+        let fill = |out: &mut Vec<u8>| {
+            let start = out.len();
+            FrameWriter::new(self.compress)?
+                .append(records, out)
+                .map(|()| frames::pad(out, start, PADDING_STEP))
+        };
+        let header = prepared.map_or_else(new, |(_, header)| Ok(header));
+        header.and_then(|header| header.write(&mut file, fill)).map_err(failure)?;
+        let len = u32::try_from(file.len()).map_err(failure)?.to_le_bytes();
+        Ok([MAGIC, key.id.as_bytes(), key.mac(PURPOSE, &file).as_ref(), &len, &file].concat())
+    }
+}
+
+pub(super) fn decrypt(session: &Session, bytes: &[u8]) -> Option<(Vec<u8>, usize)> {
+    let (envelope, keys) = (Envelope::parse(bytes)?, session.keys());
+    let key = keys.find(envelope.key).filter(|key| {
+        key.number >= session.oldest_epoch() && key.verifies(PURPOSE, envelope.file, envelope.tag)
+    })?;
+    let frames = zstd::Decoder::new(age_keys::open(envelope.file, &key.identities())?).ok()?;
+    let mut records = Vec::new();
+    frames.take(MAX_RECORD_BYTES).read_to_end(&mut records).ok()?;
+    Some((records, envelope.len))
+}
+
+/// Returns whether a segment has plaintext records, or envelopes of another key than `key`.
+pub(super) fn is_outdated(mut segment: &[u8], key: &str) -> bool {
+    while let Some(envelope) = Envelope::parse(segment) {
+        if envelope.key != key {
+            return true;
+        }
+        segment = &segment[envelope.len..];
+    }
+    // A torn record is plaintext too.
+    segment.starts_with(RECORD_MAGIC)
+}

@@ -1,0 +1,155 @@
+//! The key files of a backend: two copies of the keyring, encrypted once for each slot.
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::age_keys::{self, KeyPair, failure};
+use super::credential::Credential;
+use super::epoch::Keys;
+use super::keyring::Keyring;
+use super::signed::Signed;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::layout::pack::PackStore;
+use crate::backends::layout::pack::encoded::age_payload::Identity;
+
+/// A damaged or half-written copy must not make the whole backend unreadable.
+const NAMES: [&str; 2] = ["keys-1.json", "keys-2.json"];
+const PURPOSE: &str = "key file";
+const MAX_BYTES: u64 = 4 << 20;
+/// Each attempt takes about a second, and the file is not authenticated yet.
+const MAX_PASSPHRASE_ATTEMPTS: usize = 32;
+
+#[derive(Serialize, Deserialize)]
+struct StoredSlot {
+    identity: Option<String>,
+    keyring: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Body {
+    /// Makes the copies differ, so that they share no block on IPFS.
+    copy: usize,
+    pub keyring: Uuid,
+    pub revision: u64,
+    pub oldest_epoch: u32,
+    slots: Vec<StoredSlot>,
+    /// The keyring for holders of its newest epoch, who learn new slots from it.
+    current: String,
+}
+
+/// A key file with a valid checksum. It has not been authenticated.
+pub(super) struct KeyFile {
+    signed: Signed,
+    pub body: Body,
+}
+
+impl KeyFile {
+    /// Returns the ID of the keyring's newest key.
+    pub fn key(&self) -> &str {
+        &self.signed.key
+    }
+
+    pub fn is_authentic(&self, keys: &Keys, oldest_epoch: u32) -> bool {
+        self.signed.is_authentic(keys, PURPOSE, oldest_epoch)
+    }
+
+    pub fn open(&self, identities: &[Identity]) -> Option<Keyring> {
+        let slots = self.body.slots.iter().map(|slot| &slot.keyring);
+        let mut all = slots.chain([&self.body.current]);
+        all.find_map(|keyring| Keyring::decode(&age_keys::decrypt(keyring, identities)?).ok())
+    }
+}
+
+/// The intact key files of one backend, newest first.
+#[derive(Default)]
+pub(crate) struct KeyFiles(pub(super) Vec<KeyFile>);
+
+impl KeyFiles {
+    pub(super) const COPIES: usize = NAMES.len();
+
+    pub(super) async fn read(store: &dyn PackStore) -> Result<Self, BackendError> {
+        let read = |name| async move {
+            let len = store.length(name).await?.filter(|len| (1..=MAX_BYTES).contains(len));
+            let Some(len) = len else { return Ok(None) };
+            match store.read(name, Some(0..len)).await {
+                Ok(Some(bytes)) => Signed::decode(&bytes),
+                Err(error) if error.kind != ErrorKind::Corrupt => Err(error),
+                _ => Ok(None),
+            }
+        };
+        let (first, second) = tokio::try_join!(read(NAMES[0]), read(NAMES[1]))?;
+        let parse = |signed: Signed| {
+            serde_json::from_str(&signed.body).ok().map(|body| KeyFile { signed, body })
+        };
+        let mut files: Vec<_> = first.into_iter().chain(second).filter_map(parse).collect();
+        files.sort_by_key(|file| std::cmp::Reverse(file.body.revision));
+        Ok(Self(files))
+    }
+
+    /// Replaces the copies, one after the other.
+    pub(super) async fn write(
+        store: &dyn PackStore,
+        keys: &Keys,
+        (oldest_epoch, post_quantum): (u32, bool),
+    ) -> Result<(), BackendError> {
+        let (keyring, text) = (&keys.keyring, keys.keyring.encode()?);
+        let mut slots = Vec::new();
+        for slot in &keyring.slots {
+            let recipient = age_keys::parse_recipient(&slot.recipient);
+            let recipient = recipient.ok_or_else(|| failure("a slot's key is damaged"))?;
+            let keyring = age_keys::encrypt(recipient.as_ref(), &text)?;
+            slots.push(StoredSlot { identity: slot.identity.clone(), keyring });
+        }
+        let current = age_keys::encrypt(keys.newest.recipient(post_quantum).as_ref(), &text)?;
+        let (id, revision) = (keyring.id, keyring.revision);
+        let mut body = Body { copy: 0, keyring: id, revision, oldest_epoch, slots, current };
+        for name in NAMES {
+            body.copy += 1;
+            let bytes = bytes::Bytes::from(Signed::encode(&keys.newest, PURPOSE, &body)?);
+            store.put(name, bytes.clone()).await?;
+            if store.read(name, None).await? != Some(bytes) {
+                let text = format!("{name} in {} differs after it was written", store.location());
+                return Err(BackendError::new(ErrorKind::Other, text));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns whether `keyring` has every key that the backend may use.
+    pub fn are_known_to(&self, keyring: &Keyring) -> bool {
+        self.0.iter().all(|file| keyring.epochs.iter().any(|epoch| epoch.id == file.key()))
+    }
+
+    /// Returns the newest keyring that the credential opens.
+    pub fn unlock(&self, credential: &Credential) -> Result<Keyring, BackendError> {
+        let open = |identities: &[Identity]| self.0.iter().find_map(|file| file.open(identities));
+        let (keyring, problem) = match credential {
+            Credential::Identities(texts) => {
+                let pairs = texts.iter().filter_map(|text| KeyPair::parse(text.expose()));
+                (
+                    open(&pairs.map(|pair| pair.identity).collect::<Vec<_>>()),
+                    "the key opens no slot",
+                )
+            }
+            Credential::Passphrase(passphrase) => {
+                let mut seen = std::collections::HashSet::new();
+                let slots = self.0.iter().flat_map(|file| &file.body.slots);
+                let wrapped = slots.filter_map(|slot| slot.identity.as_deref());
+                let mut wrapped =
+                    wrapped.filter(|one| seen.insert(*one)).take(MAX_PASSPHRASE_ATTEMPTS);
+                let keyring = wrapped.find_map(|one| {
+                    let identity = age_keys::decrypt_with_passphrase(one, passphrase.expose())?;
+                    open(&[KeyPair::parse(&identity)?.identity])
+                });
+                (keyring, "the passphrase is wrong")
+            }
+        };
+        keyring.ok_or_else(|| {
+            BackendError::new(ErrorKind::Denied, format!("{problem}; nothing was changed"))
+        })
+    }
+}

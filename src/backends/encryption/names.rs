@@ -1,0 +1,44 @@
+//! Encrypts the CIDs that names point to, and binds each to its name.
+//!
+//! A value is an identity CID that holds a nonce and a ChaCha20-Poly1305 ciphertext, so it takes no
+//! further request. The nonce is an HMAC of the name and the CID, which lets a script that has no
+//! cipher find the CID among the stored blocks.
+
+use multihash::Multihash;
+use ring::aead::{Aad, NONCE_LEN, Nonce};
+
+use super::epoch::{EpochKeys, Keys};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::types::{Cid, cid};
+
+pub(super) fn encrypt(key: &EpochKeys, name: &str, target: &Cid) -> Result<Cid, BackendError> {
+    let too_long = || {
+        BackendError::new(ErrorKind::Invalid, format!("{target} is too long for an encrypted name"))
+    };
+    let (mut data, mut nonce) = (target.to_bytes(), [0; NONCE_LEN]);
+    nonce.copy_from_slice(&key.mac(&format!("name {name}"), &data).as_ref()[..NONCE_LEN]);
+    key.names
+        .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut data)
+        .map_err(|_| too_long())?;
+    let inline = Multihash::wrap(cid::IDENTITY, &[&nonce[..], &data].concat());
+    Ok(Cid::new_v1(cid::RAW, inline.map_err(|_| too_long())?))
+}
+
+/// Returns the target of a name and the ID of its key, which is empty for plaintext. Returns `None`
+/// unless the value is authentic, and from `oldest_epoch` or later.
+pub(super) fn decrypt<'k>(
+    keys: &'k Keys,
+    oldest_epoch: u32,
+    name: &str,
+    value: &Cid,
+) -> Option<(Cid, &'k str)> {
+    if value.hash().code() != cid::IDENTITY {
+        return (oldest_epoch == 0).then_some((*value, ""));
+    }
+    let (nonce, ciphertext) = value.hash().digest().split_first_chunk::<NONCE_LEN>()?;
+    keys.epochs.iter().rev().filter(|key| key.number >= oldest_epoch).find_map(|key| {
+        let (nonce, mut data) = (Nonce::assume_unique_for_key(*nonce), ciphertext.to_vec());
+        let target = key.names.open_in_place(nonce, Aad::from(name), &mut data).ok()?;
+        Some((Cid::try_from(&*target).ok()?, key.id.as_str()))
+    })
+}

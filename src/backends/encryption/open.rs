@@ -1,0 +1,94 @@
+//! Builds a compressed or encrypted backend on an unencrypted one.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::base::EncryptedBase;
+use super::head::AuthenticatedStore;
+use super::key_file::KeyFiles;
+use super::session::Session;
+use super::state::StateFile;
+use super::storage::Storage;
+use crate::backends::backend::Backend;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::layout::pack::encoded::encoding::Encoding;
+use crate::backends::layout::pack::{Limits, PackBackend};
+
+/// A backend as its kind opens it, without compression or encryption.
+pub(crate) struct Plain {
+    pub backend: Arc<dyn Backend>,
+    pub is_on_ipfs: bool,
+}
+
+impl Plain {
+    fn storage(&self) -> Option<Storage> {
+        Storage::of(&self.backend, self.is_on_ipfs)
+    }
+
+    fn session(&self, state: StateFile) -> Result<Arc<Session>, BackendError> {
+        let storage = self.storage().ok_or_else(|| {
+            let text = format!("{} has no key file", self.backend.location());
+            BackendError::new(ErrorKind::Unavailable, text)
+        })?;
+        Session::new(storage, state, self.is_on_ipfs).map(Arc::new)
+    }
+
+    pub fn compressed(self, index: Option<&Path>) -> Result<Arc<dyn Backend>, BackendError> {
+        // Only a read-only directory that never had packs has no pack store.
+        let Some(Storage { base, packs, pack_size, id, .. }) = self.storage() else {
+            return Ok(self.backend);
+        };
+        let backend = PackBackend::new(
+            self.backend.kind(),
+            (base, packs),
+            id,
+            Limits::none(pack_size),
+            index,
+        )?;
+        Ok(Arc::new(backend.with_encoding(Encoding { compress: true, encryption: None })))
+    }
+
+    pub fn encrypted(
+        self,
+        state: StateFile,
+        compress: bool,
+        index: Option<&Path>,
+    ) -> Result<Arc<dyn Backend>, BackendError> {
+        let session = self.session(state)?;
+        let (id, limits) = (session.storage.id, Limits::none(session.storage.pack_size));
+        let base = Arc::new(EncryptedBase::new(Arc::clone(&session), compress));
+        let encoding = Encoding { compress, encryption: Some(Arc::clone(&base) as _) };
+        let parts = (base as _, Arc::new(AuthenticatedStore(session)) as _);
+        let backend = PackBackend::new(self.backend.kind(), parts, id, limits, index)?;
+        Ok(Arc::new(backend.with_encoding(encoding)))
+    }
+
+    /// Fails if this machine knows the backend as an encrypted one.
+    pub fn refuse_encrypted(&self, state: &StateFile) -> Result<(), BackendError> {
+        let id = self.backend.id().unwrap_or_default();
+        if state.load()?.is_none_or(|state| state.backend != id) {
+            return Ok(());
+        }
+        let text = format!(
+            "{} is encrypted; add encrypt=1 to its URL (if it has been emptied, delete {})",
+            self.backend.location(),
+            state.path().display()
+        );
+        Err(BackendError::new(ErrorKind::Unavailable, text))
+    }
+
+    /// Stores the keyring on a backend that has none. With `convert`, it may hold plaintext.
+    pub async fn set_up(&self, state: StateFile, convert: bool) -> Result<(), BackendError> {
+        let session = self.session(state)?;
+        session.set_up(convert).await?;
+        // During a conversion, the unencrypted backend must work until it is replaced.
+        if convert { Ok(()) } else { AuthenticatedStore(session).sign().await }
+    }
+
+    pub async fn key_files(&self) -> Result<KeyFiles, BackendError> {
+        match self.storage() {
+            Some(storage) => KeyFiles::read(&*storage.packs).await,
+            None => Ok(KeyFiles::default()),
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! The keys and the state of one open encrypted backend.
+//!
+//! Data is only ever encrypted with a key that the backend's key files already hold. Otherwise a
+//! machine that is lost just after a rotation would leave data that nobody can read.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::{Mutex as AsyncMutex, OnceCell};
+
+use super::epoch::{EpochKeys, Keys};
+use super::key_file::{KeyFile, KeyFiles};
+use super::state::{State, StateFile};
+use super::storage::Storage;
+use crate::backends::error::{BackendError, ErrorKind};
+
+pub(super) struct Session {
+    pub storage: Storage,
+    is_public: bool,
+    file: StateFile,
+    /// The keys, and the version of the file that they came from.
+    keys: Mutex<(Option<(u64, i64, u64)>, Arc<Keys>)>,
+    state: Mutex<State>,
+    loaded: OnceCell<()>,
+    publishing: AsyncMutex<()>,
+}
+
+fn unavailable(text: String) -> BackendError {
+    BackendError::new(ErrorKind::Unavailable, text)
+}
+
+impl Session {
+    pub fn new(storage: Storage, file: StateFile, is_public: bool) -> Result<Self, BackendError> {
+        let version = file.keys.version();
+        let Some(keyring) = file.keys.load()? else {
+            return Err(unavailable(format!(
+                "{} needs keys that this volume lacks; run `cairn key unlock` if it is already \
+                 encrypted, or else `cairn key add`",
+                storage.base.location()
+            )));
+        };
+        let keys = Mutex::new((version, Arc::new(Keys::new(keyring)?)));
+        // Until the key files have been read, nothing is authentic.
+        let state = Mutex::new(State { oldest_epoch: u32::MAX, ..State::default() });
+        let (loaded, publishing) = Default::default();
+        Ok(Self { storage, is_public, file, keys, state, loaded, publishing })
+    }
+
+    pub fn location(&self) -> String {
+        self.storage.base.location()
+    }
+
+    /// Returns the keys. `cairn key` changes them from another process.
+    pub fn keys(&self) -> Arc<Keys> {
+        let (version, mut keys) = (self.file.keys.version(), self.keys.lock());
+        if version.is_some() && version != keys.0 {
+            keys.0 = version;
+            match self.file.keys.load().and_then(|found| found.map(Keys::new).transpose()) {
+                Ok(Some(new)) if new.keyring.id == keys.1.keyring.id => keys.1 = Arc::new(new),
+                other => tracing::warn!(error = ?other.err(), "ignoring the changed keyring"),
+            }
+        }
+        Arc::clone(&keys.1)
+    }
+
+    /// Returns the key for new data.
+    pub fn key(&self) -> Arc<EpochKeys> {
+        let keys = self.keys();
+        Arc::clone(keys.find(&self.state.lock().key).unwrap_or(&keys.newest))
+    }
+
+    pub fn uses_post_quantum(&self) -> bool {
+        self.is_public || self.keys.lock().1.keyring.post_quantum
+    }
+
+    pub fn oldest_epoch(&self) -> u32 {
+        self.state.lock().oldest_epoch
+    }
+
+    pub fn accepts_plaintext(&self) -> bool {
+        self.oldest_epoch() == 0
+    }
+
+    pub fn generation(&self) -> u64 {
+        self.state.lock().generation
+    }
+
+    /// Changes the state, here and in its file.
+    pub fn remember(&self, change: impl Fn(&mut State)) -> Result<(), BackendError> {
+        let mut state = self.state.lock();
+        *state = self.file.update(self.storage.id, change)?;
+        Ok(())
+    }
+
+    /// Logs tampering or damage, and asks for the repair.
+    pub fn report_damage(&self, what: &str) -> Result<(), BackendError> {
+        tracing::warn!(backend = self.location(), "{what}; it will be rewritten");
+        self.remember(|state| state.needs_repair = true)
+    }
+
+    pub fn unknown_key(&self) -> BackendError {
+        unavailable(format!(
+            "{} uses a key that this volume lacks, because another copy of the volume has rotated \
+             it; run `cairn key unlock`",
+            self.location()
+        ))
+    }
+
+    /// Reads the key files on first use.
+    pub async fn ready(&self) -> Result<(), BackendError> {
+        let load = || async {
+            let files = self.authentic_key_files().await?;
+            if files.is_empty() && self.remembered()?.is_none() {
+                return Err(unavailable(format!(
+                    "{} has no key file; to encrypt it, run `cairn backend set ID encrypt=1`",
+                    self.location()
+                )));
+            }
+            self.learn(&files)?;
+            let revision = self.state.lock().revision;
+            if files.iter().filter(|file| file.body.revision >= revision).count() < KeyFiles::COPIES
+            {
+                self.report_damage("a key file is missing, damaged or replayed")?;
+            }
+            Ok(())
+        };
+        self.loaded.get_or_try_init(load).await.map(drop)
+    }
+
+    fn remembered(&self) -> Result<Option<State>, BackendError> {
+        Ok(self.file.load()?.filter(|state| state.backend == self.storage.id))
+    }
+
+    /// Returns the key files that this keyring has signed, newest first.
+    async fn authentic_key_files(&self) -> Result<Vec<KeyFile>, BackendError> {
+        let (KeyFiles(files), keys) = (KeyFiles::read(&*self.storage.packs).await?, self.keys());
+        let (ours, foreign): (Vec<_>, Vec<_>) =
+            files.into_iter().partition(|file| file.body.keyring == keys.keyring.id);
+        if ours.is_empty() && !foreign.is_empty() {
+            let text = format!("{} is encrypted with the keys of another volume", self.location());
+            return Err(BackendError::new(ErrorKind::Denied, text));
+        }
+        if ours.iter().any(|file| keys.find(file.key()).is_none()) {
+            return Err(self.unknown_key());
+        }
+        let oldest = self.remembered()?.map_or(0, |state| state.oldest_epoch);
+        Ok(ours.into_iter().filter(|file| file.is_authentic(&keys, oldest)).collect())
+    }
+
+    /// Adopts what authentic key files say, unless this machine has seen something later.
+    fn learn(&self, files: &[KeyFile]) -> Result<(), BackendError> {
+        let keys = self.keys();
+        for file in files.iter().filter(|file| file.body.revision > keys.keyring.revision).take(1) {
+            let identities = keys.find(file.key()).map(|key| key.identities()).unwrap_or_default();
+            file.open(&identities).iter().try_for_each(|newer| self.file.keys.import(newer))?;
+        }
+        let number = |id: &str| keys.find(id).map(|key| key.number);
+        self.remember(|state| {
+            for file in files {
+                state.oldest_epoch = state.oldest_epoch.max(file.body.oldest_epoch);
+                state.revision = state.revision.max(file.body.revision);
+                if number(file.key()) > number(&state.key) {
+                    file.key().clone_into(&mut state.key);
+                }
+            }
+        })
+    }
+
+    /// Stores the current keyring on the backend unless it is there, and rejects the epochs before
+    /// `oldest_epoch` from then on.
+    pub async fn publish(&self, oldest_epoch: u32) -> Result<(), BackendError> {
+        let _alone = self.publishing.lock().await;
+        let files = self.authentic_key_files().await?;
+        self.learn(&files)?;
+        let (keys, oldest_epoch) = (self.keys(), oldest_epoch.max(self.oldest_epoch()));
+        let wanted = (keys.newest.id.as_str(), keys.keyring.revision, oldest_epoch);
+        let is_current =
+            |file: &&KeyFile| (file.key(), file.body.revision, file.body.oldest_epoch) == wanted;
+        if files.iter().filter(is_current).count() < KeyFiles::COPIES {
+            let options = (oldest_epoch, self.uses_post_quantum());
+            KeyFiles::write(&*self.storage.packs, &keys, options).await?;
+        }
+        self.remember(|state| {
+            state.key.clone_from(&keys.newest.id);
+            state.revision = keys.keyring.revision;
+            state.oldest_epoch = state.oldest_epoch.max(oldest_epoch);
+        })
+    }
+
+    /// Writes the first key files, unless the backend has them. With `convert`, it may hold
+    /// plaintext.
+    pub async fn set_up(&self, convert: bool) -> Result<(), BackendError> {
+        if !self.authentic_key_files().await?.is_empty() {
+            return self.ready().await;
+        }
+        let refuse = |advice: &str| {
+            let text = format!("{} holds unencrypted data; {advice}", self.location());
+            Err(BackendError::new(ErrorKind::Invalid, text))
+        };
+        let keys = self.keys();
+        let oldest_epoch = match (self.storage.is_empty().await?, convert) {
+            (true, _) => keys.newest.number,
+            (false, _) if self.storage.ipfs.is_some() => {
+                return refuse(
+                    "what IPFS has published cannot be withdrawn, so use `cairn backend replace` \
+                     with a new folder and encrypt=1",
+                );
+            }
+            (false, true) => 0,
+            (false, false) => {
+                return refuse(
+                    "if it is this volume's, add it without encrypt=1, then run `cairn backend \
+                     set ID encrypt=1`",
+                );
+            }
+        };
+        KeyFiles::write(&*self.storage.packs, &keys, (oldest_epoch, self.uses_post_quantum()))
+            .await?;
+        self.remember(|state| {
+            *state = State { backend: state.backend, oldest_epoch, ..State::default() }
+        })?;
+        self.ready().await
+    }
+}

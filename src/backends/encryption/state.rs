@@ -1,0 +1,105 @@
+//! What this machine remembers about an encrypted backend, so that it notices a rollback.
+
+use serde::{Deserialize, Serialize};
+use url::Url;
+use uuid::Uuid;
+
+use super::age_keys::failure;
+use super::key_store::KeyStore;
+use crate::backends::error::BackendError;
+use crate::types::{cid, hex};
+
+/// How far a backend is encrypted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum EncryptionState {
+    Encrypted,
+    /// It may still hold plaintext.
+    Converting,
+    /// It may still hold data that an older key opens.
+    Rotating,
+    /// This machine has no keyring.
+    Locked,
+}
+
+impl EncryptionState {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Encrypted => "encrypted",
+            Self::Converting => "converting",
+            Self::Rotating => "rotating",
+            Self::Locked => "locked",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct State {
+    /// The ID in the backend's marker.
+    pub backend: Uuid,
+    /// Names, heads and journal records of earlier epochs are rejected. 0 admits plaintext.
+    pub oldest_epoch: u32,
+    /// The newest key, and the revision of the keyring, that the backend's key files have held.
+    pub key: String,
+    pub revision: u64,
+    /// The highest generation of the pack head.
+    pub generation: u64,
+    pub needs_repair: bool,
+}
+
+/// The file with the [`State`] of the backend at one address.
+#[derive(Debug, Clone)]
+pub(crate) struct StateFile {
+    pub(super) keys: KeyStore,
+    name: String,
+}
+
+impl StateFile {
+    pub fn new(keys: KeyStore, url: &str) -> Self {
+        let endpoint = Url::parse(url).ok().and_then(|url| {
+            url.query_pairs()
+                .find(|(key, _)| key == "endpoint")
+                .map(|(_, value)| value.into_owned())
+        });
+        let address = [url.split('?').next().unwrap_or(url), &endpoint.unwrap_or_default()];
+        let digest = cid::sha256(address.join(" ").as_bytes());
+        Self { keys, name: format!("backend-{}.json", hex(&digest[..8])) }
+    }
+
+    pub(super) fn path(&self) -> std::path::PathBuf {
+        self.keys.path(&self.name)
+    }
+
+    /// Returns the state. A damaged file counts as none, because the backend's key files restore it.
+    pub(super) fn load(&self) -> Result<Option<State>, BackendError> {
+        Ok(self.keys.read(&self.name)?.and_then(|text| serde_json::from_str(&text).ok()))
+    }
+
+    /// Changes the state of `backend`, and returns the result.
+    pub(super) fn update(
+        &self,
+        backend: Uuid,
+        change: impl FnOnce(&mut State),
+    ) -> Result<State, BackendError> {
+        self.keys.edit(&self.name, |text| {
+            let known = text.and_then(|text| serde_json::from_str::<State>(text).ok());
+            let known = known.filter(|state| state.backend == backend);
+            let mut state = known.unwrap_or_else(|| State { backend, ..State::default() });
+            change(&mut state);
+            Ok((serde_json::to_string(&state).map_err(failure)?, state))
+        })
+    }
+
+    /// Returns how far the backend is encrypted, and whether its key files and head are current.
+    /// A backend that has not been read yet is assumed to be both.
+    pub fn progress(&self) -> (EncryptionState, bool) {
+        let Ok(Some(keyring)) = self.keys.load() else { return (EncryptionState::Locked, true) };
+        let Ok(Some(state)) = self.load() else { return (EncryptionState::Encrypted, true) };
+        let progress = match state.oldest_epoch {
+            0 => EncryptionState::Converting,
+            epoch if epoch < keyring.epoch() => EncryptionState::Rotating,
+            _ => EncryptionState::Encrypted,
+        };
+        (progress, !state.needs_repair && state.revision >= keyring.revision)
+    }
+}

@@ -1,0 +1,62 @@
+//! The storage below an encrypted backend. It only ever receives ciphertext.
+
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use super::unixfs::UnixfsStore;
+use crate::backends::backend::Backend;
+use crate::backends::error::BackendError;
+use crate::backends::layout::pack::{self, PackBackend, PackStore};
+use crate::types::Cid;
+
+pub(super) struct Storage {
+    /// Holds the names and the journal, and the blocks of an earlier unencrypted layout.
+    pub base: Arc<dyn Backend>,
+    pub packs: Arc<dyn PackStore>,
+    pub pack_size: usize,
+    pub id: Uuid,
+    /// Set if packs are files on IPFS. Then the blocks of `base` are ciphertext.
+    pub ipfs: Option<Arc<UnixfsStore>>,
+}
+
+impl Storage {
+    /// Returns the storage of an unencrypted backend, or `None` if it cannot hold packs.
+    pub fn of(plain: &Arc<dyn Backend>, is_on_ipfs: bool) -> Option<Self> {
+        let id = plain.id().unwrap_or_default();
+        if is_on_ipfs {
+            let (base, store) = (Arc::clone(plain), Arc::new(UnixfsStore::new(Arc::clone(plain))));
+            let packs = Arc::clone(&store) as Arc<dyn PackStore>;
+            return Some(Self { base, packs, pack_size: pack::BYTES, id, ipfs: Some(store) });
+        }
+        let (base, packs, pack_size) = plain.as_any()?.downcast_ref::<PackBackend>()?.storage();
+        Some(Self { base, packs, pack_size, id, ipfs: None })
+    }
+
+    pub async fn put_name(&self, name: &str, value: &Cid) -> Result<(), BackendError> {
+        match &self.ipfs {
+            Some(ipfs) => ipfs.put_value(name, value).await,
+            None => self.base.put_name(name, value).await,
+        }
+    }
+
+    pub async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+        match &self.ipfs {
+            Some(ipfs) => ipfs.values(prefix).await,
+            None => self.base.names(prefix).await,
+        }
+    }
+
+    pub async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+        match &self.ipfs {
+            Some(ipfs) => ipfs.remove(name).await,
+            None => self.base.delete_name(name).await,
+        }
+    }
+
+    pub async fn is_empty(&self) -> Result<bool, BackendError> {
+        Ok(self.base.names("").await?.is_empty()
+            && self.packs.list("", 1).await?.is_empty()
+            && self.base.list(None, 1).await?.blocks.is_empty())
+    }
+}

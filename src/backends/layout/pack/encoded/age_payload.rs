@@ -1,0 +1,186 @@
+//! Writes age files, and decrypts any range of one without reading the rest.
+//!
+//! The `age` crate makes the keys, and writes and checks the header. Its reader seeks only
+//! synchronously, and its writer copies and wipes every chunk, so the chunks are sealed and opened
+//! here, as the specification at age-encryption.org/v1 describes.
+
+use std::cell::Cell;
+use std::collections::HashSet;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use age::secrecy::ExposeSecret;
+use age_core::format::{FileKey, Stanza};
+use bytes::Bytes;
+use ring::{aead, hkdf};
+
+use crate::backends::layout::pack::label::FormatError;
+
+pub(crate) type Recipient = Arc<dyn age::Recipient + Send + Sync>;
+pub(crate) type Identity = Arc<dyn age::Identity + Send + Sync>;
+
+/// Plaintext bytes per chunk.
+pub(super) const CHUNK: u64 = 64 << 10;
+const TAG_BYTES: usize = 16;
+const STORED_CHUNK: u64 = CHUNK + TAG_BYTES as u64;
+const NONCE_BYTES: usize = 16;
+/// Covers a header with a post-quantum recipient, and the first chunk.
+pub(super) const PREFIX_BYTES: u64 = (4 << 10) + STORED_CHUNK;
+
+/// Passes calls on to recipients or identities, and records the file key.
+struct KeyRecorder<'k, K: ?Sized> {
+    keys: &'k K,
+    file_key: Cell<Option<[u8; 16]>>,
+}
+
+impl<'k, K: ?Sized> KeyRecorder<'k, K> {
+    fn new(keys: &'k K) -> Self {
+        Self { keys, file_key: Cell::new(None) }
+    }
+
+    /// Derives the payload key. `start` is the file up to its first chunk.
+    fn payload_key(&self, start: &[u8]) -> Option<aead::LessSafeKey> {
+        let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, start.last_chunk::<NONCE_BYTES>()?);
+        let secret = salt.extract(&self.file_key.get()?);
+        let key = secret.expand(&[b"payload"], &aead::CHACHA20_POLY1305).ok()?;
+        Some(aead::LessSafeKey::new(key.into()))
+    }
+}
+
+impl age::Identity for KeyRecorder<'_, [Identity]> {
+    fn unwrap_stanza(&self, stanza: &Stanza) -> Option<Result<FileKey, age::DecryptError>> {
+        let unwrapped = self.keys.iter().find_map(|one| one.unwrap_stanza(stanza))?;
+        Some(unwrapped.inspect(|key| self.file_key.set(Some(*key.expose_secret()))))
+    }
+}
+
+impl age::Recipient for KeyRecorder<'_, Recipient> {
+    fn wrap_file_key(
+        &self,
+        key: &FileKey,
+    ) -> Result<(Vec<Stanza>, HashSet<String>), age::EncryptError> {
+        self.file_key.set(Some(*key.expose_secret()));
+        self.keys.wrap_file_key(key)
+    }
+}
+
+fn nonce(chunk: u64, is_last: bool) -> aead::Nonce {
+    let mut nonce = [0; aead::NONCE_LEN];
+    nonce[3..11].copy_from_slice(&chunk.to_be_bytes());
+    nonce[11] = is_last.into();
+    aead::Nonce::assume_unique_for_key(nonce)
+}
+
+/// The header and the key of one new file. Writing the file consumes it, so no key is used twice.
+pub(crate) struct NewFile {
+    start: Vec<u8>,
+    key: aead::LessSafeKey,
+}
+
+impl NewFile {
+    pub fn new(recipient: &Recipient) -> io::Result<Self> {
+        let (recorder, mut start) = (KeyRecorder::new(recipient), Vec::new());
+        let encryptor = age::Encryptor::with_recipients(std::iter::once(&recorder as _));
+        drop(encryptor.map_err(io::Error::other)?.wrap_output(&mut start)?);
+        let key = recorder.payload_key(&start).ok_or_else(|| io::Error::other("no payload key"))?;
+        Ok(Self { start, key })
+    }
+
+    /// Appends the file to `out`. `fill` appends the plaintext, which is encrypted in place.
+    pub fn write(
+        self,
+        out: &mut Vec<u8>,
+        fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        const PLAIN: usize = CHUNK as usize;
+        out.extend(self.start);
+        let start = out.len();
+        fill(out)?;
+        let len = out.len() - start;
+        let chunks = len.div_ceil(PLAIN).max(1);
+        out.resize(out.len() + chunks * TAG_BYTES, 0);
+        let payload = &mut out[start..];
+        // From the end, because each chunk moves up by the tags before it.
+        for number in (0..chunks).rev() {
+            let (from, to) =
+                (number * PLAIN..len.min((number + 1) * PLAIN), number * (PLAIN + TAG_BYTES));
+            payload.copy_within(from.clone(), to);
+            let (chunk, rest) = payload[to..].split_at_mut(from.len());
+            let nonce = nonce(number as u64, number + 1 == chunks);
+            let tag = self.key.seal_in_place_separate_tag(nonce, aead::Aad::empty(), chunk);
+            rest[..TAG_BYTES]
+                .copy_from_slice(tag.map_err(|_| io::Error::other("cannot encrypt"))?.as_ref());
+        }
+        Ok(())
+    }
+}
+
+/// The payload of an age file whose header has been authenticated.
+pub(super) struct Payload {
+    key: aead::LessSafeKey,
+    /// The stored range of the chunks.
+    stored: Range<u64>,
+}
+
+impl Payload {
+    /// Opens a file of `len` bytes from its `prefix`.
+    pub fn open(prefix: &[u8], len: u64, identities: &[Identity]) -> Result<Self, FormatError> {
+        let (recorder, mut rest) = (KeyRecorder::new(identities), prefix);
+        age::Decryptor::new_buffered(&mut rest)
+            .and_then(|file| file.decrypt(std::iter::once(&recorder as _)).map(drop))
+            .map_err(|error| format!("its header cannot be decrypted: {error}"))?;
+        let start = prefix.len() - rest.len();
+        let key = recorder.payload_key(&prefix[..start]).ok_or("it has no payload key")?;
+        Ok(Self { key, stored: start as u64..len })
+    }
+
+    /// Returns the stored range of the chunks that hold `range`, cut at the end of the file.
+    pub fn stored_range(&self, range: &Range<u64>) -> Range<u64> {
+        let at = |chunk: u64| (self.stored.start + chunk * STORED_CHUNK).min(self.stored.end);
+        at(range.start / CHUNK)..at(range.end.div_ceil(CHUNK))
+    }
+
+    /// Authenticates and decrypts the chunks at [`Self::stored_range`]. Returns `range`, cut at the
+    /// end of the payload.
+    pub fn decrypt(&self, range: &Range<u64>, chunks: &[u8]) -> Result<Bytes, FormatError> {
+        let mut out = Vec::with_capacity(chunks.len());
+        for (number, chunk) in (range.start / CHUNK..).zip(chunks.chunks(STORED_CHUNK as usize)) {
+            let is_last = self.stored.start + (number + 1) * STORED_CHUNK >= self.stored.end;
+            let (nonce, at) = (nonce(number, is_last), out.len());
+            out.extend_from_slice(chunk);
+            let opened = self.key.open_in_place(nonce, aead::Aad::empty(), &mut out[at..]);
+            let len = opened.map_err(|_| format!("chunk {number} fails authentication"))?.len();
+            out.truncate(at + len);
+        }
+        let base = range.start / CHUNK * CHUNK;
+        let [start, end] = [range.start, range.end].map(|at| ((at - base) as usize).min(out.len()));
+        Ok(Bytes::from(out).slice(start..end))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn payloads_agree_with_the_age_crate() {
+        let identity = age::pq::Identity::generate();
+        let recipient = identity.to_public();
+        let (ours, identities): (Recipient, [Identity; 1]) =
+            (Arc::new(recipient.clone()), [Arc::new(identity.clone())]);
+        for len in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK] {
+            let (mut plain, mut file) = (vec![0; len as usize], Vec::new());
+            fastrand::fill(&mut plain);
+            let fill = |out: &mut Vec<u8>| io::Write::write_all(out, &plain);
+            NewFile::new(&ours).unwrap().write(&mut file, fill).unwrap();
+            assert!(age::decrypt(&identity, &file).unwrap() == plain, "{len}");
+
+            let (file, range) = (age::encrypt(&recipient, &plain).unwrap(), len / 2..len);
+            let payload = Payload::open(&file, file.len() as u64, &identities).unwrap();
+            let stored = payload.stored_range(&range);
+            let part = payload.decrypt(&range, &file[stored.start as usize..stored.end as usize]);
+            assert!(part.unwrap() == plain[range.start as usize..], "{len}");
+        }
+    }
+}

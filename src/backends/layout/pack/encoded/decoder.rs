@@ -1,0 +1,242 @@
+//! Reads ranges of the CAR inside a compressed or encrypted pack.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quick_cache::sync::Cache;
+use tokio::sync::OnceCell;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::age_payload::{CHUNK, Identity, PREFIX_BYTES, Payload};
+use super::encoding::Encoding;
+use super::frames::{self, Frame};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::layout::pack::car;
+use crate::backends::layout::pack::label::{FormatError, Label, Read, lost};
+use crate::backends::layout::pack::name::key_of;
+use crate::backends::layout::pack::store::PackStore;
+
+/// Frame tables in the cache, of a few kilobytes each.
+const CACHED_TABLES: usize = 512;
+/// How long a table is reused. Verification must notice a damaged header.
+const TABLE_TTL: Duration = Duration::from_secs(10);
+
+/// The frame table of a pack, and its payload key if it is encrypted.
+struct OpenPack {
+    frames: Vec<Frame>,
+    payload: Option<Payload>,
+    len: u64,
+}
+
+impl OpenPack {
+    fn new(prefix: &[u8], len: u64, keys: Option<&[Identity]>) -> Result<Self, FormatError> {
+        let payload = keys.map(|keys| Payload::open(prefix, len, keys)).transpose()?;
+        let frames = match &payload {
+            Some(payload) => {
+                let chunk = part(prefix, &payload.stored_range(&(0..CHUNK)));
+                frames::parse_table(&payload.decrypt(&(0..CHUNK), chunk)?)
+            }
+            None => frames::parse_table(prefix),
+        }?;
+        Ok(Self { frames, payload, len })
+    }
+
+    /// Returns the numbers of the frames that overlap a range of the CAR.
+    fn covering(&self, range: &Range<u64>) -> Range<usize> {
+        let first = self.frames.partition_point(|frame| frame.content.end <= range.start);
+        first..self.frames.partition_point(|frame| frame.content.start < range.end).max(first)
+    }
+
+    /// Returns the ranges of the CAR and of the zstd stream that consecutive frames span.
+    fn spans(&self, numbers: &Range<usize>) -> (Range<u64>, Range<u64>) {
+        let frames = &self.frames[numbers.clone()];
+        frames.first().zip(frames.last()).map_or((0..0, 0..0), |(first, last)| {
+            (first.content.start..last.content.end, first.stream.start..last.stream.end)
+        })
+    }
+
+    fn stored_range(&self, numbers: &Range<usize>) -> Range<u64> {
+        let (_, stream) = self.spans(numbers);
+        match &self.payload {
+            Some(payload) => payload.stored_range(&stream),
+            None => stream.start.min(self.len)..stream.end.min(self.len),
+        }
+    }
+
+    /// Decodes frames from the bytes at [`Self::stored_range`].
+    fn decode(&self, numbers: &Range<usize>, stored: &[u8]) -> Result<Vec<u8>, FormatError> {
+        let (content, stream) = self.spans(numbers);
+        let decrypted = self.payload.as_ref().map(|payload| payload.decrypt(&stream, stored));
+        let decrypted = decrypted.transpose()?;
+        let mut frames = decrypted.as_deref().unwrap_or(stored);
+        let mut out = vec![0; len_of(&content)];
+        for frame in &self.frames[numbers.clone()] {
+            let (one, rest) =
+                frames.split_at_checked(len_of(&frame.stream)).ok_or("it is truncated")?;
+            let at = (frame.content.start - content.start) as usize;
+            Frame::decode(one, &mut out[at..at + len_of(&frame.content)])?;
+            frames = rest;
+        }
+        Ok(out)
+    }
+
+    /// Decodes a whole pack. Damaged frames become zeros, which match no block's hash.
+    fn salvage(&self, backend: Uuid, stored: &[u8]) -> (Bytes, Label) {
+        let mut content = Vec::with_capacity(len_of(&self.spans(&(0..self.frames.len())).0));
+        for (number, frame) in self.frames.iter().enumerate() {
+            let one = number..number + 1;
+            match self.decode(&one, part(stored, &self.stored_range(&one))) {
+                Ok(decoded) => content.extend(decoded),
+                Err(_) => content.resize(frame.content.end as usize, 0),
+            }
+        }
+        if let Ok(Read::Whole(label)) = car::read_label(&content) {
+            return (content.into(), label);
+        }
+        let mut rows = Vec::new();
+        for frame in self.frames.iter().filter(|frame| frame.blocks > 0) {
+            let Range { start, end } = frame.content;
+            let mut found = car::scan_sections(&content, start as usize..end as usize).0;
+            found.resize(frame.blocks as usize, lost(start));
+            rows.append(&mut found);
+        }
+        let end = content.len() as u64;
+        (content.into(), Label { backend, created: 0, rows, end })
+    }
+}
+
+fn len_of(range: &Range<u64>) -> usize {
+    (range.end - range.start) as usize
+}
+
+/// Returns as much of `range` as `bytes` has.
+fn part<'b>(bytes: &'b [u8], range: &Range<u64>) -> &'b [u8] {
+    &bytes[(range.start as usize).min(bytes.len())..(range.end as usize).min(bytes.len())]
+}
+
+/// An encoded pack on a store. Methods return `None` if it no longer exists, and `Corrupt` if the
+/// bytes that they need are damaged.
+#[derive(Clone, Copy)]
+pub(in crate::backends::layout::pack) struct EncodedPack<'p> {
+    pub store: &'p dyn PackStore,
+    pub encoding: &'p Encoding,
+    pub tables: &'p Tables,
+    pub name: &'p str,
+    /// The stored length.
+    pub len: u64,
+}
+
+type CachedTable = Arc<OnceCell<Option<Arc<OpenPack>>>>;
+
+/// The frame tables that were read recently.
+pub(in crate::backends::layout::pack) struct Tables(Cache<(String, u64), (Instant, CachedTable)>);
+
+impl Default for Tables {
+    fn default() -> Self {
+        Self(Cache::new(CACHED_TABLES))
+    }
+}
+
+impl EncodedPack<'_> {
+    fn corrupt(&self, why: &str) -> BackendError {
+        let message = format!("{} in {} is damaged: {why}", self.name, self.store.location());
+        BackendError::new(ErrorKind::Corrupt, message)
+    }
+
+    /// Runs CPU-bound work on the blocking pool.
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, FormatError> + Send + 'static,
+    ) -> Result<T, BackendError> {
+        let result = tokio::task::spawn_blocking(work).await.map_err(|error| {
+            BackendError::new(ErrorKind::Other, format!("cannot decode {}: {error}", self.name))
+        })?;
+        result.map_err(|why| self.corrupt(&why))
+    }
+
+    async fn fetch(&self, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
+        if range.is_empty() {
+            return Err(self.corrupt("it is truncated"));
+        }
+        self.store.read(self.name, Some(range)).await
+    }
+
+    async fn open(&self, prefix: &Bytes) -> Result<Arc<OpenPack>, BackendError> {
+        let keys = key_of(self.name).map(|key| {
+            self.encoding.encryption.as_ref().map(|keys| keys.identities(key)).unwrap_or_default()
+        });
+        let (prefix, len) = (prefix.clone(), self.len);
+        self.run(move || OpenPack::new(&prefix, len, keys.as_deref()).map(Arc::new)).await
+    }
+
+    async fn cached(&self) -> Result<Option<Arc<OpenPack>>, BackendError> {
+        let key = (self.name.to_owned(), self.len);
+        let known = self.tables.0.get(&key).filter(|(since, _)| since.elapsed() < TABLE_TTL);
+        let (_, cell) = known.unwrap_or_else(|| {
+            let new = (Instant::now(), CachedTable::default());
+            self.tables.0.insert(key, new.clone());
+            new
+        });
+        let read = || async {
+            match self.fetch(0..self.len.min(PREFIX_BYTES)).await? {
+                Some(prefix) => self.open(&prefix).await.map(Some),
+                None => Ok(None),
+            }
+        };
+        cell.get_or_try_init(read).await.cloned()
+    }
+
+    /// Widens a range of the CAR to the frames that reading it decodes anyway.
+    pub async fn widen(&self, range: &Range<u64>) -> Result<Option<Range<u64>>, BackendError> {
+        Ok(self.cached().await?.map(|pack| pack.spans(&pack.covering(range)).0))
+    }
+
+    /// Reads a range of the CAR, cut at its end.
+    pub async fn read(&self, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
+        let Some(pack) = self.cached().await? else { return Ok(None) };
+        let numbers = pack.covering(&range);
+        let Some(stored) = self.fetch(pack.stored_range(&numbers)).await? else { return Ok(None) };
+        let base = pack.spans(&numbers).0.start;
+        let content = Bytes::from(self.run(move || pack.decode(&numbers, &stored)).await?);
+        Ok(Some(content.slice_ref(part(&content, &(range.start - base..range.end - base)))))
+    }
+
+    /// Reads the whole CAR and its label. Blocks in damaged frames fail their hash check.
+    pub async fn read_whole(&self, backend: Uuid) -> Result<Option<(Bytes, Label)>, BackendError> {
+        let Some(stored) = self.fetch(0..self.len).await? else { return Ok(None) };
+        let pack = self.open(&stored).await?;
+        self.run(move || Ok(Some(pack.salvage(backend, &stored)))).await
+    }
+
+    /// Reads the label, without the blocks that a truncation has removed.
+    pub async fn label(&self, backend: Uuid) -> Result<Option<Label>, BackendError> {
+        let Some(prefix) = self.fetch(0..self.len.min(PREFIX_BYTES)).await? else {
+            return Ok(None);
+        };
+        let pack = self.open(&prefix).await?;
+        let range = pack.stored_range(&(0..1));
+        let stored = if range.end <= prefix.len() as u64 {
+            Some(prefix.slice_ref(part(&prefix, &range)))
+        } else {
+            self.fetch(range).await?
+        };
+        let Some(stored) = stored else { return Ok(None) };
+        let starts_in_file = |number: &usize| !pack.stored_range(&(*number..number + 1)).is_empty();
+        let stored_frames = (0..pack.frames.len()).take_while(starts_in_file).count();
+        let end = pack.spans(&(0..stored_frames)).0.end;
+        let read = self.run(move || car::read_label(&pack.decode(&(0..1), &stored)?)).await;
+        let label = if let Ok(Read::Whole(label)) = read {
+            Some(label)
+        } else {
+            tracing::warn!(pack = self.name, "cannot read the pack label; scanning its frames");
+            self.read_whole(backend).await?.map(|(_, label)| label)
+        };
+        Ok(label.map(|mut label| {
+            label.rows.retain(|row| row.offset + u64::from(row.len) <= end);
+            label
+        }))
+    }
+}

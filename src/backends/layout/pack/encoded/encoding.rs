@@ -1,0 +1,81 @@
+//! How new packs are compressed and encrypted.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use uuid::Uuid;
+
+use super::age_payload::{Identity, NewFile, Recipient};
+use super::frames;
+use crate::backends::backend::Backend;
+use crate::backends::error::BackendError;
+use crate::backends::layout::pack::car;
+use crate::backends::layout::pack::label::{FormatError, Sealed};
+use crate::backends::layout::pack::name::{encoded_name, key_of};
+use crate::types::{Block, Timestamp};
+
+/// An encrypted pack's length is a multiple of at least this, apart from the age framing.
+const PADDING_STEP: usize = 4 << 10;
+
+/// The keys of an encrypted backend, and its state of conversion to them.
+#[async_trait]
+pub(crate) trait PackEncryption: Send + Sync {
+    /// Returns the ID and the recipient of the key for new packs.
+    fn recipient(&self) -> (String, Recipient);
+
+    /// Returns the identities of a key, or none if it is unknown.
+    fn identities(&self, key: &str) -> Vec<Identity>;
+
+    /// Returns the storage that may hold blocks from before the backend was encrypted.
+    fn unencrypted_blocks(&self) -> Option<&dyn Backend>;
+
+    /// Reports that every block is in a pack that is encrypted with `key`.
+    async fn blocks_converted(&self, key: &str) -> Result<(), BackendError>;
+}
+
+/// The encoding of new packs. The default is none.
+#[derive(Clone, Default)]
+pub(crate) struct Encoding {
+    pub compress: bool,
+    pub encryption: Option<Arc<dyn PackEncryption>>,
+}
+
+impl Encoding {
+    pub fn is_plain(&self) -> bool {
+        !self.compress && self.encryption.is_none()
+    }
+
+    /// Returns a test for the packs that must be rewritten with the current key.
+    pub fn outdated(&self) -> impl Fn(&str) -> bool + use<> {
+        let current = self.encryption.as_ref().map(|encryption| encryption.recipient().0);
+        move |pack| current.is_some() && key_of(pack) != current.as_deref()
+    }
+
+    /// Encodes and names a CAR pack of distinct blocks.
+    pub(in crate::backends::layout::pack) fn seal(
+        &self,
+        backend: Uuid,
+        at: Timestamp,
+        blocks: &[Block],
+    ) -> Result<(String, Sealed), FormatError> {
+        let outline = car::outline(backend, (Uuid::new_v4(), at.seconds), blocks)?;
+        // Enough for incompressible data with its padding, so that the buffer is never moved.
+        let len = outline.label.end as usize + outline.index.len();
+        let mut bytes = Vec::with_capacity(len + len / 32 + 3 * PADDING_STEP);
+        let encode = |out: &mut Vec<u8>| frames::encode((&outline, blocks), self.compress, out);
+        let encode_padded = |out: &mut Vec<u8>| {
+            let start = out.len();
+            encode(out).map(|()| frames::pad(out, start, PADDING_STEP))
+        };
+        let key = self.encryption.as_ref().map(|encryption| encryption.recipient());
+        let written = match &key {
+            Some((_, recipient)) => {
+                NewFile::new(recipient).and_then(|file| file.write(&mut bytes, encode_padded))
+            }
+            None => encode(&mut bytes),
+        };
+        written.map_err(|error| error.to_string())?;
+        let name = encoded_name(at, key.as_ref().map(|(id, _)| id.as_str()), &bytes);
+        Ok((name, Sealed { bytes: bytes.into(), label: outline.label }))
+    }
+}

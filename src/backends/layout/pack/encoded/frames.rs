@@ -1,0 +1,200 @@
+//! Splits a CAR pack into zstd frames that can be read separately.
+//!
+//! The frame table and the padding are skippable frames, so `zstd -d` yields the CAR.
+
+use std::io;
+use std::ops::Range;
+
+use bytes::Buf;
+use zstd::bulk::Compressor;
+
+use crate::backends::layout::pack::car::Outline;
+use crate::backends::layout::pack::label::{BLOCKS_MAX, FormatError};
+use crate::content::car::{put_section, section_len};
+use crate::types::Block;
+
+const FRAME_MAGIC: u32 = 0xFD2F_B528;
+const TABLE_MAGIC: u32 = 0x184D_2A5C;
+const PADDING_MAGIC: u32 = 0x184D_2A50;
+const SKIPPABLE_HEADER: usize = 8;
+const TABLE_TITLE: &[u8; 8] = b"CAIRNFT1";
+const ROW_BYTES: usize = 12;
+
+/// Small blocks share a frame up to this size. A larger block has its own.
+const FRAME_BYTES: u64 = 256 << 10;
+/// Limits on what a table may declare. The largest frame holds one block, or the label.
+const MAX_FRAME_BYTES: u64 = 4 << 20;
+const MAX_CONTENT_BYTES: u64 = 256 << 20;
+const MAX_RAW_BLOCK: usize = 128 << 10;
+const LEVEL: i32 = 3;
+
+/// One frame: where it is in the zstd stream, and which part of the CAR it holds.
+#[derive(Debug, Clone)]
+pub(super) struct Frame {
+    pub stream: Range<u64>,
+    pub content: Range<u64>,
+    /// The number of sections in it, apart from the label.
+    pub blocks: u32,
+}
+
+impl Frame {
+    /// Decompresses the frame into `out`, which has the length of its content.
+    pub fn decode(stored: &[u8], out: &mut [u8]) -> Result<(), FormatError> {
+        match zstd::bulk::decompress_to_buffer(stored, out) {
+            Ok(len) if len == out.len() => Ok(()),
+            Ok(_) => Err("a frame is too short".into()),
+            Err(error) => Err(format!("a frame cannot be decompressed: {error}")),
+        }
+    }
+}
+
+/// Encodes zstd frames. Without compression, a frame's length depends only on that of its content.
+pub(crate) struct FrameWriter(Option<(Compressor<'static>, Vec<u8>)>);
+
+impl FrameWriter {
+    pub fn new(compress: bool) -> io::Result<Self> {
+        let compressor = compress.then(|| Compressor::new(LEVEL)).transpose()?;
+        Ok(Self(compressor.map(|compressor| (compressor, Vec::new()))))
+    }
+
+    /// Appends a frame with `data` to `out`.
+    pub fn append(&mut self, data: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+        if let Some((compressor, frame)) = &mut self.0 {
+            frame.clear();
+            frame.reserve(zstd::zstd_safe::compress_bound(data.len()));
+            compressor.compress_to_buffer(data, frame)?;
+            out.extend_from_slice(frame);
+            return Ok(());
+        }
+        out.extend(FRAME_MAGIC.to_le_bytes());
+        // A single segment with a 32-bit size, in raw blocks (RFC 8878, section 3.1.1).
+        out.push(0xA0);
+        out.extend(u32::try_from(data.len()).map_err(io::Error::other)?.to_le_bytes());
+        for start in (0..data.len().max(1)).step_by(MAX_RAW_BLOCK) {
+            let end = data.len().min(start + MAX_RAW_BLOCK);
+            let header = ((end - start) as u32) << 3 | u32::from(end == data.len());
+            out.extend_from_slice(&header.to_le_bytes()[..3]);
+            out.extend_from_slice(&data[start..end]);
+        }
+        Ok(())
+    }
+}
+
+/// Appends the frame that pads `out[start..]` to a multiple of at least `step`.
+///
+/// The lengths are those of Padmé with one more bit of precision, which bounds the overhead of a
+/// large pack at 1.6 %.
+pub(crate) fn pad(out: &mut Vec<u8>, start: usize, step: usize) {
+    let least = out.len() - start + SKIPPABLE_HEADER;
+    let exponent = least.ilog2();
+    let padded =
+        least.next_multiple_of(step.max(1 << exponent.saturating_sub(exponent.ilog2() + 2)));
+    out.extend(PADDING_MAGIC.to_le_bytes());
+    out.extend(((padded - least) as u32).to_le_bytes());
+    out.resize(start + padded, 0);
+}
+
+/// Groups blocks into frames.
+fn groups(mut blocks: &[Block]) -> Vec<&[Block]> {
+    let mut groups = Vec::new();
+    while !blocks.is_empty() {
+        let mut bytes = 0;
+        let fits = |block: &&Block| {
+            bytes += section_len(&block.cid, block.data.len() as u64);
+            bytes <= FRAME_BYTES
+        };
+        let group;
+        (group, blocks) = blocks.split_at(blocks.iter().take_while(fits).count().max(1));
+        groups.push(group);
+    }
+    groups
+}
+
+/// Appends the frame table of a CAR pack to `out`, and then its frames.
+pub(super) fn encode(
+    (outline, blocks): (&Outline, &[Block]),
+    compress: bool,
+    out: &mut Vec<u8>,
+) -> io::Result<()> {
+    let (groups, mut writer) = (groups(blocks), FrameWriter::new(compress)?);
+    let rows = (groups.len() + 2) * ROW_BYTES;
+    out.extend(TABLE_MAGIC.to_le_bytes());
+    out.extend(((TABLE_TITLE.len() + rows) as u32).to_le_bytes());
+    out.extend(TABLE_TITLE);
+    let mut row = out.len();
+    out.resize(row + rows, 0);
+    let mut append = |content: &[u8], blocks: usize| -> io::Result<()> {
+        let start = out.len();
+        writer.append(content, out)?;
+        let fields =
+            [out.len() - start, content.len(), blocks].map(|field| (field as u32).to_le_bytes());
+        out[row..row + ROW_BYTES].copy_from_slice(fields.as_flattened());
+        row += ROW_BYTES;
+        Ok(())
+    };
+    append(&outline.start, 0)?;
+    let mut sections = Vec::new();
+    for group in groups {
+        sections.clear();
+        group.iter().try_for_each(|block| put_section(&mut sections, &block.cid, &block.data))?;
+        append(&sections, group.len())?;
+    }
+    append(&outline.index, 0)
+}
+
+/// Parses the frame table at the start of a zstd stream. The result is not empty.
+pub(super) fn parse_table(mut start: &[u8]) -> Result<Vec<Frame>, FormatError> {
+    let invalid = || "its frame table is invalid".to_owned();
+    if start.try_get_u32_le().ok() != Some(TABLE_MAGIC) {
+        return Err(invalid());
+    }
+    let len = start.try_get_u32_le().map_err(|_| invalid())? as usize;
+    let rows = start.get(..len).and_then(|table| table.strip_prefix(TABLE_TITLE));
+    let rows = rows.filter(|rows| !rows.is_empty() && rows.len() % ROW_BYTES == 0);
+    let (mut stream, mut content, mut all_blocks) = ((SKIPPABLE_HEADER + len) as u64, 0, 0);
+    let mut frames = Vec::new();
+    for mut row in rows.ok_or_else(invalid)?.chunks(ROW_BYTES) {
+        let [stored, plain, blocks] = std::array::from_fn(|_| u64::from(row.get_u32_le()));
+        let frame = Frame {
+            stream: stream..stream + stored,
+            content: content..content + plain,
+            blocks: blocks as u32,
+        };
+        (stream, content, all_blocks) = (frame.stream.end, frame.content.end, all_blocks + blocks);
+        if stored.max(plain) > MAX_FRAME_BYTES
+            || stream.max(content) > MAX_CONTENT_BYTES
+            || all_blocks > BLOCKS_MAX as u64
+        {
+            return Err(invalid());
+        }
+        frames.push(frame);
+    }
+    Ok(frames)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uncompressed_frames_and_padding_are_valid_zstd() {
+        for len in [0, 1, 300, MAX_RAW_BLOCK, MAX_RAW_BLOCK + 1, 1 << 20] {
+            let data = vec![7; len];
+            let mut stream = Vec::new();
+            FrameWriter::new(false).unwrap().append(&data, &mut stream).unwrap();
+            assert!(stream.len() > len);
+            pad(&mut stream, 0, 4096);
+            assert_eq!(stream.len() % 4096, 0);
+            assert!(zstd::decode_all(&stream[..]).unwrap() == data, "{len}");
+        }
+    }
+
+    #[test]
+    fn padding_of_large_packs_is_below_two_percent() {
+        for len in [1 << 18, (1 << 20) + 1, (8 << 20) + 900, (16 << 20) + 900, (64 << 20) - 1] {
+            let mut stream = vec![0; len];
+            pad(&mut stream, 0, 4096);
+            assert!((stream.len() - len) * 50 < len, "{len}");
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Compaction on an encrypted backend, which also rewrites plaintext and the packs of older keys.
+//!
+//! A block is always stored in its new pack before its old copy is deleted, and all progress is on
+//! the backend, so a conversion can be interrupted at any point.
+
+use futures_util::{StreamExt, stream};
+use tokio::time::Instant;
+
+use super::encoding::PackEncryption;
+use crate::backends::backend::Backend;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::layout::pack::backend::PackBackend;
+use crate::backends::layout::pack::compact::STEP_TIME;
+use crate::types::{Block, Cid};
+
+const LISTING_PAGE: usize = 512;
+const CONCURRENT_READS: usize = 16;
+
+/// The outcome of one step over the unencrypted blocks.
+enum Unpacked {
+    None,
+    More,
+    /// Only blocks that cannot be packed are left.
+    Stuck,
+}
+
+impl PackBackend {
+    /// Runs one step. Returns whether another one would make progress.
+    pub(in crate::backends::layout::pack) async fn compact_encrypted(
+        &self,
+        encryption: &dyn PackEncryption,
+    ) -> Result<bool, BackendError> {
+        let _alone = self.compacting.lock().await;
+        if self.inner.compact().await? {
+            return Ok(true);
+        }
+        let ((key, _), is_outdated) = (encryption.recipient(), self.encoding.outdated());
+        self.ready().await?;
+        let unpacked = match encryption.unencrypted_blocks() {
+            Some(plain) => self.pack_unencrypted(plain).await?,
+            None => Unpacked::None,
+        };
+        if matches!(unpacked, Unpacked::More) || self.compact_some().await? {
+            return Ok(true);
+        }
+        self.delete_retired().await?;
+        let has_outdated = self.index.packs().iter().any(|(name, _)| is_outdated(name));
+        if matches!(unpacked, Unpacked::None) && !has_outdated {
+            encryption.blocks_converted(&key).await?;
+        }
+        Ok(false)
+    }
+
+    /// Moves blocks that are stored as separate objects into packs.
+    async fn pack_unencrypted(&self, plain: &dyn Backend) -> Result<Unpacked, BackendError> {
+        let (start, mut from, mut left) = (Instant::now(), None::<String>, Unpacked::None);
+        loop {
+            let page = plain.list(from.as_deref(), LISTING_PAGE).await?;
+            let mut bytes = 0;
+            let fits = |a: &(Cid, u64), b: &(Cid, u64)| {
+                let fits = bytes + a.1 + b.1 <= self.limits.pack as u64;
+                bytes = if fits { bytes + a.1 } else { 0 };
+                fits
+            };
+            let batches: Vec<_> = page.blocks.chunk_by(fits).collect();
+            for batch in batches {
+                let moved = self.move_to_pack(plain, batch).await?;
+                if moved < batch.len() {
+                    left = Unpacked::Stuck;
+                }
+                if moved > 0 && start.elapsed() >= STEP_TIME {
+                    return Ok(Unpacked::More);
+                }
+            }
+            from = page.next;
+            if from.is_none() {
+                return Ok(left);
+            }
+        }
+    }
+
+    /// Returns the number of blocks that were moved.
+    async fn move_to_pack(
+        &self,
+        plain: &dyn Backend,
+        batch: &[(Cid, u64)],
+    ) -> Result<usize, BackendError> {
+        let read = |cid: Cid| async move { (cid, plain.get(&cid, None).await) };
+        let reads: Vec<_> = batch.iter().map(|(cid, _)| read(*cid)).collect();
+        let (mut reads, mut blocks) = (stream::iter(reads).buffered(CONCURRENT_READS), Vec::new());
+        while let Some((cid, data)) = reads.next().await {
+            match data.map(|data| Block { cid, data }) {
+                Ok(block) if self.is_small(&block) && block.is_intact() => blocks.push(block),
+                Err(error) if !matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => {
+                    return Err(error);
+                }
+                // Repair or garbage collection deletes a damaged block.
+                _ => {
+                    tracing::warn!(%cid, "block not encrypted: it is damaged, or its hash is too long");
+                }
+            }
+        }
+        self.put_small(&blocks).await?;
+        let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
+        plain.delete_many(&cids).await.map(|()| cids.len())
+    }
+}
