@@ -21,6 +21,7 @@
 mod collector;
 mod condemned;
 mod mark;
+mod reencrypt;
 mod sweep;
 pub(super) mod tracker;
 

@@ -49,6 +49,11 @@ impl Appender {
                     failpoint::reach("journal.record.stored");
                     open = Some(next);
                     streams.stored(&batch);
+                    if let Some(cipher) =
+                        batch.target.backend.journal().and_then(JournalStore::cipher)
+                    {
+                        cipher.prepare();
+                    }
                 }
                 Err(error) => {
                     if let ReplicationError::Backend(error) = &error {
@@ -81,6 +86,13 @@ impl Appender {
             Err(BackendError::new(ErrorKind::Invalid, text).into())
         };
         let mut data = batch.records.concat();
+        if let Some(cipher) = store.cipher() {
+            if open.is_none() {
+                // The backend may have been reopened, and not have loaded its keys yet.
+                verify()?;
+            }
+            data = cipher.encrypt(&data)?;
+        }
         let used = data.len() as u64;
         if let Some(open) = open.as_ref().filter(|open| open.used + used <= open.segment.len) {
             let (id, next) = (open.segment.id, open.segment.id.plus(1));

@@ -5,10 +5,10 @@ use std::ops::Range;
 use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
 
+use crate::backends::{RECORD_MAGIC as MAGIC, RecordCipher};
 use crate::metadata::MetadataError;
 use crate::types::{Timestamp, WriterId, cid};
 
-const MAGIC: &[u8; 8] = b"CAIRNJNL";
 const FORMAT: u32 = 1;
 /// The checksum covers everything from this offset.
 const CHECKED_FROM: usize = MAGIC.len() + 32;
@@ -143,8 +143,33 @@ impl Decoded {
             segment.advance(record.encoded.len());
             records.push(record);
         }
+        Ok(Self::ending_with(records, &segment))
+    }
+
+    /// Like [`Self::of`], for the envelopes in a segment of an encrypted backend.
+    pub fn of_encrypted(
+        mut segment: Bytes,
+        cipher: &dyn RecordCipher,
+    ) -> Result<Self, MetadataError> {
+        let mut records = Vec::new();
+        loop {
+            if let Some((plain, len)) = cipher.decrypt(&segment) {
+                records.append(&mut Self::of(plain.into())?.records);
+                segment.advance(len);
+            } else if cipher.accepts_plaintext()
+                && let Some(record) = Record::decode(&segment)?
+            {
+                segment.advance(record.encoded.len());
+                records.push(record);
+            } else {
+                return Ok(Self::ending_with(records, &segment));
+            }
+        }
+    }
+
+    fn ending_with(records: Vec<Record>, rest: &[u8]) -> Self {
         // Preallocated space is zeros.
-        Ok(Self { is_torn: records.is_empty() || segment.iter().any(|byte| *byte != 0), records })
+        Self { is_torn: records.is_empty() || rest.iter().any(|byte| *byte != 0), records }
     }
 }
 

@@ -67,7 +67,11 @@ impl Segment {
         let mut best = Decoded { records: Vec::new(), is_torn: true };
         for _ in (0..READ_ATTEMPTS).filter(|_| self.len <= MAX_SEGMENT_BYTES) {
             let data = store.read_segment(&self.id.name(), self.len).await?;
-            match data.map_or_else(|| Ok(Decoded::default()), Decoded::of) {
+            let decode = |data| match store.cipher() {
+                Some(cipher) => Decoded::of_encrypted(data, cipher),
+                None => Decoded::of(data),
+            };
+            match data.map_or_else(|| Ok(Decoded::default()), decode) {
                 Ok(read) if read.is_torn => {
                     best = std::cmp::max_by_key(best, read, |one| one.records.len());
                 }

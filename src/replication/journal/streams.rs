@@ -152,6 +152,13 @@ impl Streams {
         }
     }
 
+    /// Ends a backend's run, so that its last segment can be trimmed.
+    pub fn end(&self, id: &BackendId) {
+        if let Some(stream) = self.all.lock().get_mut(id) {
+            self.end_if(stream, |_| true);
+        }
+    }
+
     /// Ends a backend's run after a failed write.
     pub(super) fn fail(&self, id: &BackendId) {
         if let Some(stream) = self.all.lock().get_mut(id) {

@@ -103,6 +103,15 @@ impl Checkpointer {
         Some(Trim { through: cover.obsolete, foreign, is_final: false })
     }
 
+    /// Deletes the segments that a backend's checkpoint has made obsolete.
+    pub(crate) fn trim_journal(
+        &self,
+        id: &BackendId,
+        source: &Source<'_>,
+    ) -> Result<(), ReplicationError> {
+        self.trim_for(self.held_by(id)).map_or(Ok(()), |trim| self.streams.trim(id, source, trim))
+    }
+
     /// Marks the unreachable backends as unchecked. Another copy of the volume has used `used`, so
     /// they may hold an unknown history.
     pub(super) fn await_other_backends(&self, used: &BackendId) -> Result<(), ReplicationError> {

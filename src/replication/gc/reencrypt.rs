@@ -1,0 +1,53 @@
+//! Drives the compaction that brings an encrypted backend up to date with the keyring.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::collector::BackendCollector;
+use crate::backends::{Backend, BackendError, ErrorKind};
+use crate::replication::checkpoint::transfer::Source;
+use crate::replication::error::ReplicationError;
+use crate::types::BackendId;
+
+const CHECKPOINT_DEADLINE: Duration = Duration::from_secs(30);
+
+impl BackendCollector {
+    fn reachable(&self, id: &BackendId) -> Result<Arc<dyn Backend>, ReplicationError> {
+        let down = || BackendError::new(ErrorKind::Unavailable, "it is unreachable");
+        Ok(self.shared.registry.get(id).ok_or_else(down)?)
+    }
+
+    /// Stores the current keyring on a backend, and re-encrypts for a few seconds. Returns whether
+    /// another step would make progress.
+    pub(crate) fn reencrypt_step(&self, id: &BackendId) -> Result<bool, ReplicationError> {
+        if self.shared.is_stopped() {
+            return Err(ReplicationError::ShuttingDown);
+        }
+        let (backend, calls) = (self.reachable(id)?, &self.shared.calls);
+        self.checkpointer.serve_backends();
+        self.checkpointer.await_backend(id);
+        self.checkpointer.verify_claim(id, &Source { backend: &backend, bridge: &calls.bridge })?;
+        calls.wait(backend.compact())
+    }
+
+    /// Re-encrypts all that can be. `on_step` is called after each step.
+    pub(crate) fn reencrypt(
+        &self,
+        id: &BackendId,
+        on_step: &mut dyn FnMut(),
+    ) -> Result<(), ReplicationError> {
+        while self.reencrypt_step(id)? {
+            on_step();
+        }
+        Ok(())
+    }
+
+    /// Deletes a backend's journal, which is never rewritten, once a checkpoint covers it.
+    pub(crate) fn retire_journal(&self, id: &BackendId) -> Result<(), ReplicationError> {
+        let backend = self.reachable(id)?;
+        self.checkpointer.streams().end(id);
+        self.checkpointer.checkpoint_within(false, CHECKPOINT_DEADLINE)?;
+        self.checkpointer
+            .trim_journal(id, &Source { backend: &backend, bridge: &self.shared.calls.bridge })
+    }
+}
