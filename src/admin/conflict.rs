@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::backends::encryption::key_store::KeyStore;
 use crate::config::{LocalChange, LocalRole};
 use crate::metadata::{DentryRecord, EventKind, InodeRecord, MetadataError, Namespace};
 use crate::protocol::failure::ErrorCode;
@@ -108,7 +109,11 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf, Error> {
             specs.push(spec.clone());
         }
     }
-    let backends = open_readers(&specs, &dir);
+    let keys = KeyStore::of_volume(&dir);
+    if let Some(keyring) = KeyStore::of_volume(&volume.dir).load().map_err(failed)? {
+        keys.import(&keyring).map_err(failed)?;
+    }
+    let backends = open_readers(&specs, (&dir, &keys));
     let survey = Survey::run(volume.identity.id, &backends, &volume.bridge, SURVEY_DEADLINE);
     let recovered = loaded.check(&namespace, &survey).map_err(failed)?;
     namespace.engine().persist().map_err(failed)?;

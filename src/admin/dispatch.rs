@@ -13,6 +13,7 @@ use crate::protocol::request::Message;
 /// The table of each group of operations.
 const GROUPS: &[&[Registered]] = &[
     backend::drain::OPERATIONS,
+    backend::encryption::OPERATIONS,
     backend::heal::OPERATIONS,
     backend::loss::OPERATIONS,
     backend::membership::OPERATIONS,

@@ -15,6 +15,7 @@ mod entry;
 mod exit;
 mod help;
 mod http;
+mod key;
 mod mount;
 mod output;
 mod pins;

@@ -15,6 +15,7 @@ use super::backend::migrate::Migrate;
 use super::backup::args::BackupVerb;
 use super::car::inspect::CarVerb;
 use super::http::TokenVerb;
+use super::key::command::KeyVerb;
 use super::output::Output;
 use super::pins::PinVerb;
 use super::policy::PolicyVerb;
@@ -140,6 +141,13 @@ pub(super) enum Verb {
     Backend {
         #[command(subcommand)]
         verb: BackendVerb,
+    },
+    /// Manage the keys of encrypted backends.
+    Key {
+        #[command(subcommand)]
+        verb: KeyVerb,
+        #[arg(from_global)]
+        volume: Option<PathBuf>,
     },
     /// Create missing copies now.
     ///
@@ -363,6 +371,7 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
         }
         Verb::Sync { path, volume } => super::sync::sync(path, volume, &output),
         Verb::Backend { verb } => super::backend::command::backend(verb, &output),
+        Verb::Key { verb, volume } => super::key::command::key(verb, volume, &output),
         Verb::Heal(request) => super::backend::heal::heal(request, &output),
         Verb::Trim { target, wait } => super::backend::heal::trim(target, wait, &output),
         Verb::Migrate(request) => super::backend::migrate::migrate(request, &output),

@@ -28,7 +28,7 @@ use crate::volume::workers::local_gc::Collector;
 use crate::volume::workers::migration::MigrationWorker;
 use crate::volume::workers::monitor::Monitor;
 use crate::volume::workers::restore_points::RestorePointKeeper;
-use crate::volume::workers::{backend_gc, eviction};
+use crate::volume::workers::{backend_gc, encryption, eviction};
 
 /// How long a stopping daemon waits for the replication queue to drain. The next mount resumes the
 /// remaining work.
@@ -118,6 +118,7 @@ impl Daemon {
             Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
             MigrationWorker::new(volume).start().map_err(no_thread)?;
             backend_gc::start(volume).map_err(no_thread)?;
+            encryption::start(volume).map_err(no_thread)?;
             RestorePointKeeper::new(volume).start(&volume.vfs).map_err(no_thread)?;
             Scheduler::start(volume, self.state.mountpoint.clone()).map_err(no_thread)?;
         }

@@ -65,7 +65,7 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<(), Failure> {
         // A failed earlier attempt may have left these files.
         !matches!(
             entry.file_name().to_str(),
-            Some("lock" | "cairn.toml" | "daemon.log" | "lost+found")
+            Some("lock" | "cairn.toml" | "daemon.log" | "keys" | "lost+found")
         )
     });
     if occupied {

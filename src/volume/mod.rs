@@ -16,6 +16,7 @@
 //! | `cairn.toml` | settings |
 //! | `lock` | locked by the process that holds the volume; contains its pid |
 //! | `control.sock` | control socket, while a daemon runs |
+//! | `keys/` | the keyring, and what is known about each encrypted backend |
 //! | `meta/` | metadata engine |
 //! | `store/` | local block store |
 //! | `checkpoints/` | metadata checkpoints (Parquet) |

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::backend::connect::{PACK_INDEX_DIR, open_backend};
+use super::backend::connect::{PACK_INDEX_DIR, open_backend, open_backend_with};
+use super::backend::keys::{self, Ask};
 use super::create::{prepare_folder, write_settings};
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
@@ -13,6 +14,7 @@ use super::options::{RecoverOptions, VolumeMode, check_local};
 use super::rebuild::{new_namespace, note_backends};
 use super::settings::saved::{RestoredSettings, SavedSettings};
 use super::startup::{Intent, StartOptions};
+use crate::backends::encryption::key_store::{self, KeyStore};
 use crate::backends::{Backend, BackendSpec};
 use crate::config::{Config, LocalChange, LocalRole};
 use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
@@ -44,10 +46,10 @@ pub(crate) struct Recovery {
 /// Opens backends read-only, skipping unreachable ones.
 pub(crate) fn open_readers(
     specs: &[BackendSpec],
-    dir: &Path,
+    (dir, keys): (&Path, &KeyStore),
 ) -> Vec<(BackendId, Arc<dyn Backend>)> {
     let open = |spec: &BackendSpec| {
-        let opened = open_backend(&spec.read_only(), dir, None, false);
+        let opened = open_backend_with(&spec.read_only(), (dir, keys.clone()), None, false);
         match opened.and_then(|opened| opened.map_err(failed)) {
             Ok(backend) => Some((spec.id.clone(), backend)),
             Err(error) => {
@@ -69,7 +71,8 @@ pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSum
     let bridge = Bridge::start(1).map_err(failed)?;
     let specs = super::backend::connect::parse_backends(urls, &[])?;
     let mut found: Vec<(String, VolumeSummary)> = Vec::new();
-    for (id, backend) in open_readers(&specs, scratch.path()) {
+    let keys = KeyStore::of_volume(scratch.path());
+    for (id, backend) in open_readers(&specs, (scratch.path(), &keys)) {
         let url = specs.iter().find(|spec| spec.id == id).map(|spec| spec.url.clone());
         let volumes = volumes_on_backend(&backend, &bridge).unwrap_or_else(|error| {
             tracing::warn!(%error, backend = %id, "cannot check the backend for other volumes");
@@ -84,17 +87,25 @@ pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSum
     Ok(found)
 }
 
-/// Creates a volume in `dir` from the newest complete checkpoint on its backends.
+/// Creates a volume in `dir` from the newest complete checkpoint on its backends. `ask`
+/// is called only if a backend is encrypted.
 ///
 /// # Errors
 /// `Usage` for a non-empty folder; `NotFound` if there is no complete checkpoint.
-pub(crate) fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovery, Failure> {
+pub(crate) fn recover(
+    dir: &Path,
+    options: &RecoverOptions,
+    ask: Ask<'_>,
+) -> Result<Recovery, Failure> {
     check_local(&options.local, LocalRole::Replica, 1)?;
     prepare_folder(dir)?;
     let lock = Lock::take(dir)?;
-    let loaded = load(dir, options);
+    let imported_keys = (!KeyStore::of_volume(dir).exists()).then_some(key_store::FOLDER);
+    let loaded = load(dir, options, ask);
     if loaded.is_err() {
-        for left in ["meta", "checkpoints", "events", PACK_INDEX_DIR] {
+        for left in
+            ["meta", "checkpoints", "events", PACK_INDEX_DIR].into_iter().chain(imported_keys)
+        {
             match std::fs::remove_dir_all(dir.join(left)) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     return Err(failed(error));
@@ -147,10 +158,11 @@ pub(crate) fn complete_folder(
 fn load(
     dir: &Path,
     options: &RecoverOptions,
+    ask: Ask<'_>,
 ) -> Result<(Recovery, Vec<BackendSpec>, Option<SavedSettings>), Failure> {
     let not_found =
         |error: &dyn std::fmt::Display| Failure::new(ErrorCode::NotFound, error.to_string());
-    let named = BackendSpec::parse(&options.from, &[]).map_err(usage)?;
+    let named = unlock_source(BackendSpec::parse(&options.from, &[]).map_err(usage)?, dir, ask)?;
     let backend = open_backend(&named.read_only(), dir, None, false)?.map_err(failed)?;
     let bridge = Bridge::start(2).map_err(failed)?;
     let source = RecoverSource { backend, volume: options.volume_id };
@@ -158,7 +170,7 @@ fn load(
     let first = Surveyed::read(named.id.clone(), Arc::clone(&source.backend), volume, &bridge);
     let first = first.map_err(|error| not_found(&error))?;
     let mut survey = Survey { volume, bridge, backends: vec![first] };
-    let addresses = discover(&mut survey, &named, dir);
+    let addresses = discover(&mut survey, &named, dir, ask)?;
     let saved = SavedSettings::latest(survey.owners());
     let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
 
@@ -201,9 +213,51 @@ fn load(
     Ok((recovery, backends.specs, saved))
 }
 
+/// Obtains the keys of the backend that the user named, and adds `encrypt=1` if it needs that.
+fn unlock_source(named: BackendSpec, dir: &Path, ask: Ask<'_>) -> Result<BackendSpec, Failure> {
+    let files = match keys::key_files(&named) {
+        Ok(files) if !files.is_empty() => files,
+        Ok(_) if named.is_encrypted() => {
+            let text = "the URL has encrypt=1, but the backend has no intact key file";
+            return Err(Failure::new(ErrorCode::NotFound, text));
+        }
+        Err(error) if named.is_encrypted() => return Err(failed(error)),
+        // If the backend is at fault, the recovery reports it.
+        _ => return Ok(named),
+    };
+    if keys::unlock(&files, &KeyStore::of_volume(dir), ask)? {
+        Ok(named.encrypted())
+    } else {
+        Err(keys::credential_needed())
+    }
+}
+
+/// Obtains the keys of further backends. One that stays locked counts as unreachable.
+fn unlock_others(specs: &[BackendSpec], keys: &KeyStore, ask: Ask<'_>) -> Result<(), Failure> {
+    let encrypted: Vec<_> = specs.iter().filter(|spec| spec.is_encrypted()).cloned().collect();
+    for (spec, files) in encrypted.iter().zip(in_parallel(&encrypted, keys::key_files)) {
+        let Some(files) = files.ok().filter(|files| !files.is_empty()) else { continue };
+        match keys::unlock(&files, keys, ask) {
+            Ok(true) => {}
+            // No backend has accepted the credential, so it is probably mistyped.
+            Err(failure) if !keys.exists() => return Err(failure),
+            _ => {
+                tracing::warn!(backend = %spec.id, "the backend is locked; run `cairn key unlock`");
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Adds the backends that the best head names to `survey`, which starts with `named` alone.
 /// Returns the address of each surveyed backend, in the same order.
-fn discover(survey: &mut Survey, named: &BackendSpec, dir: &Path) -> Vec<BackendSpec> {
+fn discover(
+    survey: &mut Survey,
+    named: &BackendSpec,
+    dir: &Path,
+    ask: Ask<'_>,
+) -> Result<Vec<BackendSpec>, Failure> {
+    let keys = KeyStore::of_volume(dir);
     let (mut addresses, mut tried) = (vec![named.clone()], vec![named.clone()]);
     for _ in 0..DISCOVERY_ROUNDS {
         let Some(best) = survey.heads().into_iter().next() else { break };
@@ -219,15 +273,16 @@ fn discover(survey: &mut Survey, named: &BackendSpec, dir: &Path) -> Vec<Backend
         if new.is_empty() {
             break;
         }
+        unlock_others(&new, &keys, ask)?;
         // Pack indexes are cached by id, and an id may be that of the named backend.
-        let opened =
-            open_readers(&new, &dir.join(PACK_INDEX_DIR).join(format!(".{}", tried.len())));
+        let scratch = dir.join(PACK_INDEX_DIR).join(format!(".{}", tried.len()));
+        let opened = open_readers(&new, (&scratch, &keys));
         for one in Survey::run(survey.volume, &opened, &survey.bridge, SURVEY_DEADLINE).backends {
             addresses.extend(new.iter().find(|spec| spec.id == one.id).cloned());
             survey.backends.push(one);
         }
     }
-    addresses
+    Ok(addresses)
 }
 
 /// The backends of a recovered volume.
@@ -279,6 +334,12 @@ impl KnownBackends {
             );
             specs.push(added);
         }
+        // The checkpoint may predate the backend's conversion.
+        for spec in
+            specs.iter_mut().filter(|spec| named.is_encrypted() && spec.is_same_place(named))
+        {
+            *spec = spec.encrypted();
+        }
         Ok(Self { specs, moved, dropped })
     }
 
@@ -295,11 +356,12 @@ impl KnownBackends {
 
 impl Volume {
     /// Creates a volume from the newest complete checkpoint on a backend and on the other backends
-    /// that it lists. Writes to none of them, so a running owner is not disturbed.
+    /// that it lists. Writes to none of them, so a running owner is not disturbed. The passphrase of an
+    /// encrypted backend is read from `CAIRN_PASSPHRASE`.
     ///
     /// # Errors
     /// `Usage` for a non-empty folder; `NotFound` if there is no complete checkpoint.
     pub fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovered, Failure> {
-        recover(dir, options).map(|recovery| recovery.recovered)
+        recover(dir, options, &keys::from_environment).map(|recovery| recovery.recovered)
     }
 }

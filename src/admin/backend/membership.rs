@@ -224,7 +224,10 @@ impl Operation for SetBackend {
             ));
         };
         let changed = spec.with(&self.values).map_err(usage)?;
-        if changed == *spec {
+        // Repeating encrypt=1 sets up a backend whose URL was edited by hand.
+        let converts = changed.is_encrypted()
+            && (!spec.is_encrypted() || self.values.contains_key("encrypt") && changed == *spec);
+        if changed == *spec && !converts {
             return Ok(ChangedBackend {
                 id,
                 url: changed.url,
@@ -237,6 +240,13 @@ impl Operation for SetBackend {
             volume.registry.statuses().iter().any(|other| other.id == id && other.read_only);
         let read_only = read_only || volume.registry.write_refusal().is_some();
         let wanted = if read_only { changed.read_only() } else { changed.clone() };
+        if converts && wanted.is_read_only() {
+            return Err(usage(format!("backend `{id}` is read-only, so it cannot be encrypted")));
+        } else if converts {
+            super::encryption::start_conversion(volume, &changed)?;
+        }
+        let unencrypted =
+            volume.registry.get(&id).filter(|_| converts).map(|old| Arc::downgrade(&old));
         let opened = match connect::open_backend(&wanted, &volume.dir, mountpoint, false)? {
             Err(error) if volume.registry.get(&id).is_some() => {
                 let text =
@@ -248,6 +258,9 @@ impl Operation for SetBackend {
         spec.clone_from(&changed);
         Config::set_backends(&volume.dir, &specs).map_err(failed)?;
         volume.registry.change(changed.clone(), opened);
+        if let Some(handle) = &unencrypted {
+            super::encryption::await_uploads(volume, handle);
+        }
         let keys: Vec<String> = self.values.into_keys().collect();
         for key in &keys {
             // Record only the key: a value may reveal where a secret is stored, and events are kept

@@ -143,6 +143,7 @@ impl Operation for ReplaceBackend {
             }
             (None, Some(url)) => {
                 refuse_overlapping_job(volume, &[&old])?;
+                super::encryption::check_replacement(volume, &old, url)?;
                 let new = membership::add_or_known(volume, url, mountpoint)?;
                 if new == old {
                     return Err(Error::new(ErrorCode::Usage, "OLD and NEW are the same backend"));

@@ -1,6 +1,7 @@
-//! Operations on backends: membership, tests, draining, migration and loss simulation.
+//! Operations on backends: membership, encryption, tests, draining, migration and loss simulation.
 
 pub(crate) mod drain;
+pub(crate) mod encryption;
 mod forecast;
 pub(crate) mod heal;
 pub(crate) mod loss;

@@ -6,6 +6,8 @@ use bytes::Bytes;
 
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::open::open_with_keys;
 use crate::backends::{Backend, BackendError, BackendSpec, Presence, open};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::backend::membership::{
@@ -66,7 +68,9 @@ impl Operation for TestBackend {
         let statuses = volume.registry.statuses();
         let read_only = statuses.iter().any(|one| one.id == known.id && one.read_only);
         let as_opened = if read_only { spec.read_only() } else { spec.clone() };
-        let backend = open(&as_opened, false).map_err(|error| {
+        let as_opened = if known.is_encrypted() { as_opened.encrypted() } else { as_opened };
+        let keys = Some(KeyStore::of_volume(&volume.dir));
+        let backend = open_with_keys(&as_opened, false, None, keys).map_err(|error| {
             failed(format!("backend `{}` cannot be opened: {error}", known.id)).caused_by(error)
         })?;
         test_opened(backend.as_ref(), spec.url)
@@ -76,7 +80,8 @@ impl Operation for TestBackend {
 /// Like [`test_backend`], with a typed result. Needs no volume.
 pub(crate) fn self_test(url: &str, make: bool) -> Result<BackendTestReport, Error> {
     let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
-    let backend = open(&spec, make).map_err(|error| {
+    // Encryption needs the keys of a volume, and asks nothing more of the storage.
+    let backend = open(&spec.unencoded(), make).map_err(|error| {
         let hint = "Nothing was written. If this is a new location, run the test again with \
                     --make, which sets it up as `cairn backend add` would.";
         if make { failed(error) } else { failed(format!("{error}\n{hint}")).caused_by(error) }

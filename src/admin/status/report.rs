@@ -10,6 +10,9 @@ use super::summary::{Diagnosis, Verdict};
 use crate::admin::backend::migration;
 use crate::admin::error::Error;
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::encryption::state::StateFile;
+use crate::backends::{has_flag, is_public};
 use crate::metadata::Stats;
 use crate::protocol::operations::status::report::{
     Alarm, CacheUse, Capacity, Checkpoint, GetStatus, ListBackends, Month, PinCounts, QueueCounts,
@@ -201,6 +204,9 @@ fn backend(volume: &Volume, stats: &Stats, status: &BackendStatus) -> Location {
         send_mib_ms: status.send_mebibyte.map(millis),
         answers_by_ms: histogram(&status.latencies),
         errors: status.errors.clone(),
+        encryption: has_flag(&status.url, "encrypt")
+            .then(|| StateFile::new(KeyStore::of_volume(&volume.dir), &status.url).progress().0),
+        public: is_public(&status.url),
     };
     Location {
         id: status.id.to_string(),

@@ -4,9 +4,11 @@ use std::time::SystemTime;
 
 use maud::{Markup, Render, html};
 
+use crate::backends::encryption::state::EncryptionState;
 use crate::metadata::{PinState, Severity};
 use crate::protocol::operations::pins::Pin;
 use crate::protocol::operations::status::report::{Backend, VolumeState};
+use crate::protocol::operations::status::volume::Location;
 use crate::replication::BackendState;
 use crate::types::{ByteSize, Timestamp, grouped, path_in_url};
 
@@ -241,6 +243,23 @@ pub(super) fn backend_style(backend: &Backend) -> (&'static str, &'static str) {
         BackendState::Full => ("bad", "full"),
         BackendState::Degraded => ("warn", "degraded"),
         BackendState::Up => ("good", "up"),
+    }
+}
+
+/// Renders the badges that say whether a backend is encrypted or public.
+pub(super) fn privacy_badges(locations: &[Location], id: &str) -> Markup {
+    let found = locations.iter().find(|location| location.id == id);
+    let (encryption, is_public) = found.map(Location::privacy).unwrap_or_default();
+    html! {
+        @if let Some(state) = encryption {
+            " " (match state {
+                EncryptionState::Encrypted => badge("good", "encrypted"),
+                EncryptionState::Converting => badge("warn", "being encrypted"),
+                EncryptionState::Rotating => badge("warn", "rotating keys"),
+                EncryptionState::Locked => badge("bad", "locked"),
+            })
+        }
+        @if is_public { " " (badge(if encryption.is_some() { "plain" } else { "warn" }, "public")) }
     }
 }
 

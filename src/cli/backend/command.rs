@@ -14,7 +14,9 @@ use crate::backends::BackendSpec;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::car::export::{describe_backend_export, export_to};
 use crate::cli::client::Target;
+use crate::cli::key::setup::ensure_keys;
 use crate::cli::output::Output;
+use crate::config::Config;
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::operations::archive::ExportBackend;
 use crate::protocol::operations::backend::membership::{
@@ -221,7 +223,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
             let ids = || locations.iter().map(|location| location.id.as_str());
             let found = locations.iter().find(|location| location.id == id);
             let found = found.ok_or_else(|| unknown_backend(&id, ids()))?;
-            output.lines(found, &detail_lines(&found.clone().into()));
+            output.lines(found, &detail_lines(found));
         }
         BackendVerb::Remove { id, force, volume } => {
             let response = Target::of_volume(volume)?.call(&RemoveBackend { id, force }, output)?;
@@ -298,6 +300,7 @@ fn replace(
         .or_else(|| request.url.take_if(|url| volume_named_by(url).is_some()).map(PathBuf::from));
     let target = Target::of_volume_or_path(mount, at.volume)?;
     request.url = request.url.map(|url| absolute(&url, id)).transpose()?;
+    ensure_keys(target.volume(), &request.url)?;
     print_move_report(&target.call(&request, output)?, output);
     if request.url.is_some() {
         note_safety_warnings(&target, output)?;
@@ -326,8 +329,25 @@ fn set(
             return Err(usage(format!("`{}` is given twice; keep one value", printable(key))));
         }
     }
-    let response = Target::of_volume_or_path(mount, volume)?.call(&request, output)?;
+    let target = Target::of_volume_or_path(mount, volume)?;
+    let specs =
+        Config::load(target.volume()).map(|(config, _)| config.backends).unwrap_or_default();
+    // The volume reports an unknown backend or an invalid setting.
+    let old = specs.iter().find(|spec| spec.id.as_str() == request.id);
+    let new = old.and_then(|old| old.with(&request.values).ok());
+    let converts = new.as_ref().is_some_and(BackendSpec::is_encrypted)
+        && !old.is_some_and(BackendSpec::is_encrypted);
+    if converts {
+        ensure_keys(target.volume(), new.as_ref().map(|spec| &spec.url))?;
+    }
+    let response = target.call(&request, output)?;
     output.lines(&response, &[text::changed(&response)]);
+    if converts {
+        output.note(
+            "new data is encrypted now, and a mount encrypts the rest in the background; `cairn \
+             key sync --wait` waits for that",
+        );
+    }
     Ok(())
 }
 
@@ -354,6 +374,7 @@ fn add(
     output: &Output,
 ) -> Result<(), Failure> {
     let request = AddBackend { url: absolute(address, id)? };
+    ensure_keys(target.volume(), [&request.url])?;
     let added = target.call(&request, output)?;
     print_added(&added, output);
     let is_derived = !added.moved && BackendSpec::given_id(&request.url).map_err(usage)?.is_none();

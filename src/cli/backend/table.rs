@@ -1,5 +1,6 @@
 //! The tables and details of backends.
 
+use crate::backends::encryption::state::EncryptionState;
 use crate::cli::output::{line, or_dash};
 use crate::cli::table::Table;
 use crate::protocol::operations::pins::BackendTotals;
@@ -53,13 +54,23 @@ fn remarks(backend: &Backend) -> Vec<String> {
     remarks
 }
 
+fn encryption_remark(location: &Location) -> Option<String> {
+    let text = match location.privacy().0? {
+        EncryptionState::Converting => "being encrypted; it still holds plaintext",
+        EncryptionState::Rotating => "being re-encrypted; an older key still opens some data",
+        EncryptionState::Encrypted | EncryptionState::Locked => return None,
+    };
+    Some(text.to_owned())
+}
+
 /// Prints one row per location, followed by their problems and the cache usage.
 pub(crate) fn print_table(locations: &[Location]) {
     let headers = ["BACKEND", "KIND", "STATE", "COPIES", "USED", "CAPACITY", "URL"];
     let (mut table, mut notes) = (Table::new(&headers).right_align(&[3, 4, 5]), Vec::new());
-    for backend in as_backends(locations) {
+    for (location, backend) in locations.iter().zip(as_backends(locations)) {
         let id = printable(&backend.id);
-        notes.extend(remarks(&backend).into_iter().map(|remark| format!("{id}: {remark}")));
+        let remarks = remarks(&backend).into_iter().chain(encryption_remark(location));
+        notes.extend(remarks.map(|remark| format!("{id}: {remark}")));
         table.row(vec![
             id,
             printable(&backend.kind),
@@ -77,13 +88,15 @@ pub(crate) fn print_table(locations: &[Location]) {
 }
 
 /// Formats the text output of `cairn backend show`.
-pub(super) fn detail_lines(backend: &Backend) -> Vec<String> {
+pub(super) fn detail_lines(location: &Location) -> Vec<String> {
+    let backend = &Backend::from(location.clone());
     let of = backend.capacity_bytes.map(|bytes| format!(" of {}", ByteSize(bytes)));
     let nonzero = |amount: &Option<String>| amount.clone().filter(|amount| amount != "0");
     let rows = [
         ("Backend", Some(format!("{} ({})", backend.id, backend.kind))),
         ("URL", Some(shown_url(&backend.url))),
         ("State", Some(state_label(backend).to_owned())),
+        ("Encryption", location.privacy().0.map(|state| state.as_str().to_owned())),
         ("Failure domain", backend.domain.as_deref().map(printable)),
         ("Tier", backend.tier.as_deref().map(printable)),
         ("Copies", Some(grouped(backend.copies))),

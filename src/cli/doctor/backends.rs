@@ -6,7 +6,9 @@ use std::time::Duration;
 use super::directory::is_low;
 use super::finding::{Check, Finding};
 use super::host::CLOCK_FIX;
-use crate::backends::{BackendError, BackendSpec, ErrorKind, Usage, open, public_warning};
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::open::open_with_keys;
+use crate::backends::{BackendError, BackendSpec, ErrorKind, Usage, public_warning};
 use crate::protocol::operations::status::volume::{Location, LocationDetails};
 use crate::replication::BackendState;
 use crate::runtime::{Bridge, in_parallel, within};
@@ -21,14 +23,14 @@ struct Probed {
 }
 
 /// Opens a backend without creating it, and runs the probe that a mount runs.
-fn probe(spec: BackendSpec) -> Result<Probed, BackendError> {
+fn probe(spec: BackendSpec, keys: KeyStore) -> Result<Probed, BackendError> {
     let other = |error: std::io::Error| BackendError::new(ErrorKind::Other, error.to_string());
     let timeout = || {
         let text = format!("no response within {} s", PROBE_TIMEOUT.as_secs());
         BackendError::new(ErrorKind::Timeout, text)
     };
     let work = move || {
-        let backend = open(&spec, false)?;
+        let backend = open_with_keys(&spec, false, None, Some(keys))?;
         let calls = async {
             backend.probe().await?;
             backend.usage().await
@@ -63,7 +65,11 @@ fn fix_for(spec: &BackendSpec, error: &BackendError) -> String {
 }
 
 /// Checks one backend. `known` is its entry in the volume's status.
-fn check_backend(spec: &BackendSpec, known: Option<&Location>, is_mounted: bool) -> Finding {
+fn check_backend(
+    spec: &BackendSpec,
+    known: Option<&Location>,
+    (keys, is_mounted): (&KeyStore, bool),
+) -> Finding {
     let (id, name) = (&spec.id, format!("backend {}", spec.id));
     let check = Check(&name);
     let is_marked = known.is_some_and(
@@ -71,7 +77,8 @@ fn check_backend(spec: &BackendSpec, known: Option<&Location>, is_mounted: bool)
     );
     let read_only = is_marked || spec.is_read_only();
     let daemon = known.filter(|_| is_mounted);
-    let probed = match probe(if read_only { spec.read_only() } else { spec.clone() }) {
+    let probed = match probe(if read_only { spec.read_only() } else { spec.clone() }, keys.clone())
+    {
         Ok(probed) => probed,
         Err(error) => return check.error(&error, &fix_for(spec, &error)),
     };
@@ -118,14 +125,18 @@ fn shared_domains(locations: &[Location]) -> Vec<Finding> {
 }
 
 /// Checks every configured backend. `locations` is empty if the status is not available.
-pub(super) fn all(specs: &[BackendSpec], locations: &[Location], is_mounted: bool) -> Vec<Finding> {
+pub(super) fn all(
+    specs: &[BackendSpec],
+    locations: &[Location],
+    (keys, is_mounted): (&KeyStore, bool),
+) -> Vec<Finding> {
     if specs.is_empty() {
         let detail = "the volume has none, so its files exist only on this disk";
         return vec![Check("backends").warning(detail, "cairn backend add URL")];
     }
     let mut findings = in_parallel(specs, |spec| {
         let known = locations.iter().find(|location| location.id == spec.id.as_str());
-        check_backend(spec, known, is_mounted)
+        check_backend(spec, known, (keys, is_mounted))
     });
     findings.extend(shared_domains(locations));
     let fix = "accept it as shown, or remove the backend";

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::finding::{Check, Finding, Outcome};
 use super::{backends, directory, host};
+use crate::backends::encryption::key_store::KeyStore;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
@@ -94,7 +95,11 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
     let is_mounted = Lock::is_held(dir);
     let status = target.call(&GetStatus {}, output);
     let locations = status.as_ref().map_or(&[][..], |status| &status.backends);
-    checks.extend(backends::all(&config.backends, locations, is_mounted));
+    checks.extend(backends::all(
+        &config.backends,
+        locations,
+        (&KeyStore::of_volume(dir), is_mounted),
+    ));
     checks.push(match &status {
         Ok(status) => replication(status),
         Err(failure) => Check("metadata").error(failure, "run `cairn fsck`"),

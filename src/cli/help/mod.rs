@@ -16,7 +16,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ),
     (
         "Backends",
-        &["backend", "policy", "pin", "queue", "heal", "trim", "migrate", "simulate-loss"],
+        &["backend", "key", "policy", "pin", "queue", "heal", "trim", "migrate", "simulate-loss"],
     ),
     (
         "Backup and recovery",

@@ -15,8 +15,10 @@ use serde::Serialize;
 
 use super::options::Options;
 use crate::admin::backend::membership::add_to_unmounted;
+use crate::backends::encryption::credential::PASSPHRASE_VARIABLE;
 use crate::cli::args::mount::Mount;
 use crate::cli::client::{Target, is_same_directory, mounts, volume_not_found};
+use crate::cli::key::setup::ensure_keys;
 use crate::cli::output::{Output, print_stderr, shown};
 use crate::cli::volume::setup::{create_options, volume_dir};
 use crate::config::{Config, LocalChange, LocalRole};
@@ -352,6 +354,7 @@ fn prepare(
         let local = request.local.change();
         let options = create_options(&request.backends, "", "unixfs-v1-2025", local)?;
         crate::cli::volume::recover::warn_of_existing(dir, &request.backends, true)?;
+        ensure_keys(dir, &request.backends)?;
         Volume::create(dir, &options)?;
         print_stderr(format_args!("cairn: created a new, empty volume in {}", dir.display()));
         return Ok(());
@@ -376,6 +379,7 @@ fn prepare(
         }
     }
     if !new.is_empty() {
+        ensure_keys(dir, new.iter().copied())?;
         add_to_unmounted(dir, &new, start)?;
     }
     let change = request.local.change();
@@ -447,6 +451,7 @@ fn spawn(
     }
     command
         .envs(super::allocator::settings())
+        .env_remove(PASSPHRASE_VARIABLE)
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(Stdio::null())

@@ -8,8 +8,10 @@ use clap::Args;
 use serde::Serialize;
 
 use super::setup::volume_dir;
+use crate::backends::BackendSpec;
 use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
+use crate::cli::key::passphrase::UnlockOptions;
 use crate::cli::output::{Output, line, print_repeats, print_stderr, shell_word, shown};
 use crate::cli::restore_points::{restore_outcome, restored_lines};
 use crate::config::LocalRole;
@@ -70,9 +72,18 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
     let options = RecoverOptions { from: request.from.clone(), volume_id, local };
     let progress = output.progress();
     progress.step("loading the newest checkpoint and checking the backends");
-    let recovery = crate::volume::recovery::recover(&dir, &options)?;
+    let recovery =
+        crate::volume::recovery::recover(&dir, &options, &|| request.unlock.credential())?;
     drop(progress);
     print_repeats();
+    if recovery.recovered.backends.iter().any(BackendSpec::is_encrypted) {
+        // Authentication cannot reveal that the newest objects were removed.
+        let written =
+            humantime::format_rfc3339_seconds(recovery.recovered.manifest.created.to_system());
+        output.note(&format!(
+            "the recovered state was written at {written}; check that it is the latest"
+        ));
+    }
     let Recovery { recovered, unreadable, settings, .. } = &recovery;
     let Unsent { earlier, missing } = &recovered.unsent;
     let readable = recovered.manifest.files.saturating_sub(unreadable.files);
@@ -258,4 +269,6 @@ pub(crate) struct Recover {
     pub full: bool,
     #[command(flatten)]
     pub local: Local,
+    #[command(flatten)]
+    pub unlock: UnlockOptions,
 }

@@ -106,6 +106,7 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
     let options = create_options(&request.backends, &request.policy, &request.profile, local)?;
     if !Identity::exists(&dir) {
         super::recover::warn_of_existing(&dir, &request.backends, false)?;
+        crate::cli::key::setup::ensure_keys(&dir, &request.backends)?;
     }
     let identity = Volume::create(&dir, &options)?;
     let (config, _) = Config::load(&dir).map_err(usage)?;

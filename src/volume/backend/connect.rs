@@ -4,12 +4,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, refuse_overlap};
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::open::open_with_keys;
+use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, refuse_overlap};
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::runtime::within;
 
 /// Timeout for opening a backend. After a timeout, a later health probe opens it.
 const OPEN_DEADLINE: Duration = Duration::from_secs(5);
+/// The same for a new encrypted backend, which also receives its key files.
+const SET_UP_DEADLINE: Duration = Duration::from_secs(40);
 
 /// Subdirectory of the volume folder that caches the pack indexes of the backends.
 pub(crate) const PACK_INDEX_DIR: &str = "places";
@@ -44,6 +48,18 @@ pub(crate) fn open_backend(
     mountpoint: Option<&Path>,
     create: bool,
 ) -> Result<Result<Arc<dyn Backend>, BackendError>, Failure> {
+    open_backend_with(spec, (volume, KeyStore::of_volume(volume)), mountpoint, create)
+}
+
+/// Like [`open_backend`], for a temporary folder that uses the keys of a volume.
+pub(crate) fn open_backend_with(
+    spec: &BackendSpec,
+    (volume, keys): (&Path, KeyStore),
+    mountpoint: Option<&Path>,
+    create: bool,
+) -> Result<Result<Arc<dyn Backend>, BackendError>, Failure> {
+    let stores_keys = create && spec.is_encrypted() && !spec.is_read_only();
+    let deadline = if stores_keys { SET_UP_DEADLINE } else { OPEN_DEADLINE };
     let (wanted, volume) = (spec.clone(), volume.to_owned());
     let mountpoint = mountpoint.map(Path::to_owned);
     let work = move || {
@@ -59,10 +75,13 @@ pub(crate) fn open_backend(
                 refused => refused.map_err(usage)?,
             }
         }
-        Ok(open_in(&wanted, create, Some(&volume.join(PACK_INDEX_DIR))))
+        if stores_keys && let Err(error) = super::keys::set_up(&wanted, &keys) {
+            return Ok(Err(error));
+        }
+        Ok(open_with_keys(&wanted, create, Some(&volume.join(PACK_INDEX_DIR)), Some(keys)))
     };
-    within(OPEN_DEADLINE, work).map_err(failed)?.unwrap_or_else(|| {
-        let text = format!("no response within {OPEN_DEADLINE:?}; check whether its disk is hung");
+    within(deadline, work).map_err(failed)?.unwrap_or_else(|| {
+        let text = format!("no response within {deadline:?}; check whether its disk is hung");
         Ok(Err(BackendError::new(ErrorKind::Timeout, text)))
     })
 }

@@ -1,7 +1,8 @@
-//! The backends of a volume: opening them, merging aliases, removing them, and their monthly
+//! The backends of a volume: opening and unlocking them, merging aliases, removing them, and their monthly
 //! spending.
 
 pub(crate) mod aliases;
 pub(crate) mod connect;
+pub(crate) mod keys;
 pub(crate) mod membership;
 pub(super) mod spending;

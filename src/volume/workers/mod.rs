@@ -1,12 +1,14 @@
 //! The background workers of an open volume.
 //!
 //! The event log worker starts with every open volume. A daemon starts the monitor, the hooks and
-//! cache eviction, and, unless it is read-only, garbage collection, migration and restore points.
-//! Each worker holds the components it needs instead of the `Volume`, and ends on the volume's shutdown signal.
+//! cache eviction, and, unless it is read-only, garbage collection, migration, re-encryption and
+//! restore points. Each worker holds the components it needs instead of the `Volume`, and ends on
+//! the volume's shutdown signal.
 
 pub(crate) mod backend_gc;
 mod delivery;
 mod email;
+pub(crate) mod encryption;
 pub(super) mod event_log;
 pub(crate) mod eviction;
 pub(crate) mod hooks;

@@ -6,7 +6,7 @@ use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     backend_style, badge, button, bytes, confirm_or_cancel, counted, explained_fact, fact,
-    failure_domain, price, read_time, sentence, used,
+    failure_domain, price, privacy_badges, read_time, sentence, used,
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
@@ -40,15 +40,15 @@ pub(crate) async fn backend(view: View, PathParam(id): PathParam) -> Page {
 }
 
 async fn page(view: &View, backend: &Backend, settings: &Fields, notice: &Markup) -> Page {
-    let all = as_backends(&view.call(ListBackends {}).await?);
-    let id = &backend.id;
+    let locations = view.call(ListBackends {}).await?;
+    let (all, id) = (as_backends(&locations), &backend.id);
     let (class, word) = backend_style(backend);
     let body = html! {
         (notice)
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } }
         h1 { (id) }
         div #state data-live {
-            p { (badge(class, word)) " " code.whole { (readable_url(&backend.url)) } }
+            p { (badge(class, word)) (privacy_badges(&locations, id)) " " code.whole { (readable_url(&backend.url)) } }
             @if !backend.last_error.is_empty() { p.notice.bad.lines { (sentence(&backend.last_error)) } }
             @if backend.draining {
                 p.notice.warn {

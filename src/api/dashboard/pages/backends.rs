@@ -8,8 +8,8 @@ use super::overview::{backend_state, moves};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
-    button, cell, counted, danger_button, failure_domain, head, number, price, read_time, sentence,
-    used,
+    button, cell, counted, danger_button, failure_domain, head, number, price, privacy_badges,
+    read_time, sentence, used,
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
@@ -17,8 +17,8 @@ use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::protocol::operations::backend::heal::SimulateLoss;
 use crate::protocol::operations::backend::migration::Rebalance;
-use crate::protocol::operations::status::report::{Backend, GetStatus};
-use crate::protocol::operations::status::volume::as_backends;
+use crate::protocol::operations::status::report::GetStatus;
+use crate::protocol::operations::status::volume::{Location, as_backends};
 use crate::types::grouped;
 
 /// Serves `GET /backends`.
@@ -38,7 +38,7 @@ pub(crate) async fn backends(view: View) -> Page {
         }
         div #moves data-live { (moves(&status.moves)) }
         form method="post" action="/backends" {
-            div #places data-live { (table(&as_backends(&status.backends), view.may(Role::Operator))) }
+            div #places data-live { (table(&status.backends, view.may(Role::Operator))) }
             @if view.may(Role::Operator) {
                 p.actions {
                     (button("loss", "Simulate loss of selected"))
@@ -56,7 +56,8 @@ pub(crate) async fn backends(view: View) -> Page {
     Ok(view.page("Backends", &body))
 }
 
-fn table(all: &[Backend], can_choose: bool) -> Markup {
+fn table(locations: &[Location], can_choose: bool) -> Markup {
+    let all = &as_backends(locations);
     html! {
         table {
             (head(&["Name", "State", "#Copies", "#Used", "Failure domain", "#Read latency", "#Monthly cost"]))
@@ -70,6 +71,7 @@ fn table(all: &[Backend], can_choose: bool) -> Markup {
                             }
                             a href={ "/backends/" (backend.id) } { (backend.id) }
                             @if backend.kind != backend.id { " " span.quiet { (backend.kind) } }
+                            (privacy_badges(locations, &backend.id))
                         }
                         (cell("State", backend_state(backend)))
                         (number("Copies", grouped(backend.copies)))

@@ -92,6 +92,7 @@ async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<M
     let all = as_backends(&view.call(ListBackends {}).await?);
     let is_public = |one: &Backend| {
         crate::backends::kind_named(&one.kind).is_some_and(|kind| kind.is_on_ipfs)
+            && !crate::backends::has_flag(&one.url, "encrypt")
             && holders.contains(&one.id.as_str())
     };
     if gateway.is_empty() || !all.iter().any(is_public) {

@@ -36,8 +36,9 @@ impl Request for SetBackend {
     const NAME: &'static str = "backend_set";
     type Response = ChangedBackend;
 
+    /// Encrypting a backend stores the keys on it.
     fn is_read_only(&self) -> bool {
-        true
+        !self.values.keys().any(|key| key.trim().eq_ignore_ascii_case("encrypt"))
     }
 }
 

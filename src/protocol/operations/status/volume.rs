@@ -12,6 +12,7 @@ use super::report::{
     VolumeState,
 };
 use super::safety::Safety;
+use crate::backends::encryption::state::EncryptionState;
 use crate::replication::BackendState;
 
 /// The volume's status.
@@ -138,6 +139,22 @@ pub(crate) struct BackendDetails {
     pub answers_by_ms: BTreeMap<String, u64>,
     /// Failed requests since the daemon started, by error kind.
     pub errors: BTreeMap<String, u64>,
+    /// How far the backend is encrypted. Absent if it is not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<EncryptionState>,
+    /// Whether anyone may be able to fetch what it stores. Absent if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub public: bool,
+}
+
+impl Location {
+    /// Returns how far the location is encrypted, and whether it is public.
+    pub fn privacy(&self) -> (Option<EncryptionState>, bool) {
+        match &self.details {
+            LocationDetails::Backend(details) => (details.encryption, details.public),
+            LocationDetails::Local { .. } => (None, false),
+        }
+    }
 }
 
 impl From<Location> for Backend {

@@ -1,0 +1,110 @@
+//! Starts the conversion of a backend, and stores the keyring on the encrypted ones.
+
+use std::sync::Weak;
+use std::time::{Duration, Instant};
+
+use crate::admin::error::{Error, failed, usage};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::encryption::state::StateFile;
+use crate::backends::{Backend, BackendSpec};
+use crate::metadata::EventKind;
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::operations::backend::keys::{EncryptedBackend, SyncKeys};
+use crate::types::BackendId;
+use crate::volume::backend::keys;
+use crate::volume::workers::encryption::{needs_pass, pass};
+use crate::volume::{Volume, record_event};
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<SyncKeys>()];
+
+/// How long a conversion waits for the uploads that started before it.
+const UPLOAD_DEADLINE: Duration = Duration::from_secs(10);
+const LISTING_DEADLINE: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A pass can end early because a file still has data in the journal.
+const PASSES: u64 = 5;
+
+/// Stores the keyring on an existing backend, so that it can be opened with `encrypt=1`.
+pub(super) fn start_conversion(volume: &Volume, spec: &BackendSpec) -> Result<(), Error> {
+    let id = &spec.id;
+    if let Some(backend) = volume.registry.get(id) {
+        let names = volume.bridge.wait(LISTING_DEADLINE, backend.names("volumes/"));
+        let own = format!("volumes/{}/", volume.identity.id);
+        if names.map_err(failed)?.map_err(failed)?.iter().any(|(name, _)| !name.starts_with(&own)) {
+            return Err(usage(format!(
+                "backend `{id}` also holds another volume or backups, which could no longer be \
+                 read; use `cairn backend replace` with a new location and encrypt=1"
+            )));
+        }
+    }
+    Ok(keys::start_conversion(spec, &KeyStore::of_volume(&volume.dir))
+        .map_err(keys::key_failure)?)
+}
+
+/// Waits until nothing uses the unencrypted handle of a backend. Blocks that a slower upload still
+/// writes are encrypted by the next garbage collection.
+pub(super) fn await_uploads(volume: &Volume, handle: &Weak<dyn Backend>) {
+    let start = Instant::now();
+    while handle.strong_count() > 0
+        && start.elapsed() < UPLOAD_DEADLINE
+        && !volume.shutdown.wait(POLL_INTERVAL)
+    {}
+}
+
+/// Refuses to move the copies of an encrypted backend to a URL that does not mention encryption.
+pub(super) fn check_replacement(volume: &Volume, old: &BackendId, url: &str) -> Result<(), Error> {
+    let (specs, new) = (volume.registry.specs(), BackendSpec::parse(url, &[]).map_err(usage)?);
+    let is_encrypted = |spec: &BackendSpec| spec.id == *old && spec.is_encrypted();
+    let is_known = specs.iter().any(|spec| spec.is_same_backend(&new) && spec.is_encrypted());
+    if !specs.iter().any(is_encrypted) || new.mentions_encryption() || is_known {
+        return Ok(());
+    }
+    Err(usage(format!(
+        "`{old}` is encrypted; add encrypt=1 to the new URL, or encrypt=0 to store plaintext there"
+    )))
+}
+
+impl Operation for SyncKeys {
+    fn run(
+        self,
+        Context { volume, progress, .. }: Context<'_>,
+    ) -> Result<Vec<EncryptedBackend>, Error> {
+        if let Some(change) = &self.change {
+            record_event(volume, EventKind::SettingChanged, "keys", change);
+        }
+        let mut report = Vec::new();
+        for spec in volume.registry.specs().into_iter().filter(BackendSpec::is_encrypted) {
+            let (id, state) =
+                (&spec.id, StateFile::new(KeyStore::of_volume(&volume.dir), &spec.url));
+            let mut done = 0;
+            let mut on_step = || {
+                done += 1;
+                progress(ProgressReport {
+                    what: format!("re-encryption steps on {id}"),
+                    done,
+                    total: None,
+                });
+            };
+            let mut result = volume.collector.reencrypt_step(id).map(drop);
+            for round in 0..PASSES {
+                if !self.wait
+                    || result.is_err()
+                    || !needs_pass(&state)
+                    || volume.shutdown.wait(Duration::from_secs(round))
+                {
+                    break;
+                }
+                result = pass(&volume.collector, (id, &state), &mut on_step);
+            }
+            let ((encryption, has_keys), error) = (state.progress(), result.err());
+            report.push(EncryptedBackend {
+                id: id.to_string(),
+                encryption,
+                has_keys: has_keys && error.is_none(),
+                error: error.map(|error| error.to_string()),
+            });
+        }
+        Ok(report)
+    }
+}

@@ -1,0 +1,342 @@
+//! `cairn key`: edits the keyring in the volume folder, and has the volume store it on its backends.
+
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use serde::Serialize;
+
+use super::passphrase::{PassphraseOptions, UnlockOptions};
+use super::setup::{add_to_keyring, print_recovery_key, refuse_second_keyring};
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::encryption::keyring::{Keyring, Slot, SlotKind};
+use crate::backends::encryption::state::{EncryptionState, StateFile};
+use crate::backends::{BackendError, BackendSpec, ErrorKind, is_public};
+use crate::cli::client::Target;
+use crate::cli::output::{Output, line, print_stderr, shown};
+use crate::cli::table::Table;
+use crate::config::Config;
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::operations::backend::keys::{EncryptedBackend, SyncKeys};
+use crate::types::{Timestamp, printable};
+use crate::volume::backend::keys::{self, key_failure};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum KeyVerb {
+    /// List the key slots, and the state of each encrypted backend.
+    Ls,
+    /// Add a passphrase, an age key or a recovery key.
+    ///
+    /// The first one creates the volume's keys, and prints a recovery key.
+    #[command(
+        after_help = "Examples:\n  cairn key add --label laptop ~/data     (asks for a passphrase)\n  cairn key add --recipient \"$(age-keygen -y key.txt)\" ~/data\n\nTo change a passphrase, add the new one and remove the old slot."
+    )]
+    Add(AddKey),
+    /// Remove a slot, and rotate the keys so that it opens no new data.
+    Rm {
+        /// Slot ID, as in `cairn key ls`.
+        slot: String,
+        /// Wait until the old data is re-encrypted.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Start a new key epoch; a mount re-encrypts the old data in the background.
+    Rotate {
+        /// Use post-quantum keys from now on; reading them by hand needs age 1.3.
+        #[arg(long)]
+        post_quantum: bool,
+        /// Wait until the old data is re-encrypted.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Store the current slots on every encrypted backend.
+    Sync {
+        /// Also wait until conversions and rotations have finished.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Write the keys of all epochs as an age identity file.
+    Export {
+        /// New file to write; `-` for standard output.
+        #[arg(short, long, value_name = "FILE")]
+        output: PathBuf,
+    },
+    /// Fetch the keys from the backends, if the volume folder lacks them.
+    Unlock {
+        /// A backend to read them from [default: the volume's encrypted backends].
+        #[arg(long, value_name = "URL")]
+        from: Option<String>,
+        #[command(flatten)]
+        unlock: UnlockOptions,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct AddKey {
+    /// Public age key whose private key opens the slot.
+    #[arg(long, value_name = "AGE_RECIPIENT", conflicts_with_all = ["passphrase_file", "passphrase_command"])]
+    recipient: Option<String>,
+    /// Generate and print another recovery key.
+    #[arg(long, conflicts_with_all = ["recipient", "passphrase_file", "passphrase_command"])]
+    recovery: bool,
+    /// Text that `cairn key ls` shows.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    label: String,
+    /// For the first key: use post-quantum keys; reading them by hand needs age 1.3.
+    #[arg(long)]
+    post_quantum: bool,
+    #[command(flatten)]
+    passphrase: PassphraseOptions,
+}
+
+#[derive(Serialize)]
+struct SlotRow<'k> {
+    id: &'k str,
+    kind: SlotKind,
+    label: &'k str,
+    created: String,
+    /// Only for a user's own key. The generated public keys stay secret.
+    recipient: Option<&'k str>,
+}
+
+/// The output of the commands that show or change the keyring.
+#[derive(Serialize)]
+struct Listing<'k> {
+    epoch: u32,
+    post_quantum: bool,
+    slots: Vec<SlotRow<'k>>,
+    backends: &'k [EncryptedBackend],
+}
+
+fn slot_row(slot: &Slot) -> SlotRow<'_> {
+    let created = Timestamp { seconds: slot.created, nanoseconds: 0 }.to_system();
+    SlotRow {
+        id: &slot.id,
+        kind: slot.kind,
+        label: &slot.label,
+        created: humantime::format_rfc3339_seconds(created).to_string(),
+        recipient: (slot.kind == SlotKind::Identity).then_some(&slot.recipient),
+    }
+}
+
+fn no_keys() -> BackendError {
+    let text = "the volume has no keys; `cairn key add` creates them, and `cairn key unlock` fetches \
+                those of an encrypted backend";
+    BackendError::new(ErrorKind::NotFound, text)
+}
+
+struct KeyCommand<'o> {
+    target: Target,
+    keys: KeyStore,
+    /// The encrypted backends.
+    specs: Vec<BackendSpec>,
+    output: &'o Output,
+}
+
+pub(crate) fn key(verb: KeyVerb, volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+    let target = Target::of_volume(volume)?;
+    let mut specs = Config::load(target.volume()).map_err(usage)?.0.backends;
+    specs.retain(BackendSpec::is_encrypted);
+    let command = KeyCommand { keys: KeyStore::of_volume(target.volume()), target, specs, output };
+    match verb {
+        KeyVerb::Ls => command.print(None, &command.remembered()),
+        KeyVerb::Add(request) => command.add(&request),
+        KeyVerb::Rm { slot, wait } => {
+            command.change(|keyring| keyring.remove(&slot.trim().to_lowercase()))?;
+            command.sync(
+                Some(format!("Removed slot {} and rotated the keys.", printable(&slot))),
+                wait,
+            )
+        }
+        KeyVerb::Rotate { post_quantum, wait } => {
+            command.change(|keyring| {
+                keyring.post_quantum |= post_quantum;
+                keyring.rotate()
+            })?;
+            command.sync(Some("Rotated the keys.".to_owned()), wait)
+        }
+        KeyVerb::Sync { wait } => command.sync(None, wait),
+        KeyVerb::Export { output: file } => command.export(&file),
+        KeyVerb::Unlock { from, unlock } => command.unlock(from.as_deref(), &unlock),
+    }
+}
+
+impl KeyCommand<'_> {
+    fn keyring(&self) -> Result<Keyring, Failure> {
+        self.keys.load().and_then(|keyring| keyring.ok_or_else(no_keys)).map_err(key_failure)
+    }
+
+    fn change(
+        &self,
+        change: impl FnOnce(&mut Keyring) -> Result<(), BackendError>,
+    ) -> Result<(), Failure> {
+        self.keyring()?;
+        self.keys.update(|| Err(no_keys()), change).map_err(key_failure)
+    }
+
+    /// Returns the state of the backends as this machine last saw it.
+    fn remembered(&self) -> Vec<EncryptedBackend> {
+        let state = |spec: &BackendSpec| {
+            let (encryption, has_keys) = StateFile::new(self.keys.clone(), &spec.url).progress();
+            EncryptedBackend { id: spec.id.to_string(), encryption, has_keys, error: None }
+        };
+        self.specs.iter().map(state).collect()
+    }
+
+    fn print(&self, done: Option<String>, backends: &[EncryptedBackend]) -> Result<(), Failure> {
+        let keyring = self.keyring()?;
+        let (epoch, post_quantum) = (keyring.epoch(), keyring.post_quantum);
+        let listing = Listing {
+            epoch,
+            post_quantum,
+            slots: keyring.slots.iter().map(slot_row).collect(),
+            backends,
+        };
+        let mut slots = Table::new(&["SLOT", "KIND", "CREATED", "LABEL"]);
+        for SlotRow { id, kind, label, created, recipient } in &listing.slots {
+            let kind = match kind {
+                SlotKind::Passphrase => "passphrase",
+                SlotKind::Identity => "age key",
+                SlotKind::Recovery => "recovery key",
+            };
+            let key =
+                recipient.filter(|_| label.is_empty()).map(|key| key.chars().take(62).collect());
+            slots.row(vec![
+                (*id).into(),
+                kind.into(),
+                created.clone(),
+                key.unwrap_or_else(|| printable(label)),
+            ]);
+        }
+        let mut states = Table::new(&["BACKEND", "STATE", "SLOTS"]);
+        for backend in backends {
+            let slots = if backend.has_keys { "current" } else { "outdated" };
+            states.row(vec![backend.id.clone(), backend.encryption.as_str().into(), slots.into()]);
+        }
+        let mut lines: Vec<String> = done.into_iter().chain(slots.lines()).collect();
+        lines.push(format!(
+            "\nKey epoch {epoch}{}.",
+            if post_quantum { ", post-quantum" } else { "" }
+        ));
+        if backends.is_empty() {
+            lines.push("No backend is encrypted yet; add one with encrypt=1 in its URL.".into());
+        } else {
+            lines.extend(states.lines());
+        }
+        self.output.lines(&listing, &lines);
+        Ok(())
+    }
+
+    /// Stores the keyring on the backends. `change` says what was done to it.
+    fn sync(&self, change: Option<String>, wait: bool) -> Result<(), Failure> {
+        self.keyring()?;
+        if self.specs.is_empty() {
+            return self.print(change, &[]);
+        }
+        let synced = self.target.call(&SyncKeys { wait, change: change.clone() }, self.output);
+        let backends = synced.map_err(|Failure { code, message }| {
+            let hint = "the keyring is saved here, but not on the backends; run `cairn key sync`";
+            Failure::new(code, format!("{message}\nhint: {hint}"))
+        })?;
+        self.print(change, &backends)?;
+        let problem = |backend: &EncryptedBackend| {
+            match (&backend.error, backend.encryption) {
+            (Some(error), _) => Some(format!("backend \"{}\" was not updated: {error}", backend.id)),
+            (None, state) => (wait && state != EncryptionState::Encrypted).then(|| {
+                format!(
+                    "backend \"{}\" still has old data, in a damaged block or in the journal of an open file",
+                    backend.id
+                )
+            }),
+        }
+        };
+        let problems: Vec<String> = backends.iter().filter_map(problem).collect();
+        if problems.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "{}\nhint: a mount keeps trying; so does `cairn key sync`",
+            problems.join("; ")
+        );
+        Err(Failure::new(ErrorCode::Degraded, text))
+    }
+
+    fn add(&self, request: &AddKey) -> Result<(), Failure> {
+        match self.keys.load().map_err(key_failure)? {
+            None => refuse_second_keyring(self.target.volume())?,
+            Some(keyring) if request.post_quantum && !keyring.post_quantum => {
+                return Err(usage("the keys exist already; run `cairn key rotate --post-quantum`"));
+            }
+            Some(_) => {}
+        }
+        let is_passphrase = request.recipient.is_none() && !request.recovery;
+        let passphrase = is_passphrase.then(|| request.passphrase.new_passphrase()).transpose()?;
+        let (is_first, mut generated) = (!self.keys.exists(), None);
+        let first = add_to_keyring(&self.keys, request.post_quantum, |keyring| {
+            match (&request.recipient, &passphrase) {
+                (Some(recipient), _) => keyring.add_recipient(recipient, &request.label),
+                (None, Some(passphrase)) => keyring.add_passphrase(passphrase, &request.label),
+                (None, None) if is_first => Ok(()),
+                (None, None) => {
+                    keyring.add_recovery_key(&request.label).map(|key| generated = Some(key))
+                }
+            }
+        })?;
+        first.iter().chain(&generated).for_each(print_recovery_key);
+        let added = self.keyring()?.slots.pop().map(|slot| format!("Added slot {}.", slot.id));
+        self.sync(added, false)
+    }
+
+    fn export(&self, file: &Path) -> Result<(), Failure> {
+        let keyring = self.keyring()?;
+        let text = keyring
+            .export(keyring.post_quantum || self.specs.iter().any(|spec| is_public(&spec.url)));
+        if file == Path::new("-") {
+            line(text.expose().trim_end());
+            return Ok(());
+        }
+        let created = std::fs::File::options().write(true).create_new(true).mode(0o600).open(file);
+        created
+            .and_then(|mut out| {
+                out.write_all(text.expose().as_bytes()).and_then(|()| out.sync_all())
+            })
+            .map_err(|error| failed(format!("cannot write {}: {error}", shown(file))))?;
+        let done = format!(
+            "Wrote the keys to {}. They open the encrypted backends until the next rotation.",
+            shown(file)
+        );
+        self.output
+            .sentence(&serde_json::json!({ "file": shown(file), "epoch": keyring.epoch() }), &done);
+        Ok(())
+    }
+
+    fn unlock(&self, from: Option<&str>, options: &UnlockOptions) -> Result<(), Failure> {
+        let named = from.map(|url| BackendSpec::parse(url, &[])).transpose().map_err(usage)?;
+        let (mut unlocked, mut refusal) = (false, None);
+        for spec in named.map_or_else(|| self.specs.clone(), |spec| vec![spec]) {
+            match keys::key_files(&spec) {
+                Ok(files) if files.is_empty() => {}
+                Ok(files) => match keys::unlock(&files, &self.keys, &|| options.credential()) {
+                    Ok(true) => unlocked = true,
+                    Ok(false) => return Err(keys::credential_needed()),
+                    Err(failure) => refusal = Some((spec.id, failure)),
+                },
+                Err(error) => print_stderr(format_args!("cairn: backend \"{}\": {error}", spec.id)),
+            }
+        }
+        match refusal {
+            Some((id, failure)) => {
+                Err(Failure::new(failure.code, format!("backend \"{id}\": {}", failure.message)))
+            }
+            None if unlocked => {
+                self.output.note("a mount uses the keys at its next probe, or after `cairn heal`");
+                self.print(
+                    Some("The volume has the keys of its backends.".into()),
+                    &self.remembered(),
+                )
+            }
+            None => Err(Failure::new(ErrorCode::NotFound, "no reachable backend has a key file")),
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! `cairn key`, and the prompts of the commands that create or need keys.
+
+pub(super) mod command;
+pub(super) mod passphrase;
+pub(super) mod setup;

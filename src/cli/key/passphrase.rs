@@ -1,0 +1,94 @@
+//! Obtains a passphrase or a key from a file, a command, the environment or a prompt.
+
+use std::cell::OnceCell;
+use std::io::IsTerminal;
+use std::path::PathBuf;
+
+use clap::Args;
+
+use crate::backends::encryption::credential::{self, Credential};
+use crate::protocol::failure::{Failure, failed, usage};
+use crate::runtime::SecretSource;
+use crate::types::Secret;
+
+const HEADING: &str = "Encryption";
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct PassphraseOptions {
+    #[arg(
+        long,
+        value_name = "FILE",
+        help_heading = HEADING,
+        help = "File whose first line is the passphrase [default: $CAIRN_PASSPHRASE, then a prompt]"
+    )]
+    passphrase_file: Option<PathBuf>,
+    /// Shell command that prints the passphrase.
+    #[arg(long, value_name = "COMMAND", help_heading = HEADING, conflicts_with = "passphrase_file")]
+    passphrase_command: Option<String>,
+}
+
+/// Returns `None` without a terminal, or if the answer is empty.
+fn prompt(text: &str) -> Result<Option<Secret>, Failure> {
+    if !std::io::stdin().is_terminal() {
+        return Ok(None);
+    }
+    let answer = rpassword::prompt_password(text);
+    let answer = answer.map_err(|error| failed(format!("cannot read the passphrase: {error}")))?;
+    Ok(credential::normalize(&answer).ok())
+}
+
+impl PassphraseOptions {
+    fn configured(&self) -> Result<Option<Secret>, Failure> {
+        let source = self.passphrase_file.clone().map(SecretSource::File);
+        let source = source.or_else(|| self.passphrase_command.clone().map(SecretSource::Command));
+        let source = source.or_else(credential::source_in_environment);
+        source.as_ref().map(credential::read_passphrase).transpose().map_err(usage)
+    }
+
+    /// Returns the passphrase for a new slot. A prompt asks twice.
+    pub fn new_passphrase(&self) -> Result<Secret, Failure> {
+        if let Some(passphrase) = self.configured()? {
+            return Ok(passphrase);
+        }
+        let first = prompt("New passphrase for the encrypted backends: ")?.ok_or_else(|| {
+            usage(
+                "encryption needs a passphrase\nhint: set CAIRN_PASSPHRASE, CAIRN_PASSPHRASE_FILE \
+                 or CAIRN_PASSPHRASE_COMMAND, or use an age key: `cairn key add --recipient age1...`",
+            )
+        })?;
+        if prompt("Repeat it: ")?.as_ref() != Some(&first) {
+            return Err(usage("the passphrases differ; nothing was changed"));
+        }
+        Ok(first)
+    }
+}
+
+/// The options of a command that opens an existing slot.
+#[derive(Debug, Args)]
+pub(crate) struct UnlockOptions {
+    #[command(flatten)]
+    passphrase: PassphraseOptions,
+    /// File with the recovery key, or with an age private key that has a slot.
+    #[arg(long, value_name = "FILE", help_heading = HEADING, conflicts_with_all = ["passphrase_file", "passphrase_command"])]
+    identity: Option<PathBuf>,
+    #[arg(skip)]
+    answer: OnceCell<Option<Credential>>,
+}
+
+impl UnlockOptions {
+    /// Returns the credential, if the user has one. Prompts at most once.
+    pub fn credential(&self) -> Result<Option<Credential>, Failure> {
+        if let Some(answer) = self.answer.get() {
+            return Ok(answer.clone());
+        }
+        let credential = match (&self.identity, self.passphrase.configured()) {
+            (Some(path), _) => Some(Credential::identity_file(path)),
+            (None, Ok(None)) => {
+                prompt("Passphrase or recovery key: ")?.as_ref().map(Credential::typed)
+            }
+            (None, configured) => configured?.as_ref().map(Credential::typed),
+        };
+        let credential = credential.transpose().map_err(usage)?;
+        Ok(self.answer.get_or_init(|| credential).clone())
+    }
+}

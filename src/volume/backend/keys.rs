@@ -1,0 +1,90 @@
+//! Moves the keyring between a volume folder and its encrypted backends.
+
+use std::time::Duration;
+
+use crate::backends::encryption::credential::{self, Credential};
+use crate::backends::encryption::key_file::KeyFiles;
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::encryption::open::Plain;
+use crate::backends::encryption::state::StateFile;
+use crate::backends::open::open_plain;
+use crate::backends::{BackendError, BackendSpec, ErrorKind};
+use crate::protocol::failure::{ErrorCode, Failure, usage};
+use crate::runtime::{Bridge, within};
+
+/// Timeout for opening a backend and reading or writing its key files.
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// Asks for a passphrase or a key. Returns `None` if the user has none to give.
+pub(crate) type Ask<'a> = &'a dyn Fn() -> Result<Option<Credential>, Failure>;
+
+/// Takes the credential from the environment.
+pub(crate) fn from_environment() -> Result<Option<Credential>, Failure> {
+    let read = |source| Credential::typed(&credential::read_passphrase(&source)?);
+    credential::source_in_environment().map(read).transpose().map_err(usage)
+}
+
+/// Converts an error about keys. A wrong passphrase is a usage error.
+pub(crate) fn key_failure(error: BackendError) -> Failure {
+    let code = match error.kind {
+        ErrorKind::Invalid | ErrorKind::Denied => ErrorCode::Usage,
+        ErrorKind::NotFound => ErrorCode::NotFound,
+        _ => ErrorCode::Failed,
+    };
+    Failure::new(code, error.message)
+}
+
+/// Runs `work` on its own connection to the storage of a backend.
+fn with_storage<T: Send + 'static>(
+    spec: BackendSpec,
+    create: bool,
+    work: impl AsyncFnOnce(&Plain) -> Result<T, BackendError> + Send + 'static,
+) -> Result<T, BackendError> {
+    let other = |error: std::io::Error| BackendError::new(ErrorKind::Other, error.to_string());
+    let late = || BackendError::new(ErrorKind::Timeout, format!("no response within {DEADLINE:?}"));
+    let run = move || {
+        let (bridge, plain) = (Bridge::start(1).map_err(other)?, open_plain(&spec, create)?);
+        bridge.wait(DEADLINE, work(&plain)).map_err(|_| late())?
+    };
+    within(DEADLINE, run).map_err(other)?.unwrap_or_else(|| Err(late()))
+}
+
+/// Reads the key files at a URL, which need not say `encrypt=1`. Writes nothing.
+pub(crate) fn key_files(spec: &BackendSpec) -> Result<KeyFiles, BackendError> {
+    with_storage(spec.read_only(), false, async |plain| plain.key_files().await)
+}
+
+/// Initializes a new encrypted backend.
+pub(crate) fn set_up(spec: &BackendSpec, keys: &KeyStore) -> Result<(), BackendError> {
+    if !keys.exists() {
+        let text = "the volume has no keys; create them with `cairn key add`";
+        return Err(BackendError::new(ErrorKind::Invalid, text));
+    }
+    let state = StateFile::new(keys.clone(), &spec.url);
+    with_storage(spec.clone(), true, async |plain| plain.set_up(state, false).await)
+}
+
+/// Starts to encrypt an existing backend, unless it is encrypted.
+pub(crate) fn start_conversion(spec: &BackendSpec, keys: &KeyStore) -> Result<(), BackendError> {
+    let state = StateFile::new(keys.clone(), &spec.url);
+    with_storage(spec.clone(), false, async |plain| plain.set_up(state, true).await)
+}
+
+/// Imports the keyring in `files`, unless `keys` can read that backend already. Returns whether it
+/// can afterwards.
+pub(crate) fn unlock(files: &KeyFiles, keys: &KeyStore, ask: Ask<'_>) -> Result<bool, Failure> {
+    if keys.load().map_err(key_failure)?.is_some_and(|keyring| files.are_known_to(&keyring)) {
+        return Ok(true);
+    }
+    let Some(credential) = ask()? else { return Ok(false) };
+    files.unlock(&credential).and_then(|keyring| keys.import(&keyring)).map_err(key_failure)?;
+    Ok(true)
+}
+
+/// The error for a command that needs a credential and has none.
+pub(crate) fn credential_needed() -> Failure {
+    usage(
+        "the backend is encrypted, and needs its passphrase or a key\nhint: set CAIRN_PASSPHRASE, or \
+         use --passphrase-file, --passphrase-command or --identity",
+    )
+}
