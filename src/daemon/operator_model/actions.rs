@@ -93,15 +93,15 @@ pub struct Model {
 
 impl Model {
     /// Creates a model with one mounted volume that holds a file, and a backup of everything.
-    pub fn new(seed: u64) -> Self {
-        let (mut site, mut random) = (Site::new(), fastrand::Rng::with_seed(seed));
+    pub fn new(seed: u64, is_encrypted: bool) -> Self {
+        let (mut site, mut random) = (Site::new(is_encrypted), fastrand::Rng::with_seed(seed));
         let options = CreateOptions {
             backends: (0..BACKENDS).map(|backend| site.url(backend)).collect(),
             policy: random.choice(POLICIES).unwrap().parse().unwrap(),
             profile: Profile::UNIXFS_V1_2025,
             local: LocalChange::default(),
         };
-        let dir = site.new_folder();
+        let dir = site.new_volume_folder();
         Volume::create(&dir, &options).unwrap();
         let settings = std::fs::read_to_string(Config::path(&dir)).unwrap();
         let settings = settings.replace("level_deadline_s = 60", "level_deadline_s = 2");
@@ -227,7 +227,7 @@ impl Model {
     }
 
     fn recover_from(&mut self, backend: usize) -> Result<PathBuf, Failure> {
-        let (dir, from) = (self.site.new_folder(), self.site.url(backend));
+        let (dir, from) = (self.site.new_volume_folder(), self.site.url(backend));
         let options = RecoverOptions { from, volume_id: None, local: LocalChange::default() };
         Volume::recover(&dir, &options).map(|_| dir)
     }

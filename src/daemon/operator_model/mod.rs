@@ -24,7 +24,16 @@ fn variable(name: &str, default: u64) -> u64 {
 
 #[test]
 fn acknowledged_files_survive_any_sequence_of_operator_actions() {
-    let (first, count) = (variable("CAIRN_SEED", 1), variable("CAIRN_SEEDS", 6));
+    run_seeds(6, false);
+}
+
+#[test]
+fn acknowledged_files_survive_operator_actions_on_encrypted_backends() {
+    run_seeds(2, true);
+}
+
+fn run_seeds(seeds: u64, is_encrypted: bool) {
+    let (first, count) = (variable("CAIRN_SEED", 1), variable("CAIRN_SEEDS", seeds));
     let (next, drills) = (AtomicU64::new(first), AtomicU64::new(0));
     // A seed mostly waits for its volumes' threads.
     let workers = variable("CAIRN_WORKERS", 2);
@@ -36,7 +45,7 @@ fn acknowledged_files_survive_any_sequence_of_operator_actions() {
                     if seed >= first + count {
                         return;
                     }
-                    let mut model = Model::new(seed);
+                    let mut model = Model::new(seed, is_encrypted);
                     if let Err(violation) = (0..STEPS).try_for_each(|_| model.step()) {
                         next.store(first + count, Ordering::Relaxed);
                         panic!("seed {seed}: {violation}\n{}", model.trace());

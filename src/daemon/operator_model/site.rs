@@ -5,8 +5,13 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use crate::backends::BackendSpec;
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::encryption::keyring::Keyring;
+use crate::backends::open::open_with_keys;
 use crate::metadata::NewNode;
-use crate::types::{FileKind, Ino, Name, Timestamp};
+use crate::runtime::Bridge;
+use crate::types::{FileKind, Ino, Name, Timestamp, cid};
 use crate::vfs::{OpenOptions, VfsError};
 use crate::volume::Volume;
 
@@ -19,11 +24,25 @@ pub struct Site {
     /// Backends that refuse every request.
     pub revoked: BTreeSet<usize>,
     folders: usize,
+    /// Set if the backends are encrypted.
+    keyring: Option<Keyring>,
 }
 
 impl Site {
-    pub fn new() -> Self {
-        Self { root: tempfile::tempdir().unwrap(), revoked: BTreeSet::new(), folders: 0 }
+    pub fn new(is_encrypted: bool) -> Self {
+        let keyring = is_encrypted.then(|| Keyring::generate(false).unwrap());
+        Self { root: tempfile::tempdir().unwrap(), revoked: BTreeSet::new(), folders: 0, keyring }
+    }
+
+    /// Returns a folder for a new or recovered volume. It holds the keys, if there are any.
+    pub fn new_volume_folder(&mut self) -> PathBuf {
+        let dir = self.new_folder();
+        self.keyring.iter().for_each(|keyring| KeyStore::of_volume(&dir).import(keyring).unwrap());
+        dir
+    }
+
+    fn layout(&self) -> &'static str {
+        if self.keyring.is_some() { "encrypt=1" } else { "packs=0" }
     }
 
     /// Returns a path that does not exist yet.
@@ -42,17 +61,17 @@ impl Site {
         self.address(backend).with_extension(extension)
     }
 
-    /// Returns the backend's URL. Packs are disabled so that the model can find each block as a
-    /// file.
+    /// Returns the backend's URL. Without encryption, packs are disabled so that the model can find
+    /// each block as a file.
     pub fn url(&self, backend: usize) -> String {
-        format!("file://{}?domain=b{backend}&packs=0", self.address(backend).display())
+        format!("file://{}?domain=b{backend}&{}", self.address(backend).display(), self.layout())
     }
 
     /// Creates a symbolic link to the backend and returns its URL.
     pub fn alias_url(&mut self, backend: usize) -> String {
         let link = self.new_folder();
         std::os::unix::fs::symlink(self.address(backend), &link).unwrap();
-        format!("file://{}?domain=alias{}&packs=0", link.display(), self.folders)
+        format!("file://{}?domain=alias{}&{}", link.display(), self.folders, self.layout())
     }
 
     pub fn toggle_access(&mut self, backend: usize) {
@@ -78,6 +97,9 @@ impl Site {
     /// Returns whether any backend has the file's bytes, in a block or in the journal.
     pub fn has_block_of(&self, file: u64) -> bool {
         let wanted = content(file);
+        if let Some(keyring) = &self.keyring {
+            return (0..BACKENDS).any(|one| has_encrypted(&self.location(one), keyring, &wanted));
+        }
         let is_block = |path: &PathBuf| {
             fs::metadata(path).is_ok_and(|found| found.len() == FILE_BYTES as u64)
                 && fs::read(path).is_ok_and(|found| found == wanted)
@@ -92,6 +114,31 @@ impl Site {
         let has_block = || files("blocks").any(|path| is_block(&path));
         has_block() || files("journal").any(|path| has_patch(&path)) || has_block()
     }
+}
+
+/// Searches an encrypted backend as a machine that has never seen it would.
+fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8]) -> bool {
+    let (scratch, bridge) = (tempfile::tempdir().unwrap(), Bridge::start(1).unwrap());
+    let keys = KeyStore::of_volume(scratch.path());
+    keys.import(keyring).unwrap();
+    let spec =
+        BackendSpec::parse(&format!("{}?encrypt=1&read_only=1", dir.display()), &[]).unwrap();
+    let backend = open_with_keys(&spec, false, None, Some(keys)).unwrap();
+    let has_block = || {
+        bridge.block_on(backend.get(&cid::of_raw(wanted), None)).is_ok_and(|data| data == wanted)
+    };
+    let has_patch = |path: PathBuf| {
+        let (cipher, segment) =
+            (backend.journal().unwrap().cipher().unwrap(), fs::read(path).unwrap_or_default());
+        let mut rest = &segment[..];
+        let mut envelopes = std::iter::from_fn(|| {
+            let (records, len) = cipher.decrypt(rest)?;
+            rest = &rest[len..];
+            Some(records)
+        });
+        envelopes.any(|records| records.windows(FILE_BYTES).any(|part| part == wanted))
+    };
+    has_block() || files_below(&dir.join("journal")).into_iter().any(has_patch) || has_block()
 }
 
 /// Returns the file name of the newest manifest in a backend's directory.

@@ -2,6 +2,7 @@
 
 mod azure_gcs;
 mod bit_flips;
+mod encryption;
 mod identity;
 mod ipfs_cluster;
 mod kubo;

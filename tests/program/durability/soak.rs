@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{
-    Ack, Random, Run, Stop, Volume, World, Writer, detach, run, skip, wait_until,
+    Ack, IDENTITY, Random, Run, Stop, Volume, World, Writer, detach, run, skip, wait_until,
 };
 
 const SETTINGS: &[(&str, &str)] = &[
@@ -32,6 +32,7 @@ const WRITERS: u64 = 3;
 /// Cycles between disk losses. `CHECK_EVERY` is the number between full checks.
 const LOSE_EVERY: u64 = 20;
 const CHECK_EVERY: u64 = 8;
+const ROTATE_EVERY: u64 = 5;
 
 fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
@@ -195,6 +196,7 @@ struct Soak<'w> {
     writers: Vec<Writer>,
     random: Random,
     python: bool,
+    is_encrypted: bool,
 }
 
 impl Drop for Soak<'_> {
@@ -213,15 +215,19 @@ impl Drop for Soak<'_> {
 }
 
 impl<'w> Soak<'w> {
-    fn new(world: &'w World, seed: u64) -> Self {
-        let second = FaultyBackend::new(world);
-        let volume = world.volume(&["b1", "b2"], "min=2,target=3,max=3");
+    fn new(world: &'w World, seed: u64, is_encrypted: bool) -> Self {
+        let (second, policy) = (FaultyBackend::new(world), "min=2,target=3,max=3");
+        let volume = if is_encrypted {
+            world.encrypted_volume(&["b1", "b2"].map(|name| world.backend_url(name)), policy)
+        } else {
+            world.volume(&["b1", "b2"], policy)
+        };
         let writers = (0..WRITERS).map(|n| Writer::new(&format!("w{n}"), seed * 100 + n)).collect();
         let python = Command::new("python3").arg("--version").output().is_ok();
         if !python {
             skip("soak: shared mappings", "there is no python3");
         }
-        Self { volume, second, writers, random: Random::new(seed), python }
+        Self { volume, second, writers, random: Random::new(seed), python, is_encrypted }
     }
 
     fn at(&self) -> PathBuf {
@@ -410,6 +416,18 @@ impl<'w> Soak<'w> {
         self.bury();
     }
 
+    /// Starts a key rotation, and kills it at a random point.
+    fn die_in_rotation(&mut self) {
+        self.second.heal();
+        let mut command =
+            self.command(&["key", "rotate", "--wait", "--volume", &self.volume.text()]);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        let mut child = command.spawn().unwrap();
+        pause(Duration::from_millis(self.random.below(1500) as u64));
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+
     fn fsck(&mut self, deep: bool) {
         self.second.heal();
         let volume = self.volume.text();
@@ -427,7 +445,10 @@ impl<'w> Soak<'w> {
         let world = self.volume.world;
         let from = world.backend_url("b1");
         let volume = self.volume.text();
-        let recover = self.command(&["recover", "--from", &from, "--volume", &volume]);
+        let mut recover = self.command(&["recover", "--from", &from, "--volume", &volume]);
+        if self.is_encrypted {
+            recover.args(["--identity", IDENTITY]);
+        }
         run(recover, Duration::from_mins(2)).ok();
         run(self.mount_command(Level::Local), Duration::from_mins(1)).ok();
         let at = self.at();
@@ -472,15 +493,27 @@ fn pause(time: Duration) {
 
 #[test]
 fn what_fsync_acknowledged_survives_kill_9() {
+    soak(50, false);
+}
+
+#[test]
+fn what_fsync_acknowledged_survives_kill_9_on_encrypted_backends() {
+    soak(20, true);
+}
+
+fn soak(cycles: u64, is_encrypted: bool) {
     let Some(world) = World::mountable("soak::what_fsync_acknowledged_survives_kill_9") else {
         return;
     };
-    let (cycles, seed) = (number("CAIRN_SOAK_CYCLES", 50), number("CAIRN_SEED", 0x00ca_1127));
+    let (cycles, seed) = (number("CAIRN_SOAK_CYCLES", cycles), number("CAIRN_SEED", 0x00ca_1127));
     eprintln!("CAIRN_SEED={seed}, {cycles} cycles");
     let start = Instant::now();
-    let mut soak = Soak::new(&world, seed);
+    let mut soak = Soak::new(&world, seed, is_encrypted);
     for cycle in 1..=cycles {
         let what = soak.cycle(cycle);
+        if is_encrypted && cycle % ROTATE_EVERY == 0 {
+            soak.die_in_rotation();
+        }
         if cycle % CHECK_EVERY == 0 {
             soak.fsck(cycle % (4 * CHECK_EVERY) == 0);
         }

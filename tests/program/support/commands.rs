@@ -4,7 +4,10 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use super::{Mount, PATIENCE, Run, World, run};
+use super::{Mount, PATIENCE, Run, Volume, World, run};
+
+/// The age identity file that opens the backends of [`World::encrypted_volume`].
+pub const IDENTITY: &str = "identity.txt";
 
 impl World {
     /// [`World::path`] as a command-line argument.
@@ -44,6 +47,33 @@ impl World {
     pub fn mount_new_volume(&self, arguments: &[&str]) -> Mount<'_> {
         let (b, c) = (self.backend_url("b"), self.backend_url("c"));
         self.folder("volume").mount_with(&[&["--backend", &b, "--backend", &c], arguments].concat())
+    }
+
+    /// Creates a volume in `folder` whose keys are those of the volume `keys`. That one is made
+    /// first, with a slot for [`IDENTITY`], which is faster to open than a passphrase.
+    pub fn init_encrypted(&self, folder: &str, urls: &[String], policy: &str) -> Volume<'_> {
+        if !self.path("keys").exists() {
+            self.run_ok("age-keygen", &["-o", IDENTITY]);
+            let recipient = self.run_ok("age-keygen", &["-y", IDENTITY]);
+            self.folder("keys").cairn(&["init"]).ok();
+            self.folder("keys").cairn(&["key", "add", "--recipient", &recipient]).ok();
+        }
+        self.make_dir(folder);
+        self.copy("keys/keys", folder);
+        let with_setting = |url: &String| {
+            format!("--backend={url}{}encrypt=1", if url.contains('?') { '&' } else { '?' })
+        };
+        let backends: Vec<String> = urls.iter().map(with_setting).collect();
+        let mut words = vec!["init", "--policy", policy];
+        words.extend(backends.iter().map(String::as_str));
+        let volume = self.folder(folder);
+        volume.cairn(&words).ok();
+        volume
+    }
+
+    /// Like [`World::volume_on`], with `encrypt=1` added to each URL.
+    pub fn encrypted_volume(&self, urls: &[String], policy: &str) -> Volume<'_> {
+        self.init_encrypted("volume", urls, policy)
     }
 
     /// Creates a tree of 54 files with links, odd names, a set-user-ID bit and an xattr.

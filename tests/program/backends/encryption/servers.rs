@@ -1,0 +1,161 @@
+//! Encryption on each kind of backend, against its real server.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use cairnfs::backends::{BackendSpec, conformance, open_in, wrap};
+use cairnfs::runtime::Bridge;
+
+use super::{POLICY, TEXT, assert_secrets, files, leaks, lose_disk, secrets, write_secrets};
+use crate::support::{
+    Cloud, CloudKind, ClusterPeer, DavKind, DavServer, FakePinata, IDENTITY, KuboDaemon, PATIENCE,
+    Proxy, S3Implementation, S3Server, Sshd, World, wait_until,
+};
+
+fn passes_conformance(world: &World, longest_name: usize, url_of: &dyn Fn(&str) -> String) {
+    let (count, bridge) = (AtomicU32::new(0), Bridge::start(2).unwrap());
+    let empty = || {
+        let name = format!("c{}", count.fetch_add(1, Ordering::Relaxed));
+        let volume = world.init_encrypted(&format!("{name}.volume"), &[url_of(&name)], POLICY);
+        let config = volume.cairn(&["--json", "config", "show"]).ok().json();
+        let url = config.as_array().unwrap().last().unwrap()["value"].as_str().unwrap();
+        let spec = BackendSpec::parse(url, &[]).unwrap();
+        let backend = open_in(&spec, false, Some(&volume.dir.join("places"))).unwrap();
+        async move { wrap::standard(backend, Duration::from_mins(1), &spec.settings()) }
+    };
+    bridge
+        .wait(5 * PATIENCE, conformance::run_with_names_up_to(longest_name, empty))
+        .unwrap()
+        .unwrap();
+}
+
+/// Checks that nothing readable reaches `stored`, and that the backend alone restores the volume.
+fn hides_and_recovers(world: &World, url: &str, stored: Option<&Path>) {
+    let volume = world.encrypted_volume(&[url.to_owned()], POLICY);
+    let mount = volume.mount();
+    write_secrets(&mount);
+    let secrets = secrets(world, &mount);
+    assert!(!leaks(&volume.dir, &secrets).is_empty(), "the search finds plaintext");
+    let assert_hidden =
+        || stored.iter().for_each(|dir| assert_eq!(leaks(dir, &secrets), [""; 0].map(Path::new)));
+    assert_hidden();
+    volume.cairn(&["sync"]).ok();
+    wait_until("all replicas are verified", || volume.is_settled());
+    volume.cairn(&["key", "rotate", "--wait"]).ok();
+    volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+    // Where there is a journal, this file is only there.
+    fs::write(mount.path("last"), TEXT.repeat(30)).unwrap();
+    fs::File::open(mount.path("last")).unwrap().sync_all().unwrap();
+    assert_hidden();
+    let mount = lose_disk(&volume, mount, url);
+    assert_secrets(&mount);
+    assert_eq!(fs::read_to_string(mount.path("last")).unwrap(), TEXT.repeat(30));
+    mount.umount().ok();
+    volume.cairn(&["fsck", "--deep"]).ok();
+    assert_hidden();
+}
+
+#[test]
+fn directory_holds_nothing_readable() {
+    let Some(world) = World::mountable("encryption::directory") else { return };
+    // Without compression, only the encryption hides the text.
+    let url = world.backend_url("b") + "&compress=none";
+    hides_and_recovers(&world, &url, Some(&world.path("b")));
+}
+
+#[test]
+fn s3_passes_conformance_and_holds_nothing_readable() {
+    let Some(world) = World::mountable("encryption::s3") else { return };
+    let Some(s3) = S3Server::start(&world, S3Implementation::VersityGw, "encryption::s3") else {
+        return;
+    };
+    passes_conformance(&world, s3.software().longest_name(), &|prefix| s3.url(prefix, ""));
+    hides_and_recovers(&world, &s3.url("p", "&compress=none"), Some(&s3.folder("p")));
+}
+
+#[test]
+fn sftp_passes_conformance_and_recovers() {
+    let Some(world) = World::mountable("encryption::sftp") else { return };
+    let Some(server) = Sshd::start(&world, "encryption::sftp") else { return };
+    passes_conformance(&world, 200, &|folder| server.url(folder));
+    hides_and_recovers(&world, &server.url("p"), None);
+}
+
+#[test]
+fn webdav_passes_conformance_and_holds_nothing_readable() {
+    let Some(world) = World::mountable("encryption::webdav") else { return };
+    let Some(server) = DavServer::start(&world, DavKind::Rclone, "encryption::webdav") else {
+        return;
+    };
+    passes_conformance(&world, 200, &|folder| server.url(folder, ""));
+    hides_and_recovers(&world, &server.url("p", ""), Some(&server.dir().join("p")));
+}
+
+#[test]
+fn azure_and_gcs_pass_conformance() {
+    for kind in [CloudKind::Azure, CloudKind::Google] {
+        let world = World::new();
+        let Some(cloud) = Cloud::start(&world, kind, "encryption::cloud") else { continue };
+        passes_conformance(&world, 200, &|prefix| cloud.url(prefix, ""));
+    }
+}
+
+#[test]
+fn kubo_passes_conformance_and_holds_only_age_files() {
+    let Some(world) = World::mountable("encryption::kubo") else { return };
+    let Some(kubo) = KuboDaemon::start(&world, "encryption::kubo") else { return };
+    passes_conformance(&world, 200, &|folder| kubo.url(folder));
+    hides_and_recovers(&world, &kubo.url("p"), Some(&kubo.repo().join("blocks")));
+    let pins = kubo
+        .ipfs(&["pin", "ls", "--type=direct", "--names", "--name=cairn:p:cairn-packs/0"])
+        .ok()
+        .stdout;
+    let holder = pins.split(' ').next().unwrap();
+    let name: serde_json::Value = kubo.ipfs(&["dag", "get", holder]).ok().json();
+    let start = kubo.ipfs(&["cat", "--length=42", name[2]["/"].as_str().unwrap()]).ok().stdout;
+    assert!(start.starts_with("age-encryption.org/v1\n-> "), "{start}");
+}
+
+#[test]
+fn cluster_and_fake_pinata_recover() {
+    let Some(world) = World::mountable("encryption::cluster") else { return };
+    if let Some(peers) = ClusterPeer::start(&world, "encryption::cluster", 2) {
+        hides_and_recovers(
+            &world,
+            &peers[0].url("p", "&replication_min=2&replication_max=-1"),
+            None,
+        );
+    }
+    let world = World::new();
+    if let Some(fake) = FakePinata::start(&world, "encryption::pinata") {
+        hides_and_recovers(&world, &fake.url(&world, "p"), None);
+    }
+}
+
+#[test]
+fn small_read_of_a_cold_file_fetches_about_one_leaf() {
+    let Some(world) = World::mountable("encryption::range") else { return };
+    let Some(s3) = S3Server::start(&world, S3Implementation::VersityGw, "encryption::range") else {
+        return;
+    };
+    let proxy = Proxy::counting(s3.port());
+    let url = s3.url_by(proxy.port(), "p", "");
+    let volume = world.encrypted_volume(std::slice::from_ref(&url), POLICY);
+    let mount = volume.mount();
+    write_secrets(&mount);
+    mount.umount().ok();
+    fs::remove_dir_all(&volume.dir).unwrap();
+    let cache = ["--local-role", "cache", "--cache-size", "1GiB"];
+    volume.cairn(&[&["recover", "--from", &url, "--identity", IDENTITY][..], &cache].concat()).ok();
+    // A read-only mount verifies nothing in the background.
+    let mount = volume.mount_with(&["--read-only"]);
+    let (file, mut data) = (fs::File::open(mount.path("large")).unwrap(), [0; 4096]);
+    file.read_exact_at(&mut data, (7 << 20) + 500_000).unwrap();
+    let traffic = proxy.measure(|| file.read_exact_at(&mut data, (3 << 20) + 500_000).unwrap());
+    assert!(data[..] == super::large()[(3 << 20) + 500_000..][..4096]);
+    assert!((1 << 20..3 << 19).contains(&traffic.down), "{} bytes", traffic.down);
+    assert!(files(&s3.folder("p").join("blocks")).is_empty());
+}
