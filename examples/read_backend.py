@@ -100,6 +100,8 @@ class Place:
         marker = json.loads((self.path / "cairn-backend.json").read_text())
         if marker["format"] > 1:
             sys.exit(f"{path} has a newer format than this program knows")
+        if any(self.path.glob("packs/*.car.zst*")):
+            sys.exit(f"{path} is encrypted or compressed; run decrypt_backend.py on it first")
         # CID to archive, offset and length; in Parquet a row.
         self.packed = {}
         for archive in sorted(self.path.glob("packs/*-*.*")):
