@@ -60,13 +60,20 @@ impl Progress {
         }
     }
 
+    /// Hides the display while `work` uses the terminal.
+    pub fn suspend<T>(&self, work: impl FnOnce() -> T) -> T {
+        match &self.bar {
+            Some(bar) => bar.suspend(work),
+            None => work(),
+        }
+    }
+
     /// Updates the display, and prints a `waiting:` message once.
     pub fn show(&mut self, report: &ProgressReport) {
         if report.what.starts_with("waiting: ") {
             if report.what != self.waits_for {
                 self.waits_for.clone_from(&report.what);
-                let print = || (self.print)(&report.what);
-                self.bar.as_ref().map_or_else(print, |bar| bar.suspend(print));
+                self.suspend(|| (self.print)(&report.what));
                 self.step("waiting");
             }
         } else if let Some(text) = self.update(report, Instant::now()) {

@@ -72,8 +72,8 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
     let options = RecoverOptions { from: request.from.clone(), volume_id, local };
     let progress = output.progress();
     progress.step("loading the newest checkpoint and checking the backends");
-    let recovery =
-        crate::volume::recovery::recover(&dir, &options, &|| request.unlock.credential())?;
+    let ask = || progress.suspend(|| request.unlock.credential());
+    let recovery = crate::volume::recovery::recover(&dir, &options, &ask)?;
     drop(progress);
     print_repeats();
     if recovery.recovered.backends.iter().any(BackendSpec::is_encrypted) {
