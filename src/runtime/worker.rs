@@ -74,7 +74,16 @@ impl Worker {
 
     /// Runs `work` on a detached thread.
     pub fn run(self, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-        self.spawn(work).map(drop)
+        // glibc's `pthread_detach` can read the stack of a thread that has just exited (its bug
+        // 19951), so the thread outlives the call.
+        let (detached, wait) = std::sync::mpsc::channel::<()>();
+        let spawned = self.spawn(move || {
+            work();
+            wait.recv().unwrap_or_default();
+        });
+        let result = spawned.map(drop);
+        drop(detached);
+        result
     }
 
     /// Calls `round` after each pause of `schedule`, until shutdown or [`Next::Stop`].

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use crate::backends::BackendSpec;
 use crate::backends::encryption::key_store::KeyStore;
@@ -118,7 +119,8 @@ impl Site {
 
 /// Searches an encrypted backend as a machine that has never seen it would.
 fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8]) -> bool {
-    let (scratch, bridge) = (tempfile::tempdir().unwrap(), Bridge::start(1).unwrap());
+    static BRIDGE: LazyLock<Bridge> = LazyLock::new(|| Bridge::start(1).unwrap());
+    let (scratch, bridge) = (tempfile::tempdir().unwrap(), &*BRIDGE);
     let keys = KeyStore::of_volume(scratch.path());
     keys.import(keyring).unwrap();
     let spec =
