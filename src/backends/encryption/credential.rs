@@ -1,4 +1,4 @@
-//! What a user supplies to open a key slot: a passphrase, or age identities.
+//! The credentials that open a key slot: a passphrase, or age identities.
 
 use std::path::Path;
 

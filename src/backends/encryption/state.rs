@@ -1,4 +1,4 @@
-//! What this machine remembers about an encrypted backend, so that it notices a rollback.
+//! The local state of an encrypted backend, which is used to detect a rollback.
 
 use serde::{Deserialize, Serialize};
 use url::Url;

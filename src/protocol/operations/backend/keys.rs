@@ -11,7 +11,7 @@ use crate::protocol::request::Request;
 pub(crate) struct SyncKeys {
     /// Also finish conversions and rotations.
     pub wait: bool,
-    /// What has changed in the keyring, for the event log.
+    /// A description of the keyring change, for the event log.
     pub change: Option<String>,
 }
 
