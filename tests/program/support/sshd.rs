@@ -11,7 +11,6 @@ use super::run::run;
 use super::{World, free_port, skip, wait_until};
 
 const SSHD: &str = "/usr/sbin/sshd";
-const SERVER: &str = "/usr/lib/openssh/sftp-server";
 
 /// An `OpenSSH` server on loopback that accepts logins as the current user.
 pub struct Sshd<'w> {
@@ -25,16 +24,16 @@ pub struct Sshd<'w> {
 impl<'w> Sshd<'w> {
     /// Starts the server, or returns `None` if it is not installed (a failure in CI).
     pub fn start(world: &'w World, test: &str) -> Option<Self> {
-        Self::start_with(world, test, &format!("sftp {SERVER}"))
+        // An external subsystem is started through the user's shell. Its startup files can take
+        // seconds, or wait for a lock that a killed session left behind.
+        Self::start_with(world, test, "sftp internal-sftp")
     }
 
     /// Like [`Self::start`], with a custom subsystem.
     pub fn start_with(world: &'w World, test: &str, subsystem: &str) -> Option<Self> {
-        for program in [SSHD, SERVER] {
-            if !PathBuf::from(program).exists() {
-                skip(test, &format!("there is no {program} (scripts/test installs it)"));
-                return None;
-            }
+        if !PathBuf::from(SSHD).exists() {
+            skip(test, &format!("there is no {SSHD} (scripts/test installs it)"));
+            return None;
         }
         let port = free_port();
         for name in ["host", "key", "stranger"] {
@@ -63,7 +62,7 @@ impl<'w> Sshd<'w> {
         let config = format!(
             "Port {}\nListenAddress 127.0.0.1\nHostKey {}\nAuthorizedKeysFile {}\nPidFile none\n\
              StrictModes no\nUsePAM no\nPasswordAuthentication no\nPermitRootLogin yes\n\
-             MaxStartups 100\nSubsystem {}\n",
+             KexAlgorithms curve25519-sha256\nMaxStartups 100\nSubsystem {}\n",
             self.port,
             path("host"),
             path("authorized"),
