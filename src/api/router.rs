@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn, from_fn_with_state};
 
 use super::provider::Provider;
 
@@ -14,11 +14,12 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 /// Returns the complete HTTP router for a volume.
 pub fn router(provider: Arc<Provider>) -> Router {
     let guard = from_fn_with_state(Arc::clone(&provider), super::auth::middleware::guard);
-    super::routes::router()
+    let routes = super::routes::router()
         .merge(super::dashboard::router())
         .fallback(super::dashboard::nothing)
         .method_not_allowed_fallback(super::routes::no_such_method)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(guard)
-        .with_state(provider)
+        .with_state(provider);
+    Router::new().fallback_service(routes).layer(from_fn(super::tus::routes::follow_protocol))
 }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use axum::Extension;
 use axum::body::Body;
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, LOCATION};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use cid::multibase::Base;
 
@@ -30,6 +31,27 @@ const CHUNK_MEDIA_TYPE: &str = "application/offset+octet-stream";
 
 fn usage(text: impl Into<String>) -> Problem {
     Problem::new(ProblemCode::Usage, text)
+}
+
+/// Applies the rules for all tus requests and responses. It must run before routing.
+pub(crate) async fn follow_protocol(mut request: Request, next: Next) -> Response {
+    let rest = request.uri().path().strip_prefix("/api/uploads");
+    if !rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
+        return next.run(request).await;
+    }
+    // Only a POST is overridden, so that no safe request can turn into a change.
+    if request.method() == Method::POST
+        && let Some(method) = request.headers().get("x-http-method-override")
+        && let Ok(method) = Method::from_bytes(method.as_bytes())
+    {
+        *request.method_mut() = method;
+    }
+    let mut response = next.run(request).await;
+    response.headers_mut().insert(RESUMABLE, HeaderValue::from_static(VERSION));
+    if response.status() == StatusCode::PRECONDITION_FAILED {
+        response.headers_mut().insert("tus-version", HeaderValue::from_static(VERSION));
+    }
+    response
 }
 
 fn check_version(headers: &HeaderMap) -> Result<(), Problem> {
@@ -157,7 +179,8 @@ pub(crate) async fn begin(
     Ok(response)
 }
 
-/// Get the number of bytes received (`Upload-Offset`). A completed upload no longer exists.
+/// Get the number of bytes received (`Upload-Offset`). A completed upload reports its full length
+/// for a day.
 #[utoipa::path(head, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Upload ID"), ("Tus-Resumable" = String, Header, description = "1.0.0")), responses((status = 200, description = "The result is in the response headers")))]
 pub(crate) async fn show(
     State(provider): ProviderState,

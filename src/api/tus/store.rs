@@ -2,7 +2,8 @@
 //! file is complete, and survives restarts. The protocol is in `routes.rs`.
 //!
 //! `uploads/ID/` contains `about.json`, `data` and `synced`, which records the durable length of
-//! `data`. A resumed upload discards any bytes beyond that length.
+//! `data`. A resumed upload discards any bytes beyond that length. A finished upload loses its
+//! `data` but is remembered, for a client that missed the last response.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -22,6 +23,8 @@ use crate::runtime::{Room, replace_file};
 const FORMAT: u32 = 1;
 /// Maximum number of incomplete uploads. Further uploads are rejected.
 const MAX_UPLOADS: usize = 64;
+/// Maximum number of finished uploads that are remembered. The oldest are forgotten first.
+const MAX_FINISHED: usize = 256;
 /// Idle time after which an upload expires.
 const EXPIRY: Duration = Duration::from_hours(24);
 /// Bytes between syncs, which bounds the data that must be sent again after a crash.
@@ -85,6 +88,14 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
+/// Removes an upload, which a concurrent request may be removing too.
+fn remove_if_present(folder: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
 fn about(folder: &Path) -> io::Result<UploadInfo> {
     let about: UploadInfo = serde_json::from_slice(&fs::read(folder.join("about.json"))?)?;
     if about.format > FORMAT {
@@ -128,24 +139,31 @@ impl UploadStore {
         Err(Failure::new(ErrorCode::Busy, text))
     }
 
-    /// Removes expired uploads and returns the number that remain.
+    /// Removes expired uploads and returns the number of unfinished ones.
     fn remove_expired(&self) -> io::Result<usize> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(0),
             entries => entries?,
         };
-        let mut left = 0;
+        let (mut left, mut finished) = (0, Vec::new());
         for entry in entries {
             let folder = entry?.path();
             let id = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let late =
                 |(_, since): (u64, SystemTime)| since.elapsed().is_ok_and(|age| age > EXPIRY);
             // An upload with unreadable state is incomplete or damaged, so it is removed too.
-            if !self.busy.lock().contains(&id) && synced(&folder).map_or(true, late) {
-                fs::remove_dir_all(&folder)?;
-            } else {
+            let (is_busy, state) = (self.busy.lock().contains(&id), synced(&folder).ok());
+            if !is_busy && state.is_none_or(late) {
+                remove_if_present(&folder)?;
+            } else if is_busy || folder.join("data").exists() {
                 left += 1;
+            } else {
+                finished.push((state.map(|(_, since)| since), folder));
             }
+        }
+        finished.sort_unstable();
+        for (_, folder) in finished.iter().rev().skip(MAX_FINISHED) {
+            remove_if_present(folder)?;
         }
         Ok(left)
     }
@@ -203,6 +221,9 @@ impl UploadStore {
         let (folder, _) = self.folder(id)?;
         let (received, _) = synced(&folder).map_err(failed)?;
         let about = about(&folder).map_err(failed)?;
+        if !folder.join("data").exists() {
+            return Err(Failure::new(ErrorCode::Busy, "the upload has already finished"));
+        }
         if received != offset {
             let text =
                 format!("wrong offset {offset}: {received} bytes were received; resume from there");
@@ -311,9 +332,15 @@ impl ActiveUpload<'_> {
             Ok(_) => true,
             Err(failure) => failure.code == ErrorCode::Degraded,
         };
-        if (is_there || self.about.length == 0)
-            && let Err(error) = fs::remove_dir_all(&self.folder)
-        {
+        let removed = if is_there {
+            replace_file(&self.folder.join("synced"), &self.about.length.to_le_bytes(), 0o600)
+                .and_then(|()| fs::remove_file(self.folder.join("data")))
+        } else if self.about.length == 0 {
+            fs::remove_dir_all(&self.folder)
+        } else {
+            Ok(())
+        };
+        if let Err(error) = removed {
             tracing::warn!(%error, "cannot remove the staged upload; it expires in a day");
         }
         ended

@@ -606,7 +606,7 @@ fn chunked_upload_resumes_after_crash() {
     let last = piece(&site, "6", "6789");
     assert_eq!((last.status, offset(&last).as_str()), (204, "10"), "{}", last.body);
     assert_eq!(fs::read(site.mount.path("d/a b")).unwrap(), b"0123456789");
-    assert_eq!(ask(&site, Method::HEAD, &at, &[], "").status, 404);
+    assert_eq!(offset(&ask(&site, Method::HEAD, &at, &[], "")), "10");
     // Cover an existing path, an empty file, data in the creation request, and a cancelled upload.
     ask(&site, Method::POST, "/api/uploads", &[to, ("upload-length", "3")], "").is(409, "busy");
     let again = ("upload-metadata", "path ZC9hIGI=,replace dHJ1ZQ==");
@@ -621,7 +621,8 @@ fn chunked_upload_resumes_after_crash() {
     let given_up = given_up.head[LOCATION].to_str().unwrap();
     assert_eq!(ask(&site, Method::DELETE, given_up, &[], "").status, 204);
     ask(&site, Method::DELETE, given_up, &[], "").is(404, "not_found");
-    assert_eq!(fs::read_dir(volume.dir.join("uploads")).unwrap().count(), 0);
+    let mut uploads = fs::read_dir(volume.dir.join("uploads")).unwrap();
+    assert!(uploads.all(|upload| !upload.unwrap().path().join("data").exists()));
     let unspoken = [("authorization", admin.as_str()), ("upload-length", "1")];
     site.ask(Method::POST, "/api/uploads", &unspoken, "").is(412, "precondition_failed");
 }

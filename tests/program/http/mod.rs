@@ -15,3 +15,4 @@ mod queries_and_uploads;
 mod rejected_requests;
 mod serve;
 mod strict_input;
+mod tus;
