@@ -159,7 +159,9 @@ impl StoredRequest {
         let meta = self.pin.meta.as_ref();
         (filter.cids.is_empty() || filter.cids.iter().any(|cid| is_same_cid(cid, &self.pin.cid)))
             && filter.name.as_ref().is_none_or(|wanted| name_matches(name, wanted, filter.matching))
-            && filter.states.contains(&self.state)
+            // A pinned request is reported as failed once its files have changed.
+            && (filter.states.contains(&self.state)
+                || self.state == RequestState::Pinned && filter.states.contains(&RequestState::Failed))
             && filter.before.is_none_or(|before| self.created < before)
             && filter.after.is_none_or(|after| self.created > after)
             && filter.meta.iter().all(|(key, value)| meta.and_then(|m| m.get(key)) == Some(value))
@@ -378,9 +380,10 @@ impl PinRequestQueue {
         })?;
         found.sort_by_key(|request| std::cmp::Reverse(request.created));
         let delegates = if found.is_empty() { Vec::new() } else { self.delegates(volume) };
-        let page = found.iter().take(filter.limit);
-        let results = page.map(|stored| Self::to_response(volume, stored, &delegates)).collect();
-        Ok(PinRequests { count: found.len() as u64, results })
+        let current = found.iter().map(|stored| Self::to_response(volume, stored, &delegates));
+        let mut current = current.filter(|request| filter.states.contains(&request.status));
+        let results: Vec<_> = current.by_ref().take(filter.limit).collect();
+        Ok(PinRequests { count: (results.len() + current.count()) as u64, results })
     }
 
     pub fn get(

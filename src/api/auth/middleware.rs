@@ -206,6 +206,7 @@ pub(crate) async fn guard(
 ) -> Response {
     let request = drain_on_drop(request);
     let is_page = wants_page(request.uri().path(), request.headers());
+    let is_pinning = request.uri().path().starts_with("/psa/");
     let answer = match provider.requests.try_acquire() {
         Err(_) => Err(Problem::new(ProblemCode::TooMany, "too many concurrent requests")),
         // Uploads have a timeout per chunk instead of per request.
@@ -229,6 +230,7 @@ pub(crate) async fn guard(
         Err(problem) if is_page && problem.code == ProblemCode::Unauthenticated => {
             (StatusCode::SEE_OTHER, [(LOCATION, "/sign-in")]).into_response()
         }
+        Err(problem) if is_pinning => problem.for_pins().into_response(),
         Err(problem) => problem.into_response(),
     };
     for (name, value) in SECURITY_HEADERS {

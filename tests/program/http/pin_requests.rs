@@ -74,6 +74,15 @@ fn kubo_pins_and_unpins_through_volume() {
     fs::rename(&here, &moved).unwrap();
     let one = format!("/psa/pins/{}", id.as_str().unwrap());
     assert_eq!(ask(Method::GET, &one, "").json()["status"], "failed");
+    let count = |status: &str| {
+        ask(Method::GET, &format!("/psa/pins?status={status}"), "").json()["count"].clone()
+    };
+    assert_eq!([count("pinned"), count("failed")], [0, 1]);
+    let refused = site.ask(Method::GET, "/psa/pins", &[], "");
+    assert_eq!(
+        (refused.status, &refused.json()["error"]["reason"]),
+        (401, &"unauthenticated".into())
+    );
     fs::rename(&moved, &here).unwrap();
     assert_eq!(ask(Method::GET, &one, "").json()["status"], "pinned");
     let (folder, away) = (site.mount.path("pinned"), site.mount.path("away"));
@@ -104,7 +113,7 @@ fn kubo_pins_and_unpins_through_volume() {
 
     // Removing a request deletes its files, unless they have been modified.
     fs::write(here.join("small"), "mine now").unwrap();
-    remote(&["rm", "--name=a tree", "--force"]).ok();
+    remote(&["rm", "--name=a tree", "--status=pinned,failed", "--force"]).ok();
     assert_eq!(fs::read(here.join("small")).unwrap(), b"mine now");
     assert!(!site.mount.path(&path).exists());
     assert_eq!(ask(Method::GET, "/psa/pins", "").json()["count"], 0);
