@@ -10,6 +10,7 @@ use uuid::Uuid;
 use super::error::BackendError;
 use super::journal::JournalStore;
 use super::leaves::Leaves;
+use super::notice::Notice;
 use crate::types::{Block, Cid};
 
 /// How a backend arranges blocks in its storage.
@@ -198,6 +199,12 @@ pub trait Backend: Send + Sync + 'static {
     #[doc(hidden)]
     fn confirms_checksums(&self) -> bool {
         false
+    }
+
+    /// Returns what the backend has observed that its operator should know. Makes no request.
+    #[doc(hidden)]
+    fn notices(&self) -> Vec<Notice> {
+        Vec::new()
     }
 
     /// Gives access to the pack layout, on which compression and encryption are built.

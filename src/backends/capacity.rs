@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use super::backend::ListPage;
 use super::error::{BackendError, ErrorKind};
+use super::pacing::{request_rate, with_request_rate};
 use crate::types::{Block, Cid};
 
 /// Blocks per listing page.
@@ -137,8 +138,9 @@ pub(super) fn start<P: Counted>(place: &Arc<P>) {
     }
     counter.ended.send_replace(false);
     let weak = Arc::downgrade(place);
+    let rate = request_rate();
     tokio::spawn(async move {
-        if let Err(error) = count(&weak).await
+        if let Err(error) = with_request_rate(rate, count(&weak)).await
             && let Some(place) = weak.upgrade()
         {
             let at = place.at();

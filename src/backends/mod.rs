@@ -12,7 +12,9 @@
 #![cfg_attr(
     not(all(
         feature = "azure",
+        feature = "filecoin",
         feature = "gcs",
+        feature = "rclone",
         feature = "s3",
         feature = "sftp",
         feature = "webdav"
@@ -34,9 +36,11 @@ mod kinds;
 mod layout;
 mod leaves;
 mod marker;
+mod notice;
 pub(crate) mod open;
 mod operation;
 mod overlap;
+mod pacing;
 mod registry;
 mod settings;
 mod spec;
@@ -57,10 +61,13 @@ pub use self::kinds::kubo::{KuboBackend, Publisher, Retriever};
 pub use self::kinds::memory::MemoryBackend;
 pub use self::kinds::peer;
 pub use self::kinds::pinning::PinningBackend;
+#[cfg(feature = "rclone")]
+pub(crate) use self::kinds::rclone::login::DriveLogin;
 pub use self::layout::blocks::block_paths;
 #[cfg(any(test, fuzzing))]
 pub use self::layout::pack::fuzz::fuzz_pack;
 pub use self::leaves::{Leaves, Source};
+pub(crate) use self::notice::{Notice, Topic};
 pub use self::open::{InvalidBackendUrl, kind_of, open, open_in, publisher, retriever};
 pub use self::operation::Operation;
 pub use self::overlap::{overlaps, refuse_overlap};

@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use url::Url;
 
@@ -23,6 +24,9 @@ use super::settings::{CONTROL_CHARACTER, PlaceOptions, PlaceSettings, flag, is_n
 use super::spec::{BackendSpec, has_flag};
 use crate::runtime::{SecretSource, is_secret_name};
 use crate::types::{BackendId, ByteSize, printable};
+
+/// A server that does not complete the requests of opening within this time is unreachable.
+const OPEN_DEADLINE: Duration = Duration::from_secs(9);
 
 /// An error from parsing a backend URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -182,7 +186,9 @@ fn apply_settings(
             other => {
                 let applied = policy.set(other, &value).or_else(|| {
                     kind.setting(other)?;
-                    if other == Setting::PUBLIC.key || other == Setting::ENCRYPT.key {
+                    if [Setting::PUBLIC.key, Setting::ENCRYPT.key, Setting::VERSIONED.key]
+                        .contains(&other)
+                    {
                         Some(flag(other, &value).map(drop))
                     } else if other == Setting::COMPRESS.key {
                         let is_known = matches!(&*value, "zstd" | "none");
@@ -303,7 +309,9 @@ pub(crate) fn open_with_keys(
                     --encrypt-to or a passphrase";
         return Err(BackendError::new(ErrorKind::Invalid, text));
     }
-    let plain = open_parsed(parsed, create, plain_dir.as_deref())?;
+    let listing_cache = dir.map(|dir| dir.join(format!("{}.listing", spec.id)));
+    let plain =
+        open_parsed(spec, parsed, create, (plain_dir.as_deref(), listing_cache.as_deref()))?;
     match state {
         Some(state) if encrypt => return plain.encrypted(state, compress, index.as_deref()),
         Some(state) => plain.refuse_encrypted(&state)?,
@@ -314,7 +322,7 @@ pub(crate) fn open_with_keys(
 
 /// Opens a backend without its compression or encryption, to reach its key files.
 pub(crate) fn open_plain(spec: &BackendSpec, create: bool) -> Result<Plain, BackendError> {
-    open_parsed(parse_spec(spec)?, create, None)
+    open_parsed(spec, parse_spec(spec)?, create, (None, None))
 }
 
 fn parse_spec(spec: &BackendSpec) -> Result<Parsed, BackendError> {
@@ -322,10 +330,13 @@ fn parse_spec(spec: &BackendSpec) -> Result<Parsed, BackendError> {
 }
 
 fn open_parsed(
+    spec: &BackendSpec,
     parsed: Parsed,
     create: bool,
-    cache_dir: Option<&Path>,
+    (cache_dir, listing_cache): (Option<&Path>, Option<&Path>),
 ) -> Result<Plain, BackendError> {
-    let backend = parsed.config.open(OpenContext { options: parsed.options, create, cache_dir })?;
+    let (options, deadline) = (parsed.options, spec.open_deadline(OPEN_DEADLINE, create));
+    let context = OpenContext { options, create, cache_dir, listing_cache, deadline };
+    let backend = parsed.config.open(context)?;
     Ok(Plain { backend, is_on_ipfs: parsed.kind.is_on_ipfs })
 }

@@ -61,7 +61,7 @@ pub struct PlaceSettings {
     pub stop_bytes: Option<u64>,
     /// `bandwidth=`: upload limit in bytes per second. Reads are not throttled.
     pub bandwidth: Option<u64>,
-    /// `requests=`: maximum calls per second.
+    /// `requests=`: maximum requests per second.
     pub requests: Option<u32>,
     /// `parallel=`: number of batches uploaded concurrently.
     pub parallel: Option<usize>,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
+use super::notice::{Notice, Topic};
 use super::open::{InvalidBackendUrl, kind_of, parse};
 use super::registry::setting::{Setting, SettingRole};
 use super::registry::table::kind_for_scheme;
@@ -17,10 +18,20 @@ use crate::types::{BackendId, ByteSize};
 
 /// Keys that are treated as credential settings in any URL, even if this process does not know its
 /// kind and so has no descriptor to consult.
-const CREDENTIAL_KEYS: [&str; 7] =
-    ["auth", "profile", "kubo_auth", "gateway_auth", "identity", "config", "known_hosts"];
-/// Default `gather=` for backends that batch small blocks into a shared object or pin.
-const GATHER: Duration = Duration::from_secs(1);
+const CREDENTIAL_KEYS: [&str; 9] = [
+    "auth",
+    "profile",
+    "kubo_auth",
+    "gateway_auth",
+    "rpc_auth",
+    "identity",
+    "config",
+    "known_hosts",
+    "program",
+];
+/// Minimum time allowed for creating a backend. Its disk may have to spin up, and is flushed several
+/// times.
+const CREATE_DEADLINE: Duration = Duration::from_mins(1);
 
 /// The URL key for the bytes that may be downloaded in a month before the scrub stops reading data.
 const SCRUB_BUDGET: &str = "scrub_budget";
@@ -177,8 +188,10 @@ impl BackendSpec {
         let mut settings = Url::parse(&self.url)
             .map_or_else(|_| PlaceSettings::default(), |url| PlaceSettings::of(&url))
             .at(self.remote_host());
-        if parse(&self.url).is_ok_and(|parsed| parsed.config.delays_small_uploads()) {
-            settings.gather.get_or_insert(GATHER);
+        if let Ok(parsed) = parse(&self.url)
+            && parsed.config.delays_small_uploads()
+        {
+            settings.gather.get_or_insert(parsed.kind.gather);
         }
         if self.scrub_budget().is_some() {
             settings.scrub = Scrub::Audit;
@@ -201,10 +214,30 @@ impl BackendSpec {
     pub(crate) fn scrub_budget(&self) -> Option<u64> {
         let set = self.value_of(SCRUB_BUDGET).and_then(|size| size.parse::<ByteSize>().ok());
         let is_cloud = || {
-            parse(&self.url).is_ok_and(|parsed| matches!(parsed.kind.name, "s3" | "azure" | "gcs"))
+            parse(&self.url).is_ok_and(|parsed| {
+                matches!(
+                    parsed.kind.name,
+                    "s3" | "azblob" | "gcs" | "rclone" | "gdrive" | "filecoin"
+                )
+            })
         };
         let budget = set.map(u64::from).or_else(|| is_cloud().then_some(DEFAULT_SCRUB_BUDGET));
         budget.filter(|_| self.value_of("scrub").is_none())
+    }
+
+    /// Returns how long opening this backend may take, where most kinds get `usual`.
+    pub(crate) fn open_deadline(&self, usual: Duration, create: bool) -> Duration {
+        let least = if create { CREATE_DEADLINE.max(usual) } else { usual };
+        parse(&self.url).map_or(least, |parsed| parsed.kind.open_deadline(create).max(least))
+    }
+
+    /// Returns the notices that the URL does not already accept.
+    pub(crate) fn unaccepted(&self, mut notices: Vec<Notice>) -> Vec<Notice> {
+        notices.retain(|notice| {
+            notice.topic != Topic::Versioned
+                || !has_flag(&self.url, Setting::VERSIONED.key) && self.value_of("lock").is_none()
+        });
+        notices
     }
 
     /// Returns the host name, or `None` if the backend is on this machine.

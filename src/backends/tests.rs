@@ -591,6 +591,8 @@ fn a_bad_url_says_what_to_write_on_one_line_and_without_secrets() {
         ("file:///a?read_only=perhaps", "write 1 or 0"),
         ("file:///a#b", "%23"),
         ("file://host/a", "file:///absolute/path"),
+        ("storacha://space", "stopped accepting uploads in May 2026"),
+        ("lotus://127.0.0.1:1234", "guide/filecoin"),
         ("memory:", "for tests"),
         ("memory:name", "file:///path"),
         ("", "empty"),

@@ -14,7 +14,7 @@ use crate::types::input::path::parse_path;
 use crate::types::input::word::{keyword, parse_bool};
 
 /// Settings that are stored as `1` or `0`.
-const FLAGS: [&str; 12] = [
+const FLAGS: [&str; 13] = [
     "anonymous",
     "as_is",
     "collect",
@@ -27,9 +27,10 @@ const FLAGS: [&str; 12] = [
     "packs",
     "public",
     "read_only",
+    "versioned",
 ];
 /// Settings whose value is a local path.
-const PATHS: [&str; 4] = ["ca", "config", "identity", "known_hosts"];
+const PATHS: [&str; 5] = ["ca", "config", "identity", "known_hosts", "program"];
 /// Directories in which disks are mounted, so that a missing subdirectory is a missing disk.
 const MOUNT_ROOTS: [&str; 3] = ["/mnt", "/media", "/run/media"];
 
@@ -95,7 +96,9 @@ pub(super) fn setting(key: &str, value: &str) -> (String, String) {
     let stored = match key.as_str() {
         key if FLAGS.contains(&key) => parse_bool(value).ok().map(|on| u8::from(on).to_string()),
         key if PATHS.contains(&key) => expanded(value),
-        "checksum" | "compress" | "scrub" | "style" => Some(value.to_ascii_lowercase()),
+        "checksum" | "compress" | "lock_mode" | "scrub" | "style" => {
+            Some(value.to_ascii_lowercase())
+        }
         "storage_class" => Some(value.to_ascii_uppercase()),
         key if key.ends_with("auth") => {
             value.split_once(':').and_then(|(source, rest)| match keyword(source).as_str() {

@@ -18,6 +18,7 @@ mod link;
 mod measure;
 mod names;
 mod node;
+pub(crate) mod piece;
 mod profile;
 mod rebuild;
 mod walk;

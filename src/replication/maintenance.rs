@@ -24,12 +24,15 @@ impl Replicator {
             let opened = calls.bridge.spawn_blocking(open).await;
             opened.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?
         };
-        let opened = calls.bridge.wait(OPEN_DEADLINE, opening).unwrap_or_else(|late| {
-            Err(BackendError::new(
-                ErrorKind::Timeout,
-                format!("{late}; check whether the backend's disk is hanging"),
-            ))
-        });
+        let opened = calls
+            .bridge
+            .wait(spec.open_deadline(OPEN_DEADLINE, false), opening)
+            .unwrap_or_else(|late| {
+                Err(BackendError::new(
+                    ErrorKind::Timeout,
+                    format!("{late}; check whether the backend's disk is hanging"),
+                ))
+            });
         let opened = self.shared.registry.admit(&spec.id, opened)?;
         let backend = wrap::standard(opened, calls.deadline, &spec.settings());
         calls.wait(backend.probe())?;

@@ -10,7 +10,7 @@ use parking_lot::RwLock;
 
 use super::handle::Volume;
 use super::schedule_log::ALARM_PREFIX;
-use crate::backends::public_warning;
+use crate::backends::{Topic, public_warning};
 use crate::config::Upkeep;
 use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
 use crate::protocol::operations::status::safety::{
@@ -91,10 +91,25 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
     if let Some(name) = alarm.subject.strip_prefix(ALARM_PREFIX) {
         return format!("fix the cause, then run `cairn schedule run {name}`");
     }
+    if let Some((_, topic)) = notice_of(alarm) {
+        return topic.advice().to_owned();
+    }
     let condition = ALARMS
         .iter()
         .find(|(condition, kind, ..)| *kind == alarm.kind && condition.as_str() == alarm.subject);
     condition.map_or(alarm.kind.advice(), |(.., advice)| advice).to_owned()
+}
+
+/// Returns the kind and subject of the alarm for an urgent notice of a backend.
+fn alarm_for(id: &BackendId, topic: Topic) -> (AlarmKind, String) {
+    let kind = if topic == Topic::Funds { AlarmKind::Cost } else { AlarmKind::BelowMin };
+    (kind, format!("{id}/{}", topic.as_str()))
+}
+
+/// The inverse of [`alarm_for`].
+fn notice_of(alarm: &Alarm) -> Option<(BackendId, Topic)> {
+    let (id, name) = alarm.subject.split_once('/')?;
+    Some((id.parse().ok()?, Topic::URGENT.into_iter().find(|topic| topic.as_str() == name)?))
 }
 
 pub(crate) struct Assessor {
@@ -236,6 +251,9 @@ impl Assessor {
                 public_backends.push(spec.id.to_string());
             }
         }
+        let notices = self.registry.notices().into_iter();
+        let notices = notices.filter(|(_, notice)| !Topic::URGENT.contains(&notice.topic));
+        warnings.extend(notices.map(|(id, notice)| format!("backend \"{id}\": {notice}")));
         Safety {
             conditions,
             backends,
@@ -264,6 +282,23 @@ impl Assessor {
             let cause = cause.map(|one| one.detail.trim_end_matches('.'));
             let delay = if delayed { delay } else { Duration::ZERO };
             events.observe(kind, condition.as_str(), cause, delay);
+        }
+        self.observe_notices(events);
+    }
+
+    fn observe_notices(&self, events: &Events) {
+        let notices = self.registry.notices();
+        for (id, notice) in notices.iter().filter(|(_, one)| Topic::URGENT.contains(&one.topic)) {
+            let (kind, subject) = alarm_for(id, notice.topic);
+            events.raise(kind, &subject, &format!("Backend \"{id}\": {}", notice.text));
+        }
+        for alarm in events.alarms() {
+            let Some((id, topic)) = notice_of(&alarm) else { continue };
+            // An unreachable backend has observed nothing, so its alarms stay.
+            let is_down = self.registry.contains(&id) && self.registry.get(&id).is_none();
+            if !is_down && !notices.iter().any(|(of, one)| *of == id && one.topic == topic) {
+                events.clear(alarm.kind, &alarm.subject);
+            }
         }
     }
 }

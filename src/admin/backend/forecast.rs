@@ -16,7 +16,9 @@ const EXAMPLE_BYTES: u64 = 100 << 30;
 pub(super) fn notes(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
     let scrub_days = volume.upkeep.read().replication.scrub_days;
     let cost = cost(spec, volume.namespace.stats().bytes, scrub_days);
-    cost.into_iter().chain(latency(volume, spec)).collect()
+    let notices = volume.registry.notices().into_iter().filter(|(id, _)| *id == spec.id);
+    let warnings = notices.map(|(_, notice)| format!("warning: {notice}"));
+    cost.into_iter().chain(latency(volume, spec)).chain(warnings).collect()
 }
 
 fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String> {

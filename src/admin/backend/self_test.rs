@@ -1,4 +1,5 @@
-//! `cairn backend test`: checks that a storage location supports the backend operations.
+//! `cairn backend test`: checks that a storage location supports what writing, recovery, repair,
+//! fencing and garbage collection need.
 
 use std::time::{Duration, Instant};
 
@@ -8,20 +9,26 @@ use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::open_with_keys;
-use crate::backends::{Backend, BackendError, BackendSpec, Presence, open};
+use crate::backends::{
+    Backend, BackendError, BackendSpec, JournalMode, JournalStore, Presence, open,
+};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::backend::membership::{
     BackendTestReport, BackendTestStep, TestBackend,
 };
 use crate::protocol::request::encode;
 use crate::runtime::Bridge;
-use crate::types::{Block, cid};
+use crate::types::{Block, Cid, cid};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<TestBackend>()];
+
+const STEP_DEADLINE: Duration = Duration::from_mins(1);
 
 /// Runs the steps of a test and records their durations.
 struct Steps {
     bridge: Bridge,
+    deadline: Duration,
+    location: String,
     rows: Vec<BackendTestStep>,
 }
 
@@ -32,7 +39,7 @@ impl Steps {
         future: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, Error> {
         let start = Instant::now();
-        let result = match self.bridge.wait(Duration::from_mins(1), future) {
+        let result = match self.bridge.wait(self.deadline, future) {
             Ok(result) => result.map_err(|e| {
                 Error::new(ErrorCode::Failed, format!("{name} failed: {e}")).caused_by(e)
             }),
@@ -43,6 +50,12 @@ impl Steps {
         let value = result?;
         self.rows.push(BackendTestStep { step: name.to_owned(), ok: true, ms });
         Ok(value)
+    }
+
+    /// Fails unless the result of the last step `holds`.
+    fn expect(&self, holds: bool, otherwise: &str) -> Result<(), Error> {
+        let wrong = || Error::new(ErrorCode::Damaged, format!("{}: {otherwise}", self.location));
+        if holds { Ok(()) } else { Err(wrong()) }
     }
 }
 
@@ -73,7 +86,7 @@ impl Operation for TestBackend {
         let backend = open_with_keys(&as_opened, false, None, keys).map_err(|error| {
             failed(format!("backend `{}` cannot be opened: {error}", known.id)).caused_by(error)
         })?;
-        test_opened(backend.as_ref(), spec.url)
+        test_opened(backend.as_ref(), BackendSpec { url: spec.url, ..known })
     }
 }
 
@@ -86,48 +99,120 @@ pub(crate) fn self_test(url: &str, make: bool) -> Result<BackendTestReport, Erro
                     --make, which sets it up as `cairn backend add` would.";
         if make { failed(error) } else { failed(format!("{error}\n{hint}")).caused_by(error) }
     })?;
-    test_opened(backend.as_ref(), spec.url)
+    test_opened(backend.as_ref(), spec)
 }
 
-fn test_opened(backend: &dyn Backend, url: String) -> Result<BackendTestReport, Error> {
-    let bridge = Bridge::start(1).map_err(failed)?;
-    let mut steps = Steps { bridge, rows: Vec::new() };
-    run_test(backend, &mut steps)?;
-    Ok(BackendTestReport { url, steps: steps.rows })
-}
-
-fn run_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
-    let wrong =
-        |text: &str| Error::new(ErrorCode::Damaged, format!("{}: {text}", backend.location()));
+fn test_opened(backend: &dyn Backend, spec: BackendSpec) -> Result<BackendTestReport, Error> {
+    let (bridge, location) = (Bridge::start(1).map_err(failed)?, backend.location());
+    let deadline = spec.open_deadline(STEP_DEADLINE, true);
+    let mut steps = Steps { bridge, deadline, location, rows: Vec::new() };
     if backend.capabilities().read_only {
-        return read_test(backend, steps);
+        read_test(backend, &mut steps)?;
+    } else {
+        write_test(backend, &mut steps)?;
     }
+    let warnings = spec.unaccepted(backend.notices()).iter().map(ToString::to_string).collect();
+    Ok(BackendTestReport { url: spec.url, steps: steps.rows, warnings })
+}
+
+/// Returns a block that no volume has.
+fn new_block(len: usize) -> Block {
     let mut data = b"cairn backend test ".to_vec();
     data.extend_from_slice(uuid::Uuid::new_v4().as_bytes());
-    data.resize(1 << 20, 7);
-    let block = Block::raw(Bytes::from(data));
+    data.resize(len, 7);
+    Block::raw(Bytes::from(data))
+}
+
+fn write_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
+    let block = new_block(1 << 20);
     steps.step("probe", backend.probe())?;
     steps.step("put", backend.put(&block))?;
     let read = steps.step("get", backend.get(&block.cid, None))?;
-    if cid::verify(&block.cid, &read) != cid::Verdict::Match {
-        return Err(wrong("the data read back differs from the data written"));
-    }
+    steps.expect(read == block.data, "the data read back differs from the data written")?;
     let part = steps.step("range", backend.get(&block.cid, Some(100..200)))?;
-    if part != block.data[100..200] {
-        return Err(wrong("a range read returned the wrong data"));
-    }
+    steps.expect(part == block.data[100..200], "a range read returned the wrong data")?;
     let presence = steps.step("presence", backend.presence(&[block.cid]))?;
-    if presence != [Presence::Present(block.data.len() as u64)] {
-        return Err(wrong("the backend does not report the block that was just written"));
-    }
+    let is_present = presence == [Presence::Present(block.data.len() as u64)];
+    steps.expect(is_present, "the backend does not report the block that was just written")?;
     steps.step("list", backend.list(None, 100))?;
-    let name = format!("tests/{}", uuid::Uuid::new_v4());
-    steps.step("name", backend.put_name(&name, &block.cid))?;
-    steps.step("names", backend.names("tests/"))?;
-    steps.step("unname", backend.delete_name(&name))?;
+    name_test(backend, &block.cid, steps)?;
     steps.step("delete", backend.delete(&block.cid))?;
-    steps.step("usage", backend.usage())?;
-    Ok(())
+    repair_test(backend, steps)?;
+    if let Some(journal) = backend.journal() {
+        journal_test(journal, steps)?;
+    }
+    steps.step("usage", backend.usage()).map(drop)
+}
+
+/// Recovery and fencing find names by listing a tree of them, and must see a new one at once.
+fn name_test(backend: &dyn Backend, first: &Cid, steps: &mut Steps) -> Result<(), Error> {
+    let (name, second) = (format!("tests/cairn/{}", uuid::Uuid::new_v4()), new_block(64).cid);
+    let value = async |prefix| {
+        let names = backend.names(prefix).await?;
+        Ok(names.into_iter().find(|(listed, _)| *listed == name).map(|(_, value)| value))
+    };
+    steps.step("name", backend.put_name(&name, first))?;
+    let found = steps.step("names", value(""))?;
+    steps.expect(found == Some(*first), "a listing lacks the name that was just written")?;
+    let replace = async {
+        backend.put_name(&name, &second).await?;
+        value("tests/").await
+    };
+    let found = steps.step("replace name", replace)?;
+    steps.expect(found == Some(second), "a name keeps its old value after it was replaced")?;
+    let delete = async {
+        backend.delete_name(&name).await?;
+        value("tests/").await
+    };
+    let found = steps.step("unname", delete)?;
+    steps.expect(found.is_none(), "a name is still listed after it was deleted")
+}
+
+/// Repair and garbage collection delete small blocks. In a pack, each deletion swaps the head.
+fn repair_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
+    let blocks = [new_block(1000), new_block(1000)];
+    let cids = [blocks[0].cid, blocks[1].cid];
+    steps.step("put small", backend.put_many(&blocks))?;
+    let repair = async {
+        backend.delete(&cids[0]).await?;
+        backend.put(&blocks[0]).await?;
+        backend.get(&cids[0], None).await
+    };
+    let read = steps.step("repair", repair)?;
+    steps.expect(read == blocks[0].data, "a block that was deleted and written again is wrong")?;
+    let collect = async {
+        backend.delete_many(&cids).await?;
+        backend.presence(&cids).await
+    };
+    let presence = steps.step("collect", collect)?;
+    let is_gone = !presence.iter().any(|one| matches!(one, Presence::Present(_)));
+    steps.expect(is_gone, "blocks are still present after they were deleted")
+}
+
+/// An acknowledgement creates a segment, and is fenced by a segment that exists.
+fn journal_test(journal: &dyn JournalStore, steps: &mut Steps) -> Result<(), Error> {
+    let (name, data) = (format!("test-{}", uuid::Uuid::new_v4()), new_block(100).data);
+    let write = async {
+        journal.create_segment(&name, data.clone()).await?;
+        let listed = journal.list_segments().await?.into_iter().find(|(listed, _)| *listed == name);
+        match listed {
+            Some((_, len)) => journal.read_segment(&name, len).await,
+            None => Ok(None),
+        }
+    };
+    let read = steps.step("journal", write)?;
+    let is_exclusive = journal.mode() != JournalMode::Overwrite;
+    let overwrote =
+        is_exclusive && steps.step("fence", journal.create_segment(&name, data.clone()))?;
+    steps.step("trim journal", journal.delete_segments(std::slice::from_ref(&name)))?;
+    steps.expect(
+        read.is_some_and(|read| read.starts_with(&data)),
+        "a journal segment is not listed, or reads back wrong",
+    )?;
+    steps.expect(
+        !overwrote,
+        "the store overwrote an object in spite of a condition; set conditional=0",
+    )
 }
 
 /// Tests a read-only backend by reading one block, if it has any.

@@ -127,6 +127,8 @@ impl<'a> Diagnosis<'a> {
             } else if self.stats.queued > 0 {
                 let remedy = "Mount the volume, or run `cairn sync`.";
                 Finding::new("Copies are queued, but the volume is not mounted.", remedy)
+            } else if self.stats.pins_by_state[..2] == [0, 0] {
+                Finding::new("A backend is still storing the latest metadata.", WAIT)
             } else {
                 let remedy = "Find the files with `cairn pin ls`, then run `cairn policy explain \
                               PATH` for the reason.";

@@ -336,7 +336,9 @@ fn checkpointed(done: &CheckpointStatus) -> Outcome {
 
 fn tested(done: &BackendTestReport) -> String {
     let total: f64 = done.steps.iter().map(|step| step.ms).sum();
-    format!("The backend passed all {} steps of the test in {total:.0} ms.", done.steps.len())
+    let passed =
+        format!("The backend passed all {} steps of the test in {total:.0} ms.", done.steps.len());
+    done.warnings.iter().fold(passed, |text, warning| format!("{text} Warning: {warning}."))
 }
 
 fn added(done: &AddedBackend) -> Outcome {

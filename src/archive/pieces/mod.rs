@@ -1,9 +1,8 @@
 //! Splits a DAG into Filecoin pieces: CARs that each hold a complete DAG of their own.
 //!
 //! `plan` assigns the blocks to pieces, `descriptor` gives each piece a root, and `write` stores the
-//! files with their piece CIDs (`commp`) and a manifest.
+//! files with their piece CIDs and a manifest.
 
-mod commp;
 pub(super) mod descriptor;
 mod plan;
 pub(crate) mod write;

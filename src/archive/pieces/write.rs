@@ -7,12 +7,12 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::commp::{CommP, capacity};
 use super::descriptor::Descriptor;
 use super::plan::{PlannedBlock, plan};
 use crate::archive::error::ArchiveError;
 use crate::archive::export::{LOOKAHEAD_BLOCKS, Soon};
 use crate::content::car::stream::CarStream;
+use crate::content::piece::{CommP, capacity};
 use crate::content::{Link, Load};
 use crate::types::{Block, ByteSize, Cid, WideCid, cid};
 

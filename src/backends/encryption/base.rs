@@ -21,6 +21,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::journal::{JournalMode, JournalStore, RecordCipher};
 use crate::backends::layout::pack::encoded::age_payload::{Identity, Recipient};
 use crate::backends::layout::pack::encoded::encoding::PackEncryption;
+use crate::backends::notice::Notice;
 use crate::types::{Block, Cid, cid};
 
 /// Names that one step of a conversion rewrites.
@@ -220,6 +221,10 @@ impl Backend for EncryptedBase {
 
     fn confirms_checksums(&self) -> bool {
         self.base().confirms_checksums()
+    }
+
+    fn notices(&self) -> Vec<Notice> {
+        self.base().notices()
     }
 }
 

@@ -55,6 +55,17 @@ pub(crate) fn client(ca: Option<&Path>, is_loopback: bool) -> Result<Client, Str
     })
 }
 
+/// Builds a client for a server on a Unix socket. It keeps no connections, so any runtime may use it.
+///
+/// # Errors
+/// Fails if the TLS library cannot be initialized.
+pub(crate) fn unix_client(socket: &Path) -> Result<Client, String> {
+    drop(rustls::crypto::ring::default_provider().install_default());
+    let builder = Client::builder().unix_socket(socket).tls_certs_only([]);
+    let builder = builder.redirect(reqwest::redirect::Policy::none()).pool_max_idle_per_host(0);
+    builder.no_proxy().build().map_err(|error| TransportFailure::of(error).1)
+}
+
 /// The reason a request produced no complete response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TransportFailure {

@@ -23,6 +23,7 @@ use super::error::ErrorHints;
 use super::multipart;
 use super::multipart::ChunkedBody;
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::pacing::admit_request;
 use crate::runtime::SecretSource;
 use crate::types::Secret;
 
@@ -191,13 +192,15 @@ impl Rpc {
         if let Some((kind, body)) = body {
             request = request.header(CONTENT_TYPE, kind).body(body);
         }
+        admit_request().await;
         let response =
             request.send().await.map_err(|cut| error::of_transport(self.words, &self.at, cut))?;
         let status = response.status();
         let wait = client::retry_after_ms(response.headers());
         let (words, at) = (self.words, self.at.clone());
         let headers = response.headers().clone();
-        let answer = Answer { words, headers, body: response.into(), at, buffer: BytesMut::new() };
+        let (body, buffer) = (response.into(), BytesMut::new());
+        let answer = Answer { words, status, headers, body, at, buffer };
         if status.is_success() {
             return Ok(answer);
         }
@@ -234,6 +237,7 @@ fn parse<T: DeserializeOwned>(
 /// A streaming response.
 pub(crate) struct Answer {
     words: &'static ErrorHints,
+    pub status: StatusCode,
     headers: HeaderMap,
     body: Body,
     at: String,
@@ -285,6 +289,16 @@ impl Answer {
             all.extend_from_slice(&piece);
         }
         Ok(all.freeze())
+    }
+
+    /// Reads the rest of the body into memory, for [`Self::line`] to parse later.
+    ///
+    /// # Errors
+    /// `Corrupt` if it exceeds `max` bytes.
+    pub async fn buffered(self, max: usize) -> Result<Self, BackendError> {
+        let (words, status, at) = (self.words, self.status, self.at.clone());
+        let (headers, buffer) = (self.headers.clone(), self.whole(max).await?.into());
+        Ok(Self { words, status, headers, body: Body::default(), at, buffer })
     }
 
     /// Parses the whole body as one JSON value.

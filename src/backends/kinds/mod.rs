@@ -1,21 +1,33 @@
 //! The built-in backend kinds, one module each, and their list for the registry.
 //!
 //! A new kind needs a folder with a `descriptor.rs`, and its `mod` line and entry in this file.
-//! `object` holds the code shared by S3, Azure, GCS and `WebDAV`. `memory` has no URL.
+//! `object` holds the code shared by S3, Azure, GCS, `WebDAV`, rclone and Filecoin. `memory` has no
+//! URL.
 
 #[cfg(feature = "azure")]
 pub(super) mod azure;
 pub(super) mod cluster;
 pub(super) mod dir;
+#[cfg(feature = "filecoin")]
+pub(super) mod filecoin;
 #[cfg(feature = "gcs")]
 pub(super) mod gcs;
 pub(super) mod kubo;
 pub(super) mod memory;
-#[cfg(any(feature = "azure", feature = "gcs", feature = "s3", feature = "webdav"))]
+#[cfg(any(
+    feature = "azure",
+    feature = "filecoin",
+    feature = "gcs",
+    feature = "rclone",
+    feature = "s3",
+    feature = "webdav"
+))]
 pub(super) mod object;
 pub mod peer;
 pub(super) mod pinata;
 pub(super) mod pinning;
+#[cfg(feature = "rclone")]
+pub(super) mod rclone;
 #[cfg(feature = "s3")]
 pub(super) mod s3;
 #[cfg(feature = "sftp")]
@@ -40,18 +52,26 @@ pub(super) static BUILT_IN: &[&BackendKind] = &[
     &sftp::descriptor::KIND,
     #[cfg(feature = "webdav")]
     &webdav::descriptor::KIND,
+    #[cfg(feature = "rclone")]
+    &rclone::descriptor::KIND,
+    #[cfg(feature = "rclone")]
+    &rclone::descriptor::DRIVE,
     &peer::descriptor::KIND,
     &kubo::descriptor::KIND,
     &cluster::descriptor::KIND,
     &pinning::descriptor::KIND,
     &pinata::descriptor::KIND,
+    #[cfg(feature = "filecoin")]
+    &filecoin::descriptor::KIND,
 ];
 
 /// The cargo features that enable a kind, each with its URL schemes. A build without the feature
 /// has no descriptor, but must still reserve the schemes and name the feature in errors.
 pub(super) const FEATURES: &[(&str, &[&str])] = &[
     ("azure", &["azblob"]),
+    ("filecoin", &["filecoin", "filecoin+http"]),
     ("gcs", &["gcs"]),
+    ("rclone", &["rclone", "gdrive"]),
     ("s3", &["s3"]),
     ("sftp", &["sftp"]),
     ("webdav", &["webdav", "webdavs"]),

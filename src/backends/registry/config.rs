@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
@@ -84,4 +85,8 @@ pub struct OpenContext<'a> {
     pub create: bool,
     /// A directory in which this backend may cache state, such as an index. It may not exist yet.
     pub cache_dir: Option<&'a Path>,
+    /// A file in which the storage below the pack layout may cache its listing.
+    pub(crate) listing_cache: Option<&'a Path>,
+    /// How long the requests of opening may take.
+    pub(crate) deadline: Duration,
 }

@@ -1,5 +1,7 @@
 //! [`BackendKind`]: the descriptor of one kind of backend.
 
+use std::time::Duration;
+
 use url::Url;
 
 use super::config::BackendConfig;
@@ -31,6 +33,12 @@ pub struct BackendKind {
     /// Whether the probe writes nothing and renews credentials, so that it also runs while the
     /// volume is idle.
     pub(crate) has_read_only_probe: bool,
+    /// The default `gather=`, if the kind delays small uploads.
+    pub(crate) gather: Duration,
+    /// How long a write may wait for a confirmation, in addition to its transfer.
+    pub(crate) confirmation_time: Duration,
+    /// The time allowed for opening and for creating a backend, if the usual one is too short.
+    open_deadlines: (Duration, Duration),
 }
 
 impl BackendKind {
@@ -60,6 +68,9 @@ impl BackendKind {
             auth_help: "the credentials",
             is_on_ipfs: false,
             has_read_only_probe: false,
+            gather: Duration::from_secs(1),
+            confirmation_time: Duration::ZERO,
+            open_deadlines: (Duration::ZERO, Duration::ZERO),
         }
     }
 
@@ -95,6 +106,22 @@ impl BackendKind {
 
     pub(crate) const fn with_read_only_probe(self) -> Self {
         Self { has_read_only_probe: true, ..self }
+    }
+
+    pub(crate) const fn with_gather(self, gather: Duration) -> Self {
+        Self { gather, ..self }
+    }
+
+    pub(crate) const fn with_confirmation_time(self, confirmation_time: Duration) -> Self {
+        Self { confirmation_time, ..self }
+    }
+
+    pub(crate) const fn with_open_deadlines(self, open: Duration, create: Duration) -> Self {
+        Self { open_deadlines: (open, create), ..self }
+    }
+
+    pub(crate) fn open_deadline(&self, create: bool) -> Duration {
+        if create { self.open_deadlines.1 } else { self.open_deadlines.0 }
     }
 
     pub(crate) fn has_scheme(&self, scheme: &str) -> bool {

@@ -73,6 +73,10 @@ impl Setting {
         .expert()
         .connection();
 
+    pub(crate) const VERSIONED: Self = Self::new("versioned", "Accept versioning", "1")
+        .with_help("Set to 1 once a lifecycle rule expires old versions, to end the warning.")
+        .expert();
+
     pub(crate) const PACKS: Self = Self::new("packs", "Pack small blocks", "1")
         .with_help("Set to 0 to store each new block separately.")
         .expert();

@@ -158,6 +158,15 @@ pub(crate) fn unknown_scheme_error(scheme: &str) -> String {
             "this build does not support `{scheme}://`: rebuild cairnfs with the cargo feature \
              `{feature}`"
         )
+    } else if scheme == "storacha" {
+        "Storacha stopped accepting uploads in May 2026, so it cannot be a backend: bring its \
+         archives in with `cairn import`, and store on Filecoin with filecoin:// (the manual: \
+         guide/filecoin)"
+            .to_owned()
+    } else if scheme == "lotus" {
+        "Lotus makes no storage deals, so it cannot be a backend: use filecoin://, or prepare \
+         offline deals with `cairn export --pieces` (the manual: guide/filecoin)"
+            .to_owned()
     } else if scheme == "memory" {
         "`memory:` is for tests and does not persist data: write file:///path or a path".to_owned()
     } else {

@@ -147,7 +147,13 @@ fn every_listed_setting_is_accepted_by_its_parser() {
         let url = Url::parse(&format!("{scheme}://{}", kind.address_example)).unwrap();
         for Setting { key, example, .. } in kind.settings {
             // These are handled for all kinds before the parser sees them.
-            let common = [Setting::AS_IS, Setting::PUBLIC, Setting::ENCRYPT, Setting::COMPRESS];
+            let common = [
+                Setting::AS_IS,
+                Setting::PUBLIC,
+                Setting::ENCRYPT,
+                Setting::COMPRESS,
+                Setting::VERSIONED,
+            ];
             if common.iter().any(|setting| setting.key == *key) {
                 continue;
             }
@@ -168,9 +174,13 @@ fn built_in_access_settings_keep_their_roles() {
         let keys: BTreeSet<_> = settings.filter(|s| s.role == role).map(|s| s.key).collect();
         Vec::from_iter(keys).join(" ")
     };
-    let credentials = "auth config gateway_auth identity known_hosts kubo_auth profile";
+    let credentials =
+        "auth config gateway_auth identity known_hosts kubo_auth profile program rpc_auth";
     assert_eq!(keys(SettingRole::Credential), credentials);
-    assert_eq!(keys(SettingRole::Connection), "anonymous ca conditional gateway kubo region style");
+    assert_eq!(
+        keys(SettingRole::Connection),
+        "anonymous as_of ca conditional gateway kubo region rpc style"
+    );
 }
 
 #[test]

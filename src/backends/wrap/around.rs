@@ -12,6 +12,7 @@ use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage}
 use crate::backends::error::BackendError;
 use crate::backends::journal::JournalStore;
 use crate::backends::leaves::Leaves;
+use crate::backends::notice::Notice;
 use crate::backends::operation::Operation;
 use crate::types::{Block, Cid};
 
@@ -191,5 +192,9 @@ impl<A: Around> Backend for Wrapped<A> {
 
     fn confirms_checksums(&self) -> bool {
         self.inner.confirms_checksums()
+    }
+
+    fn notices(&self) -> Vec<Notice> {
+        self.inner.notices()
     }
 }

@@ -8,6 +8,7 @@ use super::metered::Metered;
 use super::retry::Retry;
 use super::timeout::Timeout;
 use crate::backends::backend::Backend;
+use crate::backends::registry::table::kind_named;
 use crate::backends::settings::PlaceSettings;
 
 /// Wraps a newly opened backend in the standard middleware.
@@ -22,7 +23,9 @@ pub fn standard(
 ) -> Arc<dyn Backend> {
     let parallel = inner.capabilities().parallel_puts.max(1) * 2;
     let kind = inner.kind();
-    let timed = Arc::new(Wrapped::new(inner, Timeout::new(call_deadline)));
+    let confirmation_time = kind_named(kind).map(|kind| kind.confirmation_time).unwrap_or_default();
+    let timeout = Timeout::new(call_deadline).with_confirmation_time(confirmation_time);
+    let timed = Arc::new(Wrapped::new(inner, timeout));
     let check = super::credentials::CredentialCheck(Arc::clone(&timed) as Arc<dyn Backend>);
     let checked = Arc::new(Wrapped::new(timed, check));
     let mut limit = Limit::new(parallel);

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use super::around::{Around, Attempt};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
+use crate::backends::pacing::with_deadline;
 
 /// Slowest transfer rate that does not time out.
 const BYTES_PER_SECOND: u64 = 256 * 1024;
@@ -20,13 +21,19 @@ const COMPACT: Duration = Duration::from_mins(10);
 /// Applies a deadline to each call, scaled by the number of bytes transferred.
 pub struct Timeout {
     base: Duration,
+    confirmation_time: Duration,
 }
 
 impl Timeout {
     /// Creates the middleware. `base` is the deadline for a call that transfers no block data.
     #[must_use]
     pub fn new(base: Duration) -> Self {
-        Self { base }
+        Self { base, confirmation_time: Duration::ZERO }
+    }
+
+    /// Extends the deadline of writes, which may queue behind one that awaits its confirmation.
+    pub(super) fn with_confirmation_time(self, confirmation_time: Duration) -> Self {
+        Self { confirmation_time, ..self }
     }
 }
 
@@ -43,8 +50,10 @@ impl Around for Timeout {
             Operation::Compact => self.base + COMPACT,
             _ => self.base + Duration::from_secs(bytes / BYTES_PER_SECOND),
         };
-        let ended = tokio::time::timeout(deadline, attempt()).await;
-        ended.unwrap_or_else(|_| {
+        let deadline =
+            if operation.writes() { deadline + self.confirmation_time } else { deadline };
+        let ended = with_deadline(deadline, attempt()).await;
+        ended.unwrap_or_else(|| {
             let message = format!("{} timed out after {deadline:?}", operation.as_str());
             Err(BackendError::new(ErrorKind::Timeout, message))
         })

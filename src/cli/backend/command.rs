@@ -190,7 +190,19 @@ pub(crate) enum BackendVerb {
         #[arg(from_global)]
         volume: Option<PathBuf>,
     },
-    /// Check that a backend can write, read, list and delete.
+    /// Sign in to Google Drive.
+    #[cfg(feature = "rclone")]
+    #[command(
+        after_help = "Examples:\n  cairn backend login gdrive://cairn     (explains how to create an OAuth client)\n  cairn backend login 'gdrive://cairn?account=work' --client client_secret.json"
+    )]
+    Login {
+        /// URL of the backend: `gdrive://FOLDER`.
+        url: String,
+        /// JSON file of your OAuth client (default: the client of the last sign-in).
+        #[arg(long, value_name = "FILE")]
+        client: Option<PathBuf>,
+    },
+    /// Check that a backend supports what recovery, repair and GC need.
     #[command(
         after_help = "Examples:\n  cairn backend test disk-b ~/data     (a backend of the volume)\n  cairn backend test 's3://backups/cairn' --make     (a new location, before adding it)"
     )]
@@ -277,6 +289,8 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
             let response = Target::of_volume(volume)?.call(&request, output)?;
             output.lines(&response, &[text::recovered(&response)]);
         }
+        #[cfg(feature = "rclone")]
+        BackendVerb::Login { url, client } => super::login::login(&url, client, output)?,
         BackendVerb::Test { url, make, volume } => super::test::test(&url, make, volume, output)?,
     }
     Ok(())

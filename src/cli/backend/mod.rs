@@ -2,6 +2,8 @@
 
 pub(super) mod command;
 pub(super) mod heal;
+#[cfg(feature = "rclone")]
+mod login;
 pub(super) mod loss;
 pub(super) mod migrate;
 pub(super) mod table;

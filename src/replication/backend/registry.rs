@@ -13,7 +13,7 @@ use super::status::{BackendState, BackendStatus};
 use super::write_gate::{GateState, WriteGate};
 use crate::backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
 use crate::backends::{
-    Backend, BackendError, BackendSpec, ErrorKind, Micros, PlaceSettings, Usage,
+    Backend, BackendError, BackendSpec, ErrorKind, Micros, Notice, PlaceSettings, Usage, kind_named,
 };
 use crate::metadata::BackendRecord;
 use crate::replication::fetch::replica_locations::Whereabouts;
@@ -48,6 +48,8 @@ struct Entry {
     gate: Arc<GateState>,
     /// The id in the backend's marker when it was last open.
     marker: Option<Uuid>,
+    /// Whether each write waits for a blockchain.
+    confirms_slowly: bool,
 }
 
 /// A candidate backend for reading a block.
@@ -127,6 +129,8 @@ impl Entry {
 
     fn opened(&mut self, backend: Arc<dyn Backend>, fleet: &Arc<RwLock<Fleet>>) {
         let closed = Arc::clone(&self.closed);
+        self.confirms_slowly =
+            kind_named(backend.kind()).is_some_and(|kind| !kind.confirmation_time.is_zero());
         self.prefetch_permits =
             Arc::new(Semaphore::new(backend.capabilities().parallel_puts.max(1)));
         let metered = Arc::new(Wrapped::new(backend, Spending::new(Arc::clone(&self.meter))));
@@ -331,6 +335,7 @@ impl Registry {
             prefetch_permits: Arc::new(Semaphore::new(1)),
             gate: Arc::clone(&self.gate),
             marker: None,
+            confirms_slowly: false,
         };
         entry.take(backend, (&self.fleet, &mut *fleet), now);
         entries.insert(id, entry);
@@ -473,6 +478,17 @@ impl Registry {
         self.get_with_cancel(id).map(|(backend, _)| backend)
     }
 
+    /// Returns the notices of the backends that have been opened.
+    pub(crate) fn notices(&self) -> Vec<(BackendId, Notice)> {
+        let mut all = Vec::new();
+        for (id, entry) in self.entries.read().iter() {
+            let notices = entry.backend.as_ref().map(|backend| backend.notices());
+            let notices = entry.spec.unaccepted(notices.unwrap_or_default());
+            all.extend(notices.into_iter().map(|notice| (id.clone(), notice)));
+        }
+        all
+    }
+
     /// Like [`Registry::get`], with a token that is cancelled when the backend goes down.
     pub(crate) fn get_with_cancel(&self, id: &BackendId) -> Option<(Arc<dyn Backend>, Cancel)> {
         let entries = self.entries.read();
@@ -551,6 +567,16 @@ impl Registry {
             0,
             &Policy::default(),
         )
+    }
+
+    /// Like [`Self::places_now`], without the backends whose writes wait for a blockchain.
+    pub(crate) fn prompt_places_now(&self) -> usize {
+        let entries = self.entries.read();
+        let slow = entries.iter().filter(|(_, entry)| entry.confirms_slowly);
+        let policy =
+            Policy { exclude: slow.map(|(id, _)| id.clone()).collect(), ..Policy::default() };
+        drop(entries);
+        self.places().reachable(&crate::replication::machine::DomainSet::default(), 0, &policy)
     }
 
     /// Returns the backends to open or probe: every one if `all`, or else those that are not up.

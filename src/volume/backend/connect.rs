@@ -12,8 +12,6 @@ use crate::runtime::within;
 
 /// Timeout for opening a backend. After a timeout, a later health probe opens it.
 const OPEN_DEADLINE: Duration = Duration::from_secs(5);
-/// The same for a new encrypted backend, which also receives its key files.
-const SET_UP_DEADLINE: Duration = Duration::from_secs(40);
 
 /// Subdirectory of the volume folder that caches the pack indexes of the backends.
 pub(crate) const PACK_INDEX_DIR: &str = "places";
@@ -59,7 +57,7 @@ pub(crate) fn open_backend_with(
     create: bool,
 ) -> Result<Result<Arc<dyn Backend>, BackendError>, Failure> {
     let stores_keys = create && spec.is_encrypted() && !spec.is_read_only();
-    let deadline = if stores_keys { SET_UP_DEADLINE } else { OPEN_DEADLINE };
+    let deadline = spec.open_deadline(OPEN_DEADLINE, create);
     let (wanted, volume) = (spec.clone(), volume.to_owned());
     let mountpoint = mountpoint.map(Path::to_owned);
     let work = move || {

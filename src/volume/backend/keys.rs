@@ -40,13 +40,15 @@ fn with_storage<T: Send + 'static>(
     create: bool,
     work: impl AsyncFnOnce(&Plain) -> Result<T, BackendError> + Send + 'static,
 ) -> Result<T, BackendError> {
+    let deadline = spec.open_deadline(DEADLINE, !spec.is_read_only());
     let other = |error: std::io::Error| BackendError::new(ErrorKind::Other, error.to_string());
-    let late = || BackendError::new(ErrorKind::Timeout, format!("no response within {DEADLINE:?}"));
+    let late =
+        move || BackendError::new(ErrorKind::Timeout, format!("no response within {deadline:?}"));
     let run = move || {
         let (bridge, plain) = (Bridge::start(1).map_err(other)?, open_plain(&spec, create)?);
-        bridge.wait(DEADLINE, work(&plain)).map_err(|_| late())?
+        bridge.wait(deadline, work(&plain)).map_err(|_| late())?
     };
-    within(DEADLINE, run).map_err(other)?.unwrap_or_else(|| Err(late()))
+    within(deadline, run).map_err(other)?.unwrap_or_else(|| Err(late()))
 }
 
 /// Reads the key files at a URL, which need not say `encrypt=1`. Writes nothing.

@@ -29,6 +29,7 @@ const SETTINGS: &[Setting] = &[
     Setting::AUTH,
     Setting::CA.expert(),
     Setting::CONDITIONAL,
+    Setting::VERSIONED,
     Setting::PACKS,
     Setting::PACK_SIZE,
     Setting::AS_IS,

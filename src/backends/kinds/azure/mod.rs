@@ -12,7 +12,7 @@ use opendal::services::Azblob;
 use url::Url;
 
 use super::object::settings::CommonSettings;
-use super::object::{Description, Store, VersionTags};
+use super::object::{Description, Store};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::types::Secret;
@@ -119,21 +119,18 @@ impl AzureSettings {
             Some(AzureKey::Sas(token)) => builder.sas_token(token.expose().trim_start_matches('?')),
             None => builder,
         };
-        let (operator, checksums) = self.common.operator(builder, &self.location())?;
+        let (operator, transport) = self.common.operator(builder, &self.location())?;
+        let about = Description {
+            kind: "azblob",
+            location: self.location(),
+            container: "container and prefix",
+            domain: format!("azblob:{}/{}", self.host(), self.account()),
+        };
         Ok(Store {
-            blocks: operator.clone(),
-            small: operator,
-            about: Description {
-                kind: "azblob",
-                location: self.location(),
-                container: "container and prefix",
-                domain: format!("azblob:{}/{}", self.host(), self.account()),
-            },
             conditional: self.common.conditional,
-            tags: VersionTags::Etags,
-            durable: true,
-            checksums,
-            dav: None,
+            lists_folders: true,
+            checksums: transport.checksums,
+            ..Store::new(operator, about, transport.notices)
         })
     }
 

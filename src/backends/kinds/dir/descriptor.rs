@@ -104,7 +104,7 @@ impl BackendConfig for DirSettings {
     }
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
-        let OpenContext { options, create, cache_dir } = context;
+        let OpenContext { options, create, cache_dir, .. } = context;
         if options.as_is {
             let files = Arc::new(Folder::open(self.path)?);
             return Ok(Arc::new(AsIsBackend::new(files, options, cache_dir)?));

@@ -115,21 +115,19 @@ impl GoogleSettings {
             self.common.operator(builder, &self.location())
         };
         // Names and the marker are accessed often, so only blocks use the configured storage class.
-        let ((small, _), (blocks, checksums)) = (made(None)?, made(self.storage_class.as_deref())?);
+        let ((small, _), (blocks, transport)) = (made(None)?, made(self.storage_class.as_deref())?);
+        let about = Description {
+            kind: "gcs",
+            location: self.location(),
+            container: "bucket and prefix",
+            domain: format!("gcs:{}/{}", self.host(), self.bucket),
+        };
         Ok(Store {
             blocks,
-            small,
-            about: Description {
-                kind: "gcs",
-                location: self.location(),
-                container: "bucket and prefix",
-                domain: format!("gcs:{}/{}", self.host(), self.bucket),
-            },
             conditional: self.common.conditional,
             tags: VersionTags::Versions,
-            durable: true,
-            checksums,
-            dav: None,
+            checksums: transport.checksums,
+            ..Store::new(small, about, transport.notices)
         })
     }
 

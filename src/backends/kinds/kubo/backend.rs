@@ -26,8 +26,12 @@ use crate::backends::leaves::Leaves;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
-/// Oldest supported Kubo version. Earlier versions lock the pin set while a listing is read.
-pub(super) const MIN_VERSION: (u64, u64) = (0, 41);
+/// Oldest supported Kubo version.
+pub(super) const MIN_VERSION: (u64, u64) = (0, 40);
+/// Earlier versions lock the pin set until a listing has been read, so it must not be paused.
+const SNAPSHOT_LISTING_VERSION: (u64, u64) = (0, 41);
+/// Size limit of a listing that is read at once: about two million pins.
+const BUFFERED_LISTING_MAX: usize = 512 << 20;
 
 /// Timeout for the initial version and configuration check.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -69,6 +73,7 @@ pub struct KuboBackend {
     domain: String,
     pub(super) durable: bool,
     listings: Listings,
+    locks_while_listing: bool,
     room: FreeSpace,
     /// Serializes puts of the same block, because creating a pin twice briefly removes it.
     put_locks: PutLocks,
@@ -103,8 +108,9 @@ pub(super) fn is_durable(spec: &Value) -> bool {
     }
 }
 
-/// Checks the node's version and privacy, and returns whether its blocks survive a crash.
-async fn handshake(rpc: &Rpc) -> Result<bool, BackendError> {
+/// Checks the node's version and privacy, and returns the version and whether its blocks survive a
+/// crash.
+async fn handshake(rpc: &Rpc) -> Result<(String, bool), BackendError> {
     let Version { version } = rpc.ask("version", &[]).await?;
     if is_too_old(&version, MIN_VERSION) {
         let message = format!(
@@ -116,7 +122,7 @@ async fn handshake(rpc: &Rpc) -> Result<bool, BackendError> {
         return Err(BackendError::new(ErrorKind::Unsupported, message));
     }
     super::privacy::check(rpc).await;
-    Ok(flushes(rpc).await)
+    Ok((version, flushes(rpc).await))
 }
 
 /// Returns whether the node's datastore is configured so that blocks survive a crash. Assumes so if
@@ -148,9 +154,10 @@ impl KuboBackend {
     ) -> Result<Self, BackendError> {
         let rpc = Rpc::new(address)?;
         let again = rpc.with_new_client(address)?;
-        let flushes = client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, move || async move {
-            handshake(&again).await
-        })?;
+        let (version, flushes) =
+            client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, move || async move {
+                handshake(&again).await
+            })?;
         let durable = flushes || address.durable;
         if !durable {
             let message = format!(
@@ -174,6 +181,7 @@ impl KuboBackend {
             domain,
             durable,
             listings: Listings::default(),
+            locks_while_listing: is_too_old(&version, SNAPSHOT_LISTING_VERSION),
             room: FreeSpace::default(),
             put_locks: PutLocks::default(),
             absent: Cache::new(ABSENT_CACHE_SIZE),
@@ -247,7 +255,11 @@ impl Pinned for KuboBackend {
 
     async fn pins(&self) -> Result<Pins, BackendError> {
         let arguments = [("type", "recursive"), ("stream", "true")];
-        Ok(Pins(self.rpc.send("pin/ls", &arguments, None).await?))
+        let listing = self.rpc.send("pin/ls", &arguments, None).await?;
+        if self.locks_while_listing {
+            return listing.buffered(BUFFERED_LISTING_MAX).await.map(Pins);
+        }
+        Ok(Pins(listing))
     }
 }
 

@@ -73,7 +73,7 @@ impl BackendConfig for KuboConfig {
     }
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
-        let OpenContext { options, create, cache_dir } = context;
+        let OpenContext { options, create, cache_dir, .. } = context;
         Ok(Arc::new(KuboBackend::open(&self.address, options, create, cache_dir)?))
     }
 }

@@ -29,6 +29,8 @@ pub struct Retriever {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Identity {
+    #[serde(rename = "ID")]
+    id: Option<String>,
     addresses: Option<Vec<String>>,
 }
 
@@ -54,6 +56,10 @@ impl Retriever {
         let mut addresses = reported.addresses.unwrap_or_default();
         addresses.sort_by_key(|one| one.starts_with("/ip4/127.") || one.starts_with("/ip6/::1/"));
         addresses.truncate(ADDRESSES_MAX);
+        if addresses.is_empty() {
+            // An offline node listens nowhere, but its peer ID is a valid multiaddress.
+            addresses.extend(reported.id.map(|id| format!("/p2p/{id}")));
+        }
         Ok(addresses)
     }
 

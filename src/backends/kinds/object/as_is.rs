@@ -8,7 +8,7 @@ use futures_util::TryStreamExt;
 use opendal::options::{ListOptions, ReadOptions};
 
 use super::error::{explain, status_of};
-use super::store::{OPEN_DEADLINE, Store};
+use super::store::Store;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::layout::as_is::{FileVisitor, Files};
@@ -18,19 +18,20 @@ pub(crate) struct Objects(Store);
 
 impl Objects {
     /// Opens the prefix and checks that it contains at least one object. Blocks the calling thread
-    /// for at most ten seconds.
+    /// until about `deadline`.
     ///
     /// # Errors
     /// Returns `Unavailable` if the prefix is empty. Other errors are mapped from the store's
     /// response.
     pub fn open(
         make: impl Fn() -> Result<Store, BackendError> + Send + 'static,
+        deadline: std::time::Duration,
     ) -> Result<Self, BackendError> {
         let store = make()?;
         // Connections are tied to the runtime that created them, so this check uses a separate
         // store.
         let probe = move || async move { Self(make()?).check().await };
-        client::block_on_open(&store.about.location, OPEN_DEADLINE, probe)?;
+        client::block_on_open(&store.about.location, deadline, probe)?;
         Ok(Self(store))
     }
 

@@ -2,22 +2,22 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use uuid::Uuid;
 
 use super::bucket::{Bucket, open_or_create};
-use super::listing::PausedListings;
-use super::names::NameCache;
-use super::store::{CONCURRENCY, OPEN_DEADLINE, Store};
+use super::conditions::ignores_conditions;
+use super::store::{CONCURRENCY, Store};
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::capacity;
 use crate::backends::capacity::Counter;
 use crate::backends::error::BackendError;
 use crate::backends::http::client;
 use crate::backends::journal::JournalStore;
+use crate::backends::notice::Notice;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
@@ -29,7 +29,7 @@ pub(crate) struct ObjectBackend {
 
 impl ObjectBackend {
     /// Opens the backend. With `create`, initializes it if the prefix is empty. Blocks the calling
-    /// thread for at most ten seconds.
+    /// thread until about `deadline`.
     ///
     /// # Errors
     /// Returns `Unavailable` if the bucket is missing, or if the backend does not exist and may not
@@ -39,17 +39,22 @@ impl ObjectBackend {
         make: impl Fn() -> Result<Store, BackendError> + Send + 'static,
         options: PlaceOptions,
         create: bool,
+        deadline: Duration,
     ) -> Result<Self, BackendError> {
         let writable = !options.read_only;
         let store = make()?;
         // Connections are tied to the runtime that created them, so opening uses a separate store.
-        let open_or_create =
-            move || async move { open_or_create(&make()?, create && writable).await };
-        let id = client::block_on_open(&store.about.location, OPEN_DEADLINE, open_or_create)?;
-        let conditional = AtomicBool::new(store.conditional);
-        let counter = Counter::new(options.capacity);
-        let (known, paused) = (NameCache::default(), PausedListings::default());
-        let bucket = Bucket { store, id, conditional, known, paused, counter };
+        let open_or_create = move || async move {
+            let store = make()?;
+            let id = open_or_create(&store, create && writable).await?;
+            Ok((id, writable && ignores_conditions(&store).await))
+        };
+        let (id, ignores_conditions) =
+            client::block_on_open(&store.about.location, deadline, open_or_create)?;
+        let bucket = Bucket::new(store, id, Counter::new(options.capacity));
+        if ignores_conditions {
+            bucket.without_conditions();
+        }
         Ok(Self { bucket: Arc::new(bucket), options })
     }
 
@@ -98,7 +103,7 @@ impl Backend for ObjectBackend {
     }
 
     fn journal(&self) -> Option<&dyn JournalStore> {
-        Some(self)
+        (!self.bucket.store.is_on_chain).then_some(self)
     }
 
     async fn put(&self, block: &Block) -> Result<(), BackendError> {
@@ -166,8 +171,16 @@ impl Backend for ObjectBackend {
     }
 
     async fn probe(&self) -> Result<(), BackendError> {
+        let store = &self.bucket.store;
+        if let Some(extension) = &store.extension {
+            extension.probe().await?;
+        }
         self.bucket.check().await?;
-        if self.options.read_only { Ok(()) } else { self.bucket.try_write().await }
+        if self.options.read_only || store.is_on_chain {
+            Ok(())
+        } else {
+            self.bucket.try_write().await
+        }
     }
 
     async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
@@ -176,5 +189,9 @@ impl Backend for ObjectBackend {
 
     fn confirms_checksums(&self) -> bool {
         self.bucket.store.checksums.are_confirmed()
+    }
+
+    fn notices(&self) -> Vec<Notice> {
+        self.bucket.store.notices.all()
     }
 }

@@ -3,19 +3,21 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ReadOptions, WriteOptions};
 
 use super::bucket::Bucket;
-use super::error::{is_broken, status_of};
+use super::error::{is_archived, is_broken, status_of};
 use super::keys::{BLOCKS, key_of, key_of_cid};
 use super::store::{CONCURRENCY, VersionTags};
 use crate::backends::backend::{ListPage, Presence};
 use crate::backends::capacity::check_capacity;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::notice::Topic;
 use crate::types::{Block, Cid, cid, printable};
 
 /// Maximum number of blocks in a listing page, regardless of the requested limit.
@@ -26,6 +28,16 @@ fn is_missing(error: &opendal::Error) -> bool {
 }
 
 impl Bucket {
+    /// Returns whether no block is a separate object, so that looking for one needs no request.
+    async fn has_only_packs(&self) -> Result<bool, BackendError> {
+        if !self.store.packs_only || self.wrote_blocks.load(Ordering::Acquire) {
+            return Ok(false);
+        }
+        let list = || async { Ok(!self.store.blocks.list(BLOCKS).await?.is_empty()) };
+        let had_blocks = self.had_blocks.get_or_try_init(list).await;
+        Ok(!*had_blocks.map_err(|error| self.fail("list the blocks of", error))?)
+    }
+
     /// Uploads `blocks`. Consecutive raw blocks are uploaded concurrently, and a node only after
     /// all blocks before it are stored. A crash therefore leaves a prefix, as the `Backend` trait
     /// requires.
@@ -49,9 +61,11 @@ impl Bucket {
     async fn put_one(&self, block: &Block) -> Result<(), BackendError> {
         let text = block.cid.to_string();
         let key = key_of(&text);
+        self.wrote_blocks.store(true, Ordering::Release);
         let len = block.data.len() as u64;
         let fail = |error| self.fail_to_write(&format!("block {text}"), error);
-        if self.is_conditional() {
+        // Not every store reveals in a HEAD response that an existing object is archived.
+        if self.is_conditional() && !self.store.notices.has(Topic::Archived) {
             let options = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
             match self.store.blocks.write_options(&key, block.data.clone(), options).await {
                 Ok(_) => {
@@ -76,8 +90,8 @@ impl Bucket {
                 },
             }
         }
-        // Write unconditionally: either the existing object has the wrong length, or conditional
-        // writes are not available.
+        // Write unconditionally: the existing object has the wrong length or may be archived, or
+        // conditional writes are not available.
         let before =
             if self.counter.counts() { self.length(&key).await.map_err(fail)? } else { None };
         self.store.blocks.write(&key, block.data.clone()).await.map_err(fail)?;
@@ -88,11 +102,12 @@ impl Bucket {
         Ok(())
     }
 
-    /// Returns the length of an object, or `None` if it does not exist.
+    /// Returns the length of an object, or `None` if it does not exist. An archived object cannot
+    /// be read, so it counts as missing, and a repair overwrites it.
     pub(crate) async fn length(&self, key: &str) -> Result<Option<u64>, opendal::Error> {
         match self.store.blocks.stat(key).await {
             Ok(found) => Ok(Some(found.content_length())),
-            Err(error) if is_missing(&error) => Ok(None),
+            Err(error) if is_missing(&error) || is_archived(&error) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -106,6 +121,9 @@ impl Bucket {
         let text = cid.to_string();
         let key = key_of(&text);
         let action = format!("read block {text} in");
+        if self.has_only_packs().await? {
+            return Err(self.missing(cid).await);
+        }
         // An HTTP request cannot express an empty or inverted range.
         if let Some(range) = range.clone().filter(|range| range.start >= range.end) {
             let len = self.length_of(cid, &key, &action).await?;
@@ -117,7 +135,9 @@ impl Bucket {
         };
         let data = match self.store.blocks.read_options(&key, options).await {
             Ok(data) => data.to_bytes(),
-            Err(error) if is_missing(&error) => return Err(self.missing(cid).await),
+            Err(error) if is_missing(&error) || is_archived(&error) => {
+                return Err(self.missing(cid).await);
+            }
             Err(error) => {
                 let failed = self.fail(&action, error);
                 // Either the response was truncated, or the object is shorter than the range.
@@ -182,6 +202,9 @@ impl Bucket {
 
     /// Returns whether each block's object exists.
     pub(crate) async fn look_up(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+        if self.has_only_packs().await? {
+            return Ok(vec![Presence::Absent; cids.len()]);
+        }
         let requests: Vec<_> = cids.iter().map(|cid| self.presence_of(cid)).collect();
         stream::iter(requests).buffered(CONCURRENCY).try_collect().await
     }
@@ -199,7 +222,7 @@ impl Bucket {
     /// Deletes blocks, up to 1,000 per request where the store supports batches.
     pub(crate) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
         let distinct: BTreeSet<&Cid> = cids.iter().collect();
-        if distinct.is_empty() {
+        if distinct.is_empty() || self.has_only_packs().await? {
             return Ok(());
         }
         let keys: Vec<String> = distinct.iter().map(|cid| key_of_cid(cid)).collect();
@@ -225,7 +248,11 @@ impl Bucket {
     pub(crate) async fn remove(&self, keys: Vec<String>) -> Result<(), opendal::Error> {
         let operator = &self.store.blocks;
         if self.store.tags == VersionTags::Etags {
-            return operator.delete_iter(keys).await;
+            match operator.delete_iter(keys.clone()).await {
+                // Not every store, or type of Azure account, accepts batches.
+                Err(error) if matches!(status_of(&error), Some(400 | 405 | 501)) => {}
+                result => return result,
+            }
         }
         // GCS counts each call in a batch separately, and fake-gcs-server does not support batches.
         let removed: Vec<_> = keys.iter().map(|key| operator.delete(key)).collect();

@@ -5,20 +5,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::TryStreamExt;
 use opendal::Operator;
 use opendal::options::{ListOptions, WriteOptions};
+use tokio::sync::OnceCell;
 use uuid::Uuid;
 
-use super::error::{explain, status_of};
+use super::error::{already_exists, explain, status_of};
 use super::listing::PausedListings;
 use super::names::NameCache;
-use super::store::Store;
+use super::store::{PROBE, Store};
 use crate::backends::backend::ListPage;
 use crate::backends::capacity::{Counted, Counter};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::marker::{MARKER, Marker};
+use crate::backends::notice::Topic;
 use crate::types::{Cid, printable};
-
-/// Key of the object that a health probe writes.
-const PROBE: &str = "tmp/probe";
 
 /// Returns the ID in the backend's marker. With `create`, writes a new marker if there is none.
 pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, BackendError> {
@@ -27,9 +26,13 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, 
         return Ok(id);
     }
     if !create {
+        let locked = match store.about.kind {
+            "s3" => "; if locked objects were deleted, add the backend's lock= to the URL",
+            _ => "",
+        };
         let message = format!(
             "{location} has no {MARKER}: check the {}, or create a new backend there with `cairn \
-             backend add`",
+             backend add`{locked}",
             store.about.container
         );
         return Err(BackendError::new(ErrorKind::Unavailable, message));
@@ -68,7 +71,9 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
             continue;
         }
         // These remain after an interrupted initialization or after the marker was deleted.
-        if ["blocks/", "journal/", "names/", "tmp/"].iter().any(|ours| path.starts_with(ours)) {
+        let (top, is_inside) = path.split_once('/').map_or((path, false), |(top, _)| (top, true));
+        let is_folder = is_inside || entry.metadata().content_length() == 0;
+        if is_folder && ["blocks", "journal", "names", "tmp"].contains(&top) {
             return Ok(());
         }
         let message = format!(
@@ -106,8 +111,13 @@ impl Bucket {
 
     /// Writes a small probe object to check that the store accepts writes.
     pub(crate) async fn try_write(&self) -> Result<(), BackendError> {
-        let written = self.store.small.write(PROBE, "probe\n").await;
-        written.map(drop).map_err(|error| self.fail("write in", error))
+        // Each overwrite would add a version. A store checks permissions before preconditions.
+        let if_not_exists = self.is_conditional() && self.store.notices.has(Topic::Versioned);
+        let options = WriteOptions { if_not_exists, ..WriteOptions::default() };
+        match self.store.small.write_options(PROBE, "probe\n", options).await {
+            Err(error) if !already_exists(&error) => Err(self.fail("write in", error)),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -116,7 +126,13 @@ pub(super) struct Bucket {
     pub(super) store: Store,
     /// The ID in the marker. Two URLs for the same backend yield the same ID.
     pub(super) id: Uuid,
-    pub(super) conditional: AtomicBool,
+    conditional: AtomicBool,
+    /// Set once the store has rejected a quoted `ETag` and accepted the bare one.
+    pub(super) wants_bare_etags: AtomicBool,
+    /// For a store that packs every block: whether `blocks` had objects when it was first needed,
+    /// and whether one has been written since.
+    pub(super) had_blocks: OnceCell<bool>,
+    pub(super) wrote_blocks: AtomicBool,
     pub(super) known: NameCache,
     pub(super) paused: PausedListings,
     pub(super) counter: Counter,
@@ -146,24 +162,41 @@ impl Counted for Bucket {
 }
 
 impl Bucket {
+    pub(super) fn new(store: Store, id: Uuid, counter: Counter) -> Self {
+        Self {
+            conditional: AtomicBool::new(store.conditional),
+            store,
+            id,
+            wants_bare_etags: AtomicBool::new(false),
+            had_blocks: OnceCell::new(),
+            wrote_blocks: AtomicBool::new(false),
+            known: NameCache::default(),
+            paused: PausedListings::default(),
+            counter,
+        }
+    }
+
     /// Returns whether writes use preconditions.
     pub(super) fn is_conditional(&self) -> bool {
         self.conditional.load(Ordering::Relaxed)
     }
 
-    /// Disables conditional writes after the store rejected one as unsupported. From then on, the
-    /// last writer wins.
+    /// Disables conditional writes after the store rejected or ignored a condition. From then on,
+    /// the last writer wins.
     pub(super) fn without_conditions(&self) {
         if self.conditional.swap(false, Ordering::Relaxed) {
             let endpoint = &self.store.about.location;
             tracing::warn!(endpoint, "conditional writes are not supported; set conditional=0");
+            let text = "the store does not support conditional writes, so it cannot itself reject \
+                        a writer that has been replaced";
+            self.store.notices.raise(Topic::Unconditional, text);
         }
     }
 
-    /// Returns the total and free space in bytes, if the store reports them (`WebDAV` only).
+    /// Returns the total and free space in bytes, if the store reports them.
     pub(super) async fn room(&self) -> Result<(Option<u64>, Option<u64>), BackendError> {
-        let Some(dav) = &self.store.dav else { return Ok((None, None)) };
-        let reported = dav.room(self.store.small.context()).await;
+        let Some(extension) = &self.store.extension else { return Ok((None, None)) };
+        let reported = extension.room(self.store.small.context()).await;
         let (used, free) = reported.map_err(|error| self.fail("query the free space of", error))?;
         Ok((used.zip(free).map(|(used, free)| used.saturating_add(free)), free))
     }

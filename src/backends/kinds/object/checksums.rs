@@ -28,7 +28,8 @@ impl Checksums {
     /// Examines a request that succeeded.
     pub(super) fn observe(&self, request: &Parts, body: &[u8], response: &Response<Bytes>) {
         let is_gcs_upload = request.uri.query().is_some_and(|query| query.contains("uploadType="));
-        if body.is_empty() || !(request.method == Method::PUT || is_gcs_upload) {
+        let is_retention = request.uri.query().is_some_and(|query| query.starts_with("retention"));
+        if body.is_empty() || is_retention || !(request.method == Method::PUT || is_gcs_upload) {
             return;
         }
         let headers = response.headers();

@@ -11,6 +11,11 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::http::client::{TransportFailure, said};
 
+/// S3's error code for an object that must be restored before it can be read.
+pub(super) const ARCHIVED: &str = "InvalidObjectState";
+/// The delay after a 429 response that names none.
+const THROTTLED_DELAY_MS: u64 = 1000;
+
 /// The way in which a request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Cause {
@@ -66,16 +71,28 @@ impl Failure {
             // Azure sends its error code in a header, even if the response has no body.
             headers.get("x-ms-error-code").and_then(|v| v.to_str().ok()).map(str::to_owned)
         });
-        let code = code.unwrap_or_default();
+        let mut code = code.unwrap_or_default();
         let mut text = element(&body, "Message").or_else(|| google(&body)).unwrap_or_default();
+        // Garage and Backblaze B2 report an exhausted quota as a missing permission.
+        if status == 403
+            && ["quota is reached", "storage cap exceeded"].iter().any(|s| text.contains(s))
+        {
+            "QuotaExceeded".clone_into(&mut code);
+        }
         if let Some(region) = headers.get("x-amz-bucket-region").and_then(|v| v.to_str().ok()) {
             text = format!("{text} (the bucket is in region {region})");
         }
         // Keep the first line only: Azure appends details that are meant for its support staff.
         let first = text.trim().lines().next().unwrap_or_default();
         let mut failure = Self::new(Cause::Status(status, said(&code)), first);
-        failure.retry_after_ms = client::retry_after_ms(headers);
+        failure.retry_after_ms =
+            client::retry_after_ms(headers).or((status == 429).then_some(THROTTLED_DELAY_MS));
         failure
+    }
+
+    pub fn is_archived(&self) -> bool {
+        let Cause::Status(_, code) = &self.what else { return false };
+        matches!(code.as_str(), ARCHIVED | "BlobArchived" | "BlobBeingRehydrated")
     }
 
     /// Wraps the failure in an opendal error. opendal uses the error's kind, and [`failure_of`]
@@ -104,6 +121,9 @@ impl Failure {
 
     fn hint(&self) -> &'static str {
         match &self.what {
+            Cause::Status(400, _) if self.text.replace(' ', "").contains("ObjectLock") => {
+                "lock= needs a bucket with Object Lock enabled"
+            }
             Cause::Status(status, code) => of_status(*status, code).1,
             Cause::NoAnswer(TransportFailure::Refused) => {
                 "nothing is listening: check that the store is running and that the endpoint is \
@@ -117,7 +137,7 @@ impl Failure {
 }
 
 /// Returns the text of the first element called `name` in a small XML document.
-fn element(text: &str, name: &str) -> Option<String> {
+pub(crate) fn element(text: &str, name: &str) -> Option<String> {
     let rest = &text[text.find(&format!("<{name}>"))? + name.len() + 2..];
     let inner = &rest[..rest.find(&format!("</{name}>"))?];
     let plain = inner.replace("&lt;", "<").replace("&gt;", ">").replace("&quot;", "\"");
@@ -203,7 +223,14 @@ fn of_status(status: u16, code: &str) -> (ErrorKind, &'static str) {
             | "InvalidDigest"
             | "IncompleteBody",
         ) => (Corrupt, "the data was corrupted in transit; retrying"),
-        (_, "QuotaExceeded" | "XMinioStorageFull" | "InsufficientCapacity" | "TooManyBuckets")
+        (
+            _,
+            "QuotaExceeded"
+            | "XMinioStorageFull"
+            | "XMinioAdminBucketQuotaExceeded"
+            | "InsufficientCapacity"
+            | "TooManyBuckets",
+        )
         | (507, _) => (Full, "the store is full: free space there, or add a backend"),
         (_, "SlowDown" | "TooManyRequests" | "RequestLimitExceeded" | "Throttling")
         | (429 | 503, _) => (Throttled, "rate limited: set requests= or parallel="),
@@ -261,6 +288,10 @@ pub(crate) fn already_exists(error: &opendal::Error) -> bool {
     })
 }
 
+pub(crate) fn is_archived(error: &opendal::Error) -> bool {
+    failure_of(error).is_some_and(Failure::is_archived)
+}
+
 /// Returns whether the connection closed before a response arrived, leaving the outcome unknown.
 pub(crate) fn is_broken(error: &opendal::Error) -> bool {
     failure_of(error)
@@ -269,6 +300,11 @@ pub(crate) fn is_broken(error: &opendal::Error) -> bool {
 
 /// Converts an opendal error to a backend error of the form `cannot ACTION LOCATION: cause; hint`.
 pub(crate) fn explain(location: &str, action: &str, error: opendal::Error) -> BackendError {
+    if let Some(cause) = causes(&error).find_map(|cause| cause.downcast_ref::<BackendError>()) {
+        let explained =
+            BackendError::new(cause.kind, format!("cannot {action} {location}: {cause}"));
+        return BackendError { retry_after_ms: cause.retry_after_ms, ..explained };
+    }
     let (kind, text, hint, wait) = if let Some(failure) = failure_of(&error) {
         let reported = match &failure.what {
             Cause::Status(status, code) => {
@@ -468,6 +504,23 @@ mod tests {
             // A body that is not XML and has no error code still yields a one-line message.
             assert_eq!(reported(status, "<html>no").message.lines().count(), 1);
         }
+    }
+
+    #[test]
+    fn exhausted_quota_is_full() {
+        for (status, code, message) in [
+            (403, "AccessDenied", "Forbidden: Bucket size quota is reached, maximum total size"),
+            (403, "AccessDenied", "Cannot upload files, storage cap exceeded."),
+            (400, "XMinioAdminBucketQuotaExceeded", "Bucket quota exceeded"),
+        ] {
+            let body = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
+            assert_eq!(reported(status, &body).kind, ErrorKind::Full, "{message}");
+        }
+    }
+
+    #[test]
+    fn throttled_request_waits_a_second_by_default() {
+        assert_eq!(reported(429, "").retry_after_ms, Some(1000));
     }
 
     #[test]

@@ -16,11 +16,13 @@
 //! requests, pages through listings and parses responses, but does not retry. [`transport`] sends
 //! the requests.
 
+pub(super) mod adapter;
 mod as_is;
 mod backend;
 mod blocks;
 mod bucket;
 mod checksums;
+mod conditions;
 pub(super) mod error;
 mod journal;
 mod keys;
@@ -34,6 +36,4 @@ mod store;
 mod tests;
 pub(super) mod transport;
 
-#[cfg(feature = "webdav")]
-pub(crate) use self::store::Quota;
-pub(crate) use self::store::{Description, Store, VersionTags};
+pub(crate) use self::store::{Description, Extension, Store, VersionTags};

@@ -67,7 +67,7 @@ impl Bucket {
                 },
             }
         }
-        self.store.small.write(&key, text).await.map(drop).map_err(fail)
+        self.overwrite(&key, &text.into(), WriteOptions::default()).await.map_err(fail)
     }
 
     async fn replace_name(
@@ -89,9 +89,8 @@ impl Bucket {
             return Ok(Replaced::Done);
         }
         let Some(tag) = self.store.tags.of(&before) else { return Ok(Replaced::NoTag) };
-        let options = self.store.tags.write(tag);
-        match self.store.small.write_options(key, format!("{cid}\n"), options).await {
-            Ok(_) => Ok(Replaced::Done),
+        match self.replace_if_unchanged(key, &format!("{cid}\n").into(), &tag).await {
+            Ok(()) => Ok(Replaced::Done),
             Err(error) if status_of(&error) == Some(501) => Ok(Replaced::NoTag),
             Err(error) => Err(fail(error)),
         }
@@ -119,7 +118,9 @@ impl Bucket {
         let (mut listed, mut oversized) = (Vec::new(), Vec::new());
         while let Some(entry) = lister.try_next().await.map_err(fail)? {
             let name = entry.path().strip_prefix(NAMES).unwrap_or_default();
-            if !name.starts_with(prefix) || name.is_empty() || name.ends_with('/') {
+            let is_empty = entry.metadata().content_length() == 0;
+            let is_folder = name.ends_with('/') || self.store.lists_folders && is_empty;
+            if !name.starts_with(prefix) || name.is_empty() || is_folder {
                 continue;
             }
             if check::name(name).is_err() {

@@ -8,7 +8,7 @@ use super::store::Store;
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
 use crate::backends::layout::as_is::AsIsBackend;
-use crate::backends::layout::pack::{Limits, PackBackend};
+use crate::backends::layout::pack::{Limits, PackBackend, PackFormat};
 use crate::backends::registry::config::OpenContext;
 
 /// Opens the store that `make_store` builds. With `packs`, blocks are combined into objects
@@ -20,14 +20,20 @@ pub(crate) fn open_store(
     pack_size: usize,
     context: OpenContext<'_>,
 ) -> Result<Arc<dyn Backend>, BackendError> {
-    let OpenContext { options, create, cache_dir } = context;
+    let OpenContext { options, create, cache_dir, deadline, .. } = context;
     if options.as_is {
-        let files = Arc::new(Objects::open(make_store)?);
+        let files = Arc::new(Objects::open(make_store, deadline)?);
         return Ok(Arc::new(AsIsBackend::new(files, options, cache_dir)?));
     }
-    let backend = Arc::new(ObjectBackend::open(make_store, options, create)?);
-    // Existing packs must stay readable even when packing is disabled.
-    let limits = if packs { Limits::small_blocks(pack_size) } else { Limits::none(pack_size) };
+    let backend = Arc::new(ObjectBackend::open(make_store, options, create, deadline)?);
+    let limits = if backend.bucket.store.packs_only {
+        Limits::archives(PackFormat::Car, pack_size)
+    } else if packs {
+        Limits::small_blocks(pack_size)
+    } else {
+        // Existing packs must stay readable even when packing is disabled.
+        Limits::none(pack_size)
+    };
     let (id, pack_store) = (backend.id(), backend.packs());
     let backend = PackBackend::new(kind, (backend, pack_store), id, limits, cache_dir)?;
     Ok(Arc::new(if packs { backend.with_leaf_packs() } else { backend }))

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ReadOptions, WriteOptions};
 
 use super::bucket::Bucket;
-use super::error::{is_broken, status_of};
+use super::error::{is_archived, is_broken, status_of};
 use super::store::{CONCURRENCY, VersionTags};
 use crate::backends::capacity::refuse_beyond_capacity;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -86,6 +86,7 @@ impl PackStore for Packs {
         match self.0.store.blocks.stat(&format!("{PACKS}{name}")).await {
             Ok(found) => Ok(Some(found.content_length())),
             Err(error) if is_missing(&error) => self.0.check().await.map(|()| None),
+            Err(error) if is_archived(&error) && is_pack(name) => Ok(None),
             Err(error) => Err(self.fail("ask for", name, error)),
         }
     }
@@ -157,14 +158,15 @@ impl PackStore for Packs {
         if bucket.store.tags == VersionTags::None && before.is_some() {
             return self.replace_head(before, head).await;
         }
-        let condition = match before {
-            None => WriteOptions { if_not_exists: true, ..WriteOptions::default() },
-            Some(Tag(tag)) => bucket.store.tags.write(tag.clone()),
-        };
         let compares = before.is_none_or(|Tag(tag)| !tag.is_empty());
         if bucket.is_conditional() && compares {
-            match bucket.store.small.write_options(HEAD, head.clone(), condition).await {
-                Ok(_) => return Ok(true),
+            let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
+            let written = match before {
+                None => bucket.overwrite(HEAD, &head, if_new).await,
+                Some(Tag(tag)) => bucket.replace_if_unchanged(HEAD, &head, tag).await,
+            };
+            match written {
+                Ok(()) => return Ok(true),
                 Err(error) => match status_of(&error) {
                     Some(501) => bucket.without_conditions(),
                     // The head may already be ours, if an earlier attempt succeeded but its
@@ -180,9 +182,13 @@ impl PackStore for Packs {
                 },
             }
         }
-        // Without conditional writes, rely on fencing through names alone (decision 0012).
-        let written = bucket.store.small.write(HEAD, head).await;
-        written.map(|_| true).map_err(|error| self.fail("write", "head", error))
+        // Without conditional writes, compare first, and rely on fencing through names for the
+        // remaining race (decision 0012).
+        if compares && let HeadState::Is(there, _) = self.head(before).await? {
+            return Ok(there == head);
+        }
+        let written = bucket.overwrite(HEAD, &head, WriteOptions::default()).await;
+        written.map(|()| true).map_err(|error| self.fail("write", "head", error))
     }
 
     fn hold(&self, bytes: u64) {
@@ -216,7 +222,8 @@ impl Packs {
         if there.as_deref().map(Tag::of).as_ref() != before {
             return Ok(there == Some(head));
         }
-        for key in [NEXT, HEAD] {
+        let keys: &[&str] = if self.0.store.is_on_chain { &[HEAD] } else { &[NEXT, HEAD] };
+        for key in keys {
             let written = self.0.store.small.write(key, head.clone()).await;
             written.map_err(|error| self.fail("write", "head", error))?;
         }
@@ -232,6 +239,7 @@ impl Packs {
                 // A deleted bucket produces the same response.
                 self.0.check().await.map(|()| None)
             }
+            Err(error) if is_archived(&error) && is_pack(name) => Ok(None),
             Err(error) => Err(self.fail("read", name, error)),
         }
     }

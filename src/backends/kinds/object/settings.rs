@@ -1,18 +1,18 @@
 //! URL settings shared by the object store kinds.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use opendal::{Builder, Operator};
+use percent_encoding::percent_decode_str;
 use url::Url;
 
-use super::checksums::Checksums;
 use super::transport::Transport;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::layout::pack;
 pub(crate) use crate::backends::settings::flag;
 use crate::runtime::SecretSource;
+use crate::types::printable;
 
 /// Maximum prefix length in bytes. Cairn's keys need about 100 more bytes after the prefix.
 const PREFIX_MAX: usize = 512;
@@ -21,15 +21,23 @@ pub(crate) fn is_plain(text: &str, more: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
 }
 
-/// Returns the validated key prefix from the URL path, without leading or trailing slashes. It may
-/// be empty.
+/// Returns the percent-decoded key prefix from the URL path, without leading or trailing slashes.
+/// It may be empty.
 pub(crate) fn prefix(url: &Url) -> Result<String, String> {
-    let prefix = url.path().trim_matches('/');
-    let parts_fit = prefix.split('/').all(|part| !matches!(part, "" | "." | ".."));
-    if prefix.is_empty() || is_plain(prefix, "-_./=") && parts_fit && prefix.len() <= PREFIX_MAX {
+    let path = percent_decode_str(url.path()).decode_utf8_lossy();
+    let prefix = path.trim_matches('/');
+    // opendal trims spaces, and Azure reads a backslash as a slash.
+    let fits = |part: &str| !matches!(part, "" | "." | "..") && part == part.trim();
+    let is_refused = |c: char| c.is_control() || matches!(c, '\\' | char::REPLACEMENT_CHARACTER);
+    let is_valid = prefix.split('/').all(fits) && !prefix.contains(is_refused);
+    if prefix.is_empty() || is_valid && prefix.len() <= PREFIX_MAX {
         return Ok(prefix.to_owned());
     }
-    Err(format!("`{prefix}` is not a valid prefix: use letters, digits, -_.= and single slashes"))
+    Err(format!(
+        "`{}` is not a valid prefix: use at most {PREFIX_MAX} bytes of printable UTF-8, with single \
+         slashes, no backslash and no space beside a slash",
+        printable(prefix)
+    ))
 }
 
 /// Parses an endpoint URL that has no path. `auth_help` describes what `auth=` expects, and is
@@ -143,16 +151,16 @@ impl CommonSettings {
         format!("{scheme}://{container}{slash}{} at {host}", self.prefix)
     }
 
-    /// Builds an operator that sends its requests through [`Transport`], and its checksum observer.
+    /// Builds an operator, and the transport through which it sends its requests.
     pub fn operator(
         &self,
         builder: impl Builder,
         at: &str,
-    ) -> Result<(Operator, Arc<Checksums>), BackendError> {
+    ) -> Result<(Operator, Transport), BackendError> {
         let invalid = |reason: String| BackendError::new(ErrorKind::Invalid, reason);
         let transport = Transport::open(self.ca.as_deref(), self.is_loopback()).map_err(invalid)?;
         let operator =
-            Operator::new(builder).map(|operator| (transport.serve(operator), transport.checksums));
+            Operator::new(builder).map(|operator| (transport.serve(operator), transport));
         operator.map_err(|error| {
             let message = format!("{at}: {}", error.message());
             BackendError::new(ErrorKind::Invalid, message).caused_by(error)

@@ -1,19 +1,20 @@
 //! [`Store`]: the operators and capabilities that each kind supplies to the object backend.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use opendal::options::{ReadOptions, WriteOptions};
 use opendal::{Metadata, OperationContext, Operator};
 
 use super::checksums::Checksums;
+use crate::backends::error::BackendError;
+use crate::backends::notice::Notices;
 
 /// Maximum number of concurrent uploads, lookups or downloads within one call.
 pub(crate) const CONCURRENCY: usize = 16;
 
-/// A backend that does not open within this time is considered unreachable.
-pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(9);
+/// Key of the object that a health probe writes.
+pub(super) const PROBE: &str = "tmp/probe";
 
 /// Describes a backend for messages and replica placement.
 pub(crate) struct Description {
@@ -26,6 +27,7 @@ pub(crate) struct Description {
 }
 
 /// The opendal operators for one backend, as built by its kind.
+#[expect(clippy::struct_excessive_bools, reason = "each is a separate property")]
 pub(crate) struct Store {
     /// Operator for blocks. Uses the storage class set in the URL.
     pub blocks: Operator,
@@ -39,16 +41,51 @@ pub(crate) struct Store {
     pub checksums: Arc<Checksums>,
     /// Whether acknowledged writes survive a crash of the store.
     pub durable: bool,
-    /// The quota query, if the store is a `WebDAV` server.
-    pub dav: Option<Box<dyn Quota>>,
+    /// Whether a listing can show directories as empty objects, as Azure does for an account with a
+    /// hierarchical namespace.
+    pub lists_folders: bool,
+    /// Whether every block goes into a pack, because each object is expensive.
+    pub packs_only: bool,
+    /// Whether a write is a blockchain transaction: atomic, but too slow and costly for a journal or
+    /// a probe.
+    pub is_on_chain: bool,
+    pub notices: Arc<Notices>,
+    pub extension: Option<Arc<dyn Extension>>,
 }
 
-/// A store that can report its space usage.
+impl Store {
+    /// Describes a store that behaves like S3. Each kind overrides what differs.
+    pub fn new(operator: Operator, about: Description, notices: Arc<Notices>) -> Self {
+        Self {
+            blocks: operator.clone(),
+            small: operator,
+            about,
+            conditional: true,
+            tags: VersionTags::Etags,
+            checksums: Arc::default(),
+            durable: true,
+            lists_folders: false,
+            packs_only: false,
+            is_on_chain: false,
+            notices,
+            extension: None,
+        }
+    }
+}
+
+/// What a kind adds to the operations on objects.
 #[async_trait]
-pub(crate) trait Quota: Send + Sync {
-    /// Returns the used and the available bytes, where known.
-    async fn room(&self, context: &OperationContext)
-    -> opendal::Result<(Option<u64>, Option<u64>)>;
+pub(crate) trait Extension: Send + Sync {
+    /// Returns the used and the available bytes, where known. The volume calls this at every probe
+    /// interval, also while it is idle.
+    async fn room(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
+        Ok((None, None))
+    }
+
+    /// Runs at the start of a health probe.
+    async fn probe(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
 }
 
 /// How a store identifies the version of an object in conditional requests.

@@ -50,7 +50,7 @@ fn invalid_s3_url_gives_hint() {
         ("s3://b--usw2-az1--x-s3/x", "directory bucket"),
         ("s3://bucket:9000/x", "endpoint=http://HOST:PORT"),
         ("s3://bucket/a//b", "single slashes"),
-        ("s3://bucket/a b", "not a valid prefix"),
+        ("s3://bucket/a%20/b", "not a valid prefix"),
         ("s3://bucket?endpoint=localhost:9000", "write endpoint=https://HOST"),
         ("s3://bucket?endpoint=ftp://host", "not http or https"),
         ("s3://bucket?endpoint=https://host/path", "more than a host"),
@@ -109,7 +109,7 @@ fn parses_azure_and_gcs_urls() {
         ("azblob://box?account=mine&endpoint=ftp://h", "not http or https"),
         ("azblob://box?account=mine&endpoint=http://h&ca=/x", "https"),
         ("azblob://box?account=mine&region=x", "account, endpoint, auth"),
-        ("azblob://box/a b?account=mine", "not a valid prefix"),
+        ("azblob://box/a%5Cb?account=mine", "not a valid prefix"),
         ("gcs://Bucket", "not a valid bucket name"),
         ("gcs://b", "not a valid bucket name"),
         ("gcs://bucket?storage_class=COOL", "STANDARD, NEARLINE"),
@@ -119,6 +119,13 @@ fn parses_azure_and_gcs_urls() {
         let message = BackendSpec::parse(url, &[]).unwrap_err().to_string();
         assert!(message.contains(hint), "{url}: {message}");
         assert_eq!(message.lines().count(), 1, "{message}");
+    }
+}
+
+#[test]
+fn cloud_stores_have_a_scrub_budget() {
+    for url in ["s3://bucket", "azblob://box?account=mine", "gcs://bucket"] {
+        assert_eq!(spec(url).scrub_budget(), Some(10 << 30), "{url}");
     }
 }
 

@@ -11,13 +11,16 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
 use opendal::{Buffer, HttpBody, HttpTransport, HttpTransporter, OperationContext, Operator};
+use reqwest::header::HeaderMap;
 use reqwest::{Client, Method, Url};
 use tokio::sync::Semaphore;
 
 use super::checksums::Checksums;
-use super::error::{Cause, Failure};
+use super::error::{ARCHIVED, Cause, Failure};
 use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
+use crate::backends::notice::{Notices, Topic};
+use crate::backends::pacing::admit_request;
 
 /// Maximum number of in-flight requests per backend.
 const REQUESTS: usize = 32;
@@ -34,6 +37,7 @@ pub(crate) struct Transport {
     client: Client,
     turns: Arc<Semaphore>,
     pub checksums: Arc<Checksums>,
+    pub notices: Arc<Notices>,
 }
 
 impl Transport {
@@ -43,7 +47,8 @@ impl Transport {
     /// Returns a message if the certificates cannot be loaded.
     pub fn open(ca: Option<&Path>, is_loopback: bool) -> Result<Self, String> {
         let client = client::client(ca, is_loopback)?;
-        Ok(Self { client, turns: Arc::new(Semaphore::new(REQUESTS)), checksums: Arc::default() })
+        let turns = Arc::new(Semaphore::new(REQUESTS));
+        Ok(Self { client, turns, checksums: Arc::default(), notices: Arc::default() })
     }
 
     /// Returns `operator` configured to send its requests through this transport.
@@ -66,6 +71,7 @@ impl Transport {
             let sent = sent.headers(parts.headers.clone());
             if body.is_empty() { sent.send() } else { sent.body(body.clone()).send() }
         };
+        admit_request().await;
         let _turn = self.turns.acquire().await.map_err(|error| unsent(error.to_string()))?;
         let mut answer = send().await.map_err(Failure::of_sending);
         if answer
@@ -75,6 +81,7 @@ impl Transport {
             // A server may close the connection after a response without announcing it (s3s-fs does
             // so when it rejects a request before reading the body), and the next request is then
             // lost. All our requests are idempotent, so retry once.
+            admit_request().await;
             answer = send().await.map_err(Failure::of_sending);
         }
         let answer = answer?;
@@ -84,11 +91,22 @@ impl Transport {
             || (status.is_redirection() && status != http::StatusCode::NOT_MODIFIED);
         if refused {
             // The status is enough if the error body cannot be read.
-            let message = read(answer, ERROR_BODY_MAX).await.unwrap_or_default();
+            let message = read_body(answer, ERROR_BODY_MAX).await.unwrap_or_default();
             return Err(Failure::of_status(status.as_u16(), &message, &headers));
         }
+        if is_head && describes_archived_object(&headers) {
+            return Err(Failure::new(
+                Cause::Status(403, ARCHIVED.into()),
+                "the object is archived",
+            ));
+        }
+        if parts.method == Method::PUT && names_a_version(&headers) {
+            let text =
+                "the store keeps old versions, so deleted data stays readable and is still billed";
+            self.notices.raise(Topic::Versioned, text);
+        }
         let max = if parts.method == "PROPFIND" { FOLDER_MAX } else { RESPONSE_MAX };
-        let data = if is_head { Bytes::new() } else { read(answer, max).await? };
+        let data = if is_head { Bytes::new() } else { read_body(answer, max).await? };
         let mut response = http::Response::new(data);
         (*response.status_mut(), *response.headers_mut()) = (status, headers);
         self.checksums.observe(&parts, &body, &response);
@@ -96,8 +114,29 @@ impl Transport {
     }
 }
 
+fn header<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// Returns whether the response to a HEAD request describes an object that cannot be read until it
+/// is restored.
+fn describes_archived_object(headers: &HeaderMap) -> bool {
+    let restore = header(headers, "x-amz-restore");
+    let is_restored = restore.is_some_and(|state| state.contains("ongoing-request=\"false\""));
+    let is_cold =
+        matches!(header(headers, "x-amz-storage-class"), Some("GLACIER" | "DEEP_ARCHIVE"));
+    is_cold && !is_restored
+        || headers.contains_key("x-amz-archive-status")
+        || header(headers, "x-ms-access-tier") == Some("Archive")
+}
+
+fn names_a_version(headers: &HeaderMap) -> bool {
+    let mut ids = ["x-amz-version-id", "x-ms-version-id"].into_iter();
+    ids.any(|name| header(headers, name).is_some_and(|id| !matches!(id, "" | "null")))
+}
+
 /// Reads the whole body. Fails if it exceeds `max` bytes.
-async fn read(mut answer: reqwest::Response, max: usize) -> Result<Bytes, Failure> {
+pub(crate) async fn read_body(mut answer: reqwest::Response, max: usize) -> Result<Bytes, Failure> {
     let too_long =
         || Failure::new(Cause::TooLong, &format!("the response is longer than {max} bytes"));
     let message = answer.content_length();
@@ -128,7 +167,12 @@ impl HttpTransport for Transport {
     ) -> opendal::Result<http::Response<HttpBody>> {
         let is_head = request.method() == Method::HEAD;
         let uri = request.uri().clone();
-        let answer = self.answer(request).await.map_err(Failure::into_library)?;
+        let answer = self.answer(request).await;
+        if answer.as_ref().is_err_and(Failure::is_archived) {
+            let text = "objects have moved to an archive tier and cannot be read, so their copies do not count";
+            self.notices.raise(Topic::Archived, text);
+        }
+        let answer = answer.map_err(Failure::into_library)?;
         let (mut parts, data) = answer.into_parts();
         // opendal reads the request URI from the response extensions.
         parts.extensions.insert(uri);

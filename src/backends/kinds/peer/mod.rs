@@ -26,6 +26,7 @@ use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
+use crate::backends::pacing::admit_request;
 use crate::backends::settings::PlaceOptions;
 use crate::content::car::{encode_header, put_section, section_len};
 use crate::types::{Block, Cid};
@@ -103,6 +104,7 @@ impl NodeClient {
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, kind).body(body);
         }
+        admit_request().await;
         let answer = request.send().await.map_err(|error| self.cut(error))?;
         let says = answer.headers().get(STORE).and_then(|store| store.to_str().ok());
         let says: Option<Uuid> = says.and_then(|store| store.parse().ok());

@@ -22,6 +22,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::error::is_absent;
 use crate::backends::ipfs::car::generations;
 use crate::backends::kinds::peer::wire::RAW;
+use crate::backends::pacing::restart_deadline;
 use crate::types::{Block, Cid, cid};
 
 /// Maximum number of concurrent requests. Kept low because services meter requests.
@@ -255,6 +256,7 @@ impl PinningBackend {
                 );
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
+            restart_deadline(tokio::time::Instant::now());
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(POLL_INTERVALS.1);
         }
@@ -363,6 +365,7 @@ impl PinningBackend {
                     format!("{}: {} pins did not complete in time", self.at(), seen.len());
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
+            restart_deadline(tokio::time::Instant::now());
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(POLL_INTERVALS.1);
         }

@@ -46,6 +46,17 @@ const SETTINGS: &[Setting] = &[
         .with_help("One of crc32c, md5 and none.")
         .expert(),
     Setting::CONDITIONAL,
+    Setting::VERSIONED,
+    Setting::new("lock", "Object lock", "30d")
+        .with_help("How long deleted data stays recoverable. The bucket needs Object Lock.")
+        .expert(),
+    Setting::new("lock_mode", "Object lock mode", "compliance")
+        .with_help("Either compliance, which nobody can lift, or governance.")
+        .expert(),
+    Setting::new("as_of", "Read as of", "2026-12-24T18:00:00Z")
+        .with_help("Reads a versioned bucket as it was at this time.")
+        .expert()
+        .connection(),
     Setting::PACKS,
     Setting::PACK_SIZE,
     Setting::AS_IS,
@@ -82,8 +93,23 @@ impl BackendConfig for S3Settings {
         self.packs()
     }
 
-    fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+    fn open(
+        self: Box<Self>,
+        mut context: OpenContext<'_>,
+    ) -> Result<Arc<dyn Backend>, BackendError> {
         let (keys, packs, pack_size) = (self.keys()?, self.packs(), self.pack_size());
-        open_store(KIND.name, move || self.store(keys.as_ref()), packs, pack_size, context)
+        if self.needs_past_versions(keys.as_ref(), context.deadline)? {
+            context.options.read_only = true;
+            let make_store = move || self.past_store(keys.as_ref());
+            return open_store(KIND.name, make_store, packs, pack_size, context);
+        }
+        let writable = !context.options.read_only;
+        open_store(
+            KIND.name,
+            move || self.store(keys.as_ref(), writable),
+            packs,
+            pack_size,
+            context,
+        )
     }
 }

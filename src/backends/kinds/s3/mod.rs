@@ -1,34 +1,39 @@
 //! The S3 kind: parses `s3://bucket/prefix?endpoint=&region=&...` and builds its operators.
 //!
-//! The URL never contains secrets. Credentials are taken from the first of these that applies:
-//!
-//! 1. The keys supplied by `auth=`.
-//! 2. The profile named by `profile=` in the shared AWS files.
-//! 3. The default chain: the environment and the shared files, and for AWS endpoints also single
-//!    sign-on, web identity, container credentials and the instance role.
+//! The URL never contains secrets; `credentials` finds them. `lock` and `versions` implement Object
+//! Lock and the recovery from it.
 
+mod credentials;
 pub(crate) mod descriptor;
+mod lock;
+mod versions;
 
-use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use opendal::Operator;
+use opendal::raw::percent_encode_path;
 use opendal::services::S3;
-use reqsign_aws_v4::{
-    EnvCredentialProvider, ProcessCredentialProvider, ProfileCredentialProvider,
-    SSOCredentialProvider,
-};
 use reqsign_core::ProvideCredentialChain;
 use url::Url;
 
+use self::credentials::{Credentials, Keys};
+use self::lock::{Lock, LockingTransport, Renewal};
+use self::versions::PastVersions;
+use super::object::adapter::store_of;
 use super::object::settings::{endpoint, flag, host, is_plain, prefix};
 use super::object::transport::Transport;
-use super::object::{Description, Store, VersionTags};
+use super::object::{Description, Store};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::layout::pack;
+use crate::backends::notice::Topic;
 use crate::runtime::SecretSource;
-use crate::types::Secret;
+use crate::types::Timestamp;
+use crate::types::input::duration::parse_duration;
+use crate::types::input::time::{parse_time, rfc3339};
 
 /// Describes the credentials that `auth=` must supply, for error messages.
 pub(crate) const AUTH_HELP: &str = "the lines AWS_ACCESS_KEY_ID=... and \
@@ -46,6 +51,10 @@ const CLASSES: [&str; 8] = [
     "OUTPOSTS",
     "SNOW",
 ];
+
+/// The valid values of `lock=`. A lock cannot be undone, so a typing error must not last a century.
+const LOCK_PERIODS: RangeInclusive<Duration> =
+    Duration::from_hours(24)..=Duration::from_hours(3660 * 24);
 
 /// Bucket addressing style.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,6 +92,9 @@ pub(crate) struct S3Settings {
     conditional: bool,
     packs: bool,
     pack_size: usize,
+    lock: Option<Duration>,
+    lock_mode: Option<&'static str>,
+    as_of: Option<Timestamp>,
 }
 
 impl S3Settings {
@@ -133,6 +145,9 @@ impl S3Settings {
             conditional: true,
             packs: true,
             pack_size: pack::BYTES,
+            lock: None,
+            lock_mode: None,
+            as_of: None,
         })
     }
 
@@ -191,6 +206,18 @@ impl S3Settings {
             "conditional" => flag(key, value).map(|yes| self.conditional = yes),
             pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),
             "packs" => flag(key, value).map(|yes| self.packs = yes),
+            "lock" => match parse_duration(value) {
+                Ok(period) if LOCK_PERIODS.contains(&period) => Ok(period),
+                _ => Err(format!("lock={value}: write a time from 1d to 10y, such as 30d")),
+            }
+            .map(|period| self.lock = Some(period)),
+            "lock_mode" => match value {
+                "compliance" => Ok("COMPLIANCE"),
+                "governance" => Ok("GOVERNANCE"),
+                _ => Err(format!("lock_mode={value}: write compliance or governance")),
+            }
+            .map(|mode| self.lock_mode = Some(mode)),
+            "as_of" => absolute_time(value).map(|time| self.as_of = Some(time)),
             _ => return None,
         };
         Some(result)
@@ -200,6 +227,9 @@ impl S3Settings {
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.sse_key.is_some() && self.sse.as_deref() != Some("aws:kms") {
             return Err("sse_key= needs sse=aws:kms".to_owned());
+        }
+        if self.lock_mode.is_some() && self.lock.is_none() {
+            return Err("lock_mode= needs lock=, such as lock=30d".to_owned());
         }
         if self.style() == Style::Virtual && self.bucket.contains('.') {
             return Err(format!("no certificate covers {}.HOST: write style=path", self.bucket));
@@ -271,8 +301,17 @@ impl S3Settings {
         format!("s3://{}{slash}{} at {}", self.bucket, self.prefix, self.host())
     }
 
-    /// Builds the operators without sending any request.
-    pub(crate) fn store(&self, keys: Option<&Keys>) -> Result<Store, BackendError> {
+    fn description(&self) -> Description {
+        Description {
+            kind: "s3",
+            location: self.location(),
+            container: "bucket and prefix",
+            domain: format!("s3:{}/{}", self.host(), self.bucket),
+        }
+    }
+
+    /// Builds the operators without sending any request. Only a `writable` store renews locks.
+    fn store(&self, keys: Option<&Keys>, writable: bool) -> Result<Store, BackendError> {
         let region = self.region()?;
         let endpoint = match &self.endpoint {
             Some(url) => url.as_str().trim_end_matches('/').to_owned(),
@@ -281,36 +320,81 @@ impl S3Settings {
         };
         let transport = Transport::open(self.ca.as_deref(), self.is_loopback())
             .map_err(|reason| BackendError::new(ErrorKind::Invalid, reason))?;
+        let credentials = || Credentials::new(keys, self.profile.as_deref(), self.is_aws());
+        let locking = self.lock.filter(|_| writable).map(|period| {
+            let lock = Lock { period, mode: self.lock_mode.unwrap_or("COMPLIANCE") };
+            let root = self.root_url(&endpoint);
+            LockingTransport::new(transport.clone(), (credentials(), &region), lock, root)
+        });
         let made = |class: Option<&str>| {
-            let mut builder = self.builder(&region, &endpoint, keys);
+            let chain = ProvideCredentialChain::new().push(credentials());
+            let mut builder = self.builder(&region, &endpoint).credential_provider_chain(chain);
             if let Some(class) = class {
                 builder = builder.default_storage_class(class);
             }
-            Operator::new(builder).map(|operator| transport.serve(operator)).map_err(|error| {
+            let operator = match &locking {
+                Some(locking) => Operator::new(builder.skip_signature()).map(|o| locking.serve(o)),
+                None => Operator::new(builder).map(|operator| transport.serve(operator)),
+            };
+            operator.map_err(|error| {
                 let message = format!("{}: {}", self.location(), error.message());
                 BackendError::new(ErrorKind::Invalid, message).caused_by(error)
             })
         };
         // Names and the marker are accessed often, so only blocks use the configured storage class.
         let (small, blocks) = (made(None)?, made(self.storage_class.as_deref())?);
+        let renewal = locking.map(|locking| Renewal::new(locking, small.clone(), self.location()));
         Ok(Store {
             blocks,
-            small,
-            about: Description {
-                kind: "s3",
-                location: self.location(),
-                container: "bucket and prefix",
-                domain: format!("s3:{}/{}", self.host(), self.bucket),
-            },
             conditional: self.conditional,
-            tags: VersionTags::Etags,
-            durable: true,
             checksums: transport.checksums,
-            dav: None,
+            extension: renewal.map(|renewal| Arc::new(renewal) as _),
+            ..Store::new(small, self.description(), transport.notices)
         })
     }
 
-    fn builder(&self, region: &str, endpoint: &str, keys: Option<&Keys>) -> S3 {
+    /// Returns the URL of the prefix, with a slash at its end.
+    fn root_url(&self, endpoint: &str) -> String {
+        let bucket = match self.style() {
+            Style::Path => format!("{endpoint}/{}", self.bucket),
+            Style::Virtual => endpoint.replacen("//", &format!("//{}.", self.bucket), 1),
+        };
+        let slash = if self.prefix.is_empty() { "" } else { "/" };
+        format!("{bucket}/{}{slash}", percent_encode_path(&self.prefix))
+    }
+
+    fn past_versions(&self, keys: Option<&Keys>) -> Result<PastVersions, BackendError> {
+        let as_of_ms = self.as_of.map(|time| time.as_nanos() / 1_000_000);
+        Ok(PastVersions::new(self.store(keys, false)?.small, self.location(), as_of_ms))
+    }
+
+    /// Returns whether the backend must be read from past versions. May send requests.
+    fn needs_past_versions(
+        &self,
+        keys: Option<&Keys>,
+        deadline: Duration,
+    ) -> Result<bool, BackendError> {
+        if self.as_of.is_some() || self.lock.is_none() {
+            return Ok(self.as_of.is_some());
+        }
+        let versions = self.past_versions(keys)?;
+        let check = move || async move { versions.is_marker_deleted().await };
+        client::block_on_open(&self.location(), deadline, check)
+    }
+
+    /// Builds the read-only store of past versions.
+    fn past_store(&self, keys: Option<&Keys>) -> Result<Store, BackendError> {
+        let versions = Arc::new(self.past_versions(keys)?);
+        let store = store_of(versions, self.description(), Arc::default())?;
+        let text = match self.as_of {
+            Some(time) => format!("it is read-only, and shows the bucket as of {}", rfc3339(time)),
+            None => "its objects were deleted, and it is read from their locked versions".into(),
+        };
+        store.notices.raise(Topic::PastVersions, text);
+        Ok(store)
+    }
+
+    fn builder(&self, region: &str, endpoint: &str) -> S3 {
         let mut builder = S3::default()
             .bucket(&self.bucket)
             .root(&format!("/{}", self.prefix))
@@ -330,41 +414,17 @@ impl S3Settings {
         if let Some(key) = &self.sse_key {
             builder = builder.server_side_encryption_aws_kms_key_id(key);
         }
-        match (keys, &self.profile) {
-            (Some(keys), _) => {
-                builder = builder
-                    .access_key_id(keys.id.expose())
-                    .secret_access_key(keys.secret.expose())
-                    .disable_config_load()
-                    .disable_ec2_metadata();
-                if let Some(token) = &keys.token {
-                    builder = builder.session_token(token.expose());
-                }
-            }
-            // Use an explicit chain, because the default one would prefer the environment.
-            (None, Some(profile)) => {
-                let chain = ProvideCredentialChain::new()
-                    .push(ProfileCredentialProvider::new().with_profile(profile))
-                    .push(SSOCredentialProvider::new().with_profile(profile))
-                    .push(ProcessCredentialProvider::new().with_profile(profile));
-                builder = builder.credential_provider_chain(chain);
-            }
-            // Never send AWS instance or container credentials to another provider.
-            (None, None) if !self.is_aws() => {
-                let chain = ProvideCredentialChain::new()
-                    .push(EnvCredentialProvider::new())
-                    .push(ProfileCredentialProvider::new())
-                    .push(ProcessCredentialProvider::new());
-                builder = builder.credential_provider_chain(chain);
-            }
-            // Use opendal's default chain.
-            (None, None) => {}
+        if !self.is_aws() || self.auth.is_some() {
+            builder = builder.disable_ec2_metadata();
+        }
+        if self.auth.is_some() {
+            builder = builder.disable_config_load();
         }
         builder
     }
 
     /// Reads the keys from the `auth=` source, if one is set. Performs blocking I/O.
-    pub(crate) fn keys(&self) -> Result<Option<Keys>, BackendError> {
+    fn keys(&self) -> Result<Option<Keys>, BackendError> {
         let Some(source) = &self.auth else { return Ok(None) };
         let denied = |why: String| {
             let message = format!("{}: cannot load the auth= keys: {why}", self.location());
@@ -379,19 +439,12 @@ impl S3Settings {
     }
 }
 
-/// S3 credentials: an access key pair and an optional session token.
-#[derive(Clone)]
-pub(crate) struct Keys {
-    id: Secret,
-    secret: Secret,
-    token: Option<Secret>,
-}
-
-impl Keys {
-    fn of(mut found: BTreeMap<String, Secret>) -> Option<Self> {
-        let id = found.remove("aws_access_key_id")?;
-        let secret = found.remove("aws_secret_access_key")?;
-        Some(Self { id, secret, token: found.remove("aws_session_token") })
+/// Parses `as_of=`. The URL is stored, so its meaning must not depend on when it is read.
+fn absolute_time(value: &str) -> Result<Timestamp, String> {
+    let at = |now| parse_time(value, Timestamp::from_system(now));
+    match at(SystemTime::now()) {
+        Ok(time) if at(SystemTime::UNIX_EPOCH) == Ok(time) => Ok(time),
+        _ => Err(format!("as_of={value}: write a date and time, such as 2026-12-24T18:00:00Z")),
     }
 }
 

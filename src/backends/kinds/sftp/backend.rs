@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::connection::{Connection, ConnectionPool};
 use super::error::explain;
-use super::root::{RemoteDir, open_or_create};
+use super::root::{RemoteDir, check_extensions, open_or_create};
 use super::settings::SftpSettings;
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::capacity;
@@ -21,9 +21,6 @@ use crate::backends::journal::JournalStore;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
-/// A backend that does not open within this time is considered unreachable.
-const OPEN_DEADLINE: Duration = Duration::from_secs(9);
-
 /// A backend that stores blocks in a directory on an SFTP server.
 pub(crate) struct SftpBackend {
     pub(super) remote: Arc<RemoteDir>,
@@ -33,7 +30,7 @@ pub(crate) struct SftpBackend {
 
 impl SftpBackend {
     /// Opens the backend. With `create`, initializes it if the directory is missing or empty.
-    /// Blocks the calling thread for at most ten seconds.
+    /// Blocks the calling thread until about `deadline`.
     ///
     /// # Errors
     /// Returns `Unavailable` if the server is unreachable, or if the backend does not exist and may
@@ -43,6 +40,7 @@ impl SftpBackend {
         settings: SftpSettings,
         options: PlaceOptions,
         create: bool,
+        deadline: Duration,
     ) -> Result<Self, BackendError> {
         let (at, root) = (settings.shown(), settings.folder().to_owned());
         let domain = options.domain_or(&settings.failure_domain());
@@ -53,9 +51,12 @@ impl SftpBackend {
         let probe = move || async move {
             let link = Connection::connect(&first).await;
             let link = Arc::new(link.map_err(|failure| explain(&name, "reach", failure))?);
+            if writable {
+                check_extensions(&link, &name, first.durable)?;
+            }
             open_or_create(&link, (&name, &folder), create, writable).await
         };
-        let id = client::block_on_open(&at, OPEN_DEADLINE, probe)?;
+        let id = client::block_on_open(&at, deadline, probe)?;
         let remote = RemoteDir::new(ConnectionPool::new(settings), (at, root), id, counter);
         Ok(Self { remote: Arc::new(remote), options, domain })
     }
@@ -179,9 +180,7 @@ impl Backend for SftpBackend {
     async fn usage(&self) -> Result<Usage, BackendError> {
         self.remote.check().await?;
         let root = &self.remote.root;
-        let probe = |link: Arc<Connection>| async move {
-            if link.can.statvfs { link.disk(root).await.map(Some) } else { Ok(None) }
-        };
+        let probe = |link: Arc<Connection>| async move { link.disk(root).await };
         let disk = self.remote.links.on(probe).await;
         let disk = disk.map_err(|f| self.remote.fail("query the free space of", f))?;
         let Some(capacity) = self.options.capacity else {

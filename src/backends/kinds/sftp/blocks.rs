@@ -129,11 +129,7 @@ impl RemoteDir {
         let path = &self.path(&format!("{folder}/{text}"));
         let lstat = |link: Arc<Connection>| async move {
             let Some(len) = length(&link, path).await? else { return Ok(Presence::Absent) };
-            // A server without fsync can only be opened read-only. Any other writer is responsible
-            // for its own syncs.
-            if link.can.fsync {
-                self.sync(&link, folder).await?;
-            }
+            self.sync(&link, folder).await?;
             let is_lost = self.is_suspect(folder);
             Ok(if is_lost { Presence::Unknown } else { Presence::Present(len) })
         };

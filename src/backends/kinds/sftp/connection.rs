@@ -124,6 +124,7 @@ impl Connection {
             can: Extensions { fsync: false, posix_rename: false, hard_link: false, statvfs: false },
             is_broken: AtomicBool::new(false),
         };
+        link.session.set_timeout(RESPONSE_TIMEOUT_S);
         let version = link.session.init().await.map_err(|error| link.failed(error))?;
         let knows = |name: &str, version_: &str| {
             version.extensions.get(name).is_some_and(|known| known == version_)
@@ -139,7 +140,6 @@ impl Connection {
             let both = limits.max_read_len.min(limits.max_write_len);
             link.chunk = if both == 0 { CHUNK } else { both.min(CHUNK_MAX) };
         }
-        link.session.set_timeout(RESPONSE_TIMEOUT_S);
         Ok(link)
     }
 
@@ -222,22 +222,28 @@ impl Connection {
         }
     }
 
-    /// Creates a hard link. Returns `false` if `to` already exists.
+    /// Creates a hard link unless `to` exists. Returns `false` if the server has no hard links.
     pub async fn link(&self, from: &str, to: &str) -> Result<bool, Failure> {
-        match self.session.hardlink(from, to).await {
+        if !self.can.hard_link {
+            return Ok(false);
+        }
+        match unless(self.session.hardlink(from, to).await, StatusCode::OpUnsupported) {
             Err(Error::Status(status)) if status.status_code == StatusCode::Failure => {
                 if self.lstat(to).await?.is_some() {
-                    return Ok(false);
+                    return Ok(true);
                 }
                 Err(Failure::Status(status.status_code, status.error_message))
             }
-            other => self.done(other).map(|_| true),
+            other => self.done(other).map(|linked| linked.is_some()),
         }
     }
 
     /// Syncs a directory. `OpenSSH`'s server lets a directory be opened for reading like a file,
     /// and supports fsync on that handle.
     pub async fn sync_dir(self: &Arc<Self>, path: &str) -> Result<(), Failure> {
+        if !self.can.fsync {
+            return Ok(());
+        }
         let folder = self.open(path, OpenFlags::READ).await?;
         self.done(self.session.fsync(folder.id()).await)?;
         folder.close().await
@@ -340,25 +346,32 @@ impl Connection {
         });
         let writes: Vec<_> = writes.collect();
         iter(writes).buffered(CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
-        self.done(self.session.fsync(file.id()).await)?;
+        if self.can.fsync {
+            self.done(self.session.fsync(file.id()).await)?;
+        }
         let temporary = Temporary { link: Arc::clone(self), path: Some(path) };
         file.temporary = None;
         file.close().await?;
         Ok(temporary)
     }
 
-    /// Returns the capacity and free space of the filesystem that contains `path`.
-    pub async fn disk(&self, path: &str) -> Result<Disk, Failure> {
-        let reported = self.done(self.session.statvfs(path).await)?;
+    /// Returns the capacity and free space of the filesystem that contains `path`, if the server
+    /// reports them. Some servers announce the extension without implementing it.
+    pub async fn disk(&self, path: &str) -> Result<Option<Disk>, Failure> {
+        if !self.can.statvfs {
+            return Ok(None);
+        }
+        let reported = unless(self.session.statvfs(path).await, StatusCode::OpUnsupported);
+        let Some(reported) = self.done(reported)? else { return Ok(None) };
         let bytes = |blocks: u64| blocks.saturating_mul(reported.fragment_size);
         let used = reported.blocks.saturating_sub(reported.blocks_free);
-        Ok(Disk {
+        Ok(Some(Disk {
             // Exclude the blocks reserved for root, as `df` does.
             capacity: bytes(used.saturating_add(reported.blocks_avail)),
             available: bytes(reported.blocks_avail),
             // `SSH_FXE_STATVFS_ST_RDONLY`.
             is_read_only: reported.flags & 1 != 0,
-        })
+        }))
     }
 }
 

@@ -31,6 +31,7 @@ const SETTINGS: &[Setting] = &[
     Setting::new("known_hosts", "Known hosts file", "/etc/cairn/known")
         .with_help("Replaces the user's known hosts.")
         .credential(),
+    Setting::DURABLE.expert(),
     Setting::ENCRYPT,
     Setting::COMPRESS,
 ];
@@ -53,11 +54,12 @@ impl BackendConfig for SftpSettings {
     }
 
     fn remote_host(&self) -> Option<String> {
-        (!self.is_loopback()).then(|| self.host().to_owned())
+        (!self.is_loopback()).then(|| self.host())
     }
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
-        let backend = Arc::new(SftpBackend::open(*self, context.options, context.create)?);
+        let backend =
+            Arc::new(SftpBackend::open(*self, context.options, context.create, context.deadline)?);
         // Read packs created on the remote machine, but write each new block as its own file.
         let (id, pack_store) = (backend.place_id(), backend.packs());
         let limits = pack::Limits::none(pack::BYTES);

@@ -47,6 +47,29 @@ struct Shard {
     is_suspect: bool,
 }
 
+/// Checks that the server can store files safely. With `durable`, it need not flush them.
+pub(super) fn check_extensions(
+    link: &Connection,
+    at: &str,
+    durable: bool,
+) -> Result<(), BackendError> {
+    let message = if !link.can.posix_rename {
+        format!(
+            "{at}: the server lacks atomic rename (posix-rename@openssh.com). Use OpenSSH's \
+             server or an rclone:// backend, or set read_only=1 to read the existing data"
+        )
+    } else if !link.can.fsync && !durable {
+        format!(
+            "{at}: the server lacks fsync (fsync@openssh.com), so a power failure may lose the \
+             last seconds of acknowledged writes. Set durable=1 in the URL to count its copies \
+             anyway"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(BackendError::new(ErrorKind::Unsupported, message))
+}
+
 /// Returns the ID in the backend's marker. With `create` and `writable`, initializes the backend if
 /// there is no marker.
 pub(super) async fn open_or_create(
@@ -55,14 +78,6 @@ pub(super) async fn open_or_create(
     create: bool,
     writable: bool,
 ) -> Result<Uuid, BackendError> {
-    if writable && !(link.can.fsync && link.can.posix_rename) {
-        let message = format!(
-            "{at}: the server lacks fsync or atomic rename (fsync@openssh.com, \
-             posix-rename@openssh.com), so a power failure may lose acknowledged writes. Use \
-             OpenSSH's server, or set read_only=1 to read the existing data"
-        );
-        return Err(BackendError::new(ErrorKind::Unsupported, message));
-    }
     let fail = |action: &'static str| move |failure| explain(at, action, failure);
     let found = match marker(link, at, root).await? {
         Some(id) => id,
@@ -140,9 +155,7 @@ async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid
     let target = format!("{root}/{MARKER}");
     // Concurrent creators must agree on one ID: the second link fails, and its creator reads the
     // first marker. Without hard links, the last writer wins.
-    if link.can.hard_link {
-        link.link(file.path(), &target).await.map_err(fail)?;
-    } else {
+    if !link.link(file.path(), &target).await.map_err(fail)? {
         file.move_to(&target).await.map_err(|(_, failure)| fail(failure))?;
     }
     link.sync_dir(root).await.map_err(fail)?;
@@ -211,9 +224,7 @@ impl RemoteDir {
             BackendError::new(kind, format!("cannot {action} {}: {what}", self.at))
         };
         if failure.is_unexplained() {
-            let probe = |link: Arc<Connection>| async move {
-                if link.can.statvfs { link.disk(&self.root).await.map(Some) } else { Ok(None) }
-            };
+            let probe = |link: Arc<Connection>| async move { link.disk(&self.root).await };
             match self.links.on(probe).await {
                 Ok(Some(disk)) if disk.is_read_only => {
                     return error(ErrorKind::ReadOnly, "its filesystem is mounted read-only there");

@@ -10,6 +10,7 @@ use percent_encoding::percent_decode_str;
 use url::{Host, Url};
 
 use crate::backends::http::client;
+use crate::backends::settings::flag;
 
 const USAGE: &str = "write sftp://USER@HOST/folder, or sftp://HOST/~/folder for a folder in the user's home \
      directory";
@@ -27,7 +28,8 @@ const KEEPALIVE_S: u32 = 10;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SftpSettings {
     user: Option<String>,
-    /// A host name, an IP address, or an alias from the SSH configuration.
+    /// A host name, an IP address, or an alias from the SSH configuration. It keeps its case,
+    /// because `Host` patterns are case-sensitive.
     host: String,
     port: Option<u16>,
     /// An absolute path, or a path relative to the remote user's home directory.
@@ -35,6 +37,8 @@ pub struct SftpSettings {
     identity: Option<PathBuf>,
     config: Option<PathBuf>,
     known_hosts: Option<PathBuf>,
+    /// `durable=1`: accept a server that cannot flush.
+    pub(super) durable: bool,
 }
 
 fn is_plain(text: &str, more: &str) -> bool {
@@ -83,12 +87,13 @@ impl SftpSettings {
         }
         Ok(Self {
             user: user.map(str::to_owned),
-            host: host.to_ascii_lowercase(),
+            host: host.to_owned(),
             port: url.port(),
             folder: folder.to_owned(),
             identity: None,
             config: None,
             known_hosts: None,
+            durable: false,
         })
     }
 
@@ -98,6 +103,7 @@ impl SftpSettings {
             "identity" => &mut self.identity,
             "config" => &mut self.config,
             "known_hosts" => &mut self.known_hosts,
+            "durable" => return Some(flag(key, value).map(|yes| self.durable = yes)),
             _ => return None,
         };
         Some(file(key, value).map(|path| *place = Some(path)))
@@ -107,15 +113,15 @@ impl SftpSettings {
         &self.folder
     }
 
-    /// Returns the host name, address or alias.
-    pub(crate) fn host(&self) -> &str {
-        &self.host
+    /// Returns the host name, address or alias, in lower case.
+    pub(crate) fn host(&self) -> String {
+        self.host.to_ascii_lowercase()
     }
 
     /// Returns whether the host is a loopback address.
     pub(crate) fn is_loopback(&self) -> bool {
         let address = self.host.parse().map(Host::Ipv6);
-        client::is_loopback(Some(address.unwrap_or(Host::Domain(&self.host))))
+        client::is_loopback(Some(address.unwrap_or(Host::Domain(&self.host()))))
     }
 
     /// Returns the last path component, used as the default backend ID.
@@ -125,7 +131,7 @@ impl SftpSettings {
 
     /// Returns the failure domain. All backends on one host share it.
     pub(crate) fn failure_domain(&self) -> String {
-        format!("host:{}", if self.is_loopback() { "localhost" } else { &self.host })
+        format!("host:{}", if self.is_loopback() { "localhost".to_owned() } else { self.host() })
     }
 
     /// Returns whether both settings refer to the same directory. Home-relative paths match only
@@ -191,5 +197,17 @@ impl SftpSettings {
         }
         command.args(["-s", "--", &self.host, "sftp"]);
         command
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ssh_gets_the_alias_as_typed() {
+        let settings = SftpSettings::of(&"sftp://MyNas/srv".parse().unwrap()).unwrap();
+        assert!(settings.command().get_args().any(|word| word == "MyNas"));
+        assert_eq!(settings.failure_domain(), "host:mynas");
     }
 }

@@ -20,7 +20,7 @@ use url::Url;
 
 use self::service::Dav;
 use super::object::settings::{CommonSettings, flag};
-use super::object::{Description, Quota, Store, VersionTags};
+use super::object::{Description, Extension, Store, VersionTags};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::address::AUTH_HELP;
 use crate::backends::http::client;
@@ -158,30 +158,27 @@ impl WebdavSettings {
     ) -> Result<Store, BackendError> {
         let host = self.common.endpoint.as_ref().map(Url::as_str).unwrap_or_default();
         let dav = Dav::new(host, &self.common.prefix, secret.cloned(), is_read_only);
-        let (operator, _) = self.common.operator(dav.clone(), &self.location())?;
+        let (operator, transport) = self.common.operator(dav.clone(), &self.location())?;
         let name = self.common.endpoint.as_ref().and_then(Url::host_str).unwrap_or_default();
         let name = if self.common.is_loopback() { "localhost" } else { name };
+        let about = Description {
+            kind: "webdav",
+            location: self.location(),
+            container: "folder",
+            // Matches the failure domain of an SFTP backend on the same host.
+            domain: format!("host:{name}"),
+        };
         Ok(Store {
-            blocks: operator.clone(),
-            small: operator,
-            about: Description {
-                kind: "webdav",
-                location: self.location(),
-                container: "folder",
-                // Matches the failure domain of an SFTP backend on the same host.
-                domain: format!("host:{name}"),
-            },
-            conditional: true,
             tags: VersionTags::None,
             durable: self.durable,
-            checksums: std::sync::Arc::default(),
-            dav: Some(Box::new(dav)),
+            extension: Some(std::sync::Arc::new(dav)),
+            ..Store::new(operator, about, transport.notices)
         })
     }
 }
 
 #[async_trait]
-impl Quota for Dav {
+impl Extension for Dav {
     async fn room(
         &self,
         context: &OperationContext,

@@ -105,7 +105,11 @@ impl Dav {
     }
 
     fn request(&self, method: &str, at: &str) -> request::Builder {
-        let request = Request::builder().method(method).uri(self.url(at));
+        let mut request = Request::builder().method(method).uri(self.url(at));
+        if matches!(method, "DELETE" | "MOVE") {
+            // Nextcloud would keep deleted and overwritten files in the user's trash.
+            request = request.header("X-NC-Skip-Trashbin", "true");
+        }
         match &self.0.secret {
             Some(secret) => request.header(AUTHORIZATION, secret.clone()),
             None => request,

@@ -33,6 +33,7 @@ use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::journal::JournalStore;
 use crate::backends::leaves::Leaves;
+use crate::backends::notice::Notice;
 use crate::types::{Block, Cid, cid};
 
 /// Maximum number of concurrent metadata requests.
@@ -781,6 +782,10 @@ impl Backend for PackBackend {
 
     fn confirms_checksums(&self) -> bool {
         self.inner.confirms_checksums()
+    }
+
+    fn notices(&self) -> Vec<Notice> {
+        self.inner.notices()
     }
 
     fn as_any(&self) -> Option<&dyn Any> {

@@ -173,6 +173,9 @@ pub(crate) struct BackendTestReport {
     pub url: String,
     /// The steps, in the order in which they ran.
     pub steps: Vec<BackendTestStep>,
+    /// Properties of the storage that need attention, although it works.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// One timed call of a backend test.

@@ -111,13 +111,13 @@ impl Checkpointer {
 
     fn standing(&self, sequence: u64, policy: &Policy) -> CopyCount {
         let least = self.least(policy);
-        let state = self.state.lock();
-        let have = self.copies_of(&state, sequence);
+        let have = self.copies_of(&self.state.lock(), sequence);
         CopyCount { have, want: self.wanted(policy), least }
     }
 
     /// Returns the number of metadata replicas that the level requires. For N reachable locations
-    /// the quorum is `max(3, N/2 + 1)`, capped at N.
+    /// the quorum is `max(3, N/2 + 1)`, capped at N. A backend whose writes wait for a blockchain
+    /// counts towards N only if the file data needs it too.
     fn wanted(&self, policy: &Policy) -> usize {
         let places = self.registry.places_now().max(1);
         let local_counts = !self.registry.is_local_cache();
@@ -127,7 +127,11 @@ impl Checkpointer {
             Level::Single | Level::Tiered => {
                 policy.copies_to_wait_for(places, local_counts).min(places)
             }
-            Level::Quorum => 3.max(places / 2 + 1).min(places),
+            Level::Quorum => {
+                let for_data = policy.copies_to_wait_for(places, local_counts).min(places);
+                let places = self.registry.prompt_places_now().max(for_data);
+                3.max(places / 2 + 1).min(places)
+            }
             Level::All => places,
         }
     }

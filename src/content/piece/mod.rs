@@ -17,8 +17,18 @@ const QUAD_BYTES: usize = 127;
 type TreeNode = [u8; 32];
 
 /// Returns the bytes of data that fit into a piece of a padded size.
-pub(super) fn capacity(piece_size: u64) -> u64 {
+pub(crate) fn capacity(piece_size: u64) -> u64 {
     piece_size / 128 * QUAD_BYTES as u64
+}
+
+/// Returns the length of the data that a version 2 piece CID commits to.
+pub(crate) fn data_size(piece: &Cid) -> Option<u64> {
+    if piece.hash().code() != FR32_SHA2_256_TRUNC254_PADDED_BINARY_TREE {
+        return None;
+    }
+    let (padding, rest) = unsigned_varint::decode::u64(piece.hash().digest()).ok()?;
+    let height = rest.first().filter(|height| **height < 58)?;
+    capacity(32 << height).checked_sub(padding)
 }
 
 fn parent(left: &TreeNode, right: &TreeNode) -> TreeNode {
@@ -27,7 +37,7 @@ fn parent(left: &TreeNode, right: &TreeNode) -> TreeNode {
     node
 }
 
-pub(super) struct Commitment {
+pub(crate) struct Commitment {
     pub v1: Cid,
     pub v2: Cid,
     pub data_size: u64,
@@ -37,7 +47,7 @@ pub(super) struct Commitment {
 
 /// Hashes the bytes that are written to it.
 #[derive(Default)]
-pub(super) struct CommP {
+pub(crate) struct CommP {
     partial: Vec<u8>,
     len: u64,
     /// The roots of the complete subtrees with their heights, tallest first.
@@ -130,6 +140,7 @@ mod tests {
             assert_eq!(vector["piece_cid_v1"], found.v1.to_string());
             assert_eq!(vector["piece_cid_v2"], found.v2.to_string());
             assert_eq!(vector["padded_piece_size"], found.piece_size);
+            assert_eq!(data_size(&found.v2), Some(data.len() as u64));
         }
     }
 }

@@ -1,0 +1,277 @@
+//! Reads the contracts of Filecoin Warm Storage through a node's Ethereum JSON-RPC API.
+
+use alloy_primitives::{Address as Account, Bytes, U256, address};
+use alloy_sol_types::SolCall;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::OnceCell;
+
+use super::signer::Permission;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::http::address::{Address, Scheme};
+use crate::backends::http::client::said;
+use crate::backends::http::error::{self, ErrorHints};
+use crate::backends::http::rpc::Rpc;
+use crate::backends::pacing::restart_deadline;
+use crate::types::Cid;
+
+/// The service contract on the main network and on the Calibration test network, by chain ID.
+const SERVICES: [(u64, Account); 2] = [
+    (314, address!("0x8408502033C418E1bbC97cE9ac48E5528F371A9f")),
+    (314_159, address!("0x02925630df557F957f70E112bA06e50965417CA0")),
+];
+pub(super) const EPOCHS_PER_DAY: u64 = 2880;
+/// Pieces per call of a listing.
+const PAGE: u64 = 500;
+const PIECES_MAX: usize = 1_000_000;
+const RESPONSE_MAX: usize = 8 << 20;
+const CONCURRENCY: usize = 8;
+
+pub(super) static SCHEME: Scheme = Scheme {
+    plain: "http",
+    tls: "https",
+    port: 80,
+    root: "/",
+    usage: "write rpc=https://HOST/rpc/v1",
+    id: "rpc",
+    words: &HINTS,
+    key_header: None,
+};
+
+static HINTS: ErrorHints = ErrorHints {
+    server: "a Filecoin node",
+    message: error::of_message,
+    answer: |at, status, wait, _| error::of_status(&HINTS, at, status, wait),
+    refused: "nothing is listening: check rpc=",
+    denied: "the node rejected the request: check rpc_auth=",
+    other: "this is not a JSON-RPC API: check the path in rpc=",
+    elsewhere: "unexpected redirect: set rpc= to the final address",
+    long: "the request is too large",
+    away: "the proxy cannot reach the node",
+};
+
+mod abi {
+    alloy_sol_types::sol! {
+        struct Piece { bytes data; }
+        struct DataSetInfo {
+            uint256 pdpRailId;
+            uint256 cacheMissRailId;
+            uint256 cdnRailId;
+            address payer;
+            address payee;
+            address serviceProvider;
+            uint256 commissionBps;
+            uint256 clientDataSetId;
+            uint256 pdpEndEpoch;
+        }
+
+        function viewContractAddress() returns (address);
+        function pdpVerifierAddress() returns (address);
+        function paymentsContractAddress() returns (address);
+        function usdfcTokenAddress() returns (address);
+        function sessionKeyRegistry() returns (address);
+
+        function clientDataSets(address payer) returns (uint256[]);
+        function getDataSet(uint256 id) returns (DataSetInfo);
+
+        function dataSetLive(uint256 id) returns (bool);
+        function getDataSetLastProvenEpoch(uint256 id) returns (uint256);
+        function getScheduledRemovals(uint256 id) returns (uint256[]);
+        function getActivePiecesByCursor(uint256 id, uint256 start, uint256 limit)
+            returns (Piece[] pieces, uint256[] ids, bool hasMore);
+
+        function getAccountInfoIfSettled(address token, address owner)
+            returns (uint256 fundedUntilEpoch, uint256 funds, uint256 available, uint256 rate);
+        function authorizationExpiry(address user, address signer, bytes32 permission) returns (uint256);
+    }
+}
+
+/// The contracts of a network. All but the service can change with an upgrade, so it names them.
+pub(super) struct Contracts {
+    pub chain_id: u64,
+    pub service: Account,
+    view: Account,
+    verifier: Account,
+    payments: Account,
+    token: Account,
+    session_keys: Account,
+}
+
+pub(super) struct Chain {
+    rpc: Rpc,
+    path: String,
+    contracts: OnceCell<Contracts>,
+}
+
+fn number(value: U256) -> u64 {
+    value.saturating_to()
+}
+
+impl Chain {
+    pub fn new(server: &Address, path: String) -> Result<Self, BackendError> {
+        Ok(Self { rpc: Rpc::new(server)?, path, contracts: OnceCell::new() })
+    }
+
+    fn invalid(&self, what: &str) -> BackendError {
+        BackendError::new(ErrorKind::Other, format!("{} sent an invalid {what}", self.rpc.at()))
+    }
+
+    async fn request(&self, method: &str, params: Value) -> Result<String, BackendError> {
+        #[derive(Deserialize)]
+        struct Response {
+            result: Option<String>,
+            #[serde(default)]
+            error: Value,
+        }
+        let request = json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params });
+        self.rpc.renew().await?;
+        let response = self.rpc.post_json(&self.path, &request).await?;
+        let Response { result, error } = response.json_of(RESPONSE_MAX).await?;
+        result.ok_or_else(|| {
+            let cause = said(error["message"].as_str().unwrap_or("no result"));
+            BackendError::new(ErrorKind::Other, format!("{method} at {}: {cause}", self.rpc.at()))
+        })
+    }
+
+    async fn quantity(&self, method: &str) -> Result<u64, BackendError> {
+        let text = self.request(method, json!([])).await?;
+        u64::from_str_radix(text.trim_start_matches("0x"), 16).map_err(|_| self.invalid("number"))
+    }
+
+    async fn call<C: SolCall>(
+        &self,
+        contract: Account,
+        call: C,
+    ) -> Result<C::Return, BackendError> {
+        let data = Bytes::from(call.abi_encode()).to_string();
+        let params = json!([{ "to": contract.to_string(), "data": data }, "latest"]);
+        let result = Box::pin(self.request("eth_call", params)).await?.parse::<Bytes>().ok();
+        let decoded = result.and_then(|result| C::abi_decode_returns(&result).ok());
+        decoded.ok_or_else(|| self.invalid(&format!("result of {}", C::SIGNATURE)))
+    }
+
+    pub async fn contracts(&self) -> Result<&Contracts, BackendError> {
+        let read = || async {
+            let chain_id = self.quantity("eth_chainId").await?;
+            let Some(&(_, service)) = SERVICES.iter().find(|(id, _)| *id == chain_id) else {
+                let message = format!(
+                    "{} serves chain {chain_id}, which is neither Filecoin (314) nor its \
+                     Calibration network (314159): correct rpc=",
+                    self.rpc.at()
+                );
+                return Err(BackendError::new(ErrorKind::Invalid, message));
+            };
+            let (view, verifier, payments, token, session_keys) = tokio::try_join!(
+                self.call(service, abi::viewContractAddressCall {}),
+                self.call(service, abi::pdpVerifierAddressCall {}),
+                self.call(service, abi::paymentsContractAddressCall {}),
+                self.call(service, abi::usdfcTokenAddressCall {}),
+                self.call(service, abi::sessionKeyRegistryCall {}),
+            )?;
+            Ok(Contracts { chain_id, service, view, verifier, payments, token, session_keys })
+        };
+        Box::pin(self.contracts.get_or_try_init(read)).await
+    }
+
+    pub async fn epoch(&self) -> Result<u64, BackendError> {
+        self.quantity("eth_blockNumber").await
+    }
+
+    /// Returns the ID of the wallet's data set with this client number.
+    pub async fn find_data_set(
+        &self,
+        payer: Account,
+        client_id: U256,
+    ) -> Result<Option<u64>, BackendError> {
+        let view = self.contracts().await?.view;
+        let ids = self.call(view, abi::clientDataSetsCall { payer }).await?;
+        let read = |id| async move {
+            let info = self.call(view, abi::getDataSetCall { id }).await?;
+            Ok::<_, BackendError>((info.clientDataSetId == client_id).then(|| number(id)))
+        };
+        let reads: Vec<_> = ids.into_iter().rev().map(read).collect();
+        let mut found = stream::iter(reads).buffered(CONCURRENCY);
+        while let Some(id) = found.try_next().await? {
+            if id.is_some() {
+                return Ok(id);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the epoch at which the service for a data set ends, if it has been terminated.
+    pub async fn end_epoch(&self, data_set: u64) -> Result<Option<u64>, BackendError> {
+        let call = abi::getDataSetCall { id: U256::from(data_set) };
+        let end = number(self.call(self.contracts().await?.view, call).await?.pdpEndEpoch);
+        Ok((end > 0).then_some(end))
+    }
+
+    pub async fn is_live(&self, data_set: u64) -> Result<bool, BackendError> {
+        self.call(
+            self.contracts().await?.verifier,
+            abi::dataSetLiveCall { id: U256::from(data_set) },
+        )
+        .await
+    }
+
+    /// Returns the epoch of the last proof, or 0 before the first proving period.
+    pub async fn last_proven_epoch(&self, data_set: u64) -> Result<u64, BackendError> {
+        let call = abi::getDataSetLastProvenEpochCall { id: U256::from(data_set) };
+        self.call(self.contracts().await?.verifier, call).await.map(number)
+    }
+
+    pub async fn scheduled_removals(&self, data_set: u64) -> Result<Vec<u64>, BackendError> {
+        let call = abi::getScheduledRemovalsCall { id: U256::from(data_set) };
+        let ids = self.call(self.contracts().await?.verifier, call).await?;
+        Ok(ids.into_iter().map(number).collect())
+    }
+
+    /// Returns the active pieces whose ID is at least `start`, in order.
+    pub async fn pieces(
+        &self,
+        data_set: u64,
+        mut start: u64,
+    ) -> Result<Vec<(u64, Cid)>, BackendError> {
+        let (verifier, mut all) = (self.contracts().await?.verifier, Vec::new());
+        loop {
+            let (id, limit) = (U256::from(data_set), U256::from(PAGE));
+            let call = abi::getActivePiecesByCursorCall { id, start: U256::from(start), limit };
+            let page = self.call(verifier, call).await?;
+            restart_deadline(tokio::time::Instant::now());
+            let is_last = !page.hasMore;
+            if page.ids.len() != page.pieces.len()
+                || !is_last && page.ids.is_empty()
+                || all.len() > PIECES_MAX
+            {
+                return Err(self.invalid("list of pieces"));
+            }
+            for (id, piece) in page.ids.into_iter().map(number).zip(page.pieces) {
+                let cid = Cid::try_from(&piece.data[..]).ok().filter(|_| id >= start);
+                all.push((id, cid.ok_or_else(|| self.invalid("piece"))?));
+                start = id.saturating_add(1);
+            }
+            if is_last {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Returns the epoch until which the wallet's deposit covers its payments and their reserve.
+    pub async fn funded_until(&self, owner: Account) -> Result<u64, BackendError> {
+        let Contracts { payments, token, .. } = *self.contracts().await?;
+        let info = self.call(payments, abi::getAccountInfoIfSettledCall { token, owner }).await?;
+        Ok(number(info.fundedUntilEpoch))
+    }
+
+    /// Returns the Unix time until which `signer` may sign for `user`, or 0.
+    pub async fn authorized_until(
+        &self,
+        user: Account,
+        signer: Account,
+        permission: Permission,
+    ) -> Result<u64, BackendError> {
+        let call = abi::authorizationExpiryCall { user, signer, permission: permission.id() };
+        self.call(self.contracts().await?.session_keys, call).await.map(number)
+    }
+}

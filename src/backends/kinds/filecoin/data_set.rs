@@ -1,0 +1,427 @@
+//! [`DataSet`]: stores objects as the pieces of one data set.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use alloy_primitives::{U256, keccak256};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use uuid::Uuid;
+
+use super::catalog::{Catalog, Submission};
+use super::chain::Chain;
+use super::health::Standing;
+use super::piece::{self, HEADER_LEN};
+use super::provider::{Polling, Provider};
+use super::settings::FilecoinSettings;
+use super::signer::{Permission, Scope, Signer};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::kinds::object::Extension;
+use crate::backends::kinds::object::adapter::Objects;
+use crate::backends::layout::pack::is_pack;
+use crate::backends::marker::MARKER;
+use crate::backends::notice::{Notices, Topic};
+use crate::backends::pacing::restart_deadline;
+use crate::content::piece::data_size;
+use crate::types::Cid;
+
+/// How old the catalog may be for a read. An epoch of the chain takes 30 s.
+const FRESH: Duration = Duration::from_secs(10);
+/// The interval of full listings, which show the pieces that have left the data set.
+const RELIST_INTERVAL: Duration = Duration::from_mins(10);
+/// A piece up to this size is downloaded whole, checked against its CID and cached.
+const SMALL_PIECE: u64 = 8 << 10;
+const CONCURRENCY: usize = 16;
+
+pub(super) struct DataSet {
+    settings: FilecoinSettings,
+    provider: Provider,
+    chain: Chain,
+    signer: Option<Signer>,
+    catalog: Arc<Catalog>,
+    pub notices: Arc<Notices>,
+}
+
+fn object_len(piece: &Cid) -> u64 {
+    data_size(piece).unwrap_or(0).saturating_sub(HEADER_LEN)
+}
+
+impl DataSet {
+    pub fn new(
+        settings: &FilecoinSettings,
+        signer: Option<Signer>,
+        catalog: Arc<Catalog>,
+    ) -> Result<Self, BackendError> {
+        let (node, path) =
+            settings.rpc().map_err(|why| BackendError::new(ErrorKind::Invalid, why))?;
+        let notices = Arc::<Notices>::default();
+        if signer.as_ref().is_some_and(|signer| signer.address == settings.wallet) {
+            notices.raise(
+                Topic::WalletKey,
+                "auth= is the wallet's own key, which can spend all its funds",
+            );
+        }
+        let (provider, chain) = (Provider::new(&settings.provider)?, Chain::new(&node, path)?);
+        Ok(Self { settings: settings.clone(), provider, chain, signer, catalog, notices })
+    }
+
+    /// Reads the list of pieces from the chain, unless the catalog is at most `max_age` old.
+    async fn update(&self, max_age: Duration) -> Result<(), BackendError> {
+        let asked = Instant::now();
+        let is_fresh = || self.catalog.state().updated.is_some_and(|at| at + max_age >= asked);
+        if is_fresh() {
+            return Ok(());
+        }
+        let _alone = self.catalog.updating.lock().await;
+        if is_fresh() {
+            return Ok(());
+        }
+        let now = Instant::now();
+        let (known, start) = {
+            let state = self.catalog.state();
+            let is_recent = state.listed.is_some_and(|at| at.elapsed() < RELIST_INTERVAL);
+            (state.data_set, if is_recent { state.next_id } else { 0 })
+        };
+        let data_set = match known {
+            None => {
+                self.chain
+                    .find_data_set(self.settings.wallet, self.settings.client_data_set_id())
+                    .await?
+            }
+            known => known,
+        };
+        let Some(id) = data_set else { return Ok(()) };
+        // The other calls fail for a data set that is not live, and with a less useful message.
+        let (is_live, scheduled, listed) = tokio::join!(
+            self.chain.is_live(id),
+            self.chain.scheduled_removals(id),
+            self.chain.pieces(id, start)
+        );
+        if !is_live? {
+            let message = format!(
+                "data set {id} is no longer live; replace the backend, and use another folder name"
+            );
+            return Err(BackendError::new(ErrorKind::Unavailable, message));
+        }
+        let mut state = self.catalog.state();
+        state.update(start, &listed?, scheduled?);
+        (state.data_set, state.updated) = (data_set, Some(now));
+        if start == 0 {
+            state.listed = Some(now);
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::update`], and reads the headers of the new pieces.
+    async fn refresh(&self, max_age: Duration) -> Result<(), BackendError> {
+        self.update(max_age).await?;
+        if self.catalog.state().index().is_empty() {
+            return Ok(());
+        }
+        let _alone = self.catalog.indexing.lock().await;
+        let unknown = self.catalog.state().index();
+        let reads: Vec<_> = unknown.into_iter().map(|piece| self.read_header(piece)).collect();
+        stream::iter(reads).buffer_unordered(CONCURRENCY).try_collect::<()>().await
+    }
+
+    async fn read_header(&self, piece: Cid) -> Result<(), BackendError> {
+        let mut key = None;
+        // A second read tells damage in transit from damage in storage.
+        for _ in 0..2 {
+            if key.is_none() && data_size(&piece).is_some_and(|len| len >= HEADER_LEN) {
+                key = self
+                    .read_piece(&piece, 0..HEADER_LEN)
+                    .await?
+                    .and_then(|header| piece::key_of(&header));
+            }
+        }
+        restart_deadline(tokio::time::Instant::now());
+        let mut state = self.catalog.state();
+        if let Some(key) = key {
+            state.learn(piece, key);
+        } else {
+            tracing::warn!(%piece, "ignoring a piece that is not served intact");
+            state.unreadable.insert(piece);
+        }
+        Ok(())
+    }
+
+    /// Reads a range within a piece. Returns `None` if the provider does not serve the piece, or
+    /// serves a small one damaged.
+    async fn read_piece(
+        &self,
+        piece: &Cid,
+        range: Range<u64>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        let len = data_size(piece).unwrap_or(0);
+        if len > SMALL_PIECE {
+            return self.provider.read(piece, range).await;
+        }
+        let mut whole = self.catalog.small_pieces.get(piece);
+        if whole.is_none()
+            && let Some(data) = self.provider.read(piece, 0..len).await?
+            && piece::cid_of(&data)? == *piece
+        {
+            self.catalog.small_pieces.insert(*piece, data.clone());
+            whole = Some(data);
+        }
+        Ok(whole.map(|whole| whole.slice(range.start as usize..range.end as usize)))
+    }
+
+    /// Returns the current piece of a key.
+    async fn find(&self, key: &str, max_age: Duration) -> Result<Option<Cid>, BackendError> {
+        if key == MARKER {
+            // The marker is the first piece, so opening the backend reads no other header.
+            self.update(max_age).await?;
+            return Ok(self.catalog.state().oldest_piece());
+        }
+        self.refresh(max_age).await?;
+        let mut state = self.catalog.state();
+        state.index();
+        Ok(state.current(key))
+    }
+
+    async fn key_seconds_left(
+        &self,
+        signer: &Signer,
+        permission: Permission,
+    ) -> Result<u64, BackendError> {
+        if signer.address == self.settings.wallet {
+            return Ok(u64::MAX);
+        }
+        let until =
+            self.chain.authorized_until(self.settings.wallet, signer.address, permission).await?;
+        Ok(until.saturating_sub(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()))
+    }
+
+    /// Returns what a request is signed with, after checking that the contract will accept it.
+    async fn authorize(&self, permission: Permission) -> Result<(&Signer, Scope), BackendError> {
+        let denied = |message: String| BackendError::new(ErrorKind::Denied, message);
+        let signer = self
+            .signer
+            .as_ref()
+            .ok_or_else(|| denied("writing needs a session key: set auth=".into()))?;
+        if self.key_seconds_left(signer, permission).await? == 0 {
+            return Err(denied(format!(
+                "the key {} is not authorized for {permission:?} by the wallet {}, or has expired",
+                signer.address, self.settings.wallet
+            )));
+        }
+        let contracts = self.chain.contracts().await?;
+        Ok((
+            signer,
+            Scope::new(contracts.chain_id, contracts.service, self.settings.client_data_set_id()),
+        ))
+    }
+
+    /// A provider blocks a client that keeps adding pieces to a terminated data set.
+    async fn refuse_if_terminated(&self, data_set: u64) -> Result<(), BackendError> {
+        if self.chain.end_epoch(data_set).await?.is_none() {
+            return Ok(());
+        }
+        let message =
+            format!("the service for data set {data_set} was terminated; replace the backend");
+        Err(BackendError::new(ErrorKind::ReadOnly, message))
+    }
+
+    /// Uploads a piece and asks the provider to add it. The first piece creates the data set.
+    async fn submit(&self, piece: Cid, data: Bytes) -> Result<Arc<Submission>, BackendError> {
+        let (data_set, first_id) = {
+            let state = self.catalog.state();
+            (state.data_set, state.next_id)
+        };
+        let (signer, scope) = self.authorize(Permission::AddPieces).await?;
+        match data_set {
+            Some(id) => self.refuse_if_terminated(id).await?,
+            None => drop(self.authorize(Permission::CreateDataSet).await?),
+        }
+        self.provider.upload(&piece, data).await?;
+        let nonce: U256 = keccak256(Uuid::new_v4().as_bytes()).into();
+        let signed = signer.add(&scope, nonce, &piece);
+        let status_path = if let Some(id) = data_set {
+            self.provider.add(id, &piece, &signed).await?
+        } else {
+            let signed = signer.create(&scope, (self.settings.wallet, self.settings.payee), signed);
+            self.provider.create(self.chain.contracts().await?.service, &piece, &signed).await?
+        };
+        let (sent, is_confirmed) = (Instant::now(), AtomicBool::new(false));
+        let submission = Arc::new(Submission { status_path, first_id, sent, is_confirmed });
+        self.catalog.state().submit(piece, &submission);
+        Ok(submission)
+    }
+
+    async fn confirm(&self, piece: &Cid, submission: &Submission) -> Result<(), BackendError> {
+        let mut polling = Polling::start();
+        while !submission.is_confirmed.load(Ordering::Acquire) {
+            polling.pause("the chain to confirm a piece").await?;
+            self.update(Duration::ZERO).await?;
+            if !submission.is_confirmed.load(Ordering::Acquire)
+                && self.provider.is_rejected(&submission.status_path).await
+            {
+                self.catalog.state().withdraw(piece);
+                let text =
+                    "the chain rejected the transaction; check the wallet's funds and allowances";
+                return Err(BackendError::new(ErrorKind::Other, text));
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks the provider to remove pieces, and does not wait for the chain.
+    async fn request_removal(&self, ids: &[u64]) -> Result<(), BackendError> {
+        for &id in ids {
+            let data_set = {
+                let state = self.catalog.state();
+                state.data_set.filter(|_| state.has_piece(id) && !state.is_removing(id))
+            };
+            let Some(data_set) = data_set else { continue };
+            let (signer, scope) = self.authorize(Permission::SchedulePieceRemovals).await?;
+            if let Err(error) =
+                self.provider.schedule_removal(data_set, id, &signer.remove(&scope, id)).await
+            {
+                // An earlier request may have succeeded without a response.
+                self.update(Duration::ZERO).await?;
+                if self.catalog.state().has_piece(id) {
+                    return Err(error);
+                }
+            }
+            self.catalog.state().note_removal(id);
+        }
+        Ok(())
+    }
+
+    async fn remove(&self, ids: &[u64]) -> Result<(), BackendError> {
+        self.request_removal(ids).await?;
+        let mut polling = Polling::start();
+        while ids.iter().any(|id| self.catalog.state().has_piece(*id)) {
+            polling.pause("the chain to confirm a removal").await?;
+            self.update(Duration::ZERO).await?;
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Objects for DataSet {
+    async fn length(&self, key: &str) -> Result<Option<u64>, BackendError> {
+        Ok(self.find(key, FRESH).await?.as_ref().map(object_len))
+    }
+
+    async fn read(
+        &self,
+        key: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        // The second attempt covers a piece that was replaced after the last update.
+        for max_age in [FRESH, Duration::ZERO] {
+            let Some(piece) = self.find(key, max_age).await? else { return Ok(None) };
+            let (len, range) = (object_len(&piece), range.clone().unwrap_or(0..u64::MAX));
+            let range = HEADER_LEN + range.start.min(len)..HEADER_LEN + range.end.min(len);
+            if range.is_empty() {
+                return Ok(Some(Bytes::new()));
+            }
+            if let Some(data) = self.read_piece(&piece, range).await? {
+                return Ok(Some(data));
+            }
+        }
+        // A lost pack is repaired. Without any other object, the backend's state is unknown.
+        if key.strip_prefix("packs/").is_some_and(is_pack) {
+            return Ok(None);
+        }
+        let message = format!("the chain lists {key}, but the provider does not serve it intact");
+        Err(BackendError::new(ErrorKind::Unavailable, message))
+    }
+
+    async fn write(&self, key: &str, data: Bytes) -> Result<(), BackendError> {
+        let (piece, data) = piece::build(key, data).await?;
+        let current = self.find(key, Duration::ZERO).await?;
+        let is_removing = {
+            let state = self.catalog.state();
+            state.versions(key).last().is_some_and(|id| state.is_removing(*id))
+        };
+        if current == Some(piece) && !is_removing || key == MARKER && current.is_some() {
+            return Ok(());
+        }
+        // A retry waits for the transaction of the first attempt, instead of paying for another.
+        let pending = self.catalog.state().submission(&piece);
+        let submission = match pending {
+            Some(submission) => submission,
+            None => self.submit(piece, data.clone()).await?,
+        };
+        self.catalog.state().learn(piece, key.to_owned());
+        if data.len() as u64 <= SMALL_PIECE {
+            self.catalog.small_pieces.insert(piece, data);
+        }
+        self.confirm(&piece, &submission).await?;
+        let mut older = {
+            let mut state = self.catalog.state();
+            state.index();
+            state.versions(key)
+        };
+        older.pop();
+        if let Err(error) = self.request_removal(&older).await {
+            tracing::warn!(%error, key, "cannot remove a replaced piece; retrying at the next write");
+        }
+        self.catalog.save().await;
+        Ok(())
+    }
+
+    async fn delete(&self, key: &str) -> Result<(), BackendError> {
+        self.find(key, Duration::ZERO).await?;
+        let ids = self.catalog.state().versions(key);
+        let Some((newest, older)) = ids.split_last() else { return Ok(()) };
+        // An older piece would become the current one.
+        self.remove(older).await?;
+        self.remove(&[*newest]).await
+    }
+
+    async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>, BackendError> {
+        self.refresh(Duration::ZERO).await?;
+        let objects = {
+            let mut state = self.catalog.state();
+            state.index();
+            state.objects_in(folder)
+        };
+        self.catalog.save().await;
+        Ok(objects.into_iter().map(|(key, piece)| (key, object_len(&piece))).collect())
+    }
+}
+
+#[async_trait]
+impl Extension for DataSet {
+    async fn probe(&self) -> Result<(), BackendError> {
+        self.update(Duration::ZERO).await?;
+        let Some(id) = self.catalog.state().data_set else { return Ok(()) };
+        let key_seconds_left = async {
+            let Some(signer) = &self.signer else { return Ok(None) };
+            self.key_seconds_left(signer, Permission::AddPieces).await.map(Some)
+        };
+        let (epoch, last_proven, funded_until, ends, key_seconds_left) = tokio::try_join!(
+            self.chain.epoch(),
+            self.chain.last_proven_epoch(id),
+            self.chain.funded_until(self.settings.wallet),
+            self.chain.end_epoch(id),
+            key_seconds_left,
+        )?;
+        let unreadable_pieces = self.catalog.state().unreadable.len();
+        let standing = Standing {
+            epoch,
+            last_proven,
+            funded_until,
+            ends,
+            key_seconds_left,
+            unreadable_pieces,
+        };
+        standing.report(self.settings.funds_alarm, &self.notices);
+        self.provider.ping().await?;
+        // The probe writes nothing, so it must report what a write would meet.
+        if self.signer.is_some() {
+            self.authorize(Permission::AddPieces).await?;
+            self.refuse_if_terminated(id).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,66 @@
+//! The format of a piece: a header of 512 bytes, followed by the object.
+//!
+//! The header is three lines, `cairn object 1`, the key and the key's SHA-256 in hexadecimal, filled
+//! up with newlines.
+
+use std::io::Write;
+
+use bytes::Bytes;
+use data_encoding::HEXLOWER;
+
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::content::piece::CommP;
+use crate::types::{Cid, cid};
+
+pub(super) const HEADER_LEN: u64 = 512;
+const TITLE: &str = "cairn object 1";
+
+fn header(key: &str) -> Option<Vec<u8>> {
+    let digest = HEXLOWER.encode(&cid::sha256(key.as_bytes()));
+    let mut header = format!("{TITLE}\n{key}\n{digest}\n").into_bytes();
+    (header.len() as u64 <= HEADER_LEN).then(|| {
+        header.resize(HEADER_LEN as usize, b'\n');
+        header
+    })
+}
+
+/// Returns the key in an intact header at the start of `piece`.
+pub(super) fn key_of(piece: &[u8]) -> Option<String> {
+    let found = piece.get(..HEADER_LEN as usize)?;
+    let key = std::str::from_utf8(found).ok()?.lines().nth(1)?;
+    (header(key)? == found).then(|| key.to_owned())
+}
+
+pub(super) fn cid_of(piece: &[u8]) -> Result<Cid, BackendError> {
+    let mut hasher = CommP::default();
+    let commitment = hasher.write_all(piece).and_then(|()| hasher.finish());
+    commitment.map(|commitment| commitment.v2).map_err(|error| {
+        BackendError::new(ErrorKind::Other, format!("cannot compute a piece CID: {error}"))
+    })
+}
+
+/// Returns the piece for an object, with its CID.
+pub(super) async fn build(key: &str, data: Bytes) -> Result<(Cid, Bytes), BackendError> {
+    let too_long = || BackendError::new(ErrorKind::Invalid, "the key is too long");
+    let mut piece = header(key).ok_or_else(too_long)?;
+    let build = move || {
+        piece.extend_from_slice(&data);
+        Ok((cid_of(&piece)?, piece.into()))
+    };
+    let built = tokio::task::spawn_blocking(build).await;
+    built.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_holds_the_key_and_detects_damage() {
+        let mut piece = header("packs/head").unwrap();
+        assert!(piece.starts_with(b"cairn object 1\npacks/head\n") && piece.len() == 512);
+        assert_eq!(key_of(&piece).as_deref(), Some("packs/head"));
+        piece[20] ^= 1;
+        assert_eq!((key_of(&piece), key_of(b"short")), (None, None));
+    }
+}

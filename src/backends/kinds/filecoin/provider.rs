@@ -1,0 +1,212 @@
+//! A client for the PDP API of a storage provider (Curio).
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use alloy_primitives::{Address as Account, Bytes as Hex};
+use bytes::Bytes;
+use reqwest::header::RANGE;
+use reqwest::{Method, StatusCode};
+use serde_json::{Value, json};
+
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::http::address::{Address, Scheme};
+use crate::backends::http::client::said;
+use crate::backends::http::error::{self, ErrorHints, is_absent};
+use crate::backends::http::rpc::{Answer, Rpc};
+use crate::backends::pacing::restart_deadline;
+use crate::types::Cid;
+
+/// How long the provider and the chain may take to complete one step.
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(4);
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(5));
+
+pub(super) static SCHEME: Scheme = Scheme {
+    plain: "filecoin+http",
+    tls: "filecoin",
+    port: 80,
+    root: "/",
+    usage: "write filecoin://PROVIDER/FOLDER, where FOLDER is a name for the data set",
+    id: "filecoin",
+    words: &HINTS,
+    key_header: None,
+};
+
+static HINTS: ErrorHints = ErrorHints {
+    server: "a PDP provider",
+    message: error::of_message,
+    answer: of_answer,
+    refused: "nothing is listening: check the provider's address",
+    denied: "the provider refuses this client",
+    other: "this is not a PDP service: check the provider's address",
+    elsewhere: "unexpected redirect: use the provider's final address",
+    long: "the piece is too large for the provider: lower pack_size=",
+    away: "the provider's proxy cannot reach its server",
+};
+
+/// The body has the cause, such as the contract's reason for rejecting a transaction.
+fn of_answer(at: &str, status: StatusCode, wait: Option<u64>, body: &[u8]) -> BackendError {
+    let mut failed = error::of_status(&HINTS, at, status, wait);
+    if status == StatusCode::NOT_FOUND {
+        failed.kind = ErrorKind::NotFound;
+    }
+    if !body.is_empty() {
+        failed.message = format!("{failed}: {}", said(&String::from_utf8_lossy(body)));
+    }
+    failed
+}
+
+/// A wait with growing pauses. It extends the call's deadline, up to [`SETTLE_TIMEOUT`].
+pub(super) struct Polling {
+    started: Instant,
+    pause: Duration,
+}
+
+impl Polling {
+    pub fn start() -> Self {
+        Self { started: Instant::now(), pause: POLL_INTERVALS.0 }
+    }
+
+    /// Sleeps, or fails if the time is up. `what` is the event that is awaited.
+    pub async fn pause(&mut self, what: &str) -> Result<(), BackendError> {
+        if self.started.elapsed() > SETTLE_TIMEOUT {
+            let message = format!("still waiting for {what} after {SETTLE_TIMEOUT:?}; retrying");
+            return Err(BackendError::new(ErrorKind::Timeout, message));
+        }
+        restart_deadline(tokio::time::Instant::now() + self.pause);
+        tokio::time::sleep(self.pause).await;
+        self.pause = (self.pause * 2).min(POLL_INTERVALS.1);
+        Ok(())
+    }
+}
+
+pub(super) struct Provider(Rpc);
+
+fn pieces(piece: &Cid) -> Value {
+    let piece = piece.to_string();
+    json!([{ "pieceCid": piece, "subPieces": [{ "subPieceCid": piece }] }])
+}
+
+impl Provider {
+    pub fn new(address: &Address) -> Result<Self, BackendError> {
+        Rpc::new(address).map(Self)
+    }
+
+    /// Returns the ID that ends the `Location` header. The rest is ignored, so that no response can
+    /// send a request to another host.
+    fn id_in(&self, response: &Answer) -> Result<String, BackendError> {
+        let id = response.header("location").and_then(|location| location.rsplit('/').next());
+        let id = id.filter(|id| {
+            !id.is_empty() && id.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+        });
+        id.map(str::to_owned).ok_or_else(|| {
+            BackendError::new(ErrorKind::Other, format!("{} sent no valid Location", self.0.at()))
+        })
+    }
+
+    pub async fn ping(&self) -> Result<(), BackendError> {
+        match self.0.request(Method::GET, "pdp/ping", &[], None).await {
+            Err(error) if is_absent(&error) => {
+                Err(BackendError { kind: ErrorKind::Unavailable, ..error })
+            }
+            response => response.map(drop),
+        }
+    }
+
+    /// Uploads a piece, and waits until the provider has accepted it. The provider deletes it again
+    /// unless it is added to a data set.
+    pub async fn upload(&self, piece: &Cid, data: Bytes) -> Result<(), BackendError> {
+        let text = piece.to_string();
+        let response = self.0.post_json("pdp/piece", &json!({ "pieceCid": text })).await?;
+        if response.status == StatusCode::CREATED {
+            let path = format!("pdp/piece/upload/{}", self.id_in(&response)?);
+            let body = ("application/octet-stream", data.into());
+            self.0.exchange(Method::PUT, (&path, &[]), &[], Some(body)).await?;
+        }
+        let mut polling = Polling::start();
+        loop {
+            match self.0.request(Method::GET, "pdp/piece", &[("pieceCid", &text)], None).await {
+                Ok(response) if response.status == StatusCode::OK => return Ok(()),
+                Err(error) if !is_absent(&error) => return Err(error),
+                _ => polling.pause("the provider to accept a piece").await?,
+            }
+        }
+    }
+
+    /// Asks for a new data set with one piece. Returns the path of the transaction's status.
+    pub async fn create(
+        &self,
+        service: Account,
+        piece: &Cid,
+        signed: &Hex,
+    ) -> Result<String, BackendError> {
+        let (keeper, signed) = (service.to_string(), signed.to_string());
+        let request =
+            json!({ "recordKeeper": keeper, "pieces": pieces(piece), "extraData": signed });
+        let response = self.0.post_json("pdp/data-sets/create-and-add", &request).await?;
+        Ok(format!("pdp/data-sets/created/{}", self.id_in(&response)?))
+    }
+
+    /// Asks for a piece to be added. Returns the path of the transaction's status.
+    pub async fn add(
+        &self,
+        data_set: u64,
+        piece: &Cid,
+        signed: &Hex,
+    ) -> Result<String, BackendError> {
+        let path = format!("pdp/data-sets/{data_set}/pieces");
+        let request = json!({ "pieces": pieces(piece), "extraData": signed.to_string() });
+        let response = self.0.post_json(&path, &request).await?;
+        Ok(format!("{path}/added/{}", self.id_in(&response)?))
+    }
+
+    /// Returns whether the provider says that a transaction has failed. Only the chain shows success.
+    pub async fn is_rejected(&self, status_path: &str) -> bool {
+        let read = async {
+            self.0.request(Method::GET, status_path, &[], None).await?.json::<Value>().await
+        };
+        match read.await {
+            Ok(status) => {
+                status["txStatus"] == "rejected"
+                    || status["ok"] == false
+                    || status["addMessageOk"] == false
+            }
+            Err(error) => {
+                tracing::debug!(%error, "cannot read the status of a transaction");
+                false
+            }
+        }
+    }
+
+    pub async fn schedule_removal(
+        &self,
+        data_set: u64,
+        piece_id: u64,
+        signed: &Hex,
+    ) -> Result<(), BackendError> {
+        let path = format!("pdp/data-sets/{data_set}/pieces/{piece_id}");
+        let body =
+            ("application/json", json!({ "extraData": signed.to_string() }).to_string().into());
+        self.0.exchange(Method::DELETE, (&path, &[]), &[], Some(body)).await.map(drop)
+    }
+
+    /// Downloads a non-empty range within a piece. Returns `None` if the provider does not serve it.
+    pub async fn read(
+        &self,
+        piece: &Cid,
+        range: Range<u64>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        let (path, len) = (format!("piece/{piece}"), (range.end - range.start) as usize);
+        let header = format!("bytes={}-{}", range.start, range.end - 1);
+        let data = match self.0.exchange(Method::GET, (&path, &[]), &[(RANGE, &header)], None).await
+        {
+            Err(error) if is_absent(&error) => return Ok(None),
+            response => response?.whole(len).await?,
+        };
+        if data.len() == len {
+            return Ok(Some(data));
+        }
+        let message = format!("{} sent a truncated part of piece {piece}", self.0.at());
+        Err(BackendError::new(ErrorKind::Corrupt, message))
+    }
+}

@@ -1,0 +1,140 @@
+//! Parses `filecoin://PROVIDER/FOLDER?wallet=&payee=&rpc=&auth=`.
+
+use std::time::Duration;
+
+use alloy_primitives::{Address as Account, U256, keccak256};
+use url::Url;
+
+use super::{chain, provider};
+use crate::backends::http::address::Address;
+use crate::backends::http::client;
+use crate::backends::layout::pack;
+use crate::runtime::SecretSource;
+use crate::types::input::duration::parse_duration;
+
+pub(super) const AUTH_HELP: &str = "the session key, as 64 hexadecimal digits";
+/// Each piece costs a transaction, whatever its size.
+const PACK_SIZE: usize = 32 << 20;
+const FUNDS_ALARM: Duration = Duration::from_hours(30 * 24);
+
+#[derive(Debug, Clone)]
+pub(super) struct FilecoinSettings {
+    pub provider: Address,
+    /// The account that pays, and the provider's account that is paid. Zero until they are set.
+    pub wallet: Account,
+    pub payee: Account,
+    rpc: Option<Url>,
+    rpc_auth: Option<SecretSource>,
+    pub key: Option<SecretSource>,
+    pub funds_alarm: Duration,
+    pub pack_size: usize,
+}
+
+/// Parses an address. One in mixed case must have a valid checksum (EIP-55).
+fn account(key: &str, value: &str) -> Result<Account, String> {
+    let digits = value.strip_prefix("0x").unwrap_or_default();
+    let Ok(account) = digits.parse::<Account>() else {
+        // The value is not shown, because it may be a private key.
+        return Err(format!("{key}= must be an address: 0x and 40 hexadecimal digits"));
+    };
+    let is_mixed = digits != digits.to_lowercase() && digits != digits.to_uppercase();
+    if is_mixed && account.to_checksum(None) != value {
+        return Err(format!("{key}= has a wrong checksum: check it for typing errors"));
+    }
+    Ok(account)
+}
+
+fn rpc_url(value: &str) -> Result<Url, String> {
+    let url = Url::parse(value).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    let url = url.filter(|url| url.query().is_none() && url.fragment().is_none());
+    let url = url.ok_or("write rpc=https://HOST/rpc/v1, and supply a token with rpc_auth=")?;
+    Address::with_root(&chain::SCHEME, &url).map(|_| url)
+}
+
+impl FilecoinSettings {
+    pub fn of(url: &Url) -> Result<Self, String> {
+        let provider = Address::of(&provider::SCHEME, url)?;
+        if provider.folder.is_empty() {
+            return Err(provider::SCHEME.usage.to_owned());
+        }
+        Ok(Self {
+            provider,
+            wallet: Account::ZERO,
+            payee: Account::ZERO,
+            rpc: None,
+            rpc_auth: None,
+            key: None,
+            funds_alarm: FUNDS_ALARM,
+            pack_size: PACK_SIZE,
+        })
+    }
+
+    pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        Some(match key {
+            "wallet" => account(key, value).map(|account| self.wallet = account),
+            "payee" => account(key, value).map(|account| self.payee = account),
+            "rpc" => rpc_url(value).map(|url| self.rpc = Some(url)),
+            "rpc_auth" => {
+                client::auth(value, "the RPC token").map(|from| self.rpc_auth = Some(from))
+            }
+            "auth" => client::auth(value, AUTH_HELP).map(|source| self.key = Some(source)),
+            "funds_alarm" => parse_duration(value)
+                .map(|time| self.funds_alarm = time)
+                .map_err(|error| format!("funds_alarm: {error}")),
+            pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),
+            "ca" => return self.provider.set(key, value),
+            _ => return None,
+        })
+    }
+
+    pub fn check(&self) -> Result<(), String> {
+        if self.wallet.is_zero() {
+            return Err("add wallet=, the address that pays for the storage".to_owned());
+        }
+        if self.payee.is_zero() {
+            return Err("add payee=, the provider's address from the provider registry".to_owned());
+        }
+        self.rpc().map(drop)
+    }
+
+    /// Returns the server of the chain's JSON-RPC API, and the path on it.
+    pub fn rpc(&self) -> Result<(Address, String), String> {
+        let url = self.rpc.as_ref().ok_or("add rpc=, the URL of a Filecoin node's JSON-RPC API")?;
+        let mut server = url.clone();
+        // Some services take a token in the path, so it is not part of the address in messages.
+        server.set_path("");
+        let mut address = Address::with_root(&chain::SCHEME, &server)?;
+        address.auth.clone_from(&self.rpc_auth);
+        Ok((address, url.path().to_owned()))
+    }
+
+    /// Returns the client's number for the data set. The contract accepts each number once per
+    /// wallet, so the folder is found again without local state and is never created twice.
+    pub fn client_data_set_id(&self) -> U256 {
+        keccak256(format!("cairn/{:x}/{}", self.payee, self.provider.folder)).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::backends::spec::BackendSpec;
+
+    #[test]
+    fn invalid_url_gives_hint() {
+        let wallet = "wallet=0x7E5F4552091A69125d5DfCb7b8C2659029395Bdf";
+        let both = format!("{wallet}&payee=0x{}", "ab".repeat(20));
+        for (url, hint) in [
+            ("filecoin://sp.example".to_owned(), "filecoin://PROVIDER/FOLDER"),
+            ("filecoin://sp.example/a".to_owned(), "add wallet="),
+            (format!("filecoin://sp.example/a?{wallet}"), "add payee="),
+            (format!("filecoin://sp.example/a?{both}"), "add rpc="),
+            (format!("filecoin://sp.example/a?{both}&rpc=wss://h"), "rpc=https://"),
+            (format!("filecoin://sp.example/a?{}", wallet.replace("7E", "7e")), "wrong checksum"),
+            ("filecoin://sp.example/a?wallet=f1abc".to_owned(), "40 hexadecimal digits"),
+            ("filecoin://sp.example/a?auth=0x01".to_owned(), "auth=file:"),
+        ] {
+            let message = BackendSpec::parse(&url, &[]).unwrap_err().to_string();
+            assert!(message.contains(hint), "{url}: {message}");
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Signs the EIP-712 messages of Filecoin Warm Storage, and encodes them as the `extraData` that the
+//! provider passes to the contract.
+
+use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
+use alloy_sol_types::{Eip712Domain, SolStruct, SolValue, eip712_domain};
+use k256::ecdsa::SigningKey;
+
+use super::settings::AUTH_HELP;
+use crate::types::{Cid, Secret};
+
+mod message {
+    alloy_sol_types::sol! {
+        struct MetadataEntry { string key; string value; }
+        struct Cid { bytes data; }
+        struct PieceMetadata { uint256 pieceIndex; MetadataEntry[] metadata; }
+        struct CreateDataSet { uint256 clientDataSetId; address payee; MetadataEntry[] metadata; }
+        struct AddPieces { uint256 clientDataSetId; uint256 nonce; Cid[] pieceData; PieceMetadata[] pieceMetadata; }
+        struct SchedulePieceRemovals { uint256 clientDataSetId; uint256[] pieceIds; }
+    }
+}
+
+/// An operation for which the wallet authorizes a session key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Permission {
+    CreateDataSet,
+    AddPieces,
+    SchedulePieceRemovals,
+}
+
+impl Permission {
+    /// Returns the permission's ID in the session key registry: the hash of its message type.
+    pub fn id(self) -> B256 {
+        keccak256(&*match self {
+            Self::CreateDataSet => message::CreateDataSet::eip712_encode_type(),
+            Self::AddPieces => message::AddPieces::eip712_encode_type(),
+            Self::SchedulePieceRemovals => message::SchedulePieceRemovals::eip712_encode_type(),
+        })
+    }
+}
+
+/// The chain, contract and data set for which a signature is valid.
+pub(super) struct Scope {
+    domain: Eip712Domain,
+    data_set: U256,
+}
+
+impl Scope {
+    pub fn new(chain_id: u64, service: Address, client_data_set_id: U256) -> Self {
+        let domain = eip712_domain! {
+            name: "FilecoinWarmStorageService",
+            version: "1",
+            chain_id: chain_id,
+            verifying_contract: service,
+        };
+        Self { domain, data_set: client_data_set_id }
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct Signer {
+    key: SigningKey,
+    pub address: Address,
+}
+
+impl Signer {
+    /// Parses a private key. The error never contains it.
+    pub fn new(secret: &Secret) -> Result<Self, String> {
+        let bytes = secret.expose().trim().parse::<B256>().ok();
+        let key = bytes.and_then(|bytes| SigningKey::from_slice(bytes.as_slice()).ok());
+        let key = key.ok_or_else(|| format!("it must be {AUTH_HELP}"))?;
+        let point = key.verifying_key().to_sec1_point(false);
+        Ok(Self { address: Address::from_raw_public_key(&point.as_bytes()[1..]), key })
+    }
+
+    fn sign(&self, scope: &Scope, message: &impl SolStruct) -> Bytes {
+        let hash = message.eip712_signing_hash(&scope.domain);
+        let (signature, recovery) = self.key.sign_prehash_recoverable(hash.as_slice());
+        [&signature.to_bytes()[..], &[27 + recovery.to_byte()]].concat().into()
+    }
+
+    /// Authorizes a new data set that holds the piece which `add` authorizes.
+    pub fn create(&self, scope: &Scope, (payer, payee): (Address, Address), add: Bytes) -> Bytes {
+        let message =
+            message::CreateDataSet { clientDataSetId: scope.data_set, payee, metadata: Vec::new() };
+        let no_metadata = Vec::<String>::new;
+        let create =
+            (payer, scope.data_set, no_metadata(), no_metadata(), self.sign(scope, &message));
+        (Bytes::from(create.abi_encode_params()), add).abi_encode_params().into()
+    }
+
+    /// Authorizes adding one piece. The contract accepts each `nonce` once.
+    pub fn add(&self, scope: &Scope, nonce: U256, piece: &Cid) -> Bytes {
+        let message = message::AddPieces {
+            clientDataSetId: scope.data_set,
+            nonce,
+            pieceData: vec![message::Cid { data: piece.to_bytes().into() }],
+            pieceMetadata: vec![message::PieceMetadata {
+                pieceIndex: U256::ZERO,
+                metadata: Vec::new(),
+            }],
+        };
+        let no_metadata = || vec![Vec::<String>::new()];
+        (nonce, no_metadata(), no_metadata(), self.sign(scope, &message)).abi_encode_params().into()
+    }
+
+    pub fn remove(&self, scope: &Scope, piece_id: u64) -> Bytes {
+        let message = message::SchedulePieceRemovals {
+            clientDataSetId: scope.data_set,
+            pieceIds: vec![U256::from(piece_id)],
+        };
+        (self.sign(scope, &message),).abi_encode_params().into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloy_primitives::{address, b256};
+
+    use super::*;
+
+    /// The expected value comes from `@filoz/synapse-core` 0.5.2.
+    #[test]
+    fn extra_data_matches_the_reference_client() {
+        let signer = Signer::new(&Secret::new(format!("0x{:064x}", 1))).unwrap();
+        assert_eq!(signer.address, address!("0x7E5F4552091A69125d5DfCb7b8C2659029395Bdf"));
+        let service = address!("0x02925630df557F957f70E112bA06e50965417CA0");
+        let piece = "bafkzcibccaczkwakmxi5yn4p4xwck5asr7qyawoizfdhjtakqqrg2tivrdlb2ny";
+        let scope = Scope::new(314_159, service, U256::from(1));
+        let data = signer.add(&scope, U256::from(2), &piece.parse().unwrap());
+        let hash = b256!("0x0ecd40c7b8bf3d3a8bdf28ef4a45af448175c0be7f5f8aa308d7bb63fd8f78cc");
+        assert_eq!((data.len(), keccak256(&data)), (448, hash));
+    }
+}

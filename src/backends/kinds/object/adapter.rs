@@ -1,0 +1,228 @@
+//! Presents any store with five plain operations as an opendal operator, so that it gets the layout
+//! of the object backend. Such a store has no conditional writes and no version tags.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use opendal::raw::{
+    OpCopy, OpCreateDir, OpDelete, OpList, OpPresign, OpRead, OpRename, OpStat, OpWrite,
+    RpCreateDir, RpPresign, RpRead, RpRename, RpStat, Service, ServiceInfo, oio,
+};
+use opendal::{
+    Buffer, Builder, BytesRange, Capability, Error, ErrorKind, Metadata, MetadataBuilder,
+    OperationContext, Operator, Result,
+};
+
+use super::store::{Description, Store, VersionTags};
+use crate::backends::error::BackendError;
+use crate::backends::notice::Notices;
+
+/// A store of objects by key. `None` means that the object certainly does not exist.
+#[async_trait]
+pub(crate) trait Objects: Send + Sync + 'static {
+    async fn length(&self, key: &str) -> Result<Option<u64>, BackendError>;
+
+    /// Reads an object, or the part of a non-empty range that is within it.
+    async fn read(
+        &self,
+        key: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Option<Bytes>, BackendError>;
+
+    /// Stores an object. A partial object must never be visible.
+    async fn write(&self, key: &str, data: Bytes) -> Result<(), BackendError>;
+
+    /// Deletes an object, if it exists.
+    async fn delete(&self, key: &str) -> Result<(), BackendError>;
+
+    /// Returns the keys and lengths of the objects below `folder`, which is empty or ends with a
+    /// slash. Unless `recursive`, a subfolder may stand for its objects, with a slash at its end.
+    async fn list(&self, folder: &str, recursive: bool)
+    -> Result<Vec<(String, u64)>, BackendError>;
+}
+
+/// Returns the store for `objects`.
+pub(crate) fn store_of(
+    objects: Arc<dyn Objects>,
+    about: Description,
+    notices: Arc<Notices>,
+) -> Result<Store, BackendError> {
+    let operator = Operator::new(Adapter(Some(objects)))
+        .map_err(|error| super::error::explain(&about.location, "open", error))?;
+    Ok(Store {
+        conditional: false,
+        tags: VersionTags::None,
+        ..Store::new(operator, about, notices)
+    })
+}
+
+/// opendal requires a builder to have a default value, which holds no store.
+#[derive(Default)]
+struct Adapter(Option<Arc<dyn Objects>>);
+
+impl Builder for Adapter {
+    type Config = ();
+
+    fn build(self) -> Result<impl Service> {
+        self.0.map(Adapted).ok_or_else(unsupported)
+    }
+}
+
+struct Adapted(Arc<dyn Objects>);
+
+impl fmt::Debug for Adapted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Adapted")
+    }
+}
+
+fn failed(error: BackendError) -> Error {
+    Error::new(ErrorKind::Unexpected, "the request failed").set_source(error)
+}
+
+fn found<T>(result: Result<Option<T>, BackendError>) -> Result<T> {
+    result.map_err(failed)?.ok_or_else(|| Error::new(ErrorKind::NotFound, "no such object"))
+}
+
+fn unsupported() -> Error {
+    Error::new(ErrorKind::Unsupported, "unsupported operation")
+}
+
+/// One read, write or delete operation.
+struct Call {
+    objects: Arc<dyn Objects>,
+    key: String,
+}
+
+impl oio::StreamRead for Call {
+    async fn open(&self, range: BytesRange) -> Result<(RpRead, Box<dyn oio::ReadStreamDyn>)> {
+        let end = range.size().map_or(u64::MAX, |size| range.offset().saturating_add(size));
+        let range = (!range.is_full()).then(|| range.offset()..end);
+        Ok((RpRead::default(), Box::new(found(self.objects.read(&self.key, range).await)?)))
+    }
+}
+
+impl oio::OneShotWrite for Call {
+    async fn write_once(&self, data: Buffer) -> Result<Metadata> {
+        self.objects.write(&self.key, data.to_bytes()).await.map_err(failed)?;
+        Ok(MetadataBuilder::file(data.len() as u64).build())
+    }
+}
+
+impl oio::OneShotDelete for Call {
+    async fn delete_once(&self, key: String, _: OpDelete) -> Result<()> {
+        self.objects.delete(&key).await.map_err(failed)
+    }
+}
+
+/// A listing, which is fetched whole when its first entry is needed.
+struct Listing {
+    call: Call,
+    recursive: bool,
+    entries: Option<std::vec::IntoIter<(String, u64)>>,
+}
+
+impl oio::List for Listing {
+    async fn next(&mut self) -> Result<Option<oio::Entry>> {
+        if self.entries.is_none() {
+            let Call { objects, key } = &self.call;
+            let mut entries = objects.list(key, self.recursive).await.map_err(failed)?;
+            entries.sort_unstable();
+            self.entries = Some(entries.into_iter());
+        }
+        Ok(self.entries.as_mut().and_then(Iterator::next).map(|(key, len)| {
+            let about = if key.ends_with('/') {
+                MetadataBuilder::dir()
+            } else {
+                MetadataBuilder::file(len)
+            };
+            oio::Entry::new(&key, about.build())
+        }))
+    }
+}
+
+impl Adapted {
+    fn call(&self, path: &str) -> Call {
+        Call { objects: Arc::clone(&self.0), key: path.trim_start_matches('/').to_owned() }
+    }
+}
+
+impl Service for Adapted {
+    type Reader = oio::StreamReader<Call>;
+    type Writer = oio::OneShotWriter<Call>;
+    type Lister = Listing;
+    type Deleter = oio::OneShotDeleter<Call>;
+    type Copier = ();
+    type Composer = ();
+
+    fn info(&self) -> ServiceInfo {
+        ServiceInfo::new("objects", "/", "")
+    }
+
+    fn capability(&self) -> Capability {
+        Capability {
+            stat: true,
+            read: true,
+            write: true,
+            write_can_empty: true,
+            delete: true,
+            list: true,
+            list_with_recursive: true,
+            shared: true,
+            ..Capability::default()
+        }
+    }
+
+    async fn stat(&self, _: &OperationContext, path: &str, _: OpStat) -> Result<RpStat> {
+        Ok(RpStat::new(MetadataBuilder::file(found(self.0.length(path).await)?).build()))
+    }
+
+    fn read(&self, _: &OperationContext, path: &str, _: OpRead) -> Result<Self::Reader> {
+        Ok(oio::StreamReader::new(self.call(path)))
+    }
+
+    fn write(&self, _: &OperationContext, path: &str, args: OpWrite) -> Result<Self::Writer> {
+        if args.if_not_exists() {
+            return Err(unsupported());
+        }
+        Ok(oio::OneShotWriter::new(self.call(path)))
+    }
+
+    fn delete(&self, _: &OperationContext) -> Result<Self::Deleter> {
+        Ok(oio::OneShotDeleter::new(self.call("")))
+    }
+
+    fn list(&self, _: &OperationContext, path: &str, args: OpList) -> Result<Self::Lister> {
+        Ok(Listing { call: self.call(path), recursive: args.recursive(), entries: None })
+    }
+
+    async fn create_dir(
+        &self,
+        _: &OperationContext,
+        _: &str,
+        _: OpCreateDir,
+    ) -> Result<RpCreateDir> {
+        Err(unsupported())
+    }
+
+    fn copy(&self, _: &OperationContext, _: &str, _: &str, _: OpCopy) -> Result<Self::Copier> {
+        Err(unsupported())
+    }
+
+    async fn rename(
+        &self,
+        _: &OperationContext,
+        _: &str,
+        _: &str,
+        _: OpRename,
+    ) -> Result<RpRename> {
+        Err(unsupported())
+    }
+
+    async fn presign(&self, _: &OperationContext, _: &str, _: OpPresign) -> Result<RpPresign> {
+        Err(unsupported())
+    }
+}

@@ -1,0 +1,75 @@
+//! Conditional writes on stores that implement them with quirks, or not at all.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use opendal::options::WriteOptions;
+
+use super::bucket::Bucket;
+use super::error::status_of;
+use super::store::{PROBE, Store, VersionTags};
+
+/// GCS and R2 accept one write per second to a key.
+const OVERWRITE_INTERVAL: Duration = Duration::from_millis(1100);
+const OVERWRITE_RETRIES: usize = 3;
+
+/// Returns whether the store overwrites an object in spite of `If-None-Match`, or says that it lacks
+/// conditions. Any other error is left for later requests to report.
+pub(super) async fn ignores_conditions(store: &Store) -> bool {
+    if !store.conditional || store.tags == VersionTags::None {
+        return false;
+    }
+    // The first write may rightly succeed.
+    for _ in 0..2 {
+        let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
+        if let Err(error) = store.small.write_options(PROBE, "probe\n", if_new).await {
+            return status_of(&error) == Some(501);
+        }
+    }
+    true
+}
+
+impl Bucket {
+    /// Writes a small object that may have been written a moment ago.
+    pub(super) async fn overwrite(
+        &self,
+        key: &str,
+        data: &Bytes,
+        options: WriteOptions,
+    ) -> opendal::Result<()> {
+        let write = || self.store.small.write_options(key, data.clone(), options.clone());
+        for _ in 0..OVERWRITE_RETRIES {
+            match write().await {
+                Err(error) if status_of(&error) == Some(429) => {
+                    tokio::time::sleep(OVERWRITE_INTERVAL).await;
+                }
+                result => return result.map(drop),
+            }
+        }
+        write().await.map(drop)
+    }
+
+    /// Replaces a small object if it still has the version `tag`.
+    ///
+    /// Ceph, and services built on it, compare `If-Match` with the `ETag` without its quotes.
+    pub(super) async fn replace_if_unchanged(
+        &self,
+        key: &str,
+        data: &Bytes,
+        tag: &str,
+    ) -> opendal::Result<()> {
+        let (tags, bare) = (self.store.tags, tag.trim_matches('"'));
+        let first = if self.wants_bare_etags.load(Ordering::Relaxed) { bare } else { tag };
+        let written = self.overwrite(key, data, tags.write(first.to_owned())).await;
+        if first == bare || !written.as_ref().is_err_and(|error| status_of(error) == Some(412)) {
+            return written;
+        }
+        if tags.of(&self.store.small.stat(key).await?).as_deref() != Some(tag) {
+            return written;
+        }
+        self.overwrite(key, data, tags.write(bare.to_owned())).await?;
+        self.wants_bare_etags.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+}

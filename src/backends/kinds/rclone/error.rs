@@ -1,0 +1,96 @@
+//! Classifies rclone's errors. Its API reports every fault as status 500 with the remote's text.
+
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::http::client::said;
+
+/// How long to wait after a daily limit of Google Drive before the next attempt.
+pub(super) const DAILY_LIMIT_DELAY_MS: u64 = 3600 * 1000;
+
+/// Lower-case fragments of a message with their meaning. The first match applies.
+const PATTERNS: [(&[&str], ErrorKind, &str); 7] = [
+    (
+        &["didn't find section in config file"],
+        ErrorKind::Invalid,
+        "no such remote: compare with `rclone listremotes`, run as the same user",
+    ),
+    (
+        &["unable to decrypt configuration"],
+        ErrorKind::Denied,
+        "set RCLONE_CONFIG_PASS or RCLONE_PASSWORD_COMMAND for Cairn",
+    ),
+    (
+        &["invalid_grant", "invalid_client", "empty token found"],
+        ErrorKind::Denied,
+        "the sign-in has expired or was revoked: run `cairn backend login URL` for Google Drive, or else `rclone config reconnect`",
+    ),
+    (
+        &[
+            "storagequotaexceeded",
+            "quota exceeded",
+            "no space left",
+            "insufficient storage",
+            "insufficient_space",
+        ],
+        ErrorKind::Full,
+        "the remote is full: free space there, or add a backend",
+    ),
+    (
+        &["ratelimitexceeded", "too many requests", "too_many_requests", "slowdown", "error 429"],
+        ErrorKind::Throttled,
+        "rate limited: set requests= or parallel=",
+    ),
+    (
+        &[
+            "unauthorized",
+            "forbidden",
+            "permission denied",
+            "accessdenied",
+            "invalidaccesskeyid",
+            "error 401",
+        ],
+        ErrorKind::Denied,
+        "access denied: check the remote's credentials and permissions",
+    ),
+    (
+        &["connection refused", "no such host", "network is unreachable", "no route to host"],
+        ErrorKind::Unavailable,
+        "check the server and the network",
+    ),
+];
+
+/// Converts the error text of a call. `is_upload` decides what Drive's limit message means.
+pub(super) fn of_text(text: &str, is_upload: bool) -> BackendError {
+    let failed = |kind, hint| BackendError::new(kind, format!("rclone: {}; {hint}", said(text)));
+    // Drive tells its daily limit from its rate limit only by the case of this sentence.
+    let daily = if is_upload && text.contains("User rate limit exceeded.") {
+        Some(failed(ErrorKind::Full, "Drive accepts 750 GB a day; uploads resume by themselves"))
+    } else if text.contains("downloadQuotaExceeded") || text.contains("dailyLimitExceeded") {
+        Some(failed(ErrorKind::Throttled, "a daily limit of Drive is reached; retrying later"))
+    } else {
+        None
+    };
+    if let Some(error) = daily {
+        return BackendError { retry_after_ms: Some(DAILY_LIMIT_DELAY_MS), ..error };
+    }
+    let lower = text.to_lowercase();
+    let known = PATTERNS.iter().find(|(parts, ..)| parts.iter().any(|part| lower.contains(part)));
+    known
+        .map_or_else(|| failed(ErrorKind::Other, "retrying"), |(_, kind, hint)| failed(*kind, hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drive_limits_are_told_apart() {
+        let drive = |text: &str| of_text(&format!("googleapi: Error 403: {text}"), true);
+        let daily = drive("User rate limit exceeded., userRateLimitExceeded");
+        assert_eq!((daily.kind, daily.retry_after_ms), (ErrorKind::Full, Some(3_600_000)));
+        let rate = drive("User Rate Limit Exceeded, userRateLimitExceeded");
+        assert_eq!((rate.kind, rate.retry_after_ms), (ErrorKind::Throttled, None));
+        let full = drive("The user's Drive storage quota has been exceeded., storageQuotaExceeded");
+        assert_eq!((full.kind, full.retry_after_ms), (ErrorKind::Full, None));
+        assert_eq!(of_text("unexpected EOF", false).kind, ErrorKind::Other);
+    }
+}

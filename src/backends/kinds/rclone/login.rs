@@ -1,0 +1,104 @@
+//! Signs in to Google Drive with the user's own OAuth client. rclone runs the authorization.
+
+use std::io::Write;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use serde::Deserialize;
+
+use super::process::Launcher;
+use super::settings::{DRIVE_REMOTE, DRIVE_USAGE, RcloneSettings};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::open::parse;
+use crate::backends::spec::BackendSpec;
+
+/// The file that Google's console offers for download.
+#[derive(Deserialize)]
+struct ClientFile {
+    installed: OauthClient,
+}
+
+#[derive(Deserialize)]
+struct OauthClient {
+    client_id: String,
+    client_secret: String,
+}
+
+/// The sign-in of the account that a `gdrive://` URL names.
+pub(crate) struct DriveLogin {
+    program: PathBuf,
+    config: PathBuf,
+}
+
+fn invalid(message: String) -> BackendError {
+    BackendError::new(ErrorKind::Invalid, message)
+}
+
+impl DriveLogin {
+    pub fn of(spec: &BackendSpec) -> Result<Self, BackendError> {
+        let parsed = parse(&spec.url).map_err(|error| invalid(error.to_string()))?;
+        let settings = parsed.config.downcast_ref::<RcloneSettings>();
+        match settings
+            .filter(|one| one.account.is_some())
+            .map(RcloneSettings::launcher)
+            .transpose()?
+        {
+            Some(Launcher { program, config: Some(config) }) => Ok(Self { program, config }),
+            _ => Err(invalid(format!("only Google Drive needs a sign-in: write {DRIVE_USAGE}"))),
+        }
+    }
+
+    /// Returns the file that stores the sign-in.
+    pub fn file(&self) -> &Path {
+        &self.config
+    }
+
+    /// Lets the user authorize the client in a browser, and stores the token. Without `client_file`,
+    /// uses the client of the stored sign-in. That one is replaced only on success.
+    pub fn run(&self, client_file: Option<&Path>) -> Result<(), BackendError> {
+        let io = |path: &Path| {
+            let path = path.display().to_string();
+            move |error: std::io::Error| invalid(format!("{path}: {error}"))
+        };
+        let text = match client_file {
+            Some(path) => new_config(&std::fs::read(path).map_err(io(path))?).ok_or_else(|| {
+                invalid(format!(
+                    "{} is not the JSON file of an OAuth client of the type \"Desktop app\"",
+                    path.display()
+                ))
+            })?,
+            None => std::fs::read_to_string(&self.config).map_err(io(&self.config))?,
+        };
+        let dir = self.config.parent().unwrap_or(Path::new("/"));
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io(dir))?;
+        let mut draft = tempfile::NamedTempFile::new_in(dir).map_err(io(dir))?;
+        draft.write_all(text.as_bytes()).map_err(io(dir))?;
+        let launcher =
+            Launcher { program: self.program.clone(), config: Some(draft.path().into()) };
+        let mut command = launcher.command();
+        command.args(["config", "reconnect", "--auto-confirm", &format!("{DRIVE_REMOTE}:")]);
+        let status = command.stdout(Stdio::null()).status().map_err(|e| launcher.cannot_run(&e))?;
+        let signed_in = std::fs::read_to_string(draft.path()).map_err(io(dir))?;
+        if !status.success() || !signed_in.contains("refresh_token") {
+            let text =
+                "the sign-in did not complete, so nothing was changed; see the messages above";
+            return Err(BackendError::new(ErrorKind::Denied, text));
+        }
+        crate::runtime::replace_file(&self.config, signed_in.as_bytes(), 0o600)
+            .map_err(io(&self.config))
+    }
+}
+
+/// Returns rclone's configuration for a client. The scope covers only the files that it creates.
+fn new_config(client_file: &[u8]) -> Option<String> {
+    let OauthClient { client_id, client_secret } =
+        serde_json::from_slice::<ClientFile>(client_file).ok()?.installed;
+    let is_word = |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_graphic());
+    (is_word(&client_id) && is_word(&client_secret)).then(|| {
+        format!(
+            "[{DRIVE_REMOTE}]\ntype = drive\nscope = drive.file\nclient_id = {client_id}\n\
+             client_secret = {client_secret}\n"
+        )
+    })
+}

@@ -1,0 +1,233 @@
+//! Runs and supervises `rclone rcd`.
+//!
+//! Whoever reaches its API can use every remote and run programs. It therefore listens only on a
+//! Unix socket in a directory of mode 0700, and gets a random password through its environment.
+
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, ChildStderr, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use reqwest::{Client, Method, RequestBuilder};
+use tempfile::TempDir;
+use uuid::Uuid;
+
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::http::client::{self, said};
+use crate::backends::kinds::kubo::is_too_old;
+use crate::runtime::Worker;
+use crate::types::Secret;
+
+/// Earlier versions lack Unix sockets, or write files in place.
+const MIN_VERSION: (u64, u64) = (1, 63);
+const START_DEADLINE: Duration = Duration::from_secs(25);
+const START_POLL: Duration = Duration::from_millis(20);
+/// The minimum time between two starts.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+const LOG_LINE_MAX: u64 = 4096;
+const USER: &str = "cairn";
+const SOCKET: &str = "socket";
+
+/// The variables of rclone that are passed on. Others could redirect, filter or skip uploads.
+const KEPT_VARIABLES: [&str; 3] = ["RCLONE_CONFIG", "RCLONE_PASSWORD_COMMAND", "RCLONE_CA_CERT"];
+/// Options of single remotes. They are variables because rclone rejects a flag that it does not know.
+const REMOTE_OPTIONS: [(&str, &str); 7] = [
+    ("RCLONE_B2_HARD_DELETE", "true"),
+    ("RCLONE_DRIVE_SKIP_GDOCS", "true"),
+    ("RCLONE_DRIVE_STOP_ON_DOWNLOAD_LIMIT", "true"),
+    ("RCLONE_DRIVE_STOP_ON_UPLOAD_LIMIT", "true"),
+    ("RCLONE_DRIVE_USE_TRASH", "false"),
+    ("RCLONE_JOTTACLOUD_HARD_DELETE", "true"),
+    ("RCLONE_MEGA_HARD_DELETE", "true"),
+];
+/// Cleans up if Cairn is killed: `read` returns when Cairn's end of the pipe closes.
+const WATCHDOG: &str = r#"read -r _; kill "$1"; rm -rf -- "$2""#;
+
+/// The rclone program and its configuration file.
+#[derive(Debug, Clone)]
+pub(super) struct Launcher {
+    pub program: PathBuf,
+    pub config: Option<PathBuf>,
+}
+
+impl Launcher {
+    pub fn command(&self) -> Command {
+        let mut command = Command::new(&self.program);
+        for (name, _) in std::env::vars_os() {
+            let text = name.to_string_lossy();
+            if text.starts_with("RCLONE_")
+                && !KEPT_VARIABLES.iter().any(|kept| text.starts_with(kept))
+            {
+                command.env_remove(&name);
+            }
+        }
+        command.envs(REMOTE_OPTIONS).arg("--ask-password=false").stdin(Stdio::null());
+        if let Some(config) = &self.config {
+            command.arg("--config").arg(config);
+        }
+        // A relative path on a local remote must not depend on where Cairn was started.
+        let home = std::env::home_dir().filter(|home| home.is_dir());
+        command.current_dir(home.unwrap_or_else(|| "/".into()));
+        command
+    }
+
+    pub fn cannot_run(&self, error: &io::Error) -> BackendError {
+        let message = format!(
+            "cannot run {}: {error}; install rclone {}.{} or newer, or set program=",
+            self.program.display(),
+            MIN_VERSION.0,
+            MIN_VERSION.1
+        );
+        BackendError::new(ErrorKind::Unavailable, message)
+    }
+
+    async fn check_version(&self) -> Result<(), BackendError> {
+        let mut command = tokio::process::Command::from(self.command());
+        let output = command.arg("version").kill_on_drop(true).output().await;
+        let output = output.map_err(|error| self.cannot_run(&error))?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let version = text.lines().next().and_then(|line| line.strip_prefix("rclone v"));
+        match version.filter(|version| is_too_old(version, MIN_VERSION)) {
+            None => Ok(()),
+            Some(version) => {
+                let message = format!(
+                    "rclone {} is too old: install {}.{} or newer from rclone.org or conda-forge, \
+                     and set program= if it is not first in the PATH",
+                    said(version),
+                    MIN_VERSION.0,
+                    MIN_VERSION.1
+                );
+                Err(BackendError::new(ErrorKind::Unsupported, message))
+            }
+        }
+    }
+}
+
+/// A child process that is killed on drop.
+struct Owned(Child);
+
+impl Drop for Owned {
+    fn drop(&mut self) {
+        if let Err(error) = self.0.kill().and_then(|()| self.0.wait()) {
+            tracing::debug!(%error, "cannot stop a child process");
+        }
+    }
+}
+
+/// One `rclone rcd` process. The fields are dropped in order, so the watchdog never sees a stale ID.
+pub(super) struct Server {
+    _watchdog: Owned,
+    child: Mutex<Owned>,
+    dir: TempDir,
+    client: Client,
+    password: Secret,
+    last_log_line: Arc<Mutex<String>>,
+    started: Instant,
+}
+
+impl Server {
+    fn spawn(launcher: &Launcher) -> io::Result<Self> {
+        let private = std::fs::Permissions::from_mode(0o700);
+        let dir =
+            tempfile::Builder::new().prefix("cairn-rclone-").permissions(private).tempdir()?;
+        let socket = dir.path().join(SOCKET);
+        let client = client::unix_client(&socket).map_err(io::Error::other)?;
+        let password = Secret::new(Uuid::new_v4().simple().to_string());
+        let mut command = launcher.command();
+        command
+            .args(["rcd", "--rc-serve", "--rc-addr"])
+            .arg(format!("unix://{}", socket.display()));
+        // Cairn retries too. A file is uploaded even if its size and time match, to repair it.
+        command.args(["--low-level-retries=3", "--ignore-times", "--multi-thread-streams=0"]);
+        command.env("RCLONE_RC_USER", USER).env("RCLONE_RC_PASS", password.expose());
+        // Ctrl-C on a foreground mount must not kill rclone while the mount is still writing.
+        command.process_group(0).stdout(Stdio::null()).stderr(Stdio::piped());
+        let mut child = Owned(command.spawn()?);
+        let mut watchdog = Command::new("/bin/sh");
+        watchdog.args(["-c", WATCHDOG, "cairn-rclone", &child.0.id().to_string()]).arg(dir.path());
+        watchdog.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        let watchdog = Owned(watchdog.current_dir("/").spawn()?);
+        let last_log_line = Arc::<Mutex<String>>::default();
+        if let Some(log) = child.0.stderr.take() {
+            let last = Arc::clone(&last_log_line);
+            Worker::new("cairn-rclone").run(move || forward_log(log, &last))?;
+        }
+        let (child, started) = (Mutex::new(child), Instant::now());
+        Ok(Self { _watchdog: watchdog, child, dir, client, password, last_log_line, started })
+    }
+
+    /// Returns the private directory, in which uploads are staged.
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        let request = self.client.request(method, format!("http://localhost/{path}"));
+        request.basic_auth(USER, Some(self.password.expose()))
+    }
+
+    fn has_exited(&self) -> bool {
+        !matches!(self.child.lock().0.try_wait(), Ok(None))
+    }
+
+    fn is_listening(&self) -> bool {
+        !self.has_exited() && self.dir.path().join(SOCKET).exists()
+    }
+}
+
+fn forward_log(log: ChildStderr, last: &Mutex<String>) {
+    let (mut log, mut line) = (BufReader::new(log), Vec::new());
+    while log.by_ref().take(LOG_LINE_MAX).read_until(b'\n', &mut line).is_ok_and(|len| len > 0) {
+        let text = said(&String::from_utf8_lossy(&line));
+        tracing::debug!(text, "rclone");
+        *last.lock() = text;
+        line.clear();
+    }
+}
+
+/// Starts the server on demand, and again after it has exited.
+pub(super) struct Supervisor {
+    pub launcher: Launcher,
+    current: tokio::sync::Mutex<Option<Arc<Server>>>,
+}
+
+impl Supervisor {
+    pub async fn new(launcher: Launcher) -> Result<Self, BackendError> {
+        launcher.check_version().await?;
+        Ok(Self { launcher, current: tokio::sync::Mutex::default() })
+    }
+
+    pub async fn server(&self) -> Result<Arc<Server>, BackendError> {
+        let mut current = self.current.lock().await;
+        if let Some(server) = &*current {
+            if server.is_listening() {
+                return Ok(Arc::clone(server));
+            }
+            tracing::warn!(last = *server.last_log_line.lock(), "rclone has ended; restarting it");
+            tokio::time::sleep(RESTART_DELAY.saturating_sub(server.started.elapsed())).await;
+        }
+        let server = Server::spawn(&self.launcher).map_err(|e| self.launcher.cannot_run(&e))?;
+        let server = current.insert(Arc::new(server));
+        while tokio::net::UnixStream::connect(server.dir().join(SOCKET)).await.is_err() {
+            let has_failed = server.has_exited() || server.started.elapsed() > START_DEADLINE;
+            // After an exit, this also lets the log catch up.
+            tokio::time::sleep(START_POLL).await;
+            if has_failed {
+                let message = format!("rclone did not start: {}", server.last_log_line.lock());
+                return Err(BackendError::new(ErrorKind::Unavailable, message));
+            }
+        }
+        Ok(Arc::clone(server))
+    }
+
+    /// Kills a server that has stopped responding, so that the next call starts another.
+    pub fn kill(server: &Server) {
+        if let Err(error) = server.child.lock().0.kill() {
+            tracing::warn!(%error, "cannot kill rclone");
+        }
+    }
+}

@@ -1,0 +1,411 @@
+//! [`Remote`]: the objects of one folder, through rclone's remote control API.
+
+use std::collections::HashSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use opendal::OperationContext;
+use opendal::raw::percent_encode_path;
+use parking_lot::Mutex;
+use reqwest::header::{CONTENT_TYPE, RANGE};
+use reqwest::{Method, RequestBuilder, StatusCode};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+use tokio::sync::{OnceCell, Semaphore};
+use uuid::Uuid;
+
+use super::error::{DAILY_LIMIT_DELAY_MS, of_text};
+use super::process::{Launcher, Server, Supervisor};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::http::client::TransportFailure;
+use crate::backends::kinds::object::Extension;
+use crate::backends::kinds::object::adapter::Objects;
+use crate::backends::kinds::object::transport::read_body;
+use crate::backends::marker::MARKER;
+use crate::backends::pacing::{admit_request, restart_deadline};
+
+/// Maximum number of concurrent calls.
+const CALLS: usize = 16;
+/// Size limit of a response. A listing of this size has about 400,000 objects.
+const RESPONSE_MAX: usize = 80 << 20;
+/// An rclone that does not answer a local call within this time is restarted.
+const PING_DEADLINE: Duration = Duration::from_secs(8);
+const DEDUPE_DEADLINE: Duration = Duration::from_secs(100);
+/// The number of objects with one name that a deletion removes.
+const DUPLICATES_MAX: usize = 8;
+
+/// The properties of a remote, as `operations/fsinfo` reports them.
+#[expect(clippy::struct_excessive_bools, reason = "rclone's own flags")]
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Features {
+    about: bool,
+    bucket_based: bool,
+    duplicate_files: bool,
+    #[serde(rename = "Move")]
+    can_move: bool,
+    /// rclone uploads under a temporary name by itself.
+    partial_uploads: bool,
+    public_link: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Item {
+    path: String,
+    size: i64,
+    is_dir: bool,
+}
+
+impl Item {
+    fn into_entry(self) -> (String, u64) {
+        let slash = if self.is_dir { "/" } else { "" };
+        (self.path + slash, self.size.try_into().unwrap_or(0))
+    }
+}
+
+pub(super) struct Remote {
+    rclone: Supervisor,
+    fs: String,
+    features: Features,
+    writable: bool,
+    calls: Semaphore,
+    /// When the daily upload limit was last reported, and the message.
+    upload_limit: Mutex<Option<(Instant, String)>>,
+    cleaned: OnceCell<()>,
+    deduplicating: tokio::sync::Mutex<()>,
+}
+
+fn other(message: String) -> BackendError {
+    BackendError::new(ErrorKind::Other, message)
+}
+
+impl Remote {
+    pub async fn connect(
+        launcher: Launcher,
+        fs: String,
+        writable: bool,
+    ) -> Result<Self, BackendError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Info {
+            features: Features,
+        }
+        let mut remote = Self {
+            rclone: Supervisor::new(launcher).await?,
+            fs,
+            features: Features::default(),
+            writable,
+            calls: Semaphore::new(CALLS),
+            upload_limit: Mutex::default(),
+            cleaned: OnceCell::new(),
+            deduplicating: tokio::sync::Mutex::default(),
+        };
+        let info: Info =
+            remote.call_existing("operations/fsinfo", json!({ "fs": remote.fs })).await?;
+        remote.features = info.features;
+        Ok(remote)
+    }
+
+    /// Returns whether the remote is an object store or a hosted service, which persists an upload
+    /// before it responds. Disks and file servers have neither buckets nor public links.
+    pub fn is_hosted(&self) -> bool {
+        self.features.bucket_based || self.features.public_link
+    }
+
+    /// Returns the body of a successful response, or `None` for a missing object or folder.
+    async fn send(
+        &self,
+        request: RequestBuilder,
+        is_upload: bool,
+    ) -> Result<Option<Bytes>, BackendError> {
+        #[derive(Deserialize)]
+        struct Failed {
+            error: String,
+        }
+        admit_request().await;
+        let _permit = self.calls.acquire().await.map_err(|error| other(error.to_string()))?;
+        let response = request.send().await.map_err(|error| {
+            other(format!("rclone did not respond: {}; retrying", TransportFailure::of(error).1))
+        })?;
+        let status = response.status();
+        // A download that breaks off says nothing about the stored object.
+        let body = read_body(response, RESPONSE_MAX).await;
+        let body = body.map_err(|error| other(format!("rclone's response: {error}; retrying")))?;
+        if status.is_success() {
+            return Ok(Some(body));
+        }
+        let text = serde_json::from_slice::<Failed>(&body).map_or_else(
+            |_| format!("{status}: {}", String::from_utf8_lossy(&body)),
+            |one| one.error,
+        );
+        let is_absent = text.ends_with("object not found") || text.ends_with("directory not found");
+        if status == StatusCode::NOT_FOUND && is_absent {
+            Ok(None)
+        } else {
+            Err(of_text(&text, is_upload))
+        }
+    }
+
+    async fn call_on<T: DeserializeOwned>(
+        &self,
+        server: &Server,
+        method: &str,
+        arguments: Value,
+    ) -> Result<Option<T>, BackendError> {
+        let request = server.request(Method::POST, method).header(CONTENT_TYPE, "application/json");
+        let is_upload = method == "operations/copyfile";
+        let body = self.send(request.body(arguments.to_string()), is_upload).await?;
+        let parsed = body.map(|body| serde_json::from_slice(&body)).transpose();
+        parsed.map_err(|error| other(format!("rclone's response to {method} is invalid: {error}")))
+    }
+
+    async fn call<T: DeserializeOwned>(
+        &self,
+        method: &str,
+        arguments: Value,
+    ) -> Result<Option<T>, BackendError> {
+        self.call_on(&*self.rclone.server().await?, method, arguments).await
+    }
+
+    /// Like [`Self::call`], for a call whose object must exist.
+    async fn call_existing<T: DeserializeOwned>(
+        &self,
+        method: &str,
+        arguments: Value,
+    ) -> Result<T, BackendError> {
+        let response = self.call(method, arguments).await?;
+        response.ok_or_else(|| other(format!("rclone: {method} found no file or folder; retrying")))
+    }
+
+    async fn entries(
+        &self,
+        folder: &str,
+        recurse: bool,
+    ) -> Result<Vec<(String, u64)>, BackendError> {
+        #[derive(Deserialize)]
+        struct Listing {
+            list: Vec<Item>,
+        }
+        let options = json!({ "recurse": recurse, "noModTime": true, "noMimeType": true });
+        let arguments =
+            json!({ "fs": self.fs, "remote": folder.trim_end_matches('/'), "opt": options });
+        let listing: Option<Listing> = match self.call("operations/list", arguments).await {
+            // A prefix that names a file has no objects below it.
+            Err(error) if !folder.is_empty() && error.message.contains("not a directory") => None,
+            listed => listed?,
+        };
+        Ok(listing.into_iter().flat_map(|listing| listing.list).map(Item::into_entry).collect())
+    }
+
+    /// Lists a folder. Drive allows several files or folders of one name, and a retried request can
+    /// create them. They are merged, because reads would reach an arbitrary one.
+    async fn distinct_entries(
+        &self,
+        folder: &str,
+        recurse: bool,
+    ) -> Result<Vec<(String, u64)>, BackendError> {
+        let distinct = |mut entries: Vec<(String, u64)>| {
+            let (count, mut seen) = (entries.len(), HashSet::new());
+            entries.retain(|(key, _)| seen.insert(key.clone()));
+            (entries.len() == count, entries)
+        };
+        let (is_distinct, entries) = distinct(self.entries(folder, recurse).await?);
+        if is_distinct || !self.writable {
+            return Ok(entries);
+        }
+        self.deduplicate().await?;
+        Ok(distinct(self.entries(folder, recurse).await?).1)
+    }
+
+    /// Merges folders of one name, and keeps the newest file of each name.
+    async fn deduplicate(&self) -> Result<(), BackendError> {
+        restart_deadline(tokio::time::Instant::now() + DEDUPE_DEADLINE);
+        let _alone = self.deduplicating.lock().await;
+        tracing::info!(folder = self.fs, "merging files and folders with duplicate names");
+        let launcher = &self.rclone.launcher;
+        let mut command = tokio::process::Command::from(launcher.command());
+        command
+            .args(["dedupe", "--quiet", "--dedupe-mode=newest", "--", &self.fs])
+            .kill_on_drop(true);
+        let output = tokio::time::timeout(DEDUPE_DEADLINE, command.output()).await;
+        let output = output.unwrap_or_else(|late| Err(late.into()));
+        // The server may have cached the ID of a folder that was merged into another.
+        self.call::<IgnoredAny>("fscache/clear", json!({})).await?;
+        let output = output.map_err(|error| other(format!("rclone dedupe: {error}")))?;
+        let log = String::from_utf8_lossy(&output.stderr);
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(of_text(log.lines().last().unwrap_or_default(), false))
+        }
+    }
+
+    /// Once per session, merges duplicate names and removes abandoned uploads.
+    /// The marker is exempt: until it has been read, the folder may be any folder of the user.
+    async fn clean_before(&self, key: &str) -> Result<(), BackendError> {
+        if !self.writable || key == MARKER {
+            return Ok(());
+        }
+        let clean = || async {
+            if self.features.duplicate_files {
+                self.distinct_entries("", true).await?;
+            } else if self.needs_staging_name() {
+                let filter = json!({ "MinAge": "24h", "IncludeRule": ["NEW-*"] });
+                let arguments = json!({ "fs": format!("{}/tmp", self.fs), "_filter": filter });
+                if let Err(error) = self.call::<IgnoredAny>("operations/delete", arguments).await {
+                    tracing::debug!(%error, "cannot remove abandoned uploads");
+                }
+            }
+            Ok(())
+        };
+        self.cleaned.get_or_try_init(clean).await.map(drop)
+    }
+
+    /// Returns whether an interrupted upload could leave a partial file under its final name.
+    fn needs_staging_name(&self) -> bool {
+        self.features.can_move && !self.features.partial_uploads && !self.is_hosted()
+    }
+
+    async fn upload(&self, key: &str, data: Bytes) -> Result<(), BackendError> {
+        let server = self.rclone.server().await?;
+        let staging = Arc::clone(&server);
+        let stage = move || {
+            let mut file = tempfile::NamedTempFile::new_in(staging.dir())?;
+            std::io::Write::write_all(&mut file, &data).map(|()| file)
+        };
+        let staged = tokio::task::spawn_blocking(stage).await.unwrap_or_else(|e| Err(e.into()));
+        let staged = staged.map_err(|error| {
+            other(format!("cannot stage an upload in {}: {error}", server.dir().display()))
+        })?;
+        let name = staged.path().file_name().unwrap_or_default().to_string_lossy();
+        let source = server.dir().to_string_lossy();
+        let arguments =
+            json!({ "srcFs": source, "srcRemote": name, "dstFs": self.fs, "dstRemote": key });
+        let copied = self.call_on::<IgnoredAny>(&server, "operations/copyfile", arguments).await?;
+        copied
+            .map(drop)
+            .ok_or_else(|| other("rclone lost a file or folder during the upload".into()))
+    }
+}
+
+#[async_trait]
+impl Objects for Remote {
+    async fn length(&self, key: &str) -> Result<Option<u64>, BackendError> {
+        #[derive(Deserialize)]
+        struct Stat {
+            item: Option<Item>,
+        }
+        self.clean_before(key).await?;
+        let options = json!({ "filesOnly": true, "noModTime": true, "noMimeType": true });
+        let arguments = json!({ "fs": self.fs, "remote": key, "opt": options });
+        let stat: Option<Stat> = self.call("operations/stat", arguments).await?;
+        Ok(stat.and_then(|stat| stat.item).map(|item| item.into_entry().1))
+    }
+
+    async fn read(
+        &self,
+        key: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        self.clean_before(key).await?;
+        let server = self.rclone.server().await?;
+        let mut request =
+            server.request(Method::GET, &percent_encode_path(&format!("[{}]/{key}", self.fs)));
+        if let Some(range) = range {
+            request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
+        }
+        match self.send(request, false).await {
+            // The download route also answers with 404 if it cannot open an object that exists.
+            Err(error) if error.kind == ErrorKind::Other && self.length(key).await?.is_none() => {
+                Ok(None)
+            }
+            read => read,
+        }
+    }
+
+    async fn write(&self, key: &str, data: Bytes) -> Result<(), BackendError> {
+        let delay = Duration::from_millis(DAILY_LIMIT_DELAY_MS);
+        let limit = self.upload_limit.lock().clone();
+        if let Some((_, message)) = limit.filter(|(since, _)| since.elapsed() < delay) {
+            return Err(BackendError::new(ErrorKind::Full, message));
+        }
+        self.clean_before(key).await?;
+        if !self.needs_staging_name() || key.starts_with("tmp/") {
+            return self.upload(key, data).await.inspect_err(|error| {
+                if error.kind == ErrorKind::Full && error.retry_after_ms.is_some() {
+                    *self.upload_limit.lock() = Some((Instant::now(), error.message.clone()));
+                }
+            });
+        }
+        let aside = format!("tmp/NEW-{}", Uuid::new_v4().simple());
+        self.upload(&aside, data).await?;
+        let arguments =
+            json!({ "srcFs": self.fs, "srcRemote": aside, "dstFs": self.fs, "dstRemote": key });
+        self.call_existing::<IgnoredAny>("operations/movefile", arguments).await.map(drop)
+    }
+
+    async fn delete(&self, key: &str) -> Result<(), BackendError> {
+        let copies = if self.features.duplicate_files { DUPLICATES_MAX } else { 1 };
+        for _ in 0..copies {
+            let arguments = json!({ "fs": self.fs, "remote": key });
+            match self.call::<IgnoredAny>("operations/deletefile", arguments).await {
+                Ok(Some(_)) => {}
+                Ok(None) => break,
+                // A retried request fails if the first one has deleted the object.
+                Err(_) if self.length(key).await?.is_none() => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    async fn list(
+        &self,
+        folder: &str,
+        recursive: bool,
+    ) -> Result<Vec<(String, u64)>, BackendError> {
+        // The top level is listed only to see whether it is empty. It may be any folder of the user.
+        if folder.is_empty() {
+            return self.entries("", false).await;
+        }
+        self.clean_before(folder).await?;
+        let mut entries = self.distinct_entries(folder, recursive).await?;
+        entries.retain(|(key, _)| !recursive || !key.ends_with('/'));
+        Ok(entries)
+    }
+}
+
+#[async_trait]
+impl Extension for Remote {
+    async fn room(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
+        #[derive(Default, Deserialize)]
+        struct About {
+            total: Option<u64>,
+            free: Option<u64>,
+        }
+        if !self.features.about {
+            return Ok((None, None));
+        }
+        let about = self.call_existing("operations/about", json!({ "fs": self.fs })).await;
+        // Many servers lack a quota although their type of remote can report one.
+        let About { total, free } = about.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot query the free space");
+            About::default()
+        });
+        Ok((total.zip(free).map(|(total, free)| total.saturating_sub(free)), free))
+    }
+
+    async fn probe(&self) -> Result<(), BackendError> {
+        let server = self.rclone.server().await?;
+        if server.request(Method::POST, "rc/noop").timeout(PING_DEADLINE).send().await.is_ok() {
+            return Ok(());
+        }
+        Supervisor::kill(&server);
+        Err(other("rclone has stopped responding; restarting it".into()))
+    }
+}

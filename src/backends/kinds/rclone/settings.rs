@@ -1,0 +1,186 @@
+//! Parses `rclone://REMOTE/PATH` and `gdrive://FOLDER`.
+
+use std::path::PathBuf;
+
+use percent_encoding::percent_decode_str;
+use url::Url;
+
+use super::process::Launcher;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::layout::pack;
+use crate::backends::settings::flag;
+
+pub(super) const USAGE: &str = "rclone://REMOTE/PATH";
+pub(super) const DRIVE_USAGE: &str = "gdrive://FOLDER";
+/// The name of the remote in the configuration file of a Drive account.
+pub(super) const DRIVE_REMOTE: &str = "drive";
+/// Drive creates about two files a second, whatever their size.
+const DRIVE_PACK_SIZE: usize = 32 << 20;
+const PATH_MAX: usize = 512;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RcloneSettings {
+    remote: String,
+    /// Has no slash at its end, and one at its start only if it is absolute.
+    path: String,
+    /// Set for Google Drive: the name under which the sign-in is stored.
+    pub(super) account: Option<String>,
+    program: Option<PathBuf>,
+    config: Option<PathBuf>,
+    pub(super) durable: bool,
+    pub(super) pack_size: usize,
+}
+
+fn decoded(text: &str) -> Result<String, String> {
+    let text = percent_decode_str(text).decode_utf8();
+    text.map(String::from).map_err(|_| "the address must be valid UTF-8".to_owned())
+}
+
+/// Returns the percent-decoded host and path.
+fn address(url: &Url, usage: &str) -> Result<(String, String), String> {
+    if !url.username().is_empty() || url.port().is_some() {
+        return Err(format!("write {usage}, with `@` as %40"));
+    }
+    Ok((decoded(url.host_str().unwrap_or_default())?, decoded(url.path())?))
+}
+
+fn absolute(key: &str, value: &str) -> Result<PathBuf, String> {
+    let path = PathBuf::from(value);
+    if path.is_absolute() { Ok(path) } else { Err(format!("{key}={value}: use an absolute path")) }
+}
+
+impl RcloneSettings {
+    fn new(remote: &str, path: &str, usage: &str) -> Result<Self, String> {
+        let path = path.trim_end_matches('/');
+        let mut parts = path.strip_prefix('/').unwrap_or(path).split('/');
+        // rclone's download route encloses the remote in brackets.
+        let is_refused = |c: char| c.is_control() || "[]\\".contains(c);
+        if parts.any(|part| matches!(part, "" | "." | ".."))
+            || path.contains(is_refused)
+            || path.len() > PATH_MAX
+        {
+            return Err(format!("specify a dedicated folder, without brackets: write {usage}"));
+        }
+        Ok(Self {
+            remote: remote.to_owned(),
+            path: path.to_owned(),
+            account: None,
+            program: None,
+            config: None,
+            durable: false,
+            pack_size: pack::BYTES,
+        })
+    }
+
+    pub(super) fn of(url: &Url) -> Result<Self, String> {
+        let (remote, path) = address(url, USAGE)?;
+        // Only a name is allowed. A connection string can hold secrets and run programs.
+        let is_name = remote.chars().all(|c| c.is_alphanumeric() || "_-.+@ ".contains(c));
+        if remote.is_empty() || !is_name || remote.starts_with(['-', ' ']) {
+            return Err(format!("write {USAGE}, with a name from `rclone listremotes`"));
+        }
+        Self::new(&remote, path.strip_prefix('/').unwrap_or(&path), USAGE)
+    }
+
+    pub(super) fn of_drive(url: &Url) -> Result<Self, String> {
+        let (first, rest) = address(url, DRIVE_USAGE)?;
+        let settings =
+            Self::new(DRIVE_REMOTE, (first + &rest).trim_start_matches('/'), DRIVE_USAGE)?;
+        Ok(Self { account: Some("default".into()), pack_size: DRIVE_PACK_SIZE, ..settings })
+    }
+
+    pub(super) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
+        let is_name = value.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+        Some(match key {
+            "program" => absolute(key, value).map(|path| self.program = Some(path)),
+            "config" => absolute(key, value).map(|path| self.config = Some(path)),
+            "durable" => flag(key, value).map(|yes| self.durable = yes),
+            "account" if is_name && !value.is_empty() => {
+                self.account = Some(value.to_owned());
+                Ok(())
+            }
+            "account" => Err("account= must consist of letters, digits, - and _".to_owned()),
+            pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),
+            _ => return None,
+        })
+    }
+
+    /// Returns the backend's folder in rclone's notation.
+    pub(super) fn fs(&self) -> String {
+        format!("{}:{}", self.remote, self.path)
+    }
+
+    pub(super) fn location(&self) -> String {
+        match self.account.as_deref() {
+            None => format!("rclone://{}/{}", self.remote, self.path),
+            Some("default") => format!("gdrive://{}", self.path),
+            Some(account) => format!("gdrive://{}?account={account}", self.path),
+        }
+    }
+
+    /// Returns the default backend ID.
+    pub(super) fn slug(&self) -> &str {
+        if self.account.is_some() { "gdrive" } else { &self.remote }
+    }
+
+    /// Returns the default failure domain: the remote, or the Drive account.
+    pub(super) fn domain(&self) -> String {
+        match &self.account {
+            Some(account) => format!("gdrive:{account}"),
+            None => format!("rclone:{}", self.remote),
+        }
+    }
+
+    /// Returns how to run rclone. Each Drive account has a configuration file of its own.
+    pub(super) fn launcher(&self) -> Result<Launcher, BackendError> {
+        let mut config = self.config.clone();
+        if let (None, Some(account)) = (&config, &self.account) {
+            let set =
+                |name| std::env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
+            let dir = set("XDG_CONFIG_HOME").or_else(|| Some(set("HOME")?.join(".config")));
+            let dir = dir.ok_or_else(|| {
+                let text = "HOME is not set: name the file of the Drive sign-in with config=";
+                BackendError::new(ErrorKind::Invalid, text)
+            })?;
+            config = Some(dir.join(format!("cairn/gdrive-{account}.conf")));
+        }
+        Ok(Launcher { program: self.program.clone().unwrap_or_else(|| "rclone".into()), config })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backends::spec::BackendSpec;
+
+    #[test]
+    fn url_names_the_remote_and_path() {
+        for (url, fs) in [
+            ("rclone://Box/backups/cairn/", "Box:backups/cairn"),
+            ("rclone://my%20nas//srv/Lab%20Data", "my nas:/srv/Lab Data"),
+        ] {
+            assert_eq!(RcloneSettings::of(&url.parse().unwrap()).unwrap().fs(), fs);
+        }
+        let drive = RcloneSettings::of_drive(&"gdrive://Backups/cairn".parse().unwrap()).unwrap();
+        assert_eq!(drive.fs(), "drive:Backups/cairn");
+        let spec = |url| BackendSpec::parse(url, &[]).unwrap();
+        assert!(!spec("gdrive://a").is_same_place(&spec("gdrive://a?account=work")));
+        assert_eq!(spec("rclone://a/b?program=/x&config=/y").without_auth().url, "rclone://a/b");
+    }
+
+    #[test]
+    fn invalid_url_gives_hint() {
+        for (url, hint) in [
+            ("rclone://remote", "dedicated folder"),
+            ("rclone://remote/a%5Db", "without brackets"),
+            ("rclone://a,ssh=x/b", "rclone listremotes"),
+            ("rclone://%3Alocal/b", "rclone listremotes"),
+            ("rclone://a/b?program=rclone", "absolute path"),
+            ("gdrive://", "gdrive://FOLDER"),
+            ("gdrive://a?account=../x", "letters"),
+        ] {
+            let message = BackendSpec::parse(url, &[]).unwrap_err().to_string();
+            assert!(message.contains(hint), "{url}: {message}");
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! A read-only view of a versioned bucket that looks past delete markers, for recovery after the
+//! objects were deleted or overwritten.
+//!
+//! Blocks and packs are immutable, so every deleted one may reappear. Names and journal segments
+//! are deleted all the time in normal operation. Only those deleted around the end of the backend's
+//! life reappear, which is a state that a crash could have left.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use opendal::options::{ListOptions, ReadOptions};
+use opendal::{Metadata, Operator};
+use tokio::sync::Mutex;
+
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::kinds::object::adapter::Objects;
+use crate::backends::kinds::object::error::explain;
+use crate::backends::marker::MARKER;
+use crate::backends::pacing::restart_deadline;
+
+/// A name or segment reappears if it was deleted no earlier than this before the last one was
+/// written.
+const UNDELETE_WINDOW_MS: i64 = 10 * 60 * 1000;
+const KEYS_MAX: usize = 2_000_000;
+/// The number of listed versions between two passes that drop keys which will not reappear.
+const PRUNE_INTERVAL: usize = 100_000;
+/// Keys at the end of the listing whose versions may be incomplete. A page has at most 1,000.
+const UNFINISHED_KEYS: usize = 2000;
+
+#[derive(Default)]
+struct History {
+    newest: Option<Version>,
+    deleted_ms: Option<i64>,
+}
+
+#[derive(Clone)]
+struct Version {
+    id: String,
+    len: u64,
+    written_ms: i64,
+}
+
+/// The keys of one top-level folder.
+#[derive(Default)]
+struct Folder {
+    keys: BTreeMap<String, History>,
+    last_write_ms: i64,
+}
+
+impl Folder {
+    /// Adds a version or a delete marker. Of versions with the same time, the first is the newer.
+    fn add(&mut self, key: &str, time_ms: i64, about: &Metadata) {
+        let history = self.keys.entry(key.to_owned()).or_default();
+        if about.is_deleted() {
+            history.deleted_ms = history.deleted_ms.max(Some(time_ms));
+        } else if history.newest.as_ref().is_none_or(|newest| newest.written_ms < time_ms) {
+            let id = about.version().unwrap_or("null").to_owned();
+            history.newest = Some(Version { id, len: about.content_length(), written_ms: time_ms });
+            self.last_write_ms = self.last_write_ms.max(time_ms);
+        }
+    }
+
+    /// Drops the keys that were deleted long before the last write, except among the last `spared`.
+    fn prune(&mut self, spared: usize) {
+        let mut left = self.keys.len();
+        let horizon = self.last_write_ms - UNDELETE_WINDOW_MS;
+        self.keys.retain(|_, History { newest, deleted_ms }| {
+            left -= 1;
+            let written = newest.as_ref().map_or(0, |version| version.written_ms);
+            left < spared || deleted_ms.is_none_or(|at| at < written || at >= horizon)
+        });
+    }
+}
+
+pub(super) struct PastVersions {
+    operator: Operator,
+    location: String,
+    /// Versions written after this time are ignored.
+    as_of_ms: i64,
+    folders: Mutex<BTreeMap<String, Arc<Folder>>>,
+}
+
+impl PastVersions {
+    pub fn new(operator: Operator, location: String, as_of_ms: Option<i64>) -> Self {
+        let as_of_ms = as_of_ms.unwrap_or(i64::MAX);
+        Self { operator, location, as_of_ms, folders: Mutex::default() }
+    }
+
+    /// Returns whether the backend's marker exists only behind a delete marker.
+    pub async fn is_marker_deleted(&self) -> Result<bool, BackendError> {
+        match self.operator.read(MARKER).await {
+            Err(error) if error.kind() == opendal::ErrorKind::NotFound => {
+                Ok(self.version(MARKER).await?.is_some())
+            }
+            read => {
+                read.map(|_| false).map_err(|e| explain(&self.location, "read the marker of", e))
+            }
+        }
+    }
+
+    /// Returns the top-level folder that holds `key`, and lists it on first use.
+    async fn folder_of(&self, key: &str) -> Result<Arc<Folder>, BackendError> {
+        let top = key.find('/').map_or(key, |end| &key[..=end]);
+        let mut folders = self.folders.lock().await;
+        if let Some(folder) = folders.get(top) {
+            return Ok(Arc::clone(folder));
+        }
+        let folder = Arc::new(self.list_versions(top).await?);
+        folders.insert(top.to_owned(), Arc::clone(&folder));
+        Ok(folder)
+    }
+
+    async fn list_versions(&self, prefix: &str) -> Result<Folder, BackendError> {
+        let fail = |error| explain(&self.location, "list the versions in", error);
+        let options = ListOptions {
+            recursive: true,
+            versions: true,
+            deleted: true,
+            ..ListOptions::default()
+        };
+        let mut lister = self.operator.lister_options(prefix, options).await.map_err(fail)?;
+        let is_short_lived = matches!(prefix, "names/" | "journal/");
+        let (mut folder, mut count) = (Folder::default(), 0usize);
+        while let Some(entry) = lister.try_next().await.map_err(fail)? {
+            restart_deadline(tokio::time::Instant::now());
+            let time = entry.metadata().last_modified();
+            let time_ms = time.map_or(0, |time| time.into_inner().as_millisecond());
+            if time_ms <= self.as_of_ms && !entry.path().ends_with('/') {
+                folder.add(entry.path(), time_ms, entry.metadata());
+            }
+            count += 1;
+            if is_short_lived && count.is_multiple_of(PRUNE_INTERVAL) {
+                folder.prune(UNFINISHED_KEYS);
+            }
+            if folder.keys.len() > KEYS_MAX {
+                let message = format!("{prefix} has versions of more than {KEYS_MAX} objects");
+                return Err(BackendError::new(ErrorKind::Unsupported, message));
+            }
+        }
+        if is_short_lived {
+            folder.prune(0);
+        }
+        Ok(folder)
+    }
+
+    async fn version(&self, key: &str) -> Result<Option<Version>, BackendError> {
+        Ok(self.folder_of(key).await?.keys.get(key).and_then(|history| history.newest.clone()))
+    }
+}
+
+fn read_only() -> BackendError {
+    BackendError::new(ErrorKind::ReadOnly, "past versions are read-only")
+}
+
+#[async_trait]
+impl Objects for PastVersions {
+    async fn length(&self, key: &str) -> Result<Option<u64>, BackendError> {
+        Ok(self.version(key).await?.map(|version| version.len))
+    }
+
+    async fn read(
+        &self,
+        key: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        let Some(Version { id, len, .. }) = self.version(key).await? else { return Ok(None) };
+        let range = range.map_or(0..len, |range| range.start..range.end.min(len));
+        if range.is_empty() {
+            return Ok(Some(Bytes::new()));
+        }
+        let options =
+            ReadOptions { version: Some(id), range: range.into(), ..ReadOptions::default() };
+        match self.operator.read_options(key, options).await {
+            Ok(data) => Ok(Some(data.to_bytes())),
+            // The lock has ended, and the version was removed.
+            Err(error) if error.kind() == opendal::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(explain(&self.location, "read a past version in", error)),
+        }
+    }
+
+    async fn write(&self, _: &str, _: Bytes) -> Result<(), BackendError> {
+        Err(read_only())
+    }
+
+    async fn delete(&self, _: &str) -> Result<(), BackendError> {
+        Err(read_only())
+    }
+
+    async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>, BackendError> {
+        let top = self.folder_of(folder).await?;
+        let keys = top.keys.iter().filter(|(key, _)| key.starts_with(folder));
+        Ok(keys.filter_map(|(key, one)| Some((key.clone(), one.newest.as_ref()?.len))).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use opendal::MetadataBuilder;
+
+    use super::*;
+
+    #[test]
+    fn only_late_deletions_are_undone() {
+        let mut folder = Folder::default();
+        for (key, minute, is_deleted) in [
+            ("old", 1, false),
+            ("old", 2, true),
+            ("rewritten", 3, false),
+            ("rewritten", 2, true),
+            ("rewritten", 1, false),
+            ("wiped", 1, false),
+            ("wiped", 500, true),
+            ("last", 100, false),
+            ("recent", 94, false),
+            ("recent", 95, true),
+        ] {
+            let mut about = MetadataBuilder::file(7);
+            about.is_deleted(is_deleted);
+            folder.add(key, minute * 60_000, &about.build());
+        }
+        folder.prune(0);
+        assert_eq!(
+            folder.keys.keys().collect::<Vec<_>>(),
+            ["last", "recent", "rewritten", "wiped"]
+        );
+    }
+}

@@ -1,0 +1,111 @@
+//! Conditions of a working backend that its operator should know about.
+//!
+//! A backend records them as it observes them. `cairn status` shows them, and the urgent ones raise
+//! an alarm.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use parking_lot::Mutex;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Topic {
+    Versioned,
+    Unconditional,
+    WalletKey,
+    Archived,
+    LockRenewal,
+    PastVersions,
+    Funds,
+    Proofs,
+    SigningKey,
+}
+
+impl Topic {
+    /// The topics that raise an alarm.
+    pub const URGENT: [Self; 6] = [
+        Self::Archived,
+        Self::LockRenewal,
+        Self::PastVersions,
+        Self::Funds,
+        Self::Proofs,
+        Self::SigningKey,
+    ];
+
+    /// Returns the name that ends the subject of an alarm.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Versioned => "versioned",
+            Self::Unconditional => "unconditional",
+            Self::WalletKey => "wallet_key",
+            Self::Archived => "archived",
+            Self::LockRenewal => "lock_renewal",
+            Self::PastVersions => "past_versions",
+            Self::Funds => "funds",
+            Self::Proofs => "proofs",
+            Self::SigningKey => "signing_key",
+        }
+    }
+
+    pub fn advice(self) -> &'static str {
+        match self {
+            Self::Versioned => {
+                "add a lifecycle rule that expires noncurrent versions, then set versioned=1"
+            }
+            Self::Unconditional => {
+                "unmount the old machine before you use --take-over; set conditional=0 to accept this"
+            }
+            Self::WalletKey => "authorize a session key for the wallet, and put that key in auth=",
+            Self::Archived => {
+                "remove the lifecycle rule that archives them, then run `cairn backend recover`"
+            }
+            Self::LockRenewal => "check that the keys allow s3:PutObjectRetention",
+            Self::PastVersions => {
+                "change the keys, and copy the data to a new prefix with `cairn backend replace`"
+            }
+            Self::Funds => "deposit USDFC for the wallet in Filecoin Pay",
+            Self::Proofs => "contact the provider, or move the data with `cairn backend replace`",
+            Self::SigningKey => "authorize the session key for the wallet again",
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Notice {
+    pub topic: Topic,
+    /// What was observed, as a clause.
+    pub text: String,
+}
+
+impl fmt::Display for Notice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.text, self.topic.advice())
+    }
+}
+
+/// The current notices of one backend, at most one per topic.
+#[derive(Debug, Default)]
+pub(crate) struct Notices(Mutex<BTreeMap<Topic, String>>);
+
+impl Notices {
+    pub fn raise(&self, topic: Topic, text: impl Into<String>) {
+        self.0.lock().insert(topic, text.into());
+    }
+
+    /// Raises the notice, or withdraws it if there is no `text`.
+    pub fn set(&self, topic: Topic, text: Option<String>) {
+        match text {
+            Some(text) => self.raise(topic, text),
+            None => drop(self.0.lock().remove(&topic)),
+        }
+    }
+
+    pub fn has(&self, topic: Topic) -> bool {
+        self.0.lock().contains_key(&topic)
+    }
+
+    pub fn all(&self) -> Vec<Notice> {
+        let notices = self.0.lock();
+        notices.iter().map(|(topic, text)| Notice { topic: *topic, text: text.clone() }).collect()
+    }
+}

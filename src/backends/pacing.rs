@@ -1,0 +1,165 @@
+//! The request rate and the deadline of a backend call.
+//!
+//! The middleware in `wrap` sees calls, but a call makes any number of HTTP requests. It therefore
+//! passes the rate limit and the deadline to the HTTP clients as task-local state.
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::runtime::TokenBucket;
+
+tokio::task_local! {
+    static DEADLINE_START: Cell<Instant>;
+    static REQUEST_RATE: Option<Arc<RequestRate>>;
+}
+
+/// Runs `call`. Returns `None` if it takes longer than `deadline` since its start, or since the last
+/// [`restart_deadline`].
+pub(super) async fn with_deadline<T>(
+    deadline: Duration,
+    call: impl Future<Output = T>,
+) -> Option<T> {
+    let watch = async {
+        let mut call = pin!(call);
+        loop {
+            let (start, now) = (DEADLINE_START.with(Cell::get), Instant::now());
+            let left = deadline.saturating_add(start - now).saturating_sub(now - start);
+            match tokio::time::timeout(left, &mut call).await {
+                Ok(result) => return Some(result),
+                Err(_) if DEADLINE_START.with(Cell::get) == start => return None,
+                Err(_) => {}
+            }
+        }
+    };
+    DEADLINE_START.scope(Cell::new(Instant::now()), watch).await
+}
+
+/// Counts the current call's deadline from `start`. For a call that waits although the backend is
+/// healthy; the caller must bound that wait itself.
+pub(super) fn restart_deadline(start: Instant) {
+    // A call outside the middleware has no deadline.
+    DEADLINE_START.try_with(|current| current.set(current.get().max(start))).unwrap_or_default();
+}
+
+/// The limit that `requests=` sets.
+pub(super) struct RequestRate {
+    rate: Rate,
+    /// Set at the first HTTP request. Until then, each call counts as one request.
+    counts_http: AtomicBool,
+}
+
+impl RequestRate {
+    pub fn new(per_second: u32) -> Self {
+        Self { rate: Rate::new(per_second.into()), counts_http: AtomicBool::new(false) }
+    }
+
+    /// Waits until a call may start.
+    pub async fn admit_call(&self) {
+        if !self.counts_http.load(Ordering::Relaxed) {
+            self.rate.turn(1).await;
+        }
+    }
+}
+
+/// Applies `rate` to the HTTP requests of `call`.
+pub(super) fn with_request_rate<F: Future>(
+    rate: Option<Arc<RequestRate>>,
+    call: F,
+) -> impl Future<Output = F::Output> {
+    REQUEST_RATE.scope(rate, call)
+}
+
+/// Returns the limit of the current call, for the tasks that it spawns.
+pub(super) fn request_rate() -> Option<Arc<RequestRate>> {
+    REQUEST_RATE.try_with(Clone::clone).ok().flatten()
+}
+
+/// Waits until the current call may send an HTTP request.
+pub(super) async fn admit_request() {
+    if let Some(limit) = request_rate() {
+        limit.counts_http.store(true, Ordering::Relaxed);
+        limit.rate.turn(1).await;
+    }
+}
+
+/// A rate limiter. A request larger than one second's allowance proceeds immediately, and later
+/// requests wait correspondingly longer.
+pub(crate) struct Rate {
+    /// A token bucket with zero capacity, so idle time earns no burst, and the time of its last
+    /// refill.
+    state: Mutex<(TokenBucket, Instant)>,
+}
+
+/// A reservation that is refunded if it is dropped before its start time.
+struct Reserved<'r> {
+    rate: &'r Rate,
+    amount: u64,
+    came: bool,
+}
+
+impl Drop for Reserved<'_> {
+    fn drop(&mut self) {
+        if !self.came {
+            self.rate.state.lock().0.refund(self.amount);
+        }
+    }
+}
+
+impl Rate {
+    pub(crate) fn new(per_second: u64) -> Self {
+        Self { state: Mutex::new((TokenBucket::new(per_second, 0), Instant::now())) }
+    }
+
+    /// Waits until `amount` may be consumed. Cancelling the wait consumes nothing.
+    pub(crate) async fn turn(&self, amount: u64) {
+        let mut reserved = Reserved { rate: self, amount, came: false };
+        let start = self.reserve(amount);
+        restart_deadline(start);
+        tokio::time::sleep_until(start).await;
+        reserved.came = true;
+    }
+
+    /// Reserves `amount` and returns the time at which it may be consumed.
+    pub(super) fn reserve(&self, amount: u64) -> Instant {
+        let (bucket, refilled) = &mut *self.state.lock();
+        let now = Instant::now();
+        bucket.refill(now.saturating_duration_since(*refilled));
+        *refilled = now;
+        let start = now.checked_add(bucket.time_until(0)).unwrap_or(now);
+        bucket.take(amount);
+        start
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_the_rate_does_not_use_up_the_deadline() {
+        let (start, rate) = (Instant::now(), Arc::new(RequestRate::new(2)));
+        let requests = futures_util::future::join_all((0..21).map(|_| admit_request()));
+        let call = with_request_rate(Some(rate), with_deadline(SECOND, requests));
+        assert!(call.await.is_some());
+        assert_eq!(start.elapsed().as_secs(), 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_call_times_out_after_its_last_restart() {
+        let start = Instant::now();
+        let stalled = async {
+            restart_deadline(start + 5 * SECOND);
+            std::future::pending::<()>().await;
+        };
+        assert_eq!(with_deadline(SECOND, stalled).await, None);
+        assert_eq!(start.elapsed().as_secs(), 6);
+    }
+}
