@@ -10,6 +10,7 @@ mod kubo_leaves;
 mod packs;
 mod pinata;
 mod pinning_service;
+mod providers;
 pub mod s3;
 mod sftp;
 pub mod storage_nodes;

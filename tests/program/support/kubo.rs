@@ -18,6 +18,7 @@ pub struct KuboDaemon<'w> {
     gateway: u16,
     /// Whether the daemon connects to other daemons on loopback.
     online: bool,
+    program: String,
     daemon: Option<Child>,
 }
 
@@ -33,12 +34,22 @@ impl<'w> KuboDaemon<'w> {
             skip(test, "ipfs (Kubo) is not in the PATH");
             return None;
         }
+        Some(Self::start_program(world, "ipfs".into(), name, online))
+    }
+
+    /// Like [`Self::start`], with the oldest supported version.
+    pub fn start_oldest(world: &'w World, test: &str) -> Option<Self> {
+        let program = super::installed(test, "tools/old-kubo/bin/ipfs")?;
+        Some(Self::start_program(world, program.to_str()?.into(), "kubo-daemon", false))
+    }
+
+    fn start_program(world: &'w World, program: String, name: &str, online: bool) -> Self {
         let (port, gateway) = (free_port(), free_port());
         let repo = world.path(name);
-        let mut kubo = Self { world, repo, port, gateway, online, daemon: None };
+        let mut kubo = Self { world, repo, port, gateway, online, program, daemon: None };
         kubo.init();
         kubo.up();
-        Some(kubo)
+        kubo
     }
 
     fn init(&self) {
@@ -57,7 +68,7 @@ impl<'w> KuboDaemon<'w> {
 
     /// Runs `ipfs WORDS` on this repository, through the daemon if it is running.
     pub fn ipfs(&self, words: &[&str]) -> Run {
-        let mut command = self.world.command("ipfs");
+        let mut command = self.world.command(&self.program);
         command.env("IPFS_PATH", &self.repo).args(words);
         run(command, Duration::from_mins(1))
     }
@@ -67,7 +78,7 @@ impl<'w> KuboDaemon<'w> {
         assert!(self.daemon.is_none(), "the daemon is already running");
         let log = fs::File::options().append(true).create(true).open(self.world.path("kubo.log"));
         let log = log.unwrap();
-        let mut command = self.world.command("ipfs");
+        let mut command = self.world.command(&self.program);
         command
             .env("IPFS_PATH", &self.repo)
             .env("IPFS_TELEMETRY", "off")

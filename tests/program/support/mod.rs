@@ -153,6 +153,16 @@ impl World {
     }
 }
 
+/// Returns the path of something that `scripts/setup` installs in the target directory, or `None` if
+/// it is missing (a failure in CI).
+pub fn installed(test: &str, path: &str) -> Option<PathBuf> {
+    let full = Path::new(env!("CARGO_TARGET_TMPDIR")).parent()?.join(path);
+    if !full.exists() {
+        skip(test, &format!("there is no {} (scripts/test installs it)", full.display()));
+    }
+    full.exists().then_some(full)
+}
+
 /// Records a skipped test for `scripts/test` to count. Panics in CI, where no test may be skipped.
 pub fn skip(test: &str, reason: &str) {
     assert!(

@@ -1,0 +1,5 @@
+// scripts/lint copies this file next to the npm packages that it imports.
+import js from '@eslint/js'
+import globals from 'globals'
+
+export default [js.configs.recommended, { languageOptions: { globals: globals.node } }]

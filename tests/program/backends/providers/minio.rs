@@ -1,0 +1,210 @@
+//! Versioning and Object Lock, against a real `MinIO`.
+
+use std::fs;
+use std::time::{Duration, SystemTime};
+
+use cairnfs::runtime::Bridge;
+
+use super::{Fake, POLICY, await_alarm, created, wait, write_private};
+use crate::support::{
+    IDENTITY, SECRET, World, all_read, free_port, installed, wait_until, write_files,
+};
+
+const DAY: Duration = Duration::from_hours(24);
+
+struct Minio<'w> {
+    world: &'w World,
+    server: Fake,
+}
+
+/// Returns the text of each element called `name`.
+fn elements<'x>(xml: &'x str, name: &str) -> Vec<&'x str> {
+    let (open, close) = (format!("<{name}>"), format!("</{name}>"));
+    xml.split(&open).skip(1).filter_map(|rest| Some(rest.split_once(&close)?.0)).collect()
+}
+
+impl<'w> Minio<'w> {
+    /// Starts the server with the buckets `locked` and `plain`.
+    fn start(world: &'w World, test: &str) -> Option<Self> {
+        let (program, port) = (installed(test, "tools/minio/bin/minio")?, free_port());
+        let keys = format!("AWS_ACCESS_KEY_ID=cairn\nAWS_SECRET_ACCESS_KEY={SECRET}\n");
+        write_private(&world.path("s3-keys"), &keys, 0o600);
+        // The shell stops the server when the test's end of the pipe closes.
+        let serve = format!(
+            "{} server --quiet --address 127.0.0.1:{port} minio >&2 & echo {port}; read -r _; kill -9 $!; wait",
+            program.display()
+        );
+        let mut command = world.command("sh");
+        command.envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off"), ("MINIO_CI_CD", "1")]);
+        command.envs([("MINIO_ROOT_USER", "cairn"), ("MINIO_ROOT_PASSWORD", SECRET)]);
+        let minio = Self { world, server: Fake::start(command.args(["-c", &serve])) };
+        wait_until("MinIO is up", || {
+            minio.request("PUT", "plain", &[]).starts_with("HTTP/1.1 200")
+        });
+        minio.request("PUT", "locked", &["-H", "x-amz-bucket-object-lock-enabled: true"]);
+        Some(minio)
+    }
+
+    /// Sends a request with the volume's own keys, and returns the whole response.
+    fn request(&self, method: &str, path: &str, more: &[&str]) -> String {
+        let (url, user) =
+            (format!("http://127.0.0.1:{}/{path}", self.server.port()), format!("cairn:{SECRET}"));
+        let signing =
+            ["--aws-sigv4", "aws:amz:us-east-1:s3", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"];
+        let words = ["-si", "--noproxy", "*", "-u", &user, "-X", method, &url];
+        self.world.run("curl", &[&signing[..], &words, more].concat()).stdout
+    }
+
+    fn url(&self, bucket: &str, more: &str) -> String {
+        let (port, keys) = (self.server.port(), self.world.text("s3-keys"));
+        format!("s3://{bucket}/p?endpoint=http://127.0.0.1:{port}&auth=file:{keys}&id=s3{more}")
+    }
+
+    fn keys(&self) -> Vec<String> {
+        let listing = self.request("GET", "locked?list-type=2", &[]);
+        elements(&listing, "Key").into_iter().map(str::to_owned).collect()
+    }
+
+    /// Deletes every version that can be deleted, and then every key.
+    fn wipe(&self) {
+        let listing = self.request("GET", "locked?versions=", &[]);
+        for version in elements(&listing, "Version") {
+            let (key, id) = (elements(version, "Key")[0], elements(version, "VersionId")[0]);
+            let response = self.request("DELETE", &format!("locked/{key}?versionId={id}"), &[]);
+            assert_eq!(response.starts_with("HTTP/1.1 204"), key.starts_with("p/tmp/"), "{key}");
+        }
+        for key in self.keys() {
+            self.request("DELETE", &format!("locked/{key}"), &[]);
+        }
+        assert_eq!(self.keys(), [""; 0]);
+    }
+
+    /// Returns how long each object outside `tmp` stays locked.
+    fn locks(&self) -> Vec<Duration> {
+        let left = |key: &String| {
+            let response = self.request("GET", &format!("locked/{key}?retention="), &[]);
+            let until = humantime::parse_rfc3339(elements(&response, "RetainUntilDate").first()?);
+            until.unwrap().duration_since(SystemTime::now()).ok()
+        };
+        let keys = self.keys().into_iter().filter(|key| !key.starts_with("p/tmp/"));
+        keys.map(|key| left(&key).unwrap_or_default()).collect()
+    }
+
+    fn last_renewal(&self) -> String {
+        let response = self.request("GET", "locked/p/tmp/lock-renewal", &[]);
+        response.split("\r\n\r\n").nth(1).unwrap_or_default().to_owned()
+    }
+}
+
+#[test]
+fn volume_recovers_after_every_object_was_deleted() {
+    for is_encrypted in [false, true] {
+        let Some(world) = World::mountable("minio::wipe") else { return };
+        let Some(minio) = Minio::start(&world, "minio::wipe") else { return };
+        let urls = [minio.url("locked", "&lock=30d")];
+        let volume = if is_encrypted {
+            world.encrypted_volume(&urls, POLICY)
+        } else {
+            world.volume_on(&urls, POLICY)
+        };
+        let mount = volume.mount();
+        write_files(&mount.at, 0..9);
+        volume.cairn(&["checkpoint", "--now"]).ok();
+        // This file is only in the journal.
+        write_files(&mount.at, 9..10);
+        mount.kill();
+        minio.wipe();
+        fs::remove_dir_all(&volume.dir).unwrap();
+
+        volume.cairn(&["recover", "--from", &minio.url("locked", "")]).fails(1, &["lock="]);
+        let identity: &[&str] = if is_encrypted { &["--identity", IDENTITY] } else { &[] };
+        volume.cairn(&[&["recover", "--from", &urls[0]], identity].concat()).ok();
+        let mount = volume.mount();
+        all_read(&mount.at, 10);
+        assert!(await_alarm(&volume, "s3/past_versions").contains("locked versions"));
+        assert_eq!(minio.keys(), [""; 0], "nothing is written to the deleted backend");
+
+        volume.cairn(&["backend", "replace", "s3", &world.backend_url("new"), "--wait"]).ok();
+        wait_until("the new backend has every file", || volume.copies_at("new") == 10);
+        mount.umount().ok();
+    }
+}
+
+#[test]
+fn overwritten_objects_are_read_as_of_an_earlier_time() {
+    let Some(world) = World::mountable("minio::as_of") else { return };
+    let Some(minio) = Minio::start(&world, "minio::as_of") else { return };
+    let url = minio.url("locked", "&lock=30d");
+    let mount = world.volume_on(std::slice::from_ref(&url), POLICY).mount();
+    write_files(&mount.at, 0..8);
+    mount.umount().ok();
+    let before = SystemTime::now() + Duration::from_secs(1);
+    wait_until("the next second has begun", || SystemTime::now() > before);
+    for key in minio.keys() {
+        minio.request("PUT", &format!("locked/{key}"), &["-d", "ransom"]);
+    }
+    let drill = world.folder("drill");
+    drill.cairn(&["recover", "--from", &url]).fails(1, &["damaged"]);
+    let as_of = format!("{url}&as_of={}", humantime::format_rfc3339_seconds(before));
+    drill.cairn(&["recover", "--from", &as_of]).ok();
+    all_read(&drill.mount().at, 8);
+}
+
+#[test]
+fn locks_are_set_on_old_objects_and_renewed() {
+    let Some(world) = World::mountable("minio::renewal") else { return };
+    let Some(minio) = Minio::start(&world, "minio::renewal") else { return };
+    let volume = world.volume_on(&[minio.url("locked", "")], POLICY);
+    volume.probe_often();
+    let mount = volume.mount();
+    write_files(&mount.at, 0..8);
+    assert!(minio.locks().iter().all(Duration::is_zero));
+    volume.cairn(&["backend", "set", "s3", "lock=30d"]).ok();
+    wait_until("the locks are set", || minio.last_renewal().contains("2592000"));
+    mount.umount().ok();
+    assert!(minio.locks().iter().all(|left| (37 * DAY..38 * DAY).contains(left)));
+
+    // A renewal that is due succeeds even if `lock=` is now shorter than the existing locks.
+    volume.cairn(&["backend", "set", "s3", "lock=7d"]).ok();
+    minio.request("PUT", "locked/p/tmp/lock-renewal", &["-d", r#"{"started":1,"period":2592000}"#]);
+    let _mount = volume.mount();
+    wait_until("the locks are renewed", || minio.last_renewal().contains("604800"));
+    assert!(minio.locks().iter().all(|left| *left > 8 * DAY));
+
+    let unlockable = minio.url("plain", "&lock=30d");
+    world.cairn(&["backend", "test", "--make", &unlockable]).fails(1, &["Object Lock enabled"]);
+}
+
+#[test]
+fn versioned_bucket_is_reported() {
+    let Some(world) = World::mountable("minio::versions") else { return };
+    let Some(minio) = Minio::start(&world, "minio::versions") else { return };
+    let warning = "the store keeps old versions";
+    let warns = |bucket| {
+        world
+            .cairn(&["backend", "test", "--make", &minio.url(bucket, "")])
+            .ok()
+            .stderr
+            .contains(warning)
+    };
+    assert!(warns("locked") && !warns("plain"));
+    let volume = world.volume(&[], POLICY);
+    let _mount = volume.mount();
+    let added = volume.cairn(&["backend", "add", &minio.url("locked", "")]).ok();
+    assert!(added.stderr.contains(warning), "{added:?}");
+    assert!(volume.status().to_string().contains(warning));
+    let probes = || {
+        elements(&minio.request("GET", "locked?versions=", &[]), "Key")
+            .iter()
+            .filter(|key| key.ends_with("probe"))
+            .count()
+    };
+    let before = probes();
+    let (bridge, backend) = (Bridge::start(1).unwrap(), created(&minio.url("locked", "")));
+    for _ in 0..3 {
+        wait(&bridge, backend.probe()).unwrap();
+    }
+    assert!(probes() <= before + 1, "only the first probe of a session adds a version");
+    volume.cairn(&["backend", "set", "s3", "versioned=1"]).ok();
+    assert!(!volume.cairn(&["backend", "test", "s3"]).ok().stderr.contains(warning));
+}

@@ -1,0 +1,210 @@
+//! Real local servers behind a proxy that imitates the quirks of hosted stores.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use cairnfs::backends::{Presence, open, wrap};
+use cairnfs::runtime::Bridge;
+
+use super::{
+    Fake, POLICY, assert_conformance, assert_recovery, await_alarm, block, created, fake, python,
+    spec, wait, write_private,
+};
+use crate::support::{
+    Cloud, CloudKind, DavKind, DavServer, Proxy, S3Implementation, S3Server, SECRET, World,
+    free_port, wait_until, write_files,
+};
+
+struct Quirks<'w> {
+    world: &'w World,
+    fake: Fake,
+}
+
+impl<'w> Quirks<'w> {
+    fn start(world: &'w World, server: u16, quirks: &str) -> Self {
+        fs::write(world.path("quirks"), quirks).unwrap();
+        let arguments = [server.to_string(), world.text("")];
+        Self { world, fake: Fake::start(python(world).arg(fake("quirks.py")).args(arguments)) }
+    }
+
+    fn set(&self, quirks: &str) {
+        fs::write(self.world.path("quirks"), quirks).unwrap();
+    }
+
+    fn requests(&self) -> String {
+        fs::read_to_string(self.world.path("requests")).unwrap()
+    }
+}
+
+fn s3(world: &World, test: &str) -> Option<S3Server> {
+    S3Server::start(world, S3Implementation::VersityGw, test)
+}
+
+#[test]
+fn backend_test_passes_in_spite_of_each_quirk() {
+    let world = World::new();
+    let Some(server) = s3(&world, "quirks::backend_test") else { return };
+    let proxy = Quirks::start(&world, server.port(), "");
+    for (quirk, refusal, warns) in [
+        ("ceph", " 412 imitated", false),
+        ("one-write-a-second", " 429", false),
+        ("no-batch-delete", "delete 501", false),
+        ("no-conditions", "tmp/probe 501", true),
+        ("ignores-conditions", "tmp/probe 200", true),
+    ] {
+        proxy.set(quirk);
+        let seen = proxy.requests().len();
+        let url = server.url_by(proxy.fake.port(), quirk, "");
+        let run = world.cairn(&["backend", "test", "--make", &url]).ok();
+        assert!(
+            proxy.requests()[seen..].replace("delete= ", "delete ").contains(refusal),
+            "{quirk}: {}",
+            &proxy.requests()[seen..]
+        );
+        assert_eq!(
+            run.stderr.contains("does not support conditional writes"),
+            warns,
+            "{quirk}: {run:?}"
+        );
+    }
+}
+
+#[test]
+fn ceph_passes_conformance_and_still_rejects_a_stale_writer() {
+    let world = World::new();
+    let Some(server) = s3(&world, "quirks::ceph") else { return };
+    let proxy = Quirks::start(&world, server.port(), "ceph");
+    let url = |prefix: &str| server.url_by(proxy.fake.port(), prefix, "");
+    assert_conformance(|prefix| created(&url(prefix)));
+    // Two writers delete at once. Without a working condition, one deletion would be lost.
+    let (bridge, writers) = (Bridge::start(2).unwrap(), [created(&url("p")), created(&url("p"))]);
+    let blocks: Vec<_> = (0..10).map(|seed| block(seed, 100)).collect();
+    let cids: Vec<_> = blocks.iter().map(|block| block.cid).collect();
+    wait(&bridge, writers[0].put_many(&blocks)).unwrap();
+    for pair in cids.chunks(2) {
+        let both =
+            async { tokio::try_join!(writers[0].delete(&pair[0]), writers[1].delete(&pair[1])) };
+        wait(&bridge, both).unwrap();
+    }
+    assert_eq!(wait(&bridge, created(&url("p")).presence(&cids)).unwrap(), [Presence::Absent; 10]);
+}
+
+#[test]
+fn archived_objects_are_replaced_and_the_backend_stays_up() {
+    let Some(world) = World::mountable("quirks::archive") else { return };
+    let Some(server) = s3(&world, "quirks::archive") else { return };
+    let proxy = Quirks::start(&world, server.port(), "");
+    let url = server.url_by(proxy.fake.port(), "p", "&id=cold");
+    let volume = world.volume_on(std::slice::from_ref(&url), POLICY);
+    let mount = volume.mount();
+    write_files(&mount.at, 0..8);
+    // This file is stored as a pack, and `f7` as separate blocks.
+    let large: Vec<u8> = (0..3u32 << 20).flat_map(u32::to_le_bytes).collect();
+    fs::write(mount.path("large"), &large).unwrap();
+    volume.cairn(&["sync"]).ok();
+    wait_until("all replicas are verified", || volume.is_settled());
+    proxy.set("archive");
+    volume.cairn(&["backend", "recover", "cold", "--wait"]);
+    assert!(await_alarm(&volume, "cold/archived").contains("archive tier"));
+    wait_until("the copies are replaced", || volume.copies_at("cold") == 9 && volume.is_settled());
+    assert!(!volume.cairn(&["events"]).ok().stdout.contains("backend_down"));
+    mount.umount().ok();
+    let drill = world.folder("drill");
+    drill.cairn(&["recover", "--from", &url]).ok();
+    let mount = drill.mount_with(&["--read-only"]);
+    crate::support::all_read(&mount.at, 8);
+    assert!(fs::read(mount.path("large")).unwrap() == large);
+}
+
+#[test]
+fn azure_directories_are_not_taken_for_names() {
+    let Some(world) = World::mountable("quirks::azure") else { return };
+    let Some(azure) = Cloud::start(&world, CloudKind::Azure, "quirks::azure") else { return };
+    let proxy = Quirks::start(&world, azure.port(), "directories");
+    let url = azure.url_by(proxy.fake.port(), "p", "");
+    assert_recovery(&world.volume_on(std::slice::from_ref(&url), POLICY), &[&url]).umount().ok();
+    let names = |url: &str| {
+        wait(&Bridge::start(1).unwrap(), open(&spec(url), false).unwrap().names("")).unwrap()
+    };
+    assert_eq!(names(&url), names(&azure.url("p", "")));
+}
+
+#[test]
+fn webdav_deletions_skip_the_trash() {
+    let world = World::new();
+    let Some(server) = DavServer::start(&world, DavKind::Rclone, "quirks::trash") else { return };
+    let proxy = Quirks::start(&world, server.port(), "");
+    world.cairn(&["backend", "test", "--make", &server.url_by(proxy.fake.port(), "p", "")]).ok();
+    let requests = proxy.requests();
+    let deletions: Vec<_> = requests.lines().filter(|line| line.starts_with("DELETE")).collect();
+    assert!(!deletions.is_empty() && deletions.iter().all(|line| line.ends_with("trash=true")));
+}
+
+#[test]
+fn request_limit_counts_http_requests() {
+    let world = World::new();
+    let Some(server) = s3(&world, "quirks::requests") else { return };
+    let proxy = Proxy::counting(server.port());
+    let url = server.url_by(proxy.port(), "p", "&requests=20&packs=0");
+    let backend = wrap::standard(created(&url), Duration::from_secs(30), &spec(&url).settings());
+    let (bridge, start) = (Bridge::start(2).unwrap(), Instant::now());
+    let cids: Vec<_> = (0..40).map(|seed| block(seed, 10).cid).collect();
+    let traffic = proxy.measure(|| drop(wait(&bridge, backend.presence(&cids)).unwrap()));
+    // Load can only make the requests slower.
+    let allowed = start.elapsed().as_millis() as u64 / 50 + 1;
+    assert!((40..=allowed).contains(&traffic.requests), "{traffic:?}, {allowed} allowed");
+}
+
+#[test]
+fn prefix_may_have_spaces_and_symbols() {
+    let world = World::new();
+    let Some(server) = s3(&world, "quirks::prefix") else { return };
+    for (typed, stored) in
+        [("Lab Data/cairn", "Lab Data/cairn"), ("a+b/%C3%A4 (1)&%25", "a+b/ä (1)&%")]
+    {
+        world.cairn(&["backend", "test", "--make", &server.url(typed, "")]).ok();
+        assert!(server.folder(stored).join("cairn-backend.json").exists(), "{stored}");
+    }
+}
+
+#[test]
+fn credential_process_supplies_the_keys() {
+    let world = World::new();
+    let Some(server) = s3(&world, "quirks::process") else { return };
+    let keys =
+        format!(r#"{{"Version":1,"AccessKeyId":"cairn-test-key","SecretAccessKey":"{SECRET}"}}"#);
+    write_private(&world.path("keys.sh"), &format!("#!/bin/sh\necho '{keys}'\n"), 0o700);
+    let config = format!("[profile lab]\ncredential_process = {}\n", world.text("keys.sh"));
+    fs::write(world.make_dir(".aws").join("config"), config).unwrap();
+    let url = format!("s3://bucket/p?endpoint={}&profile=lab", server.endpoint());
+    world.cairn(&["backend", "test", "--make", &url]).ok();
+}
+
+#[test]
+fn sftp_server_without_fsync_needs_durable() {
+    let Some(world) = World::mountable("quirks::sftp") else { return };
+    let Some(rclone) = super::rclone::program("quirks::sftp") else { return };
+    for key in ["id", "host"] {
+        world.run_ok("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", key]);
+    }
+    let port = free_port();
+    let host = fs::read_to_string(world.path("host.pub")).unwrap();
+    fs::write(world.path("known"), format!("[127.0.0.1]:{port} {host}")).unwrap();
+    write_private(&world.path("ssh_config"), "", 0o600);
+    world.make_dir("served");
+    // The shell stops the server when the test's end of the pipe closes.
+    let serve = format!(
+        "{} serve sftp served --addr 127.0.0.1:{port} --key host --authorized-keys id.pub \
+         >/dev/null 2>&1 & echo {port}; read -r _; kill $!",
+        rclone.display()
+    );
+    let _server = Fake::start(world.command("sh").args(["-c", &serve]));
+    wait_until("rclone listens", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
+    let [id, known, config] = ["id", "known", "ssh_config"].map(|name| world.text(name));
+    let url =
+        format!("sftp://me@127.0.0.1:{port}/p?identity={id}&known_hosts={known}&config={config}");
+    world.cairn(&["backend", "test", "--make", &url]).fails(1, &["lacks fsync", "durable=1"]);
+    let url = url + "&durable=1";
+    world.cairn(&["backend", "test", "--make", &url]).ok();
+    assert_recovery(&world.volume_on(std::slice::from_ref(&url), POLICY), &[&url]).umount().ok();
+}

@@ -1,0 +1,215 @@
+//! The rclone kind with the real rclone, over local, `WebDAV` and S3 remotes.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use cairnfs::backends::{ErrorKind, Presence, open};
+use cairnfs::runtime::Bridge;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{
+    POLICY, assert_conformance, assert_recovery, block, created, spec, wait, write_private,
+};
+use crate::support::{
+    DAV_SECRET, DavKind, DavServer, IDENTITY, Proxy, S3Implementation, S3Server, SECRET, World,
+    installed, open_with_retries, wait_until, write_files,
+};
+
+pub(super) fn program(test: &str) -> Option<PathBuf> {
+    installed(test, "tools/rclone/bin/rclone")
+}
+
+/// An rclone configuration with the one remote `far`.
+struct Remote {
+    settings: String,
+    root: String,
+}
+
+impl Remote {
+    fn new(world: &World, test: &str, section: &str, root: &str) -> Option<Self> {
+        let (program, config) = (program(test)?, world.text("rclone.conf"));
+        write_private(Path::new(&config), &format!("[far]\n{section}\n"), 0o600);
+        let settings = format!("config={config}&program={}", program.display());
+        Some(Self { settings, root: root.to_owned() })
+    }
+
+    fn local(world: &World, test: &str) -> Option<Self> {
+        Self::new(world, test, "type = local", &world.text("far"))
+    }
+
+    fn webdav(world: &World, test: &str, port: u16) -> Option<Self> {
+        let user = fs::read_to_string(world.path("dav-secret")).unwrap();
+        let user = user.split(':').nth(1).unwrap();
+        let password = world.run_ok(program(test)?.to_str()?, &["obscure", DAV_SECRET]);
+        let section = format!(
+            "type = webdav\nurl = http://127.0.0.1:{port}\nuser = {user}\npass = {}\npacer_min_sleep = 1ms",
+            password.trim()
+        );
+        Self::new(world, test, &section, "top")
+    }
+
+    fn s3(world: &World, test: &str, port: u16) -> Option<Self> {
+        let section = format!(
+            "type = s3\nprovider = Other\nendpoint = http://127.0.0.1:{port}\nno_check_bucket = true\n\
+             access_key_id = cairn-test-key\nsecret_access_key = {SECRET}"
+        );
+        Self::new(world, test, &section, "bucket")
+    }
+
+    fn url(&self, folder: &str, more: &str) -> String {
+        format!("rclone://far/{}/{folder}?{}{more}", self.root, self.settings)
+    }
+}
+
+/// Returns the ID and the command line of each `rclone rcd` that uses this world's configuration.
+fn servers(world: &World) -> Vec<(Pid, String)> {
+    let one = |entry: fs::DirEntry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let line = fs::read_to_string(entry.path().join("cmdline")).ok()?.replace('\0', " ");
+        (line.contains(" rcd ") && line.contains(&world.text("rclone.conf"))).then_some((pid, line))
+    };
+    fs::read_dir("/proc").unwrap().filter_map(Result::ok).filter_map(one).collect()
+}
+
+#[test]
+fn local_remote_passes_conformance_and_recovers() {
+    let test = "rclone::local";
+    let Some(world) = World::mountable(test) else { return };
+    let Some(remote) = Remote::local(&world, test) else { return };
+    assert_conformance(|folder| created(&remote.url(folder, "&durable=1")));
+    let url = remote.url("Lab%20Data", "&durable=1");
+    assert_recovery(&world.volume_on(std::slice::from_ref(&url), POLICY), &[&url]).umount().ok();
+    assert!(!world.path("far/Lab Data/blocks").exists(), "every block is in a pack");
+    // Also those of the mount that was killed.
+    wait_until("no rclone is left", || servers(&world).is_empty());
+}
+
+#[test]
+fn webdav_remote_passes_conformance_on_bad_network() {
+    let (world, test) = (World::new(), "rclone::webdav");
+    let Some(server) = DavServer::start(&world, DavKind::Apache, test) else { return };
+    let proxy = Proxy::start(server.port());
+    let Some(remote) = Remote::webdav(&world, test, proxy.port()) else { return };
+    assert_conformance(|folder| open_with_retries(&spec(&remote.url(folder, "&durable=1"))));
+    assert!(proxy.harmed() > 10, "too few faults injected: {}", proxy.harmed());
+}
+
+#[test]
+fn s3_remote_passes_conformance_on_bad_network() {
+    let (world, test) = (World::new(), "rclone::s3");
+    let Some(server) = S3Server::start(&world, S3Implementation::VersityGw, test) else { return };
+    let proxy = Proxy::start(server.port());
+    let Some(remote) = Remote::s3(&world, test, proxy.port()) else { return };
+    assert_conformance(|folder| open_with_retries(&spec(&remote.url(folder, ""))));
+    assert!(proxy.harmed() > 10, "too few faults injected: {}", proxy.harmed());
+}
+
+#[test]
+fn encrypted_volume_recovers_from_an_s3_remote() {
+    let test = "rclone::encrypted";
+    let Some(world) = World::mountable(test) else { return };
+    let Some(server) = S3Server::start(&world, S3Implementation::VersityGw, test) else { return };
+    let Some(remote) = Remote::s3(&world, test, server.port()) else { return };
+    let url = remote.url("p", "");
+    let volume = world.encrypted_volume(std::slice::from_ref(&url), POLICY);
+    assert_recovery(&volume, &[&url, "--identity", IDENTITY]).umount().ok();
+}
+
+#[test]
+fn failing_remote_is_not_reported_as_empty() {
+    let (world, test) = (World::new(), "rclone::outage");
+    let Some(mut server) = DavServer::start(&world, DavKind::Rclone, test) else { return };
+    let Some(remote) = Remote::webdav(&world, test, server.port()) else { return };
+    let (bridge, backend) = (Bridge::start(2).unwrap(), created(&remote.url("p", "&durable=1")));
+    let (stored, absent) = (block(1, 1000), block(2, 1000));
+    wait(&bridge, backend.put(&stored)).unwrap();
+    server.kill();
+    for error in [
+        wait(&bridge, backend.get(&stored.cid, None)).unwrap_err(),
+        wait(&bridge, backend.presence(&[stored.cid, absent.cid])).unwrap_err(),
+        wait(&bridge, backend.names("")).unwrap_err(),
+        wait(&bridge, backend.put(&absent)).unwrap_err(),
+        wait(&bridge, backend.delete_name("a")).unwrap_err(),
+    ] {
+        assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
+    }
+    server.up();
+    let found = wait(&bridge, backend.presence(&[stored.cid, absent.cid])).unwrap();
+    assert_eq!(found, [Presence::Present(1000), Presence::Absent]);
+}
+
+#[test]
+fn rclone_is_private_and_is_restarted() {
+    let (world, test) = (World::new(), "rclone::supervision");
+    let Some(remote) = Remote::local(&world, test) else { return };
+    let (bridge, backend) = (Bridge::start(2).unwrap(), created(&remote.url("p", "&durable=1")));
+    let (pid, line) = servers(&world).pop().unwrap();
+    let socket = line.split(' ').find_map(|word| word.strip_prefix("unix://")).unwrap();
+    let dir = Path::new(socket).parent().unwrap();
+    assert_eq!(fs::metadata(dir).unwrap().permissions().mode() & 0o777, 0o700);
+    assert!(!line.contains("--rc-pass"), "{line}");
+    let words = [
+        "-si",
+        "--noproxy",
+        "*",
+        "--unix-socket",
+        socket,
+        "-X",
+        "POST",
+        "http://localhost/rc/noop",
+    ];
+    assert!(world.run_ok("curl", &words).starts_with("HTTP/1.1 401"));
+
+    kill_process(pid, Signal::KILL).unwrap();
+    wait_until("a write succeeds", || wait(&bridge, backend.put(&block(1, 10))).is_ok());
+    kill_process(servers(&world)[0].0, Signal::STOP).unwrap();
+    let error = wait(&bridge, backend.probe()).unwrap_err();
+    assert!(error.message.contains("stopped responding"), "{error}");
+    wait_until("a probe succeeds", || wait(&bridge, backend.probe()).is_ok());
+    drop(backend);
+    assert!(servers(&world).is_empty() && !dir.exists());
+}
+
+#[test]
+fn copied_directory_backend_is_readable() {
+    let test = "rclone::copied";
+    let Some(world) = World::mountable(test) else { return };
+    let Some(remote) = Remote::local(&world, test) else { return };
+    world.make_dir("far");
+    let mount = world.volume(&["far/b"], POLICY).mount();
+    write_files(&mount.at, 0..8);
+    mount.umount().ok();
+    let (bridge, directory) = (Bridge::start(2).unwrap(), created(&world.backend_url("far/b")));
+    let backend = open(&spec(&remote.url("b", "")), false).unwrap();
+    let blocks = wait(&bridge, directory.list(None, 1000)).unwrap().blocks;
+    assert!(!blocks.is_empty());
+    for (cid, len) in blocks {
+        assert_eq!(wait(&bridge, backend.get(&cid, None)).unwrap().len() as u64, len);
+    }
+}
+
+#[test]
+fn mistakes_get_a_hint() {
+    let (world, test) = (World::new(), "rclone::mistakes");
+    let Some(remote) = Remote::local(&world, test) else { return };
+    let says =
+        |url: &str, hint: &str| world.cairn(&["backend", "test", "--make", url]).fails(1, &[hint]);
+    says(&remote.url("p", ""), "durable=1");
+    says(&remote.url("p", "").replace("//far/", "//fra/"), "rclone listremotes");
+    says("rclone://far/p?program=/no/rclone", "install rclone 1.63 or newer");
+    says("rclone://far/p?config=/no/rclone.conf", "correct config=");
+    write_private(&world.path("old"), "#!/bin/sh\necho rclone v1.60.1-DEV\n", 0o700);
+    says(&format!("rclone://far/p?program={}", world.text("old")), "1.60.1-DEV is too old");
+    fs::write(world.make_dir("far/used").join("thesis.tex"), "text").unwrap();
+    says(&remote.url("used", "&durable=1"), "it contains `thesis.tex`");
+    // The user's variables for rclone must not turn uploads into nothing.
+    let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
+    command.env("RCLONE_DRY_RUN", "true").args([
+        "backend",
+        "test",
+        "--make",
+        &remote.url("p", "&durable=1"),
+    ]);
+    crate::support::run(command, crate::support::PATIENCE).ok();
+}
