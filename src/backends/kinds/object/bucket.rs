@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
 use futures_util::TryStreamExt;
 use opendal::Operator;
 use opendal::options::{ListOptions, WriteOptions};
@@ -114,7 +115,7 @@ impl Bucket {
         // Each overwrite would add a version. A store checks permissions before preconditions.
         let if_not_exists = self.is_conditional() && self.store.notices.has(Topic::Versioned);
         let options = WriteOptions { if_not_exists, ..WriteOptions::default() };
-        match self.store.small.write_options(PROBE, "probe\n", options).await {
+        match self.overwrite(PROBE, &Bytes::from_static(b"probe\n"), options).await {
             Err(error) if !already_exists(&error) => Err(self.fail("write in", error)),
             _ => Ok(()),
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use opendal::options::WriteOptions;
 
 use super::bucket::Bucket;
-use super::error::status_of;
+use super::error::{is_briefly_throttled, status_of};
 use super::store::{PROBE, Store, VersionTags};
 
 /// GCS and R2 accept one write per second to a key.
@@ -41,7 +41,7 @@ impl Bucket {
         let write = || self.store.small.write_options(key, data.clone(), options.clone());
         for _ in 0..OVERWRITE_RETRIES {
             match write().await {
-                Err(error) if status_of(&error) == Some(429) => {
+                Err(error) if is_briefly_throttled(&error) => {
                     tokio::time::sleep(OVERWRITE_INTERVAL).await;
                 }
                 result => return result.map(drop),

@@ -288,6 +288,12 @@ pub(crate) fn already_exists(error: &opendal::Error) -> bool {
     })
 }
 
+/// Returns whether the store responded with 429 and asked for at most a second's delay.
+pub(super) fn is_briefly_throttled(error: &opendal::Error) -> bool {
+    let delay = failure_of(error).and_then(|failure| failure.retry_after_ms);
+    status_of(error) == Some(429) && delay <= Some(THROTTLED_DELAY_MS)
+}
+
 pub(crate) fn is_archived(error: &opendal::Error) -> bool {
     failure_of(error).is_some_and(Failure::is_archived)
 }

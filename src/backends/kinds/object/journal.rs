@@ -33,8 +33,8 @@ impl JournalStore for ObjectBackend {
         let fail = |error| bucket.fail_to_write("the journal", error);
         if bucket.is_conditional() {
             let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
-            match bucket.store.small.write_options(&key, data.clone(), if_new).await {
-                Ok(_) => return Ok(true),
+            match bucket.overwrite(&key, &data, if_new).await {
+                Ok(()) => return Ok(true),
                 Err(error) if already_exists(&error) => return Ok(false),
                 Err(error) if status_of(&error) == Some(501) => bucket.without_conditions(),
                 Err(error) => return Err(fail(error)),

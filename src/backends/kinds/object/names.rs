@@ -50,11 +50,11 @@ impl Bucket {
         check::name(name)?;
         let key = format!("{NAMES}{name}");
         let fail = |error| self.fail_to_write(&format!("the name `{name}`"), error);
-        let text = format!("{cid}\n");
+        let text = bytes::Bytes::from(format!("{cid}\n"));
         if self.is_conditional() {
             let new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
-            match self.store.small.write_options(&key, text.clone(), new).await {
-                Ok(_) => return Ok(()),
+            match self.overwrite(&key, &text, new).await {
+                Ok(()) => return Ok(()),
                 Err(error) => match status_of(&error) {
                     Some(409 | 412) if already_exists(&error) => {
                         match self.replace_name(name, &key, cid).await? {
@@ -67,7 +67,7 @@ impl Bucket {
                 },
             }
         }
-        self.overwrite(&key, &text.into(), WriteOptions::default()).await.map_err(fail)
+        self.overwrite(&key, &text, WriteOptions::default()).await.map_err(fail)
     }
 
     async fn replace_name(

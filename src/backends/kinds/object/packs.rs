@@ -224,7 +224,7 @@ impl Packs {
         }
         let keys: &[&str] = if self.0.store.is_on_chain { &[HEAD] } else { &[NEXT, HEAD] };
         for key in keys {
-            let written = self.0.store.small.write(key, head.clone()).await;
+            let written = self.0.overwrite(key, &head, WriteOptions::default()).await;
             written.map_err(|error| self.fail("write", "head", error))?;
         }
         Ok(true)

@@ -124,7 +124,8 @@ fn volume_recovers_after_every_object_was_deleted() {
         assert!(await_alarm(&volume, "s3/past_versions").contains("locked versions"));
         assert_eq!(minio.keys(), [""; 0], "nothing is written to the deleted backend");
 
-        volume.cairn(&["backend", "replace", "s3", &world.backend_url("new"), "--wait"]).ok();
+        let new = world.backend_url("new") + if is_encrypted { "&encrypt=1" } else { "" };
+        volume.cairn(&["backend", "replace", "s3", &new, "--wait"]).ok();
         wait_until("the new backend has every file", || volume.copies_at("new") == 10);
         mount.umount().ok();
     }
