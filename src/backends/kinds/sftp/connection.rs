@@ -234,7 +234,8 @@ impl Connection {
                 }
                 Err(Failure::Status(status.status_code, status.error_message))
             }
-            other => self.done(other).map(|linked| linked.is_some()),
+            // Older versions of rclone report success without creating the link.
+            other => Ok(self.done(other)?.is_some() && self.lstat(to).await?.is_some()),
         }
     }
 

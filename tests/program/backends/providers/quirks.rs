@@ -182,8 +182,14 @@ fn credential_process_supplies_the_keys() {
 
 #[test]
 fn sftp_server_without_fsync_needs_durable() {
-    let Some(world) = World::mountable("quirks::sftp") else { return };
     let Some(rclone) = super::rclone::program("quirks::sftp") else { return };
+    assert_sftp_needs_durable(&rclone);
+    // The distribution's rclone may be one that ignores requests for hard links.
+    assert_sftp_needs_durable(std::path::Path::new("rclone"));
+}
+
+fn assert_sftp_needs_durable(rclone: &std::path::Path) {
+    let Some(world) = World::mountable("quirks::sftp") else { return };
     for key in ["id", "host"] {
         world.run_ok("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", key]);
     }
