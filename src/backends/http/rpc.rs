@@ -7,6 +7,7 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use http_body::Body as _;
@@ -29,6 +30,8 @@ use crate::types::Secret;
 
 /// Maximum size in bytes of a response line, and of any response other than a block.
 const LINE_MAX: usize = 1 << 20;
+/// The slowest transfer that a request's timeout allows.
+const MIN_BYTES_PER_SECOND: u64 = 32 << 10;
 
 /// A client for one server.
 pub(crate) struct Rpc {
@@ -42,6 +45,8 @@ pub(crate) struct Rpc {
     secret: RwLock<Option<HeaderValue>>,
     /// Set when the server rejects the secret, so that `renew` reloads it.
     refused: AtomicBool,
+    /// The limit for each request, including its response body.
+    timeout: Option<Duration>,
 }
 
 fn invalid(message: String) -> BackendError {
@@ -105,7 +110,13 @@ impl Rpc {
         let (source, secret) = (address.auth.clone(), RwLock::new(secret));
         let key_header = address.key_header().map(HeaderName::from_static);
         let (words, refused) = (address.words(), AtomicBool::new(false));
-        Ok(Self { words, client, base, at, source, key_header, secret, refused })
+        Ok(Self { words, client, base, at, source, key_header, secret, refused, timeout: None })
+    }
+
+    /// Limits each request, for a service whose calls have a much longer deadline than that needs.
+    #[cfg_attr(not(feature = "filecoin"), expect(dead_code))]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self }
     }
 
     /// Returns the address for display, without secrets.
@@ -172,6 +183,18 @@ impl Rpc {
     pub async fn exchange(
         &self,
         method: Method,
+        target: (&str, &[(&str, &str)]),
+        headers: &[(HeaderName, &str)],
+        body: Option<(&'static str, Body)>,
+    ) -> Result<Answer, BackendError> {
+        self.transfer(0, method, target, headers, body).await
+    }
+
+    /// Like [`Self::exchange`], and extends the timeout for `bytes` of data in either direction.
+    pub async fn transfer(
+        &self,
+        bytes: usize,
+        method: Method,
         (path, arguments): (&str, &[(&str, &str)]),
         headers: &[(HeaderName, &str)],
         body: Option<(&'static str, Body)>,
@@ -191,6 +214,10 @@ impl Rpc {
         }
         if let Some((kind, body)) = body {
             request = request.header(CONTENT_TYPE, kind).body(body);
+        }
+        if let Some(timeout) = self.timeout {
+            let for_data = Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
+            request = request.timeout(timeout + for_data);
         }
         admit_request().await;
         let response =

@@ -110,7 +110,8 @@ fn number(value: U256) -> u64 {
 
 impl Chain {
     pub fn new(server: &Address, path: String) -> Result<Self, BackendError> {
-        Ok(Self { rpc: Rpc::new(server)?, path, contracts: OnceCell::new() })
+        let rpc = Rpc::new(server)?.with_timeout(super::provider::REQUEST_TIMEOUT);
+        Ok(Self { rpc, path, contracts: OnceCell::new() })
     }
 
     fn invalid(&self, what: &str) -> BackendError {

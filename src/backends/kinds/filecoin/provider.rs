@@ -19,6 +19,8 @@ use crate::types::Cid;
 
 /// How long the provider and the chain may take to complete one step.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(4);
+/// A call may wait minutes for the chain, but none of its requests should.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(5));
 
 pub(super) static SCHEME: Scheme = Scheme {
@@ -89,7 +91,7 @@ fn pieces(piece: &Cid) -> Value {
 
 impl Provider {
     pub fn new(address: &Address) -> Result<Self, BackendError> {
-        Rpc::new(address).map(Self)
+        Ok(Self(Rpc::new(address)?.with_timeout(REQUEST_TIMEOUT)))
     }
 
     /// Returns the ID that ends the `Location` header. The rest is ignored, so that no response can
@@ -120,8 +122,8 @@ impl Provider {
         let response = self.0.post_json("pdp/piece", &json!({ "pieceCid": text })).await?;
         if response.status == StatusCode::CREATED {
             let path = format!("pdp/piece/upload/{}", self.id_in(&response)?);
-            let body = ("application/octet-stream", data.into());
-            self.0.exchange(Method::PUT, (&path, &[]), &[], Some(body)).await?;
+            let (len, body) = (data.len(), ("application/octet-stream", data.into()));
+            self.0.transfer(len, Method::PUT, (&path, &[]), &[], Some(body)).await?;
         }
         let mut polling = Polling::start();
         loop {
@@ -198,8 +200,8 @@ impl Provider {
     ) -> Result<Option<Bytes>, BackendError> {
         let (path, len) = (format!("piece/{piece}"), (range.end - range.start) as usize);
         let header = format!("bytes={}-{}", range.start, range.end - 1);
-        let data = match self.0.exchange(Method::GET, (&path, &[]), &[(RANGE, &header)], None).await
-        {
+        let headers = [(RANGE, header.as_str())];
+        let data = match self.0.transfer(len, Method::GET, (&path, &[]), &headers, None).await {
             Err(error) if is_absent(&error) => return Ok(None),
             response => response?.whole(len).await?,
         };

@@ -192,6 +192,14 @@ fn alarms_warn_of_funds_proofs_and_the_key() {
 }
 
 #[test]
+fn silent_server_does_not_use_up_the_time_allowed_for_the_chain() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = FakeProvider::read_url(silent.local_addr().unwrap().port(), "p");
+    let Err(error) = open(&spec(&url), true) else { panic!("the backend opened") };
+    assert_eq!(error.kind, ErrorKind::Timeout, "{error}");
+}
+
+#[test]
 fn mistakes_get_a_hint() {
     let world = World::new();
     let Some(provider) = FakeProvider::start(&world, "filecoin::mistakes") else { return };
