@@ -87,6 +87,8 @@ enum Mode {
     /// Cycle through the kinds of [`Fault`].
     #[default]
     Fault,
+    /// Like `Fault`, with as many faults, but at varying intervals.
+    Irregular,
     /// Only count requests.
     Count,
     /// Flip a bit in some responses.
@@ -101,6 +103,7 @@ impl ProxyState {
         *self.methods.entry(request.method.clone()).or_default() += 1;
         let due = match self.mode {
             Mode::Fault => self.asked.is_multiple_of(FAULT_INTERVAL),
+            Mode::Irregular => fastrand::Rng::with_seed(self.asked).u64(..FAULT_INTERVAL) == 0,
             Mode::Count => false,
             Mode::Flip => self.asked.is_multiple_of(FLIP_INTERVAL),
         };
@@ -132,6 +135,12 @@ impl Proxy {
     /// Starts a fault-injecting proxy for the server on loopback port `server`.
     pub fn start(server: u16) -> Self {
         Self::start_with(server, Mode::Fault)
+    }
+
+    /// Like [`Self::start`], for a client whose retries send different requests. At a fixed
+    /// interval, every attempt could fail at the same step.
+    pub fn irregular(server: u16) -> Self {
+        Self::start_with(server, Mode::Irregular)
     }
 
     /// Starts a proxy that only counts requests.

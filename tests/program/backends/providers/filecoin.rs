@@ -69,7 +69,7 @@ fn makers_client_accepts_the_fake() {
 fn fake_provider_passes_conformance_on_bad_network() {
     let world = World::new();
     let Some(provider) = FakeProvider::start(&world, "filecoin::network") else { return };
-    let proxy = Proxy::start(provider.fake.port());
+    let proxy = Proxy::irregular(provider.fake.port());
     assert_conformance(|folder| {
         open_with_retries(&spec(&provider.url_with(proxy.port(), folder, "key2")))
     });
