@@ -73,7 +73,7 @@ impl Topic {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notice {
     pub topic: Topic,
-    /// What was observed, as a clause.
+    /// The message, in lower case and without a final period.
     pub text: String,
 }
 

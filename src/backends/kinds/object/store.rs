@@ -73,7 +73,7 @@ impl Store {
     }
 }
 
-/// What a kind adds to the operations on objects.
+/// Optional operations of a backend kind, beyond reading and writing objects.
 #[async_trait]
 pub(crate) trait Extension: Send + Sync {
     /// Returns the used and the available bytes, where known. The volume calls this at every probe
