@@ -9,8 +9,8 @@
 //! change can fall between a checkpoint's snapshot and its marks.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 
@@ -76,7 +76,7 @@ pub struct Namespace {
     pub(super) version_sweep: Mutex<()>,
     pub(super) has_unswept_versions: AtomicBool,
     /// Set by the layer that interprets policies.
-    pub(super) strictest: OnceLock<KeepStrictest>,
+    pub(super) strictest: RwLock<Option<KeepStrictest>>,
 }
 
 /// A transaction, with its pending changes to counters, quotas and dirty marks.

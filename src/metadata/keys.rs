@@ -41,6 +41,7 @@
 //! | `Fcheckpoint` | newest checkpoint that was started |
 //! | `Funchanged` | restore point since which the tree has not changed |
 //! | `Flineage`, `Fchanged`, `Fsession`, `Fbackend:` id, `Fcoverage`, `Frecord`, `Fcovered` | JSON notes (`catalog::notes`) |
+//! | `Ffollowing`, `Ffollowed`, `Flinks` | JSON notes of a follower |
 //! | `Fpolicies` | fingerprint of the configured policies last applied to all pins |
 //!
 //! Mark epochs and event numbers only increase, and scans of their tables start at

@@ -1,8 +1,8 @@
 //! Opens the metadata of a volume: loads the counters, creates the root directory in an empty
 //! engine, and upgrades older formats.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 
@@ -93,7 +93,7 @@ impl Namespace {
             points: RwLock::default(),
             version_sweep: Mutex::default(),
             has_unswept_versions: AtomicBool::new(false),
-            strictest: OnceLock::new(),
+            strictest: RwLock::default(),
         };
         if format == 0 {
             tree.initialise(now)?;

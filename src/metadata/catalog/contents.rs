@@ -189,7 +189,7 @@ impl Tx<'_> {
                 (commit.record.min, commit.record.target, commit.record.max);
         } else {
             merge_policies(&mut after.policies, &commit.record.policies);
-            if let Some(keep) = self.tree.strictest.get() {
+            if let Some(keep) = self.tree.strictest.read().as_ref() {
                 keep(&mut after.policies);
             }
             after.min = after.min.max(commit.record.min);

@@ -27,6 +27,12 @@ pub(crate) enum Note<'a> {
     LastRecord,
     /// A record or checkpoint that contains every file change. The next change removes the note.
     Covered,
+    /// Exists while the tree follows another machine's: the last journal record that it contains.
+    Following,
+    /// The manifest that a following tree was last updated to.
+    FollowedManifest,
+    /// A following tree has changed hard links, so the rows of their parents are out of date.
+    StaleLinks,
 }
 
 impl Note<'_> {
@@ -39,6 +45,9 @@ impl Note<'_> {
             Self::Coverage => b"Fcoverage".to_vec(),
             Self::LastRecord => b"Frecord".to_vec(),
             Self::Covered => keys::COVERED.to_vec(),
+            Self::Following => b"Ffollowing".to_vec(),
+            Self::FollowedManifest => b"Ffollowed".to_vec(),
+            Self::StaleLinks => b"Flinks".to_vec(),
         }
     }
 }
@@ -72,6 +81,14 @@ impl Namespace {
         let key = note.key();
         let json = serde_json::to_vec(value).map_err(|error| damaged(&key, error.to_string()))?;
         self.store_note(&key, &json)
+    }
+
+    /// Deletes notes in one transaction.
+    pub(crate) fn remove_notes(&self, notes: &[Note<'_>]) -> Result<(), MetadataError> {
+        self.run(|tx| {
+            notes.iter().for_each(|note| tx.inner.delete(&note.key()));
+            Ok(())
+        })
     }
 
     fn store_note(&self, key: &[u8], json: &[u8]) -> Result<(), MetadataError> {

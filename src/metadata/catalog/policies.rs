@@ -62,7 +62,12 @@ impl Namespace {
     /// call has an effect.
     pub fn keep_strictest_by(&self, keep: KeepStrictest) {
         // Later callers pass an equivalent function.
-        self.strictest.get_or_init(|| keep);
+        self.strictest.write().get_or_insert(keep);
+    }
+
+    /// Undoes [`Namespace::keep_strictest_by`], for a new session on an open tree.
+    pub(crate) fn forget_strictest(&self) {
+        self.strictest.write().take();
     }
 
     /// Sets an inode's policy and requests a walk in the same transaction. An empty policy inherits

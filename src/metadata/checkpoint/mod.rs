@@ -7,6 +7,7 @@
 //! This module tracks changed rows, writes and reads the files, and restores rows from them. The
 //! checkpointer decides when to write a checkpoint and where to replicate it.
 
+mod apply;
 pub(super) mod change;
 pub(super) mod dirty_marks;
 mod json_rows;
@@ -17,6 +18,7 @@ mod sql;
 pub(super) mod tables;
 mod write;
 
+pub(crate) use self::apply::{PreparedUpdate, RowSet, TreeUpdate};
 pub(crate) use self::json_rows::{decode_rows, encode_row};
 pub use self::manifest::{BaseEntry, FileEntry, Manifest};
 pub(crate) use self::read::read_table_in_batches;

@@ -117,7 +117,7 @@ impl Namespace {
         require_committed(self.commit(&mut commit_state, begun, &changes)?).map(|()| count)
     }
 
-    fn begin_bulk(&self) -> Result<OpenTransaction<'_>, MetadataError> {
+    pub(super) fn begin_bulk(&self) -> Result<OpenTransaction<'_>, MetadataError> {
         Ok(OpenTransaction {
             generation: self.quotas.generation(),
             points: self.restore_points(),
@@ -126,7 +126,7 @@ impl Namespace {
     }
 
     /// Counts the names per parent of every inode with several links.
-    fn count_links(&self) -> Result<(), MetadataError> {
+    pub(super) fn count_links(&self) -> Result<(), MetadataError> {
         let mut start = vec![keys::DENTRY];
         loop {
             let mut page = Vec::new();

@@ -1,0 +1,383 @@
+//! Applies another machine's rows to a tree that is being read, for a follower.
+//!
+//! An update is one transaction, so readers and a crash see all of it or none. It maintains the rows
+//! that reads need. The rest (quota usage, the parents of hard links) is rebuilt only when the tree
+//! becomes a writer's.
+
+use std::collections::{BTreeMap, HashSet};
+use std::iter::Peekable;
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use super::change::Change;
+use super::dirty_marks::change_of;
+use super::read::{Rows, read_table};
+use super::tables::Table;
+use crate::metadata::catalog::notes::{Note, NoteRecord};
+use crate::metadata::database::{Namespace, OpenTransaction, SideEffects, Tx};
+use crate::metadata::engine::row_buffer::scan_in_batches;
+use crate::metadata::engine::traits::Commit;
+use crate::metadata::error::MetadataError;
+use crate::metadata::journal::chain::Chain;
+use crate::metadata::keys;
+use crate::metadata::open::FORMAT_WITH_RESTORE_POINTS;
+use crate::metadata::records::{
+    ContentRecord, DentryRecord, InodeRecord, OrderRecord, QueueRecord, encode,
+};
+use crate::metadata::restore_points::records::OWNER;
+use crate::types::{Cid, FileKind, Ino, Name};
+
+/// Larger updates use a bulk transaction, which is sorted on disk.
+const MAX_LOGGED_ROWS: usize = 32_768;
+const DELETE_PAGE: usize = 1024;
+const TABLES: [(u8, Table); 4] = [
+    (keys::INODE, Table::Inodes),
+    (keys::DENTRY, Table::Dentries),
+    (keys::XATTR, Table::Xattrs),
+    (keys::CONTENT, Table::Contents),
+];
+
+/// The latest change to each of a set of rows.
+#[derive(Default)]
+pub(crate) struct RowSet {
+    /// The flag says that the row is in no checkpoint yet, so it must be marked dirty.
+    rows: BTreeMap<Vec<u8>, (Change, bool)>,
+}
+
+impl RowSet {
+    /// Adds the rows of a delta.
+    pub fn add_checkpointed(&mut self, changes: Vec<Change>) {
+        self.add(changes, false);
+    }
+
+    /// Adds the rows of a journal record.
+    pub fn add_journaled(&mut self, changes: Vec<Change>) {
+        self.add(changes, true);
+    }
+
+    fn add(&mut self, changes: Vec<Change>, is_dirty: bool) {
+        let keyed = |change| Some((key_of(&change)?, (change, is_dirty)));
+        self.rows.extend(changes.into_iter().filter_map(keyed));
+    }
+}
+
+/// The next state of a follower's tree.
+pub(crate) struct TreeUpdate<'u> {
+    /// The folder of a base checkpoint. If set, every row that is not in `rows` becomes the base's.
+    pub base: Option<&'u Path>,
+    pub rows: RowSet,
+    /// Notes to write in the same transaction, as JSON.
+    pub notes: Vec<(Note<'static>, Vec<u8>)>,
+}
+
+/// An update that is ready to become visible.
+pub(crate) struct PreparedUpdate<'n> {
+    namespace: &'n Namespace,
+    begun: OpenTransaction<'n>,
+    effects: SideEffects,
+    changes_points: bool,
+}
+
+impl PreparedUpdate<'_> {
+    /// # Errors
+    /// `Contended` if one of its rows has changed since it was prepared.
+    pub fn commit(self) -> Result<(), MetadataError> {
+        let Self { namespace, begun, effects, changes_points } = self;
+        if namespace.commit(&mut namespace.commit_state.lock(), begun, &effects)? != Commit::Done {
+            return Err(MetadataError::Contended);
+        }
+        if changes_points { namespace.open_restore_points() } else { Ok(()) }
+    }
+}
+
+fn key_of(change: &Change) -> Option<Vec<u8>> {
+    Some(match change {
+        Change::Inode(ino, _) => keys::inode(*ino),
+        Change::Dentry(parent, name, _) => keys::under(keys::DENTRY, *parent, name.as_bytes()),
+        Change::Xattr(ino, name, _) => keys::under(keys::XATTR, *ino, name),
+        Change::Content(root, _) => keys::of_cid(keys::CONTENT, root),
+        Change::Event(..) => return None,
+    })
+}
+
+/// Returns the writer's record with this machine's local replica in place of the writer's.
+fn localized(theirs: &ContentRecord, ours: Option<&ContentRecord>) -> ContentRecord {
+    let mut record = theirs.clone();
+    record.copies.retain(|copy| !copy.backend.is_local());
+    let own = ours.into_iter().flat_map(|ours| &ours.copies);
+    record.copies.extend(own.filter(|copy| copy.backend.is_local()).cloned());
+    record
+}
+
+/// The rows of one table of a base, which are in key order.
+struct BaseRows(Peekable<Rows>);
+
+impl BaseRows {
+    /// Returns the next row if its key is at most `limit`.
+    fn next_until(
+        &mut self,
+        limit: Option<&[u8]>,
+    ) -> Result<Option<(Vec<u8>, Change)>, MetadataError> {
+        let key = self.0.peek().and_then(|row| key_of(row.as_ref().ok()?));
+        if key.as_deref().zip(limit).is_some_and(|(key, limit)| key > limit) {
+            return Ok(None);
+        }
+        Ok(key.zip(self.0.next().transpose()?))
+    }
+}
+
+/// Writes rows and the rows that are derived from them. Each key may be passed only once, because a
+/// bulk transaction does not see its own writes.
+struct RowWriter<'w, 't> {
+    tx: &'w mut Tx<'t>,
+    changing: &'w dyn Fn(Ino),
+    /// Directory positions that were written. A rename may reuse the position that it frees.
+    positions: HashSet<(Ino, u64)>,
+    highest_ino: u64,
+    has_queue: bool,
+    changes_links: bool,
+    changes_points: bool,
+}
+
+impl RowWriter<'_, '_> {
+    fn write(&mut self, key: &[u8], change: &Change) -> Result<(), MetadataError> {
+        match change {
+            Change::Inode(ino, new) => self.inode(key, *ino, new.as_ref()),
+            Change::Dentry(parent, name, new) => self.dentry(key, (*parent, name), new.as_ref()),
+            Change::Xattr(ino, _, new) => self.xattr(key, *ino, new.as_deref()),
+            Change::Content(root, new) => self.content(key, root, new.as_ref()),
+            Change::Event(..) => Ok(()),
+        }
+    }
+
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
+        match value {
+            Some(value) => self.tx.inner.put(key, value),
+            None => self.tx.inner.delete(key),
+        }
+    }
+
+    fn inode(
+        &mut self,
+        key: &[u8],
+        ino: Ino,
+        new: Option<&InodeRecord>,
+    ) -> Result<(), MetadataError> {
+        let old: Option<InodeRecord> = self.tx.get(key)?;
+        if !ino.is_frozen() {
+            self.tx.delta.inode(old.as_ref(), new);
+            self.highest_ino = self.highest_ino.max(ino.0);
+        }
+        let is_linked = |row: &InodeRecord| row.kind != FileKind::Directory && row.nlink > 1;
+        self.changes_links |= old.iter().chain(new).any(is_linked);
+        if old.iter().chain(new).any(|row| row.nlink == 0) {
+            let orphan = new.filter(|row| row.nlink == 0).map(|_| &[1u8][..]);
+            self.set(&keys::number(keys::ORPHAN, ino.0), orphan);
+        }
+        self.set(key, new.map(encode).as_deref());
+        (self.changing)(ino);
+        Ok(())
+    }
+
+    fn dentry(
+        &mut self,
+        key: &[u8],
+        (parent, name): (Ino, &Name),
+        new: Option<&DentryRecord>,
+    ) -> Result<(), MetadataError> {
+        let position = |cookie: u64| keys::under(keys::ORDER, parent, &cookie.to_be_bytes());
+        if let Some(old) = self.tx.get::<DentryRecord>(key)?
+            && !self.positions.contains(&(parent, old.cookie))
+        {
+            self.set(&position(old.cookie), None);
+        }
+        if let Some(new) = new {
+            let row = OrderRecord { name: name.clone(), ino: new.ino, kind: new.kind };
+            self.set(&position(new.cookie), Some(&encode(&row)));
+            self.positions.insert((parent, new.cookie));
+        }
+        self.set(key, new.map(encode).as_deref());
+        Ok(())
+    }
+
+    fn xattr(&mut self, key: &[u8], ino: Ino, new: Option<&[u8]>) -> Result<(), MetadataError> {
+        if let Some(file) = Chain::ino_of(key) {
+            let chain = new.map(|value| Chain::decode(key, value)).transpose()?;
+            self.tx.journal.chains.push((file, chain));
+            (self.changing)(file);
+        } else if ino == OWNER {
+            self.changes_points = true;
+        } else {
+            (self.changing)(ino);
+        }
+        self.set(key, new);
+        Ok(())
+    }
+
+    fn content(
+        &mut self,
+        key: &[u8],
+        root: &Cid,
+        new: Option<&ContentRecord>,
+    ) -> Result<(), MetadataError> {
+        let old: Option<ContentRecord> = self.tx.get(key)?;
+        let new = new.map(|new| localized(new, old.as_ref()));
+        let queue_key = keys::of_cid(keys::QUEUE, root);
+        let queued: Option<QueueRecord> =
+            if self.has_queue { self.tx.get(&queue_key)? } else { None };
+        if queued.is_some() {
+            self.tx.delta.queue(queued.as_ref(), None);
+            self.set(&queue_key, None);
+        }
+        self.tx.count_content(old.as_ref(), new.as_ref())?;
+        self.tx.index_pin(root, (old.as_ref(), queued.as_ref()), (new.as_ref(), None));
+        self.set(key, new.as_ref().map(encode).as_deref());
+        Ok(())
+    }
+
+    /// Returns whether the stored row already equals the writer's.
+    fn has(&self, key: &[u8], value: &[u8], theirs: &Change) -> Result<bool, MetadataError> {
+        Ok(match (change_of(key, Some(value))?, theirs) {
+            (Some(Change::Content(_, Some(ours))), Change::Content(_, Some(theirs))) => {
+                !self.has_queue && localized(theirs, Some(&ours)) == ours
+            }
+            (ours, theirs) => ours.as_ref() == Some(theirs),
+        })
+    }
+
+    /// Writes the differences between the tree and a base, except for the rows in `newer`.
+    fn match_base(&mut self, base: &Path, newer: &RowSet) -> Result<(), MetadataError> {
+        let engine = self.tx.tree.engine.as_ref();
+        for (prefix, table) in TABLES {
+            let mut theirs = BaseRows(read_table(base, table)?.peekable());
+            let mut last = Vec::new();
+            let mut merge = |ours: Option<(&[u8], &[u8])>| {
+                let mut is_matched = false;
+                while let Some((key, change)) = theirs.next_until(ours.map(|(key, _)| key))? {
+                    if key <= last {
+                        let text = format!("{} is not in key order", base.display());
+                        return Err(MetadataError::Checkpoint(text));
+                    }
+                    let value = ours.filter(|(own, _)| *own == key).map(|(_, value)| value);
+                    is_matched |= value.is_some();
+                    let is_same = value.map(|value| self.has(&key, value, &change)).transpose()?;
+                    if is_same != Some(true) && !newer.rows.contains_key(&key) {
+                        self.write(&key, &change)?;
+                    }
+                    last = key;
+                }
+                match ours.filter(|(key, _)| !is_matched && !newer.rows.contains_key(*key)) {
+                    Some((key, _)) => change_of(key, None)?.map_or(Ok(()), |c| self.write(key, &c)),
+                    None => Ok(()),
+                }
+            };
+            scan_in_batches(engine, &[prefix], &mut |key, value| merge(Some((key, value))))?;
+            merge(None)?;
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, update: &TreeUpdate<'_>) -> Result<(), MetadataError> {
+        if let Some(base) = update.base {
+            self.match_base(base, &update.rows)?;
+        }
+        for (key, (change, is_dirty)) in &update.rows.rows {
+            self.write(key, change)?;
+            if *is_dirty {
+                self.tx.marked.push(key.clone());
+            }
+        }
+        let stale_links = self.changes_links.then(|| (Note::StaleLinks, b"true".to_vec()));
+        for (note, json) in update.notes.iter().chain(&stale_links) {
+            self.set(&note.key(), Some(&encode(&NoteRecord { json: json.clone() })));
+        }
+        if self.tx.get::<u64>(keys::NEXT_INO)?.unwrap_or(0) <= self.highest_ino {
+            self.set(keys::NEXT_INO, Some(&encode(&(self.highest_ino + 1))));
+        }
+        Ok(())
+    }
+}
+
+impl Namespace {
+    /// Prepares an update. `changing` is called for each inode whose attributes it may change.
+    pub(crate) fn prepare_update(
+        &self,
+        update: &TreeUpdate<'_>,
+        changing: &dyn Fn(Ino),
+    ) -> Result<PreparedUpdate<'_>, MetadataError> {
+        self.engine.admit()?;
+        let is_large = update.base.is_some() || update.rows.rows.len() > MAX_LOGGED_ROWS;
+        let mut begun = if is_large { self.begin_bulk()? } else { self.begin()? };
+        let has_queue = self.stats().queued > 0;
+        let (changes_points, effects) = self.attempt(&mut begun, &mut |tx| {
+            // The writer's rows include the versions that its restore points keep.
+            tx.is_repair = true;
+            let mut writer = RowWriter {
+                tx,
+                changing,
+                positions: HashSet::new(),
+                highest_ino: Ino::ROOT.0,
+                has_queue,
+                changes_links: false,
+                changes_points: false,
+            };
+            writer.apply(update).map(|()| writer.changes_points)
+        })?;
+        Ok(PreparedUpdate { namespace: self, begun, effects, changes_points })
+    }
+
+    /// Sets the newest checkpoint that was started, which may be lower than before.
+    pub(crate) fn reset_checkpoint(&self, sequence: u64) -> Result<(), MetadataError> {
+        self.run(|tx| {
+            tx.inner.put(keys::CHECKPOINT, &encode(&sequence));
+            Ok(())
+        })
+    }
+
+    /// Rebuilds what updates do not maintain, so that this machine can write. New inode numbers start
+    /// `ino_gap` above the highest known one, because the previous writer may have used more.
+    pub(crate) fn make_writable(&self, ino_gap: u64) -> Result<(), MetadataError> {
+        if self.read_note::<bool>(&Note::StaleLinks)?.is_some() {
+            self.delete_parent_rows()?;
+            self.count_links()?;
+        }
+        self.recount_quotas()?;
+        let points = self.restore_points();
+        let next = self.run(|tx| {
+            let known = tx.get::<u64>(keys::NEXT_INO)?.unwrap_or(0);
+            let known = known.max(points.all.last().map_or(0, |point| point.first_new_ino));
+            let next = known.saturating_add(ino_gap);
+            tx.inner.put(keys::NEXT_INO, &encode(&next));
+            if points.last_number > 0 {
+                tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
+            }
+            for key in [keys::POLICIES, keys::UNCHANGED_SINCE, &Note::StaleLinks.key()] {
+                tx.inner.delete(key);
+            }
+            Ok(next)
+        })?;
+        *self.numbers.lock() = next..next;
+        Ok(())
+    }
+
+    fn delete_parent_rows(&self) -> Result<(), MetadataError> {
+        let mut start = vec![keys::PARENT];
+        loop {
+            let mut page = Vec::new();
+            self.engine.snapshot()?.scan(&start, &[keys::PARENT + 1], &mut |key, _| {
+                page.push(key.to_vec());
+                if page.len() < DELETE_PAGE {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
+            })?;
+            self.run(|tx| {
+                page.iter().for_each(|key| tx.inner.delete(key));
+                Ok(())
+            })?;
+            let Some(last) = page.pop() else { return Ok(()) };
+            start = last;
+        }
+    }
+}
