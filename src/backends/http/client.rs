@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ::cid::multibase::Base;
 use reqwest::header::{HeaderMap, HeaderValue, RETRY_AFTER};
-use reqwest::{Certificate, Client};
+use reqwest::{Certificate, Client, ClientBuilder};
 use url::Host;
 
 use crate::backends::error::{BackendError, ErrorKind};
@@ -30,6 +30,13 @@ const EXCERPT_MAX: usize = 300;
 /// # Errors
 /// Fails if the certificates cannot be read or parsed.
 pub(crate) fn client(ca: Option<&Path>, is_loopback: bool) -> Result<Client, String> {
+    builder(ca, is_loopback)?.build().map_err(|error| {
+        format!("cannot create the HTTP client: {}", TransportFailure::of(error).1)
+    })
+}
+
+/// Like [`client`], for a caller that sets more options. A `direct` client bypasses any proxy.
+pub(crate) fn builder(ca: Option<&Path>, direct: bool) -> Result<ClientBuilder, String> {
     // The provider is process-wide. An error only means that it is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
     let mut builder = Client::builder()
@@ -37,7 +44,7 @@ pub(crate) fn client(ca: Option<&Path>, is_loopback: bool) -> Result<Client, Str
         .user_agent(concat!("cairn/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
         .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
-    if is_loopback {
+    if direct {
         builder = builder.no_proxy();
     }
     if let Some(path) = ca {
@@ -50,9 +57,7 @@ pub(crate) fn client(ca: Option<&Path>, is_loopback: bool) -> Result<Client, Str
         }
         builder = builder.tls_certs_only(bundle);
     }
-    builder.build().map_err(|error| {
-        format!("cannot create the HTTP client: {}", TransportFailure::of(error).1)
-    })
+    Ok(builder)
 }
 
 /// Builds a client for a server on a Unix socket. It keeps no connections, so any runtime may use it.

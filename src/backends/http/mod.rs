@@ -2,7 +2,7 @@
 //! mapping.
 
 pub(super) mod address;
-pub(super) mod client;
+pub(crate) mod client;
 pub(super) mod error;
 pub(super) mod multipart;
 pub(super) mod rpc;

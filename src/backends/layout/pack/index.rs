@@ -154,12 +154,10 @@ impl Index {
     /// # Errors
     /// Fails if the directory cannot be created or written.
     pub fn open(dir: Option<&Path>, backend: Uuid) -> io::Result<Self> {
-        let held = dir.map(hold).transpose()?;
-        // If another instance holds the lock, use a temporary directory.
-        let dir = dir.filter(|_| held.as_ref().is_some_and(Option::is_some));
+        let (dir, held) = dir.map(choose_directory).transpose()?.flatten().unzip();
         let own = if dir.is_none() { Some(tempfile::tempdir()?) } else { None };
         let dir = match (dir, &own) {
-            (Some(dir), _) => dir.to_owned(),
+            (Some(dir), _) => dir,
             (None, Some(own)) => own.path().to_owned(),
             (None, None) => PathBuf::new(),
         };
@@ -172,7 +170,7 @@ impl Index {
                 State::default()
             }
         };
-        Ok(Self { backend, dir, _own: own, _held: held.flatten(), state: RwLock::new(state) })
+        Ok(Self { backend, dir, _own: own, _held: held, state: RwLock::new(state) })
     }
 
     /// Returns whether the index supports this CID's hash function and codec.
@@ -382,6 +380,36 @@ impl Index {
     pub fn packs(&self) -> Vec<(String, u64)> {
         self.state.read().packs.values().map(|pack| (pack.name.clone(), pack.bytes)).collect()
     }
+}
+
+/// Locks `dir`, or else its spare. Returns `None` if other instances hold both.
+///
+/// A cluster's node opens its backends again at a failover, before it has closed them. The new index
+/// starts as a copy of the one in use, so that the failover need not read every pack.
+fn choose_directory(dir: &Path) -> io::Result<Option<(PathBuf, File)>> {
+    let spare = dir.with_added_extension("spare");
+    for (own, other) in [(dir, spare.as_path()), (spare.as_path(), dir)] {
+        let Some(lock) = hold(own)? else { continue };
+        if other.exists()
+            && hold(other)?.is_none()
+            && let Err(error) = link_index(other, own)
+        {
+            tracing::debug!(%error, "cannot copy the pack index that is in use");
+            empty(own)?;
+        }
+        return Ok(Some((own.to_owned(), lock)));
+    }
+    Ok(None)
+}
+
+/// Replaces the index in `to` with the saved part of the one in `from`. Runs are immutable.
+fn link_index(from: &Path, to: &Path) -> io::Result<()> {
+    let text = std::fs::read(from.join(MANIFEST))?;
+    empty(to)?;
+    for run in serde_json::from_slice::<Manifest>(&text)?.runs {
+        std::fs::hard_link(from.join(&run), to.join(&run))?;
+    }
+    std::fs::write(to.join(MANIFEST), text)
 }
 
 /// Locks the index directory. Returns `None` if it is already locked.
