@@ -18,6 +18,7 @@ mod checkpoint;
 mod dag_walk;
 mod error;
 mod fetch;
+mod follow;
 mod gc;
 mod history;
 mod journal;
@@ -53,6 +54,10 @@ pub(crate) use self::checkpoint::transfer::is_damage;
 pub use self::error::ReplicationError;
 pub use self::fetch::fetcher::Wanted;
 pub use self::fetch::replica_locations::Whereabouts;
+pub(crate) use self::follow::follower::{Follower, Poll, TreeReader};
+pub(crate) use self::follow::patched::{PatchedFile, PatchedFiles};
+pub(crate) use self::follow::peers::{Peers, WorkerCopies};
+pub(crate) use self::follow::preserve::{preserve, standing};
 pub use self::gc::{BackendCollector, CollectMode, Collected, Mark};
 pub(crate) use self::history::{
     BackendNote, Conflict, Conflicts, Head, LocalHistory, Relation, Version, VolumeSummary,

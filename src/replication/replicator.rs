@@ -108,8 +108,10 @@ impl Replicator {
     /// Starts the background work. Define the volume's policies first: until then, every pin is
     /// planned under the built-in default. Dropping the replicator stops the threads.
     pub(crate) fn start_threads(&self, shutdown: Shutdown) -> Result<(), ReplicationError> {
-        scheduler::start(&self.shared)?;
-        verifier::start(&self.shared)?;
+        if !self.shared.registry.is_following() {
+            scheduler::start(&self.shared)?;
+            verifier::start(&self.shared)?;
+        }
         probe::start(&self.shared, shutdown)?;
         Ok(())
     }
@@ -317,7 +319,6 @@ impl Replicator {
     }
 
     /// Returns whether any download is in flight.
-    #[cfg(test)]
     pub(crate) fn is_bringing(&self) -> bool {
         self.shared.fetcher.is_bringing()
     }

@@ -146,6 +146,9 @@ impl Shared {
             (copy.backend.clone(), holds)
         });
         let strategy = self.policies.of(&record.policies).strategy;
+        if self.registry.is_following() && !record.is_elsewhere() {
+            return Ok(Whereabouts::uploading(*root, strategy));
+        }
         Ok(Whereabouts::new(*root, copies.collect(), strategy))
     }
 

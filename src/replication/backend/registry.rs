@@ -1,8 +1,8 @@
 //! The volume's open backends, with the wrappers around each one.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -17,11 +17,13 @@ use crate::backends::{
 };
 use crate::metadata::BackendRecord;
 use crate::replication::fetch::replica_locations::Whereabouts;
+use crate::replication::follow::peers::Peers;
 use crate::replication::gc::tracker::Tracker;
 use crate::replication::machine::{
     BackendAccess, Facts, Fleet, Holds, Misled, Places, Source, Spent, order,
 };
 use crate::replication::ownership::Ownership;
+use crate::replication::policy::OnDegraded;
 use crate::replication::policy::Policy;
 use crate::replication::send::throttle::Throttle;
 use crate::runtime::{Activity, Cancel, Clock};
@@ -163,6 +165,8 @@ pub struct Registry {
     gate: Arc<GateState>,
     arranging: Mutex<()>,
     activity: Activity,
+    is_following: AtomicBool,
+    peers: OnceLock<Arc<dyn Peers>>,
 }
 
 /// Classifies a failure to open. Whatever the cause, such a backend cannot be read either.
@@ -206,7 +210,40 @@ impl Registry {
             gate: Arc::default(),
             arranging: Mutex::default(),
             activity: Activity::default(),
+            is_following: AtomicBool::new(false),
+            peers: OnceLock::new(),
         }
+    }
+
+    /// Makes this the session of a follower, which changes neither the backends nor the tree's rows.
+    pub(crate) fn set_following(&self) {
+        self.forbid_writes();
+        self.is_following.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_following(&self) -> bool {
+        self.is_following.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_peers(&self, peers: Arc<dyn Peers>) {
+        self.peers.get_or_init(|| peers);
+    }
+
+    /// Returns the other nodes, if the volume is mounted in a cluster.
+    pub(crate) fn peers(&self) -> Option<&Arc<dyn Peers>> {
+        self.peers.get()
+    }
+
+    /// Returns whether a write that has not reached its level is acknowledged. In a cluster it must
+    /// at least be on a backend, where the next leader finds it.
+    pub(crate) fn accepts_degraded(&self, on_degraded: OnDegraded, is_on_backend: bool) -> bool {
+        on_degraded == OnDegraded::Queue && (is_on_backend || self.peers().is_none())
+    }
+
+    /// Returns the backends that are open and not down.
+    pub(crate) fn reachable(&self) -> Vec<(BackendId, Arc<dyn Backend>)> {
+        let open = |spec: BackendSpec| self.get(&spec.id).map(|backend| (spec.id, backend));
+        self.specs().into_iter().filter_map(open).collect()
     }
 
     /// Returns the volume's activity tracker. Backend reads and state changes count as activity.

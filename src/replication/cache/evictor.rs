@@ -89,6 +89,8 @@ pub struct Evictor {
     state: Mutex<CacheState>,
     /// Set when a partial eviction freed too little, so that the next pass evicts whole files.
     whole: Mutex<bool>,
+    /// Locked during a pass. Set once another session manages the store.
+    suspended: Mutex<bool>,
 }
 
 /// Ordered by last use, so that the heap drops the most recent entry first.
@@ -158,7 +160,13 @@ impl Evictor {
     #[must_use]
     pub fn new(replicator: &Replicator, store: Arc<LocalStore>) -> Self {
         let shared = Arc::clone(&replicator.shared);
-        Self { shared, store, state: Mutex::default(), whole: Mutex::new(false) }
+        let (state, whole, suspended) = Default::default();
+        Self { shared, store, state, whole, suspended }
+    }
+
+    /// Stops evicting, and waits for the pass in progress.
+    pub(crate) fn suspend(&self) {
+        *self.suspended.lock() = true;
     }
 
     /// Returns the result of the last scan.
@@ -185,7 +193,10 @@ impl Evictor {
     /// Fails on an unreadable node, or on a metadata or store error. Some evictable data may
     /// already have been removed.
     pub fn pass(&self) -> Result<Option<Evicted>, ReplicationError> {
-        let wanted = self.store.excess()?;
+        let (suspended, wanted) = (self.suspended.lock(), self.store.excess()?);
+        if *suspended {
+            return Ok(None);
+        }
         if wanted == 0 || !self.shared.registry.is_local_cache() {
             self.settle(CacheState { stuck: false, ..self.state() });
             return Ok(Some(Evicted::default()));
@@ -200,16 +211,22 @@ impl Evictor {
         let survey = self.survey()?;
         let mut chosen = self.choose(&survey.clean, wanted)?;
         let mut report = CollectReport::default();
-        if !chosen.victims.is_empty() {
+        // A follower has no data of its own, and no other collector for the blocks of deleted files.
+        let is_following = self.shared.registry.is_following();
+        if !chosen.victims.is_empty() || is_following {
             let mut mark = self.mark(&chosen.roots)?;
-            let allowed = self.decide(&chosen.roots)?;
-            failpoint::reach("replication.evict.decided");
-            for refused in chosen.roots.difference(&allowed) {
-                self.mark_content(&mut mark, refused, true)?;
+            if !is_following {
+                let allowed = self.decide(&chosen.roots)?;
+                failpoint::reach("replication.evict.decided");
+                for refused in chosen.roots.difference(&allowed) {
+                    self.mark_content(&mut mark, refused, true)?;
+                }
             }
             chosen.victims.retain(|id| !mark.contains(id));
-            let stopped = || self.shared.is_stopped();
-            let live = |id: &Cid| stopped() || !chosen.victims.contains(id);
+            let is_kept = |id: &Cid| {
+                if is_following { mark.contains(id) } else { !chosen.victims.contains(id) }
+            };
+            let live = |id: &Cid| self.shared.is_stopped() || is_kept(id);
             let mut persist = || {
                 let persisted = self.shared.namespace.engine().persist();
                 persisted.map_err(|e| StoreError::Index(e.to_string()))
@@ -265,7 +282,8 @@ impl Evictor {
             let policy = machine.policy_of(record);
             let aged = LruEntry { last_used_us, root: *root };
             let bytes = record.stored_bytes();
-            match (Content { root, record, policy: &policy }).dirty(&moment) {
+            let dirty = (Content { root, record, policy: &policy }).dirty(&moment);
+            match dirty.filter(|_| !self.shared.registry.is_following()) {
                 None => {
                     state.evictable_bytes += bytes;
                     if !busy.contains(root) {
@@ -357,7 +375,8 @@ impl Evictor {
             if record.refs > 0 && !chosen.contains(root) {
                 // A pin with no other replica must be marked completely, or the pass fails.
                 let elsewhere = record.good_copies().next().is_some();
-                outcome = self.mark_content(&mut mark, root, elsewhere);
+                let partial = elsewhere || self.shared.registry.is_following();
+                outcome = self.mark_content(&mut mark, root, partial);
             }
             if outcome.is_ok() && self.shared.is_stopped() {
                 outcome = Err(ReplicationError::ShuttingDown);

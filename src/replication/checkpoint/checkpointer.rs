@@ -35,7 +35,7 @@ use crate::metadata::{JournalCover, MarkToken, Namespace, Note};
 use crate::replication::alerts::events::Events;
 use crate::replication::backend::registry::Registry;
 use crate::replication::error::ReplicationError;
-use crate::replication::history::{BackendNote, Conflict, Conflicts, LocalHistory, Version};
+use crate::replication::history::{BackendNote, Conflict, Conflicts, Head, LocalHistory, Version};
 use crate::replication::journal::streams::Streams;
 use crate::replication::machine::BackendAccess;
 use crate::replication::ownership::Ownership;
@@ -137,6 +137,8 @@ struct State {
     mended: Option<PathBuf>,
     /// The newest checkpoint of this session, and the part of the journal that it replaces.
     cover: Option<(u64, JournalCover)>,
+    /// No more checkpoints are written, because the tree is a follower's or another session's.
+    suspended: bool,
 }
 
 /// Writes bases and deltas, and replicates them to the backends.
@@ -216,6 +218,7 @@ impl Checkpointer {
             required: history.last_change.as_ref().map_or(0, |change| change.sequence),
             inherited: options.dir.join(INHERITED).exists(),
             history,
+            suspended: registry.is_following(),
             ..State::default()
         };
         if let Some((manifest, id)) = newest_local(&options.dir)? {
@@ -249,6 +252,9 @@ impl Checkpointer {
             changed: Condvar::new(),
             events: watch::Sender::new(0),
         });
+        if checkpointer.registry.is_following() {
+            return Ok(checkpointer);
+        }
         let ticker = Arc::clone(&checkpointer);
         Worker::new("cairn-checkpoint").run(move || ticker.tick())?;
         checkpointer.serve_backends();
@@ -302,7 +308,7 @@ impl Checkpointer {
 
     /// Starts a publisher thread for each backend that has none.
     pub fn serve_backends(self: &Arc<Self>) {
-        for spec in self.registry.specs() {
+        for spec in self.registry.specs().into_iter().filter(|_| !self.registry.is_following()) {
             if self.state.lock().publishers.insert(spec.id.clone()) {
                 let worker = Arc::clone(self);
                 let id = spec.id.clone();
@@ -353,7 +359,21 @@ impl Checkpointer {
 
     /// Returns the unresolved conflicts, oldest first.
     pub(crate) fn conflicts(&self) -> Vec<Conflict> {
-        self.conflicts.list()
+        // A follower's folder may still have the conflicts of its time as the writer.
+        if self.registry.is_following() { Vec::new() } else { self.conflicts.list() }
+    }
+
+    /// Stops writing checkpoints, and waits for the one in progress.
+    pub(crate) fn suspend(&self) {
+        let mut state = self.state.lock();
+        state.suspended = true;
+        self.changed.wait_while(&mut state, |state| state.running);
+    }
+
+    /// Sets the checkpoint that a follower's status shows.
+    pub(crate) fn show(&self, head: &Head) {
+        let mut state = self.state.lock();
+        (state.manifest, state.manifest_cid) = (Some(Arc::clone(&head.manifest)), Some(head.cid));
     }
 
     /// Resolves a conflict in favour of the local tree, by making the other head an ancestor.
@@ -505,6 +525,7 @@ impl Checkpointer {
         let here = (!self.registry.is_local_cache()).then(BackendId::local);
         let holders = state.peers.iter().filter(|(id, peer)| match self.registry.access() {
             BackendAccess::Write => state.complete.get(*id) >= Some(&manifest.sequence),
+            BackendAccess::Read if state.suspended => self.registry.get(id).is_some(),
             BackendAccess::Read => peer.note.covers >= manifest.sequence,
             BackendAccess::Fenced => false,
         });
@@ -536,7 +557,7 @@ impl Checkpointer {
             {
                 return Err(ReplicationError::Io(std::io::Error::other(reason.clone())));
             }
-            if state.ended >= mine && !base {
+            if state.suspended || (state.ended >= mine && !base) {
                 return Ok(state.manifest.as_ref().map_or(0, |manifest| manifest.sequence));
             }
             if state.running {

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -38,6 +39,10 @@ const LEAF_BYTES: u64 = 1 << 20;
 const NODE_BYTES: u64 = 48 << 10;
 /// Bytes of memory represented by one prefetch permit.
 const PERMIT_BYTES: u64 = 4 << 10;
+
+/// How long a follower's read waits for the writer's upload, and the bounds of the pause between tries.
+const UPLOAD_WAIT: Duration = Duration::from_mins(1);
+const UPLOAD_POLL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 /// The detail text of a repair event caused by a read.
 const FOUND_BY_READER: &str = "found by a reader";
@@ -186,7 +191,6 @@ impl Fetcher {
     }
 
     /// Returns whether any download is in flight.
-    #[cfg(test)]
     pub fn is_bringing(&self) -> bool {
         !self.flights.lock().is_empty()
     }
@@ -310,14 +314,10 @@ impl Fetcher {
             Ok(Err(StoreError::Corrupt { .. } | StoreError::SegmentMissing { .. })) => true,
             _ => false,
         };
-        let whereabouts = &wanted.whereabouts;
-        let by_cost = whereabouts.strategy().unwrap_or_else(|| self.policies.base().strategy);
-        let by_cost = by_cost == Strategy::Cost;
-        let places = self.registry.sources(wanted.bytes, whereabouts, by_cost);
         let outcome = tokio::select! {
             biased;
             () = self.calls.stop.cancelled() => return Err("the volume is being unmounted".to_owned()),
-            outcome = HedgedRead::new(self, wanted, urgent).run(places) => outcome,
+            outcome = self.read_anywhere(wanted, urgent) => outcome,
         };
         let ReadOutcome { answer, wrong } = outcome;
         let data = answer?;
@@ -342,6 +342,34 @@ impl Fetcher {
             self.calls.bridge.spawn(repairing);
         }
         Ok(data)
+    }
+
+    /// Reads a block from the backends, or else from a cluster's other nodes. A follower may learn of a
+    /// file before its upload has ended, and then waits for it.
+    async fn read_anywhere(&self, wanted: &Wanted, urgent: watch::Receiver<bool>) -> ReadOutcome {
+        let whereabouts = &wanted.whereabouts;
+        let strategy = whereabouts.strategy().unwrap_or_else(|| self.policies.base().strategy);
+        let (start, mut pause) = (Instant::now(), UPLOAD_POLL.0);
+        loop {
+            let places =
+                self.registry.sources(wanted.bytes, whereabouts, strategy == Strategy::Cost);
+            let mut outcome = HedgedRead::new(self, wanted, urgent.clone()).run(places).await;
+            // A failover rolls back data that is on no backend, so no peer may show it.
+            if let Some(peers) = self.registry.peers()
+                && outcome.answer.is_err()
+                && whereabouts.is_replicated()
+                && let Some(data) = peers.block(&wanted.cid).await
+                && self.local_writer.check(&wanted.cid, &data).await
+            {
+                outcome.answer = Ok(data);
+            }
+            let may_arrive = whereabouts.is_uploading() && *urgent.borrow();
+            if outcome.answer.is_ok() || !may_arrive || start.elapsed() >= UPLOAD_WAIT {
+                return outcome;
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(UPLOAD_POLL.1);
+        }
     }
 
     /// Replaces a corrupt block on a backend for which no replica record is known.

@@ -27,9 +27,23 @@ impl Whereabouts {
         Self(Some(Arc::new(Replicas { root, copies, strategy })))
     }
 
+    /// Creates the locations of a pin that the writer has not recorded on any backend yet.
+    pub(crate) fn uploading(root: Cid, strategy: Strategy) -> Self {
+        Self(Some(Arc::new(Replicas { root, copies: Vec::new(), strategy })))
+    }
+
+    pub(crate) fn is_uploading(&self) -> bool {
+        self.0.as_ref().is_some_and(|known| known.copies.is_empty())
+    }
+
+    /// Returns whether some backend is recorded as holding a replica.
+    pub(crate) fn is_replicated(&self) -> bool {
+        self.0.is_some() && !self.is_uploading()
+    }
+
     /// Returns a backend's replica state, or `None` if the locations are unknown.
     pub(crate) fn at(&self, id: &BackendId) -> Option<Holds> {
-        let known = self.0.as_ref()?;
+        let known = self.0.as_ref().filter(|_| self.is_replicated())?;
         let copy = known.copies.iter().find(|(backend, _)| backend == id);
         Some(copy.map_or(Holds::No, |(_, holds)| *holds))
     }

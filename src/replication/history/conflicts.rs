@@ -126,7 +126,7 @@ impl Conflicts {
     }
 }
 
-fn id_of(head: &Head) -> String {
+pub(crate) fn id_of(head: &Head) -> String {
     let text = head.cid.to_string();
     text[text.len().saturating_sub(ID_LEN)..].to_owned()
 }

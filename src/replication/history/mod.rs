@@ -14,6 +14,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub(super) use self::conflicts::id_of as conflict_id;
 pub(crate) use self::conflicts::{Conflict, Conflicts};
 pub(crate) use self::heads::{Head, Heads, VolumeSummary, volumes_on};
 pub(super) use self::heads::{conflict_prefix, manifest_names, manifest_prefix, volume_of};

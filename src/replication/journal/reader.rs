@@ -168,7 +168,8 @@ impl JournalCopy {
     }
 }
 
-fn batch_len(segments: &[Segment]) -> usize {
+/// Returns how many of the first segments to download at once.
+pub(crate) fn batch_len(segments: &[Segment]) -> usize {
     let mut bytes = 0u64;
     let fits = |segment: &&Segment| {
         bytes = bytes.saturating_add(segment.len);

@@ -88,11 +88,16 @@ pub(crate) fn list(
     volume: VolumeId,
 ) -> Result<Vec<Segment>, ReplicationError> {
     let Some(store) = source.backend.journal() else { return Ok(Vec::new()) };
+    Ok(parse_listing(source.call(store.list_segments())?, volume))
+}
+
+/// The part of [`list`] that needs no backend.
+pub(crate) fn parse_listing(names: Vec<(String, u64)>, volume: VolumeId) -> Vec<Segment> {
     let parse = |(name, len): (String, u64)| Some(Segment { id: SegmentId::parse(&name)?, len });
-    let all = source.call(store.list_segments())?.into_iter().filter_map(parse);
+    let all = names.into_iter().filter_map(parse);
     let mut segments: Vec<_> = all.filter(|segment| segment.id.volume == volume).collect();
     segments.sort_by_key(|segment| (segment.id.stream, segment.id.number));
-    Ok(segments)
+    segments
 }
 
 /// Returns the sequence of the last intact record of `stream` in a listing, or 0.

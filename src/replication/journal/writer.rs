@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
+use tokio::sync::watch::Receiver;
 
 use super::appender::Appender;
 use super::quorum::{Quorum, domains};
@@ -17,7 +19,7 @@ use crate::metadata::{Chain, InodeRecord};
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::{Candidate, LevelProgress, is_aged};
-use crate::replication::policy::{Domain, OnDegraded, Policy};
+use crate::replication::policy::{Domain, Policy};
 use crate::replication::replicator::Replicator;
 use crate::replication::shared::Shared;
 use crate::runtime::{Cancel, Worker, failpoint};
@@ -150,6 +152,41 @@ impl Journal {
                     >= self.checkpointer.quorum(&quorum.policy))
     }
 
+    /// Returns whether the backends in `stored` and a cluster's workers make up the metadata quorum.
+    /// Workers only add to the copies on the backends, where the fencing check is.
+    fn workers_suffice(&self, stored: &[Target], ticket: Ticket, quorum: &Quorum) -> bool {
+        let Some(peers) = self.shared.registry.peers().filter(|_| quorum.with_metadata) else {
+            return true;
+        };
+        let (workers, places) = (peers.copies_of(ticket.record), self.shared.registry.places());
+        let ids: Vec<&BackendId> = stored.iter().map(|target| &target.id).collect();
+        workers.stored == workers.reachable
+            || domains(&places, &ids, Domain::Device) + workers.stored
+                >= self.checkpointer.quorum_with(&quorum.policy, workers.reachable)
+    }
+
+    /// Returns a number that changes whenever a backend stores a record or a checkpoint.
+    pub fn published(&self) -> u64 {
+        let streams = self.checkpointer.streams();
+        let at = |target: &Target| {
+            self.checkpointer.held_by(&target.id)
+                + streams.run_at(target).map_or(0, |run| run.stored)
+        };
+        self.targets().iter().map(at).sum()
+    }
+
+    /// Waits until [`Journal::published`] differs from `seen`.
+    pub async fn await_published(&self, seen: u64) {
+        let mut records = self.checkpointer.streams().subscribe();
+        let mut checkpoints = self.checkpointer.subscribe();
+        while self.published() == seen {
+            tokio::select! {
+                _ = records.changed() => {}
+                _ = checkpoints.changed() => {}
+            }
+        }
+    }
+
     /// Returns whether the level needs a backend, and those with a journal can reach the quorum.
     pub fn serves(&self, quorum: &Quorum) -> bool {
         let places = self.shared.registry.places();
@@ -273,6 +310,9 @@ impl Journal {
             streams.push(target, (&header, &record), || self.start_appender(&target.id))?;
         }
         streams.notify();
+        if let Some(peers) = self.shared.registry.peers().filter(|_| !targets.is_empty()) {
+            peers.send_record(header.sequence, &record);
+        }
         Ok(built)
     }
 
@@ -295,6 +335,7 @@ impl Journal {
     pub async fn wait(&self, ticket: Ticket, quorum: &Quorum) -> Result<Receipt, ReplicationError> {
         let (streams, start) = (self.checkpointer.streams(), Instant::now());
         let (mut records, mut checkpoints) = (streams.subscribe(), self.checkpointer.subscribe());
+        let mut workers = self.shared.registry.peers().map(|peers| peers.subscribe());
         let receipt = loop {
             self.shared.registry.refuse_if_fenced()?;
             let (mut stored, mut expected) = (Vec::new(), Vec::new());
@@ -306,14 +347,18 @@ impl Journal {
                     expected.push(target);
                 }
             }
-            if self.suffice(&stored, quorum) {
+            if self.suffice(&stored, quorum) && self.workers_suffice(&stored, ticket, quorum) {
                 break Receipt::Stored;
             }
             if !self.suffice(stored.iter().chain(&expected), quorum) {
                 return Ok(Receipt::Refused);
             }
             if start.elapsed() >= self.shared.options.level_deadline {
-                if quorum.policy.on_degraded == OnDegraded::Queue {
+                if self
+                    .shared
+                    .registry
+                    .accepts_degraded(quorum.policy.on_degraded, !stored.is_empty())
+                {
                     break Receipt::Late;
                 }
                 let places = self.shared.registry.places();
@@ -327,6 +372,7 @@ impl Journal {
             tokio::select! {
                 _ = records.changed() => {}
                 _ = checkpoints.changed() => {}
+                Some(Ok(())) = OptionFuture::from(workers.as_mut().map(Receiver::changed)) => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         };

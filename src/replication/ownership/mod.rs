@@ -76,6 +76,8 @@ pub(crate) struct Ownership {
     description: Option<Description>,
     poll: Duration,
     take_over: bool,
+    /// The epoch of an elected leader, which it uses for every claim.
+    elected: Option<u64>,
     beacon: Mutex<Option<Beacon>>,
     held: Mutex<HashMap<BackendId, Held>>,
     /// Sessions that were found dead or were taken over. They are not pinged again.
@@ -91,6 +93,7 @@ impl Ownership {
             description: None,
             poll: MAX_POLL,
             take_over: false,
+            elected: None,
             beacon: Mutex::default(),
             held: Mutex::default(),
             superseded: Mutex::default(),
@@ -108,6 +111,11 @@ impl Ownership {
         let beacon = Mutex::new(Some(Beacon::bind(&anonymous.session)?));
         let (description, poll) = (Some(description), poll.min(MAX_POLL));
         Ok(Self { description, poll, take_over, beacon, ..anonymous })
+    }
+
+    /// Makes this the session of a cluster's leader. It replaces the claims of lower epochs only.
+    pub fn elected(self, epoch: Option<u64>) -> Self {
+        Self { elected: epoch, ..self }
     }
 
     pub fn session(&self) -> &str {
@@ -220,7 +228,14 @@ impl Ownership {
         // A vanished claim is renewed at its old epoch, so that it cannot undo a takeover.
         let renewed = self.held.lock().get(id).map(|held| held.epoch);
         let next = || listed.highest().map_or(0, |claim| claim.epoch).saturating_add(1);
-        self.publish(id, source, renewed.unwrap_or_else(next), false)?;
+        if let Some((epoch, claim)) = self.elected.zip(listed.highest())
+            && claim.epoch >= epoch
+            && claim.session != self.session
+        {
+            let location = source.backend.location();
+            return Err(ReplicationError::Fenced { location, epoch: claim.epoch });
+        }
+        self.publish(id, source, renewed.or(self.elected).unwrap_or_else(next), false)?;
         listed.all.iter().for_each(|claim| self.supersede(claim));
         let claims = self.claims(id, source)?;
         if let (None, ClaimState::Lost(winner)) = (renewed, self.state(id, &claims))

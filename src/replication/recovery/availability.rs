@@ -44,13 +44,32 @@ pub(crate) fn check_copies(
     survey: &Survey,
     now: Timestamp,
 ) -> Result<HashSet<Cid>, ReplicationError> {
+    check_pins(namespace, survey, now, &|_| true)
+}
+
+/// Like [`check_copies`], but trusts the recorded replicas, and checks only the pins that have none on a
+/// backend.
+pub(crate) fn find_unrecorded_copies(
+    namespace: &Namespace,
+    survey: &Survey,
+    now: Timestamp,
+) -> Result<HashSet<Cid>, ReplicationError> {
+    check_pins(namespace, survey, now, &|record| !record.is_elsewhere())
+}
+
+fn check_pins(
+    namespace: &Namespace,
+    survey: &Survey,
+    now: Timestamp,
+    is_wanted: &dyn Fn(&ContentRecord) -> bool,
+) -> Result<HashSet<Cid>, ReplicationError> {
     let mut failed = BTreeSet::new();
     let (mut after, mut unsent) = (None, HashSet::new());
     loop {
         let mut page = namespace.contents_page(after.as_ref(), PAGE)?;
         let Some((last, _)) = page.last() else { return Ok(unsent) };
         after = Some(*last);
-        page.retain(|(root, _)| inline_block(root).is_none());
+        page.retain(|(root, record)| is_wanted(record) && inline_block(root).is_none());
         let (mut found, mut changes) = (HashSet::new(), HashMap::<_, Vec<_>>::new());
         for recorded in [true, false] {
             for one in &survey.backends {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::backends::Backend;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
-use crate::replication::history::{Head, Heads, Version};
+use crate::replication::history::{Head, Heads, LocalHistory, Version};
 use crate::replication::journal::reader::JournalCopy;
 use crate::replication::journal::segments;
 use crate::replication::ownership::{Claim, Claims, OwnerRecord, Ownership};
@@ -95,6 +95,14 @@ impl Survey {
         ranked(self.backends.iter().filter_map(|one| one.heads.newest.clone()).collect())
     }
 
+    /// Returns whether `history` contains the newest head and record of every backend.
+    pub fn is_within(&self, history: &LocalHistory) -> bool {
+        self.backends.iter().all(|one| {
+            one.heads.newest.iter().all(|head| history.contains(&head.manifest))
+                && one.last_record.iter().all(|record| record.is_in(&history.vector))
+        })
+    }
+
     /// Downloads the journal from all backends. A running owner trims it after each checkpoint, so
     /// the heads are read again until they have stayed the same during a download.
     pub fn read_journal(&mut self) -> SurveyedJournal {
@@ -173,12 +181,7 @@ impl Survey {
         if dead.is_empty() {
             return Ok(Takeover::Unowned);
         }
-        let acquire = |(one, _): &(&Surveyed, &Claim)| {
-            let source = self.source(one);
-            ownership.acquire(&one.id, &source, &one.claims)?;
-            let verify = || ownership.verify(&one.id, &source).map(drop);
-            segments::fence_others(&source, (self.volume, None), &verify).map(drop)
-        };
+        let acquire = |(one, _): &(&Surveyed, &Claim)| self.claim_and_fence(ownership, one);
         for ((one, _), result) in dead.iter().zip(in_parallel(&dead, acquire)) {
             match result {
                 Err(error @ ReplicationError::Fenced { .. }) => return Err(error),
@@ -188,10 +191,45 @@ impl Survey {
                 Ok(()) => {}
             }
         }
-        let backends: Vec<_> =
-            self.backends.iter().map(|one| (one.id.clone(), Arc::clone(&one.backend))).collect();
-        *self = Self::run(self.volume, &backends, &self.bridge, deadline);
+        *self = Self::run(self.volume, &self.opened(), &self.bridge, deadline);
         Ok(Takeover::Taken)
+    }
+
+    /// Like [`Survey::take_ownership`], for an elected leader: it pings nobody, and fails unless it
+    /// has fenced every surveyed backend.
+    pub fn seize(
+        &mut self,
+        ownership: &Ownership,
+        deadline: Duration,
+    ) -> Result<(), ReplicationError> {
+        let mut writable: Vec<_> = self.backends.iter().collect();
+        writable.retain(|one| !one.backend.capabilities().read_only);
+        let fenced = in_parallel(&writable, |one| self.claim_and_fence(ownership, one));
+        fenced.into_iter().collect::<Result<(), _>>()?;
+        *self = Self::run(self.volume, &self.opened(), &self.bridge, deadline);
+        Ok(())
+    }
+
+    fn claim_and_fence(
+        &self,
+        ownership: &Ownership,
+        one: &Surveyed,
+    ) -> Result<(), ReplicationError> {
+        let source = self.source(one);
+        ownership.acquire(&one.id, &source, &one.claims)?;
+        let verify = || ownership.verify(&one.id, &source).map(drop);
+        segments::fence_others(&source, (self.volume, None), &verify).map(drop)
+    }
+
+    /// Returns the surveyed backends.
+    pub fn opened(&self) -> Vec<(BackendId, Arc<dyn Backend>)> {
+        self.backends.iter().map(|one| (one.id.clone(), Arc::clone(&one.backend))).collect()
+    }
+
+    /// Returns the highest epoch of any claim, or 0.
+    pub fn highest_epoch(&self) -> u64 {
+        let claims = self.backends.iter().filter_map(|one| one.claims.highest());
+        claims.map(|claim| claim.epoch).max().unwrap_or(0)
     }
 }
 

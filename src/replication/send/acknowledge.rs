@@ -73,22 +73,24 @@ fn degraded(
     (have, want): (usize, usize),
     (no_place, places): (bool, &Places),
 ) -> Result<WriteResult, ReplicationError> {
-    match policy.on_degraded {
-        OnDegraded::Queue if have > usize::from(!places.is_local_cache()) => {
-            Ok(WriteResult::BelowQuorum)
-        }
-        OnDegraded::Queue => Ok(WriteResult::NoReplication),
-        OnDegraded::Fail if shared.is_stopped() => Err(ReplicationError::ShuttingDown),
-        OnDegraded::Fail => {
-            let reason = if no_place {
-                let why = describe_unavailable(shared, places);
-                format!("too few backends in distinct failure domains are reachable ({why})")
-            } else {
-                "the backends are too slow".to_owned()
-            };
-            Err(ReplicationError::BelowLevel { have, want, reason })
-        }
+    let is_on_backend = have > usize::from(!places.is_local_cache());
+    if shared.registry.accepts_degraded(policy.on_degraded, is_on_backend) {
+        return Ok(if is_on_backend {
+            WriteResult::BelowQuorum
+        } else {
+            WriteResult::NoReplication
+        });
     }
+    if shared.is_stopped() {
+        return Err(ReplicationError::ShuttingDown);
+    }
+    let reason = if no_place {
+        let why = describe_unavailable(shared, places);
+        format!("too few backends in distinct failure domains are reachable ({why})")
+    } else {
+        "the backends are too slow".to_owned()
+    };
+    Err(ReplicationError::BelowLevel { have, want, reason })
 }
 
 /// Describes why each location cannot provide another replica.

@@ -7,7 +7,7 @@ use std::time::Instant;
 use super::{Checkpointer, POLL_INTERVAL, State};
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::DomainSet;
-use crate::replication::policy::{Level, OnDegraded, Policy, WriteResult};
+use crate::replication::policy::{Level, Policy, WriteResult};
 use crate::types::BackendId;
 
 /// Actual and required replica counts of a checkpoint.
@@ -17,6 +17,10 @@ struct CopyCount {
     want: usize,
     /// Lower bound: metadata never has fewer replicas than the level requires for file data.
     least: usize,
+}
+
+fn majority(places: usize) -> usize {
+    3.max(places / 2 + 1).min(places)
 }
 
 impl Checkpointer {
@@ -75,16 +79,19 @@ impl Checkpointer {
                 if have >= want || late || this.shutdown.is_triggered() {
                     this.require(sequence);
                     let here = usize::from(!this.registry.is_local_cache());
-                    return match policy.on_degraded {
-                        OnDegraded::Queue if have > here => Ok(WriteResult::BelowQuorum),
-                        OnDegraded::Queue => Ok(WriteResult::NoReplication),
-                        OnDegraded::Fail => {
-                            let (want, reason) =
-                                (want.max(least), "the metadata has not reached enough backends");
-                            let reason = reason.to_owned();
-                            Err(ReplicationError::BelowLevel { have, want, reason })
-                        }
-                    };
+                    if !this.registry.accepts_degraded(policy.on_degraded, have > here) {
+                        let reason = "the metadata has not reached enough backends".to_owned();
+                        return Err(ReplicationError::BelowLevel {
+                            have,
+                            want: want.max(least),
+                            reason,
+                        });
+                    }
+                    return Ok(if have > here {
+                        WriteResult::BelowQuorum
+                    } else {
+                        WriteResult::NoReplication
+                    });
                 }
                 // The result can be ignored: without further changes, the deadline ends the loop.
                 drop(tokio::time::timeout(POLL_INTERVAL, changes.changed()).await);
@@ -102,6 +109,17 @@ impl Checkpointer {
     /// Returns the number of failure domains that must have the metadata for an `fsync`.
     pub(crate) fn quorum(&self, policy: &Policy) -> usize {
         self.wanted(policy).max(self.least(policy))
+    }
+
+    /// Like [`Checkpointer::quorum`], if `workers` other nodes also count as locations.
+    pub(crate) fn quorum_with(&self, policy: &Policy, workers: usize) -> usize {
+        let places = self.registry.prompt_places_now() + workers;
+        match policy.level {
+            Level::Quorum => majority(places),
+            Level::All => places,
+            _ => 0,
+        }
+        .max(self.quorum(policy))
     }
 
     fn least(&self, policy: &Policy) -> usize {
@@ -129,8 +147,7 @@ impl Checkpointer {
             }
             Level::Quorum => {
                 let for_data = policy.copies_to_wait_for(places, local_counts).min(places);
-                let places = self.registry.prompt_places_now().max(for_data);
-                3.max(places / 2 + 1).min(places)
+                majority(self.registry.prompt_places_now().max(for_data))
             }
             Level::All => places,
         }

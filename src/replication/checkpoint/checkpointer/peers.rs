@@ -142,7 +142,7 @@ impl Checkpointer {
     /// Requests an immediate claim check, because an idle owner rarely checks its claims. Returns
     /// the backends to wait for, excluding those with an earlier request still pending.
     fn request_claim_checks(&self) -> Vec<BackendId> {
-        if !self.registry.activity().is_idle() {
+        if !self.registry.activity().is_idle() || self.registry.is_following() {
             return Vec::new();
         }
         let mut ids = self.backend_ids();
@@ -176,6 +176,10 @@ impl Checkpointer {
 
     /// Returns the state of the metadata on the backends, without contacting them.
     pub(crate) fn metadata_state(&self) -> MetadataState {
+        if self.registry.is_following() {
+            // Everything that a follower has came from the backends.
+            return MetadataState { holders: self.backend_ids(), ..MetadataState::default() };
+        }
         let (required, local_syncs) = {
             let state = self.state.lock();
             (state.required, self.local_syncs.load(Ordering::Acquire) > state.local_syncs_written)

@@ -1,0 +1,460 @@
+//! [`Follower`], which moves a tree forward along the writer's history.
+//!
+//! The tree is always one manifest plus the consecutive journal records after it, as a recovery would
+//! load them. Both positions are stored in the transaction that applies their rows.
+
+use std::collections::{BTreeMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::mirror;
+use super::patched::{PatchedFiles, patched_files};
+use super::poll::BackendCursor;
+use super::spool::RecordSpool;
+use crate::backends::{Backend, BackendError, ErrorKind};
+use crate::metadata::checkpoint::{
+    Manifest, PreparedUpdate, RowSet, TreeUpdate, decode_rows, read_delta,
+};
+use crate::metadata::{MetadataError, Namespace, Note};
+use crate::replication::checkpoint::transfer::Source;
+use crate::replication::error::ReplicationError;
+use crate::replication::history::{Head, Version};
+use crate::replication::journal::record::{Header, Record};
+use crate::replication::recovery::survey::ranked;
+use crate::runtime::{Bridge, failpoint, in_parallel};
+use crate::types::{BackendId, Ino, VolumeId};
+
+/// How long the news of a replaced writer is ignored while its successor has published nothing.
+const TAKEOVER_HOLD: Duration = Duration::from_secs(10);
+/// Limits on the records that the leader has sent and no checkpoint covers yet.
+const MAX_RECEIVED_RECORDS: usize = 32_768;
+const MAX_RECEIVED_BYTES: u64 = 512 << 20;
+
+/// A reader of the tree, which caches parts of it.
+pub(crate) trait TreeReader {
+    /// An update begins, or has ended. Nothing that is read in between may stay cached.
+    fn set_updating(&self, updating: bool);
+
+    /// The update in progress may change this inode.
+    fn invalidate(&self, ino: Ino);
+
+    /// Runs `commit` while no read starts, and then reads the files that it returns from their
+    /// patches.
+    fn publish(
+        &self,
+        commit: &mut dyn FnMut() -> Result<PatchedFiles, ReplicationError>,
+    ) -> Result<(), ReplicationError>;
+}
+
+/// The backends to poll.
+pub(crate) struct Poll<'p> {
+    pub backends: &'p [(BackendId, Arc<dyn Backend>)],
+    pub bridge: &'p Bridge,
+    pub reader: Option<&'p dyn TreeReader>,
+    /// The previous writer is fenced. Everything that it left is applied, and every backend must
+    /// respond.
+    pub is_final: bool,
+    /// Receives the failures of single backends.
+    pub failed: &'p dyn Fn(&BackendId, &ReplicationError),
+}
+
+/// A follower's position and freshness.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct FollowProgress {
+    pub head: Option<Head>,
+    /// The last record of the head's writer that the tree contains, or 0.
+    pub record: u64,
+    /// When the tree was last known to have every acknowledged change.
+    pub current_at: Option<Instant>,
+    /// Why it is not known to have them now.
+    pub problem: Option<String>,
+}
+
+impl FollowProgress {
+    /// Returns the number of the last manifest or record that the tree contains.
+    pub fn sequence(&self) -> u64 {
+        self.head.as_ref().map_or(0, |head| head.manifest.sequence).max(self.record)
+    }
+}
+
+/// The sessions that owned the backends when the followed writer's news was first read.
+#[derive(Default)]
+struct Owners {
+    sessions: HashSet<String>,
+    backends: HashSet<BackendId>,
+    replaced_at: Option<Instant>,
+}
+
+#[derive(Default)]
+pub(super) struct Tail {
+    cursors: BTreeMap<BackendId, Mutex<BackendCursor>>,
+    owners: Owners,
+    files: PatchedFiles,
+    /// The tree is being turned into a writer's, and takes no more updates.
+    pub is_finished: bool,
+}
+
+/// Lock order: `tail`, then one of the others.
+pub(crate) struct Follower {
+    pub(super) namespace: Arc<Namespace>,
+    volume: VolumeId,
+    pub(super) checkpoints: PathBuf,
+    pub(super) tail: Mutex<Tail>,
+    pub(super) spool: Mutex<RecordSpool>,
+    /// The records that the leader sent here directly. They may have reached no backend, so only a
+    /// takeover applies them.
+    received: Mutex<RecordSpool>,
+    progress: Mutex<FollowProgress>,
+}
+
+/// Returns the last record of the manifest's own writer that it contains.
+fn position_of(manifest: &Manifest) -> u64 {
+    manifest.versions.get(&manifest.writer.stream().to_string()).copied().unwrap_or(0)
+}
+
+fn folder(checkpoints: &Path) -> PathBuf {
+    checkpoints.with_file_name("follow")
+}
+
+fn json(value: &impl serde::Serialize) -> std::io::Result<Vec<u8>> {
+    Ok(serde_json::to_vec(value)?)
+}
+
+impl Follower {
+    /// Returns whether a tree is a follower's.
+    pub fn is_following(namespace: &Namespace) -> Result<bool, MetadataError> {
+        Ok(namespace.read_note::<u64>(&Note::Following)?.is_some())
+    }
+
+    /// Makes a tree a follower's. Unless it equals `loaded`, the first update replaces it, so its
+    /// changes must be on the backends.
+    pub fn begin(namespace: &Namespace, loaded: Option<&Head>) -> Result<(), MetadataError> {
+        match loaded {
+            Some(head) => {
+                let text = String::from_utf8_lossy(&head.bytes);
+                namespace.write_note(&Note::FollowedManifest, &text)?;
+            }
+            None => namespace.remove_notes(&[Note::FollowedManifest])?,
+        }
+        let record = loaded.map_or(0, |head| position_of(&head.manifest));
+        namespace.write_note(&Note::Following, &record)?;
+        namespace.engine().persist()
+    }
+
+    /// Opens the follower of a tree for which [`Follower::begin`] was called.
+    pub fn open(
+        namespace: Arc<Namespace>,
+        volume: VolumeId,
+        checkpoints: &Path,
+    ) -> Result<Self, ReplicationError> {
+        std::fs::create_dir_all(checkpoints)?;
+        mirror::remove_manifests(checkpoints)?;
+        namespace.reset_checkpoint(0)?;
+        namespace.remove_notes(&[Note::Lineage, Note::LastChange, Note::LastRecord])?;
+        let text = namespace.read_note::<String>(&Note::FollowedManifest)?;
+        let progress = FollowProgress {
+            head: text.map(|text| Head::decode(text.into())).transpose()?,
+            record: namespace.read_note(&Note::Following)?.unwrap_or(0),
+            problem: Some("no backend has been read yet".to_owned()),
+            current_at: None,
+        };
+        let spool = RecordSpool::open(&folder(checkpoints).join("records"))?;
+        let files = patched_files(&namespace, &spool, &PatchedFiles::new())?;
+        Ok(Self {
+            namespace,
+            volume,
+            checkpoints: checkpoints.to_owned(),
+            tail: Mutex::new(Tail { files, ..Tail::default() }),
+            spool: Mutex::new(spool),
+            received: Mutex::new(RecordSpool::open(&folder(checkpoints).join("received"))?),
+            progress: Mutex::new(progress),
+        })
+    }
+
+    /// Deletes the records of a follower that has become the writer.
+    pub fn remove_files(&self) -> std::io::Result<()> {
+        std::fs::remove_dir_all(folder(&self.checkpoints))
+    }
+
+    pub fn progress(&self) -> FollowProgress {
+        self.progress.lock().clone()
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.tail.lock().is_finished
+    }
+
+    pub fn patched_files(&self) -> PatchedFiles {
+        self.tail.lock().files.clone()
+    }
+
+    /// Notes that the writer had published nothing new at `at`.
+    pub fn confirm_current(&self, at: Instant) {
+        let mut progress = self.progress.lock();
+        if progress.problem.is_none() {
+            progress.current_at = progress.current_at.max(Some(at));
+        }
+    }
+
+    /// Durably stores a record that the leader has sent.
+    pub fn receive(&self, encoded: &Bytes) -> Result<(), ReplicationError> {
+        let refuse = |text: &str| std::io::Error::other(text.to_owned());
+        let record = Record::decode(encoded)?.ok_or_else(|| refuse("the record is damaged"))?;
+        let mut received = self.received.lock();
+        let (count, bytes) = received.size();
+        if count >= MAX_RECEIVED_RECORDS || bytes >= MAX_RECEIVED_BYTES {
+            return Err(refuse("this node is too far behind the leader's checkpoints").into());
+        }
+        Ok(received.insert(&record, true)?)
+    }
+
+    /// Reads the backends and applies what is new. Returns whether the tree then has everything that
+    /// was acknowledged on the backends that responded, as of the call.
+    pub fn update(&self, poll: &Poll<'_>) -> Result<bool, ReplicationError> {
+        let called = Instant::now();
+        let mut tail = self.tail.lock();
+        let progress = self.progress();
+        // Another caller's update began after this call.
+        if !poll.is_final && progress.problem.is_none() && progress.current_at > Some(called) {
+            return Ok(true);
+        }
+        let started = Instant::now();
+        let outcome = self.update_locked(&mut tail, poll);
+        let mut progress = self.progress.lock();
+        progress.problem = match &outcome {
+            Ok(problem) => problem.map(str::to_owned),
+            Err(error) => Some(error.to_string()),
+        };
+        if progress.problem.is_none() {
+            progress.current_at = Some(started);
+        }
+        outcome.map(|problem| problem.is_none())
+    }
+
+    /// Returns what keeps the tree from being current, if anything.
+    fn update_locked(
+        &self,
+        tail: &mut Tail,
+        poll: &Poll<'_>,
+    ) -> Result<Option<&'static str>, ReplicationError> {
+        if tail.is_finished {
+            return Ok(Some("this node is becoming the writer"));
+        }
+        let sources = self.read_backends(tail, poll)?;
+        if poll.is_final {
+            for record in self.received.lock().all() {
+                self.spool.lock().insert(&record.read()?, false)?;
+            }
+        }
+        let now = self.progress();
+        let heads = tail.cursors.values().filter_map(|cursor| cursor.lock().head.clone());
+        let newer = choose_head(now.head.as_ref(), heads.collect());
+        let Some(head) = newer.as_ref().or(now.head.as_ref()) else {
+            return Ok(Some("no backend has a checkpoint of the volume"));
+        };
+        let is_same_writer =
+            now.head.as_ref().is_some_and(|old| old.manifest.writer == head.manifest.writer);
+        if !is_same_writer {
+            tail.owners = Owners::default();
+        }
+        if tail.is_writer_replaced() && !poll.is_final {
+            return Ok(Some(
+                "the writer was replaced, and its successor has published nothing yet",
+            ));
+        }
+        let from = if newer.is_some() { position_of(&head.manifest) } else { now.record };
+        let (journaled, record) = self.records_after(&head.manifest, from)?;
+        let loses_records = is_same_writer && record < now.record;
+        if loses_records && !poll.is_final {
+            return Ok(Some("journal records are missing"));
+        }
+        let is_waiting =
+            |files: &PatchedFiles| files.values().any(|one| one.missing_since.is_some());
+        if newer.is_some() || record != now.record || is_waiting(&tail.files) {
+            let mut update = TreeUpdate { base: None, rows: RowSet::default(), notes: Vec::new() };
+            let base = self.checkpoints.join(format!("base-{:012}", head.manifest.base.sequence));
+            if newer.is_some() {
+                let known = known_deltas(&now, &head.manifest).filter(|_| !loses_records);
+                update.base = known.is_none().then_some(&base);
+                self.read_checkpoint(&head.manifest, known, &sources, &mut update.rows)?;
+                let text = String::from_utf8_lossy(&head.bytes);
+                update.notes.push((Note::FollowedManifest, json(&text)?));
+            }
+            for rows in journaled {
+                update.rows.add_journaled(decode_rows(&rows)?);
+            }
+            update.notes.push((Note::Following, json(&record)?));
+            self.apply(tail, poll.reader, &update, (newer.as_ref(), record))?;
+        }
+        let stream = head.manifest.writer.stream();
+        Ok(if self.spool.lock().after(stream, record).next().is_some() {
+            Some("the next journal record needs an earlier record or a checkpoint")
+        } else {
+            is_waiting(&tail.files).then_some("some files' latest changes are on no backend yet")
+        })
+    }
+
+    /// Polls the backends, and returns those that responded.
+    fn read_backends<'p>(
+        &self,
+        tail: &mut Tail,
+        poll: &Poll<'p>,
+    ) -> Result<Vec<Source<'p>>, ReplicationError> {
+        for (id, _) in poll.backends {
+            tail.cursors.entry(id.clone()).or_default();
+        }
+        let source = |backend| Source { backend, bridge: poll.bridge };
+        let (cursors, bridge) = (&tail.cursors, poll.bridge);
+        let read = |(id, backend): &(BackendId, Arc<dyn Backend>)| {
+            cursors[id].lock().poll(&Source { backend, bridge }, self.volume, &self.spool)
+        };
+        let (mut sources, mut failure) = (Vec::new(), None);
+        for ((id, backend), result) in poll.backends.iter().zip(in_parallel(poll.backends, read)) {
+            match result {
+                Ok(()) => sources.push(source(backend)),
+                Err(error) => {
+                    (poll.failed)(id, &error);
+                    failure = Some(error);
+                }
+            }
+        }
+        let none = || BackendError::new(ErrorKind::Unavailable, "no backend is reachable").into();
+        match failure {
+            Some(error) if poll.is_final || sources.is_empty() => Err(error),
+            None if sources.is_empty() => Err(none()),
+            _ => Ok(sources),
+        }
+    }
+
+    /// Returns the rows of the records that follow `position` without a gap, and the last such record.
+    fn records_after(
+        &self,
+        manifest: &Manifest,
+        mut position: u64,
+    ) -> Result<(Vec<Bytes>, u64), ReplicationError> {
+        let mut rows = Vec::new();
+        for record in self.spool.lock().after(manifest.writer.stream(), position) {
+            if record.header.previous != position || record.header.anchor > manifest.sequence {
+                break;
+            }
+            // A copy, which does not keep the record's file data in memory.
+            rows.push(Bytes::copy_from_slice(&record.read()?.rows));
+            position = record.header.sequence;
+        }
+        Ok((rows, position))
+    }
+
+    /// Downloads a checkpoint, and reads its deltas but the first `known`.
+    fn read_checkpoint(
+        &self,
+        manifest: &Manifest,
+        known: Option<usize>,
+        sources: &[Source<'_>],
+        rows: &mut RowSet,
+    ) -> Result<(), ReplicationError> {
+        for file in manifest.base.files.iter().filter(|_| known.is_none()) {
+            mirror::fetch(&self.checkpoints, file, sources)?;
+        }
+        for file in manifest.deltas.iter().skip(known.unwrap_or(0)) {
+            rows.add_checkpointed(read_delta(&mirror::fetch(&self.checkpoints, file, sources)?)?);
+        }
+        Ok(())
+    }
+
+    fn apply(
+        &self,
+        tail: &mut Tail,
+        reader: Option<&dyn TreeReader>,
+        update: &TreeUpdate<'_>,
+        (newer, record): (Option<&Head>, u64),
+    ) -> Result<(), ReplicationError> {
+        let namespace = &self.namespace;
+        // The rows that are dirty now are in the new checkpoint, or the update marks them again.
+        let marks = newer.map(|_| namespace.snapshot_rows(true, &mut |_| Ok(()))).transpose()?;
+        reader.inspect(|reader| reader.set_updating(true));
+        let changing = |ino| reader.into_iter().for_each(|reader| reader.invalidate(ino));
+        let published =
+            namespace.prepare_update(update, &changing).map_err(Into::into).and_then(|prepared| {
+                let mut prepared = Some(prepared);
+                let mut commit = || {
+                    prepared.take().map_or(Ok(()), PreparedUpdate::commit)?;
+                    let mut progress = self.progress.lock();
+                    progress.head = newer.cloned().or(progress.head.take());
+                    progress.record = record;
+                    drop(progress);
+                    tail.files = patched_files(namespace, &self.spool.lock(), &tail.files)?;
+                    Ok(tail.files.clone())
+                };
+                match reader {
+                    Some(reader) => reader.publish(&mut commit),
+                    None => commit().map(drop),
+                }
+            });
+        reader.inspect(|reader| reader.set_updating(false));
+        published?;
+        failpoint::reach("follow.applied");
+        if let Some((head, marks)) = newer.zip(marks) {
+            namespace.clear_marks(&marks)?;
+            namespace.engine().persist()?;
+            return Ok(self.prune(&head.manifest)?);
+        }
+        Ok(namespace.engine().persist()?)
+    }
+
+    /// Deletes the files and records that `manifest` has made obsolete.
+    fn prune(&self, manifest: &Manifest) -> std::io::Result<()> {
+        mirror::prune(&self.checkpoints, manifest)?;
+        let (stream, position) = (manifest.writer.stream(), position_of(manifest));
+        let obsolete = |record: &Header| {
+            record.sequence <= if record.stream == stream { position } else { manifest.sequence }
+        };
+        let live = self.namespace.chains().values().map(|chain| chain.id).collect();
+        self.spool.lock().prune(obsolete, &live)?;
+        self.received.lock().prune(obsolete, &live)
+    }
+}
+
+impl Tail {
+    /// Returns whether a new session has claimed a backend since the followed writer's news was first
+    /// read. What that writer adds afterwards was never acknowledged, and its successor may lack it.
+    fn is_writer_replaced(&mut self) -> bool {
+        let owners = &mut self.owners;
+        let is_overdue = owners.replaced_at.is_some_and(|at| at.elapsed() >= TAKEOVER_HOLD);
+        let mut is_replaced = false;
+        for (id, cursor) in &self.cursors {
+            let Some(owner) = cursor.lock().owner.clone() else { continue };
+            if owners.backends.insert(id.clone()) || is_overdue {
+                owners.sessions.insert(owner);
+            } else {
+                is_replaced |= !owners.sessions.contains(&owner);
+            }
+        }
+        owners.replaced_at = is_replaced.then(|| owners.replaced_at.unwrap_or_else(Instant::now));
+        is_replaced
+    }
+}
+
+/// Returns the best of the backends' `heads` if it should replace `current`.
+fn choose_head(current: Option<&Head>, mut heads: Vec<Head>) -> Option<Head> {
+    let Some(current) = current else { return ranked(heads).into_iter().next() };
+    let is_listed = heads.iter().any(|head| head.cid == current.cid);
+    heads.retain(|head| {
+        // A lower number wins only if the backends were rolled back.
+        !Version::of(&head.manifest).is_in(&current.manifest.versions)
+            && (head.manifest.sequence > current.manifest.sequence || !is_listed)
+    });
+    ranked(heads).into_iter().next()
+}
+
+/// Returns how many of `new`'s deltas the tree has, or `None` if the others do not lead to `new`.
+fn known_deltas(now: &FollowProgress, new: &Manifest) -> Option<usize> {
+    let old = &now.head.as_ref()?.manifest;
+    let last = Version { writer: old.writer.stream().to_string(), sequence: now.record };
+    let has_records = old.writer == new.writer || now.record == 0 || last.is_in(&new.versions);
+    (has_records && old.base == new.base && new.deltas.starts_with(&old.deltas))
+        .then_some(old.deltas.len())
+}

@@ -1,0 +1,65 @@
+//! Keeps the files of the followed checkpoint in the volume's `checkpoints` folder. A follower that
+//! becomes the writer then adds a delta to them, and need not write a base first.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use crate::backends::{BackendError, ErrorKind};
+use crate::content::{Profile, import_file};
+use crate::metadata::checkpoint::{FileEntry, Manifest};
+use crate::replication::checkpoint::transfer::Source;
+use crate::replication::error::ReplicationError;
+
+fn is_intact(path: &Path, file: &FileEntry) -> bool {
+    let hash = |mut data| import_file(&Profile::UNIXFS_V1_2025, &mut data, &mut |_, _| Ok(())).ok();
+    File::open(path).ok().and_then(hash).is_some_and(|link| link.cid.to_string() == file.cid)
+}
+
+/// Returns the path of a checkpoint file, after downloading it if necessary.
+pub(super) fn fetch(
+    dir: &Path,
+    file: &FileEntry,
+    sources: &[Source<'_>],
+) -> Result<PathBuf, ReplicationError> {
+    let path = dir.join(Manifest::local_name(file));
+    if is_intact(&path, file) {
+        return Ok(path);
+    }
+    fs::create_dir_all(path.parent().unwrap_or(dir))?;
+    let root = file.cid.parse().map_err(std::io::Error::other)?;
+    let mut failure = BackendError::new(ErrorKind::Unavailable, "no backend is reachable").into();
+    for source in sources {
+        match source.file(root, file.bytes, &path) {
+            Ok(()) => return Ok(path),
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
+/// Deletes everything in `dir` but the files of `manifest`.
+pub(super) fn prune(dir: &Path, manifest: &Manifest) -> std::io::Result<()> {
+    let names: Vec<String> = manifest.files().map(Manifest::local_name).collect();
+    let kept: HashSet<&str> = names.iter().filter_map(|name| name.split('/').next()).collect();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        match entry.file_name().to_str() {
+            Some(name) if kept.contains(name) => {}
+            _ if entry.file_type()?.is_dir() => fs::remove_dir_all(entry.path())?,
+            _ => fs::remove_file(entry.path())?,
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the manifests in `dir`, which would describe the tree as a writer's.
+pub(super) fn remove_manifests(dir: &Path) -> std::io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "json") {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,190 @@
+//! The data of a file whose newest bytes are in the journal: a base content with patches on top.
+//!
+//! A writer that recovers such a file commits it again. A follower must not change rows, so it reads
+//! the patches in place.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::spool::{RecordSpool, Spooled};
+use crate::metadata::{Chain, MetadataError, Namespace};
+use crate::types::{Cid, Ino};
+
+pub(crate) type PatchedFiles = HashMap<Ino, Arc<PatchedFile>>;
+
+/// A range of the file that a record holds.
+#[derive(Debug, Clone)]
+struct Extent {
+    end: u64,
+    record: Arc<Spooled>,
+    offset: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct PatchedFile {
+    pub chain: Chain,
+    /// The inode's row already describes this data.
+    pub is_sealed: bool,
+    pub base_size: u64,
+    /// Bytes at the start of the base that no patch has truncated.
+    pub kept: u64,
+    /// Since when some patches have been missing. The file cannot be read until they arrive.
+    pub missing_since: Option<Instant>,
+    /// By start; they do not overlap.
+    extents: BTreeMap<u64, Extent>,
+}
+
+impl PatchedFile {
+    fn new(chain: Chain, is_sealed: bool, base_size: u64, spool: &RecordSpool) -> Self {
+        let patches = spool.patches(chain.id, chain.patches);
+        let missing_since = patches.is_none().then(Instant::now);
+        let (kept, extents) = (base_size, BTreeMap::new());
+        let mut file = Self { chain, is_sealed, base_size, kept, missing_since, extents };
+        for patch in patches.into_iter().flatten() {
+            let (edit, mut offset) = (patch.edit(), patch.offset);
+            let keep = edit.keep.min(edit.size);
+            file.kept = file.kept.min(keep);
+            file.clear(keep, u64::MAX);
+            for range in edit.ranges.iter().filter(|range| !range.is_empty()) {
+                file.clear(range.start, range.end);
+                let record = Arc::clone(&patch.record);
+                file.extents.insert(range.start, Extent { end: range.end, record, offset });
+                offset += range.end - range.start;
+            }
+        }
+        file
+    }
+
+    /// Removes `start..end` from the extents.
+    fn clear(&mut self, start: u64, end: u64) {
+        while let Some((from, extent)) =
+            self.extents.range(..end).next_back().filter(|(_, extent)| extent.end > start)
+        {
+            let (from, extent) = (*from, extent.clone());
+            self.extents.remove(&from);
+            if extent.end > end {
+                let offset = extent.offset + (end - from);
+                self.extents.insert(end, Extent { offset, ..extent.clone() });
+            }
+            if from < start {
+                self.extents.insert(from, Extent { end: start, ..extent });
+            }
+        }
+    }
+
+    pub fn base(&self) -> Option<Cid> {
+        self.chain.base
+    }
+
+    /// Copies the patched bytes of the range at `offset` over `buf`.
+    pub fn overlay(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
+        let end = offset + buf.len() as u64;
+        for (start, extent) in self.extents.range(..end).rev() {
+            if extent.end <= offset {
+                break;
+            }
+            let (from, to) = (offset.max(*start), end.min(extent.end));
+            let part = &mut buf[(from - offset) as usize..(to - offset) as usize];
+            extent.record.read_at(extent.offset + (from - start), part)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the files of the tree that must be read from their patches. Reuses those of `before`.
+pub(super) fn patched_files(
+    namespace: &Namespace,
+    spool: &RecordSpool,
+    before: &PatchedFiles,
+) -> Result<PatchedFiles, MetadataError> {
+    let mut files = PatchedFiles::new();
+    for (ino, chain) in namespace.chains() {
+        let inode = match namespace.inode(ino) {
+            Err(MetadataError::NotFound) => continue,
+            inode => inode?,
+        };
+        let is_sealed = chain.is_sealed(&inode);
+        let record = |root: Option<Cid>| root.map_or(Ok(None), |root| namespace.content(&root));
+        let base_size = if is_sealed {
+            // The patches stand in for the sealed content until a backend has it.
+            let is_uploading = record(inode.content)?.is_some_and(|one| !one.is_elsewhere());
+            let size =
+                record(chain.base)?.map(|base| base.size).or(chain.base.is_none().then_some(0));
+            match size.filter(|_| is_uploading && chain.ends_at(inode.size, inode.mtime)) {
+                Some(size) => size,
+                None => continue,
+            }
+        } else {
+            inode.size
+        };
+        let known = before.get(&ino).filter(|old| old.chain == chain && old.is_sealed == is_sealed);
+        let file = match known {
+            Some(old) if old.missing_since.is_none() => Arc::clone(old),
+            _ => {
+                let new = PatchedFile::new(chain, is_sealed, base_size, spool);
+                known.filter(|_| new.missing_since.is_some()).cloned().unwrap_or(Arc::new(new))
+            }
+        };
+        if !is_sealed || file.missing_since.is_none() {
+            files.insert(ino, file);
+        }
+    }
+    Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replication::journal::record::{Edit, Header, Patch, Record};
+    use crate::types::{Timestamp, WriterId};
+
+    #[test]
+    fn patches_read_like_the_file_they_describe() {
+        for seed in 0..200 {
+            let (mut rng, dir) = (fastrand::Rng::with_seed(seed), tempfile::tempdir().unwrap());
+            let (mut spool, stream) = (RecordSpool::open(dir.path()).unwrap(), WriterId::random());
+            let base: Vec<u8> = (0..rng.usize(..100)).map(|_| rng.u8(..)).collect();
+            let (mut model, patches) = (base.clone(), rng.u64(1..12));
+            for index in 0..patches {
+                let keep = if rng.bool() { model.len() } else { rng.usize(..=model.len()) };
+                model.truncate(keep);
+                model.resize(keep + rng.usize(..40), 0);
+                let mut cuts: Vec<usize> = (0..4).map(|_| rng.usize(..=model.len())).collect();
+                cuts.sort_unstable();
+                let (mut ranges, mut data) = (Vec::new(), Vec::new());
+                for cut in cuts.chunks(2) {
+                    rng.fill(&mut model[cut[0]..cut[1]]);
+                    data.extend_from_slice(&model[cut[0]..cut[1]]);
+                    ranges.push(cut[0] as u64..cut[1] as u64);
+                }
+                let edit = Edit { keep: keep as u64, size: model.len() as u64, ranges };
+                let header = Header {
+                    stream,
+                    sequence: index + 1,
+                    previous: index,
+                    anchor: 0,
+                    created: Timestamp::default(),
+                    files: 1,
+                    bytes: 0,
+                    patches: vec![Patch { chain: 7, index, edit }],
+                };
+                let record = Record::decode(&header.encode(b"", &data).unwrap()).unwrap().unwrap();
+                spool.insert(&record, false).unwrap();
+            }
+            let (size, mtime) = (model.len() as u64, Timestamp::default());
+            let chain =
+                Chain { id: 7, stream, after: 0, patches, base: None, version: None, size, mtime };
+            let spool = RecordSpool::open(dir.path()).unwrap();
+            let file = PatchedFile::new(chain.clone(), false, base.len() as u64, &spool);
+            let mut read = base[..file.kept as usize].to_vec();
+            read.resize(model.len(), 0);
+            let middle = rng.usize(..=model.len());
+            file.overlay(0, &mut read[..middle]).unwrap();
+            file.overlay(middle as u64, &mut read[middle..]).unwrap();
+            assert_eq!(read, model, "seed {seed}");
+            let longer = Chain { patches: patches + 1, ..chain };
+            assert!(PatchedFile::new(longer, false, 0, &spool).missing_since.is_some());
+        }
+    }
+}

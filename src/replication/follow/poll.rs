@@ -1,0 +1,121 @@
+//! Reads what is new on one backend. While nothing is, a poll is two concurrent listings.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use futures_util::future::{try_join, try_join_all};
+use parking_lot::Mutex;
+
+use super::spool::RecordSpool;
+use crate::backends::{BackendError, ErrorKind, JournalMode};
+use crate::replication::checkpoint::transfer::Source;
+use crate::replication::error::ReplicationError;
+use crate::replication::history::{Head, Heads, manifest_names, manifest_prefix};
+use crate::replication::journal::reader::batch_len;
+use crate::replication::journal::segments::{Segment, parse_listing};
+use crate::replication::ownership::Claims;
+use crate::types::{Cid, VolumeId};
+
+/// Timeout of the listings, during which the other backends' news waits.
+const LIST_DEADLINE: Duration = Duration::from_secs(10);
+
+/// How much of a segment has been read.
+#[derive(Default, Clone, Copy)]
+struct SegmentProgress {
+    last_record: u64,
+    is_final: bool,
+}
+
+/// What a follower has seen on one backend.
+#[derive(Default)]
+pub(super) struct BackendCursor {
+    segments: HashMap<String, SegmentProgress>,
+    /// The highest manifest name.
+    named: Option<Cid>,
+    /// The newest intact manifest.
+    pub head: Option<Head>,
+    /// The session that owned the backend after the last news was read.
+    pub owner: Option<String>,
+    /// News was read, and `owner` is older than that.
+    owner_is_stale: bool,
+}
+
+impl BackendCursor {
+    /// Downloads the new records into `spool`, and reads the newest manifest if it has changed.
+    pub fn poll(
+        &mut self,
+        source: &Source<'_>,
+        volume: VolumeId,
+        spool: &Mutex<RecordSpool>,
+    ) -> Result<(), ReplicationError> {
+        let (backend, prefix) = (source.backend, manifest_prefix(&volume));
+        let journal = async {
+            match backend.journal() {
+                Some(store) => store.list_segments().await,
+                None => Ok(Vec::new()),
+            }
+        };
+        let listed = source.bridge.wait(LIST_DEADLINE, try_join(journal, backend.names(&prefix)));
+        let (segments, names) =
+            listed.map_err(|late| BackendError::new(ErrorKind::Timeout, late.to_string()))??;
+        self.read_segments(source, parse_listing(segments, volume), spool)?;
+        let named = manifest_names(&volume, &names).last().map(|(_, id)| *id);
+        if named != self.named {
+            self.owner_is_stale = true;
+            self.head = match named.map(|id| Head::read(source, &id)) {
+                Some(Ok(head)) => Some(head),
+                // This falls back on older names if the newest is damaged.
+                _ => Heads::read(source, &volume)?.newest,
+            };
+            self.named = self.head.as_ref().map(|head| head.cid);
+        }
+        if self.owner_is_stale {
+            let claims = Claims::read(source, &volume)?;
+            self.owner = claims.highest().map(|claim| claim.session.clone());
+            self.owner_is_stale = false;
+        }
+        Ok(())
+    }
+
+    fn read_segments(
+        &mut self,
+        source: &Source<'_>,
+        listed: Vec<Segment>,
+        spool: &Mutex<RecordSpool>,
+    ) -> Result<(), ReplicationError> {
+        let Some(store) = source.backend.journal() else { return Ok(()) };
+        let mut known = std::mem::take(&mut self.segments);
+        let (mut wanted, mut has_successor) = (Vec::new(), Vec::new());
+        for (position, segment) in listed.iter().enumerate().filter(|(_, one)| !one.is_fence()) {
+            let name = segment.id.name();
+            let progress = known.remove(&name).unwrap_or_default();
+            self.segments.insert(name, progress);
+            if !progress.is_final {
+                let next = listed.get(position + 1);
+                has_successor.push(next.is_some_and(|next| next.id.stream == segment.id.stream));
+                wanted.push(*segment);
+            }
+        }
+        let (mut rest, mut has_successor) = (wanted.as_slice(), has_successor.into_iter());
+        while !rest.is_empty() {
+            let batch;
+            (batch, rest) = rest.split_at(batch_len(rest));
+            let read = source.call(try_join_all(batch.iter().map(|one| one.read(store))))?;
+            for ((segment, decoded), is_closed) in batch.iter().zip(read).zip(&mut has_successor) {
+                let (decoded, stream) = (decoded?, segment.id.stream);
+                let progress = self.segments.entry(segment.id.name()).or_default();
+                for record in decoded.records.iter().filter(|one| one.header.stream == stream) {
+                    if record.header.sequence > progress.last_record {
+                        self.owner_is_stale = true;
+                        spool.lock().insert(record, false)?;
+                        progress.last_record = record.header.sequence;
+                    }
+                }
+                // Only an object store's segments appear whole and never grow.
+                let is_whole = store.mode() == JournalMode::Exclusive && !decoded.is_torn;
+                progress.is_final = is_whole || is_closed;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,140 @@
+//! Compares a former writer's tree with the backends, and saves what only it has as a conflict.
+//!
+//! The upload needs no ownership: it adds blocks and one conflict name, and deletes nothing. The grace
+//! period protects the blocks until the owner sees the name, which then stops its garbage collection.
+
+use std::ops::ControlFlow;
+
+use crate::backends::{BackendError, ErrorKind, Presence};
+use crate::content::{ContentError, inline_block, walk_post_order};
+use crate::metadata::checkpoint::Manifest;
+use crate::metadata::{ContentRecord, Namespace};
+use crate::replication::checkpoint::checkpointer::Checkpointer;
+use crate::replication::checkpoint::transfer::{Source, upload};
+use crate::replication::error::ReplicationError;
+use crate::replication::history::{Head, LocalHistory, Relation, conflict_id, conflict_prefix};
+use crate::replication::recovery::survey::Survey;
+use crate::replication::replicator::Replicator;
+use crate::types::{Block, Cid};
+
+const BATCH_BYTES: usize = 4 << 20;
+const PRESENCE_BATCH: usize = 1000;
+
+/// Returns the pins for which no backend has a recorded replica.
+fn local_only_pins(namespace: &Namespace) -> Result<Vec<(Cid, ContentRecord)>, ReplicationError> {
+    let mut pins = Vec::new();
+    namespace.each_content(&mut |root, record| {
+        if record.refs > 0 && !record.is_elsewhere() && inline_block(root).is_none() {
+            pins.push((*root, record.clone()));
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(pins)
+}
+
+/// Returns the pins whose data is neither on a surveyed backend nor described by the journal.
+fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>, ReplicationError> {
+    let mut journaled = std::collections::HashSet::new();
+    for (ino, chain) in namespace.chains() {
+        let inode = namespace.linked_inode(ino)?.filter(|one| chain.ends_at(one.size, one.mtime));
+        journaled.extend(inode.and_then(|inode| inode.content));
+    }
+    let mut roots: Vec<Cid> = local_only_pins(namespace)?.into_iter().map(|pin| pin.0).collect();
+    roots.retain(|root| !journaled.contains(root));
+    for one in &survey.backends {
+        let mut present = Vec::new();
+        for page in roots.chunks(PRESENCE_BATCH) {
+            present.extend(survey.source(one).call(one.backend.presence(page))?);
+        }
+        let mut present = present.into_iter();
+        roots.retain(|_| !matches!(present.next(), Some(Presence::Present(_))));
+    }
+    Ok(roots)
+}
+
+/// Returns how the newest state on the backends relates to a tree whose files are all committed.
+pub(crate) fn standing(
+    (namespace, history): (&Namespace, &LocalHistory),
+    survey: &mut Survey,
+) -> Result<Relation, ReplicationError> {
+    let best = survey.heads().into_iter().next().filter(|_| !survey.is_within(history));
+    let Some(mut head) = best else { return Ok(Relation::Known) };
+    if history.contains(&head.manifest) {
+        // A crash has lost changes here that the journal has.
+        head = head.with_journal(&survey.read_journal().copy)?;
+    }
+    match history.relation_to(&head.manifest, namespace)? {
+        Relation::Ahead if !stranded_pins(namespace, survey)?.is_empty() => Ok(Relation::Diverged),
+        relation => Ok(relation),
+    }
+}
+
+/// Uploads a new checkpoint of the tree, and the data that no backend has, as a conflict. Returns its
+/// id. The backends of `survey` must be open for writing.
+pub(crate) fn preserve(
+    checkpointer: &Checkpointer,
+    replicator: &Replicator,
+    survey: &Survey,
+) -> Result<String, ReplicationError> {
+    let unavailable = |text: String| BackendError::new(ErrorKind::Unavailable, text);
+    let writable = || survey.backends.iter().filter(|one| !one.backend.capabilities().read_only);
+    // A new base is in nobody's history, and names no file of the previous owner's.
+    checkpointer.checkpoint(true)?;
+    let newest = checkpointer.newest().filter(|_| writable().next().is_some());
+    let (manifest, _) = newest.ok_or_else(|| unavailable("no backend is writable".to_owned()))?;
+    let head = Head::decode(manifest.encode()?.into())?;
+    for (root, record) in local_only_pins(&replicator.shared.namespace)? {
+        // A pin that was already missing here has nothing to save.
+        if !replicator.is_here(&root)? {
+            continue;
+        }
+        let policy = replicator.machine().policy_of(&record);
+        let allowed: Vec<_> = writable().filter(|one| !policy.exclude.contains(&one.id)).collect();
+        if allowed.is_empty() {
+            let text = format!("the policy of {root} excludes every reachable backend");
+            return Err(unavailable(text).into());
+        }
+        for one in allowed {
+            upload_content(replicator, &survey.source(one), &root)?;
+        }
+    }
+    let id = conflict_id(&head);
+    for source in writable().map(|one| survey.source(one)) {
+        for file in manifest.files() {
+            let path = checkpointer.dir().join(Manifest::local_name(file));
+            upload(source.bridge, source.backend, &path)?;
+        }
+        source.call(source.backend.put(&Block { cid: head.cid, data: head.bytes.clone() }))?;
+        let name = format!("{}{id}", conflict_prefix(&survey.volume));
+        source.call(source.backend.put_name(&name, &head.cid))?;
+    }
+    Ok(id)
+}
+
+/// Uploads a content's blocks. Children are durable before their parent is sent.
+fn upload_content(
+    replicator: &Replicator,
+    source: &Source<'_>,
+    root: &Cid,
+) -> Result<(), ReplicationError> {
+    let wrap = |error: ReplicationError| ContentError::Io(std::io::Error::other(error));
+    let send = |batch: &mut Vec<Block>| {
+        let blocks = std::mem::take(batch);
+        if blocks.is_empty() { Ok(()) } else { source.call(source.backend.put_many(&blocks)) }
+    };
+    let mut batch: Vec<Block> = Vec::new();
+    walk_post_order(
+        root,
+        &mut |id| Ok(inline_block(id).is_none()),
+        &mut |id| replicator.fetch(id).map_err(wrap),
+        &mut |id, data| {
+            let bytes: usize = batch.iter().map(|block| block.data.len()).sum();
+            if id.codec() != crate::types::cid::RAW || bytes >= BATCH_BYTES {
+                send(&mut batch).map_err(wrap)?;
+            }
+            batch.push(Block { cid: *id, data: data.clone() });
+            Ok(())
+        },
+    )?;
+    send(&mut batch)
+}

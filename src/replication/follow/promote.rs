@@ -1,0 +1,105 @@
+//! Turns a follower's tree into a writer's, as a recovery would have loaded it. Only the pins that have
+//! no recorded replica are checked against the backends, so a takeover needs few requests.
+
+use std::fs;
+use std::io::Write;
+
+use super::follower::Follower;
+use super::mirror;
+use crate::metadata::Note;
+use crate::metadata::checkpoint::Manifest;
+use crate::replication::checkpoint::checkpointer::INHERITED;
+use crate::replication::checkpoint::event_files::recover_events;
+use crate::replication::error::ReplicationError;
+use crate::replication::history::{LocalHistory, Version};
+use crate::replication::journal::patches::{PATCH_FILE, SavedPatches};
+use crate::replication::recovery::availability::find_unrecorded_copies;
+use crate::replication::recovery::rollback::{Unsent, rewind_to_chains, roll_back};
+use crate::replication::recovery::survey::Survey;
+use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
+
+/// The gap in the inode numbers is a multiple of this that depends on the epoch. Two successors of one
+/// writer therefore use different numbers.
+const INO_GAP: u64 = 1 << 20;
+const INO_GAP_STEPS: u64 = 64;
+
+impl Follower {
+    /// Ends following, after a final update. Returns the files that were rolled back because their
+    /// latest content reached no backend. `is_complete` says that every backend was surveyed.
+    ///
+    /// A crash before the last step leaves a follower's tree that the next update replaces.
+    pub fn promote(&self, survey: &Survey, is_complete: bool) -> Result<Unsent, ReplicationError> {
+        let (namespace, mut tail) = (&self.namespace, self.tail.lock());
+        let progress = self.progress();
+        let head = progress.head.ok_or_else(|| ReplicationError::NoCheckpoint {
+            location: "the backends".to_owned(),
+            reason: format!("none found for volume {}", survey.volume),
+        })?;
+        let manifest = head.manifest.as_ref();
+        let sources = survey.sources_of(&head);
+        for file in manifest.files() {
+            mirror::fetch(&self.checkpoints, file, &sources)?;
+        }
+        tail.is_finished = true;
+        namespace.remove_notes(&[Note::FollowedManifest])?;
+        mirror::prune(&self.checkpoints, manifest)?;
+        let epoch = survey.highest_epoch();
+        namespace.make_writable(INO_GAP * (1 + epoch % INO_GAP_STEPS))?;
+
+        let mut history = LocalHistory::of(manifest);
+        let mut tip = Version::of(manifest);
+        if progress.record > 0 {
+            let stream = manifest.writer.stream().to_string();
+            history.merge(&[(stream.clone(), progress.record)].into());
+            if progress.record > manifest.sequence {
+                tip = Version { writer: stream, sequence: progress.record };
+            }
+        }
+        let unsent = find_unrecorded_copies(namespace, survey, SystemClock.now())?;
+        let patches = self.save_patches(&history)?;
+        let incomplete = rewind_to_chains(namespace, &patches, survey)?;
+        if is_complete {
+            patches.release_lost_chains(namespace)?;
+        }
+        let unsent = roll_back(namespace, &unsent, &incomplete)?;
+        self.adopt_events(manifest, survey)?;
+
+        namespace.note_covered(&tip)?;
+        history.last_change = Some(tip);
+        history.store(namespace)?;
+        namespace.reset_checkpoint(manifest.sequence)?;
+        namespace.engine().persist()?;
+        fs::write(self.checkpoints.join(INHERITED), "")?;
+        let name = format!("manifest-{:012}.json", manifest.sequence);
+        replace_file(&self.checkpoints.join(name), &head.bytes, 0o644)?;
+        failpoint::reach("follow.promoting");
+        namespace.remove_notes(&[Note::Following])?;
+        namespace.engine().persist()?;
+        Ok(unsent)
+    }
+
+    /// Writes the patches of `history` where the filesystem replays them from.
+    fn save_patches(&self, history: &LocalHistory) -> Result<SavedPatches, ReplicationError> {
+        let mut file = fs::File::create(self.checkpoints.join(PATCH_FILE))?;
+        for record in self.spool.lock().all().filter(|one| !one.header.patches.is_empty()) {
+            let (writer, sequence) = (record.header.stream.to_string(), record.header.sequence);
+            if (Version { writer, sequence }).is_in(&history.vector) {
+                file.write_all(&record.read()?.encoded)?;
+            }
+        }
+        file.sync_all()?;
+        SavedPatches::open(&self.checkpoints)
+    }
+
+    /// Replaces this machine's event log with the volume's, which the new writer continues.
+    fn adopt_events(&self, manifest: &Manifest, survey: &Survey) -> Result<(), ReplicationError> {
+        let Some(first) = survey.backends.first() else { return Ok(()) };
+        let (namespace, dir) = (&self.namespace, self.checkpoints.with_file_name("events"));
+        namespace.events_sealed(namespace.event_numbers().end)?;
+        if dir.exists() {
+            fs::remove_dir_all(&dir)?;
+        }
+        let dirs = (self.checkpoints.as_path(), dir.as_path());
+        recover_events(&first.backend, manifest, dirs, namespace, &survey.bridge)
+    }
+}

@@ -1,0 +1,144 @@
+//! A folder of journal records, one per file, with an index of their patches.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::replication::error::ReplicationError;
+use crate::replication::journal::record::{Edit, Header, Record};
+use crate::types::WriterId;
+
+/// A record on the local disk. Its file is deleted only when nothing else refers to it.
+#[derive(Debug)]
+pub(super) struct Spooled {
+    path: PathBuf,
+    pub header: Header,
+    len: u64,
+}
+
+impl Spooled {
+    pub fn read(&self) -> Result<Record, ReplicationError> {
+        let damaged = || std::io::Error::other(format!("{} is damaged", self.path.display()));
+        Ok(Record::decode(&fs::read(&self.path)?.into())?.ok_or_else(damaged)?)
+    }
+
+    pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
+        File::open(&self.path)?.read_exact_at(buf, offset)
+    }
+}
+
+/// One patch of a record, and the offset of its data in the record's file.
+pub(super) struct SpooledPatch {
+    pub record: Arc<Spooled>,
+    position: usize,
+    pub offset: u64,
+}
+
+impl SpooledPatch {
+    pub fn edit(&self) -> &Edit {
+        &self.record.header.patches[self.position].edit
+    }
+}
+
+pub(super) struct RecordSpool {
+    dir: PathBuf,
+    records: BTreeMap<(WriterId, u64), Arc<Spooled>>,
+    /// The patches of each chain, by index.
+    chains: HashMap<u64, BTreeMap<u64, SpooledPatch>>,
+    bytes: u64,
+}
+
+impl RecordSpool {
+    /// Indexes the records in `dir`, and deletes any that a crash left incomplete.
+    pub fn open(dir: &Path) -> Result<Self, ReplicationError> {
+        fs::create_dir_all(dir)?;
+        let (records, chains) = Default::default();
+        let mut spool = Self { dir: dir.to_owned(), records, chains, bytes: 0 };
+        for entry in fs::read_dir(dir)? {
+            let path = entry?.path();
+            match Record::decode(&fs::read(&path)?.into())? {
+                Some(record) => spool.index(path, &record),
+                None => fs::remove_file(path)?,
+            }
+        }
+        Ok(spool)
+    }
+
+    /// Returns the number of records and their total size.
+    pub fn size(&self) -> (usize, u64) {
+        (self.records.len(), self.bytes)
+    }
+
+    /// Adds a record unless it is present. With `sync`, it survives a power failure.
+    pub fn insert(&mut self, record: &Record, sync: bool) -> std::io::Result<()> {
+        let (stream, sequence) = (record.header.stream, record.header.sequence);
+        if self.records.contains_key(&(stream, sequence)) {
+            return Ok(());
+        }
+        let path = self.dir.join(format!("{stream}.{sequence:012}"));
+        let mut file = File::create(&path)?;
+        file.write_all(&record.encoded)?;
+        if sync {
+            file.sync_all()?;
+            File::open(&self.dir)?.sync_all()?;
+        }
+        self.index(path, record);
+        Ok(())
+    }
+
+    fn index(&mut self, path: PathBuf, record: &Record) {
+        let (header, len) = (&record.header, record.encoded.len() as u64);
+        let spooled = Arc::new(Spooled { path, header: header.clone(), len });
+        let mut offset = len - record.data.len() as u64;
+        for (position, patch) in header.patches.iter().enumerate() {
+            let indexed = SpooledPatch { record: Arc::clone(&spooled), position, offset };
+            self.chains.entry(patch.chain).or_default().insert(patch.index, indexed);
+            offset += patch.edit.bytes();
+        }
+        self.bytes += len;
+        self.records.insert((header.stream, header.sequence), spooled);
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &Arc<Spooled>> {
+        self.records.values()
+    }
+
+    /// Returns the records of `stream` after `position`, in order.
+    pub fn after(&self, stream: WriterId, position: u64) -> impl Iterator<Item = &Arc<Spooled>> {
+        let range = (stream, position.saturating_add(1))..=(stream, u64::MAX);
+        self.records.range(range).map(|(_, record)| record)
+    }
+
+    /// Returns the first `count` patches of a chain, or `None` if any is missing.
+    pub fn patches(&self, chain: u64, count: u64) -> Option<Vec<&SpooledPatch>> {
+        let found: Vec<_> = self.chains.get(&chain)?.range(..count).map(|(_, one)| one).collect();
+        (found.len() as u64 == count).then_some(found)
+    }
+
+    /// Deletes the records that are `obsolete`, have no patch of a `live` chain, and are not being
+    /// read.
+    pub fn prune(
+        &mut self,
+        obsolete: impl Fn(&Header) -> bool,
+        live: &HashSet<u64>,
+    ) -> std::io::Result<()> {
+        let is_unused = |_: &_, record: &mut Arc<Spooled>| {
+            let patches = &record.header.patches;
+            obsolete(&record.header)
+                && patches.iter().all(|patch| !live.contains(&patch.chain))
+                && Arc::strong_count(record) <= 1 + patches.len()
+        };
+        let unused: Vec<_> = self.records.extract_if(.., is_unused).collect();
+        for (_, record) in &unused {
+            self.bytes -= record.len;
+            for patch in &record.header.patches {
+                self.chains.get_mut(&patch.chain).map(|chain| chain.remove(&patch.index));
+            }
+        }
+        self.chains.retain(|_, chain| !chain.is_empty());
+        unused.iter().try_for_each(|(_, record)| fs::remove_file(&record.path))
+    }
+}
