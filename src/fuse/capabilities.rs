@@ -30,8 +30,10 @@ const WANTED: [InitFlags; 9] = [
     InitFlags::FUSE_HANDLE_KILLPRIV_V2,
 ];
 
-pub(super) fn negotiate(config: &mut KernelConfig) {
-    for wanted in WANTED {
+/// If other machines change the files (`is_shared`), the kernel drops the pages of a file whose
+/// modification time has changed.
+pub(super) fn negotiate(config: &mut KernelConfig, is_shared: bool) {
+    for wanted in WANTED.into_iter().chain(is_shared.then_some(InitFlags::FUSE_AUTO_INVAL_DATA)) {
         if config.add_capabilities(wanted).is_err() {
             tracing::debug!(?wanted, "the kernel lacks a capability");
         }

@@ -14,6 +14,7 @@ use fuser::{
     ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxAttr, StatxMask,
     TimeOrNow, WriteFlags,
 };
+use parking_lot::RwLockReadGuard;
 
 use super::busy_poll::BusyPoll;
 use super::caller::{keeps_privileges, supplementary_groups};
@@ -21,20 +22,20 @@ use super::decode::{create_options, name, open_options, rename_mode};
 use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::reply::{
-    GENERATION, NEGATIVE_ENTRY, TTL, attributes, file_type, is_cacheable, kind_of_mode, send_empty,
-    send_entry, send_xattr, set_time, ttl,
+    GENERATION, NEGATIVE_ENTRY, attributes, file_type, is_cacheable, kind_of_mode, send_empty,
+    send_entry, send_xattr, set_time,
 };
 use super::requests::{Job, Requests, timed};
 use crate::metadata::{Created, InodeRecord};
 use crate::runtime::{Held, Step, buffers, failpoint};
 use crate::types::{Acl, FileKind, Ino, acl};
-use crate::vfs::{Brought, DirEntry, HandleId, SetAttr, Vfs, VfsError};
+use crate::vfs::{ActiveVfs, Brought, DirEntry, HandleId, SetAttr, Vfs, VfsError};
 
 /// Reads of at least this size are kernel readahead, which sends several requests concurrently.
 const READ_AHEAD: u32 = 128 << 10;
 
 pub(super) struct CairnFs {
-    pub vfs: Arc<Vfs>,
+    pub active: Arc<ActiveVfs>,
     pub requests: Arc<Requests>,
     pub busy_poll: Arc<BusyPoll>,
     pub readdirplus: ReaddirplusHeuristic,
@@ -42,6 +43,10 @@ pub(super) struct CairnFs {
 }
 
 impl CairnFs {
+    fn vfs(&self) -> RwLockReadGuard<'_, Arc<Vfs>> {
+        self.active.get()
+    }
+
     /// Creates an inode and takes the kernel's reference to it.
     fn make(
         &self,
@@ -54,9 +59,9 @@ impl CairnFs {
         let wanted = name(wanted)?;
         let owner = (owner.uid, owner.gid);
         let bits = (mode, umask, rdev);
-        let made = || self.vfs.make_masked(Ino(parent.0), &wanted, kind, bits, owner, target);
+        let made = || self.vfs().make_masked(Ino(parent.0), &wanted, kind, bits, owner, target);
         let Created { ino, inode, .. } = timed("create", made)?;
-        self.vfs.add_reference(ino);
+        self.vfs().add_reference(ino);
         Ok((ino, inode))
     }
 
@@ -69,8 +74,11 @@ impl CairnFs {
         mut work: impl FnMut(&Vfs) -> Result<T, VfsError> + Send + 'static,
         send: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        let (vfs, brought) = (Arc::clone(&self.vfs), Brought::default());
-        let step = move || vfs.near(&brought, || work(&vfs));
+        let (active, brought) = (Arc::clone(&self.active), Brought::default());
+        let step = move || {
+            let vfs = active.get();
+            vfs.near(&brought, || work(&vfs))
+        };
         self.requests.run(Job::new(operation, request, step, send));
     }
 
@@ -78,15 +86,16 @@ impl CairnFs {
     /// that only for writes and truncations.
     fn revokes(&self, request: &Request, ino: Ino) -> bool {
         // The change itself reports any error.
-        self.vfs.has_privileges(ino).unwrap_or(false) && !keeps_privileges(request)
+        self.vfs().has_privileges(ino).unwrap_or(false) && !keeps_privileges(request)
     }
 
     /// Returns the flags for an open reply. The kernel sends FLUSH on close only if the close may
     /// have to wait.
     fn open_flags(&self, id: HandleId) -> FopenFlags {
-        // All changes pass through this kernel, so its page cache stays valid.
-        let flags = FopenFlags::FOPEN_KEEP_CACHE;
-        if self.vfs.close_waits(id) { flags } else { flags | FopenFlags::FOPEN_NOFLUSH }
+        let mut flags = FopenFlags::empty();
+        flags.set(FopenFlags::FOPEN_KEEP_CACHE, self.active.keeps_pages(id));
+        flags.set(FopenFlags::FOPEN_NOFLUSH, !self.vfs().close_waits(id));
+        flags
     }
 
     fn send_created(
@@ -96,75 +105,78 @@ impl CairnFs {
     ) {
         match result {
             Ok((ino, row, id)) => {
-                let flags = self.open_flags(id);
-                reply.created(&TTL, &attributes(ino, &row), GENERATION, FileHandle(id.0), flags);
+                let (flags, ttl) = (self.open_flags(id), self.active.cache_times(true).entry);
+                reply.created(&ttl, &attributes(ino, &row), GENERATION, FileHandle(id.0), flags);
             }
             Err(error) => reply.error(error),
         }
     }
 
     /// The attributes of an inode, and how long the kernel may cache them.
-    fn stat(&self, ino: INodeNo) -> Result<(&'static Duration, FileAttr), Errno> {
+    fn stat(&self, ino: INodeNo) -> Result<(Duration, FileAttr), Errno> {
         failpoint::reach("fuse.getattr.taken");
-        let (ino, seen) = (Ino(ino.0), self.vfs.seen());
-        let row = timed("getattr", || self.vfs.attributes(ino))?;
-        Ok((ttl(self.vfs.may_keep(ino, seen)), attributes(ino, &row)))
+        let (ino, seen) = (Ino(ino.0), self.vfs().seen());
+        let row = timed("getattr", || self.vfs().attributes(ino))?;
+        let times = self.active.cache_times(self.vfs().may_keep(ino, seen));
+        Ok((times.attributes, attributes(ino, &row)))
     }
 
     /// Finds an inode by its number, for `open_by_handle_at` and NFS servers
     /// (Documentation/filesystems/nfs/exporting.rst).
     fn lookup_number(&self, ino: Ino) -> Result<(Ino, InodeRecord), VfsError> {
-        Ok((ino, self.vfs.reference(ino)?.ok_or(rustix::io::Errno::NOENT)?))
+        Ok((ino, self.vfs().reference(ino)?.ok_or(rustix::io::Errno::NOENT)?))
     }
 }
 
 impl Filesystem for CairnFs {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        super::capabilities::negotiate(config);
+        super::capabilities::negotiate(config, self.active.is_shared());
         self.passthrough.take_if(|_| !Passthrough::negotiate(config));
         Ok(())
     }
 
     fn destroy(&self) {
-        self.vfs.forget_all();
+        self.vfs().forget_all();
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, references: u64) {
         let _guard = self.busy_poll.enter(0);
-        self.vfs.forget(Ino(ino.0), references);
+        self.vfs().forget(Ino(ino.0), references);
     }
 
     fn batch_forget(&self, _: &Request, inodes: &[Forget]) {
         let _guard = self.busy_poll.enter(0);
-        inodes.iter().for_each(|one| self.vfs.forget(Ino(one.ino().0), one.nlookup()));
+        inodes.iter().for_each(|one| self.vfs().forget(Ino(one.ino().0), one.nlookup()));
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEntry) {
         let _guard = self.busy_poll.enter(request.pid());
-        let (ino, seen) = (Ino(parent.0), self.vfs.seen());
+        let (ino, seen) = (Ino(parent.0), self.vfs().seen());
         let found = match wanted.as_bytes() {
             b"." => timed("lookup", || self.lookup_number(ino)),
-            b".." => timed("lookup", || self.lookup_number(self.vfs.by_number(ino)?.1.parent)),
+            b".." => timed("lookup", || self.lookup_number(self.vfs().by_number(ino)?.1.parent)),
             _ => name(wanted)
-                .and_then(|wanted| timed("lookup", || self.vfs.lookup_referenced(ino, &wanted))),
+                .and_then(|wanted| timed("lookup", || self.vfs().lookup_referenced(ino, &wanted))),
         };
         if found.as_ref().is_err_and(|error| *error == Errno::ENOENT)
             && is_cacheable(ino, wanted.as_bytes())
-            && let Some(lease) = self.vfs.lease_absence(ino, wanted.as_bytes(), seen)
+            && self.active.may_cache_names()
+            && let Some(lease) = self.vfs().lease_absence(ino, wanted.as_bytes(), seen)
         {
             return reply.entry(&lease, &NEGATIVE_ENTRY, GENERATION);
         }
         if found.as_ref().is_ok_and(|(_, row)| row.kind != FileKind::Directory) {
             self.readdirplus.note_lookup();
         }
-        let keep = found.as_ref().is_ok_and(|(ino, _)| self.vfs.may_keep(*ino, seen));
-        send_entry(reply, ttl(keep && is_cacheable(Ino(parent.0), wanted.as_bytes())), found);
+        let keep = found.as_ref().is_ok_and(|(ino, _)| self.vfs().may_keep(*ino, seen));
+        let keep = keep && is_cacheable(ino, wanted.as_bytes());
+        send_entry(reply, self.active.cache_times(keep), found);
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let _guard = self.busy_poll.enter(request.pid());
         match self.stat(ino) {
-            Ok((ttl, attr)) => reply.attr(ttl, &attr),
+            Ok((ttl, attr)) => reply.attr(&ttl, &attr),
             Err(error) => reply.error(error),
         }
     }
@@ -183,7 +195,7 @@ impl Filesystem for CairnFs {
             Ok((ttl, attr)) => {
                 let mut extended = StatxAttr::from(attr);
                 extended.btime = Some(attr.crtime);
-                reply.statx(ttl, &extended);
+                reply.statx(&ttl, &extended);
             }
             Err(error) => reply.error(error),
         }
@@ -211,29 +223,30 @@ impl Filesystem for CairnFs {
         let _guard = self.busy_poll.enter(request.pid());
         let (atime, mtime) = (set_time(atime), set_time(mtime));
         let handle = handle.map(|handle| HandleId(handle.0));
-        let (ino, seen) = (Ino(ino.0), self.vfs.seen());
+        let (ino, seen) = (Ino(ino.0), self.vfs().seen());
         // An empty request is a chown that keeps both IDs, which clears the bits like any other
         // chown.
         let nothing = (mode, uid, gid, size) == (None, None, None, None)
             && atime.is_none()
             && mtime.is_none();
         // If the record cannot be read, the change itself fails.
-        let revoked = kill_suid_gid && self.vfs.has_privileges(ino).unwrap_or(false);
+        let revoked = kill_suid_gid && self.vfs().has_privileges(ino).unwrap_or(false);
         let no_privileges = nothing || (size.is_some() && revoked);
         let set = SetAttr { mode, uid, gid, size, handle, atime, mtime, no_privileges };
+        let times = self.active.cache_times(true);
         let work = move |vfs: &Vfs| {
             let row = vfs.set_attributes(ino, &set)?;
-            Ok((ttl(vfs.may_keep(ino, seen)), row))
+            Ok((times.only_if(vfs.may_keep(ino, seen)), row))
         };
         self.serve("setattr", request, work, move |set| match set {
-            Ok((ttl, row)) => reply.attr(ttl, &attributes(ino, &row)),
+            Ok((times, row)) => reply.attr(&times.attributes, &attributes(ino, &row)),
             Err(error) => reply.error(error),
         });
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
         let _guard = self.busy_poll.enter(request.pid());
-        match timed("readlink", || self.vfs.read_link(Ino(ino.0))) {
+        match timed("readlink", || self.vfs().read_link(Ino(ino.0))) {
             Ok(target) => reply.data(&target),
             Err(error) => reply.error(error),
         }
@@ -254,7 +267,7 @@ impl Filesystem for CairnFs {
         let made = kind_of_mode(mode)
             .ok_or(Errno::EINVAL)
             .and_then(|kind| self.make(owner, parent, wanted, kind, (mode, umask, rdev, &[])));
-        send_entry(reply, &TTL, made);
+        send_entry(reply, self.active.cache_times(true), made);
     }
 
     fn mkdir(
@@ -268,11 +281,8 @@ impl Filesystem for CairnFs {
         reply: ReplyEntry,
     ) {
         let _guard = self.busy_poll.enter(request.pid());
-        send_entry(
-            reply,
-            &TTL,
-            self.make(owner, parent, wanted, FileKind::Directory, (mode, umask, 0, &[])),
-        );
+        let made = self.make(owner, parent, wanted, FileKind::Directory, (mode, umask, 0, &[]));
+        send_entry(reply, self.active.cache_times(true), made);
     }
 
     fn symlink(
@@ -286,11 +296,8 @@ impl Filesystem for CairnFs {
     ) {
         let _guard = self.busy_poll.enter(request.pid());
         let target = target.as_os_str().as_bytes();
-        send_entry(
-            reply,
-            &TTL,
-            self.make(owner, parent, wanted, FileKind::Symlink, (0o777, 0, 0, target)),
-        );
+        let made = self.make(owner, parent, wanted, FileKind::Symlink, (0o777, 0, 0, target));
+        send_entry(reply, self.active.cache_times(true), made);
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEmpty) {
@@ -306,7 +313,7 @@ impl Filesystem for CairnFs {
     fn rmdir(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEmpty) {
         let _guard = self.busy_poll.enter(request.pid());
         let done = name(wanted).and_then(|wanted| {
-            timed("rmdir", || self.vfs.remove_directory(Ino(parent.0), &wanted))
+            timed("rmdir", || self.vfs().remove_directory(Ino(parent.0), &wanted))
         });
         send_empty(reply, done);
     }
@@ -341,27 +348,30 @@ impl Filesystem for CairnFs {
         reply: ReplyEntry,
     ) {
         let _guard = self.busy_poll.enter(request.pid());
-        let (ino, parent, seen) = (Ino(ino.0), Ino(parent.0), self.vfs.seen());
+        let (ino, parent, seen) = (Ino(ino.0), Ino(parent.0), self.vfs().seen());
         let wanted = match name(wanted) {
             Ok(wanted) => wanted,
             Err(error) => return reply.error(error),
         };
+        let times = self.active.cache_times(true);
         let work = move |vfs: &Vfs| {
             let row = vfs.link(ino, parent, &wanted)?;
             vfs.add_reference(ino);
-            Ok((ttl(vfs.may_keep(ino, seen)), row))
+            Ok((times.only_if(vfs.may_keep(ino, seen)), row))
         };
         self.serve("link", request, work, move |linked| match linked {
-            Ok((ttl, row)) => send_entry(reply, ttl, Ok((ino, row))),
+            Ok((times, row)) => send_entry(reply, times, Ok((ino, row))),
             Err(error) => reply.error(error),
         });
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let _guard = self.busy_poll.enter(request.pid());
-        match timed("open", || self.vfs.open_file(Ino(ino.0), open_options(flags))) {
+        match timed("open", || self.vfs().open_file(Ino(ino.0), open_options(flags))) {
             Ok(id) => match &self.passthrough {
-                Some(files) => files.open(&self.vfs, (Ino(ino.0), id), self.open_flags(id), reply),
+                Some(files) => {
+                    files.open(&self.vfs(), (Ino(ino.0), id), self.open_flags(id), reply);
+                }
                 None => reply.opened(FileHandle(id.0), self.open_flags(id)),
             },
             Err(error) => reply.error(error),
@@ -384,8 +394,8 @@ impl Filesystem for CairnFs {
         let made = self.make(owner, parent, wanted, FileKind::File, (mode, umask, 0, &[]));
         let opened = made.and_then(|(ino, row)| {
             // This open is not a request of its own, so it is counted only if it fails.
-            let opened = self.vfs.open_file(ino, create_options(flags)).or_else(|error| {
-                self.vfs.forget(ino, 1);
+            let opened = self.vfs().open_file(ino, create_options(flags)).or_else(|error| {
+                self.vfs().forget(ino, 1);
                 timed("open", || Err(error))
             });
             opened.map(|id| (ino, row, id))
@@ -407,7 +417,8 @@ impl Filesystem for CairnFs {
         let _guard = self.busy_poll.enter(request.pid());
         let (owner, options) = ((owner.uid, owner.gid), create_options(flags));
         let linkable = flags & libc::O_EXCL == 0;
-        let open = || self.vfs.open_unnamed(Ino(parent.0), (mode, umask), owner, options, linkable);
+        let open =
+            || self.vfs().open_unnamed(Ino(parent.0), (mode, umask), owner, options, linkable);
         self.send_created(reply, timed("create", open));
     }
 
@@ -454,7 +465,7 @@ impl Filesystem for CairnFs {
     ) {
         let _guard = self.busy_poll.enter(request.pid());
         let start = Instant::now();
-        let (vfs, brought, id) = (Arc::clone(&self.vfs), Brought::default(), HandleId(handle.0));
+        let (vfs, brought, id) = (Arc::clone(&self.vfs()), Brought::default(), HandleId(handle.0));
         let mapped = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let revokes = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let write = move |vfs: &Vfs, data: &[u8]| {
@@ -494,7 +505,7 @@ impl Filesystem for CairnFs {
         reply: ReplyEmpty,
     ) {
         let guard = self.busy_poll.enter(request.pid());
-        let (vfs, id) = (Arc::clone(&self.vfs), HandleId(handle.0));
+        let (vfs, id) = (Arc::clone(&self.vfs()), HandleId(handle.0));
         let waits = vfs.flush_waits(id);
         let job = Job::new("flush", request, vfs.flush_steps(id), |done| send_empty(reply, done))
             .on_interrupt(move || vfs.interrupted(id));
@@ -517,12 +528,12 @@ impl Filesystem for CairnFs {
         if let Some(files) = &self.passthrough {
             files.release(Ino(ino.0), HandleId(handle.0));
         }
-        send_empty(reply, timed("release", || self.vfs.release(HandleId(handle.0))));
+        send_empty(reply, timed("release", || self.vfs().release(HandleId(handle.0))));
     }
 
     fn fsync(&self, request: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
         let guard = self.busy_poll.enter(request.pid());
-        let (vfs, id) = (Arc::clone(&self.vfs), HandleId(handle.0));
+        let (vfs, id) = (Arc::clone(&self.vfs()), HandleId(handle.0));
         let job = Job::new("fsync", request, vfs.fsync_steps(id), |done| send_empty(reply, done));
         let job = job.on_interrupt(move || vfs.interrupted(id));
         match guard.try_flush_permit() {
@@ -533,7 +544,7 @@ impl Filesystem for CairnFs {
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         let _guard = self.busy_poll.enter(request.pid());
-        let steps = self.vfs.sync_directory_steps(Ino(ino.0));
+        let steps = self.vfs().sync_directory_steps(Ino(ino.0));
         self.requests.begin(Job::new("fsyncdir", request, steps, |done| send_empty(reply, done)));
     }
 
@@ -555,7 +566,7 @@ impl Filesystem for CairnFs {
             let wanted = OsStr::from_bytes(&entry.name);
             reply.add(INodeNo(entry.ino.0), entry.cookie, file_type(entry.kind), wanted)
         };
-        match timed("readdir", || self.vfs.list_until(Ino(ino.0), offset, add)) {
+        match timed("readdir", || self.vfs().list_until(Ino(ino.0), offset, add)) {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(error),
         }
@@ -580,33 +591,34 @@ impl Filesystem for CairnFs {
             {
                 return true;
             }
-            let seen = self.vfs.seen();
+            let seen = self.vfs().seen();
             // The kernel takes no reference to `.` and `..`.
             let is_dot = matches!(entry.name.as_slice(), b"." | b"..");
             let row = if is_dot {
-                self.vfs.attributes(entry.ino).map(Some)
+                self.vfs().attributes(entry.ino).map(Some)
             } else {
-                self.vfs.reference(entry.ino)
+                self.vfs().reference(entry.ino)
             };
             // Skip an entry that was removed after the page was read; the next lookup reports it.
             let Ok(Some(row)) = row else { return false };
             let (wanted, attr) = (OsStr::from_bytes(&entry.name), attributes(entry.ino, &row));
-            let ttl =
-                ttl(is_cacheable(Ino(ino.0), &entry.name) && self.vfs.may_keep(entry.ino, seen));
+            let keep =
+                is_cacheable(Ino(ino.0), &entry.name) && self.vfs().may_keep(entry.ino, seen);
+            let ttl = &self.active.cache_times(keep).entry;
             may_end = offset == 0;
             let full =
                 reply.add(INodeNo(entry.ino.0), entry.cookie, wanted, ttl, &attr, GENERATION);
             match (is_dot, full) {
                 (true, _) => {}
-                (false, true) => self.vfs.forget(entry.ino, 1),
+                (false, true) => self.vfs().forget(entry.ino, 1),
                 (false, false) => referenced.push(entry.ino),
             }
             full
         };
-        match timed("readdirplus", || self.vfs.list_until(Ino(ino.0), offset, add)) {
+        match timed("readdirplus", || self.vfs().list_until(Ino(ino.0), offset, add)) {
             Ok(()) => reply.ok(),
             Err(error) => {
-                referenced.into_iter().for_each(|ino| self.vfs.forget(ino, 1));
+                referenced.into_iter().for_each(|ino| self.vfs().forget(ino, 1));
                 reply.error(error);
             }
         }
@@ -615,7 +627,7 @@ impl Filesystem for CairnFs {
     fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
         const BLOCK: u64 = 4096;
         let _guard = self.busy_poll.enter(request.pid());
-        match timed("statfs", || self.vfs.stat_fs(Ino(ino.0))) {
+        match timed("statfs", || self.vfs().stat_fs(Ino(ino.0))) {
             Ok(stat) => {
                 reply.statfs(
                     stat.capacity / BLOCK,
@@ -665,7 +677,7 @@ impl Filesystem for CairnFs {
         let _guard = self.busy_poll.enter(request.pid());
         let (ino, key) = (Ino(ino.0), key.as_bytes());
         if !key.starts_with(b"user.cairn.") {
-            let value = timed("getxattr", || self.vfs.get_xattr(ino, key));
+            let value = timed("getxattr", || self.vfs().get_xattr(ino, key));
             return send_xattr(reply, size, value);
         }
         // The requested CID may have to be computed first.
@@ -673,14 +685,14 @@ impl Filesystem for CairnFs {
         let groups = move || gid.into_iter().chain(supplementary_groups(pid)).collect();
         // Only an idmapped mount, which is not negotiated, hides the uid.
         let uid = request.uid().unwrap_or(u32::MAX);
-        let steps = self.vfs.get_xattr_steps_as(ino, key, (uid, groups));
+        let steps = self.vfs().get_xattr_steps_as(ino, key, (uid, groups));
         let send = move |value| send_xattr(reply, size, value);
         self.requests.begin(Job::new("getxattr", request, steps, send));
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let _guard = self.busy_poll.enter(request.pid());
-        let listed = timed("listxattr", || self.vfs.list_xattrs(Ino(ino.0))).map(|names| {
+        let listed = timed("listxattr", || self.vfs().list_xattrs(Ino(ino.0))).map(|names| {
             names
                 .into_iter()
                 .flat_map(|mut name| {
@@ -769,7 +781,7 @@ impl Filesystem for CairnFs {
             Err(error) => reply.error(error),
         };
         let mut revoked = Some(Ino(target.0)).filter(|ino| self.revokes(request, *ino));
-        let (vfs, mut copy) = (Arc::clone(&self.vfs), self.vfs.copy_steps(from, to, len));
+        let (vfs, mut copy) = (Arc::clone(&self.vfs()), self.vfs().copy_steps(from, to, len));
         let steps = move || {
             revoked.take().map_or(Ok(()), |ino| vfs.revoke_privileges(ino))?;
             copy()

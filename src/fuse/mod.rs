@@ -19,5 +19,5 @@ mod session;
 mod thread_pool;
 
 pub use self::root_mount::remount;
-pub(crate) use self::session::check_support;
 pub use self::session::{MountError, MountOptions, Session, clear_dead, mount, unmount};
+pub(crate) use self::session::{check_support, mount_active};

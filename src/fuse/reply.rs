@@ -1,6 +1,6 @@
 //! Converts inode records and errors into FUSE replies.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use fuser::{
     Errno, FileAttr, FileType, Generation, INodeNo, ReplyEmpty, ReplyEntry, ReplyXattr, TimeOrNow,
@@ -8,10 +8,8 @@ use fuser::{
 
 use crate::metadata::InodeRecord;
 use crate::types::{FileKind, Ino, Timestamp};
-use crate::vfs::{HIDDEN, VfsError};
+use crate::vfs::{CacheTimes, HIDDEN, VfsError};
 
-/// This daemon is the only writer, and notifies the kernel of changes that bypass it.
-pub(super) const TTL: Duration = Duration::from_hours(1);
 /// Inode numbers are never reused, so one generation is enough.
 pub(super) const GENERATION: Generation = Generation(0);
 
@@ -98,11 +96,6 @@ pub(super) fn set_time(time: Option<TimeOrNow>) -> Option<Option<Timestamp>> {
     })
 }
 
-/// How long the kernel may cache an entry that it did not create.
-pub(super) fn ttl(keep: bool) -> &'static Duration {
-    if keep { &TTL } else { &Duration::ZERO }
-}
-
 /// Whether the kernel may cache a name. Imports and snapshots are removed without its knowledge.
 pub(super) fn is_cacheable(directory: Ino, name: &[u8]) -> bool {
     directory != Ino::SNAPSHOTS && !name.starts_with(HIDDEN.as_bytes())
@@ -111,11 +104,16 @@ pub(super) fn is_cacheable(directory: Ino, name: &[u8]) -> bool {
 /// The caller must have taken a kernel reference to the inode.
 pub(super) fn send_entry(
     reply: ReplyEntry,
-    ttl: &Duration,
+    times: CacheTimes,
     result: Result<(Ino, InodeRecord), Errno>,
 ) {
     match result {
-        Ok((ino, row)) => reply.entry(ttl, &attributes(ino, &row), GENERATION),
+        Ok((ino, row)) => reply.entry_with_ttls(
+            &times.attributes,
+            &times.entry,
+            &attributes(ino, &row),
+            GENERATION,
+        ),
         Err(error) => reply.error(error),
     }
 }

@@ -16,7 +16,7 @@ use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::requests::Requests;
 use crate::types::Ino;
-use crate::vfs::{KernelCache, Vfs};
+use crate::vfs::{ActiveVfs, KernelCache, Vfs};
 
 /// Kernel readahead in KiB: eight requests of the maximum size.
 const READ_AHEAD_KIB: u32 = 8 << 10;
@@ -184,7 +184,17 @@ pub fn mount(
     mountpoint: &Path,
     options: &MountOptions,
 ) -> Result<Session, MountError> {
+    mount_active(&ActiveVfs::new(Arc::clone(vfs), vfs.is_following()), mountpoint, options)
+}
+
+/// Like [`mount`], for a filesystem that may be replaced while it is mounted.
+pub(crate) fn mount_active(
+    active: &Arc<ActiveVfs>,
+    mountpoint: &Path,
+    options: &MountOptions,
+) -> Result<Session, MountError> {
     check(mountpoint)?;
+    let vfs = Arc::clone(&active.get());
     let mut config = Config::default();
     config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
     config.n_threads = Some(options.threads.max(1));
@@ -195,11 +205,12 @@ pub fn mount(
     let several = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
     let busy_poll = Arc::new(BusyPoll::new(if several { options.poll } else { Duration::ZERO }));
     let filesystem = CairnFs {
-        vfs: Arc::clone(vfs),
+        active: Arc::clone(active),
         requests,
         busy_poll: Arc::clone(&busy_poll),
         readdirplus: ReaddirplusHeuristic::default(),
-        passthrough: options.passthrough.then(Passthrough::new),
+        // A file that another machine writes is not immutable.
+        passthrough: (options.passthrough && !active.is_shared()).then(Passthrough::new),
     };
     let spawn = move |session: fuser::Session<CairnFs>| {
         busy_poll.watch(session.as_fd().try_clone_to_owned()?);

@@ -16,6 +16,7 @@ use super::cache::pending_atimes::PendingAtimes;
 use super::cache::pending_reads::PendingReads;
 use super::cache::references::References;
 use super::error::VfsError;
+use super::follow::Following;
 use super::handle::Handle;
 use super::node::{Node, NodeTable};
 use super::options::{VfsOptions, VfsParts};
@@ -94,6 +95,9 @@ pub struct Vfs {
     pub(super) keep_blocks_permit: Arc<Semaphore>,
     pub(super) spool: Arc<Spool>,
     pub(super) blocked_commits: BlockedCommits,
+    pub(super) following: Option<Following>,
+    /// Changes are refused, as in a fenced session, but pending ones are still replicated.
+    frozen: AtomicBool,
 }
 
 impl Vfs {
@@ -105,6 +109,8 @@ impl Vfs {
     pub fn open(parts: VfsParts) -> Result<Arc<Self>, VfsError> {
         let spool = Spool::new(parts.store.root(), parts.options.held_bytes);
         let vfs = Arc::new(Self {
+            following: parts.replicator.registry().is_following().then(Following::default),
+            frozen: AtomicBool::new(false),
             journal: Journal::new(&parts.replicator, &parts.checkpointer),
             sealing_is_slow: AtomicBool::new(false),
             namespace: parts.namespace,
@@ -142,6 +148,10 @@ impl Vfs {
             spool,
             blocked_commits: BlockedCommits::default(),
         });
+        if vfs.is_following() {
+            vfs.start_committer()?;
+            return Ok(vfs);
+        }
         vfs.replay_patches()?;
         // A read-only mount must show what a replicated level has acknowledged.
         if !vfs.options.read_only || vfs.namespace.chain_count() > 0 {
@@ -179,7 +189,31 @@ impl Vfs {
 
     /// A fenced mount accepts no new data, not even through descriptors that are already open.
     pub(super) fn refuse_fenced(&self) -> Result<(), VfsError> {
-        if self.checkpointer.is_fenced() { Err(rustix::io::Errno::ROFS.into()) } else { Ok(()) }
+        if self.is_following() || self.is_frozen() || self.checkpointer.is_fenced() {
+            return Err(rustix::io::Errno::ROFS.into());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.frozen.load(Ordering::Acquire)
+    }
+
+    /// Refuses changes, or accepts them again.
+    pub(crate) fn set_frozen(&self, frozen: bool) {
+        self.frozen.store(frozen, Ordering::Release);
+    }
+
+    /// Stops the background threads of a filesystem that was replaced, without committing.
+    pub(crate) fn retire(&self) {
+        self.commit_timer.stop();
+        self.committer.stop();
+        self.journal.stop();
+        self.policy_walker.stop();
+    }
+
+    pub(super) fn kernel_cache(&self) -> Option<Arc<dyn KernelCache>> {
+        self.kernel.read().clone()
     }
 
     pub(super) fn stripe(&self, directory: Ino) -> MutexGuard<'_, ()> {
@@ -363,6 +397,10 @@ impl Vfs {
     /// # Errors
     /// Fails if the final commit or metadata flush fails.
     pub fn close(&self) -> Result<(), VfsError> {
+        if self.is_following() {
+            self.retire();
+            return self.persist();
+        }
         self.commit_timer.stop();
         self.forget_all();
         let committed = self.commit_all();
@@ -410,7 +448,7 @@ impl Vfs {
             return Ok(record);
         }
         let seen = self.inodes.version(ino);
-        let record = self.namespace.inode(ino)?;
+        let record = self.stored_record(ino)?;
         self.inodes.insert(ino, record.clone(), seen);
         Ok(record)
     }

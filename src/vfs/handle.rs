@@ -29,6 +29,8 @@ pub struct OpenOptions {
 pub(crate) struct Handle {
     pub node: Arc<Node>,
     pub options: OpenOptions,
+    /// It was open for writing when this node stopped being a cluster's leader.
+    pub is_revoked: bool,
     /// Number of changes made through this handle.
     changes: AtomicU64,
     /// Number of changes covered by a completed flush. A flush in progress does not count: a forked
@@ -49,6 +51,7 @@ impl Handle {
         Self {
             node,
             options,
+            is_revoked: false,
             changes,
             flushed,
             interrupted,
@@ -82,6 +85,9 @@ impl Handle {
 
     /// Returns the failure of an earlier commit if it has not been reported to this handle yet.
     pub fn deliver(&self) -> Result<(), VfsError> {
+        if self.is_revoked {
+            return Err(rustix::io::Errno::ROFS.into());
+        }
         self.node.failures.lock().deliver(Some(&self.failures_seen))
     }
 

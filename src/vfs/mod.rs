@@ -12,10 +12,12 @@
 //! several inodes, and it locks them in inode order. A request holds neither a lock nor a thread
 //! while it waits for a backend; see `read::demand_fetch` and `ops::steps`.
 
+mod active;
 mod block_index;
 mod cache;
 mod error;
 mod filesystem;
+mod follow;
 mod handle;
 mod journal;
 mod node;
@@ -25,6 +27,7 @@ mod policy_walker;
 mod read;
 mod write;
 
+pub(crate) use self::active::{ActiveVfs, CacheTimes, SHARED_TTL};
 pub use self::block_index::EngineIndex;
 pub use self::cache::kernel::KernelCache;
 pub use self::error::{Errno, VfsError};

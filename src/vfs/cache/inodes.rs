@@ -76,6 +76,12 @@ impl InodeCache {
         self.lock(ino).invalidate(ino);
     }
 
+    /// Invalidates every record, including those that are being loaded.
+    pub fn invalidate_all(&self) {
+        self.versions.iter().for_each(|version| *version.lock() += 1);
+        self.records.clear();
+    }
+
     /// Drops the matching entries without raising their versions.
     pub fn remove_matching(&self, matches: impl Fn(&Ino) -> bool) {
         self.records.retain(|ino, _| !matches(ino));

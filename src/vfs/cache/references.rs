@@ -93,6 +93,14 @@ impl References {
         referenced
     }
 
+    /// Takes over the counts of the filesystem that this one replaces.
+    pub fn take_from(&self, old: &Self) {
+        self.in_use.store(old.in_use(), Ordering::Release);
+        for (shard, old) in self.shards.iter().zip(&old.shards) {
+            shard.lock().counts = std::mem::take(&mut old.lock().counts);
+        }
+    }
+
     /// Drops all references, and returns the orphans that were retained.
     pub fn clear(&self) -> Vec<Ino> {
         self.shards.iter().flat_map(|shard| std::mem::take(&mut *shard.lock()).orphans).collect()

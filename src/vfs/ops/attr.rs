@@ -63,6 +63,13 @@ impl Vfs {
     /// # Errors
     /// `NotFound` if the inode does not exist.
     pub fn attributes(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
+        let Some(_view) = self.stable_view() else { return self.own_attributes(ino) };
+        let mut record = self.own_attributes(ino)?;
+        self.apply_patches(ino, &mut record);
+        Ok(record)
+    }
+
+    fn own_attributes(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
         // Fetch the pending atime first: if it is written in between, the record has it.
         let waiting = self.pending_atimes.get(ino);
         if let Some(node) = self.nodes.get(ino) {

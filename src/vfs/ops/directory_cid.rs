@@ -112,6 +112,10 @@ impl Vfs {
     /// Returns the link to the committed content of a file or symlink, or `None` for a special
     /// file.
     fn leaf_link(&self, ino: Ino) -> Result<Option<Link>, VfsError> {
+        if self.patched(ino).is_some_and(|file| !file.is_sealed) {
+            let text = "the writer has not computed the CID of a changed file yet; try again";
+            return Err(VfsError::Latched(crate::vfs::error::Errno(libc::EAGAIN), text.to_owned()));
+        }
         let record = self.record(ino)?;
         if let Some(link) =
             self.imported_link(ino, &record, || Origin::state_of(record.content.as_ref()))?

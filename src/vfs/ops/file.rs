@@ -37,7 +37,9 @@ impl Vfs {
         if options.write || options.truncate {
             self.refuse_read_only(&[ino])?;
         }
+        let view = self.stable_view();
         let node = self.node(ino)?;
+        drop(view);
         if options.write && self.namespace.has_quotas() && node.row().nlink == 0 {
             // The orphan was released from its quotas while no handle was open.
             self.namespace.charge_orphan(ino, true)?;
@@ -77,6 +79,11 @@ impl Vfs {
     /// `EIO` if no intact replica is available.
     pub fn read(&self, id: HandleId, offset: u64, buf: &mut [u8]) -> Result<usize, VfsError> {
         let handle = self.handle(id)?;
+        if self.is_following()
+            && let Some(len) = self.read_patched(handle.node.ino, offset, buf)?
+        {
+            return Ok(len);
+        }
         let state = self.read_node(&handle.node)?;
         if !handle.options.no_access_time {
             self.note_access(handle.node.ino, &state.record);
@@ -135,6 +142,9 @@ impl Vfs {
     /// `ENOSPC`, `EFBIG` or `EIO`.
     pub fn write_mapped(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError> {
         let handle = self.handle(id)?;
+        if handle.is_revoked {
+            return Err(Errno::ROFS.into());
+        }
         self.write_to(&handle, false, offset, data)
     }
 
@@ -335,6 +345,10 @@ impl Vfs {
     /// `ENXIO` if `offset` is past the end, or if no data follows it.
     pub fn seek(&self, id: HandleId, offset: u64, hole: bool) -> Result<u64, VfsError> {
         let handle = self.handle(id)?;
+        if let Some(size) = self.patched(handle.node.ino).map(|file| file.chain.size) {
+            let found = (offset < size).then_some(if hole { size } else { offset });
+            return found.ok_or_else(|| Errno::NXIO.into());
+        }
         let state = self.read_node(&handle.node)?;
         let size = state.record.size;
         let found = match &state.staging {
@@ -507,7 +521,7 @@ impl Vfs {
             // The file is busy. The committer retires it once no work is left.
             Err(snapshot) => (snapshot.nlink == 0, true),
         };
-        if gone {
+        if gone && !self.is_following() {
             return self.release_orphan(node.ino);
         }
         if dirty {

@@ -38,6 +38,9 @@ impl Vfs {
     ) -> impl FnMut() -> Result<Step<(), VfsError>, VfsError> + Send + use<> {
         let (vfs, mut names, mut quorum) = (Arc::clone(self), NameSync::Begin, None);
         move || {
+            if vfs.is_following() {
+                return Ok(Step::Done(()));
+            }
             let quorum = match &mut quorum {
                 Some(quorum) => quorum,
                 none => none.insert(Quorum { policy: vfs.policy_of(ino)?, with_metadata: true }),

@@ -15,7 +15,7 @@ use std::time::Instant;
 use rustix::io::Errno;
 
 use super::acknowledge::{NameSync, Next, RecordWait};
-use crate::replication::{Level, OnDegraded, Quorum, Receipt, ReplicationError, WaitOn};
+use crate::replication::{Level, Quorum, Receipt, ReplicationError, WaitOn};
 use crate::runtime::{Step, failpoint};
 use crate::types::Cid;
 use crate::vfs::error::VfsError;
@@ -81,7 +81,8 @@ impl Vfs {
             }
             let handle = vfs.handle(id)?;
             handle.deliver()?;
-            let Some(wanted) = wanted(&handle) else { return Ok(Step::Done(())) };
+            let wanted = wanted(&handle).filter(|_| !vfs.is_following());
+            let Some(wanted) = wanted else { return Ok(Step::Done(())) };
             let (syncing, _) = in_progress.insert((SyncRequest::new(&vfs, handle)?, wanted));
             step(syncing, wanted)
         }
@@ -256,10 +257,15 @@ impl SyncRequest {
         self.rounds += 1;
         if self.rounds > MAX_ROUNDS {
             let text = "concurrent writers replace the file faster than it can be replicated";
-            return match self.quorum.policy.on_degraded {
-                OnDegraded::Queue => Ok(None),
-                OnDegraded::Fail => Err(ReplicationError::Io(std::io::Error::other(text)).into()),
-            };
+            if self
+                .vfs
+                .replicator
+                .registry()
+                .accepts_degraded(self.quorum.policy.on_degraded, false)
+            {
+                return Ok(None);
+            }
+            return Err(ReplicationError::Io(std::io::Error::other(text)).into());
         }
         let level = self.vfs.replicator.level(&root, &self.quorum.policy);
         Ok(Some(Step::wait(async move {

@@ -33,6 +33,7 @@ struct Scope {
 
 /// Maximum number of blocks that one request waits for at a time.
 const MAX_MISSING_BLOCKS: usize = 64;
+const COMMIT_POLL: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// The reason why the work in a scope was aborted.
 enum Missing {
@@ -203,6 +204,16 @@ impl Vfs {
         // Subscribe before checking again, so that a commit that ends in between is not missed.
         let ended = self.commits_ended.subscribe();
         if !node.is_busy() {
+            return Ok(());
+        }
+        self.await_commit(ended)
+    }
+
+    /// Waits briefly for the next commit or update. Inside [`Vfs::near`], aborts the work until then.
+    pub(crate) fn await_commit(&self, mut ended: watch::Receiver<u64>) -> Result<(), VfsError> {
+        if SCOPE.with_borrow(Option::is_none) {
+            // The caller checks again in any case.
+            drop(self.bridge().wait(COMMIT_POLL, ended.changed()));
             return Ok(());
         }
         SCOPE.with_borrow_mut(|scope| {
