@@ -60,6 +60,11 @@ fn operations() -> impl Iterator<Item = &'static Registered> {
     GROUPS.iter().copied().flatten()
 }
 
+/// Returns whether a request is for one of these operations and may write to the backends.
+pub(crate) fn writes(message: &Message) -> bool {
+    operations().any(|one| one.name == message.name() && !(one.is_read_only)(message))
+}
+
 /// Runs a request with the permissions of the volume's owner.
 pub(crate) fn dispatch(message: &Message, context: Context<'_>) -> Result<Value, Failure> {
     let found = operations().find(|operation| operation.name == message.name());

@@ -92,6 +92,11 @@ pub(super) fn fsck(
         let text = "`cairn fsck --repair` cannot run on a mounted volume; unmount the volume first";
         return Err(Error::new(ErrorCode::Busy, text));
     }
+    if volume.follower.is_some() {
+        let text = "a follower's folder holds no data of its own, and lacks indexes that a writer has\n\
+                    hint: run `cairn fsck` on the writer; replace a damaged follower with a new folder";
+        return Err(Error::new(ErrorCode::Usage, text));
+    }
     let mut report = Report::default();
     let _hold = volume.store.hold();
     volume.vfs.commit_all().map_err(failed)?;

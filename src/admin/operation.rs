@@ -34,11 +34,15 @@ pub(crate) trait Operation: Request {
 pub(crate) struct Registered {
     pub name: &'static str,
     pub run: fn(&Message, Context<'_>) -> Result<Value, Failure>,
+    /// See [`Request::is_read_only`]. True for an invalid request, which fails without a change.
+    pub is_read_only: fn(&Message) -> bool,
 }
 
 /// Returns the table entry for the operation `O`.
 pub(crate) const fn register<O: Operation>() -> Registered {
-    Registered { name: O::NAME, run: serve::<O> }
+    let is_read_only =
+        |message: &Message| message.decode::<O>().ok().is_none_or(|one| one.is_read_only());
+    Registered { name: O::NAME, run: serve::<O>, is_read_only }
 }
 
 fn serve<O: Operation>(message: &Message, context: Context<'_>) -> Result<Value, Failure> {

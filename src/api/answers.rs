@@ -19,6 +19,6 @@ pub use crate::protocol::operations::status::report::{
     PinCounts, QueueCounts, Status, VolumeState,
 };
 pub use crate::protocol::operations::status::safety::{
-    BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Safety, StatusReport,
-    UnreplicatedChanges,
+    BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Following, Safety,
+    StatusReport, UnreplicatedChanges,
 };

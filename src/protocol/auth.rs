@@ -151,7 +151,7 @@ impl std::str::FromStr for Role {
 }
 
 /// The identity used for file permission checks.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Access {
     /// Unrestricted access, regardless of file modes.
     All,

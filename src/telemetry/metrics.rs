@@ -1,6 +1,7 @@
 //! The process-wide Prometheus registry and the declarations of all metrics.
 
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use prometheus_client::encoding::EncodeLabelSet;
@@ -65,6 +66,12 @@ struct MemoryPart {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct WorkerState {
     worker: &'static str,
+    state: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ClusterNode {
+    role: &'static str,
     state: &'static str,
 }
 
@@ -249,6 +256,16 @@ metrics! {
         "cairn_checkpoint_age_seconds", "Age of the newest checkpoint, in seconds";
     pub checkpoint_copies: Gauge = Gauge::default(),
         "cairn_checkpoint_copies", "Locations with a complete copy of the newest checkpoint";
+    pub follower_lag_seconds: Gauge<f64, AtomicU64> = Gauge::default(),
+        "cairn_follower_lag_seconds", "Time since a follower last had every acknowledged write, in seconds";
+    cluster_node: Family<ClusterNode, Gauge> = Family::default(),
+        "cairn_cluster_node", "1 for this node's role and state in its cluster";
+    pub cluster_epoch: Gauge = Gauge::default(),
+        "cairn_cluster_epoch", "Epoch of the cluster's leader, or 0 if this node knows no leader";
+    pub cluster_members: Gauge = Gauge::default(),
+        "cairn_cluster_members", "Nodes of the cluster that hold a lease";
+    pub cluster_etcd_up: Gauge = Gauge::default(),
+        "cairn_cluster_etcd_up", "1 while this node holds a lease in etcd";
 }
 
 impl Metrics {
@@ -271,6 +288,12 @@ impl Metrics {
         if let Some(used) = used {
             self.daemon_memory_bytes.get_or_create(&MemoryPart { part }).set(used);
         }
+    }
+
+    /// Sets this node's role and state in its cluster.
+    pub(crate) fn cluster_node(&self, role: &'static str, state: &'static str) {
+        self.cluster_node.clear();
+        self.cluster_node.get_or_create(&ClusterNode { role, state }).set(1);
     }
 
     /// Sets the number of background threads with this name and state.

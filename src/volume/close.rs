@@ -23,6 +23,9 @@ impl Volume {
         deadline: Option<Duration>,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<bool, Failure> {
+        if self.follower.is_some() {
+            return Ok(true);
+        }
         self.vfs.commit_all().map_err(failed)?;
         Ok(self.replicator.drain(deadline, progress))
     }
@@ -64,6 +67,7 @@ impl Volume {
         self.vfs.stop_commit_timer();
         self.vfs.journal().stop();
         self.shutdown.trigger();
+        self.reads_shutdown.trigger();
         self.events.hurry();
         let Self {
             namespace,
@@ -77,12 +81,13 @@ impl Volume {
             paths,
             events,
             log,
+            follower,
             ..
         } = self;
         replicator.stop();
         checkpointer.retire();
         drop((vfs, collector, evictor, replicator, checkpointer, registry, store, events, log));
-        drop(paths);
+        drop((paths, follower));
         // Wait for the background threads to exit, so that the engine's files are released.
         let pause = Shutdown::default();
         for _ in 0..200 {

@@ -10,7 +10,7 @@ use super::schedule_log::ScheduleLog;
 use crate::config::{Config, MemoryPlan, RestorePointsConfig, Upkeep};
 use crate::metadata::{EventKind, EventLog, History, Namespace, PathFinder};
 use crate::replication::{
-    BackendCollector, Checkpointer, Events, Evictor, Policy, Registry, Replicator,
+    BackendCollector, Checkpointer, Events, Evictor, Follower, Policy, Registry, Replicator,
 };
 use crate::runtime::{Bridge, Clock, Shutdown};
 use crate::store::LocalStore;
@@ -54,7 +54,15 @@ pub struct Volume {
     pub(crate) shutdown: Shutdown,
     /// Whether a daemon opened the volume. Its workers then complete the work that commands start.
     pub(super) is_served: bool,
-    pub(super) lock: Lock,
+    /// Present if the tree follows another machine's.
+    pub(crate) follower: Option<Arc<Follower>>,
+    /// Locked for reading while the follower updates the tree.
+    pub(super) updating: RwLock<()>,
+    /// Stops the backends' probes and with them all reads. On a cluster's node, reads continue
+    /// after `shutdown`, until the next session serves them.
+    pub(super) reads_shutdown: Shutdown,
+    /// Shared with the next session of a cluster's node.
+    pub(super) lock: Arc<Lock>,
 }
 
 impl Volume {

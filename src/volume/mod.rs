@@ -25,6 +25,8 @@
 //! | `collect/` | state of garbage collection on the backends |
 //! | `spool/` | temporary files of imports and exports |
 //! | `rebuild/` | replacement metadata, while it is being staged |
+//! | `follow/` | a follower's journal records |
+//! | `cluster/` | a cluster node's certificate and key |
 //! | `schedules.json` | history of the scheduled runs |
 //! | `daemon.log` | the daemon's log |
 
@@ -36,6 +38,7 @@ pub(crate) mod create;
 pub(crate) mod file_names;
 mod files;
 pub(crate) mod folder_check;
+pub(crate) mod follow;
 mod handle;
 pub(crate) mod identity;
 pub(crate) mod lookup;

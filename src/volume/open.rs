@@ -31,7 +31,7 @@ use crate::replication::{
 };
 use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
 use crate::store::{LocalStore, StoreOptions};
-use crate::types::{BackendId, Ino, Timestamp, WriterId};
+use crate::types::{AccessTimes, BackendId, Ino, Timestamp, WriterId};
 use crate::vfs::{CommitIntervals, EngineIndex, Vfs, VfsOptions, VfsParts};
 
 /// How long opening a volume waits for its backends to be claimed and compared.
@@ -55,17 +55,33 @@ impl Volume {
         mode: &VolumeMode,
         start: &StartOptions,
     ) -> Result<Self, Failure> {
-        let identity = Identity::load(dir)?;
-        let lock = Lock::take(dir)?;
-        rebuild::finish(dir)?;
+        let shutdown = Shutdown::default();
+        Self::build(dir, mode, start, shutdown.clone()).inspect_err(|_| shutdown.trigger())
+    }
+
+    fn build(
+        dir: &Path,
+        mode: &VolumeMode,
+        start: &StartOptions,
+        shutdown: Shutdown,
+    ) -> Result<Self, Failure> {
+        let (identity, handover) = (Identity::load(dir)?, start.handover());
+        let (lock, bridge) = if let Some(open) = handover {
+            open.namespace.forget_strictest();
+            (Arc::clone(&open.lock), open.bridge.clone())
+        } else {
+            let lock = Arc::new(Lock::take(dir)?);
+            rebuild::finish(dir)?;
+            (lock, Bridge::start(2).map_err(failed)?)
+        };
         let (config, _) = Config::load(dir).map_err(usage)?;
         let memory = MemoryPlan::of(&config).map_err(usage)?;
         // Checked before the volume is taken from another owner.
         config.policy().overridden_by(&mode.policy_override).map_err(usage)?;
         let profile: Profile = identity.profile.parse().map_err(failed)?;
-        let bridge = Bridge::start(2).map_err(failed)?;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-        let shutdown = Shutdown::default();
+        let reads_shutdown =
+            if start.node.is_some() { Shutdown::default() } else { shutdown.clone() };
         let identity = identity.upgrade(dir)?;
         let grace = settings::offline_grace(&config.replication);
         let registry = Arc::new(Registry::new(local_domain(dir)?, grace, Arc::clone(&clock)));
@@ -80,7 +96,17 @@ impl Volume {
             memory: &memory,
             bridge: &bridge,
         };
-        let Started { namespace, backends, session, slow } = startup.run(&config, &registry)?;
+        let Started { namespace, backends, session, slow, follower } =
+            startup.run(&config, &registry)?;
+        let (follower, promoted) =
+            if start.intent.writes() { (None, follower) } else { (follower, None) };
+        let is_standby = start.node.is_some() && !start.intent.writes() && follower.is_none();
+        let mode = &VolumeMode {
+            read_only: mode.read_only || follower.is_some(),
+            access_times: if is_standby { AccessTimes::None } else { mode.access_times },
+            ..mode.clone()
+        };
+        let sets_role = !mode.read_only || follower.is_some();
         let (Settings { config, commit, restore_points, .. }, _) =
             Settings::load(dir).map_err(usage)?;
         let policy = config.policy();
@@ -96,7 +122,7 @@ impl Volume {
         let events = events.map_err(|e| metadata_failure(dir, &e))?;
         let cache = config.store.role == LocalRole::Cache;
         // Do not evict while replica records may still claim a complete local copy.
-        let evicts = cache && (!mode.read_only || namespace.is_cache_noted().map_err(failed)?);
+        let evicts = cache && (sets_role || namespace.is_cache_noted().map_err(failed)?);
         let options = StoreOptions {
             pack_bytes: config.store.pack_bytes.0,
             cache_bytes: memory.node_cache,
@@ -105,7 +131,10 @@ impl Volume {
             ..StoreOptions::default()
         };
         let index = Arc::new(EngineIndex { engine });
-        let store = Arc::new(LocalStore::open(&dir.join("store"), index, options).map_err(failed)?);
+        let store = match handover {
+            Some(open) => Arc::clone(&open.store),
+            None => Arc::new(LocalStore::open(&dir.join("store"), index, options).map_err(failed)?),
+        };
         let upkeep = config.upkeep();
         let mut machine = MachineOptions { seed: fastrand::u64(..), ..MachineOptions::default() };
         settings::apply_to_machine(&upkeep, &mut machine).map_err(usage)?;
@@ -113,7 +142,7 @@ impl Volume {
         registry.fleet().write().set_paused(None, paused);
         registry.fleet().write().set_local_cache(cache);
         registry.fleet().write().set_newest_proofs(namespace.stats().newest);
-        let new_role = !mode.read_only && apply_store_role(&namespace, cache, &events)?;
+        let new_role = sets_role && apply_store_role(&namespace, cache, &events)?;
         let call_deadline = Duration::from_secs(config.replication.call_deadline_s);
         for Attached { spec, record, opened } in backends {
             registry.add(spec, record, opened);
@@ -140,13 +169,15 @@ impl Volume {
         )
         .map_err(failed)?;
         replicator.policies().define(&policy, &definitions).map_err(usage)?;
-        replicator.start_threads(shutdown.clone()).map_err(failed)?;
+        replicator.start_threads(reads_shutdown.clone()).map_err(failed)?;
         if new_role {
             if !cache {
                 record_cached_replicas(&namespace, &store, clock.now())?;
             }
             // The role change alters the replica counts, so queue the missing replicas.
-            replicator.replan().map_err(failed)?;
+            if follower.is_none() {
+                replicator.replan().map_err(failed)?;
+            }
             namespace.note_cache(cache).map_err(failed)?;
         }
         let fingerprint = policy_fingerprint(&policy, &definitions);
@@ -199,6 +230,7 @@ impl Volume {
             },
         })
         .map_err(failed)?;
+        vfs.set_frozen(is_standby);
         let intervals =
             CommitIntervals { local: commit.interval(), replication: commit.replicate_open() };
         vfs.start_commit_timer(intervals).map_err(failed)?;
@@ -253,21 +285,35 @@ impl Volume {
             policy_override: mode.policy_override.clone(),
             shutdown,
             is_served: mode.is_served,
+            follower,
+            updating: RwLock::default(),
+            reads_shutdown,
             lock,
         };
-        volume.checkpointer.await_reconciled(if slow {
-            Duration::ZERO
-        } else {
+        volume.start_following(start.intent)?;
+        if let Some(follower) = promoted {
+            volume.complete_promotion(handover.is_none().then_some(&follower))?;
+        }
+        let waits = !slow && !is_standby;
+        volume.checkpointer.await_reconciled(if waits {
             RECONCILE_DEADLINE
+        } else {
+            Duration::ZERO
         });
         if let Some(reason) = volume.registry.fence_reason() {
-            volume.close()?;
+            if handover.is_some() {
+                volume.quiesce();
+                volume.retire();
+            } else {
+                volume.close()?;
+            }
             return Err(Failure::new(
                 ErrorCode::Busy,
                 format!("cannot take ownership of the volume: {reason}"),
             ));
         }
         if !mode.read_only
+            && !is_standby
             && let Err(error) = volume.clear_spool()
         {
             tracing::warn!(%error, "cannot clean up after an export or import; the next mount retries");

@@ -100,26 +100,32 @@ pub(crate) fn recover(
     check_local(&options.local, LocalRole::Replica, 1)?;
     prepare_folder(dir)?;
     let lock = Lock::take(dir)?;
-    let imported_keys = (!KeyStore::of_volume(dir).exists()).then_some(key_store::FOLDER);
-    let loaded = load(dir, options, ask);
-    if loaded.is_err() {
-        for left in
-            ["meta", "checkpoints", "events", PACK_INDEX_DIR].into_iter().chain(imported_keys)
-        {
-            match std::fs::remove_dir_all(dir.join(left)) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(failed(error));
-                }
-                _ => {}
-            }
-        }
-    }
-    let (mut recovery, specs, saved) = loaded?;
+    let (mut recovery, specs, saved) = empty_on_failure(dir, || load(dir, options, ask))?;
     let recovered = &recovery.recovered;
     write_settings(dir, &specs, &recovered.policy, &recovered.definitions)?;
     recovery.settings = SavedSettings::restore(saved.as_ref(), dir);
     recovery.conflicts = complete_folder(dir, lock, recovered, &options.local)?;
     Ok(recovery)
+}
+
+/// Runs `load` on a new folder, and removes what it has written if it fails.
+pub(super) fn empty_on_failure<T>(
+    dir: &Path,
+    load: impl FnOnce() -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let imported_keys = (!KeyStore::of_volume(dir).exists()).then_some(key_store::FOLDER);
+    let loaded = load();
+    let written =
+        ["meta", "checkpoints", "events", PACK_INDEX_DIR].into_iter().chain(imported_keys);
+    for left in written.filter(|_| loaded.is_err()) {
+        match std::fs::remove_dir_all(dir.join(left)) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(failed(error));
+            }
+            _ => {}
+        }
+    }
+    loaded
 }
 
 /// Writes the identity of a loaded folder and plans its replicas. Returns the number of conflicts.
@@ -155,51 +161,80 @@ pub(crate) fn complete_folder(
     volume.close().map(|()| conflicts)
 }
 
+fn not_found(error: impl std::fmt::Display) -> Failure {
+    Failure::new(ErrorCode::NotFound, error.to_string())
+}
+
+/// A volume's backends, as found from the one that the user named.
+pub(super) struct Discovered {
+    named: BackendSpec,
+    source: Arc<dyn Backend>,
+    /// The address of each surveyed backend.
+    addresses: Vec<BackendSpec>,
+    pub survey: Survey,
+    pub saved: Option<SavedSettings>,
+}
+
+impl Discovered {
+    pub fn from(dir: &Path, options: &RecoverOptions, ask: Ask<'_>) -> Result<Self, Failure> {
+        let named = BackendSpec::parse(&options.from, &[]).map_err(usage)?;
+        let named = unlock_source(named, dir, ask)?;
+        let backend = open_backend(&named.read_only(), dir, None, false)?.map_err(failed)?;
+        let bridge = Bridge::start(2).map_err(failed)?;
+        let source = RecoverSource { backend, volume: options.volume_id };
+        let volume = choose_volume(&source, &bridge).map_err(not_found)?;
+        let first = Surveyed::read(named.id.clone(), Arc::clone(&source.backend), volume, &bridge);
+        let mut survey = Survey { volume, bridge, backends: vec![first.map_err(not_found)?] };
+        let addresses = discover(&mut survey, &named, dir, ask)?;
+        let saved = SavedSettings::latest(survey.owners());
+        Ok(Self { named, source: source.backend, addresses, survey, saved })
+    }
+
+    /// Matches a checkpoint's backends with those that were found. Returns them, and the survey with
+    /// their ids.
+    pub fn identify(
+        &self,
+        url: &str,
+        specs: Vec<BackendSpec>,
+    ) -> Result<(KnownBackends, Survey), Failure> {
+        let answers_at = |spec: &BackendSpec| {
+            let index = self.addresses.iter().position(|address| address.is_same_place(spec))?;
+            self.survey.backends.get(index)
+        };
+        let by_marker = |spec: &BackendSpec| {
+            let saved = self.saved.as_ref().and_then(|saved| saved.markers.get(&spec.id).copied());
+            let marker = answers_at(spec).map_or(saved, |one| one.backend.id());
+            let is_source = marker.is_some() && marker == self.source.id();
+            is_source.then(|| answers_at(spec).is_some())
+        };
+        let backends = KnownBackends::with_source(url, &self.named, specs, &by_marker)?;
+        let renamed = backends.specs.iter().filter_map(|spec| {
+            answers_at(spec).map(|one| Surveyed { id: spec.id.clone(), ..one.clone() })
+        });
+        let survey = Survey { backends: renamed.collect(), ..self.survey.clone() };
+        Ok((backends, survey))
+    }
+}
+
 fn load(
     dir: &Path,
     options: &RecoverOptions,
     ask: Ask<'_>,
 ) -> Result<(Recovery, Vec<BackendSpec>, Option<SavedSettings>), Failure> {
-    let not_found =
-        |error: &dyn std::fmt::Display| Failure::new(ErrorCode::NotFound, error.to_string());
-    let named = unlock_source(BackendSpec::parse(&options.from, &[]).map_err(usage)?, dir, ask)?;
-    let backend = open_backend(&named.read_only(), dir, None, false)?.map_err(failed)?;
-    let bridge = Bridge::start(2).map_err(failed)?;
-    let source = RecoverSource { backend, volume: options.volume_id };
-    let volume = choose_volume(&source, &bridge).map_err(|error| not_found(&error))?;
-    let first = Surveyed::read(named.id.clone(), Arc::clone(&source.backend), volume, &bridge);
-    let first = first.map_err(|error| not_found(&error))?;
-    let mut survey = Survey { volume, bridge, backends: vec![first] };
-    let addresses = discover(&mut survey, &named, dir, ask)?;
-    let saved = SavedSettings::latest(survey.owners());
-    let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
-
+    let mut found = Discovered::from(dir, options, ask)?;
     let (namespace, checkpoints) = (new_namespace(dir)?, dir.join("checkpoints"));
-    let loaded = load_newest(&mut survey, &namespace, &checkpoints, &source.backend.location());
-    let loaded = loaded.map_err(|error| not_found(&error))?;
-    let answers_at = |spec: &BackendSpec| {
-        let index = addresses.iter().position(|address| address.is_same_place(spec))?;
-        survey.backends.get(index)
-    };
-    let by_marker = |spec: &BackendSpec| {
-        let marker =
-            answers_at(spec).map_or(markers.get(&spec.id).copied(), |one| one.backend.id());
-        let is_source = marker.is_some() && marker == source.backend.id();
-        is_source.then(|| answers_at(spec).is_some())
-    };
-    let specs = loaded.recovered.backends.clone();
-    let backends = KnownBackends::with_source(&options.from, &named, specs, &by_marker)?;
-    let renamed = backends.specs.iter().filter_map(|spec| {
-        answers_at(spec).map(|one| Surveyed { id: spec.id.clone(), ..one.clone() })
-    });
-    let survey = Survey { backends: renamed.collect(), ..survey.clone() };
+    let loaded = load_newest(&mut found.survey, &namespace, &checkpoints, &found.source.location());
+    let loaded = loaded.map_err(not_found)?;
+    let (backends, survey) = found.identify(&options.from, loaded.recovered.backends.clone())?;
+    let Discovered { named, source, saved, .. } = found;
+    let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
     backends.forget_dropped(&namespace).map_err(failed)?;
     let recovered = loaded.check(&namespace, &survey).map_err(failed)?;
     backends.distrust_moved(&namespace, SystemClock.now()).map_err(failed)?;
     note_backends(&namespace, &backends.specs, &survey, (&recovered.manifest, &markers))?;
 
     let dirs = (checkpoints.as_path(), &*dir.join("events"));
-    recover_events(&source.backend, &recovered.manifest, dirs, &namespace, &survey.bridge)
+    recover_events(&source, &recovered.manifest, dirs, &namespace, &survey.bridge)
         .map_err(failed)?;
     let event = EventRecord::new(SystemClock.now(), EventKind::Recover, named.id.as_str());
     namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
@@ -286,7 +321,7 @@ fn discover(
 }
 
 /// The backends of a recovered volume.
-struct KnownBackends {
+pub(super) struct KnownBackends {
     pub(super) specs: Vec<BackendSpec>,
     /// The backend whose address differs from the one in the checkpoint.
     moved: Option<BackendId>,

@@ -14,12 +14,12 @@ use crate::backends::{Topic, public_warning};
 use crate::config::Upkeep;
 use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
 use crate::protocol::operations::status::safety::{
-    BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Safety,
+    BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Following, Safety,
     UnreplicatedChanges,
 };
 use crate::replication::machine::{Candidate, Places};
 use crate::replication::{
-    Alarm, AlarmKind, Checkpointer, Conflict, Events, OutageContext, Registry, Replicator,
+    Alarm, AlarmKind, Checkpointer, Conflict, Events, Follower, OutageContext, Registry, Replicator,
 };
 use crate::runtime::Clock;
 use crate::types::{BackendId, counted};
@@ -55,6 +55,8 @@ const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 4] = [
     ),
 ];
 
+/// A follower whose updates have failed for this long is `behind`.
+const STALE_AFTER_MS: u64 = 15_000;
 /// Maximum number of queue entries that one `cairn status` reads.
 const BACKLOG_SAMPLE: usize = 512;
 
@@ -62,7 +64,7 @@ const BACKLOG_SAMPLE: usize = 512;
 pub(crate) fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), MetadataError> {
     let namespace = &volume.namespace;
     let queued = namespace.stats().queued;
-    if queued == 0 {
+    if queued == 0 || volume.follower.is_some() {
         return Ok(());
     }
     let limits = (BACKLOG_SAMPLE, BACKLOG_SAMPLE);
@@ -120,6 +122,7 @@ pub(crate) struct Assessor {
     replicator: Arc<Replicator>,
     upkeep: Arc<RwLock<Upkeep>>,
     clock: Arc<dyn Clock>,
+    follower: Option<Arc<Follower>>,
 }
 
 impl Assessor {
@@ -132,6 +135,7 @@ impl Assessor {
             replicator: Arc::clone(&volume.replicator),
             upkeep: Arc::clone(&volume.upkeep),
             clock: Arc::clone(&volume.clock),
+            follower: volume.follower.clone(),
         }
     }
 
@@ -172,14 +176,19 @@ impl Assessor {
             let detail = format!("Another copy of this volume has diverged; {count} unresolved.");
             add(ConditionKind::Conflict, detail);
         }
-        let unreadable = coverage.files(|holders| is_unreadable(holders, &places));
+        let following = self.follower.as_deref().map(following);
+        // A follower learns of a file before it learns of its replicas.
+        let is_pending = |holders: &Holders| following.is_some() && holders.copies.is_empty();
+        let unreadable =
+            coverage.files(|holders| !is_pending(holders) && is_unreadable(holders, &places));
         if unreadable > 0 {
             let detail = format!("{} no reachable copy.", files(unreadable));
             add(ConditionKind::UnreadableFiles, detail);
         }
         let is_empty = stats.files == 0 && stats.directories <= 1;
         let has_remote = places.all.iter().any(|one| is_remote(one, &places));
-        let fenced = self.registry.is_fenced();
+        // Only the writer knows what is not replicated yet.
+        let fenced = self.registry.is_fenced() || following.is_some();
         if has_remote && !is_empty && !fenced && !metadata.holders.iter().any(protects) {
             let detail = "No backend has the latest acknowledged changes.".to_owned();
             add(ConditionKind::CheckpointNotReplicated, detail);
@@ -189,7 +198,7 @@ impl Assessor {
         if local_only > 0 && !fenced {
             let detail = format!("{} no trusted copy outside this disk.", files(local_only));
             add(ConditionKind::LocalOnlyFiles, detail);
-        } else if !has_remote && !is_empty {
+        } else if !has_remote && !is_empty && following.is_none() {
             let detail = "The volume has no backend outside this disk.".to_owned();
             add(ConditionKind::LocalOnlyFiles, detail);
         }
@@ -210,7 +219,21 @@ impl Assessor {
             let detail = format!("Backend \"{id}\" has newer changes; the next mount loads them.");
             add(ConditionKind::Behind, detail);
         }
-        match self.namespace.unreplayed_chains().map(|chains| chains.len() as u64) {
+        if let Some(problem) = following.as_ref().and_then(stale_cause) {
+            add(
+                ConditionKind::Behind,
+                format!("This mount may lack the writer's changes: {problem}."),
+            );
+        }
+        if self.vfs.is_frozen() {
+            let detail = "This node is not its cluster's leader, and does not follow one yet.";
+            add(ConditionKind::Behind, detail.to_owned());
+        }
+        let unreplayed = match following {
+            Some(_) => Ok(0),
+            None => self.namespace.unreplayed_chains().map(|chains| chains.len() as u64),
+        };
+        match unreplayed {
             Ok(0) => {}
             Ok(count) => {
                 let detail =
@@ -264,6 +287,7 @@ impl Assessor {
             backlog: None,
             lag_ms: lag.as_millis() as u64,
             journal_files: self.namespace.chain_count() as u64,
+            following,
         }
     }
 
@@ -301,6 +325,17 @@ impl Assessor {
             }
         }
     }
+}
+
+/// Returns the position and lag of a follower.
+pub(crate) fn following(follower: &Follower) -> Following {
+    let progress = follower.progress();
+    let lag_ms = progress.current_at.map(|at| at.elapsed().as_millis() as u64);
+    Following { sequence: progress.sequence(), lag_ms, problem: progress.problem }
+}
+
+fn stale_cause(following: &Following) -> Option<&String> {
+    following.problem.as_ref().filter(|_| following.lag_ms.is_none_or(|lag| lag >= STALE_AFTER_MS))
 }
 
 /// Returns whether a backend holds replicas on a different device than the volume folder.

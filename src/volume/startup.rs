@@ -9,7 +9,8 @@ use std::time::Duration;
 use super::backend::aliases;
 use super::backend::connect::open_backend;
 use super::conflicts;
-use super::identity::Identity;
+use super::follow::settings::adopt_settings;
+use super::identity::{Identity, Lock};
 use super::options::VolumeMode;
 use super::rebuild::{self, Outcome};
 use super::settings::saved::SavedSettings;
@@ -18,12 +19,14 @@ use crate::config::{Config, MemoryPlan};
 use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{
-    BackendNote, Conflicts, Description, Events, Host, LocalHistory, OwnerRecord, Ownership,
-    PATCH_FILE, Registry, Relation, ReplicationError, SavedPatches, Session, Survey, Surveyed,
-    Takeover, alias_error,
+    BackendNote, Conflicts, Description, Events, Follower, Host, LocalHistory, OwnerRecord,
+    Ownership, PATCH_FILE, Poll, Registry, Relation, ReplicationError, SavedPatches, Session,
+    Survey, Takeover, TreeReader, alias_error, standing,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
-use crate::types::BackendId;
+use crate::store::LocalStore;
+use crate::types::{BackendId, counted};
+use crate::vfs::Vfs;
 
 /// Timeout of the startup survey. Slower backends are compared in the background.
 const SURVEY_DEADLINE: Duration = Duration::from_secs(10);
@@ -50,6 +53,28 @@ impl Intent {
     }
 }
 
+/// The open parts of a volume folder, which a cluster's node passes to its next session.
+#[derive(Clone)]
+pub(crate) struct Handover {
+    pub namespace: Arc<Namespace>,
+    pub store: Arc<LocalStore>,
+    pub lock: Arc<Lock>,
+    pub bridge: Bridge,
+    /// The follower, and the filesystem that serves its tree until the next session does.
+    pub following: Option<(Arc<Follower>, Arc<Vfs>)>,
+}
+
+/// Options for a session of a cluster's node. One that does not write either follows, or is a
+/// standby: it shows the tree that it wrote as the leader, and accepts no changes.
+#[derive(Clone, Default)]
+pub(crate) struct NodeOptions {
+    /// The epoch in which the node was elected.
+    pub epoch: Option<u64>,
+    /// Lead even if some backends cannot be fenced.
+    pub force: bool,
+    pub handover: Option<Handover>,
+}
+
 /// Options for starting a session.
 #[derive(Clone)]
 pub(crate) struct StartOptions {
@@ -58,12 +83,18 @@ pub(crate) struct StartOptions {
     pub switch_to: Option<String>,
     /// Receives warnings and progress for the user.
     pub notify: Arc<dyn Fn(&str) + Send + Sync>,
+    pub node: Option<NodeOptions>,
 }
 
 impl StartOptions {
     /// Creates options that write notices to the log.
     pub fn new(intent: Intent) -> Self {
-        Self { intent, switch_to: None, notify: Arc::new(|notice| tracing::warn!("{notice}")) }
+        let notify = Arc::new(|notice: &str| tracing::warn!("{notice}"));
+        Self { intent, switch_to: None, notify, node: None }
+    }
+
+    pub fn handover(&self) -> Option<&Handover> {
+        self.node.as_ref()?.handover.as_ref()
     }
 
     pub fn of(mode: &VolumeMode) -> Self {
@@ -85,6 +116,13 @@ pub(crate) struct Started {
     pub session: Session,
     /// Some backend that opened did not answer the survey.
     pub slow: bool,
+    /// The tree's follower. In a session that writes, it has just ended.
+    pub follower: Option<Arc<Follower>>,
+}
+
+fn reachable(backends: &[Attached]) -> Vec<(BackendId, Arc<dyn Backend>)> {
+    let opened = |one: &Attached| Some((one.spec.id.clone(), one.opened.as_ref().ok()?.clone()));
+    backends.iter().filter_map(opened).collect()
 }
 
 /// The inputs of the startup sequence. The caller must hold the folder's lock.
@@ -100,7 +138,13 @@ pub(crate) struct Startup<'s> {
 impl Startup<'_> {
     /// Runs the startup sequence. It may change `cairn.toml`, so reload the file afterwards.
     pub fn run(&self, config: &Config, registry: &Arc<Registry>) -> Result<Started, Failure> {
-        let mut namespace = self.open_namespace()?;
+        let mut namespace = match self.options.handover() {
+            Some(open) => Arc::clone(&open.namespace),
+            None => self.open_namespace()?,
+        };
+        if Follower::is_following(&namespace).map_err(|e| metadata_failure(self.dir, &e))? {
+            return self.run_follower(config, registry, namespace);
+        }
         let checkpoints = self.dir.join("checkpoints");
         let history = LocalHistory::load(&namespace, &checkpoints, self.identity.writer).map_err(
             |error| match error {
@@ -113,16 +157,13 @@ impl Startup<'_> {
         )?;
         let mut backends = self.attach_backends(&namespace)?;
         let mut session = self.session(config, registry, &namespace)?;
-        let reachable: Vec<_> = backends
-            .iter()
-            .filter_map(|one| Some((one.spec.id.clone(), one.opened.as_ref().ok()?.clone())))
-            .collect();
+        let reachable = reachable(&backends);
         if self.options.intent == Intent::Inspect {
-            return Ok(Started { namespace, backends, session, slow: false });
+            return Ok(Started { namespace, backends, session, slow: false, follower: None });
         }
         let mut survey = Survey::run(self.identity.id, &reachable, self.bridge, SURVEY_DEADLINE);
         if self.options.intent.writes() {
-            self.take_ownership(&mut survey, &mut session, &namespace)?;
+            self.take_ownership(&mut survey, &mut session, &namespace, &backends)?;
         }
         let slow = survey.backends.len() < reachable.len();
         let conflicts =
@@ -132,6 +173,15 @@ impl Startup<'_> {
                 let conflict = conflicts::find(&conflicts.list(), Some(id))?;
                 rebuild::switch(self.dir, (&namespace, &history), &conflict, &survey)?;
                 true
+            }
+            // The tree of a cluster's node is in use, so only a follower's updates may replace it.
+            None if self.options.node.is_some() => {
+                if standing((&namespace, &history), &mut survey).map_err(failed)? != Relation::Known
+                {
+                    let text = "the backends have newer changes, which this node must load first";
+                    return Err(Failure::new(ErrorCode::Busy, text));
+                }
+                false
             }
             None => self.fast_forward((&namespace, &history), &conflicts, &mut survey)?,
         };
@@ -144,7 +194,80 @@ impl Startup<'_> {
             self.fetch_patches((&namespace, &history), &mut survey, backends.len())
                 .map_err(failed)?;
         }
-        Ok(Started { namespace, backends, session, slow })
+        Ok(Started { namespace, backends, session, slow, follower: None })
+    }
+
+    /// Starts a session on a follower's tree. One that writes makes it a writer's tree.
+    fn run_follower(
+        &self,
+        config: &Config,
+        registry: &Arc<Registry>,
+        namespace: Arc<Namespace>,
+    ) -> Result<Started, Failure> {
+        let writes = self.options.intent.writes();
+        if writes && self.mode.mountpoint.is_none() {
+            return Err(usage(format!(
+                "{} follows another machine's volume and cannot change it\n\
+                 hint: run this command where the volume is written",
+                self.dir.display()
+            )));
+        }
+        let running = self.options.handover().and_then(|open| open.following.as_ref());
+        let running = running.filter(|(follower, _)| !follower.is_finished());
+        let follower = if let Some((follower, _)) = running {
+            Arc::clone(follower)
+        } else {
+            let checkpoints = self.dir.join("checkpoints");
+            let opened = Follower::open(Arc::clone(&namespace), self.identity.id, &checkpoints);
+            Arc::new(opened.map_err(failed)?)
+        };
+        let mut session = self.session(config, registry, &namespace)?;
+        let mut backends = self.attach_backends(&namespace)?;
+        if writes {
+            let reader = running.map(|(_, vfs)| vfs.as_ref() as &dyn TreeReader);
+            // A backend that the last checkpoint adds may hold still newer changes.
+            while !self.promote((&follower, reader), &mut session, &namespace, &backends)? {
+                backends = self.attach_backends(&namespace)?;
+            }
+        } else {
+            registry.set_following();
+        }
+        Ok(Started { namespace, backends, session, slow: false, follower: Some(follower) })
+    }
+
+    /// Fences the previous writer, applies all that it left, and ends following. Returns `false`
+    /// without the last step if the volume's backends have changed.
+    fn promote(
+        &self,
+        (follower, reader): (&Follower, Option<&dyn TreeReader>),
+        session: &mut Session,
+        namespace: &Namespace,
+        backends: &[Attached],
+    ) -> Result<bool, Failure> {
+        let (volume, bridge) = (self.identity.id, self.bridge);
+        let mut survey = Survey::run(volume, &reachable(backends), bridge, SURVEY_DEADLINE);
+        self.take_ownership(&mut survey, session, namespace, backends)?;
+        let opened = survey.opened();
+        let poll = Poll { backends: &opened, bridge, reader, is_final: true, failed: &|_, _| {} };
+        let updated = follower.update(&poll);
+        updated.map_err(|error| failed(format!("cannot load the newest changes: {error}")))?;
+        let head = follower.progress().head.ok_or_else(|| failed("no backend has a checkpoint"))?;
+        let ids: Vec<_> = opened.into_iter().map(|(id, _)| id).collect();
+        let specs = adopt_settings(self.dir, &head.manifest, &ids)?.backends;
+        let is_attached = |spec: &BackendSpec| backends.iter().any(|one| one.spec.id == spec.id);
+        if specs.len() != backends.len() || !specs.iter().all(is_attached) {
+            return Ok(false);
+        }
+        rebuild::note_backends(namespace, &specs, &survey, (&head.manifest, &BTreeMap::new()))?;
+        let unsent = follower.promote(&survey, ids.len() == specs.len()).map_err(failed)?;
+        let lost = unsent.earlier.count + unsent.missing.count;
+        if lost > 0 {
+            let files = counted(lost, "file", "files");
+            (self.options.notify)(&format!(
+                "the previous writer had not uploaded the latest changes to {files}"
+            ));
+        }
+        Ok(true)
     }
 
     fn open_namespace(&self) -> Result<Arc<Namespace>, Failure> {
@@ -168,9 +291,10 @@ impl Startup<'_> {
         };
         let recheck = Duration::from_secs(config.replication.probe_interval_s.max(1));
         let take_over = self.options.intent == Intent::TakeOver;
+        let epoch = self.options.node.as_ref().and_then(|node| node.epoch);
         let ownership = Ownership::new(self.identity.id, description, recheck, take_over);
         Ok(Session {
-            ownership: Arc::new(ownership.map_err(failed)?),
+            ownership: Arc::new(ownership.map_err(failed)?.elected(epoch)),
             previous: namespace.read_note(&Note::LastSession).map_err(failed)?,
             recheck,
             floor: 0,
@@ -242,7 +366,16 @@ impl Startup<'_> {
         survey: &mut Survey,
         session: &mut Session,
         namespace: &Namespace,
+        backends: &[Attached],
     ) -> Result<(), Failure> {
+        if let Some(node) = &self.options.node {
+            let ids = || backends.iter().map(|one| &one.spec.id);
+            require_backends(survey, ids(), node.force)?;
+            let seized = survey.seize(&session.ownership, SURVEY_DEADLINE);
+            seized.map_err(|error| Failure::new(ErrorCode::Busy, error.to_string()))?;
+            session.floor = floor_after(survey);
+            return require_backends(survey, ids(), node.force);
+        }
         let mut own: Vec<String> = session.previous.iter().cloned().collect();
         for one in &survey.backends {
             own.extend(BackendNote::load(namespace, &one.id).map_err(failed)?.claim);
@@ -260,10 +393,7 @@ impl Startup<'_> {
         match survey.take_ownership(&session.ownership, &own, &waiting, SURVEY_DEADLINE) {
             Ok(Takeover::Unowned) => Ok(()),
             Ok(Takeover::Taken) => {
-                let records = survey.backends.iter().flat_map(|one| &one.last_record);
-                let checkpoints = survey.backends.iter().map(|one| one.heads.highest());
-                let highest = checkpoints.chain(records.map(|record| record.sequence)).max();
-                session.floor = highest.unwrap_or(0) + TAKEOVER_GAP;
+                session.floor = floor_after(survey);
                 Ok(())
             }
             Ok(Takeover::Refused(owner)) => {
@@ -298,7 +428,7 @@ impl Startup<'_> {
         if journal.failures.is_empty() && survey.backends.len() == configured {
             let lost = SavedPatches::open(&checkpoints)?.release_lost_chains(namespace)?;
             if lost > 0 {
-                let files = crate::types::counted(lost as u64, "file", "files");
+                let files = counted(lost as u64, "file", "files");
                 (self.options.notify)(&format!("no backend has the latest changes to {files}"));
             }
         }
@@ -312,11 +442,7 @@ impl Startup<'_> {
         conflicts: &Conflicts,
         survey: &mut Survey,
     ) -> Result<bool, Failure> {
-        let is_known = |one: &Surveyed| {
-            one.heads.newest.iter().all(|head| history.contains(&head.manifest))
-                && one.last_record.iter().all(|record| record.is_in(&history.vector))
-        };
-        if survey.backends.iter().all(is_known) {
+        if survey.is_within(history) {
             return Ok(false);
         }
         let journal = survey.read_journal();
@@ -342,6 +468,28 @@ impl Startup<'_> {
             }
         }
         Ok(false)
+    }
+}
+
+/// Returns the sequence number above which a session continues after it has fenced another.
+fn floor_after(survey: &Survey) -> u64 {
+    let records = survey.backends.iter().flat_map(|one| &one.last_record);
+    let checkpoints = survey.backends.iter().map(|one| one.heads.highest());
+    checkpoints.chain(records.map(|record| record.sequence)).max().unwrap_or(0) + TAKEOVER_GAP
+}
+
+/// Fails unless all of `ids` were surveyed, or with `force` at least one. The previous leader may
+/// have acknowledged writes on any of them.
+pub(crate) fn require_backends<'i>(
+    survey: &Survey,
+    mut ids: impl Iterator<Item = &'i BackendId>,
+    force: bool,
+) -> Result<(), Failure> {
+    match ids.find(|id| survey.backends.iter().all(|one| one.id != **id)) {
+        Some(id) if !force || survey.backends.is_empty() => {
+            Err(Failure::new(ErrorCode::Degraded, format!("backend \"{id}\" is unreachable")))
+        }
+        _ => Ok(()),
     }
 }
 

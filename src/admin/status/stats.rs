@@ -1,5 +1,7 @@
 //! `cairn stats`: exports the counters and gauges.
 
+use std::time::Duration;
+
 use crate::admin::error::Error;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::operations::status::history::{GetStats, MetricsText};
@@ -57,5 +59,13 @@ fn stats(volume: &Volume) -> String {
     let checkpoint = volume.checkpointer.status();
     metrics.checkpoint_age_seconds.set(number(checkpoint.age_s));
     metrics.checkpoint_copies.set(i64::from(checkpoint.copies));
+    if let Some(follower) = &volume.follower {
+        let lag_ms = crate::volume::safety::following(follower).lag_ms;
+        metrics
+            .follower_lag_seconds
+            .set(lag_ms.map_or(f64::INFINITY, |ms| Duration::from_millis(ms).as_secs_f64()));
+    } else {
+        metrics.follower_lag_seconds.set(0.0);
+    }
     metrics.encode()
 }

@@ -16,6 +16,8 @@ use crate::volume::Volume;
 use crate::volume::safety::{Assessor, same_disk_backends};
 
 const ADD_BACKEND: &str = "Add a backend on another disk or machine with `cairn backend add URL`";
+const FOLLOWING: &str =
+    "This mount follows the writer, whose status covers the copies of the files.";
 const WAIT: &str = "Run `cairn sync` to wait for replication.";
 
 /// The volume's state with its explanation.
@@ -64,7 +66,10 @@ impl<'a> Diagnosis<'a> {
 
     /// Returns the verdict for the most serious finding. Reads only counters.
     pub fn verdict(&self, safety: &Safety, cache_over_budget: Option<&str>) -> Verdict {
-        let [below_min, below_target, ..] = self.stats.pins_by_state;
+        // A follower neither makes copies nor knows which are being made.
+        let is_writer = safety.following.is_none();
+        let [below_min, below_target, ..] =
+            self.stats.pins_by_state.map(|n| n * u64::from(is_writer));
         let condition = |matches: fn(ConditionKind) -> bool| {
             let found = safety.conditions.iter().find(|condition| matches(condition.kind))?;
             Some(self.explain(found).verdict(found.kind.state()))
@@ -94,7 +99,7 @@ impl<'a> Diagnosis<'a> {
             .or_else(|| cache().map(degraded))
             .unwrap_or_else(|| Verdict {
                 state: VolumeState::Ok,
-                summary: self.healthy().sentence(),
+                summary: if is_writer { self.healthy().sentence() } else { FOLLOWING.to_owned() },
                 next_step: None,
             })
     }
@@ -151,6 +156,12 @@ impl<'a> Diagnosis<'a> {
                 own("List the files with `cairn pin ls --state below_min`, then add a backend \
                      that held them or restore them from their source.")
             }),
+            ConditionKind::Behind if self.volume.vfs.is_frozen() => {
+                own("See `cairn cluster status`.")
+            }
+            ConditionKind::Behind if self.volume.follower.is_some() => {
+                own("Check the backends with `cairn doctor`, and the writer with `cairn status`.")
+            }
             ConditionKind::Behind => own("Unmount the volume and mount it again."),
             ConditionKind::BackendUnchecked => own("Run `cairn status` again in a few seconds."),
             ConditionKind::LocalOnlyFiles if self.has_no_other_disk() => {

@@ -1,5 +1,6 @@
 //! Operations that report the volume's state and history.
 
+pub(crate) mod cluster;
 pub(crate) mod events;
 pub(crate) mod history;
 pub(crate) mod report;

@@ -58,6 +58,41 @@ pub struct Safety {
     /// Number of files that the journal protects until their blocks are replicated.
     #[serde(default)]
     pub journal_files: u64,
+    /// Present if this mount follows another machine's writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub following: Option<Following>,
+}
+
+/// The position and lag of a follower.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Following {
+    /// Number of the last checkpoint or journal record that the mount shows. It never decreases.
+    pub sequence: u64,
+    /// The mount shows every write that was acknowledged this many milliseconds ago. Null until its
+    /// first complete update.
+    pub lag_ms: Option<u64>,
+    /// Why the last update was incomplete.
+    pub problem: Option<String>,
+}
+
+impl std::fmt::Display for Following {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "at change {}, ", self.sequence)?;
+        match self.lag_ms {
+            Some(ms) => write!(f, "at most {} behind the writer", lag_text(ms)),
+            None => f.write_str("not compared with the writer yet"),
+        }
+    }
+}
+
+/// Formats a lag, with tenths of a second below a minute.
+pub(crate) fn lag_text(ms: u64) -> String {
+    if ms < 60_000 {
+        format!("{}.{} s", ms / 1000, ms % 1000 / 100)
+    } else {
+        format_duration(Duration::from_secs(ms / 1000))
+    }
 }
 
 /// The size and age of the replication queue.
@@ -134,7 +169,8 @@ pub enum ConditionKind {
     LocalSyncs,
     /// Changes to open files remain uncommitted long after `commit.replicate_open_s`.
     OpenFilesOverdue,
-    /// A backend has newer changes, which the next mount fast-forwards to.
+    /// A backend has newer changes, which the next mount fast-forwards to. Or a follower or a
+    /// cluster's node is not receiving the writer's changes.
     Behind,
     /// A backend has just reconnected and has not been compared with the volume yet.
     BackendUnchecked,

@@ -1,0 +1,194 @@
+//! `cairn cluster`: the nodes of a cluster, and changes of its leader and members.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::report::VolumeState;
+use crate::protocol::request::Request;
+
+/// What a node may do in its cluster.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ClusterRole {
+    /// A worker that is preferred in elections.
+    Master,
+    /// Stores journal records, serves blocks to its peers and can be elected.
+    #[default]
+    Worker,
+    /// Only reads.
+    Leecher,
+}
+
+impl ClusterRole {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Master => "master",
+            Self::Worker => "worker",
+            Self::Leecher => "leecher",
+        }
+    }
+}
+
+impl std::str::FromStr for ClusterRole {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut all = [Self::Master, Self::Worker, Self::Leecher].into_iter();
+        all.find(|role| role.as_str().eq_ignore_ascii_case(text.trim()))
+            .ok_or_else(|| "the role must be master, worker or leecher".to_owned())
+    }
+}
+
+/// What a node is doing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum NodeState {
+    /// It accepts writes.
+    Leader,
+    /// It applies the leader's changes.
+    Follower,
+    /// It was the leader, and waits to be elected again or for another leader's first checkpoint.
+    Standby,
+    /// It holds a lease, but did not respond to the node that was asked.
+    Unreachable,
+    /// It holds no lease.
+    Down,
+}
+
+impl NodeState {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Leader => "leader",
+            Self::Follower => "follower",
+            Self::Standby => "standby",
+            Self::Unreachable => "unreachable",
+            Self::Down => "down",
+        }
+    }
+}
+
+/// One node of a cluster. The optional fields are null for a node that did not respond.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ClusterNode {
+    /// The node's name.
+    pub id: String,
+    pub role: ClusterRole,
+    pub state: NodeState,
+    /// Where the other nodes reach it.
+    pub address: Option<String>,
+    /// The state that `cairn status` reports on the node.
+    pub health: Option<VolumeState>,
+    /// Epoch of the last leader that the node knows.
+    pub epoch: Option<u64>,
+    /// The node shows every write that was acknowledged this many milliseconds ago.
+    pub lag_ms: Option<u64>,
+    /// Why the node is not healthy, cannot be elected or did not respond.
+    pub problem: Option<String>,
+}
+
+impl ClusterNode {
+    /// Describes a node that did not respond.
+    pub fn silent(id: &str, role: ClusterRole, state: NodeState, problem: Option<String>) -> Self {
+        let id = id.to_owned();
+        Self { id, role, state, address: None, health: None, epoch: None, lag_ms: None, problem }
+    }
+}
+
+/// A cluster, as one of its nodes sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ClusterStatus {
+    /// The cluster's name.
+    pub name: String,
+    /// The node that was asked.
+    pub node: String,
+    /// The node that accepts writes, if any.
+    pub leader: Option<String>,
+    /// Epoch of the last election.
+    pub epoch: u64,
+    /// Why the node that was asked holds no lease. The list of nodes may then be out of date.
+    pub etcd_error: Option<String>,
+    /// All nodes that have joined and not left, by name.
+    pub nodes: Vec<ClusterNode>,
+}
+
+/// Asks every node of the cluster for its state. The response is `None` outside a cluster.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct GetCluster {}
+
+impl Request for GetCluster {
+    const NAME: &'static str = "cluster_status";
+    type Response = Option<ClusterStatus>;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Makes a node the leader, after the current one has uploaded all of its changes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PromoteNode {
+    /// `None` for the node that is asked.
+    pub node: Option<String>,
+    /// Lead even if some backends are unreachable.
+    pub force: bool,
+}
+
+impl Request for PromoteNode {
+    const NAME: &'static str = "cluster_promote";
+    type Response = Promoted;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// The result of a promotion.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Promoted {
+    /// The new leader.
+    pub leader: String,
+    /// Its epoch.
+    pub epoch: u64,
+}
+
+/// Removes a node from the cluster. A leader hands over first.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct LeaveCluster {
+    /// `None` for the node that is asked.
+    pub node: Option<String>,
+}
+
+impl Request for LeaveCluster {
+    const NAME: &'static str = "cluster_leave";
+    type Response = Left;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// The result of removing a node.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Left {
+    /// The node that has left.
+    pub node: String,
+    /// Whether it is still mounted, as a read-only follower.
+    pub is_mounted: bool,
+}
+
+/// Waits until the mount shows every write that was acknowledged before the request.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct AwaitLatest {}
+
+impl Request for AwaitLatest {
+    const NAME: &'static str = "await_latest";
+    type Response = ();
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}

@@ -1,0 +1,94 @@
+//! Builds the folder of a follower from the backends, without writing to them.
+
+use std::path::Path;
+
+use crate::backends::BackendSpec;
+use crate::config::{Config, LocalChange, LocalRole};
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::replication::{Follower, PATCH_FILE, load_head};
+use crate::runtime::{Clock, SystemClock};
+use crate::volume::backend::keys::Ask;
+use crate::volume::create::{prepare_folder, write_settings};
+use crate::volume::identity::{Identity, Lock};
+use crate::volume::options::{RecoverOptions, check_local};
+use crate::volume::rebuild::new_namespace;
+use crate::volume::recovery::{Discovered, empty_on_failure};
+use crate::volume::settings::saved::SavedSettings;
+
+/// Creates a follower's folder from the newest checkpoint. Its local store is a cache by default.
+///
+/// # Errors
+/// `Usage` for a non-empty folder; `NotFound` if there is no checkpoint.
+pub(crate) fn create_follower(
+    dir: &Path,
+    options: &RecoverOptions,
+    ask: Ask<'_>,
+) -> Result<(), Failure> {
+    let local =
+        LocalChange { role: options.local.role.or(Some(LocalRole::Cache)), ..options.local };
+    check_local(&local, LocalRole::Replica, 1)?;
+    prepare_folder(dir)?;
+    let _lock = Lock::take(dir)?;
+    let identity = empty_on_failure(dir, || {
+        let found = Discovered::from(dir, options, ask)?;
+        let Some(head) = found.survey.heads().into_iter().next() else {
+            let text = format!("the backend has no checkpoint of volume {}", found.survey.volume);
+            return Err(Failure::new(ErrorCode::NotFound, text));
+        };
+        let (namespace, checkpoints) = (new_namespace(dir)?, dir.join("checkpoints"));
+        head.download(&found.survey.sources_of(&head), &checkpoints).map_err(failed)?;
+        let loaded = load_head(&head, (&namespace, &checkpoints), false).map_err(failed)?.recovered;
+        // A follower reads patches from its own copy of the journal.
+        match std::fs::remove_file(checkpoints.join(PATCH_FILE)) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(failed(error));
+            }
+            _ => {}
+        }
+        namespace.note_cache(local.role == Some(LocalRole::Cache)).map_err(failed)?;
+        namespace.save_coverage().map_err(failed)?;
+        Follower::begin(&namespace, Some(&head)).map_err(failed)?;
+        let (backends, _) = found.identify(&options.from, loaded.backends)?;
+        write_settings(dir, &backends.specs, &loaded.policy, &loaded.definitions)?;
+        SavedSettings::restore(found.saved.as_ref(), dir);
+        Config::set_local(dir, &local).map_err(failed)?;
+        Ok(Identity::new(loaded.manifest.volume, loaded.manifest.profile, SystemClock.now()))
+    })?;
+    identity.store(dir)
+}
+
+/// Gives the volume's backends the credentials in `urls`. A URL with `id=` may also change that
+/// backend's address.
+///
+/// # Errors
+/// `Usage` for a URL that is not one of the volume's backends.
+pub(crate) fn set_credentials<'u>(
+    dir: &Path,
+    urls: impl IntoIterator<Item = &'u String>,
+) -> Result<(), Failure> {
+    let before = Config::load(dir).map_err(usage)?.0.backends;
+    let mut specs = before.clone();
+    for url in urls {
+        let given = BackendSpec::parse(url, &[]).map_err(usage)?;
+        let id = BackendSpec::given_id(url).map_err(usage)?;
+        match specs.iter_mut().find(|one| one.is_same_place(&given) || Some(&one.id) == id.as_ref())
+        {
+            Some(known) if !known.is_same_place(&given) => *known = known.moved_to(&given),
+            // A URL without credentials keeps those that the folder has.
+            Some(_) if given.without_auth() == given => {}
+            Some(known) => *known = known.with_auth_of(&given),
+            None => {
+                let ids: Vec<&str> = before.iter().map(|one| one.id.as_str()).collect();
+                return Err(usage(format!(
+                    "{} is not a backend of the volume in {}\n\
+                     hint: for a new address of one of its backends ({}), put id=ID in the URL; add \
+                     a backend with `cairn backend add`",
+                    given.url,
+                    dir.display(),
+                    ids.join(", ")
+                )));
+            }
+        }
+    }
+    if specs == before { Ok(()) } else { Config::set_backends(dir, &specs).map_err(failed) }
+}

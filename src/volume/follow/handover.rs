@@ -1,0 +1,202 @@
+//! The steps with which a session of a cluster's node makes way for the next one, or for another node.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::backends::{BackendSpec, wrap};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::replication::{Follower, Relation, Survey, preserve, standing};
+use crate::runtime::Worker;
+use crate::types::counted;
+use crate::volume::backend::connect::open_backend;
+use crate::volume::backend::spending;
+use crate::volume::handle::Volume;
+use crate::volume::safety::{Assessor, add_backlog};
+use crate::volume::startup::{Handover, require_backends};
+use crate::volume::workers::metrics_history;
+
+/// Timeout of a survey that only decides what to try next.
+const SURVEY_DEADLINE: Duration = Duration::from_secs(3);
+/// How long each step of a planned handover waits for uploads.
+const UPLOAD_DEADLINE: Duration = Duration::from_secs(20);
+/// A planned handover stops writes only once the replication lag is below this.
+const HANDOVER_LAG: Duration = Duration::from_secs(2);
+/// How long a replaced session may finish the downloads that reads are waiting for.
+const READ_DEADLINE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How a standby's tree compares with the backends.
+pub(crate) enum Standing {
+    /// It has everything, so the node may lead.
+    Current,
+    /// Another node has written since. The tree may be replaced, because the backends have all of
+    /// it, if only as this conflict.
+    Superseded { conflict: Option<String> },
+}
+
+impl Volume {
+    /// Returns the parts that the next session shares with this one.
+    pub(crate) fn handover(&self) -> Handover {
+        Handover {
+            namespace: Arc::clone(&self.namespace),
+            store: Arc::clone(&self.store),
+            lock: Arc::clone(&self.lock),
+            bridge: self.bridge.clone(),
+            following: self.follower.clone().map(|follower| (follower, Arc::clone(&self.vfs))),
+        }
+    }
+
+    fn survey(&self) -> Survey {
+        Survey::run(self.identity.id, &self.registry.reachable(), &self.bridge, SURVEY_DEADLINE)
+    }
+
+    /// Returns the highest epoch on the backends.
+    ///
+    /// # Errors
+    /// `Degraded` if this node could not lead, because a backend is unreachable.
+    pub(crate) fn check_backends(&self, force: bool) -> Result<u64, Failure> {
+        let survey = self.survey();
+        require_backends(&survey, self.registry.specs().iter().map(|spec| &spec.id), force)?;
+        Ok(survey.highest_epoch())
+    }
+
+    /// Compares a standby's tree with the backends. Uploads it as a conflict if both have changed.
+    pub(crate) fn compare_standby(&self) -> Result<Standing, Failure> {
+        let mut survey = self.survey();
+        require_backends(&survey, self.registry.specs().iter().map(|spec| &spec.id), true)?;
+        if survey.is_within(&self.checkpointer.history()) {
+            return Ok(Standing::Current);
+        }
+        self.vfs.commit_all().map_err(failed)?;
+        let tree = (self.namespace.as_ref(), &self.checkpointer.history());
+        match standing(tree, &mut survey).map_err(failed)? {
+            Relation::Known => Ok(Standing::Current),
+            Relation::Ahead => Ok(Standing::Superseded { conflict: None }),
+            Relation::Diverged => {
+                for one in &mut survey.backends {
+                    let specs = self.registry.specs();
+                    if let Some(spec) = specs.iter().find(|spec| spec.id == one.id) {
+                        one.backend = self.open_for_writing(spec)?;
+                    }
+                }
+                let id =
+                    preserve(&self.checkpointer, &self.replicator, &survey).map_err(|error| {
+                        failed(format!(
+                            "cannot upload the changes that only this node has: {error}"
+                        ))
+                    })?;
+                Ok(Standing::Superseded { conflict: Some(id) })
+            }
+        }
+    }
+
+    fn open_for_writing(
+        &self,
+        spec: &BackendSpec,
+    ) -> Result<Arc<dyn crate::backends::Backend>, Failure> {
+        let backend = open_backend(spec, &self.dir, None, false)?.map_err(failed)?;
+        let deadline = Duration::from_secs(self.config.replication.call_deadline_s);
+        Ok(wrap::standard(backend, deadline, &spec.settings()))
+    }
+
+    /// Polls `is_done` until it holds or `deadline` has passed, and returns whether it holds.
+    fn wait_until(&self, deadline: Duration, is_done: impl Fn() -> bool) -> bool {
+        let start = Instant::now();
+        while !is_done() {
+            if start.elapsed() >= deadline || self.reads_shutdown.wait(POLL_INTERVAL) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns the age of the oldest closed file or name that is on no backend.
+    pub(crate) fn replication_lag(&self) -> Duration {
+        let mut safety = Assessor::new(self).assess();
+        if let Err(error) = add_backlog(self, &mut safety) {
+            tracing::warn!(%error, "cannot read the replication queue");
+        }
+        Duration::from_millis(safety.lag_ms)
+    }
+
+    /// Stops a leader's writes, and waits until the backends have all of them. After a failure, writes
+    /// continue.
+    pub(crate) fn flush_for_successor(&self) -> Result<(), Failure> {
+        let refusal = |cause: String| {
+            let text =
+                format!("the leader keeps its role: {cause}\nhint: see `cairn status` there");
+            Failure::new(ErrorCode::Degraded, text)
+        };
+        if !self.wait_until(UPLOAD_DEADLINE, || self.replication_lag() < HANDOVER_LAG) {
+            return Err(refusal("its uploads are too far behind".to_owned()));
+        }
+        self.vfs.set_frozen(true);
+        let flush = || {
+            self.vfs.commit_all().map_err(failed)?;
+            let local_only = || {
+                let coverage = self.namespace.coverage();
+                coverage.files(|holders| holders.copies.iter().all(|copy| copy.id.is_local()))
+            };
+            if !self.wait_until(UPLOAD_DEADLINE, || local_only() == 0) {
+                let files = counted(local_only(), "file is", "files are");
+                return Err(refusal(format!("{files} on no backend")));
+            }
+            self.events.flush();
+            let written = self.checkpointer.checkpoint_within(false, UPLOAD_DEADLINE);
+            let sequence = written.map_err(failed)?.sequence;
+            let has_it = |spec: &BackendSpec| self.checkpointer.held_by(&spec.id) >= sequence;
+            if !self.registry.specs().iter().any(has_it) {
+                return Err(refusal("no backend has its last checkpoint".to_owned()));
+            }
+            Ok(())
+        };
+        flush().inspect_err(|_| self.vfs.set_frozen(false))
+    }
+
+    /// Stops everything that changes the tree or the local store, so that another session can start.
+    /// Reads continue.
+    pub(crate) fn quiesce(&self) {
+        self.vfs.set_frozen(true);
+        if self.shutdown.is_triggered() {
+            return;
+        }
+        if self.follower.is_none() {
+            // The next session recovers what is left, as after a crash.
+            if let Err(error) = self.vfs.commit_all() {
+                tracing::warn!(%error, "cannot commit every changed file");
+            }
+            self.vfs.retire();
+        }
+        self.events.flush();
+        self.schedule_log.flush();
+        self.shutdown.trigger();
+        self.events.hurry();
+        self.checkpointer.suspend();
+        self.evictor.suspend();
+        drop(self.updating.write());
+        spending::save_if_changed(&self.namespace, &self.registry, &mut spending::Spending::new());
+        metrics_history::save(&self.history);
+    }
+
+    /// Ends a quiesced session that the next one has replaced.
+    pub(crate) fn retire(&self) {
+        self.wait_until(READ_DEADLINE, || !self.replicator.is_bringing());
+        self.vfs.retire();
+        self.replicator.stop();
+        self.reads_shutdown.trigger();
+        self.checkpointer.retire();
+    }
+
+    /// Plans the replicas of a tree that has stopped following. Its pins still have the states that
+    /// the previous writer computed. Deletes the files of `unused`, which nothing reads any more.
+    pub(crate) fn complete_promotion(&self, unused: Option<&Arc<Follower>>) -> Result<(), Failure> {
+        unused.map_or(Ok(()), |follower| follower.remove_files()).map_err(failed)?;
+        let replicator = Arc::clone(&self.replicator);
+        let replan = move || {
+            if let Err(error) = replicator.replan() {
+                tracing::error!(%error, "cannot plan the replicas; run `cairn heal`");
+            }
+        };
+        Worker::new("cairn-replan").run(replan).map_err(failed)
+    }
+}

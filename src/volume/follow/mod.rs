@@ -1,0 +1,10 @@
+//! Volumes that another machine writes (decision 0045).
+//!
+//! `create` builds a follower's folder, `tail` keeps its tree current, and `settings` copies the
+//! writer's policies and backends. A cluster's node changes its role by starting a new session on the
+//! open tree; `handover` prepares and ends the old one.
+
+pub(crate) mod create;
+pub(crate) mod handover;
+pub(super) mod settings;
+mod tail;

@@ -1,0 +1,51 @@
+//! Copies the writer's policies and backends from a manifest into a follower's `cairn.toml`.
+
+use std::path::Path;
+
+use crate::backends::BackendSpec;
+use crate::config::Config;
+use crate::metadata::checkpoint::Manifest;
+use crate::protocol::failure::{Failure, failed};
+use crate::replication::Policy;
+use crate::types::BackendId;
+
+/// Updates the file and returns its settings. The URLs of known backends stay this machine's.
+///
+/// A backend that the manifest lacks is kept while none of the manifest's is `reachable`, because it
+/// may be the mirror that this machine follows.
+pub(crate) fn adopt_settings(
+    dir: &Path,
+    manifest: &Manifest,
+    reachable: &[BackendId],
+) -> Result<Config, Failure> {
+    let (config, _) = Config::load(dir).map_err(failed)?;
+    let policy: Policy = manifest.policy.parse().map_err(failed)?;
+    if config.policy() != policy {
+        Config::set_policy(dir, &policy).map_err(failed)?;
+    }
+    for name in config.policies.keys().chain(manifest.policies.keys()) {
+        let text = manifest.policies.get(name);
+        if config.policies.get(name) != text {
+            Config::set_definition(dir, name, text.map(String::as_str)).map_err(failed)?;
+        }
+    }
+    let is_listed = |id: &BackendId| manifest.backends.contains_key(id.as_str());
+    let mut specs = config.backends.clone();
+    if reachable.iter().any(is_listed) {
+        specs.retain(|spec| is_listed(&spec.id));
+    }
+    for (id, url) in &manifest.backends {
+        let Ok(id) = id.parse() else { continue };
+        let listed = BackendSpec { id, url: url.clone() }.without_auth();
+        match specs.iter_mut().find(|known| known.id == listed.id || known.is_same_backend(&listed))
+        {
+            Some(known) if listed.is_encrypted() => *known = known.encrypted(),
+            Some(_) => {}
+            None => specs.push(listed),
+        }
+    }
+    if specs != config.backends {
+        Config::set_backends(dir, &specs).map_err(failed)?;
+    }
+    Ok(Config::load(dir).map_err(failed)?.0)
+}

@@ -1,0 +1,79 @@
+//! Updates the tree of an open follower.
+
+use super::settings::adopt_settings;
+use crate::backends::{BackendError, ErrorKind};
+use crate::metadata::BackendRecord;
+use crate::protocol::failure::{Failure, failed};
+use crate::replication::{Head, Poll, ReplicationError, TreeReader};
+use crate::types::BackendId;
+use crate::volume::handle::Volume;
+use crate::volume::startup::Intent;
+
+impl Volume {
+    /// Prepares a follower's new session. With [`Intent::Follow`], also tries to update its tree.
+    pub(crate) fn start_following(&self, intent: Intent) -> Result<(), Failure> {
+        let Some(follower) = &self.follower else { return Ok(()) };
+        let files = follower.patched_files();
+        self.vfs.publish(&mut || Ok(files.clone())).map_err(failed)?;
+        follower.progress().head.inspect(|head| self.checkpointer.show(head));
+        if intent == Intent::Follow
+            && let Err(error) = self.catch_up()
+        {
+            tracing::warn!(%error, "cannot read the writer's changes; showing the last known state");
+        }
+        Ok(())
+    }
+
+    /// Applies the writer's new changes. Returns whether the tree then has every change that the
+    /// reachable backends had at the time of the call.
+    pub(crate) fn catch_up(&self) -> Result<bool, Failure> {
+        let _updating = self.updating.read();
+        let Some(follower) = self.follower.as_ref().filter(|_| !self.shutdown.is_triggered())
+        else {
+            return Ok(false);
+        };
+        let report = |id: &BackendId, error: &ReplicationError| {
+            if let ReplicationError::Backend(error) = error {
+                self.registry.failed(id, error);
+            }
+        };
+        let backends = self.registry.reachable();
+        let updated = follower.update(&Poll {
+            backends: &backends,
+            bridge: &self.bridge,
+            reader: Some(self.vfs.as_ref()),
+            is_final: false,
+            failed: &report,
+        });
+        self.vfs.wake_readers();
+        let shown = self.checkpointer.newest().map(|(_, id)| id);
+        if let Some(head) = follower.progress().head.filter(|head| Some(head.cid) != shown) {
+            let reachable: Vec<_> = backends.into_iter().map(|(id, _)| id).collect();
+            self.adopt(&head, &reachable)?;
+        }
+        updated.map_err(failed)
+    }
+
+    /// Applies the policies and backends of a new checkpoint.
+    fn adopt(&self, head: &Head, reachable: &[BackendId]) -> Result<(), Failure> {
+        let _alone = self.registry.arrange();
+        let config = adopt_settings(&self.dir, &head.manifest, reachable)?;
+        self.replicator.policies().define(&config.policy(), &config.policies).map_err(failed)?;
+        *self.policy.write() = config.policy();
+        let known = self.registry.specs();
+        for gone in known.iter().filter(|old| config.backends.iter().all(|new| new.id != old.id)) {
+            self.registry.remove(&gone.id);
+        }
+        for spec in config.backends {
+            // The next probe opens it.
+            let closed = Err(BackendError::new(ErrorKind::Unavailable, "not opened yet"));
+            match known.iter().find(|old| old.id == spec.id) {
+                Some(old) if old.is_encrypted() == spec.is_encrypted() => {}
+                Some(_) => self.registry.change(spec, closed),
+                None => self.registry.add(spec, BackendRecord::default(), closed),
+            }
+        }
+        self.checkpointer.show(head);
+        Ok(())
+    }
+}
