@@ -26,6 +26,7 @@ use super::serve::{GatewayArguments, ServeArguments};
 use super::snapshot::SnapshotVerb;
 use super::sql::Query;
 use super::status::events::{EventsArguments, HooksVerb};
+use super::volume::cluster::ClusterVerb;
 use super::volume::conflict::ConflictVerb;
 use super::volume::gc::{GcArguments, TrashVerb};
 use super::volume::recover::Recover;
@@ -273,6 +274,11 @@ pub(super) enum Verb {
         #[command(subcommand)]
         verb: TrashVerb,
     },
+    /// Show the nodes of a cluster, or change its leader or members.
+    Cluster {
+        #[command(subcommand)]
+        verb: ClusterVerb,
+    },
     /// Serve the API and dashboard, or a store for other volumes.
     Serve(ServeArguments),
     /// Serve a volume's contents over HTTP, by path and by CID.
@@ -396,6 +402,7 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
             super::volume::checkpoint::checkpoint(target, now, base, &output)
         }
         Verb::Recover(request) => super::volume::recover::recover(&request, &output),
+        Verb::Cluster { verb } => super::volume::cluster::cluster(verb, &output),
         Verb::Conflict { verb } => super::volume::conflict::conflict(verb, &output),
         Verb::Fsck { target, repair, deep } => {
             super::volume::fsck::fsck(target, repair, deep, &output)

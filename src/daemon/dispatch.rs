@@ -1,22 +1,19 @@
 //! Routes each request to the operation that implements it.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use serde_json::Value;
 
+use super::cluster::node::Node;
+use super::placement::exports_files;
 use super::state::DaemonState;
 use super::unmount::{remount, umount};
-use crate::admin::as_user;
 use crate::admin::dispatch::dispatch;
-use crate::admin::files::access::may_reach;
 use crate::admin::files::edit::edit;
-use crate::admin::files::upload::{ArchiveUpload, FileUpload, remove};
 use crate::admin::operation::Context;
-use crate::metadata::EventKind;
-use crate::protocol::auth::{Access, CreateToken, DelegateToken, ListTokens, RevokeToken};
-use crate::protocol::failure::{Failure, failed};
-use crate::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
+use crate::protocol::auth::{CreateToken, DelegateToken, ListTokens, RevokeToken};
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::handler::Progress;
 use crate::protocol::operations::daemon::{
     OpenDashboard, Remount, ServeGateway, ServeHttp, Unmount,
 };
@@ -24,21 +21,50 @@ use crate::protocol::operations::files::EditFiles;
 use crate::protocol::operations::pin_requests::{
     AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, RemovePinRequest,
 };
-use crate::protocol::operations::status::events::ListEvents;
-use crate::protocol::operations::status::report::GetStatus;
-use crate::protocol::released::command::Command;
-use crate::protocol::request::{IntoMessage, Message, Request};
-use crate::volume::record_event;
+use crate::protocol::operations::status::cluster::{
+    AwaitLatest, GetCluster, LeaveCluster, PromoteNode,
+};
+use crate::protocol::operations::status::history::GetStats;
+use crate::protocol::request::{Message, Request};
+use crate::types::counted;
 
 impl DaemonState {
+    fn member(&self) -> Result<&Arc<Node>, Failure> {
+        self.node().ok_or_else(|| {
+            usage("the volume is not mounted in a cluster; see `cairn mount --help`")
+        })
+    }
+
     /// Runs the operations that need the daemon's state, and passes all others to [`dispatch`].
-    fn execute(
+    pub(super) fn execute(
         &self,
         message: &Message,
         client: i32,
         progress: Progress<'_>,
     ) -> Result<Value, Failure> {
+        // These wait for other nodes, and must not keep a replaced session open meanwhile.
+        match message.name() {
+            GetCluster::NAME => {
+                return message.serve(|GetCluster {}| {
+                    Ok::<_, Failure>(self.node().map(|node| node.status()))
+                });
+            }
+            PromoteNode::NAME => return message.serve(|request| self.member()?.promote(request)),
+            LeaveCluster::NAME => return message.serve(|request| self.member()?.remove(request)),
+            AwaitLatest::NAME => return message.serve(|AwaitLatest {}| self.await_latest()),
+            _ => {}
+        }
         let volume = self.volume()?;
+        if let Some(node) = self.node().filter(|_| message.name() == GetStats::NAME) {
+            node.update_gauges(&volume);
+        }
+        if exports_files(message) && volume.vfs.unsealed_files() > 0 {
+            let files = counted(volume.vfs.unsealed_files() as u64, "file", "files");
+            let text = format!(
+                "the writer is still changing {files}\nhint: try again, or run this command on the writer"
+            );
+            return Err(Failure::new(ErrorCode::Busy, text));
+        }
         let (mountpoint, name_editor) = (self.mountpoint.as_deref(), &self.name_editor);
         let requests = &self.requests;
         match message.name() {
@@ -74,107 +100,6 @@ impl DaemonState {
                     Context { volume: &volume, mountpoint, sql: &self.sql, client, progress };
                 dispatch(message, context)
             }
-        }
-    }
-}
-
-impl Handler for DaemonState {
-    fn handle(
-        &self,
-        command: Command,
-        client: i32,
-        progress: Progress<'_>,
-    ) -> Result<Value, Failure> {
-        self.call(&command.into_message()?, client, progress)
-    }
-
-    fn call(
-        &self,
-        message: &Message,
-        client: i32,
-        progress: Progress<'_>,
-    ) -> Result<Value, Failure> {
-        if let Some(user) = message.user() {
-            let run = || self.call(&message.clone().with_user(None), client, progress);
-            return as_user::execute(self.volume()?.as_ref(), user, message, run);
-        }
-        let response = self.execute(message, client, progress);
-        if message.name() != GetStatus::NAME {
-            self.completed_commands.fetch_add(1, Ordering::Release);
-        }
-        response
-    }
-
-    fn seen(&self) -> Option<Seen> {
-        let volume = self.volume().ok()?;
-        let completed_commands = self.completed_commands.load(Ordering::Acquire);
-        Some([completed_commands, volume.namespace.commits(), volume.vfs.changes()])
-    }
-
-    fn stream(
-        &self,
-        command: &Command,
-        item: &mut dyn FnMut(Option<Value>) -> bool,
-    ) -> Option<Result<Value, Failure>> {
-        match command.clone().into_message() {
-            Ok(message) => self.call_stream(&message, item),
-            Err(failure) => Some(Err(failure)),
-        }
-    }
-
-    fn call_stream(
-        &self,
-        message: &Message,
-        item: &mut dyn FnMut(Option<Value>) -> bool,
-    ) -> Option<Result<Value, Failure>> {
-        // Streams run with the owner's permissions, so they are closed to a restricted request.
-        if message.user().is_some() {
-            return None;
-        }
-        match message.name() {
-            ListEvents::NAME => {
-                // `call` reports a request that does not decode.
-                let ListEvents { follow, .. } = message.decode().ok()?;
-                follow
-                    .then(|| message.serve_stream(item, |request, sink| self.follow(request, sink)))
-            }
-            ServeHttp::NAME => Some(message.serve_stream(item, |ServeHttp { listen }, sink| {
-                self.http(listen, sink).map(Some)
-            })),
-            ServeGateway::NAME => {
-                Some(message.serve_stream(item, |request: ServeGateway, sink| {
-                    self.gateway(&request, sink).map(Some)
-                }))
-            }
-            _ => None,
-        }
-    }
-
-    fn upload(
-        &self,
-        path: &[u8],
-        expected: Expected,
-        access: &Access,
-    ) -> Result<Box<dyn Upload>, Failure> {
-        let volume = self.volume()?;
-        may_reach(&volume, access, path)?;
-        FileUpload::begin(volume, Arc::clone(&self.name_editor), (path, access), expected)
-    }
-
-    fn unpack(&self, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
-        ArchiveUpload::begin(self.volume()?, path)
-    }
-
-    fn remove(&self, path: &[u8], expected: &Expected, access: &Access) -> Result<(), Failure> {
-        let volume = self.volume()?;
-        may_reach(&volume, access, path)?;
-        remove(&volume, &self.name_editor, (path, access), expected)
-    }
-
-    fn audit(&self, caller: &str, action: &str, outcome: &str) {
-        let volume = self.volume.lock().clone();
-        if let Some(volume) = volume {
-            record_event(&volume, EventKind::HttpChange, action, &format!("{caller}: {outcome}"));
         }
     }
 }

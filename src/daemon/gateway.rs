@@ -3,8 +3,8 @@
 use std::any::Any;
 use std::cell::RefCell;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
 use super::public_cids::PublicCids;
-use super::state::DaemonState;
+use super::state::{DaemonState, VolumeRef};
 use crate::admin::files::access::principal;
 use crate::admin::files::names::found;
 use crate::backends::{BackendError, ErrorKind};
@@ -47,13 +47,13 @@ fn unmounting_error() -> BackendError {
     BackendError::new(ErrorKind::Unavailable, "the volume is being unmounted")
 }
 
-pub(super) fn upgrade(volume: &Weak<Volume>) -> Result<Arc<Volume>, BackendError> {
+pub(super) fn upgrade(volume: &VolumeRef) -> Result<Arc<Volume>, BackendError> {
     volume.upgrade().ok_or_else(unmounting_error)
 }
 
 /// Serves a volume's blocks from any location with a good replica.
 struct BlockSource {
-    volume: Weak<Volume>,
+    volume: VolumeRef,
     fetch_permits: Arc<Semaphore>,
     /// Negative cache of missing blocks and their lookup times. It limits the cost of requests for
     /// invented CIDs.
@@ -85,7 +85,7 @@ impl Source for BlockSource {
         if self.unknown.get(id).is_some_and(|since| since.elapsed() < NEGATIVE_CACHE_TTL) {
             return Err(block_not_found(id));
         }
-        let (weak, id, unknown) = (Weak::clone(&self.volume), *id, Arc::clone(&self.unknown));
+        let (weak, id, unknown) = (self.volume.clone(), *id, Arc::clone(&self.unknown));
         let permits = Arc::clone(&self.fetch_permits);
         let permit = permits.acquire_owned().await.map_err(|_| unmounting_error())?;
         let read = move || {
@@ -108,7 +108,7 @@ impl Source for BlockSource {
 
 /// Serves the live file tree.
 struct FileTree {
-    volume: Weak<Volume>,
+    volume: VolumeRef,
     /// The identity used for permission checks.
     access: Access,
 }
@@ -253,7 +253,7 @@ impl Tree for FileTree {
         let volume = upgrade(&self.volume)?;
         let options = OpenOptions::default();
         let id = volume.vfs.open_file(Ino(found.inode), options).map_err(backend_error)?;
-        Ok(Arc::new(OpenFile { volume: Weak::clone(&self.volume), id }))
+        Ok(Arc::new(OpenFile { volume: self.volume.clone(), id }))
     }
 
     fn cid(&self, found: &Found) -> Result<Cid, BackendError> {
@@ -289,7 +289,7 @@ impl Tree for FileTree {
 }
 
 struct OpenFile {
-    volume: Weak<Volume>,
+    volume: VolumeRef,
     id: HandleId,
 }
 
@@ -314,9 +314,9 @@ impl Drop for OpenFile {
 }
 
 /// Returns a gateway to the volume's blocks and to the files that `access` may read.
-pub(super) fn gateway_of(volume: Weak<Volume>, access: Access) -> Gateway {
+pub(super) fn gateway_of(volume: VolumeRef, access: Access) -> Gateway {
     let source = Arc::new(BlockSource {
-        volume: Weak::clone(&volume),
+        volume: volume.clone(),
         fetch_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_FETCHES)),
         unknown: Arc::new(Cache::new(NEGATIVE_CACHE_ENTRIES)),
     });
@@ -324,8 +324,8 @@ pub(super) fn gateway_of(volume: Weak<Volume>, access: Access) -> Gateway {
 }
 
 /// Returns a policy that admits only the CIDs of world-readable paths.
-fn public_cids(volume: Weak<Volume>, blocks: Arc<dyn Source>) -> Arc<dyn CidPolicy> {
-    let tree = Arc::new(FileTree { volume: Weak::clone(&volume), access: Access::Others });
+fn public_cids(volume: VolumeRef, blocks: Arc<dyn Source>) -> Arc<dyn CidPolicy> {
+    let tree = Arc::new(FileTree { volume: volume.clone(), access: Access::Others });
     Arc::new(PublicCids::new(volume, tree, blocks))
 }
 
@@ -347,12 +347,9 @@ impl DaemonState {
             let text = format!("{MAX_GATEWAYS} gateways are already running; stop one of them");
             return Err(Failure::new(ErrorCode::Busy, text));
         }
-        let volume = self.volume.lock().as_ref().map(Arc::downgrade);
-        let Some(volume) = volume else {
-            return Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
-        };
+        let volume = self.volume().map(|_| self.volume_ref())?;
         let access = if request.all { Access::All } else { Access::Others };
-        let gateway = gateway_of(Weak::clone(&volume), access);
+        let gateway = gateway_of(volume.clone(), access);
         let policy = (!request.all).then(|| public_cids(volume, Arc::clone(&gateway.source)));
         let options = Serve {
             listen,

@@ -2,8 +2,8 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -119,8 +119,8 @@ fn listen_at(
         gateway: config.gateway.trim_end_matches('/').to_owned(),
     };
     let handler = Arc::clone(daemon_state) as Arc<dyn Handler>;
-    let of = Arc::downgrade(volume);
-    let files = Files::new(move |access| node::files(gateway_of(Weak::clone(&of), access)));
+    let of = daemon_state.volume_ref();
+    let files = Files::new(move |access| node::files(gateway_of(of.clone(), access)));
     let provider = Provider::new(
         handler,
         Arc::clone(&daemon_state.auth),

@@ -8,25 +8,33 @@
 //! A request holds a reference to the volume only while it runs. To stop, the daemon drops the
 //! shared reference, so that new requests fail as busy, waits for the running ones and closes the
 //! volume.
+//!
+//! A follower's daemon also applies the writer's changes (`tail`). A cluster's node replaces the
+//! volume when its role changes (`sessions`), and forwards some requests (`placement`).
 
+pub(crate) mod cluster;
 mod dispatch;
 mod follow;
 mod gateway;
+mod handler;
 mod http;
 mod offline;
 #[cfg(test)]
 mod operator_model;
 mod pin_requests;
+mod placement;
 mod public_cids;
 mod run;
 mod service_manager;
+mod sessions;
 mod state;
 mod stop_signal;
+mod tail;
 mod unmount;
 
 pub use self::offline::{Offline, offline};
 pub use self::run::{MountRequest, run_mount, run_serve};
-pub(crate) use self::run::{run_mount_with, tell};
+pub(crate) use self::run::{Sharing, run_mount_with, tell};
 pub use crate::admin::backend::self_test::test_backend;
 pub use crate::admin::status::report::status_json;
 pub use crate::volume::Volume;

@@ -5,8 +5,8 @@
 //! only candidates, which every request verifies.
 
 use std::any::Any;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::gateway::{backend_error, upgrade};
+use super::state::VolumeRef;
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::{Node, inline_block, ipld, parse_node, unescape_name};
 use crate::metadata::{InodeRecord, MetadataError, Principal, SNAPSHOTS_FOLDER};
@@ -50,7 +51,7 @@ enum Wanted {
 }
 
 pub(super) struct PublicCids {
-    volume: Weak<Volume>,
+    volume: VolumeRef,
     /// The tree as seen by an unprivileged user.
     tree: Arc<dyn Tree>,
     blocks: Arc<dyn Source>,
@@ -92,7 +93,7 @@ fn hint_key(id: &Cid) -> u64 {
 }
 
 impl PublicCids {
-    pub fn new(volume: Weak<Volume>, tree: Arc<dyn Tree>, blocks: Arc<dyn Source>) -> Self {
+    pub fn new(volume: VolumeRef, tree: Arc<dyn Tree>, blocks: Arc<dyn Source>) -> Self {
         Self {
             volume,
             tree,

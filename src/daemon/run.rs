@@ -8,28 +8,27 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::http;
+use super::cluster::node::ClusterOptions;
+use super::cluster::service::ClusterService;
 use super::service_manager::ServiceManager;
+use super::sessions::{Sessions, start_workers};
 use super::state::DaemonState;
 use super::stop_signal::{BUSY_MOUNT_TIMEOUT, StopSignal};
-use crate::admin::schedule::scheduler::Scheduler;
+use super::{http, tail};
 use crate::api;
 use crate::fuse::{self, MountOptions};
 use crate::metadata::EventKind;
-use crate::protocol::failure::{Failure, failed};
+use crate::protocol::failure::{Failure, failed, usage};
+use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::{Shutdown, Worker, failpoint, raise_descriptor_limit};
-use crate::volume::Volume;
-use crate::volume::VolumeMode;
+use crate::vfs::ActiveVfs;
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Identity;
-use crate::volume::startup::StartOptions;
-use crate::volume::workers::hooks::Hooks;
-use crate::volume::workers::local_gc::Collector;
-use crate::volume::workers::migration::MigrationWorker;
-use crate::volume::workers::monitor::Monitor;
-use crate::volume::workers::restore_points::RestorePointKeeper;
-use crate::volume::workers::{backend_gc, encryption, eviction};
+use crate::volume::startup::{Intent, NodeOptions, StartOptions};
+use crate::volume::{Volume, VolumeMode};
 
+/// How often a follower outside a cluster reads the backends by default.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a stopping daemon waits for the replication queue to drain. The next mount resumes the
 /// remaining work.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,10 +50,20 @@ pub struct MountRequest {
     pub http: Option<SocketAddr>,
 }
 
+/// The part that other machines have in a mount.
+#[derive(Debug, Clone, Default)]
+pub(crate) enum Sharing {
+    #[default]
+    None,
+    /// Another machine writes. The backends are read at this interval, if it is not the default.
+    Follow(Option<Duration>),
+    Cluster(Box<ClusterOptions>),
+}
+
 /// An open volume and the services that run on it.
 struct Daemon {
-    volume: Arc<Volume>,
     state: Arc<DaemonState>,
+    cluster: Option<ClusterService>,
     http: Option<JoinHandle<()>>,
     stop_signal: StopSignal,
     /// The mount point or URL, used as the subject of mount and unmount events.
@@ -88,59 +97,61 @@ impl Daemon {
         }
         let stop_signal = StopSignal::default();
         let state = DaemonState::new(&volume, mode.mountpoint.clone(), stop_signal.clone());
-        let http = match http::start(&state, &volume, http) {
+        let http = http::start(&state, &volume, http);
+        drop(volume);
+        let http = match http {
             Ok(http) => http,
             Err(failure) => {
-                let daemon = Self { volume, state, http: None, stop_signal, at: String::new() };
+                let daemon =
+                    Self { state, cluster: None, http: None, stop_signal, at: String::new() };
                 return Err(daemon.abandon(failure));
             }
         };
         let at = mode.mountpoint.as_ref().map(|at| at.display().to_string());
         let at = at.or_else(|| state.url.lock().clone()).unwrap_or_default();
-        Ok(Self { volume, state, http, stop_signal, at })
+        Ok(Self { state, cluster: None, http, stop_signal, at })
     }
 
     /// Starts the control socket and the background workers.
-    fn start(&self, read_only: bool) -> Result<(), Failure> {
-        let volume = &self.volume;
+    fn start(&self, sharing: &Sharing) -> Result<(), Failure> {
+        let volume = &self.state.volume()?;
         let handler = Arc::clone(&self.state) as Arc<dyn api::Handler>;
         api::serve(&volume.dir, handler).map_err(|error| {
             let socket = volume.dir.join("control.sock");
             failed(format!("cannot create the control socket {}: {error}", socket.display()))
         })?;
         volume.events.emit(EventKind::Mount, &self.at, &volume.policy.read().to_string());
-        let no_thread = |error| failed(format!("cannot start a background thread: {error}"));
-        Monitor::start(volume).map_err(no_thread)?;
-        Hooks::start(volume).map_err(no_thread)?;
-        // Read-only mounts need eviction too, because reads fill the cache.
-        eviction::EvictionWorker::new(volume).start().map_err(no_thread)?;
-        if !read_only {
-            Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
-            MigrationWorker::new(volume).start().map_err(no_thread)?;
-            backend_gc::start(volume).map_err(no_thread)?;
-            encryption::start(volume).map_err(no_thread)?;
-            RestorePointKeeper::new(volume).start(&volume.vfs).map_err(no_thread)?;
-            Scheduler::start(volume, self.state.mountpoint.clone()).map_err(no_thread)?;
+        start_workers(volume, self.state.mountpoint.clone())?;
+        if volume.follower.is_some() || self.cluster.is_some() {
+            let interval = if let Sharing::Follow(interval) = sharing { *interval } else { None };
+            tail::start(&self.state, interval.unwrap_or(POLL_INTERVAL)).map_err(failed)?;
         }
         Ok(())
+    }
+
+    /// Ends changes of the session, and returns the last one, marked as closing.
+    fn last_session(&self) -> Result<Arc<Volume>, Failure> {
+        self.cluster.iter().for_each(ClusterService::stop_elections);
+        self.state.volume().inspect(|volume| volume.mark_closing())
     }
 
     /// Closes the volume after a failed start, so that its next owner need not wait. Returns
     /// `failure`.
     fn abandon(self, failure: Failure) -> Failure {
-        self.volume.mark_closing();
+        let volume = self.last_session();
         drop(self.state.volume.lock().take());
-        if let Err(error) = wait_for_sole_owner(self.volume).close() {
+        if let Err(error) = volume.and_then(|volume| wait_for_sole_owner(volume).close()) {
             tracing::error!(%error, "cannot close the volume after the failed start");
         }
+        self.cluster.into_iter().for_each(ClusterService::end);
         failure
     }
 
     /// Drains the replication queue for a short time, then closes the volume.
     fn end(self) -> Result<(), Failure> {
-        let Self { volume, state, http, at, .. } = self;
         failpoint::reach("daemon.end.unmounted");
-        volume.mark_closing();
+        let volume = self.last_session()?;
+        let Self { state, cluster, http, at, .. } = self;
         volume.registry.activity().end();
         // New clients now find no daemon and wait for the lock.
         std::fs::remove_file(volume.dir.join("control.sock")).map_err(failed)?;
@@ -156,6 +167,7 @@ impl Daemon {
         }
         volume.events.emit(EventKind::Unmount, &at, "");
         let closed = volume.close();
+        cluster.into_iter().for_each(ClusterService::end);
         failpoint::reach("daemon.end.closed");
         // Let in-flight HTTP requests finish, within the server's own timeout.
         if http.is_some_and(|thread| thread.join().is_err()) {
@@ -171,29 +183,34 @@ impl Daemon {
 /// # Errors
 /// Fails if the volume cannot be opened, mounted or closed.
 pub fn run_mount(request: &MountRequest) -> Result<(), Failure> {
-    serve_mount(request, &StartOptions::of(&request.mode), ServiceManager::None)
+    serve_mount(request, &StartOptions::of(&request.mode), &Sharing::None, ServiceManager::None)
 }
 
 /// Like [`run_mount`], for the `cairn` program: with a choice of how to treat other owners, and
 /// with notifications to systemd if the mount is in the foreground.
-pub(crate) fn run_mount_with(request: &MountRequest, start: &StartOptions) -> Result<(), Failure> {
+pub(crate) fn run_mount_with(
+    request: &MountRequest,
+    start: &StartOptions,
+    sharing: &Sharing,
+) -> Result<(), Failure> {
     let manager = if request.ready.is_none() {
         ServiceManager::FromEnvironment
     } else {
         ServiceManager::None
     };
-    serve_mount(request, start, manager)
+    serve_mount(request, start, sharing, manager)
 }
 
-fn serve_mount(
+/// Joins the cluster, if there is one, and mounts the volume.
+fn mount(
+    daemon: &mut Daemon,
     request: &MountRequest,
-    start: &StartOptions,
-    manager: ServiceManager,
-) -> Result<(), Failure> {
-    let mountpoint = Some(request.mountpoint.clone());
-    let mode = VolumeMode { mountpoint, is_served: true, ..request.mode.clone() };
-    let daemon = Daemon::open(&request.volume, &mode, start, request.http)?;
-    let volume = &daemon.volume;
+    mode: &VolumeMode,
+    sharing: &Sharing,
+) -> Result<fuse::Session, Failure> {
+    let volume = daemon.state.volume()?;
+    let is_shared = volume.follower.is_some() || matches!(sharing, Sharing::Cluster(_));
+    let active = ActiveVfs::new(Arc::clone(&volume.vfs), is_shared);
     let mut options = request.options.clone();
     options.source = request.volume.display().to_string();
     options.read_only = mode.read_only;
@@ -201,13 +218,48 @@ fn serve_mount(
         options.threads = volume.config.mount.threads as usize;
     }
     options.poll = Duration::from_micros(volume.config.mount.poll_us.into());
-    let session = match fuse::mount(&volume.vfs, &request.mountpoint, &options) {
+    match sharing {
+        Sharing::Follow(_) if !is_shared => {
+            return Err(usage(format!(
+                "{} is a writer's folder, which may hold changes that are on no backend\n\
+                 hint: follow with a new folder (--volume)",
+                request.volume.display()
+            )));
+        }
+        Sharing::Cluster(cluster) => {
+            options.read_only = cluster.role == ClusterRole::Leecher;
+            let sessions = Sessions::new(&daemon.state, mode, &active);
+            daemon.cluster = Some(ClusterService::join(cluster, &daemon.state, sessions)?);
+            if let Err(error) = volume.catch_up() {
+                tracing::warn!(%error, "cannot read the leader's changes; showing the last known state");
+            }
+        }
+        _ => {}
+    }
+    fuse::mount_active(&active, &request.mountpoint, &options).map_err(failed)
+}
+
+fn serve_mount(
+    request: &MountRequest,
+    start: &StartOptions,
+    sharing: &Sharing,
+    manager: ServiceManager,
+) -> Result<(), Failure> {
+    let mountpoint = Some(request.mountpoint.clone());
+    let mode = VolumeMode { mountpoint, is_served: true, ..request.mode.clone() };
+    let mut start = start.clone();
+    if matches!(sharing, Sharing::Cluster(_)) {
+        (start.intent, start.node) = (Intent::Inspect, Some(NodeOptions::default()));
+    }
+    let mut daemon = Daemon::open(&request.volume, &mode, &start, request.http)?;
+    let session = match mount(&mut daemon, request, &mode, sharing) {
         Ok(session) => session,
-        Err(error) => return Err(daemon.abandon(failed(error))),
+        Err(failure) => return Err(daemon.abandon(failure)),
     };
+    let volume = daemon.state.volume()?;
     tracing::info!(volume = %volume.identity.id, mountpoint = %daemon.at, "mounted");
     let (stop_signal, mountpoint) = (daemon.stop_signal.clone(), request.mountpoint.clone());
-    on_signals(volume, move || {
+    on_signals(&volume, move || {
         stop_signal.begin();
         // Detach a busy mount. Its open files remain until their processes close them.
         let unmounted =
@@ -216,7 +268,13 @@ fn serve_mount(
             tracing::error!(%error, "cannot unmount");
         }
     });
-    if let Err(failure) = daemon.start(mode.read_only) {
+    drop(volume);
+    let started = daemon.start(sharing).and_then(|()| {
+        let outcome = daemon.cluster.as_ref().map(ClusterService::start_elections).transpose()?;
+        outcome.iter().for_each(|outcome| (start.notify)(outcome));
+        Ok(())
+    });
+    if let Err(failure) = started {
         daemon.stop_signal.begin();
         let detached = fuse::unmount(&request.mountpoint, true).map_err(failed);
         if let Err(error) = detached.and_then(|()| wait_for_end(session, &daemon.stop_signal)) {
@@ -256,8 +314,8 @@ pub fn run_serve(
     let mode = VolumeMode { is_served: true, ..VolumeMode::default() };
     let daemon = Daemon::open(volume, &mode, &StartOptions::of(&mode), Some(listen))?;
     let stop_signal = daemon.stop_signal.clone();
-    on_signals(&daemon.volume, move || stop_signal.begin());
-    if let Err(failure) = daemon.start(mode.read_only) {
+    on_signals(&*daemon.state.volume()?, move || stop_signal.begin());
+    if let Err(failure) = daemon.start(&Sharing::None) {
         return Err(daemon.abandon(failure));
     }
     ready(&daemon.at);

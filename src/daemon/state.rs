@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 
+use super::cluster::node::Node;
 use super::pin_requests::PinRequestQueue;
 use super::stop_signal::StopSignal;
 use crate::admin::files::names::NameEditor;
@@ -16,12 +17,25 @@ use crate::volume::Volume;
 
 const UNMOUNTING: &str = "the volume is being unmounted";
 
+/// Refers to a daemon's current volume without keeping it open.
+#[derive(Clone)]
+pub(crate) struct VolumeRef(Weak<Mutex<Option<Arc<Volume>>>>);
+
+impl VolumeRef {
+    /// Returns the volume, unless it is closing.
+    pub fn upgrade(&self) -> Option<Arc<Volume>> {
+        self.0.upgrade()?.lock().clone()
+    }
+}
+
 /// Executes commands on an open volume, whether or not it is mounted.
 pub(crate) struct DaemonState {
     /// Lets a `&self` method hand this state to a server thread.
     pub weak_self: Weak<Self>,
     /// `None` once the volume is closing.
-    pub volume: Mutex<Option<Arc<Volume>>>,
+    pub volume: Arc<Mutex<Option<Arc<Volume>>>>,
+    /// Set if the mount has joined a cluster.
+    pub node: OnceLock<Arc<Node>>,
     /// `None` if the volume is not mounted.
     pub mountpoint: Option<PathBuf>,
     /// Triggered by an unmount.
@@ -57,7 +71,8 @@ impl DaemonState {
             requests: PinRequestQueue::new(&volume.dir),
             sql: SqlRunner::default(),
             completed_commands: AtomicU64::new(0),
-            volume: Mutex::new(Some(Arc::clone(volume))),
+            volume: Arc::new(Mutex::new(Some(Arc::clone(volume)))),
+            node: OnceLock::new(),
             mountpoint,
             stop_signal,
             followers: AtomicUsize::new(0),
@@ -65,6 +80,15 @@ impl DaemonState {
             auth: Arc::new(Auth::new(&volume.dir, Arc::clone(&volume.clock))),
             url: Mutex::new(None),
         })
+    }
+
+    pub fn volume_ref(&self) -> VolumeRef {
+        VolumeRef(Arc::downgrade(&self.volume))
+    }
+
+    /// Returns this mount's node, while it is a member of a cluster.
+    pub fn node(&self) -> Option<&Arc<Node>> {
+        self.node.get().filter(|node| !node.has_left())
     }
 
     /// Returns the open volume.

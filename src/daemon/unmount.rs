@@ -27,6 +27,7 @@ const MAX_SEARCHED_ENTRIES: usize = 200_000;
 const SEARCH_DEADLINE: Duration = Duration::from_secs(2);
 
 /// A summary of the pins that still need replicas.
+#[derive(Default)]
 struct Pending {
     contents: u64,
     /// Unavailable backends, each with its state and last error.
@@ -178,7 +179,7 @@ pub(super) fn umount(
         let done = start.saturating_sub(now.pending);
         progress(ProgressReport { what, done, total: Some(start.max(now.pending)) });
     });
-    let pending = Pending::of(volume)?;
+    let pending = if volume.follower.is_some() { Pending::default() } else { Pending::of(volume)? };
     let mut commit_warning = None;
     match drained {
         Ok(true) => {}

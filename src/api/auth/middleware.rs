@@ -25,6 +25,7 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
 use crate::node::auth::credentials::bearer_token;
 use crate::protocol::auth::Role;
+use crate::protocol::operations::status::cluster::AwaitLatest;
 
 /// Time limit for a handler to start its response.
 const DEADLINE: Duration = Duration::from_mins(1);
@@ -100,6 +101,21 @@ fn caller(provider: &Provider, headers: &HeaderMap) -> Result<Option<(Caller, bo
     Ok(provider.auth.of_session(session)?.map(|caller| (caller, true)))
 }
 
+/// Returns whether a read must show every write that was acknowledged before it, even on a follower.
+fn wants_latest(headers: &HeaderMap) -> Result<bool, Problem> {
+    match headers
+        .get("cairn-consistency")
+        .map(|value| value.as_bytes().to_ascii_lowercase())
+        .as_deref()
+    {
+        None | Some(b"local") => Ok(false),
+        Some(b"latest") => Ok(true),
+        Some(_) => {
+            Err(Problem::new(ProblemCode::Usage, "Cairn-Consistency must be `latest` or `local`"))
+        }
+    }
+}
+
 /// Authorizes a request and forwards it with its [`Caller`] attached.
 async fn authorize(
     provider: &Arc<Provider>,
@@ -135,6 +151,9 @@ async fn authorize(
     }
     if !changes {
         check_route(&caller, request.method(), &path)?;
+        if wants_latest(headers)? {
+            provider.call(AwaitLatest {}).await?;
+        }
         request.extensions_mut().insert(caller);
         return Ok(next.run(request).await);
     }

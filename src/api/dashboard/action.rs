@@ -53,6 +53,8 @@ actions! {
     RemoveBackend, Admin, "remove the backend";
     SimulateLoss, Operator, "simulate the loss";
     Rebalance, Admin, "rebalance the backends";
+    PromoteNode, Admin, "change the leader";
+    RemoveNode, Admin, "remove the node";
     SetPolicy, Admin, "set the policy";
     PreviewPolicy, Admin, "preview the policy";
     DefinePolicy, Admin, "define the policy";

@@ -28,6 +28,7 @@ use crate::protocol::operations::schedule::{
 };
 use crate::protocol::operations::settings::ChangedSettings;
 use crate::protocol::operations::snapshot::{RemovedSnapshot, RestoredTree, Snapshot};
+use crate::protocol::operations::status::cluster::{Left, Promoted};
 use crate::replication::{BackendState, CheckpointStatus};
 use crate::types::grouped;
 
@@ -131,6 +132,12 @@ fn describe(job: &Job) -> Option<Outcome> {
         Action::Rename => with(job, |done: &EditedFiles| {
             format!("Renamed {} to {}.", done.path, done.to.as_deref().unwrap_or_default())
         }),
+        Action::PromoteNode => with(job, |done: &Promoted| {
+            format!("Node {} is the leader, in epoch {}.", done.leader, done.epoch)
+        }),
+        Action::RemoveNode => {
+            with(job, |done: &Left| format!("Node {} has left the cluster.", done.node))
+        }
         Action::Delete => with(job, deleted),
         Action::Replicate => with(job, replicated),
         Action::Verify => with(job, verified),

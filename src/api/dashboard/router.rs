@@ -9,8 +9,8 @@ use axum::routing::{get, post};
 
 use super::pages::backups::{schedules, target, versions};
 use super::pages::{
-    activity, add_backend, backend, backends, drain, events, file, file_edits, files, overview,
-    pin, pins, policies, reference, sign_in, snapshots, trends,
+    activity, add_backend, backend, backends, cluster, drain, events, file, file_edits, files,
+    overview, pin, pins, policies, reference, sign_in, snapshots, trends,
 };
 use super::response::ErrorPage;
 use crate::api::auth::middleware::wants_page;
@@ -41,6 +41,7 @@ pub(crate) fn router() -> Router<Arc<Provider>> {
         .route("/backups", get(schedules::backups).post(schedules::change))
         .route("/backups/target", get(target::target).post(target::change))
         .route("/versions", get(versions::versions).post(versions::restore))
+        .route("/cluster", get(cluster::cluster).post(cluster::change))
         .route("/backends", get(backends::backends).post(backends::change))
         .route("/backends/add", get(add_backend::choose).post(add_backend::add))
         .route("/backends/{id}", get(backend::backend).post(backend::change))

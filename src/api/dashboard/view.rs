@@ -31,6 +31,7 @@ const PAGES: &[(&str, &str)] = &[
     ("/snapshots", "Snapshots"),
     ("/backups", "Backups"),
     ("/backends", "Backends"),
+    ("/cluster", "Cluster"),
     ("/policies", "Policies"),
     ("/activity", "Activity"),
     ("/trends", "Trends"),

@@ -1,11 +1,11 @@
-//! Routes for the backends that are Cairn storage nodes.
+//! Routes for the backends that are Cairn storage nodes, and for the nodes of a cluster.
 
 use axum::extract::State;
 use axum::response::Response;
 use axum::{Extension, Json};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use utoipa::ToSchema;
 
 use super::backends;
@@ -16,9 +16,14 @@ use crate::api::error::Problem;
 use crate::api::extract::PathParam;
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
+use crate::protocol::failure::Failure;
 use crate::protocol::operations::backend::membership::TestBackend;
-use crate::protocol::operations::status::report::{Backend, ListBackends};
-use crate::protocol::request::encode;
+use crate::protocol::operations::status::cluster::{
+    ClusterNode, ClusterStatus, GetCluster, LeaveCluster, Left, NodeState, PromoteNode, Promoted,
+};
+use crate::protocol::operations::status::report::{Backend, ListBackends, VolumeState};
+use crate::protocol::request::{decode, encode};
+use crate::replication::BackendState;
 
 /// Backend kind of a Cairn storage node.
 const KIND: &str = "cairn";
@@ -41,10 +46,80 @@ async fn nodes(provider: &Provider) -> Result<Vec<Backend>, Problem> {
     Ok(all.into_iter().filter(|backend| backend.kind == KIND).map(Backend::from).collect())
 }
 
-/// List the Cairn storage nodes (`cairn serve`) that are backends of this volume.
-#[utoipa::path(get, path = "/api/nodes", tag = "nodes", responses((status = 200, body = Vec<Backend>)))]
-pub(super) async fn list(State(provider): ProviderState) -> Result<Json<Vec<Backend>>, Problem> {
-    nodes(&provider).await.map(Json)
+/// A storage node, or a node of the cluster. The latter has the `kind` `cluster` and its `role`, and
+/// holds no copies.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct ListedNode {
+    #[serde(flatten)]
+    backend: Backend,
+    /// What a node of the cluster is doing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_state: Option<NodeState>,
+    /// The state that `cairn status` reports on a node of the cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    health: Option<VolumeState>,
+    /// A node of the cluster shows every write that was acknowledged this many milliseconds ago.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lag_ms: Option<u64>,
+    /// Epoch of the last leader that a node of the cluster knows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    epoch: Option<u64>,
+}
+
+fn listed(node: ClusterNode) -> Result<ListedNode, Failure> {
+    let ClusterNode { id, role, state, address, health, epoch, lag_ms, problem } = node;
+    let backend = decode(json!({
+        "id": id,
+        "kind": "cluster",
+        "role": role,
+        "url": address.map(|address| format!("https://{address}")).unwrap_or_default(),
+        "state": if health.is_some() { BackendState::Up } else { BackendState::Down },
+        "copies": 0,
+        "used_bytes": 0,
+        "copies_count": false,
+        "last_error": problem.unwrap_or_default(),
+    }))?;
+    Ok(ListedNode { backend, cluster_state: Some(state), health, lag_ms, epoch })
+}
+
+/// List the Cairn storage nodes (`cairn serve`) that are backends of this volume, and the nodes of
+/// its cluster.
+#[utoipa::path(get, path = "/api/nodes", tag = "nodes", responses((status = 200, body = Vec<ListedNode>)))]
+pub(super) async fn list(State(provider): ProviderState) -> Result<Json<Vec<ListedNode>>, Problem> {
+    let storage = nodes(&provider).await?.into_iter().map(|backend| {
+        Ok(ListedNode { backend, cluster_state: None, health: None, lag_ms: None, epoch: None })
+    });
+    let members = provider.call(GetCluster {}).await?.into_iter().flat_map(|cluster| cluster.nodes);
+    Ok(Json(storage.chain(members.map(listed)).collect::<Result<_, Failure>>()?))
+}
+
+/// Show the cluster's leader, epoch and nodes. Null if the volume is not mounted in a cluster.
+#[utoipa::path(get, path = "/api/cluster", tag = "nodes", responses((status = 200, body = Option<ClusterStatus>)))]
+pub(super) async fn cluster(
+    State(provider): ProviderState,
+) -> Result<Json<Option<ClusterStatus>>, Problem> {
+    provider.call(GetCluster {}).await.map(Json)
+}
+
+/// Make a node the cluster's leader, after the current one has uploaded all changes (admin).
+#[utoipa::path(post, path = "/api/cluster/nodes/{id}/promote", tag = "nodes", params(("id" = String, Path, description = "Node name")), responses((status = 200, body = Promoted), (status = 202, body = Job)))]
+pub(super) async fn promote(
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(id): PathParam,
+) -> Result<Response, Problem> {
+    let request = PromoteNode { node: Some(id), force: false };
+    change.submit(&provider, Role::Admin, ("promote a node", request)).await
+}
+
+/// Remove a node from the cluster. A leader hands over first (admin).
+#[utoipa::path(delete, path = "/api/cluster/nodes/{id}", tag = "nodes", params(("id" = String, Path, description = "Node name")), responses((status = 200, body = Left), (status = 202, body = Job)))]
+pub(super) async fn leave(
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(id): PathParam,
+) -> Result<Response, Problem> {
+    change.submit(&provider, Role::Admin, ("remove a node", LeaveCluster { node: Some(id) })).await
 }
 
 /// Test every node by writing, reading and deleting a block (operator).

@@ -1,23 +1,29 @@
 //! The arguments of `cairn mount`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 
 use super::local_store::Local;
 use crate::cli::http::Http;
+use crate::protocol::operations::status::cluster::ClusterRole;
+use crate::types::input::duration::parse_seconds;
+
+const SHARING: &str = "Several machines";
 
 #[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 #[derive(Debug, Default, Args)]
 #[command(
-    after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn --backend /mnt/c/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (an fstab entry)\n\nOptions for -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts directly, without verification; requires root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, create (lets mount.cairn create a missing volume), nofail (mount.cairn succeeds if the volume is missing), nonempty (no warning about hidden files). Generic fstab options (defaults, auto, user, _netdev, x-*) are ignored."
+    after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn --backend /mnt/c/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  cairn mount ~/data --volume ~/follower --follow s3://bucket/cairn\n  cairn mount /srv/data --volume /srv/volume --cluster etcd://a,b,c/lab --role worker\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (an fstab entry)\n\nOptions for -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts directly, without verification; requires root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, follow=, cluster= (in double quotes if it has commas), role=, create (lets mount.cairn create a missing volume), nofail (mount.cairn succeeds if the volume is missing), nonempty (no warning about hidden files). Generic fstab options (defaults, auto, user, _netdev, x-*) are ignored."
 )]
 pub(crate) struct Mount {
     /// Directory to mount the volume on. The volume (--volume) is created if it does not exist.
     pub mountpoint: PathBuf,
     #[arg(from_global)]
     pub volume: Option<PathBuf>,
-    /// Backend URL, as for `cairn init`; added to the volume if it is new.
+    /// Backend URL, as for `cairn init`; added to the volume if it is new. On a follower or a later
+    /// node of a cluster, it supplies the credentials for one of the volume's backends.
     #[arg(long = "backend", value_name = "URL")]
     pub backends: Vec<String>,
     #[command(flatten)]
@@ -33,6 +39,22 @@ pub(crate) struct Mount {
     /// Take ownership from a mount elsewhere, which then stops accepting writes.
     #[arg(long, conflicts_with = "read_only")]
     pub take_over: bool,
+    /// Mount read-only, and keep showing the changes of the machine that writes to this backend.
+    #[arg(long, value_name = "URL", help_heading = SHARING, conflicts_with_all = ["take_over", "cluster"])]
+    pub follow: Option<String>,
+    /// How often a follower reads the backend [default: 2s].
+    #[arg(long, value_name = "DURATION", help_heading = SHARING, requires = "follow", value_parser = parse_seconds)]
+    pub poll: Option<Duration>,
+    /// The volume to follow, if the backend holds several.
+    #[arg(long, value_name = "ID", help_heading = SHARING, requires = "follow")]
+    pub volume_id: Option<String>,
+    /// Join a cluster, in which one elected node writes: etcd://HOST:2379,HOST2:2379/NAME.
+    #[arg(long, value_name = "URL", help_heading = SHARING, conflicts_with = "read_only")]
+    pub cluster: Option<String>,
+    /// Role in the cluster: master (preferred as the leader), worker (can be elected) or leecher
+    /// (only reads) [default: worker].
+    #[arg(long, value_name = "ROLE", help_heading = SHARING, requires = "cluster")]
+    pub role: Option<ClusterRole>,
     /// Fail if the volume does not exist, unless -o create is given (used by mount.cairn).
     #[arg(long, hide = true)]
     pub must_exist: bool,

@@ -52,7 +52,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
             "version",
         ],
     ),
-    ("Servers", &["serve", "gateway", "token", "publish"]),
+    ("Servers", &["cluster", "serve", "gateway", "token", "publish"]),
 ];
 
 /// The meaning of each exit code, starting at 0.

@@ -64,7 +64,7 @@ impl PassphraseOptions {
 }
 
 /// The options of a command that opens an existing slot.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct UnlockOptions {
     #[command(flatten)]
     passphrase: PassphraseOptions,

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use super::options::Options;
+use super::sharing::{prepare_shared, sharing_of};
 use crate::admin::backend::membership::add_to_unmounted;
 use crate::backends::encryption::credential::PASSPHRASE_VARIABLE;
 use crate::cli::args::mount::Mount;
@@ -22,7 +23,7 @@ use crate::cli::key::setup::ensure_keys;
 use crate::cli::output::{Output, print_stderr, shown};
 use crate::cli::volume::setup::{create_options, volume_dir};
 use crate::config::{Config, LocalChange, LocalRole};
-use crate::daemon::{MountRequest, run_mount_with};
+use crate::daemon::{MountRequest, Sharing, run_mount_with};
 use crate::fuse::MountOptions;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
@@ -128,8 +129,9 @@ fn mount_with_options(
     }
     let dir = volume_dir(request.volume.as_ref().or(options.volume.as_ref()))?;
     let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
+    let sharing = sharing_of(request, &options)?;
     let mode = VolumeMode {
-        read_only: request.read_only || options.read_only,
+        read_only: request.read_only || options.read_only || matches!(sharing, Sharing::Follow(_)),
         access_times: options.access_times(),
         policy_override: options.policy.join(","),
         ..VolumeMode::default()
@@ -143,7 +145,7 @@ fn mount_with_options(
     };
     let start =
         StartOptions { notify: notifier(request.ready.clone()), ..StartOptions::new(intent) };
-    prepare(&dir, request, &options, &start)?;
+    prepare(&dir, (request, &options), (&sharing, &start))?;
     if request.ready.is_none() && !options.nonempty {
         warn_if_not_empty(&mountpoint);
     }
@@ -174,7 +176,7 @@ fn mount_with_options(
     };
     let (ready, http) = (request.ready.clone(), request.http.http);
     let mount = MountRequest { volume: dir, mountpoint, mode, options: kernel, ready, http };
-    run_mount_with(&mount, &start)
+    run_mount_with(&mount, &start, &sharing)
 }
 
 /// Refuses an unusable mountpoint before a volume is created or taken from its owner.
@@ -336,33 +338,51 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
     }
 }
 
-/// Creates the volume if it does not exist; otherwise applies new backends and local store options.
+/// Creates the volume folder if it does not exist; otherwise applies backends and local store options.
 fn prepare(
     dir: &Path,
-    request: &Mount,
-    options: &Options,
-    start: &StartOptions,
+    (request, options): (&Mount, &Options),
+    (sharing, start): (&Sharing, &StartOptions),
 ) -> Result<(), Failure> {
     if request.ready.is_some() {
         return Ok(());
     }
-    if !Identity::exists(dir) {
-        if request.must_exist && !options.create {
-            return Err(missing_volume(dir));
-        }
+    let (exists, change) = (Identity::exists(dir), request.local.change());
+    if exists && Lock::is_held(Target::of_volume(Some(dir.to_owned()))?.volume()) {
+        // Fails unless the lock belongs to a mount that is shutting down and releases it.
+        drop(Lock::take(dir)?);
+    } else if !exists && request.must_exist && !options.create {
+        return Err(missing_volume(dir));
+    } else if !exists {
         check_folder(dir)?;
-        let local = request.local.change();
+    }
+    let prepare_own = |local| prepare_volume(dir, request, local, start);
+    match sharing {
+        Sharing::None => prepare_own(change)?,
+        _ => prepare_shared(dir, (request, options), (sharing, start), prepare_own)?,
+    }
+    if exists && change != LocalChange::default() {
+        let (config, _) = Config::load(dir).map_err(|e| usage(e.to_string()))?;
+        check_local(&change, config.store.role, config.backends.len())?;
+        Config::set_local(dir, &change).map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// Creates a volume with the local store `local`, or adds the new backends to an existing one.
+fn prepare_volume(
+    dir: &Path,
+    request: &Mount,
+    local: LocalChange,
+    start: &StartOptions,
+) -> Result<(), Failure> {
+    if !Identity::exists(dir) {
         let options = create_options(&request.backends, "", "unixfs-v1-2025", local)?;
         crate::cli::volume::recover::warn_of_existing(dir, &request.backends, true)?;
         ensure_keys(dir, &request.backends)?;
         Volume::create(dir, &options)?;
         print_stderr(format_args!("cairn: created a new, empty volume in {}", dir.display()));
         return Ok(());
-    }
-    let target = Target::of_volume(Some(dir.to_owned()))?;
-    if Lock::is_held(target.volume()) {
-        // Fails unless the lock belongs to a mount that is shutting down and releases it.
-        drop(Lock::take(dir)?);
     }
     let (config, _) = Config::load(dir).map_err(|e| usage(e.to_string()))?;
     let mut new = Vec::new();
@@ -381,12 +401,6 @@ fn prepare(
     if !new.is_empty() {
         ensure_keys(dir, new.iter().copied())?;
         add_to_unmounted(dir, &new, start)?;
-    }
-    let change = request.local.change();
-    if change != LocalChange::default() {
-        let (config, _) = Config::load(dir).map_err(|e| usage(e.to_string()))?;
-        check_local(&change, config.store.role, config.backends.len())?;
-        Config::set_local(dir, &change).map_err(failed)?;
     }
     Ok(())
 }
@@ -437,6 +451,14 @@ fn spawn(
     if request.take_over {
         command.arg("--take-over");
     }
+    let sharing = [
+        ("--follow", request.follow.clone()),
+        ("--poll", request.poll.map(|time| format!("{}ms", time.as_millis()))),
+        ("--cluster", request.cluster.clone()),
+        ("--role", request.role.map(|role| role.as_str().to_owned())),
+    ];
+    command
+        .args(sharing.into_iter().filter_map(|(flag, value)| Some(format!("{flag}={}", value?))));
     for option in &request.options {
         command.arg("-o").arg(option);
     }

@@ -4,3 +4,4 @@ pub(super) mod allocator;
 pub(super) mod command;
 pub(super) mod helper;
 mod options;
+mod sharing;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::types::AccessTimes;
 
 /// Kernel mount flags, each paired with the option that clears it.
@@ -41,6 +42,9 @@ pub(crate) struct Options {
     pub nonempty: bool,
     pub allow_other: Option<bool>,
     pub volume: Option<PathBuf>,
+    pub follow: Option<String>,
+    pub cluster: Option<String>,
+    pub role: Option<ClusterRole>,
 }
 
 /// Splits a list at the commas that are not between double quotes.
@@ -86,6 +90,9 @@ impl Options {
                 self.policy.push(word.to_owned());
             }
             ("volume", Some(dir)) => self.volume = Some(dir.into()),
+            ("follow", Some(url)) => self.follow = Some(url.trim_matches('"').to_owned()),
+            ("cluster", Some(url)) => self.cluster = Some(url.trim_matches('"').to_owned()),
+            ("role", Some(role)) => self.role = Some(role.parse()?),
             ("remount", None) => self.remount = true,
             ("create", None) => self.create = true,
             ("take_over", None) => self.take_over = true,
@@ -112,7 +119,7 @@ impl Options {
             _ if is_ignored(key) => {}
             _ => {
                 return Err(format!(
-                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, create, take_over, passthrough=unverified, ro, rw, allow_other, nofail, nonempty, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
+                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, follow=, cluster=, role=, create, take_over, passthrough=unverified, ro, rw, allow_other, nofail, nonempty, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
                 ));
             }
         }

@@ -11,7 +11,7 @@ use crate::cli::table::Table;
 use crate::cli::volume::conflict;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::status::report::{Alarm, Backend, GetStatus, VolumeState};
-use crate::protocol::operations::status::safety::Safety;
+use crate::protocol::operations::status::safety::{Safety, lag_text};
 use crate::protocol::operations::status::volume::{VolumeStatus, as_backends};
 use crate::replication::BackendState;
 use crate::types::input::duration::format_duration;
@@ -156,6 +156,9 @@ impl Report<'_> {
         let VolumeStatus { files, bytes, policy, pins, queue, moves, .. } = self.status;
         self.field("files", &format!("{} ({})", grouped(*files), ByteSize(*bytes)));
         self.field("policy", policy);
+        if let Some(following) = self.safety().and_then(|safety| safety.following.as_ref()) {
+            return self.field("following", &following.to_string());
+        }
         let counts = [
             (pins.at_target, "at target"),
             (pins.below_target, "below target"),
@@ -184,7 +187,7 @@ impl Report<'_> {
             self.field("open files", &safety.unreplicated.to_string());
         }
         if let Some(ms) = self.safety().map(|safety| safety.lag_ms).filter(|ms| *ms >= 100) {
-            let age = format!("{}.{} s", ms / 1000, ms % 1000 / 100);
+            let age = lag_text(ms);
             self.field(
                 "lag",
                 &format!("the oldest closed file or name on no backend is {age} old"),

@@ -1,6 +1,7 @@
 //! Subcommands that create, configure, check and recover a volume.
 
 pub(super) mod checkpoint;
+pub(super) mod cluster;
 pub(super) mod conflict;
 pub(super) mod fsck;
 pub(super) mod gc;

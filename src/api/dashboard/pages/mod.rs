@@ -5,6 +5,7 @@ pub(super) mod add_backend;
 pub(super) mod backend;
 pub(super) mod backends;
 pub(super) mod backups;
+pub(super) mod cluster;
 pub(super) mod drain;
 pub(super) mod events;
 pub(super) mod file;

@@ -1,0 +1,124 @@
+//! The page that shows the nodes of a cluster, or the lag of a follower.
+
+use maud::{Markup, html};
+
+use crate::api::auth::Role;
+use crate::api::dashboard::action::Action;
+use crate::api::dashboard::components::{
+    badge, button, cell, confirm_or_cancel, head, number, sentence, volume_style,
+};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::response::{FormResult, Page};
+use crate::api::dashboard::view::View;
+use crate::protocol::operations::status::cluster::{
+    ClusterNode, ClusterRole, ClusterStatus, GetCluster, LeaveCluster, NodeState, PromoteNode,
+};
+use crate::protocol::operations::status::report::GetStatus;
+use crate::protocol::operations::status::safety::lag_text;
+use crate::types::path_in_url;
+
+/// Serves `GET /cluster`, or with `promote=NAME` the form that confirms a handover.
+pub(crate) async fn cluster(view: View, query: Fields) -> Page {
+    if let Some(node) = query.raw("promote") {
+        view.caller.need(Action::PromoteNode.role())?;
+        return Ok(view.page("Cluster", &promote_form(node)));
+    }
+    let content = if let Some(status) = view.call(GetCluster {}).await? {
+        overview(&status, view.may(Role::Admin))
+    } else if let Some(following) =
+        view.call(GetStatus {}).await?.safety.and_then(|all| all.following)
+    {
+        html! {
+            p { "This mount follows another machine, without a cluster. It is " (following) "." }
+            @if let Some(problem) = &following.problem { p.notice.warn { (sentence(problem)) } }
+        }
+    } else {
+        html! {
+            p.empty { "This volume is mounted on its own. To share it between machines, mount it with " code { "--cluster" } "." }
+        }
+    };
+    let body = html! {
+        h1 { "Cluster" }
+        p.quiet { "Every node of a cluster can read the volume. One of them, the leader, writes." }
+        div #cluster data-live { (content) }
+    };
+    Ok(view.page("Cluster", &body))
+}
+
+fn overview(status: &ClusterStatus, can_change: bool) -> Markup {
+    let columns = ["Node", "Role", "State", "Health", "#Lag", "#Epoch", "#Actions"];
+    html! {
+        @if let Some(leader) = &status.leader {
+            p { "Cluster " strong { (status.name) } " is led by " strong { (leader) } ", in epoch " (status.epoch) "." }
+        } @else {
+            p.notice.bad { "Cluster " (status.name) " has no leader. Reads continue, and writes fail." }
+        }
+        @if let Some(error) = &status.etcd_error { p.notice.bad { "This node holds no lease. " (sentence(error)) } }
+        table.files {
+            (head(&columns[..if can_change { 7 } else { 6 }]))
+            tbody { @for node in &status.nodes { (row(node, node.id == status.node, can_change)) } }
+        }
+        @for node in &status.nodes {
+            @if let Some(problem) = &node.problem { p.notice.warn { strong { (node.id) ": " } (sentence(problem)) } }
+        }
+    }
+}
+
+fn row(node: &ClusterNode, is_own: bool, can_change: bool) -> Markup {
+    let style = match node.state {
+        NodeState::Leader => "good",
+        NodeState::Follower => "plain",
+        NodeState::Standby => "warn",
+        NodeState::Unreachable | NodeState::Down => "bad",
+    };
+    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "–".to_owned());
+    let lag = node.lag_ms.filter(|_| node.state != NodeState::Leader).map(lag_text);
+    html! {
+        tr {
+            th scope="row" { (node.id) @if is_own { " " span.quiet { "(this node)" } } }
+            (cell("Role", node.role.as_str()))
+            (cell("State", badge(style, node.state.as_str())))
+            (cell("Health", html! {
+                @if let Some((style, word)) = node.health.map(volume_style) { (badge(style, word)) } @else { "–" }
+            }))
+            (number("Lag", or_dash(lag)))
+            (number("Epoch", or_dash(node.epoch.map(|epoch| epoch.to_string()))))
+            @if can_change {
+                (number("", html! {
+                    @if node.state == NodeState::Follower && node.role != ClusterRole::Leecher {
+                        a href={ "/cluster?promote=" (path_in_url(node.id.as_bytes())) } aria-label={ "Promote " (node.id) } { "Promote" }
+                    } @else if node.state == NodeState::Down {
+                        form method="post" action="/cluster" {
+                            input type="hidden" name="node" value=(node.id);
+                            (button("remove", "Remove"))
+                        }
+                    }
+                }))
+            }
+        }
+    }
+}
+
+fn promote_form(node: &str) -> Markup {
+    html! {
+        nav.way aria-label="Cluster" { a href="/cluster" { "All nodes" } }
+        h1 { "Make " (node) " the leader?" }
+        p { "The current leader uploads all of its changes first, so nothing is lost. Programs that write to its mount then get an error." }
+        form method="post" action="/cluster" {
+            input type="hidden" name="node" value=(node);
+            (confirm_or_cancel("promote", "Promote", "/cluster"))
+        }
+    }
+}
+
+/// Handles `POST /cluster`.
+pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
+    let node = Some(fields.one("node").to_owned());
+    match fields.one("do") {
+        "promote" => {
+            view.change(Action::PromoteNode, PromoteNode { node, force: false }, "/cluster").await
+        }
+        "remove" => view.change(Action::RemoveNode, LeaveCluster { node }, "/cluster").await,
+        _ => Err(fields.unknown()),
+    }
+}

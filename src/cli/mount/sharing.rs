@@ -1,0 +1,63 @@
+//! `cairn mount --follow` and `--cluster`: their options, and the preparation of the volume folder.
+
+use std::path::Path;
+
+use super::options::Options;
+use crate::cli::args::mount::Mount;
+use crate::cli::key::passphrase::UnlockOptions;
+use crate::config::{LocalChange, LocalRole};
+use crate::daemon::Sharing;
+use crate::daemon::cluster::join::{ClusterOptions, Joining};
+use crate::protocol::failure::{Failure, usage};
+use crate::volume::RecoverOptions;
+use crate::volume::follow::create::{create_follower, set_credentials};
+use crate::volume::identity::Identity;
+use crate::volume::startup::StartOptions;
+
+fn followed<'r>(request: &'r Mount, options: &'r Options) -> Option<&'r String> {
+    request.follow.as_ref().or(options.follow.as_ref())
+}
+
+pub(super) fn sharing_of(request: &Mount, options: &Options) -> Result<Sharing, Failure> {
+    let role = request.role.or(options.role);
+    match (followed(request, options), request.cluster.as_ref().or(options.cluster.as_ref())) {
+        (Some(_), Some(_)) => Err(usage("a mount either follows a backend or joins a cluster")),
+        (_, None) if role.is_some() => Err(usage("role= needs cluster=")),
+        (None, None) => Ok(Sharing::None),
+        (Some(_), None) => Ok(Sharing::Follow(request.poll)),
+        (None, Some(_)) if request.read_only || options.read_only => {
+            Err(usage("for a read-only node of a cluster, use the role leecher"))
+        }
+        (None, Some(url)) => {
+            let url = url.parse().map_err(|error| usage(format!("--cluster: {error}")))?;
+            Ok(Sharing::Cluster(Box::new(ClusterOptions { url, role: role.unwrap_or_default() })))
+        }
+    }
+}
+
+/// Creates the folder of a follower or a node, or gives an existing one its credentials.
+/// `prepare_volume` prepares the volume of a cluster's first node, with these local store options.
+pub(super) fn prepare_shared(
+    dir: &Path,
+    (request, options): (&Mount, &Options),
+    (sharing, start): (&Sharing, &StartOptions),
+    prepare_volume: impl FnOnce(LocalChange) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let (unlock, local) = (UnlockOptions::default(), request.local.change());
+    let ask = || unlock.credential();
+    if let Sharing::Cluster(options) = sharing {
+        // A local copy counts only while its node leads.
+        let role = local.role.or((!Identity::exists(dir)).then_some(LocalRole::Cache));
+        let joining =
+            Joining { dir, options, backends: &request.backends, local, ask: &ask, start };
+        return joining.prepare(|| prepare_volume(LocalChange { role, ..local }));
+    }
+    let followed = followed(request, options);
+    if let Some(from) = followed.filter(|_| !Identity::exists(dir)) {
+        let volume_id = request.volume_id.as_deref().map(str::parse).transpose();
+        let volume_id = volume_id.map_err(|error| usage(format!("--volume-id: {error}")))?;
+        create_follower(dir, &RecoverOptions { from: from.clone(), volume_id, local }, &ask)?;
+        return set_credentials(dir, &request.backends);
+    }
+    set_credentials(dir, followed.into_iter().chain(&request.backends))
+}

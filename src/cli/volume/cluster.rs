@@ -1,0 +1,149 @@
+//! `cairn cluster`: shows the nodes of a cluster, hands over its leadership and removes nodes.
+
+use clap::Subcommand;
+
+use crate::cli::args::target::MountOrVolume;
+use crate::cli::client::Target;
+use crate::cli::output::{Output, or_dash};
+use crate::cli::table::Table;
+use crate::protocol::failure::{ErrorCode, Failure, usage};
+use crate::protocol::operations::status::cluster::{
+    ClusterStatus, GetCluster, LeaveCluster, NodeState, PromoteNode,
+};
+use crate::protocol::operations::status::report::VolumeState;
+use crate::protocol::operations::status::safety::lag_text;
+use crate::types::printable;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterVerb {
+    /// Show the role, health, lag and epoch of each node.
+    #[command(
+        after_help = "Examples:\n  cairn cluster status /srv/data\n  cairn cluster status /srv/data --check     (for monitoring)"
+    )]
+    Status {
+        #[command(flatten)]
+        target: MountOrVolume,
+        /// Exit with 4 unless there is a leader, and every node responds and is ok.
+        #[arg(long)]
+        check: bool,
+    },
+    /// Make a node the leader, without losing a write.
+    ///
+    /// The current leader stops accepting writes and uploads all of its changes first. Its files that
+    /// are open for writing fail with EROFS from then on.
+    #[command(
+        after_help = "Examples:\n  cairn cluster promote /srv/data\n  cairn cluster promote /srv/data --node b"
+    )]
+    Promote {
+        #[command(flatten)]
+        target: MountOrVolume,
+        /// The node to promote [default: this one].
+        #[arg(long, value_name = "NAME")]
+        node: Option<String>,
+        /// Lead although a backend is unreachable. Writes that only it has become a conflict when it
+        /// returns.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Remove a node from the cluster.
+    ///
+    /// A leader hands over to another node first. The node's mount stays, as a read-only follower of
+    /// the backends. A node that is down is only removed from the list.
+    #[command(
+        after_help = "Examples:\n  cairn cluster leave /srv/data\n  cairn cluster leave /srv/data --node old-server"
+    )]
+    Leave {
+        #[command(flatten)]
+        target: MountOrVolume,
+        /// The node to remove [default: this one].
+        #[arg(long, value_name = "NAME")]
+        node: Option<String>,
+    },
+}
+
+fn open(target: MountOrVolume) -> Result<Target, Failure> {
+    Target::of_volume_or_path(target.mountpoint, target.volume)
+}
+
+pub(crate) fn cluster(verb: ClusterVerb, output: &Output) -> Result<(), Failure> {
+    match verb {
+        ClusterVerb::Status { target, check } => {
+            let status = open(target)?.call(&GetCluster {}, output)?.ok_or_else(|| {
+                usage(
+                    "the volume is not mounted in a cluster; `cairn status` shows a follower's lag",
+                )
+            })?;
+            output.lines(&status, &describe(&status));
+            match first_problem(&status).filter(|_| check) {
+                Some(problem) => Err(Failure::new(ErrorCode::Degraded, problem)),
+                None => Ok(()),
+            }
+        }
+        ClusterVerb::Promote { target, node, force } => {
+            let promoted = open(target)?.call(&PromoteNode { node, force }, output)?;
+            let (leader, epoch) = (printable(&promoted.leader), promoted.epoch);
+            output.sentence(
+                &promoted,
+                &format!("Node \"{leader}\" is the leader, in epoch {epoch}."),
+            );
+            Ok(())
+        }
+        ClusterVerb::Leave { target, node } => {
+            let left = open(target)?.call(&LeaveCluster { node }, output)?;
+            let rest = if left.is_mounted { " Its mount is now a read-only follower." } else { "" };
+            let text = format!("Node \"{}\" has left the cluster.{rest}", printable(&left.node));
+            output.sentence(&left, &text);
+            Ok(())
+        }
+    }
+}
+
+fn first_problem(status: &ClusterStatus) -> Option<String> {
+    let unhealthy = status.nodes.iter().find(|node| node.health != Some(VolumeState::Ok));
+    let unhealthy = unhealthy.map(|node| {
+        let state = node.health.map_or(node.state.as_str(), VolumeState::as_str);
+        format!("node \"{}\" is {state}", printable(&node.id))
+    });
+    let leaderless = status.leader.is_none().then(|| "the cluster has no leader".to_owned());
+    status.etcd_error.clone().or(leaderless).or(unhealthy)
+}
+
+fn describe(status: &ClusterStatus) -> Vec<String> {
+    let name = printable(&status.name);
+    let mut lines = vec![match &status.leader {
+        Some(leader) => {
+            format!(
+                "Cluster \"{name}\" is led by \"{}\", in epoch {}.",
+                printable(leader),
+                status.epoch
+            )
+        }
+        None => format!("Cluster \"{name}\" has no leader: reads continue, and writes fail."),
+    }];
+    lines.extend(
+        status.etcd_error.iter().map(|error| format!("This node holds no lease: {error}.")),
+    );
+    let mut table = Table::new(&["NODE", "ROLE", "STATE", "HEALTH", "LAG", "EPOCH", "ADDRESS"])
+        .right_align(&[4, 5]);
+    for node in &status.nodes {
+        let own = if node.id == status.node { " (this)" } else { "" };
+        table.row(vec![
+            format!("{}{own}", printable(&node.id)),
+            node.role.as_str().to_owned(),
+            node.state.as_str().to_owned(),
+            or_dash(node.health.map(VolumeState::as_str)),
+            or_dash(node.lag_ms.filter(|_| node.state != NodeState::Leader).map(lag_text)),
+            or_dash(node.epoch),
+            or_dash(node.address.as_ref()),
+        ]);
+    }
+    lines.push(String::new());
+    lines.extend(table.lines());
+    let problems = status.nodes.iter().filter_map(|node| {
+        Some(format!("{}: {}", printable(&node.id), printable(node.problem.as_ref()?)))
+    });
+    let problems: Vec<String> = problems.collect();
+    lines.extend((!problems.is_empty()).then(String::new));
+    lines.extend(problems);
+    lines
+}

@@ -1,0 +1,130 @@
+//! `cairn cluster status`, `promote` and `leave`, on the node that is asked.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+
+use super::directory::{Successor, View};
+use super::node::Node;
+use super::peer::client::Peer;
+use super::peer::messages::PeerRequest;
+use crate::protocol::failure::{ErrorCode, Failure, usage};
+use crate::protocol::operations::status::cluster::{
+    ClusterNode, ClusterRole, ClusterStatus, LeaveCluster, Left, NodeState, PromoteNode, Promoted,
+};
+use crate::types::printable;
+
+const STATE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A candidate surveys its backends before it responds.
+pub(super) const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Covers a handover, and the wait for the successor.
+const LEAVE_TIMEOUT: Duration = Duration::from_mins(3);
+/// How long a successor may take to become writable.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Node {
+    async fn describe(&self, id: &str, role: ClusterRole) -> ClusterNode {
+        let Some(peer) = self.peer(id) else {
+            return ClusterNode::silent(id, role, NodeState::Down, None);
+        };
+        let node = peer.call(&PeerRequest::State, STATE_TIMEOUT).await.unwrap_or_else(|failure| {
+            ClusterNode::silent(id, role, NodeState::Unreachable, Some(failure.message))
+        });
+        ClusterNode { address: Some(peer.member.address.to_string()), ..node }
+    }
+
+    pub(crate) fn status(&self) -> ClusterStatus {
+        let view = self.view();
+        let mut roles = view.nodes.clone();
+        roles.insert(self.id.clone(), self.options.role);
+        let nodes =
+            self.bridge.block_on(join_all(roles.iter().map(|(id, role)| self.describe(id, *role))));
+        let has_lease = self.valid_lease().is_some();
+        let is_leader = |node: &&ClusterNode| match node.state {
+            NodeState::Leader => node.epoch >= Some(view.epoch),
+            NodeState::Unreachable => has_lease && view.is_led_by(&node.id),
+            _ => false,
+        };
+        ClusterStatus {
+            name: self.options.url.name.clone(),
+            node: self.id.clone(),
+            leader: nodes.iter().find(is_leader).map(|node| node.id.clone()),
+            epoch: view.epoch,
+            etcd_error: self.lease_error.lock().clone().filter(|_| !has_lease),
+            nodes,
+        }
+    }
+
+    /// Returns a current view, and the name of the node that a command is for.
+    fn resolve(&self, node: Option<String>) -> Result<(Arc<View>, String), Failure> {
+        let (view, id) = (self.bridge.block_on(self.refresh())?, node.unwrap_or(self.id.clone()));
+        if view.nodes.contains_key(&id) {
+            return Ok((view, id));
+        }
+        let known: Vec<&str> = view.nodes.keys().map(String::as_str).collect();
+        let text = format!(
+            "the cluster has no node `{}`; its nodes: {}",
+            printable(&id),
+            known.join(", ")
+        );
+        Err(Failure::new(ErrorCode::NotFound, text))
+    }
+
+    pub(crate) fn promote(&self, request: PromoteNode) -> Result<Promoted, Failure> {
+        let (view, id) = self.resolve(request.node)?;
+        let down =
+            || Failure::new(ErrorCode::Busy, format!("node \"{id}\" is down; mount it first"));
+        let peer = self.peer(&id).ok_or_else(down)?;
+        if peer.member.role == ClusterRole::Leecher {
+            return Err(usage(format!(
+                "node \"{id}\" is a leecher and cannot lead; mount it with --role worker"
+            )));
+        }
+        if !view.is_led_by(&id) {
+            let check = PeerRequest::CheckCandidate { force: request.force };
+            self.bridge.block_on(peer.call::<()>(&check, CANDIDATE_TIMEOUT))?;
+            let successor = Successor { node: id, force: request.force };
+            if view.leader.is_some()
+                || !self.bridge.block_on(self.directory.vacate(&view, Some(&successor)))?
+            {
+                self.send_to_leader(&PeerRequest::HandOver(successor))?;
+            }
+        }
+        self.await_leader(&peer)
+    }
+
+    /// Waits until `peer` accepts writes.
+    pub(super) fn await_leader(&self, peer: &Peer) -> Result<Promoted, Failure> {
+        let start = Instant::now();
+        loop {
+            let node = self.bridge.block_on(self.describe(&peer.id, peer.member.role));
+            if let (NodeState::Leader, Some(epoch)) = (node.state, node.epoch) {
+                return Ok(Promoted { leader: node.id, epoch });
+            }
+            if start.elapsed() >= PROMOTION_TIMEOUT {
+                let cause = node.problem.map(|text| format!(": {text}")).unwrap_or_default();
+                let text = format!(
+                    "node \"{}\" has not become the leader{cause}\nhint: see `cairn cluster status`",
+                    peer.id
+                );
+                return Err(Failure::new(ErrorCode::Busy, text));
+            }
+            self.pause(POLL_INTERVAL)?;
+        }
+    }
+
+    pub(crate) fn remove(&self, request: LeaveCluster) -> Result<Left, Failure> {
+        let (_, id) = self.resolve(request.node)?;
+        let peer = self.peer(&id);
+        if let Some(peer) = &peer {
+            self.bridge.block_on(peer.call::<()>(&PeerRequest::Leave, LEAVE_TIMEOUT))?;
+        }
+        if !self.bridge.block_on(self.directory.forget(&id))? {
+            return Err(Failure::new(ErrorCode::Busy, format!("node \"{id}\" has joined again")));
+        }
+        self.bridge.block_on(self.refresh())?;
+        Ok(Left { node: id, is_mounted: peer.is_some() })
+    }
+}

@@ -1,0 +1,208 @@
+//! A cluster's keys in etcd, below `/cairn/NAME/`. Their values are JSON and hold no secret.
+//!
+//! | key | value | expires |
+//! |---|---|---|
+//! | `volume` | [`VolumeRecord`] | never |
+//! | `epoch` | epoch of the last election | never |
+//! | `nodes/ID` | role of a node that has joined and not left | never |
+//! | `members/ID` | [`Member`] | with the node's lease |
+//! | `leader` | [`Leader`] | with the node's lease |
+//! | `successor` | [`Successor`] | with a lease of its own |
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::etcd::{Change, Entry, Etcd, EtcdError};
+use super::url::ClusterUrl;
+use crate::backends::BackendSpec;
+use crate::protocol::operations::status::cluster::ClusterRole;
+use crate::types::{VolumeId, WriterId};
+
+/// How long only the successor may be elected.
+const SUCCESSOR_LEASE: Duration = Duration::from_secs(10);
+
+/// What a new node needs to find the volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct VolumeRecord {
+    pub id: VolumeId,
+    /// The backends' URLs by id, without their sources of credentials.
+    pub backends: BTreeMap<String, String>,
+}
+
+impl VolumeRecord {
+    pub fn new(id: VolumeId, specs: &[BackendSpec]) -> Self {
+        let public = |spec: &BackendSpec| (spec.id.to_string(), spec.without_auth().url);
+        Self { id, backends: specs.iter().map(public).collect() }
+    }
+}
+
+/// A running node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Member {
+    /// Identifies its volume folder, to tell a restart from a second node of the same name.
+    pub folder: WriterId,
+    pub role: ClusterRole,
+    pub address: SocketAddr,
+    /// The self-signed certificate of its peer server, in PEM form.
+    pub certificate: String,
+    /// SHA-256 of the token that it sends to its peers.
+    pub token_digest: String,
+    /// The conflict that it has uploaded last. A change makes the leader look for it.
+    pub conflict: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Leader {
+    pub node: String,
+    pub epoch: u64,
+}
+
+/// The node that a handover has chosen.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Successor {
+    pub node: String,
+    /// It may lead even if some backends are unreachable.
+    pub force: bool,
+}
+
+/// The cluster's keys at one revision.
+#[derive(Debug, Clone, Default)]
+pub(super) struct View {
+    pub revision: i64,
+    pub volume: Option<VolumeRecord>,
+    pub epoch: u64,
+    pub nodes: BTreeMap<String, ClusterRole>,
+    pub members: BTreeMap<String, Member>,
+    pub leader: Option<Leader>,
+    pub successor: Option<Successor>,
+    /// The revision and lease of each key.
+    versions: BTreeMap<String, (i64, i64)>,
+}
+
+impl View {
+    fn add(&mut self, entry: &Entry) {
+        fn parse<T: DeserializeOwned>(entry: &Entry) -> Option<T> {
+            let parsed = serde_json::from_slice(&entry.value);
+            parsed
+                .inspect_err(
+                    |error| tracing::warn!(%error, key = entry.key, "ignoring an etcd key"),
+                )
+                .ok()
+        }
+        self.versions.insert(entry.key.clone(), (entry.revision, entry.lease));
+        match entry.key.split_once('/').unwrap_or((&entry.key, "")) {
+            ("volume", _) => self.volume = parse(entry),
+            ("epoch", _) => self.epoch = parse(entry).unwrap_or(0),
+            ("leader", _) => self.leader = parse(entry),
+            ("successor", _) => self.successor = parse(entry),
+            ("nodes", id) => self.nodes.extend(parse(entry).map(|role| (id.to_owned(), role))),
+            ("members", id) => self.members.extend(parse(entry).map(|one| (id.to_owned(), one))),
+            _ => {}
+        }
+    }
+
+    pub fn is_led_by(&self, node: &str) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.node == node)
+    }
+
+    /// Returns the lease of a running node.
+    pub fn lease_of(&self, node: &str) -> Option<i64> {
+        self.versions.get(&format!("members/{node}")).map(|(_, lease)| *lease)
+    }
+}
+
+/// Reads and changes the keys. A change that takes a [`View`] applies only if the keys that it
+/// replaces are still as in that view, and returns whether it did.
+pub(super) struct Directory {
+    pub etcd: Etcd,
+    folder: String,
+}
+
+impl Directory {
+    pub fn new(url: &ClusterUrl) -> Result<Self, String> {
+        Ok(Self { etcd: Etcd::new(url)?, folder: format!("/cairn/{}/", url.name) })
+    }
+
+    fn key(&self, name: &str) -> String {
+        format!("{}{name}", self.folder)
+    }
+
+    fn unchanged(&self, view: &View, name: &str) -> (String, i64) {
+        (self.key(name), view.versions.get(name).map_or(0, |(revision, _)| *revision))
+    }
+
+    pub async fn read(&self) -> Result<View, EtcdError> {
+        let (revision, entries) = self.etcd.list(&self.folder).await?;
+        let mut view = View { revision, ..View::default() };
+        entries.iter().for_each(|entry| view.add(entry));
+        Ok(view)
+    }
+
+    /// Waits until `view` may be out of date.
+    pub async fn watch(&self, view: &View) {
+        if let Err(error) = self.etcd.watch(&self.folder, view.revision).await {
+            tracing::debug!(%error, "cannot watch etcd");
+        }
+    }
+
+    pub async fn set_volume(&self, view: &View, volume: &VolumeRecord) -> Result<bool, EtcdError> {
+        let put = Change::Put(self.key("volume"), json!(volume), 0);
+        Ok(self.etcd.transact(&[self.unchanged(view, "volume")], &[put]).await?.is_some())
+    }
+
+    pub async fn set_member(
+        &self,
+        view: &View,
+        (id, member): (&str, &Member),
+        lease: i64,
+    ) -> Result<bool, EtcdError> {
+        let name = format!("members/{id}");
+        let changes = [
+            Change::Put(self.key(&name), json!(member), lease),
+            Change::Put(self.key(&format!("nodes/{id}")), json!(member.role), 0),
+        ];
+        Ok(self.etcd.transact(&[self.unchanged(view, &name)], &changes).await?.is_some())
+    }
+
+    /// Removes a node that holds no lease.
+    pub async fn forget(&self, id: &str) -> Result<bool, EtcdError> {
+        let absent = (self.key(&format!("members/{id}")), 0);
+        let delete = Change::Delete(self.key(&format!("nodes/{id}")));
+        Ok(self.etcd.transact(&[absent], &[delete]).await?.is_some())
+    }
+
+    /// Makes `leader` the leader. Returns the revision of that change.
+    pub async fn campaign(
+        &self,
+        view: &View,
+        leader: &Leader,
+        lease: i64,
+    ) -> Result<Option<i64>, EtcdError> {
+        let expected = ["leader", "epoch", "successor"].map(|name| self.unchanged(view, name));
+        let changes = [
+            Change::Put(self.key("leader"), json!(leader), lease),
+            Change::Put(self.key("epoch"), json!(leader.epoch), 0),
+            Change::Delete(self.key("successor")),
+        ];
+        self.etcd.transact(&expected, &changes).await
+    }
+
+    /// Removes the leader of `view`, if it has one, and reserves the next election for `successor`.
+    pub async fn vacate(
+        &self,
+        view: &View,
+        successor: Option<&Successor>,
+    ) -> Result<bool, EtcdError> {
+        let mut changes = vec![Change::Delete(self.key("leader"))];
+        if let Some(successor) = successor {
+            let lease = self.etcd.grant(SUCCESSOR_LEASE).await?;
+            changes.push(Change::Put(self.key("successor"), json!(successor), lease));
+        }
+        Ok(self.etcd.transact(&[self.unchanged(view, "leader")], &changes).await?.is_some())
+    }
+}

@@ -1,0 +1,357 @@
+//! Takes part in elections, and changes the volume's session to match their results.
+//!
+//! A follower that wins becomes the leader. A leader whose term ends becomes a standby. A standby may
+//! win again while the backends have nothing newer, and otherwise becomes a follower.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+
+use super::commands::CANDIDATE_TIMEOUT;
+use super::directory::{Leader, Successor, View, VolumeRecord};
+use super::node::{Node, Term};
+use super::peer::client::Peer;
+use super::peer::messages::PeerRequest;
+use super::workers::Workers;
+use crate::admin::status::summary::Diagnosis;
+use crate::daemon::sessions::Sessions;
+use crate::daemon::state::DaemonState;
+use crate::metadata::EventKind;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::status::cluster::{ClusterNode, ClusterRole, NodeState};
+use crate::protocol::operations::status::report::VolumeState;
+use crate::replication::Follower;
+use crate::runtime::Shutdown;
+use crate::vfs::SHARED_TTL;
+use crate::volume::follow::handover::Standing;
+use crate::volume::safety::Assessor;
+use crate::volume::{Volume, record_event};
+
+const TICK: Duration = Duration::from_millis(50);
+/// The head start of a master in an election.
+const WORKER_DELAY: Duration = Duration::from_millis(1500);
+/// The pause after a failed step, in which other nodes may win.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The interval at which a standby reads the backends, and a leader checks on its uploads.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What the elector remembers between its steps. Its lock is held during every change of session.
+#[derive(Default)]
+struct Progress {
+    /// The epoch of the last leader, and since when there has been none.
+    vacant: Option<(u64, Instant)>,
+    checked: Option<Instant>,
+    /// When this node last stopped accepting writes.
+    frozen: Option<Instant>,
+    /// The conflicts that members have announced during this term.
+    conflicts: BTreeSet<String>,
+    /// The mount is ending, so the session stays as it is.
+    is_stopped: bool,
+}
+
+impl Progress {
+    fn is_check_due(&mut self) -> bool {
+        let is_due = self.checked.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL);
+        if is_due {
+            self.checked = Some(Instant::now());
+        }
+        is_due
+    }
+}
+
+pub(crate) struct Elector {
+    pub(super) node: Arc<Node>,
+    pub(super) state: Arc<DaemonState>,
+    sessions: Sessions,
+    progress: Mutex<Progress>,
+    /// Why the last step failed.
+    problem: Mutex<Option<String>>,
+}
+
+impl Elector {
+    pub(super) fn new(node: Arc<Node>, state: Arc<DaemonState>, sessions: Sessions) -> Self {
+        Self { node, state, sessions, progress: Mutex::default(), problem: Mutex::default() }
+    }
+
+    /// Runs until [`Elector::stop`].
+    pub(super) fn run(&self) {
+        let (mut pause, sleep) = (Duration::ZERO, Shutdown::default());
+        while !sleep.wait(pause) {
+            let mut progress = self.progress.lock();
+            if progress.is_stopped {
+                return;
+            }
+            let problem = self.step(&mut progress).err().map(|failure| failure.message);
+            pause = if problem.is_some() { RETRY_DELAY } else { TICK };
+            let before = std::mem::replace(&mut *self.problem.lock(), problem.clone());
+            if let Some(error) = problem.filter(|problem| before.as_ref() != Some(problem)) {
+                tracing::warn!(error, "cannot change this node's state in the cluster; retrying");
+            }
+        }
+    }
+
+    /// Waits for the step in progress, and allows no further change of session.
+    pub(super) fn stop(&self) {
+        self.progress.lock().is_stopped = true;
+        self.sessions.detach();
+    }
+
+    pub(super) fn problem(&self) -> Option<String> {
+        self.problem.lock().clone()
+    }
+
+    fn step(&self, progress: &mut Progress) -> Result<(), Failure> {
+        let (node, volume) = (&self.node, self.state.volume()?);
+        if node.leading_epoch().is_some() {
+            return self.lead(progress, &volume);
+        }
+        if node.term.lock().take().is_some() {
+            progress.frozen = Some(Instant::now());
+            volume.quiesce();
+        }
+        if volume.shutdown.is_triggered() {
+            return self.switch(&volume, None).map(drop);
+        }
+        let view = node.view();
+        let is_vacant = view.leader.is_none() || view.is_led_by(&node.id);
+        progress.vacant = is_vacant.then(|| match progress.vacant {
+            Some((epoch, since)) if epoch == view.epoch => (epoch, since),
+            _ => (view.epoch, Instant::now()),
+        });
+        let is_turn = progress.vacant.is_some_and(|(_, since)| self.is_turn(&view, &volume, since));
+        if volume.follower.is_none()
+            && (is_turn || progress.is_check_due())
+            && let Standing::Superseded { conflict } = volume.compare_standby()?
+        {
+            return self.follow(progress, &volume, conflict);
+        }
+        if !is_turn {
+            return Ok(());
+        }
+        let result = self.campaign(progress, &view, &volume);
+        if result.is_err() {
+            self.resign(None)?;
+        }
+        result
+    }
+
+    /// Returns whether this node should try to fill a vacancy that it has seen `since`.
+    fn is_turn(&self, view: &View, volume: &Volume, since: Instant) -> bool {
+        let (node, role) = (&self.node, self.node.options.role);
+        if role == ClusterRole::Leecher || node.has_left() || node.valid_lease().is_none() {
+            return false;
+        }
+        if let Some(successor) = &view.successor {
+            return successor.node == node.id;
+        }
+        // A standby may have changes that are on no backend, which another leader would make a conflict.
+        let has_master = view.members.values().any(|member| member.role == ClusterRole::Master);
+        let is_preferred = role == ClusterRole::Master || !has_master || volume.follower.is_none();
+        is_preferred || since.elapsed() >= WORKER_DELAY
+    }
+
+    fn switch(&self, old: &Volume, elected: Option<(u64, bool)>) -> Result<Arc<Volume>, Failure> {
+        self.sessions.switch(old, elected, Workers::new(&self.node))
+    }
+
+    fn campaign(
+        &self,
+        progress: &mut Progress,
+        view: &View,
+        volume: &Volume,
+    ) -> Result<(), Failure> {
+        let (node, force) = (&self.node, view.successor.as_ref().is_some_and(|one| one.force));
+        let highest = volume.check_backends(force).map_err(cannot_lead)?;
+        let Some(lease) = node.valid_lease() else { return Ok(()) };
+        let epoch = view.epoch.max(highest) + 1;
+        let leader = Leader { node: node.id.clone(), epoch };
+        let won = node.bridge.block_on(node.directory.campaign(view, &leader, lease))?;
+        let Some(revision) = won else {
+            return Ok(node.bridge.block_on(node.refresh()).map(drop)?);
+        };
+        tracing::info!(epoch, "elected; taking over the backends");
+        let volume = self.switch(volume, Some((epoch, force))).map_err(cannot_lead)?;
+        let checkpointer = Arc::downgrade(&volume.checkpointer);
+        *node.term.lock() = Some(Term { epoch, lease, revision, checkpointer });
+        progress.conflicts = view.members.values().filter_map(|one| one.conflict.clone()).collect();
+        tracing::info!(epoch, "this node is the leader");
+        let detail = format!("leader of cluster {} in epoch {epoch}", node.options.url.name);
+        record_event(&volume, EventKind::Mount, &node.id, &detail);
+        // The other nodes follow a leader from its first checkpoint.
+        if let Err(error) = volume.checkpointer.checkpoint_within(false, Duration::ZERO) {
+            tracing::warn!(%error, "cannot write the first checkpoint as the leader");
+        }
+        Ok(())
+    }
+
+    /// Removes this node's leader key, if etcd has one.
+    fn resign(&self, successor: Option<&Successor>) -> Result<(), Failure> {
+        let node = &self.node;
+        node.bridge.block_on(async {
+            let view = node.refresh().await?;
+            if view.is_led_by(&node.id) {
+                node.directory.vacate(&view, successor).await?;
+                node.refresh().await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn follow(
+        &self,
+        progress: &Progress,
+        volume: &Volume,
+        conflict: Option<String>,
+    ) -> Result<(), Failure> {
+        if let Some(id) = &conflict {
+            tracing::warn!(conflict = id, "kept this node's unreplicated changes as a conflict");
+            *self.node.conflict.lock() = conflict;
+        }
+        // The kernel may still have the names that it was given while this node led.
+        let frozen = progress.frozen.map_or(SHARED_TTL, |at| at.elapsed());
+        self.node.pause(SHARED_TTL.saturating_sub(frozen))?;
+        volume.quiesce();
+        Follower::begin(&volume.namespace, None).map_err(failed)?;
+        self.switch(volume, None)?;
+        tracing::info!("this node follows");
+        Ok(())
+    }
+
+    /// Performs the leader's periodic duties.
+    fn lead(&self, progress: &mut Progress, volume: &Volume) -> Result<(), Failure> {
+        if !progress.is_check_due() {
+            return Ok(());
+        }
+        let (node, view) = (&self.node, self.node.view());
+        let announced: BTreeSet<_> =
+            view.members.values().filter_map(|one| one.conflict.clone()).collect();
+        if !announced.is_subset(&progress.conflicts) {
+            volume.checkpointer.reconcile_all(Duration::ZERO);
+        }
+        progress.conflicts = announced;
+        let record = VolumeRecord::new(volume.identity.id, &volume.registry.specs());
+        if view.volume.as_ref() != Some(&record) {
+            node.bridge.block_on(node.directory.set_volume(&view, &record))?;
+        }
+        // With a lease but without its backends, a leader blocks all writes.
+        let is_stalled = volume.vfs.journal().lag() > node.options.url.lease
+            || volume.registry.reachable().is_empty();
+        if is_stalled
+            && volume.check_backends(true).is_err()
+            && let Some(peer) = self.find_candidate()
+        {
+            tracing::warn!(successor = peer.id, "cut off from the backends; stepping down");
+            return self.step_down(
+                progress,
+                volume,
+                &Successor { node: peer.id.clone(), force: false },
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns another node that could lead.
+    fn find_candidate(&self) -> Option<Arc<Peer>> {
+        let (peers, check) = (self.node.candidates(), PeerRequest::CheckCandidate { force: false });
+        let checks = peers.iter().map(|peer| peer.call::<()>(&check, CANDIDATE_TIMEOUT));
+        let results = self.node.bridge.block_on(join_all(checks));
+        peers.into_iter().zip(results).find_map(|(peer, result)| result.is_ok().then_some(peer))
+    }
+
+    fn step_down(
+        &self,
+        progress: &mut Progress,
+        volume: &Volume,
+        successor: &Successor,
+    ) -> Result<(), Failure> {
+        volume.vfs.set_frozen(true);
+        progress.frozen = Some(Instant::now());
+        self.node.term.lock().take();
+        volume.registry.fence(format!("node \"{}\" takes over as the leader", successor.node));
+        let resigned = self.resign(Some(successor));
+        volume.quiesce();
+        resigned
+    }
+
+    /// Uploads all changes, and then gives up the leadership in favour of `successor`.
+    pub(super) fn hand_over(&self, successor: &Successor) -> Result<(), Failure> {
+        let mut progress = self.progress.lock();
+        if progress.is_stopped || self.node.leading_epoch().is_none() {
+            return Err(Failure::new(ErrorCode::Busy, "the leader has just changed; try again"));
+        }
+        if successor.node == self.node.id {
+            return Ok(());
+        }
+        let volume = self.state.volume()?;
+        volume.flush_for_successor()?;
+        // Without its monitor, the session raises no alarm for being fenced.
+        volume.quiesce();
+        tracing::info!(successor = successor.node, "handing over");
+        self.step_down(&mut progress, &volume, successor)
+    }
+
+    /// Ends this node's membership. Its mount goes on as a follower of the backends.
+    pub(super) fn leave(&self) -> Result<(), Failure> {
+        let node = &self.node;
+        if node.leading_epoch().is_some() {
+            let peer = self.find_candidate().ok_or_else(|| {
+                let text = "no other node can take over from the leader\n\
+                            hint: mount a worker first, or stop this node with `cairn umount`";
+                Failure::new(ErrorCode::Busy, text)
+            })?;
+            self.hand_over(&Successor { node: peer.id.clone(), force: false })?;
+            node.await_leader(&peer)?;
+        }
+        let _progress = self.progress.lock();
+        if node.term.lock().is_some() {
+            return Err(Failure::new(ErrorCode::Busy, "the node has just been elected; try again"));
+        }
+        node.set_left();
+        tracing::info!("this node has left its cluster");
+        node.bridge.block_on(node.release_lease())
+    }
+
+    pub(super) fn accepts_changes(&self) -> bool {
+        self.node.leading_epoch().is_some()
+            && self.state.volume().is_ok_and(|volume| !volume.vfs.is_frozen())
+    }
+
+    pub(super) fn check_candidate(&self, force: bool) -> Result<(), Failure> {
+        let checked = match self.node.valid_lease() {
+            Some(_) => self.state.volume()?.check_backends(force).map(drop),
+            None => Err(Failure::new(ErrorCode::Busy, "it holds no lease in etcd")),
+        };
+        checked.map_err(|Failure { code, message }| {
+            Failure::new(code, format!("node \"{}\" cannot lead: {message}", self.node.id))
+        })
+    }
+
+    pub(super) fn describe(&self) -> Result<ClusterNode, Failure> {
+        let (node, volume) = (&self.node, self.state.volume()?);
+        let (stats, backends) = (volume.namespace.stats(), volume.registry.statuses());
+        let safety = Assessor::new(&volume).assess();
+        let verdict = Diagnosis::new(&volume, &stats, &backends).verdict(&safety, None);
+        let state = node.state(&volume);
+        let lag_ms = safety.following.and_then(|following| following.lag_ms);
+        let unhealthy = (verdict.state != VolumeState::Ok).then_some(verdict.summary);
+        Ok(ClusterNode {
+            id: node.id.clone(),
+            role: node.options.role,
+            state,
+            address: None,
+            health: Some(verdict.state),
+            epoch: node.leading_epoch().or(Some(node.view().epoch)),
+            lag_ms: if state == NodeState::Leader { Some(0) } else { lag_ms },
+            problem: self.problem().or(unhealthy),
+        })
+    }
+}
+
+fn cannot_lead(Failure { code, message }: Failure) -> Failure {
+    let hint =
+        if code == ErrorCode::Degraded { " (see `cairn cluster promote --help`)" } else { "" };
+    Failure::new(code, format!("cannot lead: {message}{hint}"))
+}

@@ -1,0 +1,207 @@
+//! Sends changes to the leader, and asks it for news.
+
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http_body::{Body, Frame};
+use serde_json::Value;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use super::node::Node;
+use super::peer::client::{Peer, PeerError};
+use super::peer::messages::{PeerRequest, Reply, Uploaded};
+pub(crate) use super::peer::messages::{Position, UploadTarget};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::{Upload, Written};
+use crate::protocol::request::Message;
+use crate::replication::Follower;
+use crate::volume::Volume;
+
+/// How long a change waits for a leader, in addition to the lease.
+const ELECTION_WAIT: Duration = Duration::from_secs(7);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a former leader may take to respond after the election of the next one.
+const LATE_REPLY: Duration = Duration::from_secs(5);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A follower reads the backends this often even if the leader reports no change.
+const MAX_QUIET: Duration = Duration::from_mins(1);
+/// Chunks of an upload that may wait for the network.
+const QUEUED_CHUNKS: usize = 4;
+const CHUNK_TIMEOUT: Duration = Duration::from_mins(2);
+
+fn unknown_outcome(cause: impl std::fmt::Display) -> Failure {
+    let text =
+        format!("{cause}\nhint: the change may or may not have been made; check before you retry");
+    Failure::new(ErrorCode::Busy, text)
+}
+
+impl Node {
+    /// Waits for a reply from the leader, unless another node is elected meanwhile.
+    async fn await_reply(
+        &self,
+        leader: &Peer,
+        reply: impl Future<Output = Result<Reply, PeerError>>,
+    ) -> Result<Result<Reply, PeerError>, Failure> {
+        let mut views = self.subscribe();
+        let replaced = async {
+            drop(views.wait_for(|view| !view.is_led_by(&leader.id)).await);
+            tokio::time::sleep(LATE_REPLY).await;
+        };
+        tokio::select! {
+            reply = reply => Ok(reply),
+            () = replaced => Err(unknown_outcome(format!("node \"{}\" is no longer the leader", leader.id))),
+        }
+    }
+
+    /// Sends a request to the leader, and waits for an election if there is none. It is sent again
+    /// only if it was certainly not executed. Returns the leader and its response.
+    pub(super) fn send_to_leader(
+        &self,
+        request: &PeerRequest,
+    ) -> Result<(Arc<Peer>, Value), Failure> {
+        let start = Instant::now();
+        loop {
+            let cause = if let Some(leader) = self.leader() {
+                let reply = self.await_reply(&leader, leader.request(request, None));
+                match self.bridge.block_on(reply)? {
+                    Ok(Reply::Ok(value)) => return Ok((leader, value)),
+                    Ok(Reply::Error(failure)) => return Err(failure),
+                    Ok(Reply::NotLeader) => format!("node \"{}\" accepts no changes", leader.id),
+                    Err(error) if error.is_unsent => error.to_string(),
+                    Err(error) => return Err(unknown_outcome(error)),
+                }
+            } else {
+                "the cluster has no leader".to_owned()
+            };
+            if start.elapsed() >= self.options.url.lease + ELECTION_WAIT {
+                let cause = self.lease_error.lock().clone().unwrap_or(cause);
+                let text =
+                    format!("nothing was changed: {cause}\nhint: see `cairn cluster status`");
+                return Err(Failure::new(ErrorCode::Busy, text));
+            }
+            self.pause(RETRY_DELAY)?;
+        }
+    }
+
+    pub(crate) fn forward(&self, message: &Message) -> Result<Value, Failure> {
+        Ok(self.send_to_leader(&PeerRequest::Call(message.to_wire()))?.1)
+    }
+
+    pub(crate) fn forward_removal(&self, target: UploadTarget) -> Result<(), Failure> {
+        self.send_to_leader(&PeerRequest::Remove(target)).map(drop)
+    }
+
+    /// Starts an upload to the leader. `finished` is called after it has succeeded.
+    pub(crate) fn forward_upload(
+        self: &Arc<Self>,
+        target: UploadTarget,
+        finished: Box<dyn FnOnce() + Send>,
+    ) -> Result<Box<dyn Upload>, Failure> {
+        let (leader, _) = self.send_to_leader(&PeerRequest::CheckUpload(target.clone()))?;
+        let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS);
+        let node = Arc::clone(self);
+        let reply = self.bridge.spawn(async move {
+            let sent = leader.upload(&target, reqwest::Body::wrap(ChunkBody(receiver)));
+            leader.accept(node.await_reply(&leader, sent).await?.map_err(unknown_outcome)?)
+        });
+        Ok(Box::new(ForwardedUpload {
+            node: Arc::clone(self),
+            chunks,
+            reply: Some(reply),
+            finished,
+        }))
+    }
+
+    /// Returns the name of the leader, for a message.
+    pub(crate) fn leader_name(&self) -> Option<String> {
+        self.view().leader.as_ref().map(|leader| leader.node.clone())
+    }
+
+    /// Waits until the leader has published something since `seen`, which is updated. Returns
+    /// `false` if no leader responds.
+    pub(crate) fn await_change(
+        &self,
+        seen: &mut Option<Position>,
+        follower: &Weak<Follower>,
+    ) -> bool {
+        let start = Instant::now();
+        while start.elapsed() < MAX_QUIET && !self.stop.is_triggered() {
+            let Some(leader) = self.leader().filter(|_| !self.has_left()) else { return false };
+            let request = PeerRequest::AwaitChange(*seen);
+            let Ok(position) = self.bridge.block_on(leader.call(&request, CHANGE_TIMEOUT)) else {
+                return false;
+            };
+            let is_new = seen.replace(position) != Some(position);
+            match follower.upgrade() {
+                Some(follower) if !is_new => follower.confirm_current(Instant::now()),
+                _ => break,
+            }
+        }
+        true
+    }
+
+    /// Returns whether this node was the leader at some moment during the call.
+    pub(crate) fn confirm_leading(&self, volume: &Volume) -> Result<bool, Failure> {
+        self.bridge.block_on(self.refresh())?;
+        Ok(self.leading_epoch().is_some()
+            && volume.follower.is_none()
+            && !volume.shutdown.is_triggered())
+    }
+}
+
+/// A request body that is complete only after a `None`, so that a dropped upload is discarded.
+struct ChunkBody(mpsc::Receiver<Option<Bytes>>);
+
+impl Body for ChunkBody {
+    type Data = Bytes;
+    type Error = std::io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
+        self.0.poll_recv(context).map(|next| match next {
+            Some(chunk) => chunk.map(|data| Ok(Frame::data(data))),
+            None => Some(Err(std::io::ErrorKind::ConnectionAborted.into())),
+        })
+    }
+}
+
+struct ForwardedUpload {
+    node: Arc<Node>,
+    chunks: mpsc::Sender<Option<Bytes>>,
+    reply: Option<JoinHandle<Result<Uploaded, Failure>>>,
+    finished: Box<dyn FnOnce() + Send>,
+}
+
+impl ForwardedUpload {
+    fn await_reply(&mut self) -> Result<Uploaded, Failure> {
+        let reply = self.reply.take().ok_or_else(|| failed("the upload has failed"))?;
+        self.node.bridge.block_on(reply).map_err(failed)?
+    }
+
+    fn send(&mut self, chunk: Option<Bytes>) -> Result<(), Failure> {
+        let sent = self.node.bridge.wait(CHUNK_TIMEOUT, self.chunks.send(chunk));
+        if sent.map_err(|late| failed(format!("cannot send to the leader: {late}")))?.is_ok() {
+            return Ok(());
+        }
+        Err(self.await_reply().err().unwrap_or_else(|| failed("the leader ended the upload early")))
+    }
+}
+
+impl Upload for ForwardedUpload {
+    fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
+        self.send(Some(Bytes::copy_from_slice(data)))
+    }
+
+    fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
+        self.send(None)?;
+        let Uploaded { info, tag, is_new } = self.await_reply()?;
+        (self.finished)();
+        Ok(Written { info, tag, is_new })
+    }
+}

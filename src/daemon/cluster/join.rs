@@ -1,0 +1,125 @@
+//! Prepares a volume folder before its node joins a cluster.
+
+use std::path::Path;
+
+use super::directory::{Directory, VolumeRecord};
+use super::etcd::EtcdError;
+use super::lease::check_volume;
+pub(crate) use super::node::ClusterOptions;
+use crate::backends::BackendSpec;
+use crate::config::{Config, LocalChange};
+use crate::protocol::failure::{Failure, failed, usage};
+use crate::protocol::operations::status::cluster::ClusterRole;
+use crate::runtime::Bridge;
+use crate::volume::backend::keys::Ask;
+use crate::volume::follow::create::{create_follower, set_credentials};
+use crate::volume::identity::Identity;
+use crate::volume::startup::{Intent, StartOptions};
+use crate::volume::{RecoverOptions, Volume, VolumeMode};
+
+/// Exists in the folder of a volume that has been mounted in a cluster.
+pub(super) const NODE_FOLDER: &str = "cluster";
+
+/// A node that is about to join.
+pub(crate) struct Joining<'j> {
+    pub dir: &'j Path,
+    pub options: &'j ClusterOptions,
+    /// The backends of a new volume, or else this node's credentials for the volume's.
+    pub backends: &'j [String],
+    pub local: LocalChange,
+    pub ask: Ask<'j>,
+    pub start: &'j StartOptions,
+}
+
+impl Joining<'_> {
+    /// Creates the folder from the cluster's volume, or checks that it holds that volume. For the
+    /// cluster's first node, calls `prepare_volume` and registers the result.
+    pub fn prepare(
+        &self,
+        prepare_volume: impl FnOnce() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let (dir, name) = (self.dir, &self.options.url.name);
+        let directory = Directory::new(&self.options.url).map_err(usage)?;
+        let bridge = Bridge::start(1).map_err(failed)?;
+        let was_member = dir.join(NODE_FOLDER).exists() && Identity::exists(dir);
+        let view = match bridge.block_on(directory.read()) {
+            Err(EtcdError::Unreachable(_)) if was_member => {
+                return set_credentials(dir, self.backends);
+            }
+            view => view?,
+        };
+        if let Some(volume) = &view.volume {
+            if !Identity::exists(dir) {
+                self.load(volume)?;
+            }
+            check_volume(&view, name, Identity::load(dir)?.id)?;
+            return set_credentials(dir, self.backends);
+        }
+        if was_member {
+            // etcd has lost its data. The next leader registers the volume again.
+            return set_credentials(dir, self.backends);
+        }
+        if self.options.role == ClusterRole::Leecher
+            || (self.backends.is_empty() && !Identity::exists(dir))
+        {
+            return Err(usage(format!(
+                "etcd has no cluster \"{name}\"\n\
+                 hint: check the name, or start the cluster on a master with its --backend URLs"
+            )));
+        }
+        prepare_volume()?;
+        let volume = self.publish()?;
+        if !bridge.block_on(directory.set_volume(&view, &volume))? {
+            return check_volume(&bridge.block_on(directory.read())?, name, volume.id);
+        }
+        Ok(())
+    }
+
+    /// Makes sure that nobody else has the volume mounted, and that its backends have a checkpoint.
+    fn publish(&self) -> Result<VolumeRecord, Failure> {
+        let (config, _) = Config::load(self.dir).map_err(usage)?;
+        if config.backends.is_empty() {
+            return Err(usage(
+                "a cluster needs a backend that all of its nodes reach; add --backend URL",
+            ));
+        }
+        let intent =
+            if self.start.intent == Intent::TakeOver { Intent::TakeOver } else { Intent::Own };
+        let start = StartOptions { intent, ..self.start.clone() };
+        let volume = Volume::start(self.dir, &VolumeMode::default(), &start)?;
+        let record = VolumeRecord::new(volume.identity.id, &volume.registry.specs());
+        let written = volume.checkpointer.checkpoint(false).map_err(failed);
+        volume.close().and(written).map(|_| record)
+    }
+
+    /// Creates a follower's folder from the first of the volume's backends that works.
+    fn load(&self, volume: &VolumeRecord) -> Result<(), Failure> {
+        let mut urls = self.backends.to_vec();
+        let given: Vec<_> = urls.iter().flat_map(|url| BackendSpec::parse(url, &[])).collect();
+        for (id, url) in &volume.backends {
+            let Ok(id) = id.parse() else { continue };
+            // Whoever can write to etcd must not choose the credentials that this node sends.
+            let spec = BackendSpec { id, url: url.clone() }.without_auth();
+            if !given.iter().any(|own| own.is_same_place(&spec)) {
+                urls.push(spec.url);
+            }
+        }
+        let mut first_failure = None;
+        for from in urls {
+            let options = RecoverOptions { from, volume_id: Some(volume.id), local: self.local };
+            match create_follower(self.dir, &options, self.ask) {
+                Ok(()) => return Ok(()),
+                Err(failure) => first_failure = first_failure.or(Some(failure)),
+            }
+        }
+        let Failure { code, message } =
+            first_failure.unwrap_or_else(|| failed("it has no backend"));
+        Err(Failure::new(
+            code,
+            format!(
+                "cannot load the cluster's volume: {message}\n\
+                 hint: etcd holds no credentials; pass this node's with --backend URL"
+            ),
+        ))
+    }
+}

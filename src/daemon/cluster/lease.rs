@@ -1,0 +1,144 @@
+//! The tasks that keep a node's lease, its member record and its view of the cluster current.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::time::{sleep, timeout};
+
+use super::directory::{Member, View};
+use super::node::{Lease, Node};
+use crate::protocol::failure::{ErrorCode, Failure, usage};
+use crate::types::VolumeId;
+
+const RENEWALS_PER_LEASE: u32 = 5;
+/// A lease counts as expired this much early, for differences in the rates of clocks.
+const MARGIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The view is read this often even if the watch reports nothing, because it may hang.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum time between two reads of the view.
+const VIEW_INTERVAL: Duration = Duration::from_millis(50);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Fails if the cluster of `view` serves a volume other than `volume`.
+pub(super) fn check_volume(view: &View, cluster: &str, volume: VolumeId) -> Result<(), Failure> {
+    match view.volume.as_ref().filter(|theirs| theirs.id != volume) {
+        Some(theirs) => Err(usage(format!(
+            "cluster \"{cluster}\" serves volume {}, but this folder holds volume {volume}\n\
+             hint: join with a new folder (--volume), or choose another name for the cluster",
+            theirs.id
+        ))),
+        None => Ok(()),
+    }
+}
+
+impl Node {
+    fn lease_from(&self, id: i64, requested: Instant) -> Lease {
+        Lease { id, valid_until: requested + self.options.url.lease.saturating_sub(MARGIN) }
+    }
+
+    /// Obtains a lease and writes the member record.
+    ///
+    /// # Errors
+    /// `Busy` if etcd is unreachable; `Usage` if the node does not belong in the cluster.
+    pub(super) async fn register(&self) -> Result<(), Failure> {
+        let (directory, member) = (&self.directory, self.member()?);
+        let mut view = self.refresh().await?;
+        check_volume(&view, &self.options.url.name, self.volume)?;
+        if let Some((other, lease)) = view.members.get(&self.id).zip(view.lease_of(&self.id)) {
+            if other.folder != member.folder {
+                return Err(usage(format!(
+                    "the cluster has a node named \"{}\" already, at {}\n\
+                     hint: set node=NAME in the cluster's URL",
+                    self.id, other.address
+                )));
+            }
+            // This process holds the folder's lock, so the one that had that lease has ended.
+            directory.etcd.revoke(lease).await?;
+            view = self.refresh().await?;
+        }
+        let requested = Instant::now();
+        let lease = directory.etcd.grant(self.options.url.lease).await?;
+        if !directory.set_member(&view, (&self.id, &member), lease).await? {
+            return Err(Failure::new(ErrorCode::Busy, "another node has just taken this name"));
+        }
+        *self.lease.lock() = Some(self.lease_from(lease, requested));
+        Ok(self.refresh().await.map(drop)?)
+    }
+
+    fn member(&self) -> Result<Member, Failure> {
+        let own = self.peer(&self.id).ok_or_else(|| usage("the peer server is not listening"))?;
+        Ok(Member { conflict: self.conflict.lock().clone(), ..own.member.clone() })
+    }
+
+    async fn renew(&self) -> Result<(), Failure> {
+        let (lease, requested) = (self.lease.lock().map(|lease| lease.id), Instant::now());
+        let Some(lease) = lease else { return self.register().await };
+        let is_alive = self.directory.etcd.keep_alive(lease).await?;
+        // A term ends at the first lapse, even if etcd has extended the lease meanwhile.
+        self.leading_epoch();
+        *self.lease.lock() = is_alive.then(|| self.lease_from(lease, requested));
+        if !is_alive {
+            return Err(Failure::new(ErrorCode::Busy, "the lease has expired"));
+        }
+        let (view, member) = (self.view(), self.member()?);
+        if view.members.get(&self.id) != Some(&member) && !self.has_left() {
+            self.directory.set_member(&view, (&self.id, &member), lease).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn note_lease_result(&self, result: &Result<(), Failure>) {
+        let error = result.as_ref().err().map(|failure| failure.message.clone());
+        match (std::mem::replace(&mut *self.lease_error.lock(), error.clone()), error) {
+            (None, Some(error)) => tracing::warn!(error, "cannot renew the lease; retrying"),
+            (Some(_), None) => tracing::info!("the lease is renewed"),
+            _ => {}
+        }
+    }
+
+    fn is_running(&self) -> bool {
+        !self.stop.is_triggered() && !self.has_left()
+    }
+
+    /// Starts the tasks. They end when the node stops or leaves.
+    pub(super) fn keep_lease(self: &Arc<Self>) {
+        let node = Arc::clone(self);
+        self.bridge.spawn(async move {
+            while node.is_running() {
+                let renewed = node.renew().await;
+                node.note_lease_result(&renewed);
+                let interval = node.options.url.lease / RENEWALS_PER_LEASE;
+                sleep(if renewed.is_ok() { interval } else { RETRY_DELAY }).await;
+            }
+        });
+        let node = Arc::clone(self);
+        self.bridge.spawn(async move {
+            while node.is_running() {
+                let pause = match node.refresh().await {
+                    Ok(view) => {
+                        let started = Instant::now();
+                        drop(timeout(WATCH_TIMEOUT, node.directory.watch(&view)).await);
+                        VIEW_INTERVAL.saturating_sub(started.elapsed())
+                    }
+                    // The renewal reports the cause.
+                    Err(_) => RETRY_DELAY,
+                };
+                sleep(pause).await;
+            }
+        });
+        let node = Arc::clone(self);
+        self.bridge.spawn(async move {
+            while node.is_running() {
+                node.leading_epoch();
+                sleep(EXPIRY_CHECK_INTERVAL).await;
+            }
+        });
+    }
+
+    /// Gives up the lease, so that the others need not wait for it to expire.
+    pub(super) async fn release_lease(&self) -> Result<(), Failure> {
+        let Some(lease) = self.lease.lock().take() else { return Ok(()) };
+        Ok(self.directory.etcd.revoke(lease.id).await?)
+    }
+}

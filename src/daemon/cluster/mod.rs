@@ -1,0 +1,21 @@
+//! Several mounts of one volume, of which an elected one writes (decision 0045).
+//!
+//! etcd holds the members and the leader (`etcd`, `directory`). A [`node::Node`] keeps its lease and
+//! its view of them current (`lease`), and the `elector` changes the volume's session to match.
+//! The nodes talk to each other directly (`peer`): to forward changes (`forward`), to wake followers,
+//! and to copy journal records and blocks (`workers`).
+//!
+//! An election only decides who tries to write. Safety rests on the claims at the backends.
+
+mod commands;
+mod directory;
+pub(super) mod elector;
+mod etcd;
+pub(super) mod forward;
+pub(crate) mod join;
+mod lease;
+pub(super) mod node;
+mod peer;
+pub(super) mod service;
+pub(crate) mod url;
+mod workers;

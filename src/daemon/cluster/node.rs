@@ -1,0 +1,222 @@
+//! [`Node`]: what this process knows about its cluster and its own part in it.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use reqwest::header::HeaderValue;
+use tokio::sync::watch;
+
+use super::directory::{Directory, Member, View};
+use super::etcd::EtcdError;
+use super::peer::client::Peer;
+use super::url::{ClusterUrl, check_name};
+use crate::backends::http_client;
+use crate::node::auth::credentials::{digests_match, token_digest};
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::operations::status::cluster::{ClusterRole, NodeState};
+use crate::replication::{Checkpointer, Host};
+use crate::runtime::{Bridge, Shutdown};
+use crate::telemetry::metrics;
+use crate::types::{Secret, VolumeId};
+use crate::volume::Volume;
+
+/// The cluster that a mount joins.
+#[derive(Debug, Clone)]
+pub(crate) struct ClusterOptions {
+    pub url: ClusterUrl,
+    pub role: ClusterRole,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Lease {
+    pub id: i64,
+    /// A time before which etcd does not let the lease expire.
+    pub valid_until: Instant,
+}
+
+/// The time in which this node is the leader.
+#[derive(Clone)]
+pub(super) struct Term {
+    pub epoch: u64,
+    pub lease: i64,
+    /// The etcd revision of the election.
+    pub revision: i64,
+    pub checkpointer: Weak<Checkpointer>,
+}
+
+impl From<EtcdError> for Failure {
+    fn from(error: EtcdError) -> Self {
+        let is_temporary = matches!(error, EtcdError::Unreachable(_));
+        Self::new(if is_temporary { ErrorCode::Busy } else { ErrorCode::Failed }, error.to_string())
+    }
+}
+
+pub(crate) struct Node {
+    pub(super) options: ClusterOptions,
+    pub(super) id: String,
+    pub(super) volume: VolumeId,
+    /// A runtime apart from the volume's, so that uploads cannot delay the lease.
+    pub(super) bridge: Bridge,
+    pub(super) directory: Directory,
+    pub(super) token_digest: String,
+    authorization: HeaderValue,
+    /// This node's own peer server, once it listens.
+    own: OnceLock<Arc<Peer>>,
+    peers: Mutex<BTreeMap<String, Arc<Peer>>>,
+    view: watch::Sender<Arc<View>>,
+    pub(super) lease: Mutex<Option<Lease>>,
+    /// Why the lease could not be obtained or renewed.
+    pub(super) lease_error: Mutex<Option<String>>,
+    pub(super) term: Mutex<Option<Term>>,
+    /// The last conflict that this node has uploaded.
+    pub(super) conflict: Mutex<Option<String>>,
+    has_left: AtomicBool,
+    pub(super) stop: Shutdown,
+}
+
+impl Node {
+    pub(super) fn new(options: ClusterOptions, volume: VolumeId) -> Result<Self, Failure> {
+        let id =
+            options.url.node.clone().map_or_else(|| check_name("node", &Host::current().name), Ok);
+        let mut random = [0; 32];
+        getrandom::fill(&mut random).map_err(failed)?;
+        let token = Secret::new(cid::multibase::Base::Base16Lower.encode(random));
+        Ok(Self {
+            id: id
+                .map_err(|error| usage(format!("{error}; set node=NAME in the cluster's URL")))?,
+            volume,
+            bridge: Bridge::start(2).map_err(failed)?,
+            directory: Directory::new(&options.url).map_err(usage)?,
+            token_digest: token_digest(token.expose()),
+            authorization: http_client::authorization(&token).map_err(failed)?,
+            own: OnceLock::new(),
+            peers: Mutex::default(),
+            view: watch::Sender::default(),
+            lease: Mutex::default(),
+            lease_error: Mutex::default(),
+            term: Mutex::default(),
+            conflict: Mutex::default(),
+            has_left: AtomicBool::new(false),
+            stop: Shutdown::default(),
+            options,
+        })
+    }
+
+    pub(super) fn set_own(&self, member: &Member) -> Result<(), Failure> {
+        let peer = Peer::new(&self.id, member, &self.authorization).map_err(failed)?;
+        self.own.get_or_init(|| Arc::new(peer));
+        Ok(())
+    }
+
+    /// Returns the last view that was read. It stays while etcd is unreachable.
+    pub(super) fn view(&self) -> Arc<View> {
+        Arc::clone(&self.view.borrow())
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<Arc<View>> {
+        self.view.subscribe()
+    }
+
+    /// Reads the current view from etcd.
+    pub(super) async fn refresh(&self) -> Result<Arc<View>, EtcdError> {
+        let known = self.view().revision;
+        let view = Arc::new(self.directory.read().await?);
+        let mut peers = self.peers.lock();
+        // A concurrent read may have been later. Otherwise a lower revision means a restored etcd.
+        let now = self.view().revision;
+        if view.revision > now || now == known {
+            let connect = |(id, member): (&String, &Member)| {
+                let known =
+                    peers.get(id).filter(|old| old.member.certificate == member.certificate);
+                let peer = known.cloned().or_else(|| {
+                    let peer = Peer::new(id, member, &self.authorization);
+                    peer.inspect_err(|error| tracing::warn!(error, node = id, "invalid member"))
+                        .map(Arc::new)
+                        .ok()
+                });
+                Some((id.clone(), peer?))
+            };
+            *peers = view.members.iter().filter_map(connect).collect();
+            self.view.send_replace(Arc::clone(&view));
+        }
+        Ok(view)
+    }
+
+    /// Returns the connection to a running node, which may be this one.
+    pub(super) fn peer(&self, id: &str) -> Option<Arc<Peer>> {
+        if id == self.id { self.own.get().cloned() } else { self.peers.lock().get(id).cloned() }
+    }
+
+    pub(super) fn leader(&self) -> Option<Arc<Peer>> {
+        self.peer(&self.view().leader.as_ref()?.node)
+    }
+
+    /// Returns the other running nodes that can be elected, masters first.
+    pub(super) fn candidates(&self) -> Vec<Arc<Peer>> {
+        let mut peers: Vec<_> = self.peers.lock().values().cloned().collect();
+        peers.retain(|peer| peer.id != self.id && peer.member.role != ClusterRole::Leecher);
+        peers.sort_by_key(|peer| peer.member.role != ClusterRole::Master);
+        peers
+    }
+
+    pub(super) fn is_member(&self, token: &str) -> bool {
+        let (digest, view) = (token_digest(token), self.view());
+        let known = view.members.values().map(|member| &member.token_digest);
+        known.chain([&self.token_digest]).any(|known| digests_match(known, &digest))
+    }
+
+    /// Returns the lease, unless it may have expired.
+    pub(super) fn valid_lease(&self) -> Option<i64> {
+        self.lease.lock().filter(|lease| Instant::now() < lease.valid_until).map(|lease| lease.id)
+    }
+
+    /// Fences the leader's session if its term has ended. Returns the epoch while it has not.
+    pub(crate) fn leading_epoch(&self) -> Option<u64> {
+        let term = self.term.lock().clone()?;
+        let (checkpointer, view) = (term.checkpointer.upgrade()?, self.view());
+        let is_elected = view.leader.as_ref().is_some_and(|leader| leader.epoch == term.epoch);
+        if self.valid_lease() != Some(term.lease) {
+            checkpointer.fence("this node has lost its lease in etcd".to_owned());
+        } else if view.revision >= term.revision && !is_elected {
+            checkpointer.fence("etcd no longer has this node as the leader".to_owned());
+        }
+        (!checkpointer.is_fenced()).then_some(term.epoch)
+    }
+
+    pub(super) fn state(&self, volume: &Volume) -> NodeState {
+        match (self.leading_epoch(), &volume.follower) {
+            (Some(_), _) => NodeState::Leader,
+            (None, Some(_)) => NodeState::Follower,
+            (None, None) => NodeState::Standby,
+        }
+    }
+
+    pub(crate) fn has_left(&self) -> bool {
+        self.has_left.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_left(&self) {
+        self.has_left.store(true, Ordering::Release);
+    }
+
+    /// Sleeps, and fails once the daemon stops.
+    pub(super) fn pause(&self, time: Duration) -> Result<(), Failure> {
+        if self.stop.wait(time) {
+            return Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn update_gauges(&self, volume: &Volume) {
+        let (metrics, view) = (metrics(), self.view());
+        let has_lease = self.valid_lease().is_some();
+        let leader = view.leader.as_ref().filter(|_| has_lease);
+        metrics.cluster_node(self.options.role.as_str(), self.state(volume).as_str());
+        metrics.cluster_epoch.set(leader.map_or(0, |leader| leader.epoch.cast_signed()));
+        metrics.cluster_members.set(i64::try_from(view.members.len()).unwrap_or(i64::MAX));
+        metrics.cluster_etcd_up.set(has_lease.into());
+    }
+}

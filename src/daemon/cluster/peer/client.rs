@@ -1,0 +1,151 @@
+//! The connection to one other node.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cid::multibase::Base;
+use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
+use reqwest::{Body, Certificate, Client, RequestBuilder, StatusCode};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use tokio::sync::Semaphore;
+
+use super::messages::{
+    BLOCK_PATH, PeerRequest, RECORD_PATH, REQUEST_PATH, Reply, SERVER_NAME, TARGET_HEADER,
+    UPLOAD_PATH, UploadTarget,
+};
+use crate::backends::http_client::{self, TransportFailure};
+use crate::daemon::cluster::directory::Member;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::request::decode;
+use crate::types::Cid;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Detects a vanished peer during a request that has no timeout.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+/// Maximum number of journal records in flight to one peer.
+const MAX_RECORDS: usize = 32;
+
+#[derive(Debug, thiserror::Error)]
+#[error("node \"{node}\" did not respond: {cause}")]
+pub(crate) struct PeerError {
+    node: String,
+    cause: String,
+    /// The peer cannot have executed the request.
+    pub is_unsent: bool,
+}
+
+impl From<PeerError> for Failure {
+    fn from(error: PeerError) -> Self {
+        Self::new(ErrorCode::Busy, error.to_string())
+    }
+}
+
+pub(crate) struct Peer {
+    pub id: String,
+    pub member: Member,
+    client: Client,
+    /// It did not store the last record, so acknowledgements do not wait for it.
+    pub is_failing: AtomicBool,
+    pub record_permits: Arc<Semaphore>,
+}
+
+impl Peer {
+    pub fn new(id: &str, member: &Member, authorization: &HeaderValue) -> Result<Self, String> {
+        let certificate = Certificate::from_pem(member.certificate.as_bytes());
+        let client = http_client::builder(None, true)?
+            .tls_certs_only([certificate.map_err(|error| error.to_string())?])
+            .resolve(SERVER_NAME, member.address)
+            .default_headers(HeaderMap::from_iter([(AUTHORIZATION, authorization.clone())]))
+            .connect_timeout(CONNECT_TIMEOUT)
+            .tcp_keepalive(KEEPALIVE)
+            .build();
+        Ok(Self {
+            id: id.to_owned(),
+            member: member.clone(),
+            client: client.map_err(|error| TransportFailure::of(error).1)?,
+            is_failing: AtomicBool::new(false),
+            record_permits: Arc::new(Semaphore::new(MAX_RECORDS)),
+        })
+    }
+
+    fn url(&self, path: &str) -> String {
+        format!("https://{SERVER_NAME}:{}{path}", self.member.address.port())
+    }
+
+    fn error(&self, cause: String, is_unsent: bool) -> PeerError {
+        PeerError {
+            node: self.id.clone(),
+            cause: format!("{}: {cause}", self.member.address),
+            is_unsent,
+        }
+    }
+
+    async fn send(&self, request: RequestBuilder) -> Result<Bytes, PeerError> {
+        let failed = |error: reqwest::Error| {
+            let is_unsent = error.is_connect();
+            let cause = match TransportFailure::of(error) {
+                (TransportFailure::Late, _) => "timed out".to_owned(),
+                (TransportFailure::Refused, _) => "cannot connect".to_owned(),
+                (_, cause) => cause,
+            };
+            self.error(cause, is_unsent)
+        };
+        let response = request.send().await.map_err(failed)?;
+        match response.status() {
+            StatusCode::OK => response.bytes().await.map_err(failed),
+            status => Err(self.error(format!("HTTP status {status}"), status.is_client_error())),
+        }
+    }
+
+    async fn reply_to(&self, request: RequestBuilder) -> Result<Reply, PeerError> {
+        let body = self.send(request).await?;
+        serde_json::from_slice(&body).map_err(|error| self.error(error.to_string(), false))
+    }
+
+    pub async fn request(
+        &self,
+        request: &PeerRequest,
+        timeout: Option<Duration>,
+    ) -> Result<Reply, PeerError> {
+        let builder = self.client.post(self.url(REQUEST_PATH)).body(json!(request).to_string());
+        self.reply_to(timeout.into_iter().fold(builder, RequestBuilder::timeout)).await
+    }
+
+    /// Like [`Peer::request`], with every failure as an error.
+    pub async fn call<T: DeserializeOwned>(
+        &self,
+        request: &PeerRequest,
+        timeout: Duration,
+    ) -> Result<T, Failure> {
+        self.accept(self.request(request, Some(timeout)).await?)
+    }
+
+    pub fn accept<T: DeserializeOwned>(&self, reply: Reply) -> Result<T, Failure> {
+        match reply {
+            Reply::Ok(value) => decode(value),
+            Reply::Error(failure) => Err(failure),
+            Reply::NotLeader => Err(Failure::new(
+                ErrorCode::Busy,
+                format!("node \"{}\" is not the leader", self.id),
+            )),
+        }
+    }
+
+    pub async fn store_record(&self, record: Bytes, timeout: Duration) -> Result<(), Failure> {
+        let request = self.client.post(self.url(RECORD_PATH)).body(record).timeout(timeout);
+        self.accept(self.reply_to(request).await?)
+    }
+
+    pub async fn block(&self, id: &Cid, timeout: Duration) -> Result<Bytes, PeerError> {
+        self.send(self.client.get(self.url(&format!("{BLOCK_PATH}{id}"))).timeout(timeout)).await
+    }
+
+    pub async fn upload(&self, target: &UploadTarget, data: Body) -> Result<Reply, PeerError> {
+        let target = Base::Base64Url.encode(json!(target).to_string());
+        let request = self.client.post(self.url(UPLOAD_PATH)).header(TARGET_HEADER, target);
+        self.reply_to(request.body(data)).await
+    }
+}

@@ -1,0 +1,79 @@
+//! The requests and replies of the peer protocol.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::daemon::cluster::directory::Successor;
+use crate::protocol::auth::Access;
+use crate::protocol::failure::Failure;
+use crate::protocol::handler::Expected;
+
+/// The name in every node's certificate. A client trusts only the one certificate that it expects.
+pub(crate) const SERVER_NAME: &str = "cairn-peer";
+/// Takes a [`PeerRequest`].
+pub(crate) const REQUEST_PATH: &str = "/v1/request";
+/// Takes an encoded journal record.
+pub(crate) const RECORD_PATH: &str = "/v1/record";
+/// Takes file data, with an [`UploadTarget`] in the header [`TARGET_HEADER`].
+pub(crate) const UPLOAD_PATH: &str = "/v1/upload";
+pub(crate) const TARGET_HEADER: &str = "cairn-target";
+/// Followed by a CID.
+pub(crate) const BLOCK_PATH: &str = "/v1/block/";
+
+/// The path that an upload or a removal changes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct UploadTarget {
+    pub path: Vec<u8>,
+    pub expected: Expected,
+    pub access: Access,
+    /// The data is a CAR archive to import.
+    pub is_archive: bool,
+}
+
+/// The leader's epoch, and a number that changes whenever a backend stores a change.
+pub(crate) type Position = (u64, u64);
+
+/// The receiver never passes a request on, so none can loop.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum PeerRequest {
+    /// Returns the node's `ClusterNode`.
+    State,
+    /// Fails unless the node could lead.
+    CheckCandidate { force: bool },
+    /// Removes the node from the cluster.
+    Leave,
+    /// Leader only. Waits briefly for a [`Position`] other than this one, and returns the current one.
+    AwaitChange(Option<Position>),
+    /// Leader only. Runs an operation, in the form of the control socket.
+    Call(Value),
+    /// Leader only.
+    Remove(UploadTarget),
+    /// Leader only. Fails if an upload could not start.
+    CheckUpload(UploadTarget),
+    /// Leader only. Uploads all changes and hands over.
+    HandOver(Successor),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Reply {
+    Ok(Value),
+    Error(Failure),
+    /// Nothing was done, so the request may be sent to another node.
+    NotLeader,
+}
+
+impl From<Result<Value, Failure>> for Reply {
+    fn from(result: Result<Value, Failure>) -> Self {
+        result.map_or_else(Self::Error, Self::Ok)
+    }
+}
+
+/// The result of an upload.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Uploaded {
+    pub info: Value,
+    pub tag: Option<String>,
+    pub is_new: bool,
+}

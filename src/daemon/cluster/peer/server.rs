@@ -1,0 +1,176 @@
+//! The routes that the other nodes call.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{DefaultBodyLimit, Path, Request, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use bytes::Bytes;
+use cid::multibase::Base;
+use futures_util::StreamExt;
+use serde_json::Value;
+use tokio::sync::Semaphore;
+
+use super::messages::{
+    BLOCK_PATH, PeerRequest, Position, RECORD_PATH, REQUEST_PATH, Reply, TARGET_HEADER,
+    UPLOAD_PATH, UploadTarget, Uploaded,
+};
+use crate::daemon::cluster::elector::Elector;
+use crate::daemon::placement::{Placement, placement};
+use crate::node::auth::credentials::bearer_token;
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::handler::Written;
+use crate::protocol::request::{Message, encode};
+
+/// How long the leader holds a request for changes while there are none.
+const CHANGE_WAIT: Duration = Duration::from_secs(1);
+/// An upload fails after this long without data.
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_mins(2);
+const MAX_BODY_BYTES: usize = 256 << 20;
+/// Maximum number of forwarded requests at a time. Threads must remain for records and blocks.
+const MAX_FORWARDED: usize = 20;
+
+#[derive(Clone)]
+struct Server {
+    elector: Arc<Elector>,
+    forwarded: Arc<Semaphore>,
+}
+
+pub(crate) fn router(elector: Arc<Elector>) -> Router {
+    let server = Server { elector, forwarded: Arc::new(Semaphore::new(MAX_FORWARDED)) };
+    Router::new()
+        .route(REQUEST_PATH, post(request))
+        .route(RECORD_PATH, post(record))
+        .route(UPLOAD_PATH, post(upload))
+        .route(&format!("{BLOCK_PATH}{{cid}}"), get(block))
+        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
+        .layer(from_fn_with_state(server.clone(), authenticate))
+        .with_state(server)
+}
+
+async fn authenticate(State(server): State<Server>, request: Request, next: Next) -> Response {
+    if bearer_token(request.headers()).is_some_and(|token| server.elector.node.is_member(token)) {
+        return next.run(request).await;
+    }
+    StatusCode::UNAUTHORIZED.into_response()
+}
+
+impl Server {
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Elector) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let elector = Arc::clone(&self.elector);
+        tokio::task::spawn_blocking(move || work(&elector)).await.map_err(failed)?
+    }
+
+    async fn await_change(&self, seen: Option<Position>) -> Option<Position> {
+        let epoch = self.elector.node.leading_epoch()?;
+        let vfs = Arc::clone(&self.elector.state.volume().ok()?.vfs);
+        if let Some((_, seen)) = seen.filter(|(of, _)| *of == epoch) {
+            drop(tokio::time::timeout(CHANGE_WAIT, vfs.journal().await_published(seen)).await);
+        }
+        (self.elector.node.leading_epoch() == Some(epoch))
+            .then(|| (epoch, vfs.journal().published()))
+    }
+
+    async fn receive_upload(&self, headers: &HeaderMap, body: Body) -> Result<Value, Failure> {
+        let header = headers.get(TARGET_HEADER).and_then(|value| value.to_str().ok());
+        let target = Base::Base64Url.decode(header.unwrap_or_default()).map_err(usage)?;
+        let target: UploadTarget = serde_json::from_slice(&target).map_err(usage)?;
+        let mut upload = self.blocking(move |elector| elector.state.upload_here(&target)).await?;
+        let mut chunks = body.into_data_stream();
+        loop {
+            let next = tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, chunks.next()).await;
+            let next = next.map_err(failed).and_then(|next| next.transpose().map_err(failed));
+            // Even a failed upload is dropped on a blocking thread, because that removes a file.
+            let step = self.blocking(move |_| match next? {
+                Some(chunk) => upload.write(&chunk).map(|()| Err(upload)),
+                None => upload.finish().map(Ok),
+            });
+            match step.await? {
+                Ok(Written { info, tag, is_new }) => {
+                    return encode(&Uploaded { info, tag, is_new });
+                }
+                Err(unfinished) => upload = unfinished,
+            }
+        }
+    }
+}
+
+/// Runs a request that changes the volume.
+fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value, Failure> {
+    let state = &elector.state;
+    match request {
+        PeerRequest::Call(request) => {
+            let message = Message::from_wire(request)?;
+            if !matches!(placement(&message), Placement::Leader | Placement::LeaderIfAny) {
+                return Err(Failure::new(ErrorCode::Denied, "this operation cannot be forwarded"));
+            }
+            state.call_here(&message, 0, &mut |_| {})
+        }
+        PeerRequest::Remove(target) => encode(&state.remove_here(&target)?),
+        PeerRequest::CheckUpload(target) => state.upload_here(&target).map(|_| Value::Null),
+        PeerRequest::HandOver(successor) => encode(&elector.hand_over(&successor)?),
+        _ => Err(usage("this request is not for the leader")),
+    }
+}
+
+async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
+    let result = match serde_json::from_slice(&body) {
+        Err(error) => Err(usage(format!("{error}; do all nodes run the same version of cairn?"))),
+        Ok(PeerRequest::State) => server.blocking(|elector| encode(&elector.describe()?)).await,
+        Ok(PeerRequest::CheckCandidate { force }) => {
+            server.blocking(move |elector| encode(&elector.check_candidate(force)?)).await
+        }
+        Ok(PeerRequest::Leave) => server.blocking(|elector| encode(&elector.leave()?)).await,
+        Ok(PeerRequest::AwaitChange(seen)) => match server.await_change(seen).await {
+            Some(position) => encode(&position),
+            None => return Json(Reply::NotLeader),
+        },
+        Ok(request) => {
+            let permit = Arc::clone(&server.forwarded).acquire_owned().await;
+            if !server.elector.accepts_changes() {
+                return Json(Reply::NotLeader);
+            }
+            let run = move |elector: &Elector| {
+                let _permit = permit;
+                run_on_leader(elector, request)
+            };
+            server.blocking(run).await
+        }
+    };
+    Json(result.into())
+}
+
+async fn record(State(server): State<Server>, record: Bytes) -> Json<Reply> {
+    let store = move |elector: &Elector| {
+        let follower = elector.state.volume()?.follower.clone();
+        let follower = follower.ok_or_else(|| failed("the node is not following"))?;
+        encode(&follower.receive(&record).map_err(failed)?)
+    };
+    Json(server.blocking(store).await.into())
+}
+
+async fn upload(State(server): State<Server>, headers: HeaderMap, body: Body) -> Json<Reply> {
+    if !server.elector.accepts_changes() {
+        return Json(Reply::NotLeader);
+    }
+    Json(server.receive_upload(&headers, body).await.into())
+}
+
+async fn block(State(server): State<Server>, Path(id): Path<String>) -> Response {
+    let read = move |elector: &Elector| {
+        elector.state.volume()?.replicator.here(&id.parse().map_err(usage)?).map_err(failed)
+    };
+    match server.blocking(read).await {
+        Ok(Some(data)) => data.into_response(),
+        Ok(None) => StatusCode::NOT_FOUND.into_response(),
+        Err(failure) => (StatusCode::INTERNAL_SERVER_ERROR, failure.message).into_response(),
+    }
+}

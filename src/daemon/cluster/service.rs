@@ -1,0 +1,158 @@
+//! Starts and stops the parts of a daemon that make it a node of a cluster.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
+use std::time::{Duration, Instant};
+
+use super::directory::Member;
+use super::elector::Elector;
+use super::join::NODE_FOLDER;
+use super::node::{ClusterOptions, Node};
+use super::peer::messages::SERVER_NAME;
+use super::peer::server::router;
+use super::url::ClusterUrl;
+use super::workers::Workers;
+use crate::daemon::sessions::Sessions;
+use crate::daemon::state::DaemonState;
+use crate::node::{Serve, serve_routes};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::status::cluster::{ClusterRole, NodeState};
+use crate::runtime::{Worker, replace_file};
+
+/// How long a new mount waits to become the leader or a follower of one.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(crate) struct ClusterService {
+    elector: Arc<Elector>,
+}
+
+/// Returns this machine's address on the route to etcd. No packet is sent.
+fn address_towards(url: &ClusterUrl) -> Result<SocketAddr, Failure> {
+    let route = |member: SocketAddr| {
+        let any: IpAddr = if member.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect(member).and_then(|()| socket.local_addr()).ok()
+    };
+    let members = url.endpoints.iter().flat_map(|one| one.socket_addrs(|| None)).flatten();
+    let own = members.filter_map(route).min_by_key(|address| address.ip().is_loopback());
+    own.map(|address| SocketAddr::new(address.ip(), 0)).ok_or_else(|| {
+        failed(
+            "there is no route to etcd\nhint: check the host names, or set peer=IP:PORT in the URL",
+        )
+    })
+}
+
+/// Creates a certificate and starts the peer server. Returns its address and the certificate.
+fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<(SocketAddr, String), Failure> {
+    let node = Arc::clone(&elector.node);
+    let listen = node.options.url.peer.map_or_else(|| address_towards(&node.options.url), Ok)?;
+    let made = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(failed)?;
+    let (folder, certificate) = (dir.join(NODE_FOLDER), made.cert.pem());
+    let files = (folder.join("certificate.pem"), folder.join("key.pem"));
+    std::fs::create_dir_all(&folder)
+        .and_then(|()| replace_file(&files.0, certificate.as_bytes(), 0o600))
+        .and_then(|()| replace_file(&files.1, made.signing_key.serialize_pem().as_bytes(), 0o600))
+        .map_err(|error| failed(format!("{}: {error}", folder.display())))?;
+    let options = Serve { listen, tls: Some(files), tokens: None, insecure: false };
+    let (app, (sender, receiver)) = (router(Arc::clone(elector)), sync_channel(1));
+    let serve = move || {
+        let report = |result| sender.send(result).unwrap_or_default();
+        if let Err(error) =
+            serve_routes(app, &options, |at| report(Ok(at)), || !node.stop.is_triggered())
+        {
+            tracing::error!(%error, "the peer server failed");
+            report(Err(error.message));
+        }
+    };
+    Worker::new("cairn-peers").run(serve).map_err(failed)?;
+    let address = receiver.recv().map_err(failed)?;
+    let hint = "hint: choose another address with peer=IP:PORT in the cluster's URL";
+    Ok((address.map_err(|error| failed(format!("{error}\n{hint}")))?, certificate))
+}
+
+impl ClusterService {
+    /// Joins the cluster. If etcd is unreachable, the node joins once it is back.
+    pub fn join(
+        options: &ClusterOptions,
+        state: &Arc<DaemonState>,
+        sessions: Sessions,
+    ) -> Result<Self, Failure> {
+        let volume = state.volume()?;
+        let node = Arc::new(Node::new(options.clone(), volume.identity.id)?);
+        let elector = Arc::new(Elector::new(Arc::clone(&node), Arc::clone(state), sessions));
+        let service = Self { elector };
+        let register = || {
+            let (address, certificate) = serve_peers(&service.elector, &volume.dir)?;
+            node.set_own(&Member {
+                folder: volume.identity.writer,
+                role: options.role,
+                address,
+                certificate,
+                token_digest: node.token_digest.clone(),
+                conflict: None,
+            })?;
+            let registered = node.bridge.block_on(node.register());
+            node.note_lease_result(&registered);
+            registered.or_else(
+                |failure| if failure.code == ErrorCode::Busy { Ok(()) } else { Err(failure) },
+            )
+        };
+        if let Err(failure) = register() {
+            service.stop_elections();
+            service.end();
+            return Err(failure);
+        }
+        volume.registry.set_peers(Workers::new(&node));
+        node.keep_lease();
+        state.node.get_or_init(|| node);
+        Ok(service)
+    }
+
+    /// Starts to take part in elections, and waits briefly for a leader. Returns a description of
+    /// the result for the user.
+    pub fn start_elections(&self) -> Result<String, Failure> {
+        let (elector, node) = (Arc::clone(&self.elector), &self.elector.node);
+        Worker::new("cairn-elect").run(move || elector.run()).map_err(failed)?;
+        let (start, role) = (Instant::now(), node.options.role);
+        let outcome = loop {
+            let leader = node.leader_name().filter(|leader| *leader != node.id);
+            let obstacle = node.lease_error.lock().clone().or_else(|| self.elector.problem());
+            let is_alone = role == ClusterRole::Leecher && node.candidates().is_empty();
+            match (node.state(&*self.elector.state.volume()?), leader, obstacle) {
+                (NodeState::Leader, ..) => break "is the leader".to_owned(),
+                (NodeState::Follower, Some(leader), _) => {
+                    break format!("follows node \"{leader}\", and is read-only while it does");
+                }
+                (_, _, Some(cause)) => break format!("is read-only for now: {cause}"),
+                _ if is_alone || start.elapsed() >= SETTLE_TIMEOUT => {
+                    break "is read-only for now, and waits for a leader".to_owned();
+                }
+                _ => node.pause(POLL_INTERVAL)?,
+            }
+        };
+        let (role, cluster) = (role.as_str(), &node.options.url.name);
+        Ok(format!("{role} \"{}\" of cluster \"{cluster}\" {outcome}", node.id))
+    }
+
+    /// Keeps the current session. The lease is still renewed, so that a leader can upload its changes.
+    pub fn stop_elections(&self) {
+        self.elector.stop();
+    }
+
+    /// Gives up the lease, after the volume was closed.
+    pub fn end(self) {
+        let node = &self.elector.node;
+        node.term.lock().take();
+        node.stop.trigger();
+        if let Err(error) = node.bridge.block_on(node.release_lease()) {
+            tracing::warn!(%error, "cannot release the lease; the other nodes wait for it to expire");
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! The URL of a cluster: `etcd://HOST:PORT,HOST:PORT/NAME?KEY=VALUE`.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use url::Url;
+
+use crate::backends::http_client;
+use crate::runtime::SecretSource;
+use crate::types::input::duration::parse_seconds;
+use crate::types::printable;
+
+const DEFAULT_PORT: u16 = 2379;
+const DEFAULT_LEASE: Duration = Duration::from_secs(5);
+/// With its default timing, etcd grants no lease below 2 s.
+const LEASE_SECONDS: std::ops::RangeInclusive<u64> = 2..=300;
+const MAX_NAME_BYTES: usize = 64;
+const FORM: &str = "expected etcd://HOST:2379,HOST2:2379/NAME, or etcd+https:// for TLS";
+const CREDENTIALS: &str = "USER:PASSWORD";
+
+#[derive(Debug, Clone)]
+pub(crate) struct ClusterUrl {
+    /// The base URL of each etcd member.
+    pub endpoints: Vec<Url>,
+    pub name: String,
+    pub ca: Option<PathBuf>,
+    /// The client certificate and its key.
+    pub identity: Option<(PathBuf, PathBuf)>,
+    pub auth: Option<SecretSource>,
+    /// This node's name, if it is not the host name.
+    pub node: Option<String>,
+    /// Where this node listens for the others.
+    pub peer: Option<SocketAddr>,
+    pub lease: Duration,
+}
+
+/// Checks the name of a cluster or a node, which is part of etcd keys.
+pub(super) fn check_name(what: &str, name: &str) -> Result<String, String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
+        return Ok(name.to_owned());
+    }
+    Err(format!(
+        "the {what} name `{}` must be 1 to {MAX_NAME_BYTES} letters, digits, `.`, `_` or `-`",
+        printable(name)
+    ))
+}
+
+fn endpoint(scheme: &str, host: &str) -> Result<Url, String> {
+    let has_port = host.rsplit(']').next().is_some_and(|rest| rest.contains(':'));
+    let port = if has_port { String::new() } else { format!(":{DEFAULT_PORT}") };
+    let parsed = Url::parse(&format!("{scheme}://{host}{port}/"));
+    parsed.map_err(|error| format!("etcd member `{}`: {error}", printable(host)))
+}
+
+fn absolute(key: &str, value: &str) -> Result<PathBuf, String> {
+    let path = PathBuf::from(value);
+    let relative = || format!("{key}={}: use an absolute path", printable(value));
+    path.is_absolute().then_some(path).ok_or_else(relative)
+}
+
+fn peer_address(value: &str) -> Result<SocketAddr, String> {
+    let address = value.parse().or_else(|_| value.parse().map(|ip| SocketAddr::new(ip, 0)));
+    address.ok().filter(|address| !address.ip().is_unspecified()).ok_or_else(|| {
+        format!(
+            "peer={}: expected the IP:PORT at which other nodes reach this one",
+            printable(value)
+        )
+    })
+}
+
+fn lease(value: &str) -> Result<Duration, String> {
+    let seconds = parse_seconds(value).map_err(|error| format!("lease=: {error}"))?.as_secs();
+    if LEASE_SECONDS.contains(&seconds) {
+        return Ok(Duration::from_secs(seconds));
+    }
+    Err(format!("lease= must be {} to {} seconds", LEASE_SECONDS.start(), LEASE_SECONDS.end()))
+}
+
+impl FromStr for ClusterUrl {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (scheme, rest) = text.trim().split_once("://").ok_or(FORM)?;
+        let scheme = match scheme.to_ascii_lowercase().as_str() {
+            "etcd" | "etcd+http" => "http",
+            "etcd+https" | "etcds" => "https",
+            _ => return Err(FORM.to_owned()),
+        };
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        if rest.contains('@') {
+            return Err(http_client::secret_in_url_error(CREDENTIALS));
+        }
+        let unnamed = || format!("the cluster has no name; {FORM}");
+        let (hosts, name) = rest.trim_end_matches('/').split_once('/').ok_or_else(unnamed)?;
+        let endpoints = hosts.split(',').map(|host| endpoint(scheme, host.trim()));
+        let mut url = Self {
+            endpoints: endpoints.collect::<Result<_, _>>()?,
+            name: check_name("cluster", name)?,
+            ca: None,
+            identity: None,
+            auth: None,
+            node: None,
+            peer: None,
+            lease: DEFAULT_LEASE,
+        };
+        let (mut cert, mut key) = (None, None);
+        for (name, value) in url::form_urlencoded::parse(query.as_bytes()) {
+            match &*name {
+                "ca" => url.ca = Some(absolute("ca", &value)?),
+                "cert" => cert = Some(absolute("cert", &value)?),
+                "key" => key = Some(absolute("key", &value)?),
+                "auth" => url.auth = Some(http_client::auth(&value, CREDENTIALS)?),
+                "node" => url.node = Some(check_name("node", &value)?),
+                "peer" => url.peer = Some(peer_address(&value)?),
+                "lease" => url.lease = lease(&value)?,
+                "user" | "password" => return Err(http_client::secret_in_url_error(CREDENTIALS)),
+                _ => {
+                    let known = "ca, cert, key, auth, node, peer, lease";
+                    return Err(format!("unknown setting `{}`; known: {known}", printable(&name)));
+                }
+            }
+        }
+        if cert.is_some() != key.is_some() {
+            return Err("cert= and key= must be given together".to_owned());
+        }
+        url.identity = cert.zip(key);
+        if scheme == "http" && (url.ca.is_some() || url.identity.is_some()) {
+            return Err("ca=, cert= and key= need TLS; use etcd+https://".to_owned());
+        }
+        Ok(url)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_members_name_and_settings() {
+        let text =
+            "etcd+https://a,10.0.0.2:23790, [::1]/lab/?node=n1&peer=10.0.0.5&lease=10s&ca=/ca";
+        let url: ClusterUrl = text.parse().unwrap();
+        let endpoints: Vec<_> = url.endpoints.iter().map(Url::as_str).collect();
+        assert_eq!(
+            endpoints,
+            ["https://a:2379/", "https://10.0.0.2:23790/", "https://[::1]:2379/"]
+        );
+        assert_eq!((url.name.as_str(), url.node.as_deref()), ("lab", Some("n1")));
+        assert_eq!((url.peer, url.lease.as_secs()), ("10.0.0.5:0".parse().ok(), 10));
+    }
+
+    #[test]
+    fn mistakes_are_named_without_secrets() {
+        for (text, cause) in [
+            ("a:2379/lab", "expected etcd://"),
+            ("etcd://a:2379", "no name"),
+            ("etcd://a/la/b", "cluster name"),
+            ("etcd://a:port/lab", "etcd member `a:port`"),
+            ("etcd://root:hunter2@a/lab", "credentials are not allowed"),
+            ("etcd://a/lab?auth=root:hunter2", "credentials are not allowed"),
+            ("etcd://a/lab?ca=/ca", "need TLS"),
+            ("etcd+https://a/lab?cert=/c", "together"),
+            ("etcd://a/lab?peer=0.0.0.0:7183", "other nodes reach"),
+            ("etcd://a/lab?lease=1", "2 to 300"),
+            ("etcd://a/lab?ttl=5", "unknown setting `ttl`"),
+        ] {
+            let error = text.parse::<ClusterUrl>().unwrap_err();
+            assert!(error.contains(cause) && !error.contains("hunter2"), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Copies a leader's journal records to the workers, and reads blocks from their local stores.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::future::select_ok;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::node::Node;
+use crate::replication::{Peers, WorkerCopies};
+use crate::types::Cid;
+
+/// A worker that is slower than this delays one acknowledgement, and then none until it recovers.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of nodes that are asked for a block.
+const BLOCK_SOURCES: usize = 4;
+/// Number of recent records whose copies are counted.
+const COUNTED_RECORDS: usize = 4096;
+
+#[derive(Default)]
+struct Copies {
+    by_record: Mutex<BTreeMap<u64, WorkerCopies>>,
+    changed: watch::Sender<()>,
+}
+
+/// The peers of one session.
+pub(super) struct Workers {
+    node: Arc<Node>,
+    copies: Arc<Copies>,
+}
+
+impl Workers {
+    pub fn new(node: &Arc<Node>) -> Arc<Self> {
+        Arc::new(Self { node: Arc::clone(node), copies: Arc::default() })
+    }
+}
+
+#[async_trait]
+impl Peers for Workers {
+    async fn block(&self, id: &Cid) -> Option<Bytes> {
+        let (view, mut peers) = (self.node.view(), self.node.candidates());
+        fastrand::shuffle(&mut peers);
+        peers.sort_by_key(|peer| !view.is_led_by(&peer.id));
+        peers.truncate(BLOCK_SOURCES);
+        if peers.is_empty() {
+            return None;
+        }
+        let reads = peers.iter().map(|peer| Box::pin(peer.block(id, BLOCK_TIMEOUT)));
+        select_ok(reads).await.ok().map(|(data, _)| data)
+    }
+
+    fn send_record(&self, sequence: u64, record: &Bytes) {
+        let mut by_record = self.copies.by_record.lock();
+        if by_record.len() >= COUNTED_RECORDS {
+            by_record.pop_first();
+        }
+        for peer in self.node.candidates() {
+            let Ok(permit) = Arc::clone(&peer.record_permits).try_acquire_owned() else { continue };
+            let is_expected = !peer.is_failing.load(Ordering::Acquire);
+            by_record.entry(sequence).or_default().reachable += usize::from(is_expected);
+            let (copies, record) = (Arc::clone(&self.copies), record.clone());
+            self.node.bridge.spawn(async move {
+                let stored = peer.store_record(record, RECORD_TIMEOUT).await;
+                drop(permit);
+                if !peer.is_failing.swap(stored.is_err(), Ordering::AcqRel)
+                    && let Err(error) = &stored
+                {
+                    tracing::info!(node = peer.id, %error, "a worker is not storing journal records");
+                }
+                if let Some(count) = copies.by_record.lock().get_mut(&sequence).filter(|_| is_expected) {
+                    match stored {
+                        Ok(()) => count.stored += 1,
+                        Err(_) => count.reachable -= 1,
+                    }
+                }
+                copies.changed.send_replace(());
+            });
+        }
+    }
+
+    fn copies_of(&self, sequence: u64) -> WorkerCopies {
+        self.copies.by_record.lock().get(&sequence).copied().unwrap_or_default()
+    }
+
+    fn subscribe(&self) -> watch::Receiver<()> {
+        self.copies.changed.subscribe()
+    }
+}

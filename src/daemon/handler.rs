@@ -1,0 +1,270 @@
+//! The daemon's [`Handler`], which runs each request on this mount or forwards it to the leader.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::cluster::forward::UploadTarget;
+use super::cluster::node::Node;
+use super::placement::{Placement, changes_tree, placement};
+use super::state::DaemonState;
+use crate::admin::as_user;
+use crate::admin::files::access::may_reach;
+use crate::admin::files::upload::{ArchiveUpload, FileUpload, remove};
+use crate::metadata::EventKind;
+use crate::protocol::auth::Access;
+use crate::protocol::failure::{ErrorCode, Failure, PathError, failed};
+use crate::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
+use crate::protocol::operations::daemon::{ServeGateway, ServeHttp};
+use crate::protocol::operations::status::events::ListEvents;
+use crate::protocol::operations::status::report::GetStatus;
+use crate::protocol::released::command::Command;
+use crate::protocol::request::{IntoMessage, Message, Request};
+use crate::types::{Ino, printable_path};
+use crate::volume::lookup::vfs_failure;
+use crate::volume::{Volume, record_event};
+
+/// How long a request for the latest state waits for a follower to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+const CATCH_UP_RETRY: Duration = Duration::from_millis(100);
+/// How long a cluster's leader waits for the checkpoint that tells the other nodes of a new setting.
+const CHECKPOINT_WAIT: Duration = Duration::from_secs(5);
+
+impl DaemonState {
+    /// Returns the node that forwards changes, or `None` if this mount makes them itself.
+    ///
+    /// # Errors
+    /// Fails on a follower that has nobody to forward `what` to.
+    fn forwarder(&self, what: &str) -> Result<Option<&Arc<Node>>, Failure> {
+        let volume = self.volume()?;
+        let is_passive = volume.follower.is_some() || volume.vfs.is_frozen();
+        match self.node() {
+            Some(node) if is_passive || node.leading_epoch().is_none() => Ok(Some(node)),
+            None if is_passive => {
+                Err(PathError::ReadOnly.failure(&format!("{what} on a follower")))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Runs a request here, or on the leader of the cluster.
+    fn route(
+        &self,
+        message: &Message,
+        client: i32,
+        progress: Progress<'_>,
+    ) -> Result<Value, Failure> {
+        let placement = placement(message);
+        let forwarder = match placement {
+            Placement::Here => None,
+            Placement::LeaderIfAny if self.node().is_none() => None,
+            _ => self.forwarder(message.name())?,
+        };
+        let Some(node) = forwarder else { return self.call_here(message, client, progress) };
+        if placement == Placement::OnlyOnLeader {
+            let leader = node.leader_name().map(|name| format!(", which is node \"{name}\""));
+            let text = format!(
+                "this command uses this machine's files, so run it on the leader{}",
+                leader.unwrap_or_default()
+            );
+            return Err(Failure::new(ErrorCode::Busy, text));
+        }
+        let response = node.forward(message)?;
+        if placement == Placement::Leader {
+            self.show_own_change();
+        }
+        Ok(response)
+    }
+
+    /// Loads a change that this node has forwarded, so that its client can read it here.
+    fn show_own_change(&self) {
+        if let Err(error) = self.await_latest() {
+            tracing::warn!(%error, "a forwarded change is not visible on this node yet");
+        }
+    }
+
+    pub(super) fn await_latest(&self) -> Result<(), Failure> {
+        let start = Instant::now();
+        loop {
+            let volume = self.volume()?;
+            let is_current = match (&volume.follower, self.node.get()) {
+                (Some(_), _) => volume.catch_up(),
+                (None, Some(node)) => node.confirm_leading(&volume),
+                (None, None) => Ok(!volume.registry.is_fenced()),
+            };
+            drop(volume);
+            let cause = match is_current {
+                Ok(true) => return Ok(()),
+                Ok(false) => "the writer is changing".to_owned(),
+                Err(failure) => failure.message,
+            };
+            if start.elapsed() >= CATCH_UP_TIMEOUT
+                || self.stop_signal.triggered.wait(CATCH_UP_RETRY)
+            {
+                let text = format!("cannot confirm that this mount has the latest state: {cause}");
+                return Err(Failure::new(ErrorCode::Busy, text));
+            }
+        }
+    }
+
+    /// In a cluster, waits until the backends have the changes to the tree, so that a failover keeps
+    /// them.
+    fn replicate_tree(&self, volume: &Volume) -> Result<(), Failure> {
+        let sync = |_| volume.vfs.sync_directory(Ino::ROOT);
+        self.node()
+            .map_or(Ok(()), sync)
+            .map_err(|error| vfs_failure(error, "replicating the change"))
+    }
+
+    /// Runs a request on this mount, and never forwards it.
+    pub(super) fn call_here(
+        &self,
+        message: &Message,
+        client: i32,
+        progress: Progress<'_>,
+    ) -> Result<Value, Failure> {
+        let response = self.execute(message, client, progress);
+        if message.name() != GetStatus::NAME {
+            self.completed_commands.fetch_add(1, Ordering::Release);
+        }
+        let changes = || matches!(placement(message), Placement::Leader | Placement::OnlyOnLeader);
+        if response.is_ok() && self.node().is_some() && changes() {
+            let volume = self.volume()?;
+            if changes_tree(message) {
+                self.replicate_tree(&volume)?;
+            } else {
+                volume.checkpointer.checkpoint_within(false, CHECKPOINT_WAIT).map_err(failed)?;
+            }
+        }
+        response
+    }
+
+    pub(super) fn upload_here(&self, target: &UploadTarget) -> Result<Box<dyn Upload>, Failure> {
+        let (volume, UploadTarget { path, expected, access, is_archive }) =
+            (self.volume()?, target);
+        if *is_archive {
+            return ArchiveUpload::begin(volume, path);
+        }
+        may_reach(&volume, access, path)?;
+        FileUpload::begin(volume, Arc::clone(&self.name_editor), (path, access), expected.clone())
+    }
+
+    pub(super) fn remove_here(&self, target: &UploadTarget) -> Result<(), Failure> {
+        let volume = self.volume()?;
+        may_reach(&volume, &target.access, &target.path)?;
+        remove(&volume, &self.name_editor, (&target.path, &target.access), &target.expected)?;
+        self.replicate_tree(&volume)
+    }
+
+    fn route_upload(&self, target: UploadTarget) -> Result<Box<dyn Upload>, Failure> {
+        let Some(node) = self.forwarder(&printable_path(&target.path))? else {
+            return self.upload_here(&target);
+        };
+        let state = self.weak_self.clone();
+        let finished =
+            move || state.upgrade().into_iter().for_each(|state| state.show_own_change());
+        node.forward_upload(target, Box::new(finished))
+    }
+}
+
+impl Handler for DaemonState {
+    fn handle(
+        &self,
+        command: Command,
+        client: i32,
+        progress: Progress<'_>,
+    ) -> Result<Value, Failure> {
+        self.call(&command.into_message()?, client, progress)
+    }
+
+    fn call(
+        &self,
+        message: &Message,
+        client: i32,
+        progress: Progress<'_>,
+    ) -> Result<Value, Failure> {
+        if let Some(user) = message.user() {
+            let run = || self.call(&message.clone().with_user(None), client, progress);
+            return as_user::execute(self.volume()?.as_ref(), user, message, run);
+        }
+        self.route(message, client, progress)
+    }
+
+    fn seen(&self) -> Option<Seen> {
+        let volume = self.volume().ok()?;
+        let completed_commands = self.completed_commands.load(Ordering::Acquire);
+        Some([completed_commands, volume.namespace.commits(), volume.vfs.changes()])
+    }
+
+    fn stream(
+        &self,
+        command: &Command,
+        item: &mut dyn FnMut(Option<Value>) -> bool,
+    ) -> Option<Result<Value, Failure>> {
+        match command.clone().into_message() {
+            Ok(message) => self.call_stream(&message, item),
+            Err(failure) => Some(Err(failure)),
+        }
+    }
+
+    fn call_stream(
+        &self,
+        message: &Message,
+        item: &mut dyn FnMut(Option<Value>) -> bool,
+    ) -> Option<Result<Value, Failure>> {
+        // Streams run with the owner's permissions, so they are closed to a restricted request.
+        if message.user().is_some() {
+            return None;
+        }
+        match message.name() {
+            ListEvents::NAME => {
+                // `call` reports a request that does not decode.
+                let ListEvents { follow, .. } = message.decode().ok()?;
+                follow
+                    .then(|| message.serve_stream(item, |request, sink| self.follow(request, sink)))
+            }
+            ServeHttp::NAME => Some(message.serve_stream(item, |ServeHttp { listen }, sink| {
+                self.http(listen, sink).map(Some)
+            })),
+            ServeGateway::NAME => {
+                Some(message.serve_stream(item, |request: ServeGateway, sink| {
+                    self.gateway(&request, sink).map(Some)
+                }))
+            }
+            _ => None,
+        }
+    }
+
+    fn upload(
+        &self,
+        path: &[u8],
+        expected: Expected,
+        access: &Access,
+    ) -> Result<Box<dyn Upload>, Failure> {
+        let (path, access) = (path.to_vec(), access.clone());
+        self.route_upload(UploadTarget { path, expected, access, is_archive: false })
+    }
+
+    fn unpack(&self, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
+        let (expected, access) = (Expected::Nothing, Access::All);
+        self.route_upload(UploadTarget { path: path.to_vec(), expected, access, is_archive: true })
+    }
+
+    fn remove(&self, path: &[u8], expected: &Expected, access: &Access) -> Result<(), Failure> {
+        let (expected, access) = (expected.clone(), access.clone());
+        let target = UploadTarget { path: path.to_vec(), expected, access, is_archive: false };
+        match self.forwarder(&printable_path(path))? {
+            Some(node) => node.forward_removal(target).map(|()| self.show_own_change()),
+            None => self.remove_here(&target),
+        }
+    }
+
+    fn audit(&self, caller: &str, action: &str, outcome: &str) {
+        let volume = self.volume.lock().clone();
+        if let Some(volume) = volume {
+            record_event(&volume, EventKind::HttpChange, action, &format!("{caller}: {outcome}"));
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Decides which machine runs a request that reaches a follower or a cluster's node.
+
+use crate::admin::dispatch::writes;
+use crate::protocol::request::Message;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Placement {
+    /// It reads the tree, or concerns this machine.
+    Here,
+    /// It changes the volume.
+    Leader,
+    /// It changes nothing, but only the writer has the state that it reads.
+    LeaderIfAny,
+    /// It needs the writer, and uses files of the client's machine, so it cannot be forwarded.
+    OnlyOnLeader,
+}
+
+pub(super) fn placement(message: &Message) -> Placement {
+    match message.name() {
+        "import" | "backup_import" | "conflict.checkout" | "schedule_run" => {
+            Placement::OnlyOnLeader
+        }
+        "edit_files" | "requests.add" | "requests.add_all" | "requests.remove" => Placement::Leader,
+        // A backup folder belongs to one machine.
+        name if name.starts_with("backup_") => Placement::Here,
+        _ if writes(message) => Placement::Leader,
+        "requests.list"
+        | "requests.get"
+        | "queue.list"
+        | "conflict.compare"
+        | "trash_list"
+        | "gc"
+        | "fsck"
+        | "migrate"
+        | "backend_rebalance"
+        | "backend_drain_preview"
+        | "backend_import"
+        | "pin.unpin"
+        | "policy_set" => Placement::LeaderIfAny,
+        _ => Placement::Here,
+    }
+}
+
+/// Returns whether a request copies file data by the CIDs in the tree.
+pub(super) fn exports_files(message: &Message) -> bool {
+    matches!(message.name(), "export" | "export_pieces" | "backup_create" | "backup_export")
+}
+
+/// Returns whether a request changes files or snapshots, which a failover must then keep.
+pub(super) fn changes_tree(message: &Message) -> bool {
+    let groups = [
+        "snapshot.",
+        "quota_",
+        "trash_restore",
+        "restore",
+        "edit_files",
+        "import",
+        "backup_import",
+    ];
+    groups.iter().any(|group| message.name().starts_with(group))
+}

@@ -1,0 +1,98 @@
+//! Starts the background workers of a volume's session, and replaces the session of a mount.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::state::DaemonState;
+use crate::admin::schedule::scheduler::Scheduler;
+use crate::protocol::failure::{Failure, failed};
+use crate::replication::Peers;
+use crate::vfs::ActiveVfs;
+use crate::volume::startup::{Intent, NodeOptions, StartOptions};
+use crate::volume::workers::hooks::Hooks;
+use crate::volume::workers::local_gc::Collector;
+use crate::volume::workers::migration::MigrationWorker;
+use crate::volume::workers::monitor::Monitor;
+use crate::volume::workers::restore_points::RestorePointKeeper;
+use crate::volume::workers::{backend_gc, encryption, eviction};
+use crate::volume::{Volume, VolumeMode};
+
+/// Starts the workers, which end on the volume's shutdown signal.
+pub(super) fn start_workers(
+    volume: &Arc<Volume>,
+    mountpoint: Option<PathBuf>,
+) -> Result<(), Failure> {
+    let no_thread = |error| failed(format!("cannot start a background thread: {error}"));
+    Monitor::start(volume).map_err(no_thread)?;
+    Hooks::start(volume).map_err(no_thread)?;
+    // Read-only mounts need eviction too, because reads fill the cache.
+    eviction::EvictionWorker::new(volume).start().map_err(no_thread)?;
+    if !volume.vfs.is_read_only() && !volume.vfs.is_frozen() {
+        Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
+        MigrationWorker::new(volume).start().map_err(no_thread)?;
+        backend_gc::start(volume).map_err(no_thread)?;
+        encryption::start(volume).map_err(no_thread)?;
+        RestorePointKeeper::new(volume).start(&volume.vfs).map_err(no_thread)?;
+        Scheduler::start(volume, mountpoint).map_err(no_thread)?;
+    }
+    Ok(())
+}
+
+/// The sessions of a cluster's node, which share one open tree and one mount.
+pub(crate) struct Sessions {
+    state: Arc<DaemonState>,
+    mode: VolumeMode,
+    /// `None` once the mount has ended.
+    active: Mutex<Option<Arc<ActiveVfs>>>,
+}
+
+impl Sessions {
+    pub fn new(state: &Arc<DaemonState>, mode: &VolumeMode, active: &Arc<ActiveVfs>) -> Self {
+        let active = Mutex::new(Some(Arc::clone(active)));
+        Self { state: Arc::clone(state), mode: mode.clone(), active }
+    }
+
+    /// Releases the filesystem, so that the volume can close.
+    pub fn detach(&self) {
+        self.active.lock().take();
+    }
+
+    /// Replaces `old` with a new session. It writes if `elected` has an epoch, and whether it may lead
+    /// without some backends. After a failure, `old` is quiesced and still serves reads.
+    pub fn switch(
+        &self,
+        old: &Volume,
+        elected: Option<(u64, bool)>,
+        peers: Arc<dyn Peers>,
+    ) -> Result<Arc<Volume>, Failure> {
+        let active = self.active.lock().clone().ok_or_else(|| failed("the mount has ended"))?;
+        old.quiesce();
+        let (epoch, force) = elected.unzip();
+        let node =
+            NodeOptions { epoch, force: force == Some(true), handover: Some(old.handover()) };
+        let intent = if elected.is_some() { Intent::TakeOver } else { Intent::Inspect };
+        let start = StartOptions { node: Some(node), ..StartOptions::new(intent) };
+        let new = Arc::new(Volume::start(&old.dir, &self.mode, &start)?);
+        new.registry.set_peers(peers);
+        // A follower's first update must not meet the old session's replicator.
+        if new.follower.is_some() && old.follower.is_none() {
+            old.retire();
+        }
+        let mut current = self.state.volume.lock();
+        active.replace(Arc::clone(&new.vfs));
+        *current = Some(Arc::clone(&new));
+        drop(current);
+        if let Err(error) = start_workers(&new, self.state.mountpoint.clone()) {
+            tracing::error!(%error, "cannot start the workers of the new session");
+        }
+        old.retire();
+        if let Some(follower) = old.follower.as_ref().filter(|_| new.follower.is_none())
+            && let Err(error) = follower.remove_files()
+        {
+            tracing::warn!(%error, "cannot delete the follower's journal records");
+        }
+        Ok(new)
+    }
+}
