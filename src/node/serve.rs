@@ -3,7 +3,7 @@
 use std::future::IntoFuture as _;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -12,6 +12,7 @@ use axum_server::Handle;
 use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use rustls::ServerConfig;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -189,7 +190,7 @@ async fn listen<E: Future<Output = io::Result<()>>>(
     let address = listener.local_addr().map_err(fail("cannot listen".to_owned()))?;
     let tls = match &options.tls {
         Some((cert, key)) => {
-            let config = RustlsConfig::from_pem_file(cert, key).await;
+            let config = load_certificates(cert, key).await.map(RustlsConfig::from_config);
             let what = format!(
                 "cannot load the certificates from {} and {}",
                 cert.display(),
@@ -280,8 +281,16 @@ impl CertificateWatcher {
     }
 }
 
+/// Loads a TLS configuration that offers only HTTP/1.1, the one protocol that the servers speak.
+async fn load_certificates(cert: &Path, key: &Path) -> io::Result<Arc<ServerConfig>> {
+    let mut config =
+        ServerConfig::clone(&RustlsConfig::from_pem_file(cert, key).await?.get_inner());
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(Arc::new(config))
+}
+
 async fn reload_certificates(config: &RustlsConfig, (cert, key): &(PathBuf, PathBuf)) {
-    match config.reload_from_pem_file(cert, key).await {
+    match load_certificates(cert, key).await.map(|new| config.reload_from_config(new)) {
         Ok(()) => tracing::info!("reloaded the certificates"),
         Err(error) => tracing::error!(%error, "cannot reload certificates; keeping the old ones"),
     }
