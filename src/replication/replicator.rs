@@ -108,7 +108,7 @@ impl Replicator {
     /// Starts the background work. Define the volume's policies first: until then, every pin is
     /// planned under the built-in default. Dropping the replicator stops the threads.
     pub(crate) fn start_threads(&self, shutdown: Shutdown) -> Result<(), ReplicationError> {
-        if !self.shared.registry.is_following() {
+        if !self.shared.registry.is_passive() {
             scheduler::start(&self.shared)?;
             verifier::start(&self.shared)?;
         }

@@ -166,6 +166,7 @@ pub struct Registry {
     arranging: Mutex<()>,
     activity: Activity,
     is_following: AtomicBool,
+    is_passive: AtomicBool,
     peers: OnceLock<Arc<dyn Peers>>,
 }
 
@@ -211,14 +212,26 @@ impl Registry {
             arranging: Mutex::default(),
             activity: Activity::default(),
             is_following: AtomicBool::new(false),
+            is_passive: AtomicBool::new(false),
             peers: OnceLock::new(),
         }
     }
 
     /// Makes this the session of a follower, which changes neither the backends nor the tree's rows.
     pub(crate) fn set_following(&self) {
-        self.forbid_writes();
+        self.set_passive();
         self.is_following.store(true, Ordering::Release);
+    }
+
+    /// Makes this a session that does not compare its history with the backends'. Another node is
+    /// expected to write to them, which is no reason to distrust their replicas.
+    pub(crate) fn set_passive(&self) {
+        self.forbid_writes();
+        self.is_passive.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_passive(&self) -> bool {
+        self.is_passive.load(Ordering::Acquire)
     }
 
     pub(crate) fn is_following(&self) -> bool {

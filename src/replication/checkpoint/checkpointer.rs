@@ -252,7 +252,7 @@ impl Checkpointer {
             changed: Condvar::new(),
             events: watch::Sender::new(0),
         });
-        if checkpointer.registry.is_following() {
+        if checkpointer.registry.is_passive() {
             return Ok(checkpointer);
         }
         let ticker = Arc::clone(&checkpointer);
@@ -308,7 +308,7 @@ impl Checkpointer {
 
     /// Starts a publisher thread for each backend that has none.
     pub fn serve_backends(self: &Arc<Self>) {
-        for spec in self.registry.specs().into_iter().filter(|_| !self.registry.is_following()) {
+        for spec in self.registry.specs().into_iter().filter(|_| !self.registry.is_passive()) {
             if self.state.lock().publishers.insert(spec.id.clone()) {
                 let worker = Arc::clone(self);
                 let id = spec.id.clone();

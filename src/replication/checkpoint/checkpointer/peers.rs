@@ -142,7 +142,7 @@ impl Checkpointer {
     /// Requests an immediate claim check, because an idle owner rarely checks its claims. Returns
     /// the backends to wait for, excluding those with an earlier request still pending.
     fn request_claim_checks(&self) -> Vec<BackendId> {
-        if !self.registry.activity().is_idle() || self.registry.is_following() {
+        if !self.registry.activity().is_idle() || self.registry.is_passive() {
             return Vec::new();
         }
         let mut ids = self.backend_ids();
@@ -187,7 +187,8 @@ impl Checkpointer {
         let mut found = MetadataState { local_syncs, ..MetadataState::default() };
         for id in self.backend_ids() {
             let peer = self.peer(&id);
-            if self.registry.get(&id).is_some() && !self.is_fenced() && !self.is_reconciled(&id) {
+            let is_compared = !self.is_fenced() && !self.registry.is_passive();
+            if self.registry.get(&id).is_some() && is_compared && !self.is_reconciled(&id) {
                 found.unchecked.push(id.clone());
             }
             if peer.ahead {
