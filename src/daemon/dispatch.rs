@@ -12,7 +12,7 @@ use crate::admin::dispatch::dispatch;
 use crate::admin::files::edit::edit;
 use crate::admin::operation::Context;
 use crate::protocol::auth::{CreateToken, DelegateToken, ListTokens, RevokeToken};
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::handler::Progress;
 use crate::protocol::operations::daemon::{
     OpenDashboard, Remount, ServeGateway, ServeHttp, Unmount,
@@ -26,7 +26,6 @@ use crate::protocol::operations::status::cluster::{
 };
 use crate::protocol::operations::status::history::GetStats;
 use crate::protocol::request::{Message, Request};
-use crate::types::counted;
 
 impl DaemonState {
     fn member(&self) -> Result<&Arc<Node>, Failure> {
@@ -58,12 +57,8 @@ impl DaemonState {
         if let Some(node) = self.node().filter(|_| message.name() == GetStats::NAME) {
             node.update_gauges(&volume);
         }
-        if exports_files(message) && volume.vfs.unsealed_files() > 0 {
-            let files = counted(volume.vfs.unsealed_files() as u64, "file", "files");
-            let text = format!(
-                "the writer is still changing {files}\nhint: try again, or run this command on the writer"
-            );
-            return Err(Failure::new(ErrorCode::Busy, text));
+        if exports_files(message) {
+            volume.require_sealed()?;
         }
         let (mountpoint, name_editor) = (self.mountpoint.as_deref(), &self.name_editor);
         let requests = &self.requests;

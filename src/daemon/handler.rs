@@ -263,8 +263,12 @@ impl Handler for DaemonState {
 
     fn audit(&self, caller: &str, action: &str, outcome: &str) {
         let volume = self.volume.lock().clone();
+        let detail = format!("{caller}: {outcome}");
         if let Some(volume) = volume {
-            record_event(&volume, EventKind::HttpChange, action, &format!("{caller}: {outcome}"));
+            record_event(&volume, EventKind::HttpChange, action, &detail);
+        }
+        if let Some(node) = self.node() {
+            node.forward_audit(action, &detail);
         }
     }
 }

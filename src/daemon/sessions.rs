@@ -59,27 +59,21 @@ impl Sessions {
         self.active.lock().take();
     }
 
-    /// Replaces `old` with a new session. It writes if `elected` has an epoch, and whether it may lead
-    /// without some backends. After a failure, `old` is quiesced and still serves reads.
+    /// Replaces `old` with a new session. It writes if `options` has an epoch. After a failure, `old`
+    /// is quiesced and still serves reads.
     pub fn switch(
         &self,
         old: &Volume,
-        elected: Option<(u64, bool)>,
+        options: NodeOptions,
         peers: Arc<dyn Peers>,
     ) -> Result<Arc<Volume>, Failure> {
         let active = self.active.lock().clone().ok_or_else(|| failed("the mount has ended"))?;
         old.quiesce();
-        let (epoch, force) = elected.unzip();
-        let node =
-            NodeOptions { epoch, force: force == Some(true), handover: Some(old.handover()) };
-        let intent = if elected.is_some() { Intent::TakeOver } else { Intent::Inspect };
+        let intent = if options.epoch.is_some() { Intent::TakeOver } else { Intent::Inspect };
+        let node = NodeOptions { handover: Some(old.handover()), ..options };
         let start = StartOptions { node: Some(node), ..StartOptions::new(intent) };
         let new = Arc::new(Volume::start(&old.dir, &self.mode, &start)?);
         new.registry.set_peers(peers);
-        // A follower's first update must not meet the old session's replicator.
-        if new.follower.is_some() && old.follower.is_none() {
-            old.retire();
-        }
         let mut current = self.state.volume.lock();
         active.replace(Arc::clone(&new.vfs));
         *current = Some(Arc::clone(&new));

@@ -27,6 +27,9 @@ impl Volume {
             return Ok(true);
         }
         self.vfs.commit_all().map_err(failed)?;
+        if self.registry.is_passive() {
+            return Ok(self.replicator.progress().pending == 0);
+        }
         Ok(self.replicator.drain(deadline, progress))
     }
 

@@ -85,8 +85,10 @@ impl Volume {
         let identity = identity.upgrade(dir)?;
         let grace = settings::offline_grace(&config.replication);
         let registry = Arc::new(Registry::new(local_domain(dir)?, grace, Arc::clone(&clock)));
-        if !start.intent.writes() {
-            registry.forbid_writes();
+        match (start.intent.writes(), &start.node) {
+            (true, _) => {}
+            (false, Some(_)) => registry.set_passive(),
+            (false, None) => registry.forbid_writes(),
         }
         let startup = Startup {
             dir,
@@ -294,11 +296,10 @@ impl Volume {
         if let Some(follower) = promoted {
             volume.complete_promotion(handover.is_none().then_some(&follower))?;
         }
-        let waits = !slow && !is_standby;
-        volume.checkpointer.await_reconciled(if waits {
-            RECONCILE_DEADLINE
-        } else {
+        volume.checkpointer.await_reconciled(if slow {
             Duration::ZERO
+        } else {
+            RECONCILE_DEADLINE
         });
         if let Some(reason) = volume.registry.fence_reason() {
             if handover.is_some() {

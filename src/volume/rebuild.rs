@@ -47,7 +47,7 @@ pub(crate) enum Outcome {
 /// The tree that is replaced, and its history.
 type Old<'a> = (&'a Namespace, &'a LocalHistory);
 
-fn remove_all(path: &Path) -> std::io::Result<()> {
+pub(super) fn remove_all(path: &Path) -> std::io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed,

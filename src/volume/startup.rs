@@ -29,7 +29,7 @@ use crate::types::{BackendId, counted};
 use crate::vfs::Vfs;
 
 /// Timeout of the startup survey. Slower backends are compared in the background.
-const SURVEY_DEADLINE: Duration = Duration::from_secs(10);
+pub(super) const SURVEY_DEADLINE: Duration = Duration::from_secs(10);
 /// Number of checkpoint sequence numbers that a new owner skips, so that an in-flight manifest of
 /// the fenced owner cannot replace one of its own.
 const TAKEOVER_GAP: u64 = 1000;
@@ -259,6 +259,8 @@ impl Startup<'_> {
             return Ok(false);
         }
         rebuild::note_backends(namespace, &specs, &survey, (&head.manifest, &BTreeMap::new()))?;
+        // Blocks that this folder marked for deletion in an earlier term get a new grace period.
+        rebuild::remove_all(&self.dir.join("collect")).map_err(failed)?;
         let unsent = follower.promote(&survey, ids.len() == specs.len()).map_err(failed)?;
         let lost = unsent.earlier.count + unsent.missing.count;
         if lost > 0 {
@@ -369,12 +371,20 @@ impl Startup<'_> {
         backends: &[Attached],
     ) -> Result<(), Failure> {
         if let Some(node) = &self.options.node {
-            let ids = || backends.iter().map(|one| &one.spec.id);
-            require_backends(survey, ids(), node.force)?;
+            let specs = || backends.iter().filter(|one| !one.record.read_only).map(|one| &one.spec);
+            require_backends(survey, specs(), node.force)?;
+            let rejects_writes = |spec: &&BackendSpec| {
+                let found = survey.backends.iter().find(|one| one.id == spec.id);
+                !spec.is_read_only()
+                    && found.is_some_and(|one| one.backend.capabilities().read_only)
+            };
+            if let Some(spec) = specs().find(rejects_writes).filter(|_| !node.force) {
+                return Err(failed(format!("backend \"{}\" rejects this node's writes", spec.id)));
+            }
             let seized = survey.seize(&session.ownership, SURVEY_DEADLINE);
             seized.map_err(|error| Failure::new(ErrorCode::Busy, error.to_string()))?;
             session.floor = floor_after(survey);
-            return require_backends(survey, ids(), node.force);
+            return require_backends(survey, specs(), node.force);
         }
         let mut own: Vec<String> = session.previous.iter().cloned().collect();
         for one in &survey.backends {
@@ -478,17 +488,19 @@ fn floor_after(survey: &Survey) -> u64 {
     checkpoints.chain(records.map(|record| record.sequence)).max().unwrap_or(0) + TAKEOVER_GAP
 }
 
-/// Fails unless all of `ids` were surveyed, or with `force` at least one. The previous leader may
-/// have acknowledged writes on any of them.
-pub(crate) fn require_backends<'i>(
+/// Fails unless all writable backends were surveyed, or with `force` at least one backend. The
+/// previous leader may have acknowledged writes on any of them.
+pub(crate) fn require_backends<'s>(
     survey: &Survey,
-    mut ids: impl Iterator<Item = &'i BackendId>,
+    specs: impl IntoIterator<Item = &'s BackendSpec>,
     force: bool,
 ) -> Result<(), Failure> {
-    match ids.find(|id| survey.backends.iter().all(|one| one.id != **id)) {
-        Some(id) if !force || survey.backends.is_empty() => {
-            Err(Failure::new(ErrorCode::Degraded, format!("backend \"{id}\" is unreachable")))
-        }
+    let is_missing = |spec: &&BackendSpec| survey.backends.iter().all(|one| one.id != spec.id);
+    match specs.into_iter().filter(|spec| !spec.is_read_only()).find(is_missing) {
+        Some(spec) if !force || survey.backends.is_empty() => Err(Failure::new(
+            ErrorCode::Degraded,
+            format!("backend \"{}\" is unreachable", spec.id),
+        )),
         _ => Ok(()),
     }
 }

@@ -53,7 +53,8 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
         volume.vfs.commit_all().map_err(|error| {
             BackupError::Failed(format!("cannot commit the open files: {error}"))
         })?;
-        Ok((TreeView::of(&volume.namespace)?, volume.clock.now()))
+        let view = volume.while_sealed(|| TreeView::of(&volume.namespace));
+        Ok((view.map_err(|failure| BackupError::Failed(failure.message))??, volume.clock.now()))
     };
     let replicator = &volume.replicator;
     let prefetch = |id: &Cid, bytes: u64| {

@@ -7,12 +7,14 @@ use serde::Serialize;
 
 use super::finding::{Check, Finding, Outcome};
 use super::{backends, directory, host};
+use crate::backends::BackendSpec;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::config::Config;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::status::cluster::{ClusterRole, GetCluster};
 use crate::protocol::operations::status::report::{GetStatus, VolumeState};
 use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::replication::newest_local_head;
@@ -95,8 +97,12 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
     let is_mounted = Lock::is_held(dir);
     let status = target.call(&GetStatus {}, output);
     let locations = status.as_ref().map_or(&[][..], |status| &status.backends);
+    // A follower that cannot be elected needs no write access.
+    let follows = |status: &VolumeStatus| status.safety.iter().any(|all| all.following.is_some());
+    let only_reads = status.as_ref().is_ok_and(follows) && !can_be_elected(target, output);
+    let as_used = |spec: &BackendSpec| if only_reads { spec.read_only() } else { spec.clone() };
     checks.extend(backends::all(
-        &config.backends,
+        &config.backends.iter().map(as_used).collect::<Vec<_>>(),
         locations,
         (&KeyStore::of_volume(dir), is_mounted),
     ));
@@ -105,6 +111,11 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
         Err(failure) => Check("metadata").error(failure, "run `cairn fsck`"),
     });
     checks
+}
+
+fn can_be_elected(target: &Target, output: &Output) -> bool {
+    let Ok(Some(cluster)) = target.call(&GetCluster {}, output) else { return false };
+    cluster.nodes.iter().any(|node| node.id == cluster.node && node.role != ClusterRole::Leecher)
 }
 
 fn replication(status: &VolumeStatus) -> Finding {

@@ -15,9 +15,9 @@ use crate::protocol::operations::status::cluster::{
 };
 use crate::types::printable;
 
-const STATE_TIMEOUT: Duration = Duration::from_secs(2);
+const STATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A candidate surveys its backends before it responds.
-pub(super) const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(6);
+pub(super) const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Covers a handover, and the wait for the successor.
 const LEAVE_TIMEOUT: Duration = Duration::from_mins(3);
 /// How long a successor may take to become writable.

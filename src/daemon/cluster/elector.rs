@@ -28,12 +28,14 @@ use crate::runtime::Shutdown;
 use crate::vfs::SHARED_TTL;
 use crate::volume::follow::handover::Standing;
 use crate::volume::safety::Assessor;
+use crate::volume::startup::NodeOptions;
 use crate::volume::{Volume, record_event};
 
 const TICK: Duration = Duration::from_millis(50);
 /// The head start of a master in an election.
 const WORKER_DELAY: Duration = Duration::from_millis(1500);
-/// The pause after a failed step, in which other nodes may win.
+/// How long a node that has won and could not lead leaves the elections to the others.
+const ABSTENTION: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval at which a standby reads the backends, and a leader checks on its uploads.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,6 +46,8 @@ struct Progress {
     /// The epoch of the last leader, and since when there has been none.
     vacant: Option<(u64, Instant)>,
     checked: Option<Instant>,
+    /// When this node last won an election and could not lead.
+    failed: Option<Instant>,
     /// When this node last stopped accepting writes.
     frozen: Option<Instant>,
     /// The conflicts that members have announced during this term.
@@ -113,7 +117,7 @@ impl Elector {
             volume.quiesce();
         }
         if volume.shutdown.is_triggered() {
-            return self.switch(&volume, None).map(drop);
+            return self.switch(&volume, NodeOptions::default()).map(drop);
         }
         let view = node.view();
         let is_vacant = view.leader.is_none() || view.is_led_by(&node.id);
@@ -130,6 +134,9 @@ impl Elector {
         }
         if !is_turn {
             return Ok(());
+        }
+        if progress.failed.is_some_and(|at| at.elapsed() < ABSTENTION) && view.successor.is_none() {
+            return self.problem().map_or(Ok(()), |problem| Err(failed(problem)));
         }
         let result = self.campaign(progress, &view, &volume);
         if result.is_err() {
@@ -153,8 +160,8 @@ impl Elector {
         is_preferred || since.elapsed() >= WORKER_DELAY
     }
 
-    fn switch(&self, old: &Volume, elected: Option<(u64, bool)>) -> Result<Arc<Volume>, Failure> {
-        self.sessions.switch(old, elected, Workers::new(&self.node))
+    fn switch(&self, old: &Volume, options: NodeOptions) -> Result<Arc<Volume>, Failure> {
+        self.sessions.switch(old, options, Workers::new(&self.node))
     }
 
     fn campaign(
@@ -173,7 +180,10 @@ impl Elector {
             return Ok(node.bridge.block_on(node.refresh()).map(drop)?);
         };
         tracing::info!(epoch, "elected; taking over the backends");
-        let volume = self.switch(volume, Some((epoch, force))).map_err(cannot_lead)?;
+        let switched =
+            self.switch(volume, NodeOptions { epoch: Some(epoch), force, handover: None });
+        progress.failed = switched.is_err().then(Instant::now);
+        let volume = switched.map_err(cannot_lead)?;
         let checkpointer = Arc::downgrade(&volume.checkpointer);
         *node.term.lock() = Some(Term { epoch, lease, revision, checkpointer });
         progress.conflicts = view.members.values().filter_map(|one| one.conflict.clone()).collect();
@@ -215,7 +225,7 @@ impl Elector {
         self.node.pause(SHARED_TTL.saturating_sub(frozen))?;
         volume.quiesce();
         Follower::begin(&volume.namespace, None).map_err(failed)?;
-        self.switch(volume, None)?;
+        self.switch(volume, NodeOptions::default())?;
         tracing::info!("this node follows");
         Ok(())
     }

@@ -116,6 +116,16 @@ impl Node {
         }))
     }
 
+    /// Copies an audit entry to the leader, whose event log outlives this node's.
+    pub(crate) fn forward_audit(&self, action: &str, detail: &str) {
+        let Some(leader) = self.leader().filter(|leader| leader.id != self.id) else { return };
+        let detail = format!("{detail} (through node {})", self.id);
+        let request = PeerRequest::Audit { action: action.to_owned(), detail };
+        if let Err(error) = self.bridge.block_on(leader.call::<()>(&request, CHANGE_TIMEOUT)) {
+            tracing::warn!(%error, "cannot copy an audit entry to the leader");
+        }
+    }
+
     /// Returns the name of the leader, for a message.
     pub(crate) fn leader_name(&self) -> Option<String> {
         self.view().leader.as_ref().map(|leader| leader.node.clone())

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::backends::{BackendSpec, wrap};
+use crate::backends::{Backend, BackendSpec, wrap};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{Follower, Relation, Survey, preserve, standing};
 use crate::runtime::Worker;
@@ -12,11 +12,9 @@ use crate::volume::backend::connect::open_backend;
 use crate::volume::backend::spending;
 use crate::volume::handle::Volume;
 use crate::volume::safety::{Assessor, add_backlog};
-use crate::volume::startup::{Handover, require_backends};
+use crate::volume::startup::{Handover, SURVEY_DEADLINE, require_backends};
 use crate::volume::workers::metrics_history;
 
-/// Timeout of a survey that only decides what to try next.
-const SURVEY_DEADLINE: Duration = Duration::from_secs(3);
 /// How long each step of a planned handover waits for uploads.
 const UPLOAD_DEADLINE: Duration = Duration::from_secs(20);
 /// A planned handover stops writes only once the replication lag is below this.
@@ -56,14 +54,14 @@ impl Volume {
     /// `Degraded` if this node could not lead, because a backend is unreachable.
     pub(crate) fn check_backends(&self, force: bool) -> Result<u64, Failure> {
         let survey = self.survey();
-        require_backends(&survey, self.registry.specs().iter().map(|spec| &spec.id), force)?;
+        require_backends(&survey, &self.registry.specs(), force)?;
         Ok(survey.highest_epoch())
     }
 
     /// Compares a standby's tree with the backends. Uploads it as a conflict if both have changed.
     pub(crate) fn compare_standby(&self) -> Result<Standing, Failure> {
         let mut survey = self.survey();
-        require_backends(&survey, self.registry.specs().iter().map(|spec| &spec.id), true)?;
+        require_backends(&survey, &self.registry.specs(), true)?;
         if survey.is_within(&self.checkpointer.history()) {
             return Ok(Standing::Current);
         }
@@ -90,10 +88,7 @@ impl Volume {
         }
     }
 
-    fn open_for_writing(
-        &self,
-        spec: &BackendSpec,
-    ) -> Result<Arc<dyn crate::backends::Backend>, Failure> {
+    fn open_for_writing(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>, Failure> {
         let backend = open_backend(spec, &self.dir, None, false)?.map_err(failed)?;
         let deadline = Duration::from_secs(self.config.replication.call_deadline_s);
         Ok(wrap::standard(backend, deadline, &spec.settings()))

@@ -3,9 +3,9 @@
 use super::settings::adopt_settings;
 use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::BackendRecord;
-use crate::protocol::failure::{Failure, failed};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{Head, Poll, ReplicationError, TreeReader};
-use crate::types::BackendId;
+use crate::types::{BackendId, counted};
 use crate::volume::handle::Volume;
 use crate::volume::startup::Intent;
 
@@ -52,6 +52,25 @@ impl Volume {
             self.adopt(&head, &reachable)?;
         }
         updated.map_err(failed)
+    }
+
+    /// Fails if some of a follower's files have data that their CIDs do not cover yet.
+    pub(crate) fn require_sealed(&self) -> Result<(), Failure> {
+        let files = self.vfs.unsealed_files() as u64;
+        if files == 0 {
+            return Ok(());
+        }
+        let text = format!(
+            "the writer is still changing {}\nhint: try again, or run this command on the writer",
+            counted(files, "file", "files")
+        );
+        Err(Failure::new(ErrorCode::Busy, text))
+    }
+
+    /// Calls `view` while no update changes the tree, if [`Volume::require_sealed`] holds.
+    pub(crate) fn while_sealed<T>(&self, view: impl FnOnce() -> T) -> Result<T, Failure> {
+        let _paused = self.follower.as_ref().map(|_| self.updating.write());
+        self.require_sealed().map(|()| view())
     }
 
     /// Applies the policies and backends of a new checkpoint.

@@ -30,8 +30,13 @@ pub(crate) struct UploadTarget {
     pub is_archive: bool,
 }
 
-/// The leader's epoch, and a number that changes whenever a backend stores a change.
-pub(crate) type Position = (u64, u64);
+/// How far a leader has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Position {
+    pub epoch: u64,
+    /// Changes whenever a backend stores a journal record or a checkpoint.
+    pub published: u64,
+}
 
 /// The receiver never passes a request on, so none can loop.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -51,6 +56,8 @@ pub(crate) enum PeerRequest {
     Remove(UploadTarget),
     /// Leader only. Fails if an upload could not start.
     CheckUpload(UploadTarget),
+    /// Leader only. Records a change that was requested over HTTP.
+    Audit { action: String, detail: String },
     /// Leader only. Uploads all changes and hands over.
     HandOver(Successor),
 }

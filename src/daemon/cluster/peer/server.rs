@@ -22,10 +22,12 @@ use super::messages::{
 };
 use crate::daemon::cluster::elector::Elector;
 use crate::daemon::placement::{Placement, placement};
+use crate::metadata::EventKind;
 use crate::node::auth::credentials::bearer_token;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::Written;
 use crate::protocol::request::{Message, encode};
+use crate::volume::record_event;
 
 /// How long the leader holds a request for changes while there are none.
 const CHANGE_WAIT: Duration = Duration::from_secs(1);
@@ -72,11 +74,14 @@ impl Server {
     async fn await_change(&self, seen: Option<Position>) -> Option<Position> {
         let epoch = self.elector.node.leading_epoch()?;
         let vfs = Arc::clone(&self.elector.state.volume().ok()?.vfs);
-        if let Some((_, seen)) = seen.filter(|(of, _)| *of == epoch) {
-            drop(tokio::time::timeout(CHANGE_WAIT, vfs.journal().await_published(seen)).await);
+        if let Some(seen) = seen.filter(|seen| seen.epoch == epoch) {
+            drop(
+                tokio::time::timeout(CHANGE_WAIT, vfs.journal().await_published(seen.published))
+                    .await,
+            );
         }
         (self.elector.node.leading_epoch() == Some(epoch))
-            .then(|| (epoch, vfs.journal().published()))
+            .then(|| Position { epoch, published: vfs.journal().published() })
     }
 
     async fn receive_upload(&self, headers: &HeaderMap, body: Body) -> Result<Value, Failure> {
@@ -116,6 +121,10 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value, Failu
         }
         PeerRequest::Remove(target) => encode(&state.remove_here(&target)?),
         PeerRequest::CheckUpload(target) => state.upload_here(&target).map(|_| Value::Null),
+        PeerRequest::Audit { action, detail } => {
+            record_event(&*state.volume()?, EventKind::HttpChange, &action, &detail);
+            Ok(Value::Null)
+        }
         PeerRequest::HandOver(successor) => encode(&elector.hand_over(&successor)?),
         _ => Err(usage("this request is not for the leader")),
     }
