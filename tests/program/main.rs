@@ -10,6 +10,7 @@ mod support;
 mod archive;
 mod backends;
 mod cli;
+mod cluster;
 mod durability;
 mod http;
 mod mount;

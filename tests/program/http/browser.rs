@@ -67,6 +67,7 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
         ("removal", "/backends/b/remove"),
         ("kinds", "/backends/add"),
         ("form", "/backends/add?kind=s3"),
+        ("cluster", "/cluster"),
         ("policies", "/policies"),
         ("activity", "/activity"),
         ("events", "/events"),

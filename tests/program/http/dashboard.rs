@@ -122,6 +122,7 @@ fn pages_render_without_scripts_and_respect_roles() {
         "/backends",
         "/backends/b",
         "/backends/local",
+        "/cluster",
         "/policies",
         "/activity",
         "/events",

@@ -45,7 +45,11 @@ pub fn token(volume: &Volume<'_>, name: &str, role: &str) -> String {
 
 impl<'w> HttpMount<'w> {
     pub fn new(volume: &Volume<'w>) -> Self {
-        let mount = volume.mount_with(&["--http", "127.0.0.1:0"]);
+        Self::of(volume, volume.mount_with(&["--http", "127.0.0.1:0"]))
+    }
+
+    /// Creates a client for a mount that serves HTTP already.
+    pub fn of(volume: &Volume<'w>, mount: Mount<'w>) -> Self {
         let opened = volume.cairn(&["open"]).ok().stdout;
         let (url, _) = opened.split_once("/sign-in").unwrap();
         drop(http_client());

@@ -1,0 +1,224 @@
+//! `cairn mount --follow`.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use super::site::{assert_read_only, await_file, write_synced};
+use crate::support::{
+    Mount, Proxy, Random, S3Implementation, S3Server, Volume, World, difference, make_tree, seed,
+    snapshot, wait_until,
+};
+
+fn follow<'w>(world: &'w World, url: &str, more: &[&str]) -> (Volume<'w>, Mount<'w>) {
+    let volume = world.folder("follower");
+    let (mount, _) = volume.mount_apart(&[&["--follow", url, "--poll", "100ms"], more].concat());
+    (volume, mount)
+}
+
+/// Starts a writer with one directory backend, which has a checkpoint.
+fn writer(world: &World) -> (Volume<'_>, Mount<'_>) {
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    write_synced(&mount.path("first"), "first").unwrap();
+    (volume, mount)
+}
+
+/// Waits until the follower has every change so far, and compares the trees.
+#[track_caller]
+fn assert_follows(writer: &Mount<'_>, follower: &Mount<'_>, marker: &str) {
+    write_synced(&writer.path("marker"), marker).unwrap();
+    await_file(follower, "marker", marker);
+    let differences = difference(&snapshot(&writer.at), &snapshot(&follower.at));
+    assert!(differences.is_empty(), "{marker}: {}", differences.join("\n"));
+}
+
+/// Makes a random change below `top`. Those that do not apply to the current tree fail.
+fn change(top: &Path, random: &mut Random) -> std::io::Result<()> {
+    let mut path =
+        || top.join(["", "d0/", "d1/"][random.below(3)]).join(format!("f{}", random.below(5)));
+    let (one, other, directory) = (path(), path(), top.join(format!("d{}", random.below(3))));
+    let len = [0, 10, 5000, 3 << 20][random.below(4)];
+    let open = || File::options().write(true).open(&one);
+    match random.below(11) {
+        0 | 1 => fs::write(&one, random.bytes(len)),
+        2 | 3 => {
+            let file = open()?;
+            file.write_all_at(&random.bytes(len.min(5000)), random.below(10_000) as u64)?;
+            file.sync_all()
+        }
+        4 => open()?.set_len(len as u64),
+        5 => fs::rename(&one, other),
+        6 => fs::hard_link(&one, other),
+        7 => fs::remove_file(&one),
+        8 => Ok(rustix::fs::setxattr(
+            &one,
+            "user.note",
+            &random.bytes(4),
+            rustix::fs::XattrFlags::empty(),
+        )?),
+        9 => fs::create_dir(directory),
+        _ => fs::rename(directory, top.join(format!("d{}", random.below(3)))),
+    }
+}
+
+#[test]
+fn follower_matches_the_writer_through_checkpoints_and_restarts() {
+    let Some(world) = World::mountable("followers::model") else { return };
+    let (volume, mut mount) = writer(&world);
+    make_tree(&mount.path("tree"));
+    let url = world.backend_url("b");
+    let (_, mut copy) = follow(&world, &url, &[]);
+    let mut random = Random::new(seed());
+    for round in 0..18 {
+        for _ in 0..12 {
+            drop(change(&mount.at, &mut random));
+        }
+        match round % 9 {
+            1 => drop(volume.cairn(&["checkpoint", "--now"]).ok()),
+            3 => drop(volume.cairn(&["checkpoint", "--base"]).ok()),
+            4 => drop(volume.cairn(&["snapshot", "create", &format!("s{round}")]).ok()),
+            5 => {
+                copy.kill();
+                copy = follow(&world, &url, &[]).1;
+            }
+            6 => {
+                mount.umount().ok();
+                mount = volume.mount();
+            }
+            7 => {
+                mount.kill();
+                mount = volume.mount();
+            }
+            _ => {}
+        }
+        assert_follows(&mount, &copy, &format!("round {round}"));
+    }
+    world.assert_same_tree(&mount.path(".snapshots/s4"), &copy.path(".snapshots/s4"));
+    assert_read_only(fs::write(copy.path("new"), "x"));
+
+    // The folder is a warm standby.
+    let (standby, at) = (world.folder("follower"), copy.text(""));
+    copy.umount().ok();
+    standby.cairn(&["fsck"]).fails(2, &["on the writer"]);
+    standby.cairn(&["mount", &at]).fails(5, &["in use"]);
+    standby.cairn(&["snapshot", "create", "no"]).fails(2, &["follows another machine"]);
+    let before = snapshot(&mount.at);
+    mount.kill();
+    let (promoted, _) = standby.mount_apart(&[]);
+    assert_eq!(difference(&before, &snapshot(&promoted.at)), [""; 0]);
+    write_synced(&promoted.path("new"), "x").unwrap();
+    promoted.umount().ok();
+    standby.cairn(&["fsck", "--deep"]).ok();
+}
+
+#[test]
+fn follower_never_shows_a_later_change_without_an_earlier_one() {
+    let Some(world) = World::mountable("followers::prefix") else { return };
+    let (_volume, mount) = writer(&world);
+    let (_, copy) = follow(&world, &world.backend_url("b"), &[]);
+    let (at, rounds) = (mount.at.clone(), 150);
+    let writing = std::thread::spawn(move || {
+        let mut log = File::create(at.join("log")).unwrap();
+        for round in 1..=rounds {
+            write_synced(&at.join(format!("data-{round}")), round.to_string()).unwrap();
+            log.write_all(b"+").and_then(|()| log.sync_all()).unwrap();
+            write_synced(&at.join("next"), round.to_string()).unwrap();
+            fs::rename(at.join("next"), at.join("current")).unwrap();
+        }
+    });
+    let mut last = 0;
+    wait_until("the follower has the last round", || {
+        let Ok(text) = fs::read_to_string(copy.path("current")) else {
+            assert_eq!(last, 0, "the name has vanished");
+            return false;
+        };
+        let round: usize = text.parse().unwrap();
+        assert!(round >= std::mem::replace(&mut last, round));
+        let log = fs::read(copy.path("log")).unwrap();
+        assert!(log.len() >= round && log.iter().all(|byte| *byte == b'+'), "{round}: {log:?}");
+        assert_eq!(fs::read_to_string(copy.path(&format!("data-{round}"))).unwrap(), text);
+        round == rounds
+    });
+    writing.join().unwrap();
+}
+
+#[test]
+fn open_file_outlives_its_deletion_and_the_cache_stays_bounded() {
+    let Some(world) = World::mountable("followers::cache") else { return };
+    let (volume, mount) = writer(&world);
+    let mut random = Random::new(1);
+    let files: Vec<Vec<u8>> = (0..12).map(|_| random.bytes(16 << 20)).collect();
+    for (number, data) in files.iter().enumerate() {
+        write_synced(&mount.path(&number.to_string()), data).unwrap();
+    }
+    let (follower, copy) = follow(&world, &world.backend_url("b"), &["--cache-size", "64MiB"]);
+    let mut open = File::open(copy.path("0")).unwrap();
+    fs::remove_file(mount.path("0")).unwrap();
+    volume.cairn(&["checkpoint", "--base"]).ok();
+    volume.cairn(&["gc", "--run"]).ok();
+    wait_until("the name is gone", || !copy.path("0").exists());
+    for (number, data) in files.iter().enumerate().skip(1) {
+        assert!(fs::read(copy.path(&number.to_string())).unwrap() == *data);
+    }
+    let mut read = Vec::new();
+    open.read_to_end(&mut read).unwrap();
+    assert!(read == files[0]);
+    wait_until("the cache is within its limit", || {
+        follower.status()["backends"][0]["used_bytes"].as_u64().unwrap() <= 64 << 20
+    });
+}
+
+#[test]
+fn follower_only_reads_from_s3_and_reports_its_lag() {
+    let Some(world) = World::mountable("followers::s3") else { return };
+    let Some(mut s3) = S3Server::start(&world, S3Implementation::VersityGw, "followers::s3") else {
+        return;
+    };
+    let volume = world.volume_on(&[s3.url("p", "&id=s3")], "min=2,target=2");
+    let mount = volume.mount();
+    write_synced(&mount.path("first"), "first").unwrap();
+    let proxy = Proxy::counting(s3.port());
+    let (follower, copy) = follow(&world, &s3.url_by(proxy.port(), "p", "&id=s3"), &[]);
+    make_tree(&mount.path("tree"));
+    assert_follows(&mount, &copy, "tree");
+    volume.cairn(&["policy", "set", "max=7"]).ok();
+    volume.cairn(&["checkpoint", "--now"]).ok();
+    wait_until("the policy arrives", || follower.status()["policy"] == volume.status()["policy"]);
+    let status = follower.status();
+    assert_eq!(status["state"], "ok", "{status}");
+    assert!(status["safety"]["following"]["lag_ms"].is_u64(), "{status}");
+    assert!(follower.cairn(&["status"]).ok().stdout.contains("behind the writer"));
+    follower.cairn(&["snapshot", "create", "no"]).fails(1, &["on a follower"]);
+    let export = ["export", &copy.text("tree"), "-o", &world.text("tree.car")];
+    wait_until("every file has a CID", || follower.cairn(&export).code == 0);
+    assert!(
+        proxy.methods().keys().all(|method| method == "GET" || method == "HEAD"),
+        "{:?}",
+        proxy.methods()
+    );
+    drop(proxy);
+    wait_until("the follower says that it is behind", || {
+        follower.conditions().contains(&"behind".into())
+    });
+    assert_eq!(fs::metadata(copy.path("marker")).unwrap().len(), 4);
+    drop((copy, mount));
+    s3.kill();
+}
+
+#[test]
+fn mistakes_are_explained() {
+    let Some(world) = World::mountable("followers::mistakes") else { return };
+    let (url, at) = (world.backend_url("b"), world.make_dir("at"));
+    let mount = |folder: &str, url: &str| {
+        world.folder(folder).cairn(&["mount", at.to_str().unwrap(), "--follow", url])
+    };
+    let volume = world.volume(&["b"], "");
+    mount("early", &url).fails(3, &["no volume has written its metadata"]);
+    volume.cairn(&["checkpoint", "--now"]).ok();
+    mount("volume", &url).fails(2, &["is a writer's folder"]);
+    follow(&world, &url, &[]).1.umount().ok();
+    mount("follower", &world.backend_url("other")).fails(2, &["is not a backend of the volume"]);
+    volume.cairn(&["cluster", "status"]).fails(2, &["not mounted in a cluster"]);
+}

@@ -1,0 +1,102 @@
+//! A cluster on loopback, with one etcd member and S3.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+use std::time::Duration;
+
+use cairnfs::runtime::Shutdown;
+use serde_json::Value;
+
+use super::etcd::{Etcd, is_installed};
+use crate::support::{Mount, Run, S3Implementation, S3Server, World, wait_until};
+
+/// Longer than any pause on a loaded machine, so that only the test causes a failover.
+const LEASE: &str = "&lease=60";
+
+pub struct Site<'w> {
+    pub world: &'w World,
+    pub etcd: Etcd<'w>,
+    pub s3: S3Server,
+    pub backend: String,
+    /// Settings for the cluster's URL, each starting with `&`.
+    pub settings: String,
+}
+
+/// Sleeps, to vary the timing of a fault or a measurement.
+pub fn pause(milliseconds: usize) {
+    assert!(!Shutdown::default().wait(Duration::from_millis(milliseconds as u64)));
+}
+
+/// Writes a file, and waits for its acknowledgement.
+pub fn write_synced(path: &Path, data: impl AsRef<[u8]>) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    file.write_all(data.as_ref())?;
+    file.sync_all()
+}
+
+pub fn await_file(mount: &Mount<'_>, name: &str, data: impl AsRef<[u8]>) {
+    let is_there = || fs::read(mount.path(name)).is_ok_and(|found| found == data.as_ref());
+    wait_until(&format!("{} has {name}", mount.at.display()), is_there);
+}
+
+#[track_caller]
+pub fn assert_read_only<T: std::fmt::Debug>(result: io::Result<T>) {
+    assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ReadOnlyFilesystem);
+}
+
+pub fn has_leader(status: &Value) -> bool {
+    status["nodes"].as_array().unwrap().iter().any(|node| node["state"] == "leader")
+}
+
+impl<'w> Site<'w> {
+    pub fn start(world: &'w World, test: &str) -> Option<Self> {
+        let s3 = S3Server::start(world, S3Implementation::VersityGw, test)
+            .filter(|_| is_installed(test))?;
+        let etcd = Etcd::start(world, Default::default());
+        Some(Self { world, etcd, backend: s3.url("lab", ""), s3, settings: LEASE.to_owned() })
+    }
+
+    pub fn url(&self, node: &str) -> String {
+        format!("etcd://127.0.0.1:{}/lab?node={node}{}", self.etcd.port, self.settings)
+    }
+
+    /// Creates the volume of node `a`, with the policy that one backend can satisfy.
+    pub fn init(&self) {
+        let policy = ["--policy", "min=1,target=1", "--local-role", "cache"];
+        self.cairn("a", &[&["init", "--backend", &self.backend], &policy[..]].concat()).ok();
+    }
+
+    pub fn mount(&self, node: &str, role: &str, more: &[&str]) -> Mount<'w> {
+        let words = ["--cluster", &self.url(node), "--role", role, "--backend", &self.backend];
+        let (mount, _) = self.world.folder(node).mount_apart(&[&words, more].concat());
+        if role == "master" {
+            wait_until("there is a leader", || has_leader(&self.status(node)));
+        }
+        mount
+    }
+
+    pub fn cairn(&self, node: &str, words: &[&str]) -> Run {
+        self.world.folder(node).cairn(words)
+    }
+
+    pub fn status(&self, node: &str) -> Value {
+        self.cairn(node, &["--json", "cluster", "status"]).ok().json()
+    }
+
+    /// Waits until `node` reports these states for the nodes, in the order of their names.
+    pub fn await_states(&self, node: &str, expected: &[&str]) {
+        wait_until(&format!("the nodes are {expected:?}"), || {
+            let status = self.status(node);
+            status["nodes"].as_array().unwrap().iter().map(|node| &node["state"]).eq(expected)
+        });
+    }
+
+    /// Ends a node's lease, as its expiry would.
+    pub fn revoke(&self, node: &str) {
+        let found =
+            self.etcd.control(&["get", &format!("/cairn/lab/members/{node}"), "-w", "json"]);
+        let lease = found.ok().json()["kvs"][0]["lease"].as_i64().unwrap();
+        self.etcd.control(&["lease", "revoke", &format!("{lease:x}")]).ok();
+    }
+}
