@@ -67,6 +67,7 @@ pub(crate) use self::kinds::rclone::login::DriveLogin;
 pub use self::layout::blocks::block_paths;
 #[cfg(any(test, fuzzing))]
 pub use self::layout::pack::fuzz::fuzz_pack;
+pub(crate) use self::layout::pack::index::copy_indexes;
 pub use self::leaves::{Leaves, Source};
 pub(crate) use self::notice::{Notice, Topic};
 pub use self::open::{InvalidBackendUrl, kind_of, open, open_in, publisher, retriever};

@@ -141,6 +141,9 @@ pub const NAMES: &[&str] = &[
     "recover.replanned",
     "rebuild.staged",
     "rebuild.moved",
+    // Following. `tests/program/cluster/followers.rs` crashes at these.
+    "follow.applied",
+    "follow.promoting",
     // Backups. `tests/program/archive/backup/model.rs` crashes at these.
     "backup.part.stored",
     "backup.part.indexed",

@@ -257,7 +257,7 @@ metrics! {
     pub checkpoint_copies: Gauge = Gauge::default(),
         "cairn_checkpoint_copies", "Locations with a complete copy of the newest checkpoint";
     pub follower_lag_seconds: Gauge<f64, AtomicU64> = Gauge::default(),
-        "cairn_follower_lag_seconds", "Time since a follower last had every acknowledged write, in seconds";
+        "cairn_replication_follower_lag_seconds", "Time since a follower last had every acknowledged write, in seconds";
     cluster_node: Family<ClusterNode, Gauge> = Family::default(),
         "cairn_cluster_node", "1 for this node's role and state in its cluster";
     pub cluster_epoch: Gauge = Gauge::default(),
@@ -381,8 +381,17 @@ mod tests {
 
     #[test]
     fn metric_names_have_product_and_layer_prefix() {
-        let layers =
-            ["daemon", "fuse", "vfs", "metadata", "store", "backends", "replication", "checkpoint"];
+        let layers = [
+            "daemon",
+            "fuse",
+            "vfs",
+            "metadata",
+            "store",
+            "backends",
+            "replication",
+            "checkpoint",
+            "cluster",
+        ];
         let text = Metrics::new().encode();
         let names: Vec<&str> = text
             .lines()

@@ -61,6 +61,8 @@ pub struct Volume {
     /// Stops the backends' probes and with them all reads. On a cluster's node, reads continue
     /// after `shutdown`, until the next session serves them.
     pub(super) reads_shutdown: Shutdown,
+    /// The sessions of a cluster's node alternate between two folders of pack indexes.
+    pub(super) uses_spare_indexes: bool,
     /// Shared with the next session of a cluster's node.
     pub(super) lock: Arc<Lock>,
 }

@@ -290,6 +290,7 @@ impl Volume {
             follower,
             updating: RwLock::default(),
             reads_shutdown,
+            uses_spare_indexes: start.uses_spare_indexes(),
             lock,
         };
         volume.start_following(start.intent)?;

@@ -2,19 +2,20 @@
 //! and fast-forwarding stale metadata.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::backend::aliases;
-use super::backend::connect::open_backend;
+use super::backend::connect::{PACK_INDEX_DIR, open_backend_with};
 use super::conflicts;
 use super::follow::settings::adopt_settings;
 use super::identity::{Identity, Lock};
 use super::options::VolumeMode;
 use super::rebuild::{self, Outcome};
 use super::settings::saved::SavedSettings;
-use crate::backends::{Backend, BackendError, BackendSpec, wrap};
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::{Backend, BackendError, BackendSpec, copy_indexes, wrap};
 use crate::config::{Config, MemoryPlan};
 use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
@@ -60,6 +61,8 @@ pub(crate) struct Handover {
     pub store: Arc<LocalStore>,
     pub lock: Arc<Lock>,
     pub bridge: Bridge,
+    /// Whether the old session uses the spare pack indexes. The next one uses the others.
+    pub uses_spare_indexes: bool,
     /// The follower, and the filesystem that serves its tree until the next session does.
     pub following: Option<(Arc<Follower>, Arc<Vfs>)>,
 }
@@ -91,6 +94,10 @@ impl StartOptions {
     pub fn new(intent: Intent) -> Self {
         let notify = Arc::new(|notice: &str| tracing::warn!("{notice}"));
         Self { intent, switch_to: None, notify, node: None }
+    }
+
+    pub fn uses_spare_indexes(&self) -> bool {
+        self.handover().is_some_and(|old| !old.uses_spare_indexes)
     }
 
     pub fn handover(&self) -> Option<&Handover> {
@@ -304,6 +311,22 @@ impl Startup<'_> {
         })
     }
 
+    /// Returns the folder that has this session's pack indexes. The session that it replaces still
+    /// uses its own, so it gets a copy. Otherwise a failover would have to read every pack.
+    fn index_folder(&self) -> PathBuf {
+        let (mut own, mut other) =
+            (self.dir.to_owned(), self.dir.join(PACK_INDEX_DIR).join(".spare"));
+        if self.options.uses_spare_indexes() {
+            std::mem::swap(&mut own, &mut other);
+        }
+        if self.options.handover().is_some()
+            && let Err(error) = copy_indexes(&other.join(PACK_INDEX_DIR), &own.join(PACK_INDEX_DIR))
+        {
+            tracing::debug!(%error, "cannot copy the pack indexes that are in use");
+        }
+        own
+    }
+
     /// Opens the configured backends and merges aliases.
     fn attach_backends(&self, namespace: &Namespace) -> Result<Vec<Attached>, Failure> {
         let (config, _) = Config::load(self.dir).map_err(usage)?;
@@ -312,12 +335,17 @@ impl Startup<'_> {
         };
         let (known, deadline) =
             (records()?, Duration::from_secs(config.replication.call_deadline_s));
+        let (indexes, keys) = (self.index_folder(), KeyStore::of_volume(self.dir));
         let attach = |spec: &BackendSpec| {
             let record = known.get(&spec.id).cloned().unwrap_or_default();
             let writes = self.options.intent.writes() && !record.read_only;
             let as_opened = if writes { spec.clone() } else { spec.read_only() };
-            let opened =
-                open_backend(&as_opened, self.dir, self.mode.mountpoint.as_deref(), false)?;
+            let opened = open_backend_with(
+                &as_opened,
+                (&indexes, keys.clone()),
+                self.mode.mountpoint.as_deref(),
+                false,
+            )?;
             let opened = opened.map(|backend| wrap::standard(backend, deadline, &spec.settings()));
             let expected = BackendNote::load(namespace, &spec.id).map_err(failed)?.marker;
             let marker = opened.as_ref().ok().and_then(|backend| backend.id());

@@ -40,6 +40,7 @@ impl Volume {
             store: Arc::clone(&self.store),
             lock: Arc::clone(&self.lock),
             bridge: self.bridge.clone(),
+            uses_spare_indexes: self.uses_spare_indexes,
             following: self.follower.clone().map(|follower| (follower, Arc::clone(&self.vfs))),
         }
     }

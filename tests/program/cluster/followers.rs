@@ -7,8 +7,8 @@ use std::path::Path;
 
 use super::site::{assert_read_only, await_file, write_synced};
 use crate::support::{
-    Mount, Proxy, Random, S3Implementation, S3Server, Volume, World, difference, make_tree, seed,
-    snapshot, wait_until,
+    Mount, PATIENCE, Proxy, Random, S3Implementation, S3Server, Volume, World, difference,
+    make_tree, run, seed, snapshot, wait_until,
 };
 
 fn follow<'w>(world: &'w World, url: &str, more: &[&str]) -> (Volume<'w>, Mount<'w>) {
@@ -205,6 +205,33 @@ fn follower_only_reads_from_s3_and_reports_its_lag() {
     assert_eq!(fs::metadata(copy.path("marker")).unwrap().len(), 4);
     drop((copy, mount));
     s3.kill();
+}
+
+#[test]
+fn crash_during_an_update_or_a_promotion_loses_nothing() {
+    let Some(world) = World::mountable("followers::crash") else { return };
+    let (_volume, mount) = writer(&world);
+    let (follower, copy) = follow(&world, &world.backend_url("b"), &[]);
+    let at = copy.at.clone();
+    copy.umount().ok();
+    make_tree(&mount.path("tree"));
+    write_synced(&mount.path("last"), "last").unwrap();
+    let before = snapshot(&mount.at);
+    mount.kill();
+    for (point, more) in [("follow.applied", &["--read-only"][..]), ("follow.promoting", &[])] {
+        let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
+        command.env("CAIRN_CRASH_AT", point).arg("mount").arg(&at).args(more);
+        command.arg("--volume").arg(&follower.dir);
+        run(command, PATIENCE).fails(1, &["the daemon exited"]);
+        let log = fs::read_to_string(follower.dir.join("daemon.log")).unwrap();
+        assert!(log.contains(&format!("killed at {point}")), "{log}");
+    }
+    for more in [&["--read-only"][..], &[]] {
+        let (mount, _) = follower.mount_apart(more);
+        assert_eq!(difference(&before, &snapshot(&mount.at)), [""; 0]);
+        mount.umount().ok();
+    }
+    follower.cairn(&["fsck", "--deep"]).ok();
 }
 
 #[test]

@@ -638,8 +638,8 @@ fn crash_at_any_failpoint_keeps_acknowledged_data() {
         .iter()
         .copied()
         .enumerate()
-        // These are crashes of a backup target, which `archive::backup::model` covers.
-        .filter(|(_, name)| !name.starts_with("backup."))
+        // `archive::backup::model` and `cluster::followers` cover these.
+        .filter(|(_, name)| !name.starts_with("backup.") && !name.starts_with("follow."))
         // `durability::journal` covers these.
         .filter(|(_, name)| !name.contains("journal."))
         .filter(|(_, name)| only.as_ref().is_none_or(|only| name.starts_with(only.as_str())))

@@ -154,10 +154,12 @@ impl Index {
     /// # Errors
     /// Fails if the directory cannot be created or written.
     pub fn open(dir: Option<&Path>, backend: Uuid) -> io::Result<Self> {
-        let (dir, held) = dir.map(choose_directory).transpose()?.flatten().unzip();
+        let held = dir.map(hold).transpose()?;
+        // If another instance holds the lock, use a temporary directory.
+        let dir = dir.filter(|_| held.as_ref().is_some_and(Option::is_some));
         let own = if dir.is_none() { Some(tempfile::tempdir()?) } else { None };
         let dir = match (dir, &own) {
-            (Some(dir), _) => dir,
+            (Some(dir), _) => dir.to_owned(),
             (None, Some(own)) => own.path().to_owned(),
             (None, None) => PathBuf::new(),
         };
@@ -170,7 +172,7 @@ impl Index {
                 State::default()
             }
         };
-        Ok(Self { backend, dir, _own: own, _held: held, state: RwLock::new(state) })
+        Ok(Self { backend, dir, _own: own, _held: held.flatten(), state: RwLock::new(state) })
     }
 
     /// Returns whether the index supports this CID's hash function and codec.
@@ -382,34 +384,27 @@ impl Index {
     }
 }
 
-/// Locks `dir`, or else its spare. Returns `None` if other instances hold both.
+/// Replaces the indexes below `to` with the saved part of those below `from`, which may be in use.
 ///
-/// A cluster's node opens its backends again at a failover, before it has closed them. The new index
-/// starts as a copy of the one in use, so that the failover need not read every pack.
-fn choose_directory(dir: &Path) -> io::Result<Option<(PathBuf, File)>> {
-    let spare = dir.with_added_extension("spare");
-    for (own, other) in [(dir, spare.as_path()), (spare.as_path(), dir)] {
-        let Some(lock) = hold(own)? else { continue };
-        if other.exists()
-            && hold(other)?.is_none()
-            && let Err(error) = link_index(other, own)
-        {
-            tracing::debug!(%error, "cannot copy the pack index that is in use");
-            empty(own)?;
+/// # Errors
+/// Fails if an index changes meanwhile. Its copy is then empty, and is rebuilt when it is opened.
+pub(crate) fn copy_indexes(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(from)? {
+        let source = entry?.path();
+        let target = to.join(source.file_name().unwrap_or_default());
+        if !source.join(MANIFEST).exists() {
+            continue;
         }
-        return Ok(Some((own.to_owned(), lock)));
+        let Some(_lock) = hold(&target)? else { continue };
+        let text = std::fs::read(source.join(MANIFEST))?;
+        empty(&target)?;
+        // Runs are immutable.
+        for run in serde_json::from_slice::<Manifest>(&text)?.runs {
+            std::fs::hard_link(source.join(&run), target.join(&run))?;
+        }
+        std::fs::write(target.join(MANIFEST), text)?;
     }
-    Ok(None)
-}
-
-/// Replaces the index in `to` with the saved part of the one in `from`. Runs are immutable.
-fn link_index(from: &Path, to: &Path) -> io::Result<()> {
-    let text = std::fs::read(from.join(MANIFEST))?;
-    empty(to)?;
-    for run in serde_json::from_slice::<Manifest>(&text)?.runs {
-        std::fs::hard_link(from.join(&run), to.join(&run))?;
-    }
-    std::fs::write(to.join(MANIFEST), text)
+    Ok(())
 }
 
 /// Locks the index directory. Returns `None` if it is already locked.
@@ -492,8 +487,9 @@ mod tests {
 
     #[test]
     fn index_finds_newest_live_block_across_reopens() {
-        let dir = tempfile::tempdir().unwrap();
-        let index = Index::open(Some(dir.path()), Uuid::nil()).unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("index");
+        let index = Index::open(Some(&dir), Uuid::nil()).unwrap();
         // Use enough rows to cover memory, runs and merged runs.
         for part in 0..30u32 {
             pack(&index, &format!("{part:03}.car"), part * 5000..part * 5000 + 5000);
@@ -527,16 +523,22 @@ mod tests {
         };
         check(&index);
         index.keep().unwrap();
-        let busy = Index::open(Some(dir.path()), Uuid::nil()).unwrap();
+        let busy = Index::open(Some(&dir), Uuid::nil()).unwrap();
         assert_eq!(busy.packs(), [], "a second index uses a separate folder");
+        let copies = tempfile::tempdir().unwrap();
+        copy_indexes(temp.path(), copies.path()).unwrap();
+        let copy = Index::open(Some(&copies.path().join("index")), Uuid::nil()).unwrap();
+        copy.set_dead(&dead, retired.clone());
+        assert_eq!(copy.packs(), index.packs());
+        assert!(copy.find(&block(149_999).cid).unwrap().is_some());
         drop(index);
-        let again = Index::open(Some(dir.path()), Uuid::nil()).unwrap();
+        let again = Index::open(Some(&dir), Uuid::nil()).unwrap();
         again.set_dead(&dead, retired);
         check(&again);
         assert_eq!(again.newest().as_deref(), Some("900.car"));
         assert!(again.is_known("029.car") && !again.is_known("004.car"));
         drop(again);
-        let other = Index::open(Some(dir.path()), Uuid::max()).unwrap();
+        let other = Index::open(Some(&dir), Uuid::max()).unwrap();
         assert_eq!(other.packs(), []);
     }
 }

@@ -21,7 +21,7 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 mod golden_tests;
 mod head;
-mod index;
+pub(crate) mod index;
 pub(crate) mod label;
 mod leaf_packs;
 mod limits;
