@@ -100,6 +100,8 @@ fn api_matches_cli_output() {
     volume.cairn(&["policy", "define", "archive", "min=3,target=3"]).ok();
     let at = site.mount.text("d/file");
     world.cairn(&["pin", "replicate", &at, "--wait"]).ok();
+    // A background verification that overlaps this one could change a copy's time later.
+    wait_until("the new copies are verified", || volume.is_settled());
     world.cairn(&["pin", "verify", &at, "--wait"]).ok();
     let command = |words: &[&str]| {
         let mut all = vec!["--json"];
