@@ -170,7 +170,8 @@ class Place:
         data = b"".join(self.leaves(file["cid"]))
         if len(data) != file["bytes"]:
             raise Damaged(f"{file['table']} has {len(data)} bytes, not {file['bytes']}")
-        table = pq.read_table(pa.BufferReader(data))
+        # Read on this thread: an Arrow worker that releases `data` while Python exits aborts it.
+        table = pq.ParquetFile(pa.BufferReader(data), pre_buffer=False).read(use_threads=False)
         if table.num_rows != file["rows"]:
             raise Damaged(f"{file['table']} has {table.num_rows} rows, not {file['rows']}")
         return table.to_pylist()
