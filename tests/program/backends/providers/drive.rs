@@ -157,9 +157,13 @@ fn login_guides_the_user_and_stores_a_private_token() {
     let mut login = cairn(&["login", &url, "--client", "client.json"]);
     let mut login = login.stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(login.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let link =
-        lines.find_map(|line| Some(line[line.find("http://127.0.0.1:53682/auth")?..].to_owned()));
-    let link = link.unwrap();
+    // The port is fixed in rclone, so `isolated` in scripts/setup reserves it.
+    let mut printed = Vec::new();
+    let link = lines.find_map(|line| {
+        printed.push(line.clone());
+        Some(line[line.find("http://127.0.0.1:53682/auth")?..].to_owned())
+    });
+    let link = link.unwrap_or_else(|| panic!("the sign-in printed no link: {printed:#?}"));
     // Play the browser: look at the redirect to Google, and come back with a code.
     let redirect = world.run_ok("curl", &["-si", "--noproxy", "*", &link]);
     assert!(redirect.contains("client_id=mine") && redirect.contains("drive.file"), "{redirect}");
