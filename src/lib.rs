@@ -39,7 +39,8 @@
 //!
 //! # Cargo features
 //!
-//! `azure`, `gcs`, `s3`, `sftp` and `webdav` each enable one backend kind. All are on by default.
+//! `rclone` (with Google Drive) and `filecoin` enable those backend kinds, and are on by default.
+//! The other kinds are always built: `azure`, `gcs`, `s3`, `sftp` and `webdav` have no effect.
 //!
 //! # Modules
 //!

@@ -10,15 +10,7 @@
 //! outside this crate.
 
 #![cfg_attr(
-    not(all(
-        feature = "azure",
-        feature = "filecoin",
-        feature = "gcs",
-        feature = "rclone",
-        feature = "s3",
-        feature = "sftp",
-        feature = "webdav"
-    )),
+    not(all(feature = "filecoin", feature = "rclone")),
     allow(dead_code, reason = "some shared code is used only by the kinds that are disabled")
 )]
 

@@ -80,7 +80,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[cfg(feature = "s3")]
     fn cost_counts_storage_and_the_scrub() {
         let of = |url: &str| cost(&BackendSpec::parse(url, &[]).unwrap(), 1_000_000_000_000, 30);
         let priced = "s3://bucket/p?region=us-east-1&price_gb_month=0.02&price_gb_out=0.1";

@@ -4,35 +4,22 @@
 //! `object` holds the code shared by S3, Azure, GCS, `WebDAV`, rclone and Filecoin. `memory` has no
 //! URL.
 
-#[cfg(feature = "azure")]
 pub(super) mod azure;
 pub(super) mod cluster;
 pub(super) mod dir;
 #[cfg(feature = "filecoin")]
 pub(super) mod filecoin;
-#[cfg(feature = "gcs")]
 pub(super) mod gcs;
 pub(super) mod kubo;
 pub(super) mod memory;
-#[cfg(any(
-    feature = "azure",
-    feature = "filecoin",
-    feature = "gcs",
-    feature = "rclone",
-    feature = "s3",
-    feature = "webdav"
-))]
 pub(super) mod object;
 pub mod peer;
 pub(super) mod pinata;
 pub(super) mod pinning;
 #[cfg(feature = "rclone")]
 pub(super) mod rclone;
-#[cfg(feature = "s3")]
 pub(super) mod s3;
-#[cfg(feature = "sftp")]
 pub(super) mod sftp;
-#[cfg(feature = "webdav")]
 pub(super) mod webdav;
 
 use super::registry::kind::BackendKind;
@@ -42,15 +29,10 @@ pub(super) static BUILT_IN: &[&BackendKind] = &[
     &dir::descriptor::KIND,
     &dir::descriptor::CAR,
     &dir::descriptor::PARQUET,
-    #[cfg(feature = "s3")]
     &s3::descriptor::KIND,
-    #[cfg(feature = "azure")]
     &azure::descriptor::KIND,
-    #[cfg(feature = "gcs")]
     &gcs::descriptor::KIND,
-    #[cfg(feature = "sftp")]
     &sftp::descriptor::KIND,
-    #[cfg(feature = "webdav")]
     &webdav::descriptor::KIND,
     #[cfg(feature = "rclone")]
     &rclone::descriptor::KIND,
@@ -67,12 +49,5 @@ pub(super) static BUILT_IN: &[&BackendKind] = &[
 
 /// The cargo features that enable a kind, each with its URL schemes. A build without the feature
 /// has no descriptor, but must still reserve the schemes and name the feature in errors.
-pub(super) const FEATURES: &[(&str, &[&str])] = &[
-    ("azure", &["azblob"]),
-    ("filecoin", &["filecoin", "filecoin+http"]),
-    ("gcs", &["gcs"]),
-    ("rclone", &["rclone", "gdrive"]),
-    ("s3", &["s3"]),
-    ("sftp", &["sftp"]),
-    ("webdav", &["webdav", "webdavs"]),
-];
+pub(super) const FEATURES: &[(&str, &[&str])] =
+    &[("filecoin", &["filecoin", "filecoin+http"]), ("rclone", &["rclone", "gdrive"])];
