@@ -41,7 +41,7 @@ const GLOBAL: &str = "Global options";
 
 /// A filesystem that keeps verified copies of every file on several backends.
 #[derive(Debug, Parser)]
-#[command(name = "cairn", version)]
+#[command(name = "cairn", version = crate::types::version::VERSION_AND_COMMIT)]
 pub(super) struct Arguments {
     #[arg(
         long,

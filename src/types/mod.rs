@@ -14,6 +14,7 @@ mod name;
 mod secret;
 mod text;
 mod units;
+pub(crate) mod version;
 mod wide_cid;
 
 pub use self::acl::Acl;

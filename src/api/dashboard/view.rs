@@ -187,7 +187,7 @@ fn footer() -> Markup {
                     }
                 }
             }
-            p { a href="/api" { "API" } " · Cairn " (env!("CARGO_PKG_VERSION")) }
+            p { a href="/api" { "API" } " · Cairn " (crate::types::version::VERSION_AND_COMMIT) }
         }
     }
 }

@@ -14,6 +14,7 @@ use crate::protocol::operations::status::history::GetStats;
 use crate::protocol::operations::status::report::{GetStatus, Health};
 use crate::protocol::operations::status::safety::HealthReport;
 use crate::protocol::operations::status::volume::VolumeStatus;
+use crate::types::version::{COMMIT, VERSION};
 
 /// Check that the daemon is running.
 #[utoipa::path(get, path = "/healthz", tag = "about", security(()), responses((status = 200, body = String)))]
@@ -56,12 +57,14 @@ pub(super) async fn health(
 pub(super) struct DaemonVersion {
     /// Always `cairn`.
     name: &'static str,
-    /// The version, such as `0.1.0`.
+    /// The version, such as `0.2.0`.
     version: &'static str,
+    /// The abbreviated Git commit of the source, or `unknown`.
+    commit: &'static str,
 }
 
 /// Get the daemon's version.
 #[utoipa::path(get, path = "/api/version", tag = "about", responses((status = 200, body = DaemonVersion)))]
 pub(super) async fn version() -> Json<DaemonVersion> {
-    Json(DaemonVersion { name: "cairn", version: env!("CARGO_PKG_VERSION") })
+    Json(DaemonVersion { name: "cairn", version: VERSION, commit: COMMIT })
 }

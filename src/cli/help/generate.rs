@@ -7,16 +7,18 @@ use serde::Serialize;
 
 use crate::cli::output::Output;
 use crate::protocol::failure::{Failure, failed};
+use crate::types::version::{COMMIT, VERSION, VERSION_AND_COMMIT};
 
 /// The output of `cairn version`.
 #[derive(Serialize)]
 struct Version {
     version: &'static str,
+    commit: &'static str,
 }
 
 pub(crate) fn version(output: &Output) {
-    let version = env!("CARGO_PKG_VERSION");
-    output.lines(&Version { version }, &[format!("cairn {version}")]);
+    let version = Version { version: VERSION, commit: COMMIT };
+    output.lines(&version, &[format!("cairn {VERSION_AND_COMMIT}")]);
 }
 
 pub(crate) fn man_pages(command: clap::Command, dir: &Path) -> Result<(), Failure> {

@@ -153,6 +153,7 @@ fn api_matches_cli_output() {
     let metrics = site.get("/metrics").body;
     assert!(metrics.contains("cairn_store_used_bytes") && metrics.ends_with("# EOF\n"));
     assert_eq!(site.get("/api/version").json()["version"], env!("CARGO_PKG_VERSION"));
+    assert_eq!(site.get("/api/version").json()["commit"], env!("CAIRN_COMMIT"));
 }
 
 #[test]
