@@ -23,8 +23,8 @@ mod receive;
 mod response_cache;
 mod router;
 mod routes;
-mod strict;
 mod tus;
+mod unknown_input;
 
 pub use self::auth::{Access, Auth, Caller, Role, SIGN_IN, Token, TokenCommand};
 pub use self::error::{Problem, ProblemCode};

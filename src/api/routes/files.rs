@@ -16,6 +16,7 @@ use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode, usage};
 use crate::api::extract::{QueryParams, VolumePath};
 use crate::api::receive::{form, receive, write_all};
+use crate::api::unknown_input::UnusedParameters;
 use crate::protocol::handler::Expected;
 use crate::protocol::operations::files::{FileListing, ListFiles, Tree};
 use crate::protocol::operations::http::{CheckRemoval, RemovalPreview};
@@ -23,8 +24,6 @@ use crate::protocol::operations::info::{GetInfo, Info};
 
 /// Maximum size of an error body read from the file router.
 const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
-
-const AFTER_NEEDS_LISTING: &str = "`after` applies only to a directory listing";
 
 /// The path to describe.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -126,25 +125,33 @@ pub(super) struct DownloadParams {
 }
 
 impl DownloadParams {
-    /// Rejects the combinations in which the file router would ignore a parameter.
-    fn validate(&self) -> Result<(), Problem> {
+    /// Returns the given parameters that have no effect on a response of this kind.
+    fn unused(&self, served: Served) -> UnusedParameters {
         let format = self.format.as_deref();
-        let selects_blocks =
-            self.dag_scope.is_some() || self.entity_bytes.is_some() || self.car_dups.is_some();
-        let other_scope = self.dag_scope.as_deref().is_some_and(|scope| scope != "entity");
-        let cause = if selects_blocks && format != Some("car") {
-            "dag-scope, entity-bytes and car-dups require format=car"
-        } else if self.entity_bytes.is_some() && other_scope {
-            "entity-bytes requires dag-scope=entity"
-        } else if !matches!(self.car_dups.as_deref(), None | Some("y" | "n")) {
-            "car-dups must be y or n"
-        } else if self.after.is_some() && matches!(format, Some("car" | "raw")) {
-            AFTER_NEEDS_LISTING
-        } else {
-            return Ok(());
-        };
-        Err(usage(cause))
+        let is_car = served != Served::Info && format == Some("car");
+        let is_listing = served == Served::Listing && matches!(format, None | Some("json"));
+        // A byte range implies `dag-scope=entity`.
+        let uses_scope = self.entity_bytes.is_none() || self.dag_scope.as_deref() == Some("entity");
+        let uses_dups = matches!(self.car_dups.as_deref(), Some("y" | "n"));
+        let parameters = [
+            ("format", &self.format, served != Served::Info || format == Some("json")),
+            ("after", &self.after, is_listing),
+            ("dag-scope", &self.dag_scope, is_car && uses_scope),
+            ("entity-bytes", &self.entity_bytes, is_car),
+            ("car-dups", &self.car_dups, is_car && uses_dups),
+        ];
+        let unused = parameters.iter().filter(|(_, value, is_used)| value.is_some() && !is_used);
+        UnusedParameters(unused.map(|(name, ..)| *name).collect())
     }
+}
+
+/// What the path of a download turned out to be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Served {
+    Content,
+    Listing,
+    /// `PATH/info`.
+    Info,
 }
 
 /// Download a file (`Range` is supported) or list a directory. Listings have up to 1,000 entries,
@@ -159,7 +166,6 @@ pub(super) async fn get(
     mut request: Request,
 ) -> Result<Response, Problem> {
     caller.need(Role::Operator)?;
-    params.validate()?;
     let files = provider.files.of(caller.access());
     let of = request.uri().path().strip_prefix("/api/files/");
     let info_path = of.and_then(|path| path.strip_suffix("/info"));
@@ -176,20 +182,16 @@ pub(super) async fn get(
     let Ok(response) = files.oneshot(request).await;
     if let Some(path) = info_path.filter(|_| response.status() == StatusCode::NOT_FOUND) {
         let info = provider.call_as(&caller, GetInfo { path }).await?;
-        if params.after.is_some() || params.format.is_some_and(|format| format != "json") {
-            return Err(usage("PATH/info accepts no query parameters"));
-        }
-        return Ok(Json(info).into_response());
+        return Ok((Extension(params.unused(Served::Info)), Json(info)).into_response());
     }
     let refused = response.status().is_client_error() || response.status().is_server_error();
     if refused && response.status() != StatusCode::RANGE_NOT_SATISFIABLE {
         return Err(problem(response).await);
     }
     // Only a file has an entity tag.
-    if params.after.is_some() && response.headers().contains_key(ETAG) {
-        return Err(usage(AFTER_NEEDS_LISTING));
-    }
-    Ok(response)
+    let has_tag = response.headers().contains_key(ETAG);
+    let served = if has_tag { Served::Content } else { Served::Listing };
+    Ok((Extension(params.unused(served)), response).into_response())
 }
 
 /// List the root directory.

@@ -15,7 +15,7 @@ use super::maintenance::{
 };
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
-use crate::api::strict::{DocumentedRoute, strict};
+use crate::api::unknown_input::{DocumentedRoute, filtered};
 
 /// The base of the `OpenAPI` document, to which the routes add their paths.
 #[derive(OpenApi)]
@@ -122,7 +122,7 @@ fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
         routes!(tokens::revoke),
     ];
     let empty = OpenApiRouter::with_openapi(Document::openapi());
-    all.into_iter().map(strict).fold(empty, OpenApiRouter::routes)
+    all.into_iter().map(filtered).fold(empty, OpenApiRouter::routes)
 }
 
 /// Returns the router for all API routes.

@@ -6,7 +6,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::api::changed;
-use super::strict_input::assert_rejected;
+use super::unknown_input::assert_rejected;
 use crate::support::{HttpMount, World, token};
 
 #[test]

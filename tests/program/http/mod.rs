@@ -14,5 +14,5 @@ mod privacy;
 mod queries_and_uploads;
 mod rejected_requests;
 mod serve;
-mod strict_input;
 mod tus;
+mod unknown_input;

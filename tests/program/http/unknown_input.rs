@@ -1,4 +1,5 @@
-//! Tests that every route either honours or rejects each query parameter and body field.
+//! Tests that every route honours each query parameter and body field, reports it as ignored, or
+//! refuses it.
 
 use std::fs;
 
@@ -18,6 +19,22 @@ pub fn assert_rejected(response: &HttpResponse, words: &[&str]) {
     }
 }
 
+/// The routes that refuse all unknown input, because a misspelt option could cost data.
+const DESTRUCTIVE: [&str; 8] = [
+    "DELETE /api/files/{path}",
+    "POST /api/backup/operation",
+    "POST /api/gc",
+    "POST /api/replication/pins/unpin",
+    "POST /api/replication/pins/{cid}/unpin",
+    "POST /api/restore",
+    "PUT /api/policies",
+    "PUT /api/schedules/{name}",
+];
+
+fn ignored(response: &HttpResponse) -> Option<&str> {
+    response.head.get("cairn-ignored-parameters").map(|value| value.to_str().unwrap())
+}
+
 /// Returns the method, the path and the description of every documented operation.
 fn operations(document: &Value) -> Vec<(Method, &str, &Value)> {
     let mut all = Vec::new();
@@ -30,8 +47,8 @@ fn operations(document: &Value) -> Vec<(Method, &str, &Value)> {
 }
 
 #[test]
-fn every_route_rejects_unknown_input_and_is_in_the_reference() {
-    let Some(world) = World::mountable("strict_input::all") else { return };
+fn every_route_refuses_harmful_input_and_is_in_the_reference() {
+    let Some(world) = World::mountable("unknown_input::all") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
@@ -62,15 +79,32 @@ fn every_route_rejects_unknown_input_and_is_in_the_reference() {
             .filter(|parameter| parameter["in"] == "query")
             .map(|parameter| parameter["name"].as_str().unwrap())
             .collect();
-        if let Some(name) = named.first() {
+        if let Some(name) =
+            named.first().filter(|_| !path.starts_with("/api/files/") || method != "GET")
+        {
             assert_rejected(&send(&format!("{path}?{name}=1&{name}=2"), ""), &["more than once"]);
         }
-        named.push("`bogus`");
-        assert_rejected(&send(&format!("{path}?bogus=1"), ""), &named);
+        let is_destructive = DESTRUCTIVE.contains(&format!("{method} {template}").as_str());
+        if is_destructive {
+            named.push("`bogus`");
+            assert_rejected(&send(&format!("{path}?bogus=1"), ""), &named);
+        }
+        if method != "GET" {
+            assert_rejected(&send(&format!("{path}?dry-run=1"), ""), &["`dry-run`"]);
+        }
 
         let content = &operation["requestBody"]["content"];
-        if content.is_null() {
-            assert_rejected(&send(&path, r#"{"bogus": 1}"#), &["`bogus`", "no request body"]);
+        if content.is_null()
+            || template.ends_with("{cid}/replicate")
+            || template.ends_with("{cid}/register")
+        {
+            if is_destructive {
+                assert_rejected(&send(&path, r#"{"bogus": 1}"#), &["`bogus`", "no request body"]);
+            }
+            if method != "GET" {
+                assert_rejected(&send(&path, r#"{"dry_run": true}"#), &["`dry_run`"]);
+                assert_rejected(&send(&path, "a=1&dry_run=true"), &["`dry_run`"]);
+            }
         } else if content["multipart/form-data"].is_object() {
             let bearer = format!("Bearer {admin}");
             let kind = ("content-type", "multipart/form-data; boundary=edge");
@@ -106,8 +140,91 @@ fn every_route_rejects_unknown_input_and_is_in_the_reference() {
 }
 
 #[test]
+fn other_routes_ignore_unknown_input_and_name_it() {
+    let Some(world) = World::mountable("unknown_input::ignored") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = HttpMount::new(&volume);
+    let admin = token(&volume, "ann", "admin");
+    let document = site.by(&admin, Method::GET, "/api/openapi.json", "").json();
+    for (method, template, operation) in operations(&document) {
+        let route = format!("{method} {template}");
+        if template.starts_with("/api/uploads") || DESTRUCTIVE.contains(&route.as_str()) {
+            continue;
+        }
+        // Nothing has this name, so a change has the same result each time.
+        let path = ["{cid}", "{path}", "{id}", "{backend}", "{name}"]
+            .iter()
+            .fold(template.to_owned(), |path, place| path.replace(place, "absent/"));
+        let path = path.replace("absent//", "absent/");
+        let path = if template.ends_with('}') { path.trim_end_matches('/') } else { &path };
+        let query = if template == "/api/events/stream" { "since=1h&limit=1&" } else { "" };
+        let send = |more: &str, body: &str| {
+            site.by(&admin, method.clone(), &format!("{path}?{query}{more}"), body)
+        };
+        if method == "PUT" {
+            send("", "");
+        }
+        let plain = send("", "");
+        assert_eq!(ignored(&plain), None, "{route}");
+        let response = send("bogus=1&_=2&bogus=3", "");
+        assert_eq!(
+            (response.status, ignored(&response)),
+            (plain.status, Some("_, bogus")),
+            "{route}"
+        );
+        if operation["requestBody"].is_null() {
+            let response = send("", r#"{"bogus": 1}"#);
+            assert_eq!(
+                (response.status, ignored(&response)),
+                (plain.status, Some("bogus")),
+                "{route}"
+            );
+        }
+    }
+}
+
+#[test]
+fn requests_of_the_first_release_keep_their_results() {
+    let Some(world) = World::mountable("unknown_input::released") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = HttpMount::new(&volume);
+    let admin = token(&volume, "ann", "admin");
+    let get = |path: &str| site.by(&admin, Method::GET, path, "");
+    fs::write(site.mount.path("file"), "kept").unwrap();
+    for (query, names) in [
+        ("filename=a.txt&download=true", Some("download, filename")),
+        ("dag-scope=block&entity-bytes=0:1&car-dups=y", Some("car-dups, dag-scope, entity-bytes")),
+        ("after=3", Some("after")),
+        ("format=car&format=raw", None),
+    ] {
+        let response = get(&format!("/api/files/file?{query}"));
+        assert_eq!((response.body.as_str(), ignored(&response)), ("kept", names), "{query}");
+    }
+    let car = get("/api/files/file?format=car&car-version=1&car-order=dfs&car-dups=maybe");
+    assert_eq!(ignored(&car), Some("car-dups, car-order, car-version"));
+    assert_eq!(car.body, get("/api/files/file?format=car").body);
+    assert_eq!(ignored(&get("/api/files/file?format=car&dag-scope=block&car-dups=y")), None);
+    let info = get("/api/files/file/info?format=car");
+    assert_eq!(ignored(&info), Some("format"));
+
+    let pin = format!("/api/replication/pins/{}", info.json()["cid"].as_str().unwrap());
+    for (verb, body, name) in [
+        ("replicate?dry_run=false", r#"{"wait": false, "note": 1}"#, "dry_run, note"),
+        ("register", r#"{"note": 1}"#, "note"),
+        ("replicate", "note=1", "body"),
+        ("verify", "note=1", "body"),
+    ] {
+        let response = site.by(&admin, Method::POST, &format!("{pin}/{verb}"), body);
+        assert!(response.status < 300, "{verb}: {}", response.body);
+        assert_eq!(ignored(&response), Some(name), "{verb}");
+    }
+    let broken = site.by(&admin, Method::POST, &format!("{pin}/replicate"), r#"{"to": "b""#);
+    assert_rejected(&broken, &["request body"]);
+}
+
+#[test]
 fn options_take_effect() {
-    let Some(world) = World::mountable("strict_input::options") else { return };
+    let Some(world) = World::mountable("unknown_input::options") else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=2,prefer=b");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
@@ -127,9 +244,6 @@ fn options_take_effect() {
     send(Method::DELETE, "/api/files/none?dry_run=true").is(404, "not_found");
     assert_rejected(&send(Method::DELETE, "/api/files/d/file?dry_run=maybe"), &["dry_run"]);
     assert_eq!(send(Method::GET, "/api/files/d/file").body, "kept");
-    for query in ["dag-scope=block", "after=3", "format=car&car-dups=maybe"] {
-        send(Method::GET, &format!("/api/files/d/file?{query}")).is(400, "usage");
-    }
 
     let cid = send(Method::GET, "/api/info?path=d/file").json()["cid"].clone();
     let pin = format!("/api/replication/pins/{}", cid.as_str().unwrap());
@@ -156,7 +270,7 @@ fn options_take_effect() {
 #[test]
 fn settings_round_trip() {
     const PATH: &str = "/api/replication/settings";
-    let Some(world) = World::mountable("strict_input::settings") else { return };
+    let Some(world) = World::mountable("unknown_input::settings") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");

@@ -1,0 +1,319 @@
+//! Handles the query parameters and request bodies that a route's `OpenAPI` description does not
+//! declare.
+//!
+//! They are removed before the handler runs, and named in the response header [`IGNORED`]. They are
+//! refused where ignoring them could destroy data: on the [`DESTRUCTIVE`] routes, and if they ask
+//! for a dry run of a change. The fields of a declared JSON body are checked by its type, which
+//! denies unknown fields.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use axum::body::{Body, Bytes};
+use axum::extract::{FromRequest as _, Request, State};
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use axum::http::request::Parts;
+use axum::http::{HeaderName, HeaderValue, Method, Uri};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use http_body::Body as _;
+use serde_json::{Map, Value};
+use url::form_urlencoded;
+use utoipa::openapi::path::{Operation, ParameterIn};
+use utoipa::openapi::{RefOr, Schema};
+use utoipa_axum::router::UtoipaMethodRouter;
+
+use super::error::{Problem, usage};
+use super::extract::unreadable_body;
+use super::provider::Provider;
+use crate::types::printable;
+
+/// The handlers of one path, with their `OpenAPI` description.
+pub(super) type DocumentedRoute = UtoipaMethodRouter<Arc<Provider>>;
+
+/// Lists the ignored names, URL-encoded and separated by commas.
+const IGNORED: HeaderName = HeaderName::from_static("cairn-ignored-parameters");
+/// Proxies reject responses with large headers, so a longer list ends in `...`.
+const MAX_IGNORED_BYTES: usize = 1024;
+/// Stands for an ignored body that is not a JSON object.
+const WHOLE_BODY: &str = "body";
+
+/// The routes of the tus protocol, which has its own rules for requests and errors.
+const TUS_PREFIX: &str = "/api/uploads";
+/// The routes of the Pinning Service API, which has its own error format.
+const PINNING_PREFIX: &str = "/psa/";
+/// Downloads use the last value of a repeated parameter.
+const FILES_PREFIX: &str = "/api/files/";
+
+/// The routes that would delete or overwrite more without one of their options.
+const DESTRUCTIVE: &[(Method, &str)] = &[
+    (Method::DELETE, "/api/files/{*path}"),
+    (Method::POST, "/api/backup/operation"),
+    (Method::POST, "/api/gc"),
+    (Method::POST, "/api/replication/pins/unpin"),
+    (Method::POST, "/api/replication/pins/{cid}/unpin"),
+    (Method::POST, "/api/restore"),
+    (Method::PUT, "/api/policies"),
+    (Method::PUT, "/api/schedules/{name}"),
+];
+
+/// The routes that ignored any body in release 37b5821, each with the schema of the body that it
+/// takes now. They still ignore the other fields.
+const OPEN_BODIES: &[(&str, &str)] = &[
+    ("/api/replication/pins/{cid}/register", "RegisterOptions"),
+    ("/api/replication/pins/{cid}/replicate", "ReplicateOptions"),
+];
+
+/// What a route accepts as its body.
+enum DeclaredBody {
+    Absent,
+    /// A JSON object, from which only these fields reach the handler.
+    Fields(Vec<String>),
+    /// The handler checks all of it.
+    Checked,
+}
+
+impl DeclaredBody {
+    fn of(path: &str, operation: &Operation, schemas: &[(String, RefOr<Schema>)]) -> Self {
+        let open = OPEN_BODIES.iter().find(|(route, _)| *route == path);
+        match open.and_then(|(_, wanted)| schemas.iter().find(|(name, _)| name == wanted)) {
+            Some((_, RefOr::T(Schema::Object(object)))) => {
+                Self::Fields(object.properties.keys().cloned().collect())
+            }
+            _ if operation.request_body.is_some() => Self::Checked,
+            _ => Self::Absent,
+        }
+    }
+}
+
+/// The input that one method of a route declares.
+struct DeclaredInput {
+    parameters: Vec<String>,
+    body: DeclaredBody,
+    is_change: bool,
+    is_destructive: bool,
+    is_download: bool,
+}
+
+/// Returns whether `name` is `dry_run` in any spelling, or one typing error away from it.
+fn resembles_dry_run(name: &str) -> bool {
+    let letters: String = name.chars().filter(char::is_ascii_alphanumeric).take(16).collect();
+    let letters = letters.to_ascii_lowercase();
+    letters.starts_with("dry") || strsim::damerau_levenshtein(&letters, "dryrun") <= 1
+}
+
+/// Decodes one `name=value` of a query.
+fn decode(pair: &str) -> (Cow<'_, str>, Cow<'_, str>) {
+    form_urlencoded::parse(pair.as_bytes()).next().unwrap_or_default()
+}
+
+impl DeclaredInput {
+    fn of(method: &Method, path: &str, operation: &Operation, body: DeclaredBody) -> Self {
+        let parameters = operation.parameters.iter().flatten().filter_map(|one| match one {
+            RefOr::T(one) if one.parameter_in == ParameterIn::Query => Some(one.name.clone()),
+            _ => None,
+        });
+        Self {
+            parameters: parameters.collect(),
+            body,
+            is_change: !method.is_safe(),
+            is_destructive: DESTRUCTIVE.iter().any(|route| route.0 == method && route.1 == path),
+            is_download: method == Method::GET && path.starts_with(FILES_PREFIX),
+        }
+    }
+
+    /// Fails if the unknown input `name` must not be ignored. `what` is its kind, for the message.
+    fn check_ignorable(&self, what: &str, name: &str, is_false: bool) -> Result<(), Problem> {
+        let reason = if self.is_destructive {
+            "this route can delete data, so it ignores nothing"
+        } else if self.is_change && !is_false && resembles_dry_run(name) {
+            "a request for a dry run is never ignored"
+        } else {
+            return Ok(());
+        };
+        let parameters = match self.parameters.as_slice() {
+            [] => "no query parameters".to_owned(),
+            names => format!("the query parameters {}", names.join(", ")),
+        };
+        let body = if matches!(self.body, DeclaredBody::Absent) { "no" } else { "a" };
+        Err(usage(format!(
+            "unknown {what} `{}`: {reason}; it takes {parameters} and {body} request body",
+            printable(name)
+        )))
+    }
+
+    /// Removes the unknown parameters from `uri`, and adds their names to `ignored`.
+    fn filter_query(&self, uri: &mut Uri, ignored: &mut Vec<String>) -> Result<(), Problem> {
+        let Some(query) = uri.query() else { return Ok(()) };
+        // The pairs stay encoded, because a path need not be UTF-8.
+        let mut kept: Vec<&str> = Vec::new();
+        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+            let (name, value) = decode(pair);
+            if !self.parameters.iter().any(|known| *known == name) {
+                self.check_ignorable("query parameter", &name, value == "false")?;
+                ignored.push(name.into_owned());
+                continue;
+            }
+            match kept.iter_mut().find(|earlier| decode(earlier).0 == name) {
+                None => kept.push(pair),
+                Some(earlier) if *earlier == pair || self.is_download => *earlier = pair,
+                Some(_) => {
+                    return Err(usage(format!("query parameter `{name}` is given more than once")));
+                }
+            }
+        }
+        let kept = kept.join("&");
+        if kept != query {
+            let filtered = format!("{}?{kept}", uri.path()).parse();
+            *uri = filtered.map_err(|error| usage(format!("invalid query: {error}")))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the part of `body` that the handler reads, and adds the rest to `ignored`.
+    async fn filter_body(
+        &self,
+        parts: &mut Parts,
+        body: Body,
+        ignored: &mut Vec<String>,
+    ) -> Result<Body, Problem> {
+        let known: &[String] = match &self.body {
+            DeclaredBody::Absent if !body.is_end_stream() => &[],
+            DeclaredBody::Fields(known) => known,
+            DeclaredBody::Absent | DeclaredBody::Checked => return Ok(body),
+        };
+        let body = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
+        let body = body.map_err(unreadable_body)?;
+        parts.headers.remove(CONTENT_LENGTH);
+        let Ok(mut fields) = serde_json::from_slice::<Map<String, Value>>(&body) else {
+            let text = String::from_utf8_lossy(body.trim_ascii());
+            if text.is_empty() {
+                return Ok(Body::empty());
+            }
+            if !known.is_empty() && text.starts_with(['{', '[']) {
+                // Options with a syntax error, which the handler reports.
+                return Ok(body.into());
+            }
+            // A form, or broken JSON, may ask for a dry run too.
+            let mut words = text.split(|c: char| !c.is_alphanumeric() && !"_-".contains(c));
+            let name = words.find(|word| resembles_dry_run(word)).unwrap_or(WHOLE_BODY);
+            self.check_ignorable("input", name, false)?;
+            ignored.push(WHOLE_BODY.to_owned());
+            return Ok(Body::empty());
+        };
+        for (name, value) in fields.iter().filter(|(name, _)| !known.contains(name)) {
+            self.check_ignorable("field", name, *value == false)?;
+            ignored.push(name.clone());
+        }
+        fields.retain(|name, _| known.contains(name));
+        parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        Ok(Value::Object(fields).to_string().into())
+    }
+
+    async fn filter(
+        &self,
+        request: Request,
+        ignored: &mut Vec<String>,
+    ) -> Result<Request, Problem> {
+        let (mut parts, body) = request.into_parts();
+        self.filter_query(&mut parts.uri, ignored)?;
+        let body = self.filter_body(&mut parts, body, ignored).await?;
+        Ok(Request::from_parts(parts, body))
+    }
+}
+
+/// A response extension with the declared parameters that had no effect on this request.
+#[derive(Debug, Clone, Default)]
+pub(super) struct UnusedParameters(pub Vec<&'static str>);
+
+/// Returns the value of the header [`IGNORED`], or `None` without names.
+fn header_value(mut names: Vec<String>) -> Option<HeaderValue> {
+    names.retain(|name| !name.is_empty());
+    names.sort();
+    names.dedup();
+    let mut listed = Vec::new();
+    let mut bytes = 0;
+    for name in names {
+        let encoded: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
+        bytes += encoded.len() + ", ".len();
+        if bytes > MAX_IGNORED_BYTES {
+            listed.push("...".to_owned());
+            break;
+        }
+        listed.push(encoded);
+    }
+    // Encoded names are always a valid value.
+    HeaderValue::try_from(listed.join(", ")).ok().filter(|value| !value.is_empty())
+}
+
+type InputByMethod = HashMap<Method, DeclaredInput>;
+
+async fn filter(
+    State(declared): State<Arc<InputByMethod>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    // A GET handler also serves HEAD.
+    let method = if request.method() == Method::HEAD { &Method::GET } else { request.method() };
+    let input = declared.get(request.method()).or_else(|| declared.get(method));
+    let Some(input) = input else { return next.run(request).await };
+    let is_pinning = request.uri().path().starts_with(PINNING_PREFIX);
+    let mut ignored = Vec::new();
+    let mut response = match input.filter(request, &mut ignored).await {
+        Ok(request) => next.run(request).await,
+        Err(problem) if is_pinning => return problem.for_pins().into_response(),
+        Err(problem) => return problem.into_response(),
+    };
+    let UnusedParameters(unused) = response.extensions_mut().remove().unwrap_or_default();
+    ignored.extend(unused.into_iter().map(str::to_owned));
+    if let Some(value) = header_value(ignored) {
+        response.headers_mut().insert(IGNORED, value);
+    }
+    response
+}
+
+/// Makes `route` ignore or refuse the input that its description does not declare.
+pub(super) fn filtered((schemas, paths, handlers): DocumentedRoute) -> DocumentedRoute {
+    let mut declared = InputByMethod::new();
+    for (path, item) in paths.paths.iter().filter(|(path, _)| !path.starts_with(TUS_PREFIX)) {
+        for (method, operation) in [
+            (Method::GET, &item.get),
+            (Method::HEAD, &item.head),
+            (Method::POST, &item.post),
+            (Method::PUT, &item.put),
+            (Method::PATCH, &item.patch),
+            (Method::DELETE, &item.delete),
+            (Method::OPTIONS, &item.options),
+        ] {
+            let Some(operation) = operation else { continue };
+            let body = DeclaredBody::of(path, operation, &schemas);
+            let input = DeclaredInput::of(&method, path, operation, body);
+            declared.insert(method, input);
+        }
+    }
+    (schemas, paths, handlers.route_layer(from_fn_with_state(Arc::new(declared), filter)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dry_run_is_recognized_in_any_spelling() {
+        for name in ["dry_run", "dry-run", "dryRun", "DRYRUN", "dry", "dyr_run", "dr_run"] {
+            assert!(resembles_dry_run(name), "{name}");
+        }
+        for name in ["run", "rerun", "download", "_", "", "laundry"] {
+            assert!(!resembles_dry_run(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn ignored_names_are_encoded_and_bounded() {
+        let value = |names: &[&str]| header_value(names.iter().map(|n| (*n).to_owned()).collect());
+        assert_eq!(value(&[]), None);
+        assert_eq!(value(&["b", "a\r\nX: 1", "b", "ä,"]).unwrap(), "a%0D%0AX%3A+1, b, %C3%A4%2C");
+        assert_eq!(value(&["a", &"x".repeat(5000)]).unwrap(), "a, ...");
+    }
+}
