@@ -28,7 +28,7 @@ mod open;
 mod records;
 mod restore_points;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use self::catalog::contents::ContentCommit;
 pub(crate) use self::catalog::coverage::Holders;

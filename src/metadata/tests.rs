@@ -3,7 +3,7 @@
 mod checks;
 mod crash;
 mod engines;
-mod failing;
+pub(crate) mod failing;
 mod model;
 mod pins;
 mod policies;

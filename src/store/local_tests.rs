@@ -174,23 +174,39 @@ fn pack_format_matches_golden_bytes() {
 
 #[test]
 fn threads_share_group_commits() {
-    let dir = tempfile::tempdir().unwrap();
+    const THREADS: u32 = 8;
+    const ROUNDS: u32 = 20;
+    let disk = super::sim::SimDisk::default();
     let index = Arc::new(MemoryIndex::default());
-    let store = Arc::new(open(dir.path(), &index));
-    std::thread::scope(|scope| {
-        for t in 0..8u32 {
-            let store = &store;
-            scope.spawn(move || {
-                for i in 0..20 {
-                    let ticket = store.append(&[block(t * 100 + i)]).unwrap();
-                    store.sync(ticket).unwrap();
-                    assert!(store.locate(&block(t * 100 + i).cid).unwrap().is_some());
-                }
-            });
-        }
-    });
+    let store = LocalStore::open_on(
+        Arc::new(disk.clone()),
+        std::path::Path::new("/store"),
+        index.clone(),
+        &StoreOptions::default(),
+    )
+    .unwrap();
+    // The first commit also syncs the name of the pack.
+    store.sync(store.append(&[block(9999)]).unwrap()).unwrap();
+    let before = disk.syncs();
+    for round in 0..ROUNDS {
+        let appended = std::sync::Barrier::new(THREADS as usize);
+        std::thread::scope(|scope| {
+            for thread in 0..THREADS {
+                let block = block(thread * 100 + round);
+                let store = &store;
+                let appended = &appended;
+                scope.spawn(move || {
+                    let ticket = store.append(std::slice::from_ref(&block));
+                    appended.wait();
+                    store.sync(ticket.unwrap()).unwrap();
+                    assert!(store.locate(&block.cid).unwrap().is_some());
+                });
+            }
+        });
+    }
+    assert_eq!(disk.syncs() - before, u64::from(ROUNDS), "one sync serves all threads");
     let all: Vec<(Cid, Location)> = index.page(None, 1000).unwrap();
-    assert_eq!(all.len(), 160);
+    assert_eq!(all.len(), 1 + (THREADS * ROUNDS) as usize);
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use super::super::{Commit, Engine, MemoryEngine, MetadataError, Reader, Transact
 
 /// The operation that fails next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Fails {
+pub(crate) enum Fails {
     /// The commit that follows this many successful ones.
     Commit(u32),
     Snapshot,
@@ -26,7 +26,7 @@ struct Plan {
 }
 
 #[derive(Default)]
-pub(super) struct FailingEngine {
+pub(crate) struct FailingEngine {
     below: MemoryEngine,
     plan: Mutex<Plan>,
     changed: Condvar,

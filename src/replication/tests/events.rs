@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::harness::{World, bytes, eventually, policy};
 use crate::backends::{Backend, MemoryBackend};
 use crate::metadata::checkpoint::{BaseEntry, Manifest};
+use crate::metadata::tests::failing::{FailingEngine, Fails};
 use crate::metadata::{
     CopyState, EventKind, EventLog, EventQuery, EventRecord, MemoryEngine, Namespace, Severity,
     VerifyMethod,
@@ -83,11 +84,29 @@ fn event_overflow_is_counted_and_keeps_alarms() {
 
 #[test]
 fn metadata_write_failure_loses_no_event() {
+    let engine = Arc::new(FailingEngine::default());
+    let tree = Arc::new(Namespace::open(engine.clone(), Timestamp::default()).unwrap());
+    let events = Events::new(Arc::clone(&tree), clock()).unwrap();
+    engine.fail(Fails::Commit(0), true);
+    for subject in ["first", "second"] {
+        events.emit(EventKind::PolicySet, subject, "");
+        events.flush();
+    }
+    assert_eq!(kinds(&tree), [""; 0], "the writes failed");
+    engine.heal();
+    events.emit(EventKind::PolicySet, "third", "");
+    events.flush();
+    let subjects: Vec<_> = rows(&tree).into_iter().map(|(_, event)| event.subject).collect();
+    assert_eq!(subjects, ["first", "second", "third"]);
+}
+
+#[test]
+fn dropping_the_last_handle_flushes_events() {
     let tree = tree();
     let events = Events::new(Arc::clone(&tree), clock()).unwrap();
     events.emit(EventKind::PolicySet, "volume", "");
     drop(events);
-    assert_eq!(kinds(&tree), ["policy_set"], "dropping the last handle flushes events");
+    assert_eq!(kinds(&tree), ["policy_set"]);
 }
 
 #[test]

@@ -4,12 +4,13 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 
-use rustix::fs::{FallocateFlags, SeekFrom as Whence};
+use rustix::fs::{FallocateFlags, OFlags, SeekFrom as Whence};
 
-use crate::support::{World, run, skip};
+use crate::support::{Random, World, run, skip};
 
+/// Returns bytes in which no two pages are alike, so that misplaced data is noticed.
 fn pattern(len: usize, seed: u8) -> Vec<u8> {
-    (0..len).map(|i| (i.wrapping_mul(31) >> 3) as u8 ^ seed).collect()
+    Random::new(seed.into()).bytes(len)
 }
 
 #[test]
@@ -163,15 +164,26 @@ fn holes_read_as_zeros_and_are_found() {
         .unwrap();
     file.set_len(8 << 20).unwrap();
     file.write_all_at(&[1; 4096], 4 << 20).unwrap();
-    let mut zeros = vec![9; 4096];
-    file.read_exact_at(&mut zeros, 0).unwrap();
-    assert!(zeros.iter().all(|b| *b == 0));
-    let data = rustix::fs::seek(&file, Whence::Data(0)).unwrap();
-    assert!(data <= 4 << 20, "data is reported at {data}");
-    let end = rustix::fs::seek(&file, Whence::Hole(8 << 20 >> 1)).unwrap();
-    assert!(end > 4 << 20, "the hole after the data is reported at {end}");
-    let past = rustix::fs::seek(&file, Whence::Data(9 << 20));
-    assert_eq!(past.unwrap_err(), rustix::io::Errno::NXIO);
+    let mut expected = vec![0; 8 << 20];
+    expected[4 << 20..][..4096].fill(1);
+    // The data is one page while the file is being changed, and one leaf once it is committed.
+    let assert_layout = |file: &File, data_len: u64| {
+        let seek = |whence| rustix::fs::seek(file, whence);
+        let end = (4 << 20) + data_len;
+        assert_eq!(seek(Whence::Hole(0)), Ok(0));
+        assert_eq!(seek(Whence::Data(0)), Ok(4 << 20));
+        assert_eq!(seek(Whence::Hole(4 << 20)), Ok(end));
+        assert_eq!(seek(Whence::Data(end)), Err(rustix::io::Errno::NXIO));
+        assert_eq!(seek(Whence::Data(9 << 20)), Err(rustix::io::Errno::NXIO));
+        let mut back = vec![9; expected.len()];
+        file.read_exact_at(&mut back, 0).unwrap();
+        assert!(back == expected);
+    };
+    assert_layout(&file, 4096);
+    drop(file);
+    mount.umount().ok();
+    let mount = volume.mount();
+    assert_layout(&File::open(mount.path("sparse")).unwrap(), 1 << 20);
 }
 
 #[test]
@@ -288,20 +300,34 @@ with open(path, "rb") as f:
 
 #[test]
 fn direct_and_synchronous_writes_persist() {
-    let Some(world) = World::mountable("files::synchronous") else { return };
-    let volume = world.volume(&["b"], "min=1,target=2,max=2");
-    let mount = volume.mount();
-    let flags = i32::try_from(rustix::fs::OFlags::SYNC.bits()).unwrap();
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .custom_flags(flags)
-        .open(mount.path("file"))
-        .unwrap();
-    file.write_all(b"synchronous").unwrap();
-    file.sync_data().unwrap();
-    drop(file);
-    assert_eq!(fs::read(mount.path("file")).unwrap(), b"synchronous");
+    for flags in [OFlags::SYNC, OFlags::DSYNC, OFlags::DIRECT | OFlags::SYNC, OFlags::DIRECT] {
+        let Some(world) = World::mountable("files::synchronous") else { return };
+        let volume = world.volume(&["b"], "min=2,target=2,max=2,on_degraded=fail");
+        let mount = volume.mount();
+        let mut file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .custom_flags(flags.bits().try_into().unwrap())
+            .open(mount.path("file"))
+            .unwrap();
+        let data = pattern(3 * 4096 + 100, 8);
+        data.chunks(4096).for_each(|chunk| file.write_all(chunk).unwrap());
+        let mut back = vec![0; data.len()];
+        file.read_exact_at(&mut back, 0).unwrap();
+        assert!(back == data, "{flags:?}");
+        // `O_DIRECT` alone promises no durability.
+        if flags == OFlags::DIRECT {
+            file.sync_data().unwrap();
+        }
+        // The file is still open: closing it, also in a forked child, would commit it.
+        mount.kill();
+        drop(file);
+        fs::remove_dir_all(&volume.dir).unwrap();
+        volume.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
+        let mount = volume.mount();
+        assert!(fs::read(mount.path("file")).unwrap() == data, "{flags:?}");
+    }
 }
 
 #[test]
