@@ -2,7 +2,7 @@
 //!
 //! `interface.tsv` has one row for each, recorded from the released binary. Additions are allowed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::time::Duration;
 
@@ -10,16 +10,18 @@ use cairnfs::backends::BackendSpec;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::{FIXTURES, unpack};
+use super::{FIRST, RELEASES, Release, SECOND};
 use crate::support::{HttpMount, Run, World, run, wait_until};
 
 /// Returns the third column of the rows of one kind, grouped by the second column.
-fn released(kind: &str) -> BTreeMap<String, Vec<String>> {
-    let mut rows = BTreeMap::<_, Vec<_>>::new();
-    for line in fs::read_to_string(format!("{FIXTURES}/interface.tsv")).unwrap().lines() {
-        let mut columns = line.split('\t').map(str::to_owned);
-        if columns.next().unwrap() == kind {
-            rows.entry(columns.next().unwrap()).or_default().extend(columns);
+fn released(releases: &[Release], kind: &str) -> BTreeMap<String, BTreeSet<String>> {
+    let mut rows = BTreeMap::<_, BTreeSet<_>>::new();
+    for release in releases {
+        for line in fs::read_to_string(release.fixture("interface.tsv")).unwrap().lines() {
+            let mut columns = line.split('\t').map(str::to_owned);
+            if columns.next().unwrap() == kind {
+                rows.entry(columns.next().unwrap()).or_default().extend(columns);
+            }
         }
     }
     assert!(!rows.is_empty(), "no rows of the kind {kind}");
@@ -47,7 +49,7 @@ fn has_path(value: &Value, path: &[&str]) -> bool {
 #[test]
 fn verbs_flags_and_defaults_remain() {
     let world = World::new();
-    for verb in released("verb").keys() {
+    for verb in released(&RELEASES, "verb").keys() {
         cairn(&world, &format!("{verb} --help")).ok();
     }
     // `--help` prevents the command from running. Hidden aliases are also accepted.
@@ -55,10 +57,10 @@ fn verbs_flags_and_defaults_remain() {
         !cairn(&world, &format!("{verb} {flag} --help")).stderr.contains("unexpected argument")
     };
     assert!(!is_accepted("mount", "--no-such-flag"));
-    for (verb, flags) in released("flag") {
+    for (verb, flags) in released(&RELEASES, "flag") {
         flags.iter().for_each(|flag| assert!(is_accepted(&verb, flag), "{verb} {flag}"));
     }
-    for (verb, defaults) in released("default") {
+    for (verb, defaults) in released(&RELEASES, "default") {
         let help = cairn(&world, &format!("{verb} -h")).ok().stdout;
         let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
         defaults.iter().for_each(|default| assert!(help.contains(default), "{verb} {default}"));
@@ -67,14 +69,16 @@ fn verbs_flags_and_defaults_remain() {
 
 #[test]
 fn url_keys_remain() {
-    for (url, keys) in released("url") {
+    for (url, keys) in released(&RELEASES, "url") {
         // The value may be refused, but not the key.
         let is_known = |key: &str| {
             let parsed = BackendSpec::parse(&format!("{url}{key}=1"), &[]);
             !parsed.is_err_and(|error| error.to_string().contains("is not a setting"))
         };
         assert!(!is_known("no_such_key"), "{url}");
-        keys[0].split(' ').for_each(|key| assert!(is_known(key), "{url}{key}"));
+        keys.iter()
+            .flat_map(|keys| keys.split(' '))
+            .for_each(|key| assert!(is_known(key), "{url}{key}"));
     }
 }
 
@@ -84,21 +88,62 @@ fn config_keys_keep_their_defaults() {
     cairn(&world, "init").ok();
     fs::write(world.path("volume/cairn.toml"), "").unwrap();
     let rows = cairn(&world, "--json config show").ok().json();
-    for (key, default) in released("config") {
+    for (key, defaults) in released(&RELEASES, "config") {
         let row = rows.as_array().unwrap().iter().find(|row| row["key"] == key);
-        let default: Value = serde_json::from_str(&default[0]).unwrap();
-        assert_eq!(row.map(|row| &row["value"]), Some(&default), "{key}");
+        for default in defaults {
+            let default: Value = serde_json::from_str(&default).unwrap();
+            assert_eq!(row.map(|row| &row["value"]), Some(&default), "{key}");
+        }
     }
 }
 
 #[test]
+fn cargo_features_remain_and_disable_no_kind_of_the_first_release() {
+    let manifest: toml::Table = include_str!("../../../Cargo.toml").parse().unwrap();
+    for feature in released(&[SECOND], "feature").keys() {
+        assert!(manifest["features"].get(feature).is_some(), "{feature}");
+    }
+    // That release had no features, so `default-features = false` built all of its kinds.
+    let world = World::new();
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src");
+    let switches = world.run_ok("grep", &["-rhoE", "--include=*.rs", r#"feature = "\w+""#, source]);
+    let switches: BTreeSet<&str> = switches.lines().collect();
+    assert_eq!(switches, [r#"feature = "filecoin""#, r#"feature = "rclone""#].into());
+}
+
+#[test]
+fn version_names_the_commit() {
+    let world = World::new();
+    let commit = env!("CAIRN_COMMIT");
+    let head = world.run("git", &["-C", env!("CARGO_MANIFEST_DIR"), "rev-parse", "HEAD"]);
+    // A source archive has no repository.
+    assert!(head.code != 0 || commit.len() == 8 && commit.bytes().all(|b| b.is_ascii_hexdigit()));
+    let expected = format!("cairn {} ({commit})\n", env!("CARGO_PKG_VERSION"));
+    assert_eq!(world.cairn_ok(&["--version"]), expected);
+    assert_eq!(world.cairn_ok(&["version"]), expected);
+    assert_eq!(world.cairn(&["--json", "version"]).ok().json()["commit"], commit);
+}
+
+#[test]
 fn json_keys_exit_codes_routes_and_metrics_remain() {
+    check_mounted(&FIRST);
+    check_mounted(&SECOND);
+}
+
+fn check_mounted(release: &Release) {
     let Some(world) = World::mountable("release::interface") else { return };
-    let site = HttpMount::new(&unpack(&world, "unmounted"));
-    for (command, paths) in released("json") {
+    let only = std::slice::from_ref(release);
+    let site = HttpMount::new(&release.unpack(&world, "unmounted"));
+    if release.commit == SECOND.commit {
+        release.extract(&world, "backups");
+    }
+    for (command, paths) in released(only, "json") {
         // Some keys appear once a backend has been probed.
         wait_until(&format!("`{command}` has its keys"), || {
-            let value = cairn(&world, &format!("--json {command}")).ok().json();
+            let output = cairn(&world, &format!("--json {command}")).ok().stdout;
+            // Some commands print one value per line.
+            let mut values = serde_json::Deserializer::from_str(&output).into_iter::<Value>();
+            let value = values.next().unwrap().unwrap();
             let lacks =
                 |path: &&String| !has_path(&value, &path.split('/').collect::<Vec<_>>()[1..]);
             paths.iter().find(lacks).inspect(|path| eprintln!("{command}: no {path}")).is_none()
@@ -108,20 +153,28 @@ fn json_keys_exit_codes_routes_and_metrics_remain() {
     world.make_dir("other");
     let export = fs::read(world.path("export.car")).unwrap();
     fs::write(world.path("damaged.car"), &export[..100_000]).unwrap();
-    for (command, code) in released("exit") {
+    for (command, code) in released(only, "exit") {
         let ran = cairn(&world, &command);
-        assert_eq!(ran.code.to_string(), code[0], "{ran:?}");
+        assert_eq!(code, [ran.code.to_string()].into(), "{ran:?}");
     }
 
     let document = site.by(&site.viewer, Method::GET, "/api/openapi.json", "").json();
-    for (method, paths) in released("route") {
+    for (method, paths) in released(only, "route") {
         for path in paths {
             assert!(document["paths"][&path][&method].is_object(), "{method} {path}");
         }
     }
 
+    for (route, names) in released(&[SECOND], "parameter") {
+        let (method, path) = route.split_once(' ').unwrap();
+        let parameters = document["paths"][path][method]["parameters"].as_array().unwrap();
+        for name in names {
+            assert!(parameters.iter().any(|one| one["name"] == name), "{route} {name}");
+        }
+    }
+
     let metrics = cairn(&world, "stats").ok().stdout;
-    for name in released("metric").keys() {
+    for name in released(only, "metric").keys() {
         assert!(metrics.contains(&format!("# TYPE {name} ")), "{name}");
     }
 }

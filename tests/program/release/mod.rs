@@ -1,46 +1,104 @@
-//! Backward compatibility with release 37b5821: its stored data opens intact, and its interfaces
-//! keep working.
+//! Backward compatibility with each release: its stored data opens intact, and its interfaces keep
+//! working.
 //!
-//! That release produced the fixtures in `tests/fixtures/golden/release-37b5821`. They are never
+//! Each release produced its own fixtures in `tests/fixtures/golden/release-COMMIT`. They are never
 //! regenerated. `scripts/soak semver` compares the signatures of the Rust items.
 
+mod backups;
 mod interface;
 mod stored;
 
 use std::fs;
-use std::time::Duration;
 
-use crate::support::{Volume, World, run};
+use crate::support::{Volume, World};
 
-const FIXTURES: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/release-37b5821");
-
-/// Programs written against the release. They pass by compiling.
+/// Programs written against the releases. They pass by compiling.
 #[expect(dead_code, unused_imports, reason = "compiled, never run")]
 #[allow(clippy::all, clippy::pedantic, reason = "golden files are never edited")]
 #[rustfmt::skip]
-#[path = "../../fixtures/golden/release-37b5821"]
+#[path = "../../fixtures/golden"]
 mod programs {
-    mod public_paths;
+    #[path = "release-37b5821"]
+    mod first {
+        mod public_paths;
 
-    mod examples {
-        mod custom_backend;
-        mod export_car;
-        mod mount_from_program;
-        mod write_through_library;
+        mod examples {
+            mod custom_backend;
+            mod export_car;
+            mod mount_from_program;
+            mod write_through_library;
+        }
+    }
+
+    #[path = "release-00105881"]
+    mod second {
+        mod public_paths;
+
+        mod examples {
+            mod custom_backend;
+            mod export_car;
+            mod write_through_library;
+        }
     }
 }
 
-/// Unpacks `volume`, its backends `directory`, `car` and `parquet`, and `export.car`.
-fn unpack<'w>(world: &'w World, state: &str) -> Volume<'w> {
-    let mut shell = world.command("sh");
-    let script =
-        r#"tar --no-same-owner -xzf "$0/$1.tar.gz" && gunzip <"$0/export.car.gz" >export.car"#;
-    shell.args(["-c", script, FIXTURES, state]);
-    run(shell, Duration::from_mins(1)).ok();
-    let volume = world.folder("volume");
-    let path = volume.dir.join("cairn.toml");
-    let settings = fs::read_to_string(&path).unwrap();
-    fs::write(&path, settings.replace("/srv/cairn/", world.path("").to_str().unwrap())).unwrap();
-    volume
+/// A release, and what its fixtures hold.
+struct Release {
+    commit: &'static str,
+    /// The CID that the release printed for the tree.
+    root: &'static str,
+    /// The URL scheme and the directory of each backend.
+    backends: [(&'static str, &'static str); 3],
+}
+
+const FIRST: Release = Release {
+    commit: "37b5821",
+    root: "bafybeihfufh7ah4gfjfrozbrozagvz4ou7a22n7zaqgw4vmpvaitxlizo4",
+    backends: [("file", "directory"), ("car", "car"), ("parquet", "parquet")],
+};
+
+/// The same tree, with an imported file and a policy on `folder`. A file `draft` read `first` in
+/// the held restore point `auto-1` and `second` in `auto-2`, and was then deleted. The keys were
+/// rotated once. In the state `killed`, the last changes are only in the journal.
+const SECOND: Release = Release {
+    commit: "00105881",
+    root: "bafybeiagq4j2v77lc7zawrap3vcz44uficvc5rpx4lz7joltbg4k5tmx24",
+    backends: [("file", "directory"), ("file", "compressed"), ("file", "encrypted")],
+};
+
+const RELEASES: [Release; 2] = [FIRST, SECOND];
+
+impl Release {
+    fn fixture(&self, name: &str) -> String {
+        let repository = env!("CARGO_MANIFEST_DIR");
+        format!("{repository}/tests/fixtures/golden/release-{}/{name}", self.commit)
+    }
+
+    fn extract(&self, world: &World, archive: &str) {
+        world.run_ok(
+            "tar",
+            &["--no-same-owner", "-xzf", &self.fixture(&format!("{archive}.tar.gz"))],
+        );
+    }
+
+    /// Unpacks `volume` in the state `unmounted` or `killed`, its backends, and `export.car`.
+    fn unpack<'w>(&self, world: &'w World, state: &str) -> Volume<'w> {
+        self.extract(world, state);
+        world.run_ok("sh", &["-c", r#"gunzip <"$0" >export.car"#, &self.fixture("export.car.gz")]);
+        let volume = world.folder("volume");
+        let path = volume.dir.join("cairn.toml");
+        let settings = fs::read_to_string(&path).unwrap();
+        fs::write(&path, settings.replace("/srv/cairn/", &world.text(""))).unwrap();
+        volume
+    }
+}
+
+/// Returns a world only when running as root, because root owns the fixtures and some of their
+/// modes exclude other users.
+fn world_of_root(test: &str) -> Option<World> {
+    if !rustix::process::geteuid().is_root() {
+        crate::support::skip(test, "needs root");
+        return None;
+    }
+    World::mountable(test)
 }
