@@ -7,9 +7,7 @@ use std::os::unix::fs::symlink;
 
 use super::kubo_interop::{Kubo, first_word, plant_random, same};
 use crate::http::gateway::Gateway;
-use crate::support::{
-    KuboDaemon, Mount, Random, S3Implementation, S3Server, Volume, World, seed, wait_until,
-};
+use crate::support::{KuboDaemon, Mount, Random, S3Server, Volume, World, seed, wait_until};
 
 const POLICY: &str = "min=2,target=2,max=2";
 const HASHES: [&str; 6] = ["sha2-256", "blake2b-256", "sha2-256", "blake3", "sha2-512", "sha3-256"];
@@ -198,7 +196,7 @@ fn other_hashes_are_recovered_from_s3_and_kubo() {
     let Some(world) = World::mountable("imported_cids::backends") else { return };
     let Some(kubo) = Kubo::new(&world, "imported_cids::backends") else { return };
     let Some(daemon) = KuboDaemon::start(&world, "imported_cids::backends") else { return };
-    let Some(s3) = S3Server::start(&world, S3Implementation::VersityGw, "imported_cids") else {
+    let Some(s3) = S3Server::start(&world, "imported_cids") else {
         return;
     };
     let urls = [s3.url("p", "&id=s3"), daemon.url("volume")];

@@ -15,8 +15,6 @@ use crate::support::{
     write_files,
 };
 
-const ALL: [CloudKind; 2] = [CloudKind::Azure, CloudKind::Google];
-
 fn opened(url: &str, create: bool) -> Arc<dyn Backend> {
     open(&BackendSpec::parse(url, &[]).unwrap(), create).unwrap()
 }
@@ -30,7 +28,7 @@ fn block(seed: u32, len: usize) -> Block {
 }
 
 fn with_each(test: &str, run: impl Fn(&World, Cloud<'_>, &Bridge)) {
-    for kind in ALL {
+    for kind in CloudKind::under_test() {
         let world = World::new();
         if let Some(cloud) = Cloud::start(&world, kind, test) {
             eprintln!("{kind:?}");
@@ -128,14 +126,16 @@ fn concurrent_cloud_name_writes_are_atomic() {
     });
 }
 
+fn assert_refused(world: &World, url: &str, hint: &str) {
+    let run = world.cairn(&["backend", "test", url]).fails(1, &[hint]);
+    assert!(!run.stderr.contains(CLOUD_KEY), "{run:?}");
+}
+
 #[test]
-fn cloud_errors_are_reported_without_secrets() {
+fn azure_errors_are_reported_without_secrets() {
     let world = World::new();
     let Some(cloud) = Cloud::start(&world, CloudKind::Azure, "azure_gcs::refused") else { return };
-    let says = |url: &str, hint: &str| {
-        let run = world.cairn(&["backend", "test", url]).fails(1, &[hint]);
-        assert!(!run.stderr.contains(CLOUD_KEY), "{run:?}");
-    };
+    let says = |url: &str, hint: &str| assert_refused(&world, url, hint);
     let url = cloud.url("x", "");
     says(&url, "create a new backend there with `cairn backend add`");
     says(&url.replace("//bucket/", "//other/"), "no such container");
@@ -148,7 +148,14 @@ fn cloud_errors_are_reported_without_secrets() {
     says(&url, "the key does not match the account");
     drop(cloud);
     says(&url, "check that the store is running");
+}
+
+#[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
+fn gcs_errors_are_reported_without_secrets() {
+    let world = World::new();
     let Some(cloud) = Cloud::start(&world, CloudKind::Google, "azure_gcs::refused") else { return };
+    let says = |url: &str, hint: &str| assert_refused(&world, url, hint);
     let url = cloud.url("x", "");
     says(&url, "create a new backend there with `cairn backend add`");
     says(&url.replace("&anonymous=1", ""), "anonymous=1");
@@ -159,7 +166,7 @@ fn cloud_errors_are_reported_without_secrets() {
 
 #[test]
 fn volume_survives_cloud_outage_and_recovers_from_it() {
-    for kind in ALL {
+    for kind in CloudKind::under_test() {
         let test = "azure_gcs::volume";
         let Some(world) = World::mountable(test) else { return };
         let Some(mut cloud) = Cloud::start(&world, kind, test) else { return };

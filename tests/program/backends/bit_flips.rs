@@ -67,7 +67,9 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
 fn s3_bit_flips_cause_no_bad_reads_or_loss() {
     for software in S3Implementation::under_test() {
         let Some(world) = World::mountable("bit_flips::s3") else { return };
-        let Some(store) = S3Server::start(&world, software, "bit_flips::s3") else { continue };
+        let Some(store) = S3Server::start_with(&world, software, "bit_flips::s3", None) else {
+            continue;
+        };
         let proxy = Proxy::counting(store.port());
         let url = store.url_by(proxy.port(), "bits", "&id=s3");
         serves_no_wrong_byte(&world, &url, &[proxy]);
@@ -84,6 +86,7 @@ fn kubo_bit_flips_cause_no_bad_reads_or_loss() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn cluster_bit_flips_cause_no_bad_reads_or_loss() {
     let Some(world) = World::mountable("bit_flips::cluster") else { return };
     let Some(peers) = ClusterPeer::start(&world, "bit_flips::cluster", 1) else { return };

@@ -3,9 +3,7 @@
 
 use std::fs;
 
-use crate::support::{
-    S3Implementation, S3Server, SECRET, World, has_block_of, wait_until, write_files,
-};
+use crate::support::{S3Server, SECRET, World, has_block_of, wait_until, write_files};
 
 #[test]
 fn url_aliases_identify_same_backend() {
@@ -69,7 +67,7 @@ fn restored_or_replaced_backend_is_refilled() {
 fn revoked_keys_trigger_replication_elsewhere() {
     let test = "identity::revoked";
     let Some(world) = World::mountable(test) else { return };
-    let Some(store) = S3Server::start(&world, S3Implementation::VersityGw, test) else { return };
+    let Some(store) = S3Server::start(&world, test) else { return };
     let volume = world.volume_on(&[store.url("p", "&id=s3"), world.backend_url("c")], "");
     volume.set(&[
         "replication.grace_s=1",

@@ -33,6 +33,7 @@ fn cids(blocks: &[Block]) -> Vec<Cid> {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn a_real_cluster_passes_the_conformance_suite() {
     let world = World::new();
     let Some(peers) = ClusterPeer::start(&world, "ipfs_cluster::conformance", 2) else { return };
@@ -47,6 +48,7 @@ fn a_real_cluster_passes_the_conformance_suite() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn cluster_passes_conformance_on_bad_network() {
     let world = World::new();
     let Some(peers) = ClusterPeer::start(&world, "ipfs_cluster::network", 2) else { return };
@@ -68,6 +70,7 @@ fn cluster_passes_conformance_on_bad_network() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn remote_peer_block_is_fetched_only_as_configured() {
     let world = World::new();
     let Some(peers) = ClusterPeer::start(&world, "ipfs_cluster::places", 2) else { return };
@@ -126,6 +129,7 @@ fn remote_peer_block_is_fetched_only_as_configured() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn put_needs_enough_peers_and_retries_failures() {
     let world = World::new();
     let Some(peers) = ClusterPeer::start(&world, "ipfs_cluster::copies", 2) else { return };
@@ -157,6 +161,7 @@ fn put_needs_enough_peers_and_retries_failures() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn put_fails_while_required_peer_is_offline() {
     let world = World::new();
     let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::away", 2) else { return };
@@ -190,6 +195,7 @@ fn put_fails_while_required_peer_is_offline() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn cluster_deletes_blocks_and_repairs_corruption() {
     let world = World::new();
     let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::rot", 1) else { return };
@@ -243,6 +249,7 @@ fn cluster_deletes_blocks_and_repairs_corruption() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn cluster_credentials_come_from_file_and_stay_secret() {
     let world = World::new();
     let test = "ipfs_cluster::token";
@@ -263,6 +270,7 @@ fn cluster_credentials_come_from_file_and_stay_secret() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn volume_survives_cluster_outage_and_recovers_from_it() {
     let Some(world) = World::mountable("ipfs_cluster::mount") else { return };
     let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::mount", 2) else { return };
@@ -316,6 +324,7 @@ fn volume_survives_cluster_outage_and_recovers_from_it() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn cluster_peers_count_as_separate_copies() {
     let Some(world) = World::mountable("ipfs_cluster::peers") else { return };
     let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::peers", 2) else { return };

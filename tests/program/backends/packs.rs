@@ -7,8 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::support::{
-    KuboDaemon, Proxy, Random, S3Implementation, S3Server, Volume, World, run, skip, snapshot,
-    wait_until,
+    KuboDaemon, Proxy, Random, S3Server, Volume, World, run, skip, snapshot, wait_until,
 };
 
 /// Returns `len` bytes that are distinct for each `n`.
@@ -36,8 +35,7 @@ fn archives(folder: &Path, form: &str) -> Vec<PathBuf> {
 fn ten_thousand_small_files_cost_a_hundred_puts_at_most() {
     const FILES: u32 = 10_000;
     let Some(world) = World::mountable("packs::ten_thousand") else { return };
-    let Some(store) = S3Server::start(&world, S3Implementation::VersityGw, "packs::ten_thousand")
-    else {
+    let Some(store) = S3Server::start(&world, "packs::ten_thousand") else {
         return;
     };
     let proxy = Proxy::counting(store.port());

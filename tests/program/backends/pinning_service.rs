@@ -56,6 +56,7 @@ fn block(seed: u8, len: usize) -> Block {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn a_real_pinning_service_passes_the_conformance_suite() {
     let world = World::new();
     let Some(service) = Service::start(&world, "pinning_service::conformance") else { return };
@@ -70,6 +71,7 @@ fn a_real_pinning_service_passes_the_conformance_suite() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn pinning_service_passes_conformance_on_bad_network() {
     let world = World::new();
     let Some(service) = Service::start(&world, "pinning_service::network") else { return };
@@ -86,6 +88,7 @@ fn pinning_service_passes_conformance_on_bad_network() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn service_is_probed_through_its_gateway_not_kubo() {
     let world = World::new();
     let Some(mut service) = Service::start(&world, "pinning_service::gateway") else { return };
@@ -129,6 +132,7 @@ fn service_is_probed_through_its_gateway_not_kubo() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn service_token_comes_from_file_and_stays_secret() {
     let world = World::new();
     let test = "pinning_service::token";
@@ -149,6 +153,7 @@ fn service_token_comes_from_file_and_stays_secret() {
 }
 
 #[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
 fn volume_recovers_from_pinning_service() {
     let test = "pinning_service::mount";
     let Some(world) = World::mountable(test) else { return };

@@ -1,4 +1,4 @@
-//! Tests of the S3 backend against two third-party servers on loopback.
+//! Tests of the S3 backend against third-party servers on loopback.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
 fn with_each(test: &str, run: impl Fn(&World, S3Server)) {
     for software in S3Implementation::under_test() {
         let world = World::new();
-        if let Some(store) = S3Server::start(&world, software, test) {
+        if let Some(store) = S3Server::start_with(&world, software, test, None) {
             eprintln!("{software:?}");
             run(&world, store);
         }
@@ -132,9 +132,9 @@ fn repacking_keeps_live_blocks_readable() {
             let blocks: Vec<Block> = (0..240).map(|n| block(n, 100_000 + n as usize)).collect();
             place.put_many(&blocks).await.unwrap();
             let packs = || {
-                let all = store.files("packs/packs");
-                let lens = all.iter().filter(|file| file.extension().is_some_and(|e| e == "car"));
-                lens.map(|file| fs::metadata(file).unwrap().len()).collect::<Vec<_>>()
+                let all = store.objects("packs/packs").into_iter();
+                let is_pack = |key: &str| Path::new(key).extension().is_some_and(|e| e == "car");
+                all.filter(|(key, _)| is_pack(key)).map(|(_, len)| len).collect::<Vec<_>>()
             };
             let before = packs();
             assert_eq!(before.len(), 3, "{before:?}");
@@ -164,15 +164,17 @@ fn repacking_keeps_live_blocks_readable() {
 
 #[test]
 fn bad_copy_is_overwritten_and_name_races_are_detected() {
-    with_each("s3::copies", |_, store| {
+    with_each("s3::copies", |world, store| {
         wait(async {
             let url = store.url("p", "&packs=0");
             let (one, two) = (opened(&url, true), opened(&url, true));
             let (whole, other) = (block(1, 1000), block(2, 10));
             one.put(&whole).await.unwrap();
             let text = whole.cid.to_string();
-            let file = store.files("p").into_iter().find(|file| file.ends_with(&text)).unwrap();
-            fs::write(&file, "short").unwrap();
+            let (key, _) =
+                store.objects("p").into_iter().find(|(key, _)| key.ends_with(&text)).unwrap();
+            fs::write(world.path("short"), "short").unwrap();
+            store.upload(&world.path("short"), &key);
             assert_eq!(two.presence(&[whole.cid]).await.unwrap(), [Presence::Present(5)]);
             two.put(&whole).await.unwrap();
             assert_eq!(one.get(&whole.cid, None).await.unwrap(), whole.data);
@@ -205,9 +207,7 @@ fn wiped_bucket_is_not_trusted_for_absence() {
             let place = opened(&url, true);
             let cid = block(1, 10).cid;
             assert_eq!(place.presence(&[cid]).await.unwrap(), [Presence::Absent]);
-            for file in store.files("p") {
-                fs::remove_file(file).unwrap();
-            }
+            store.delete("p");
             let lost = |error: cairnfs::backends::BackendError| {
                 assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
                 assert!(error.message.contains("was it"), "{error}");
@@ -316,7 +316,9 @@ fn has_secret(dir: &Path) -> Option<PathBuf> {
 fn volume_survives_s3_outage_and_recovers_from_it() {
     for software in S3Implementation::under_test() {
         let Some(world) = World::mountable("s3::volume") else { return };
-        let Some(mut store) = S3Server::start(&world, software, "s3::volume") else { continue };
+        let Some(mut store) = S3Server::start_with(&world, software, "s3::volume", None) else {
+            continue;
+        };
         let url = store.url("volumes", "&id=s3");
         let volume = world.volume(&[], "min=2,target=2,max=3");
         volume.cairn(&["backend", "add", &url]).ok();
@@ -368,7 +370,9 @@ fn volume_survives_s3_outage_and_recovers_from_it() {
 fn stale_listing_causes_no_loss_or_false_copy() {
     for software in S3Implementation::under_test() {
         let Some(world) = World::mountable("s3::old_listings") else { return };
-        let Some(store) = S3Server::start(&world, software, "s3::old_listings") else { continue };
+        let Some(store) = S3Server::start_with(&world, software, "s3::old_listings", None) else {
+            continue;
+        };
         let proxy = Proxy::counting(store.port());
         let url = store.url_by(proxy.port(), "old", "&id=s3");
         let volume = world.volume_on(&[url], "min=1,target=2,max=2");
@@ -410,20 +414,13 @@ fn stale_listing_causes_no_loss_or_false_copy() {
 
 #[test]
 fn copied_bucket_works_as_directory_backend() {
-    with_each("s3::copied", |world, store| {
+    with_each("s3::copied", |_, store| {
         wait(async {
             let place = opened(&store.url("p", ""), true);
             let blocks = [block(1, 10), block(2, 5000), Block::raw(Bytes::new())];
             place.put_many(&blocks).await.unwrap();
             place.put_name("volumes/x/manifest-1", &blocks[0].cid).await.unwrap();
-            let folder = world.path("copied");
-            let from = store.files("p");
-            let base = from.iter().find(|file| file.ends_with("cairn-backend.json")).unwrap();
-            for file in &from {
-                let to = folder.join(file.strip_prefix(base.parent().unwrap()).unwrap());
-                fs::create_dir_all(to.parent().unwrap()).unwrap();
-                fs::copy(file, to).unwrap();
-            }
+            let folder = store.download("p");
             let disk = opened(folder.to_str().unwrap(), false);
             for block in &blocks {
                 let data = disk.get(&block.cid, None).await.unwrap();
@@ -478,7 +475,7 @@ fn private_certificate_requires_its_ca() {
         return skip("s3::tls", "openssl cannot be run");
     };
     let tls = Some((cert, key));
-    let Some(store) = S3Server::start_with(&world, S3Implementation::VersityGw, "s3::tls", tls)
+    let Some(store) = S3Server::start_with(&world, S3Implementation::primary(), "s3::tls", tls)
     else {
         return;
     };
@@ -493,21 +490,24 @@ fn private_certificate_requires_its_ca() {
 fn foreign_bucket_is_adopted_in_place() {
     for software in S3Implementation::under_test() {
         let Some(world) = World::mountable("s3::as_is") else { return };
-        let Some(store) = S3Server::start(&world, software, "s3::as_is") else { continue };
+        let Some(store) = S3Server::start_with(&world, software, "s3::as_is", None) else {
+            continue;
+        };
         let volume = world.volume(&["b"], "min=1,target=2,max=3");
         let mount = volume.mount();
         write_files(&mount.at, 0..FILES);
         volume.cairn(&["sync"]).ok();
         // Add an archive of the whole tree, and a block named as Kubo names it in a bucket.
-        let archive = store.folder("theirs/archives").join("all.car");
+        let archive = world.make_dir("theirs/archives").join("all.car");
         world.cairn(&["export", &mount.text(""), "-o", archive.to_str().unwrap()]).ok();
         fs::write(mount.path("late"), "a block of its own").unwrap();
         volume.cairn(&["sync"]).ok();
         let late = world.cairn(&["cid", &mount.text("late")]).ok().stdout;
         let late: Cid = late.split_whitespace().next().unwrap().parse().unwrap();
         let name = block_paths(Path::new(""), &late).pop().unwrap();
-        fs::write(store.folder("theirs").join(name), "a block of its own").unwrap();
-        let before = store.files("");
+        fs::write(world.path("theirs").join(name), "a block of its own").unwrap();
+        store.upload(&world.path("theirs"), "theirs");
+        let before = store.objects("");
         let url = store.url("theirs", "&as_is=1&id=theirs");
         let tested = world.cairn(&["backend", "test", &url]).ok().stdout;
         assert!(tested.contains("get") && !tested.contains("put"), "{tested}");
@@ -524,6 +524,6 @@ fn foreign_bucket_is_adopted_in_place() {
         let mount = volume.mount();
         all_read(&mount.at, FILES);
         assert_eq!(fs::read_to_string(mount.path("late")).unwrap(), "a block of its own");
-        assert_eq!(store.files(""), before, "the backend should be unmodified");
+        assert_eq!(store.objects(""), before, "the backend should be unmodified");
     }
 }

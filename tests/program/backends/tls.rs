@@ -36,19 +36,32 @@ fn is_trusted_by_its_authority_only(url: &str, ca: &Path, other: &Path) {
 }
 
 #[test]
-fn kubo_and_cluster_tls_require_their_ca() {
-    let (world, test) = (World::new(), "tls::kubo");
+fn kubo_tls_requires_its_ca() {
+    let world = World::new();
+    let test = "tls::kubo";
+    let made = [certificates(&world.make_dir("one")), certificates(&world.make_dir("two"))];
+    let [Some((cert, key, ca)), Some((_, _, other))] = made else {
+        return skip(test, "openssl cannot be run");
+    };
+    let Some(kubo) = KuboDaemon::start(&world, test) else { return };
+    let Some(front) = TlsFront::start(&world, test, kubo.port(), &cert, &key) else { return };
+    let url = format!("ipfs+https://127.0.0.1:{}/tls?durable=1", front.port());
+    is_trusted_by_its_authority_only(&url, &ca, &other);
+}
+
+#[test]
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
+fn cluster_tls_requires_its_ca() {
+    let world = World::new();
+    let test = "tls::cluster";
     let made = [certificates(&world.make_dir("one")), certificates(&world.make_dir("two"))];
     let [Some((cert, key, ca)), Some((_, _, other))] = made else {
         return skip(test, "openssl cannot be run");
     };
     let Some(peers) = ClusterPeer::start(&world, test, 1) else { return };
-    let kubo: &KuboDaemon<'_> = &peers[0].kubo;
     let front = |port: u16| TlsFront::start(&world, test, port, &cert, &key);
-    let Some(by_kubo) = front(kubo.port()) else { return };
+    let Some(by_kubo) = front(peers[0].kubo.port()) else { return };
     let Some(by_rest) = front(peers[0].port) else { return };
-    let url = format!("ipfs+https://127.0.0.1:{}/tls?durable=1", by_kubo.port());
-    is_trusted_by_its_authority_only(&url, &ca, &other);
     let url = format!(
         "ipfs-cluster+https://127.0.0.1:{}/tls?durable=1&kubo=ipfs%2Bhttps://127.0.0.1:{}",
         by_rest.port(),

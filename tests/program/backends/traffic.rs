@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{Read, Write};
 
-use crate::support::{Mount, Proxy, Random, S3Implementation, S3Server, Volume, World, wait_until};
+use crate::support::{Mount, Proxy, Random, S3Server, Volume, World, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -16,7 +16,7 @@ struct Site<'w> {
 
 impl<'w> Site<'w> {
     fn start(world: &'w World, settings: &str) -> Option<Self> {
-        let server = S3Server::start(world, S3Implementation::VersityGw, "traffic")?;
+        let server = S3Server::start(world, "traffic")?;
         let proxy = Proxy::counting(server.port());
         let url = server.url_by(proxy.port(), "p", settings);
         let volume = world.folder("volume");

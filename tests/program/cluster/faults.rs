@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -15,7 +14,9 @@ use super::etcd::{Process, is_installed, member_arguments};
 use super::history::History;
 use super::network::{Network, address};
 use super::site::{pause, write_synced};
-use crate::support::{Random, Run, SECRET, World, detach, run, seed, skip, wait_until};
+use crate::support::{
+    Random, Run, S3Implementation, World, detach, run, seed, wait_until, write_s3_keys,
+};
 
 const NODES: std::ops::Range<usize> = 0..3;
 const ETCD: std::ops::Range<usize> = 3..6;
@@ -59,16 +60,11 @@ fn list(each: impl Fn(usize) -> String) -> String {
 
 impl<'w> Cluster<'w> {
     fn start(world: &'w World, network: Network<'w>) -> Self {
-        fs::write(
-            world.path("keys"),
-            format!("AWS_ACCESS_KEY_ID=key\nAWS_SECRET_ACCESS_KEY={SECRET}\n"),
-        )
-        .unwrap();
-        fs::set_permissions(world.path("keys"), fs::Permissions::from_mode(0o600)).unwrap();
+        write_s3_keys(&world.path("keys"));
         world.make_dir("s3/bucket");
-        let mut s3 = network.command(S3, "versitygw");
-        s3.env("ROOT_ACCESS_KEY", "key").env("ROOT_SECRET_KEY", SECRET);
-        s3.args(["--port", ":7070", "--quiet", "posix"]).arg(world.path("s3"));
+        let software = S3Implementation::primary();
+        let mut s3 = network.command(S3, software.program());
+        software.configure(&mut s3, &world.path("s3"), "", 7070);
         let mut cluster = Self {
             world,
             etcd: BTreeMap::new(),
@@ -77,6 +73,9 @@ impl<'w> Cluster<'w> {
         };
         ETCD.for_each(|host| cluster.start_etcd(host));
         wait_until("etcd is healthy", || cluster.etcdctl(&["endpoint", "health"]).code == 0);
+        wait_until("S3 is ready", || {
+            software.is_ready(cluster.network.command(S3, "curl"), "http://127.0.0.1:7070")
+        });
         let init = [
             "init",
             "--backend",
@@ -308,8 +307,8 @@ fn inject(cluster: &mut Cluster<'_>, history: &History, failovers: usize) {
 fn failovers_keep_one_writer_and_every_acknowledged_write() {
     let test = "faults::failovers";
     let Some(world) = World::mountable(test).filter(|_| is_installed(test)) else { return };
-    if std::process::Command::new("versitygw").arg("--help").output().is_err() {
-        return skip(test, "versitygw cannot be run (scripts/test installs it)");
+    if !S3Implementation::primary().is_installed(test) {
+        return;
     }
     let Some(network) = Network::create(&world, S3 + 1, test) else { return };
     let failovers =

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use super::site::{assert_read_only, await_file, write_synced};
 use crate::support::{
-    Mount, PATIENCE, Proxy, Random, S3Implementation, S3Server, Volume, World, difference,
-    make_tree, run, seed, snapshot, wait_until,
+    Mount, PATIENCE, Proxy, Random, S3Server, Volume, World, difference, make_tree, run, seed,
+    snapshot, wait_until,
 };
 
 fn follow<'w>(world: &'w World, url: &str, more: &[&str]) -> (Volume<'w>, Mount<'w>) {
@@ -173,7 +173,7 @@ fn open_file_outlives_its_deletion_and_the_cache_stays_bounded() {
 #[test]
 fn follower_only_reads_from_s3_and_reports_its_lag() {
     let Some(world) = World::mountable("followers::s3") else { return };
-    let Some(mut s3) = S3Server::start(&world, S3Implementation::VersityGw, "followers::s3") else {
+    let Some(mut s3) = S3Server::start(&world, "followers::s3") else {
         return;
     };
     let volume = world.volume_on(&[s3.url("p", "&id=s3")], "min=2,target=2");

@@ -9,7 +9,7 @@ use cairnfs::runtime::Shutdown;
 use serde_json::Value;
 
 use super::etcd::{Etcd, is_installed};
-use crate::support::{Mount, Run, S3Implementation, S3Server, World, wait_until};
+use crate::support::{Mount, Run, S3Server, World, wait_until};
 
 /// Longer than any pause on a loaded machine, so that only the test causes a failover.
 const LEASE: &str = "&lease=60";
@@ -51,8 +51,7 @@ pub fn has_leader(status: &Value) -> bool {
 
 impl<'w> Site<'w> {
     pub fn start(world: &'w World, test: &str) -> Option<Self> {
-        let s3 = S3Server::start(world, S3Implementation::VersityGw, test)
-            .filter(|_| is_installed(test))?;
+        let s3 = S3Server::start(world, test).filter(|_| is_installed(test))?;
         let etcd = Etcd::start(world, Default::default());
         Some(Self { world, etcd, backend: s3.url("lab", ""), s3, settings: LEASE.to_owned() })
     }

@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 use cairnfs::runtime::failpoint::NAMES;
 
 use crate::support::{
-    Mount, PATIENCE, Random, Run, S3Implementation, S3Server, Sshd, Volume, World, content, run,
-    seed, wait_until, write_files,
+    Mount, PATIENCE, Random, Run, S3Server, Sshd, Volume, World, content, run, seed, wait_until,
+    write_files,
 };
 
 /// A volume without periodic checkpoints, so that only the journal can have recent changes.
@@ -132,8 +132,7 @@ fn random_edits_survive_crashes_and_disk_loss() {
 fn close_makes_name_and_bytes_recoverable_from_each_kind() {
     for kind in ["dir", "s3", "sftp"] {
         let Some(world) = World::mountable("journal::kinds") else { return };
-        let Some(s3) = S3Server::start(&world, S3Implementation::VersityGw, "journal::kinds")
-        else {
+        let Some(s3) = S3Server::start(&world, "journal::kinds") else {
             return;
         };
         let Some(sshd) = Sshd::start(&world, "journal::kinds") else { return };
@@ -211,13 +210,15 @@ fn recovery_stops_before_a_torn_record_unless_another_backend_has_it() {
 #[test]
 fn recovery_stops_before_a_missing_record() {
     let Some(world) = World::mountable("journal::missing") else { return };
-    let Some(s3) = S3Server::start(&world, S3Implementation::VersityGw, "journal::missing") else {
+    let Some(s3) = S3Server::start(&world, "journal::missing") else {
         return;
     };
     let volume = volume_on(&world, &[s3.url("p", "")], "on_degraded=fail");
     log_and_kill(volume.mount(), 10);
     let has_line = |path: &PathBuf| fs::read(path).unwrap().ends_with(line(6).as_bytes());
-    fs::remove_file(segments(&s3.folder("p")).into_iter().find(has_line).unwrap()).unwrap();
+    let copy = s3.download("p");
+    let record = segments(&copy).into_iter().find(has_line).unwrap();
+    s3.delete(&format!("p/{}", record.strip_prefix(&copy).unwrap().display()));
     let run = lose_disk(&volume, &s3.url("p", ""));
     assert!(format!("{run:?}").contains("the next record is missing"), "{run:?}");
     let mount = volume.mount();
@@ -228,8 +229,7 @@ fn recovery_stops_before_a_missing_record() {
 fn takeover_fences_a_busy_writer_and_keeps_its_acknowledgements() {
     for settings in [None, Some(""), Some("&conditional=0")] {
         let Some(world) = World::mountable("journal::takeover") else { return };
-        let Some(s3) = S3Server::start(&world, S3Implementation::VersityGw, "journal::takeover")
-        else {
+        let Some(s3) = S3Server::start(&world, "journal::takeover") else {
             return;
         };
         let url = settings.map_or_else(|| world.backend_url("b"), |more| s3.url("p", more));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::run::run;
 use super::s3::BUCKET;
-use super::{World, free_port, skip, wait_until};
+use super::{World, free_port, is_long_run, skip, wait_until};
 
 const ACCOUNT: &str = "cairntest";
 /// The account key, in base64. Tests search output for it to detect leaked secrets.
@@ -38,6 +38,13 @@ pub enum Kind {
     Azure,
     /// <https://github.com/fsouza/fake-gcs-server>
     Google,
+}
+
+impl Kind {
+    /// The gate has only Azurite, because the other server must be compiled from Go.
+    pub fn under_test() -> Vec<Self> {
+        [Self::Azure].into_iter().chain(is_long_run().then_some(Self::Google)).collect()
+    }
 }
 
 /// A running emulator, killed on drop.

@@ -43,7 +43,7 @@ pub use self::pinata::{Behaviour, FakePinata, JWT, is_public};
 pub use self::port::free_port;
 pub use self::proxy::{Proxy, open_with_retries};
 pub use self::run::{Run, run};
-pub use self::s3::{S3Implementation, S3Server, SECRET};
+pub use self::s3::{S3Implementation, S3Server, SECRET, write_keys as write_s3_keys};
 pub use self::sshd::Sshd;
 pub use self::tls::TlsFront;
 pub use self::tree::{Entry, difference, make_tree, snapshot};
@@ -319,6 +319,16 @@ pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
         assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}");
         never.recv_timeout(Duration::from_millis(20)).unwrap_or(());
     }
+}
+
+/// Returns whether this is `scripts/soak long`, which has more servers and larger inputs.
+pub fn is_long_run() -> bool {
+    std::env::var_os("CAIRN_LONG").is_some()
+}
+
+/// Returns the size of an input: `in_gate`, or `in_long_run` in `scripts/soak long`.
+pub fn sized<T>(in_gate: T, in_long_run: T) -> T {
+    if is_long_run() { in_long_run } else { in_gate }
 }
 
 /// Returns the seed for randomised tests: `CAIRN_SEED`, or 1. `scripts/soak seeds` varies it.

@@ -6,16 +6,21 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use super::{World, free_port, skip, wait_until};
+use super::{PATIENCE, World, free_port, is_long_run, run, skip, wait_until};
 
 pub const BUCKET: &str = "bucket";
 const KEY: &str = "cairn-test-key";
 /// The secret access key. Tests search output for it to detect leaked secrets.
 pub const SECRET: &str = "cairn-test-secret-0123456789";
 
+/// The directory beside a server's data that holds its certificate, if it speaks HTTPS.
+const CERTIFICATES: &str = "certificates";
+
 /// The S3 server software to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum S3Implementation {
+    /// <https://github.com/minio/minio>
+    Minio,
     /// <https://github.com/s3s-project/s3s>
     S3sFs,
     /// <https://github.com/versity/versitygw>
@@ -23,10 +28,14 @@ pub enum S3Implementation {
 }
 
 impl S3Implementation {
-    /// The gate uses one server. `scripts/soak long` sets `CAIRN_LONG` and uses both.
+    /// The server for tests that need just one: the packaged one in the gate, if it is installed.
+    pub fn primary() -> Self {
+        if !is_long_run() && Self::Minio.is_on_path() { Self::Minio } else { Self::VersityGw }
+    }
+
+    /// The servers for tests of the S3 backend itself. The long run has the two compiled ones.
     pub fn under_test() -> Vec<Self> {
-        let second = std::env::var_os("CAIRN_LONG").map(|_| Self::S3sFs);
-        [Self::VersityGw].into_iter().chain(second).collect()
+        [Self::primary()].into_iter().chain(is_long_run().then_some(Self::S3sFs)).collect()
     }
 
     /// Returns the longest backend name that the server can store. s3s-fs encodes a key as one
@@ -35,16 +44,71 @@ impl S3Implementation {
     pub fn longest_name(self) -> usize {
         match self {
             Self::S3sFs => 120,
-            Self::VersityGw => 200,
+            Self::Minio | Self::VersityGw => 200,
         }
     }
 
-    fn program(self) -> &'static str {
+    pub fn program(self) -> &'static str {
         match self {
+            Self::Minio => "minio",
             Self::S3sFs => "s3s-fs",
             Self::VersityGw => "versitygw",
         }
     }
+
+    fn is_on_path(self) -> bool {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        std::env::split_paths(&path).any(|folder| folder.join(self.program()).is_file())
+    }
+
+    /// Returns whether the server is installed, and records the test as skipped if not.
+    pub fn is_installed(self, test: &str) -> bool {
+        if !self.is_on_path() {
+            skip(test, &format!("{} is not in the PATH (see scripts/setup)", self.program()));
+        }
+        self.is_on_path()
+    }
+
+    /// Makes `command`, which runs [`Self::program`], serve the buckets in the directory `data`.
+    pub fn configure(self, command: &mut Command, data: &Path, host: &str, port: u16) {
+        let address = format!("{host}:{port}");
+        match self {
+            Self::Minio => {
+                command.envs([("MINIO_ROOT_USER", KEY), ("MINIO_ROOT_PASSWORD", SECRET)]);
+                command.envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]);
+                command.env("MINIO_CI_CD", "1");
+                command.args(["server", "--quiet", "--address", &address, "--certs-dir"]);
+                command.arg(data.with_file_name(CERTIFICATES));
+            }
+            Self::S3sFs => {
+                command.args(["--host", host, "--port", &port.to_string()]);
+                command.args(["--access-key", KEY, "--secret-key", SECRET]);
+            }
+            Self::VersityGw => {
+                command.env("ROOT_ACCESS_KEY", KEY).env("ROOT_SECRET_KEY", SECRET);
+                command.args(["--port", &address, "--quiet"]);
+                let certificates = data.with_file_name(CERTIFICATES);
+                if certificates.exists() {
+                    command.arg("--cert").arg(certificates.join("public.crt"));
+                    command.arg("--key").arg(certificates.join("private.key"));
+                }
+                command.arg("posix");
+            }
+        }
+        command.arg(data);
+    }
+
+    /// Returns whether the server at `endpoint`, which accepts connections, is ready for requests.
+    pub fn is_ready(self, mut curl: Command, endpoint: &str) -> bool {
+        curl.args(["-skf", "--noproxy", "*", &format!("{endpoint}/minio/health/cluster")]);
+        self != Self::Minio || run(curl, PATIENCE).code == 0
+    }
+}
+
+/// Writes the servers' credentials as a backend's `auth=file:`.
+pub fn write_keys(path: &Path) {
+    fs::write(path, format!("AWS_ACCESS_KEY_ID={KEY}\nAWS_SECRET_ACCESS_KEY={SECRET}\n")).unwrap();
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
 }
 
 /// A running S3 server, killed on drop.
@@ -53,36 +117,35 @@ pub struct S3Server {
     dir: PathBuf,
     port: u16,
     child: Option<Child>,
-    /// Certificate and key files for HTTPS.
-    tls: Option<(PathBuf, PathBuf)>,
+    is_tls: bool,
 }
 
 impl S3Server {
-    /// Starts the server, or returns `None` if it is not installed (a failure in CI).
-    pub fn start(world: &World, software: S3Implementation, test: &str) -> Option<Self> {
-        Self::start_with(world, software, test, None)
+    /// Starts the primary server, or returns `None` if it is not installed (a failure in CI).
+    pub fn start(world: &World, test: &str) -> Option<Self> {
+        Self::start_with(world, S3Implementation::primary(), test, None)
     }
 
+    /// Like [`Self::start`]. `tls` has the certificate and the key for HTTPS.
     pub fn start_with(
         world: &World,
         software: S3Implementation,
         test: &str,
         tls: Option<(PathBuf, PathBuf)>,
     ) -> Option<Self> {
-        let program = software.program();
-        let found = Command::new(program).arg("--help").output();
-        if let Err(error) = found {
-            skip(test, &format!("{program} cannot be run: {error} (scripts/test installs it)"));
+        if !software.is_installed(test) {
             return None;
         }
-        let dir = world.make_dir(program);
+        let dir = world.make_dir(software.program());
         fs::create_dir_all(dir.join("data").join(BUCKET)).unwrap();
-        let keys = dir.join("keys");
-        fs::write(&keys, format!("AWS_ACCESS_KEY_ID={KEY}\nAWS_SECRET_ACCESS_KEY={SECRET}\n"))
-            .unwrap();
-        fs::set_permissions(&keys, fs::Permissions::from_mode(0o600)).unwrap();
+        write_keys(&dir.join("keys"));
+        if let Some((cert, key)) = &tls {
+            fs::create_dir(dir.join(CERTIFICATES)).unwrap();
+            fs::copy(cert, dir.join(CERTIFICATES).join("public.crt")).unwrap();
+            fs::copy(key, dir.join(CERTIFICATES).join("private.key")).unwrap();
+        }
         let port = free_port();
-        let mut store = Self { software, dir, port, child: None, tls };
+        let mut store = Self { software, dir, port, child: None, is_tls: tls.is_some() };
         store.restart();
         Some(store)
     }
@@ -90,39 +153,26 @@ impl S3Server {
     /// Restarts the server after [`Self::kill`], with the same data and address.
     pub fn restart(&mut self) {
         assert!(self.child.is_none(), "the server is already running");
-        let (data, port) = (self.dir.join("data"), self.port);
         let mut command = Command::new(self.software.program());
-        match self.software {
-            S3Implementation::S3sFs => {
-                command.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
-                command.args(["--access-key", KEY, "--secret-key", SECRET]).arg(data);
-            }
-            S3Implementation::VersityGw => {
-                command.env("ROOT_ACCESS_KEY", KEY).env("ROOT_SECRET_KEY", SECRET);
-                command.args(["--port", &format!("127.0.0.1:{port}"), "--quiet"]);
-                if let Some((cert, key)) = &self.tls {
-                    command.arg("--cert").arg(cert).arg("--key").arg(key);
-                }
-                command.arg("posix").arg(data);
-            }
-        }
+        self.software.configure(&mut command, &self.dir.join("data"), "127.0.0.1", self.port);
         let log = fs::File::options().create(true).append(true).open(self.dir.join("log")).unwrap();
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         self.child = Some(command.spawn().unwrap());
-        wait_until("the store listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+        wait_until("the store is ready", || {
+            TcpStream::connect(("127.0.0.1", self.port)).is_ok()
+                && self.software.is_ready(Command::new("curl"), &self.endpoint())
+        });
     }
 
-    /// Starts a second server on a snapshot of this server's current data.
+    /// Starts a second server with a copy of this server's current objects.
     pub fn start_copy(&self) -> Self {
         let dir = self.dir.join("as-it-was");
-        fs::create_dir(&dir).unwrap();
-        // Use -a to preserve the xattrs in which the server keeps object metadata.
-        let from = [self.dir.join("data"), self.keys()];
-        let copied = Command::new("cp").arg("-a").args(from).arg(&dir).status().unwrap();
-        assert!(copied.success());
+        fs::create_dir_all(dir.join("data").join(BUCKET)).unwrap();
+        write_keys(&dir.join("keys"));
         let port = free_port();
-        let mut store = Self { software: self.software, dir, port, child: None, tls: None };
+        let mut store = Self { software: self.software, dir, port, child: None, is_tls: false };
         store.restart();
+        store.upload(&self.download(""), "");
         store
     }
 
@@ -140,9 +190,9 @@ impl S3Server {
 
     /// Like [`Self::url`], but connects through `port`.
     pub fn url_by(&self, port: u16, prefix: &str, more: &str) -> String {
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
         format!(
-            "s3://{BUCKET}/{prefix}?endpoint={scheme}://127.0.0.1:{port}&auth=file:{}{more}",
+            "s3://{BUCKET}/{prefix}?endpoint={}&auth=file:{}{more}",
+            self.endpoint_at(port),
             self.keys().display()
         )
     }
@@ -156,36 +206,66 @@ impl S3Server {
     }
 
     pub fn endpoint(&self) -> String {
-        format!("http://127.0.0.1:{}", self.port)
+        self.endpoint_at(self.port)
+    }
+
+    fn endpoint_at(&self, port: u16) -> String {
+        format!("{}://127.0.0.1:{port}", if self.is_tls { "https" } else { "http" })
     }
 
     pub fn software(&self) -> S3Implementation {
         self.software
     }
 
-    /// Creates and returns the directory that stores the objects under `prefix`.
-    pub fn folder(&self, prefix: &str) -> PathBuf {
-        let folder = self.dir.join("data").join(BUCKET).join(prefix);
-        fs::create_dir_all(&folder).unwrap();
+    /// Runs `rclone WORDS`, in which `s3:` is this server.
+    fn rclone(&self, words: &[&str]) -> String {
+        let mut command = Command::new("rclone");
+        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+        let endpoint = self.endpoint();
+        let settings = [
+            ("TYPE", "s3"),
+            ("PROVIDER", "Other"),
+            ("ENDPOINT", &endpoint),
+            ("ACCESS_KEY_ID", KEY),
+            ("SECRET_ACCESS_KEY", SECRET),
+            ("NO_CHECK_BUCKET", "true"),
+        ];
+        command.envs(settings.map(|(key, value)| (format!("RCLONE_CONFIG_S3_{key}"), value)));
+        // Without checksums, because not every server's ETag is an MD5.
+        command
+            .args(["--config=/dev/null", "--use-server-modtime", "--ignore-checksum"])
+            .args(words);
+        run(command, PATIENCE).ok().stdout
+    }
+
+    /// Returns the key and the size of each object under `prefix`, sorted by key.
+    pub fn objects(&self, prefix: &str) -> Vec<(String, u64)> {
+        let bucket = format!("s3:{BUCKET}");
+        let listing = self.rclone(&["lsf", "-R", "--fast-list", "--files-only", "-Fsp", &bucket]);
+        let rows = listing.lines().map(|line| line.split_once(';').unwrap());
+        let rows = rows.filter(|(_, key)| Path::new(key).starts_with(prefix));
+        let mut found: Vec<_> =
+            rows.map(|(size, key)| (key.to_owned(), size.parse().unwrap())).collect();
+        found.sort();
+        found
+    }
+
+    /// Copies the objects under `prefix` into a new directory, and returns it.
+    pub fn download(&self, prefix: &str) -> PathBuf {
+        let folder = tempfile::tempdir_in(&self.dir).unwrap().keep();
+        self.rclone(&["copy", &format!("s3:{BUCKET}/{prefix}"), folder.to_str().unwrap()]);
         folder
     }
 
-    /// Returns the files that the server stores under `prefix`.
-    pub fn files(&self, prefix: &str) -> Vec<PathBuf> {
-        let mut found = Vec::new();
-        walk(&self.dir.join("data").join(BUCKET).join(prefix), &mut found);
-        found
+    /// Copies a file to the key `to`, or the files of a directory below it.
+    pub fn upload(&self, from: &Path, to: &str) {
+        let to = format!("s3:{BUCKET}/{to}");
+        self.rclone(&["copyto", "--ignore-times", from.to_str().unwrap(), &to]);
     }
-}
 
-fn walk(dir: &Path, found: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(dir).into_iter().flatten().map(Result::unwrap) {
-        let path = entry.path();
-        if path.is_dir() {
-            walk(&path, found);
-        } else {
-            found.push(path);
-        }
+    /// Deletes the object with this key, or the objects below it.
+    pub fn delete(&self, key: &str) {
+        self.rclone(&["delete", &format!("s3:{BUCKET}/{key}")]);
     }
 }
 

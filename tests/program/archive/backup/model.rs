@@ -124,7 +124,7 @@ fn every_listed_backup_restores_or_is_reported() {
         model.backup();
         model.check();
     }
-    let rounds = if std::env::var_os("CAIRN_LONG").is_some() { 300 } else { 12 };
+    let rounds = crate::support::sized(12, 300);
     for _ in 0..rounds {
         model.change_files();
         model.backup();

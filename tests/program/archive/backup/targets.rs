@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::{Site, id};
-use crate::support::{Random, S3Implementation, S3Server, World, skip};
+use crate::support::{Random, S3Server, World, skip};
 
 const GUIDE: &str = include_str!("../../../../src/docs/guide/backups.md");
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/backup-1");
@@ -144,7 +144,7 @@ fn backup_of_one_backend_has_only_its_files() {
 #[test]
 fn s3_target_is_pruned_and_safe_from_volume_gc() {
     let Some(world) = World::mountable("backup::s3") else { return };
-    let Some(server) = S3Server::start(&world, S3Implementation::VersityGw, "backup::s3") else {
+    let Some(server) = S3Server::start(&world, "backup::s3") else {
         return;
     };
     let (mut site, mut random) = (Site::new(&world), Random::new(8));
@@ -156,7 +156,7 @@ fn s3_target_is_pruned_and_safe_from_volume_gc() {
     fs::remove_file(site.tree().join("removed")).unwrap();
     site.create(&[]);
     site.run(&["prune", "--keep-last", "1"]).ok();
-    let stored: u64 = server.files("backups").iter().map(|f| fs::metadata(f).unwrap().len()).sum();
+    let stored: u64 = server.objects("backups").iter().map(|(_, len)| len).sum();
     assert!(stored < 4 << 20, "{stored}");
     site.run(&["verify"]).ok();
 

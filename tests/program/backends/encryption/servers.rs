@@ -2,17 +2,17 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use cairnfs::backends::{BackendSpec, conformance, open_in, wrap};
 use cairnfs::runtime::Bridge;
 
-use super::{POLICY, TEXT, assert_secrets, files, leaks, lose_disk, secrets, write_secrets};
+use super::{POLICY, TEXT, assert_secrets, leaks, lose_disk, secrets, write_secrets};
 use crate::support::{
     Cloud, CloudKind, ClusterPeer, DavKind, DavServer, FakePinata, IDENTITY, KuboDaemon, PATIENCE,
-    Proxy, S3Implementation, S3Server, Sshd, World, wait_until,
+    Proxy, S3Server, Sshd, World, wait_until,
 };
 
 fn passes_conformance(world: &World, longest_name: usize, url_of: &dyn Fn(&str) -> String) {
@@ -32,15 +32,19 @@ fn passes_conformance(world: &World, longest_name: usize, url_of: &dyn Fn(&str) 
         .unwrap();
 }
 
-/// Checks that nothing readable reaches `stored`, and that the backend alone restores the volume.
-fn hides_and_recovers(world: &World, url: &str, stored: Option<&Path>) {
+/// Checks that nothing readable reaches the directory that `stored` returns, and that the backend
+/// alone restores the volume.
+fn hides_and_recovers(world: &World, url: &str, stored: Option<&dyn Fn() -> PathBuf>) {
     let volume = world.encrypted_volume(&[url.to_owned()], POLICY);
     let mount = volume.mount();
     write_secrets(&mount);
     let secrets = secrets(world, &mount);
     assert!(!leaks(&volume.dir, &secrets).is_empty(), "the search finds plaintext");
-    let assert_hidden =
-        || stored.iter().for_each(|dir| assert_eq!(leaks(dir, &secrets), [""; 0].map(Path::new)));
+    let assert_hidden = || {
+        if let Some(stored) = stored {
+            assert_eq!(leaks(&stored(), &secrets), [""; 0].map(Path::new));
+        }
+    };
     assert_hidden();
     volume.cairn(&["sync"]).ok();
     wait_until("all replicas are verified", || volume.is_settled());
@@ -63,17 +67,17 @@ fn directory_holds_nothing_readable() {
     let Some(world) = World::mountable("encryption::directory") else { return };
     // Without compression, only the encryption hides the text.
     let url = world.backend_url("b") + "&compress=none";
-    hides_and_recovers(&world, &url, Some(&world.path("b")));
+    hides_and_recovers(&world, &url, Some(&|| world.path("b")));
 }
 
 #[test]
 fn s3_passes_conformance_and_holds_nothing_readable() {
     let Some(world) = World::mountable("encryption::s3") else { return };
-    let Some(s3) = S3Server::start(&world, S3Implementation::VersityGw, "encryption::s3") else {
+    let Some(s3) = S3Server::start(&world, "encryption::s3") else {
         return;
     };
     passes_conformance(&world, s3.software().longest_name(), &|prefix| s3.url(prefix, ""));
-    hides_and_recovers(&world, &s3.url("p", "&compress=none"), Some(&s3.folder("p")));
+    hides_and_recovers(&world, &s3.url("p", "&compress=none"), Some(&|| s3.download("p")));
 }
 
 #[test]
@@ -91,12 +95,12 @@ fn webdav_passes_conformance_and_holds_nothing_readable() {
         return;
     };
     passes_conformance(&world, 200, &|folder| server.url(folder, ""));
-    hides_and_recovers(&world, &server.url("p", ""), Some(&server.dir().join("p")));
+    hides_and_recovers(&world, &server.url("p", ""), Some(&|| server.dir().join("p")));
 }
 
 #[test]
 fn azure_and_gcs_pass_conformance() {
-    for kind in [CloudKind::Azure, CloudKind::Google] {
+    for kind in CloudKind::under_test() {
         let world = World::new();
         let Some(cloud) = Cloud::start(&world, kind, "encryption::cloud") else { continue };
         passes_conformance(&world, 200, &|prefix| cloud.url(prefix, ""));
@@ -108,7 +112,7 @@ fn kubo_passes_conformance_and_holds_only_age_files() {
     let Some(world) = World::mountable("encryption::kubo") else { return };
     let Some(kubo) = KuboDaemon::start(&world, "encryption::kubo") else { return };
     passes_conformance(&world, 200, &|folder| kubo.url(folder));
-    hides_and_recovers(&world, &kubo.url("p"), Some(&kubo.repo().join("blocks")));
+    hides_and_recovers(&world, &kubo.url("p"), Some(&|| kubo.repo().join("blocks")));
     let pins = kubo
         .ipfs(&["pin", "ls", "--type=direct", "--names", "--name=cairn:p:cairn-packs/0"])
         .ok()
@@ -120,25 +124,24 @@ fn kubo_passes_conformance_and_holds_only_age_files() {
 }
 
 #[test]
-fn cluster_and_fake_pinata_recover() {
+#[ignore = "needs a server compiled from Go; run by `scripts/soak long`"]
+fn ipfs_cluster_recovers() {
     let Some(world) = World::mountable("encryption::cluster") else { return };
-    if let Some(peers) = ClusterPeer::start(&world, "encryption::cluster", 2) {
-        hides_and_recovers(
-            &world,
-            &peers[0].url("p", "&replication_min=2&replication_max=-1"),
-            None,
-        );
-    }
-    let world = World::new();
-    if let Some(fake) = FakePinata::start(&world, "encryption::pinata") {
-        hides_and_recovers(&world, &fake.url(&world, "p"), None);
-    }
+    let Some(peers) = ClusterPeer::start(&world, "encryption::cluster", 2) else { return };
+    hides_and_recovers(&world, &peers[0].url("p", "&replication_min=2&replication_max=-1"), None);
+}
+
+#[test]
+fn fake_pinata_recovers() {
+    let Some(world) = World::mountable("encryption::pinata") else { return };
+    let Some(fake) = FakePinata::start(&world, "encryption::pinata") else { return };
+    hides_and_recovers(&world, &fake.url(&world, "p"), None);
 }
 
 #[test]
 fn small_read_of_a_cold_file_fetches_about_one_leaf() {
     let Some(world) = World::mountable("encryption::range") else { return };
-    let Some(s3) = S3Server::start(&world, S3Implementation::VersityGw, "encryption::range") else {
+    let Some(s3) = S3Server::start(&world, "encryption::range") else {
         return;
     };
     let proxy = Proxy::counting(s3.port());
@@ -157,5 +160,5 @@ fn small_read_of_a_cold_file_fetches_about_one_leaf() {
     let traffic = proxy.measure(|| file.read_exact_at(&mut data, (3 << 20) + 500_000).unwrap());
     assert!(data[..] == super::large()[(3 << 20) + 500_000..][..4096]);
     assert!((1 << 20..3 << 19).contains(&traffic.down), "{} bytes", traffic.down);
-    assert!(files(&s3.folder("p").join("blocks")).is_empty());
+    assert_eq!(s3.objects("p/blocks"), []);
 }

@@ -5,16 +5,16 @@ use std::time::{Duration, SystemTime};
 
 use cairnfs::runtime::Bridge;
 
-use super::{Fake, POLICY, await_alarm, created, wait, write_private};
+use super::{POLICY, await_alarm, created, wait};
 use crate::support::{
-    IDENTITY, SECRET, World, all_read, free_port, installed, wait_until, write_files,
+    IDENTITY, S3Implementation, S3Server, SECRET, World, all_read, wait_until, write_files,
 };
 
 const DAY: Duration = Duration::from_hours(24);
 
 struct Minio<'w> {
     world: &'w World,
-    server: Fake,
+    server: S3Server,
 }
 
 /// Returns the text of each element called `name`.
@@ -26,29 +26,19 @@ fn elements<'x>(xml: &'x str, name: &str) -> Vec<&'x str> {
 impl<'w> Minio<'w> {
     /// Starts the server with the buckets `locked` and `plain`.
     fn start(world: &'w World, test: &str) -> Option<Self> {
-        let (program, port) = (installed(test, "tools/minio/bin/minio")?, free_port());
-        let keys = format!("AWS_ACCESS_KEY_ID=cairn\nAWS_SECRET_ACCESS_KEY={SECRET}\n");
-        write_private(&world.path("s3-keys"), &keys, 0o600);
-        // The shell stops the server when the test's end of the pipe closes.
-        let serve = format!(
-            "{} server --quiet --address 127.0.0.1:{port} minio >&2 & echo {port}; read -r _; kill -9 $!; wait",
-            program.display()
-        );
-        let mut command = world.command("sh");
-        command.envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off"), ("MINIO_CI_CD", "1")]);
-        command.envs([("MINIO_ROOT_USER", "cairn"), ("MINIO_ROOT_PASSWORD", SECRET)]);
-        let minio = Self { world, server: Fake::start(command.args(["-c", &serve])) };
-        wait_until("MinIO is up", || {
-            minio.request("PUT", "plain", &[]).starts_with("HTTP/1.1 200")
-        });
+        let server = S3Server::start_with(world, S3Implementation::Minio, test, None)?;
+        let minio = Self { world, server };
+        minio.request("PUT", "plain", &[]);
         minio.request("PUT", "locked", &["-H", "x-amz-bucket-object-lock-enabled: true"]);
         Some(minio)
     }
 
     /// Sends a request with the volume's own keys, and returns the whole response.
     fn request(&self, method: &str, path: &str, more: &[&str]) -> String {
-        let (url, user) =
-            (format!("http://127.0.0.1:{}/{path}", self.server.port()), format!("cairn:{SECRET}"));
+        let (url, user) = (
+            format!("http://127.0.0.1:{}/{path}", self.server.port()),
+            format!("cairn-test-key:{SECRET}"),
+        );
         let signing =
             ["--aws-sigv4", "aws:amz:us-east-1:s3", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"];
         let words = ["-si", "--noproxy", "*", "-u", &user, "-X", method, &url];
@@ -56,8 +46,8 @@ impl<'w> Minio<'w> {
     }
 
     fn url(&self, bucket: &str, more: &str) -> String {
-        let (port, keys) = (self.server.port(), self.world.text("s3-keys"));
-        format!("s3://{bucket}/p?endpoint=http://127.0.0.1:{port}&auth=file:{keys}&id=s3{more}")
+        let url = self.server.url("p", &format!("&id=s3{more}"));
+        url.replacen("//bucket/", &format!("//{bucket}/"), 1)
     }
 
     fn keys(&self) -> Vec<String> {

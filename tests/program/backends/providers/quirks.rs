@@ -11,8 +11,8 @@ use super::{
     spec, wait, write_private,
 };
 use crate::support::{
-    Cloud, CloudKind, DavKind, DavServer, Proxy, S3Implementation, S3Server, SECRET, World,
-    free_port, wait_until, write_files,
+    Cloud, CloudKind, DavKind, DavServer, Proxy, S3Server, SECRET, World, free_port, wait_until,
+    write_files,
 };
 
 struct Quirks<'w> {
@@ -37,7 +37,7 @@ impl<'w> Quirks<'w> {
 }
 
 fn s3(world: &World, test: &str) -> Option<S3Server> {
-    S3Server::start(world, S3Implementation::VersityGw, test)
+    S3Server::start(world, test)
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn prefix_may_have_spaces_and_symbols() {
         [("Lab Data/cairn", "Lab Data/cairn"), ("a+b/%C3%A4 (1)&%25", "a+b/ä (1)&%")]
     {
         world.cairn(&["backend", "test", "--make", &server.url(typed, "")]).ok();
-        assert!(server.folder(stored).join("cairn-backend.json").exists(), "{stored}");
+        assert_eq!(server.objects(&format!("{stored}/cairn-backend.json")).len(), 1, "{stored}");
     }
 }
 

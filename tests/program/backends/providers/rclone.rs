@@ -12,8 +12,8 @@ use super::{
     POLICY, assert_conformance, assert_recovery, block, created, spec, wait, write_private,
 };
 use crate::support::{
-    DAV_SECRET, DavKind, DavServer, IDENTITY, Proxy, S3Implementation, S3Server, SECRET, World,
-    installed, open_with_retries, wait_until, write_files,
+    DAV_SECRET, DavKind, DavServer, IDENTITY, Proxy, S3Server, SECRET, World, installed,
+    open_with_retries, wait_until, write_files,
 };
 
 pub(super) fn program(test: &str) -> Option<PathBuf> {
@@ -98,7 +98,7 @@ fn webdav_remote_passes_conformance_on_bad_network() {
 #[test]
 fn s3_remote_passes_conformance_on_bad_network() {
     let (world, test) = (World::new(), "rclone::s3");
-    let Some(server) = S3Server::start(&world, S3Implementation::VersityGw, test) else { return };
+    let Some(server) = S3Server::start(&world, test) else { return };
     let proxy = Proxy::start(server.port());
     let Some(remote) = Remote::s3(&world, test, proxy.port()) else { return };
     assert_conformance(|folder| open_with_retries(&spec(&remote.url(folder, ""))));
@@ -109,7 +109,7 @@ fn s3_remote_passes_conformance_on_bad_network() {
 fn encrypted_volume_recovers_from_an_s3_remote() {
     let test = "rclone::encrypted";
     let Some(world) = World::mountable(test) else { return };
-    let Some(server) = S3Server::start(&world, S3Implementation::VersityGw, test) else { return };
+    let Some(server) = S3Server::start(&world, test) else { return };
     let Some(remote) = Remote::s3(&world, test, server.port()) else { return };
     let url = remote.url("p", "");
     let volume = world.encrypted_volume(std::slice::from_ref(&url), POLICY);
