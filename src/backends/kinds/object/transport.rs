@@ -2,11 +2,11 @@
 //!
 //! Using Cairn's own client preserves details that opendal drops: the HTTP status with the store's
 //! error code, the `Retry-After` delay, and the reason a connection failed. A request whose
-//! connection breaks before a response arrives is retried once. Responses are buffered in memory,
-//! up to a size limit.
+//! connection breaks before a response arrives is retried once, on a new connection. Responses are
+//! buffered in memory, up to a size limit.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
@@ -31,10 +31,15 @@ const FOLDER_MAX: usize = 64 << 20;
 /// Maximum size of an error response body that is read.
 const ERROR_BODY_MAX: usize = 64 << 10;
 
+/// A client that is built at its first use, because loading the certificates takes time.
+type LazyClient = LazyLock<Option<Client>, Box<dyn FnOnce() -> Option<Client> + Send>>;
+
 /// An HTTP client that limits the number of in-flight requests.
 #[derive(Clone)]
 pub(crate) struct Transport {
     client: Client,
+    /// Opens a connection for each request.
+    unpooled: Arc<LazyClient>,
     turns: Arc<Semaphore>,
     pub checksums: Arc<Checksums>,
     pub notices: Arc<Notices>,
@@ -47,8 +52,10 @@ impl Transport {
     /// Returns a message if the certificates cannot be loaded.
     pub fn open(ca: Option<&Path>, is_loopback: bool) -> Result<Self, String> {
         let client = client::client(ca, is_loopback)?;
+        let builder = client::builder(ca, is_loopback)?.pool_max_idle_per_host(0);
+        let unpooled = Arc::new(LazyClient::new(Box::new(move || builder.build().ok())));
         let turns = Arc::new(Semaphore::new(REQUESTS));
-        Ok(Self { client, turns, checksums: Arc::default(), notices: Arc::default() })
+        Ok(Self { client, unpooled, turns, checksums: Arc::default(), notices: Arc::default() })
     }
 
     /// Returns `operator` configured to send its requests through this transport.
@@ -66,23 +73,25 @@ impl Transport {
         let url = Url::parse(&parts.uri.to_string()).map_err(|error| unsent(error.to_string()))?;
         let is_head = parts.method == Method::HEAD;
         let body = body.to_bytes();
-        let send = || {
-            let sent = self.client.request(parts.method.clone(), url.clone());
+        let send = |client: &Client| {
+            let sent = client.request(parts.method.clone(), url.clone());
             let sent = sent.headers(parts.headers.clone());
             if body.is_empty() { sent.send() } else { sent.body(body.clone()).send() }
         };
         admit_request().await;
         let _turn = self.turns.acquire().await.map_err(|error| unsent(error.to_string()))?;
-        let mut answer = send().await.map_err(Failure::of_sending);
+        let mut answer = send(&self.client).await.map_err(Failure::of_sending);
         if answer
             .as_ref()
             .is_err_and(|failure| failure.what == Cause::NoAnswer(TransportFailure::Broken))
         {
-            // A server may close the connection after a response without announcing it (s3s-fs does
-            // so when it rejects a request before reading the body), and the next request is then
-            // lost. All our requests are idempotent, so retry once.
+            // A server may close the connection after a response without announcing it (MinIO and
+            // s3s-fs do so when they reject a request before reading the body), and the next request
+            // is then lost. All our requests are idempotent, so retry once. Other connections in the
+            // pool may be in the same state.
             admit_request().await;
-            answer = send().await.map_err(Failure::of_sending);
+            let client = Option::as_ref(&self.unpooled).unwrap_or(&self.client);
+            answer = send(client).await.map_err(Failure::of_sending);
         }
         let answer = answer?;
         let (status, headers) = (answer.status(), answer.headers().clone());
@@ -253,6 +262,35 @@ mod tests {
         assert_eq!(ask(&each(vec![b"", whole], false).await).await.unwrap(), "whole");
         let never = each(vec![b"", b"", whole], false).await;
         assert_eq!(fails(&never).await, Cause::NoAnswer(TransportFailure::Broken));
+    }
+
+    #[tokio::test]
+    async fn resent_request_avoids_pooled_connections() {
+        const WHOLE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nwhole";
+        const POOLED: usize = 4;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/b/key", listener.local_addr().unwrap());
+        // Each connection serves one request, and closes when the next arrives.
+        let together = Arc::new(tokio::sync::Barrier::new(POOLED));
+        tokio::spawn(async move {
+            for number in 0..=POOLED {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let together = Arc::clone(&together);
+                tokio::spawn(async move {
+                    let mut request = vec![0; 4096];
+                    assert_ne!(stream.read(&mut request).await.unwrap(), 0);
+                    if number < POOLED {
+                        together.wait().await;
+                    }
+                    stream.write_all(WHOLE).await.unwrap();
+                    drop(stream.read(&mut request).await);
+                });
+            }
+        });
+        let transport = Transport::open(None, true).unwrap();
+        let get = || transport.answer(http::Request::get(&url).body(Buffer::new()).unwrap());
+        futures_util::future::try_join_all((0..POOLED).map(|_| get())).await.unwrap();
+        assert_eq!(get().await.unwrap().into_body(), "whole");
     }
 
     #[tokio::test]
