@@ -256,7 +256,7 @@ fn hand_made_threads(tree: &Tree) -> Vec<String> {
         path == "src/runtime/worker.rs"
             || (path.starts_with("src/runtime/") && path.ends_with("/pipeline.rs"))
     };
-    let words = ["thread::Builder", "thread::spawn"];
+    let words = ["thread::Builder", "thread::spawn", "thread::scope"];
     let mut found = lines_with(tree, &words, "in production code: use `runtime::Worker`");
     found.retain(|line| !line.split(':').next().is_some_and(may_spawn));
     found

@@ -9,6 +9,7 @@ use super::machine::{Ailing, MOST_ANSWERS, Pace, Proven};
 use super::replicator::Replicator;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, wrap};
 use crate::metadata::BackendRecord;
+use crate::runtime::in_parallel;
 use crate::types::{BackendId, Cid};
 
 /// Timeout for opening a backend.
@@ -105,11 +106,7 @@ impl Replicator {
         let statuses = self.shared.registry.statuses();
         let unreachable = statuses.into_iter().filter(|one| one.state == BackendState::Down);
         let ids: Vec<BackendId> = unreachable.map(|one| one.id).collect();
-        std::thread::scope(|scope| {
-            for id in &ids {
-                scope.spawn(move || self.probe_now(id));
-            }
-        });
+        in_parallel(&ids, |id| self.probe_now(id));
     }
 
     fn probe_now(&self, id: &BackendId) {
@@ -132,22 +129,19 @@ impl Replicator {
     /// disappeared.
     pub fn look_at_space(&self) {
         let shared = &self.shared;
-        std::thread::scope(|scope| {
-            for id in shared.registry.specs().into_iter().map(|spec| spec.id) {
-                scope.spawn(move || {
-                    let Some((backend, down)) = shared.registry.get_with_cancel(&id) else {
-                        return;
-                    };
-                    match shared.calls.until(down).wait(backend.usage()) {
-                        Ok(usage) => shared.registry.set_usage(&id, usage),
-                        Err(ReplicationError::Backend(error)) => {
-                            shared.registry.failed(&id, &error);
-                        }
-                        Err(error) => {
-                            tracing::debug!(%error, backend = %id, "cannot query the backend's space usage");
-                        }
-                    }
-                });
+        in_parallel(&shared.registry.specs(), |spec| {
+            let id = &spec.id;
+            let Some((backend, down)) = shared.registry.get_with_cancel(id) else {
+                return;
+            };
+            match shared.calls.until(down).wait(backend.usage()) {
+                Ok(usage) => shared.registry.set_usage(id, usage),
+                Err(ReplicationError::Backend(error)) => {
+                    shared.registry.failed(id, &error);
+                }
+                Err(error) => {
+                    tracing::debug!(%error, backend = %id, "cannot query the backend's space usage");
+                }
             }
         });
     }

@@ -2,10 +2,13 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::mpsc::SendError;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
+
+use super::worker::Worker;
 
 /// Owns the tokio runtime and is the only entry point to it from synchronous code.
 #[derive(Debug, Clone)]
@@ -13,14 +16,19 @@ pub struct Bridge {
     runtime: Arc<Owned>,
 }
 
-/// A runtime that shuts down without waiting for its tasks, because one of them may hold the last
+/// A runtime that shuts down on a thread of its own, because one of its tasks may hold the last
 /// reference.
 #[derive(Debug)]
 struct Owned(Option<Runtime>, Handle);
 
 impl Drop for Owned {
     fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
+        let Some(runtime) = self.0.take() else { return };
+        // Dropping a runtime joins its threads. `shutdown_background` detaches them while they
+        // exit, which can crash (see `Worker::run`), so it is only the last resort.
+        let (sender, receiver) = std::sync::mpsc::channel();
+        drop(Worker::new("cairn-shutdown").run(move || drop(receiver.recv())));
+        if let Err(SendError(runtime)) = sender.send(runtime) {
             runtime.shutdown_background();
         }
     }

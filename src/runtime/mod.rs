@@ -36,7 +36,7 @@ pub use self::os::atomic_replace::replace_file;
 pub use self::os::descriptors::{descriptor_share, raise_descriptor_limit};
 pub use self::os::disk_space::Room;
 pub use self::os::user::User;
-pub(crate) use self::pipeline::in_parallel;
+pub(crate) use self::pipeline::{in_parallel, on_threads};
 pub use self::pipeline::{pipeline, side_by_side};
 pub use self::secret::{SecretSource, is_secret_name};
 pub use self::shutdown::Shutdown;

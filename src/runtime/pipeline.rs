@@ -1,4 +1,7 @@
 //! Helpers that run parts of a job concurrently on scoped threads.
+//!
+//! They join every thread. Dropping its handle would detach it, which can crash if the thread exits
+//! at that moment (see `Worker::run`).
 
 use std::sync::mpsc::sync_channel;
 
@@ -60,9 +63,34 @@ pub(crate) fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R 
     })
 }
 
+/// Runs `work` on `threads` threads at once, of which the caller's is one. Uses fewer if spawning
+/// fails, so `work` must take its items from a shared queue.
+pub(crate) fn on_threads(threads: usize, work: impl Fn() + Sync) {
+    std::thread::scope(|scope| {
+        let spawn = |_| std::thread::Builder::new().spawn_scoped(scope, &work).ok();
+        let others: Vec<_> = (1..threads).filter_map(spawn).collect();
+        work();
+        for thread in others {
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        }
+    });
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn work_runs_on_all_threads_at_once() {
+        let together = std::sync::Barrier::new(3);
+        let threads = parking_lot::Mutex::new(Vec::new());
+        on_threads(3, || {
+            together.wait();
+            threads.lock().push(std::thread::current().id());
+        });
+        let threads = threads.into_inner();
+        assert!(threads.len() == 3 && threads.contains(&std::thread::current().id()));
+    }
 
     #[test]
     fn items_stay_ordered_until_either_side_fails() {

@@ -42,8 +42,9 @@ fn open(file: &Path) -> Result<OwnedFd, Failure> {
     }
     let (from, mut to) = std::io::pipe().map_err(failed)?;
     // The thread is not joined: it stops at end of input or when the process exits.
-    let copy = move || std::io::copy(&mut std::io::stdin().lock(), &mut to);
-    Worker::new("cairn-stdin").spawn(copy).map_err(failed)?;
+    // After a failure the import reports that its archive is truncated.
+    let copy = move || drop(std::io::copy(&mut std::io::stdin().lock(), &mut to));
+    Worker::new("cairn-stdin").run(copy).map_err(failed)?;
     Ok(from.into())
 }
 

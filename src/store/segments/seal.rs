@@ -123,13 +123,7 @@ impl LocalStore {
                 }
             }
         };
-        std::thread::scope(|scope| {
-            let extra = items.len().min(PARALLEL_SYNCS).saturating_sub(1);
-            for _ in 0..extra {
-                scope.spawn(work);
-            }
-            work();
-        });
+        crate::runtime::on_threads(items.len().min(PARALLEL_SYNCS), work);
         let mut outcome = Ok(());
         for (at, error) in failed.into_inner() {
             items[at].0.poisoned = true;

@@ -146,28 +146,15 @@ impl Vfs {
             return dirty.iter().map(|index| one(*index, &mut buffer)).collect();
         }
         let part = dirty.len().div_ceil(threads);
-        std::thread::scope(|scope| {
-            let workers: Vec<_> = dirty
-                .chunks(part)
-                .map(|indexes| {
-                    let one = &one;
-                    scope.spawn(move || {
-                        let mut buffer = Vec::new();
-                        indexes
-                            .iter()
-                            .map(|index| one(*index, &mut buffer))
-                            .collect::<Result<Vec<_>, _>>()
-                    })
-                })
-                .collect();
-            let mut all = Vec::with_capacity(dirty.len());
-            for worker in workers {
-                match worker.join() {
-                    Ok(hashed) => all.extend(hashed?),
-                    Err(_) => return Err(VfsError::Posix(rustix::io::Errno::IO)),
-                }
-            }
-            Ok(all)
-        })
+        let parts: Vec<_> = dirty.chunks(part).collect();
+        let hashed = crate::runtime::in_parallel(&parts, |indexes| {
+            let mut buffer = Vec::new();
+            indexes.iter().map(|index| one(*index, &mut buffer)).collect::<Result<Vec<_>, _>>()
+        });
+        let mut all = Vec::with_capacity(dirty.len());
+        for part in hashed {
+            all.extend(part?);
+        }
+        Ok(all)
     }
 }

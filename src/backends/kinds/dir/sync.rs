@@ -109,12 +109,7 @@ fn in_parallel(
             }
         }
     };
-    std::thread::scope(|scope| {
-        for _ in 1..files.len().min(THREADS) {
-            scope.spawn(work);
-        }
-        work();
-    });
+    crate::runtime::on_threads(files.len().min(THREADS), work);
     failed.into_inner()
 }
 
