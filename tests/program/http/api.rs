@@ -219,7 +219,6 @@ fn revoked_token_and_bad_requests_are_rejected() {
     volume.cairn(&["token", "create", "a", "--role", "root"]).fails(2, &["viewer, operator"]);
     for (path, hint) in [
         ("/api/replication/pins?limit=0", "1 to 1000"),
-        ("/api/replication/pins?limt=1", "limt"),
         ("/api/replication/pins?state=sad", "below_min"),
         ("/api/replication/pins?after=x", "cursor"),
         ("/api/replication/pins?min_size=big", "big"),

@@ -161,7 +161,11 @@ fn other_routes_ignore_unknown_input_and_name_it() {
         let send = |more: &str, body: &str| {
             site.by(&admin, method.clone(), &format!("{path}?{query}{more}"), body)
         };
-        if method == "PUT" {
+        // These create something, so a repetition fails.
+        if route == "POST /api/snapshots" {
+            assert_eq!(ignored(&send("bogus=1", r#"{"name": "new"}"#)), Some("bogus"));
+            continue;
+        } else if method == "PUT" {
             send("", "");
         }
         let plain = send("", "");

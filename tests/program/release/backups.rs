@@ -18,8 +18,12 @@ fn check_target(scheme: &str, name: &str, keys: &[&str]) {
         world.cairn(&[&["--json", "backup"], words, &["--from", &target], keys].concat()).ok()
     };
     let listed = backup(&["ls"]).json();
-    let ids: Vec<&str> =
-        listed.as_array().unwrap().iter().map(|one| one["id"].as_str().unwrap()).collect();
+    let ids: Vec<&str> = listed["backups"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|one| one["id"].as_str().unwrap())
+        .collect();
     assert_eq!(ids.len(), 2, "{listed}");
 
     let mount = world.folder("volume").mount();

@@ -94,7 +94,9 @@ fn killed_volume_keeps_what_was_synced() {
     for release in RELEASES {
         let Some(world) = world_of_root("release::killed") else { return };
         let volume = release.unpack(&world, "killed");
-        let mount = volume.mount();
+        // The second release records its owner's host, which a mount here would ping for minutes.
+        let is_owned = release.commit == SECOND.commit;
+        let mount = volume.mount_with(if is_owned { &["--take-over"] } else { &[] });
         assert_whole(&mount.at);
         assert_synced(&mount.at);
         mount.umount().ok();
