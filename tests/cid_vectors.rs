@@ -1,7 +1,7 @@
 //! Checks CIDs against those of independent implementations. `tests/fixtures/cids.json` holds the
 //! input generators and expected CIDs, from IPIP-499 and cross-checked runs of other tools.
 //!
-//! This is a separate test binary because it generates 2 GiB of input, and the program tests are
+//! This is a separate test binary because it generates gigabytes of input, and the program tests are
 //! compiled without optimisation.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test fails on unexpected input")]
@@ -14,6 +14,8 @@ use cairnfs::types::cid::sha256;
 use chacha20::ChaCha20;
 use chacha20::cipher::{KeyIvInit, StreamCipher};
 use serde_json::Value;
+
+const LARGE: u64 = 1 << 30;
 
 fn key_stream(seed: &str) -> ChaCha20 {
     ChaCha20::new(&sha256(seed.as_bytes()).into(), &[0u8; 12].into())
@@ -133,9 +135,21 @@ fn directory(profile: &Profile, how: &Value) -> Link {
 
 #[test]
 fn cids_equal_those_of_other_implementations() {
+    assert!(check_vectors(|size| size < LARGE) >= 70);
+}
+
+#[test]
+#[ignore = "long; run by `scripts/soak long`"]
+fn cids_of_large_files_equal_those_of_other_implementations() {
+    assert!(check_vectors(|size| size >= LARGE) >= 2);
+}
+
+/// Checks the vectors whose input has a wanted size, and returns their number.
+fn check_vectors(is_wanted: fn(u64) -> bool) -> usize {
     let text = include_str!("fixtures/cids.json");
-    let vectors: Vec<Value> = serde_json::from_str(text).unwrap();
-    // The two 1 GiB inputs are streamed, which takes a few seconds and little memory.
+    let mut vectors: Vec<Value> = serde_json::from_str(text).unwrap();
+    assert!(vectors.len() >= 80);
+    vectors.retain(|vector| is_wanted(vector["how_to_generate"]["size"].as_u64().unwrap_or(0)));
     for vector in &vectors {
         let profile: Profile = vector["profile"].as_str().unwrap().parse().unwrap();
         let how = &vector["how_to_generate"];
@@ -147,5 +161,5 @@ fn cids_equal_those_of_other_implementations() {
         assert_eq!(link.cid.to_string(), vector["cid"].as_str().unwrap(), "{name} {profile}");
         assert_eq!(Some(link.tsize), vector["tsize"].as_u64(), "tsize of {name} {profile}");
     }
-    assert!(vectors.len() >= 80);
+    vectors.len()
 }

@@ -232,7 +232,7 @@ fn churn(
     seed: u64,
 ) -> BTreeMap<String, Vec<u8>> {
     let mut rng = fastrand::Rng::with_seed(seed);
-    for _ in 0..150 {
+    for _ in 0..crate::runtime::test_size(60, 150) {
         let file = format!("{prefix}{}", rng.u8(0..8));
         // Use few distinct values, so that deleted data is written again.
         let size = *rng.choice(&[3000, 70_000, 200_000, 2_500_000]).unwrap();

@@ -52,3 +52,9 @@ pub use self::writeback::{Streamed, Writeback};
 pub(crate) fn test_seed() -> u64 {
     std::env::var("CAIRN_SEED").map_or(1, |seed| seed.parse().expect("CAIRN_SEED is a number"))
 }
+
+/// The size of a unit test's input: `in_gate`, or `in_long_run` in `scripts/soak long`.
+#[cfg(test)]
+pub(crate) fn test_size<T>(in_gate: T, in_long_run: T) -> T {
+    if std::env::var_os("CAIRN_LONG").is_some() { in_long_run } else { in_gate }
+}

@@ -355,7 +355,7 @@ fn live(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::runtime::test_size(16, 48), ..ProptestConfig::default() })]
     #[test]
     fn power_cut_loses_no_indexed_block(
         ops in proptest::collection::vec(op(), 1..14),

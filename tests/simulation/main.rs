@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use world::World;
 
-/// Default number of seeds. `scripts/soak simulate N` runs N.
+/// Default number of seeds, of which the gate runs a fifth. `scripts/soak simulate N` runs N.
 const SEEDS: u64 = 60;
 /// Default numbers of seeds for the administrator and cache-mode variants.
 const ADMINISTRATOR_SEEDS: u64 = 20;
@@ -51,7 +51,9 @@ fn no_acknowledged_content_is_lost_and_state_converges() {
 
 /// Runs `count` seeds, or those selected by the environment, on all processors.
 fn each_seed(count: u64, world: &(dyn Fn(u64) -> World + Sync)) {
-    let (first, seeds) = (number("CAIRN_SEED", 1), number("CAIRN_SEEDS", count));
+    let count = if std::env::var_os("CAIRN_LONG").is_some() { count } else { count / 5 };
+    let first = number("CAIRN_SEED", 1);
+    let seeds = number("CAIRN_SEEDS", count);
     let (next, ended, hours) = (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(0));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {

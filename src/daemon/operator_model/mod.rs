@@ -24,12 +24,12 @@ fn variable(name: &str, default: u64) -> u64 {
 
 #[test]
 fn acknowledged_files_survive_any_sequence_of_operator_actions() {
-    run_seeds(6, false);
+    run_seeds(crate::runtime::test_size(3, 6), false);
 }
 
 #[test]
 fn acknowledged_files_survive_operator_actions_on_encrypted_backends() {
-    run_seeds(2, true);
+    run_seeds(crate::runtime::test_size(1, 12), true);
 }
 
 fn run_seeds(seeds: u64, is_encrypted: bool) {

@@ -258,21 +258,24 @@ proptest! {
 fn first_page_reads_one_file() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, log) = log_in(dir.path());
-    for file in 0..128u64 {
+    let count: u64 = crate::runtime::test_size(16, 128);
+    let newest = count * 8192;
+    for file in 0..count {
         append(&namespace, file * 8192..file * 8192 + 8192);
         log.seal().unwrap();
     }
     let files = log.files();
-    assert_eq!((files.len(), files[127].last), (128, 1 << 20));
+    let (last, older) = files.split_last().unwrap();
+    assert_eq!((files.len() as u64, last.last), (count, newest));
     // Corrupt all files but the last, so that a page that needed them would be short.
-    for file in &files[..127] {
+    for file in older {
         fs::write(dir.path().join(file.name()), b"").unwrap();
     }
     let page = log.query(&EventQuery { limit: 100, ..EventQuery::default() }).unwrap();
-    assert_eq!((page.events.len(), page.events[99].number, page.more), (100, 1 << 20, true));
-    let after = Some((1 << 20) - 50);
+    assert_eq!((page.events.len(), page.events[99].number, page.more), (100, newest, true));
+    let after = Some(newest - 50);
     let page = log.query(&EventQuery { limit: 100, after, ..EventQuery::default() }).unwrap();
-    assert_eq!((page.events.len(), page.next), (50, 1 << 20));
+    assert_eq!((page.events.len(), page.next), (50, newest));
 }
 
 #[test]

@@ -71,7 +71,7 @@ fn truncated_wal_keeps_persisted_prefix() {
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
-    for round in 0..40 {
+    for round in 0..crate::runtime::test_size(12, 40) {
         let crashed = dir.path().join(format!("crash{round}"));
         copy_folder(&still, &crashed);
         let cut = random.u64(first..=length);

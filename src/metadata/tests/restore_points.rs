@@ -145,7 +145,8 @@ fn assert_references(tree: &Namespace, expected: &BTreeMap<u64, Listing>) {
 
 #[test]
 fn every_point_keeps_its_tree_through_random_changes() {
-    let rounds = std::env::var("PROPTEST_CASES").map_or(12, |cases| cases.parse().unwrap());
+    let rounds = std::env::var("PROPTEST_CASES")
+        .map_or(crate::runtime::test_size(5, 12), |cases| cases.parse().unwrap());
     for seed in (0..rounds).map(|round| test_seed().wrapping_add(round)) {
         println!("seed {seed}");
         let (mut rng, mut expected) = (fastrand::Rng::with_seed(seed), BTreeMap::new());
@@ -268,7 +269,9 @@ fn points_are_consistent_and_stable_during_concurrent_changes() {
             for n in 0..3 {
                 let is_done = &is_done;
                 scope.spawn(move || {
-                    for step in (0..5000).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                    for step in (0..crate::runtime::test_size(1500, 5000))
+                        .take_while(|_| !is_done.load(Ordering::Relaxed))
+                    {
                         let [from, to] = [step, step + 1].map(|step| name(&format!("{n}-{step}")));
                         tree.rename(
                             (directory, &from),
@@ -280,7 +283,7 @@ fn points_are_consistent_and_stable_during_concurrent_changes() {
                     }
                 });
             }
-            let numbers = (0..100).map(|_| point(tree, None));
+            let numbers = (0..crate::runtime::test_size(30, 100)).map(|_| point(tree, None));
             let seen = numbers.map(|number| (number, earlier(tree, number))).collect();
             is_done.store(true, Ordering::Relaxed);
             seen

@@ -46,7 +46,7 @@ fn records_hold(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 4, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::runtime::test_size(4, 12), max_shrink_iters: 4, ..ProptestConfig::default() })]
 
     #[test]
     fn faulty_uploads_keep_order_and_record_no_partial_copy(

@@ -723,7 +723,7 @@ fn cases(storage: Storage, cases: u64, steps: usize) {
 
 #[test]
 fn simulated_crashes_lose_no_synced_data() {
-    cases(Storage::Simulated, 100, 150);
+    cases(Storage::Simulated, crate::runtime::test_size(40, 100), 150);
 }
 
 #[test]

@@ -87,7 +87,7 @@ fn trees_keep_their_cid_under_random_kubo_options() {
     let volume = world.volume(&["b"], POLICY);
     let (mount, mut random) = (volume.mount(), Random::new(seed()));
     let mut roots = Vec::new();
-    for round in 0..2 * HASHES.len() {
+    for round in 0..crate::support::sized(1, 2) * HASHES.len() {
         let (name, options) = (format!("t{round}"), random_options(round, &mut random));
         println!("seed {}, {name}: {options:?}", seed());
         let options: Vec<&str> = options.iter().map(String::as_str).collect();

@@ -32,6 +32,7 @@ fn archives(folder: &Path, form: &str) -> Vec<PathBuf> {
 }
 
 #[test]
+#[ignore = "long; run by `scripts/soak long`"]
 fn ten_thousand_small_files_cost_a_hundred_puts_at_most() {
     const FILES: u32 = 10_000;
     let Some(world) = World::mountable("packs::ten_thousand") else { return };
@@ -77,7 +78,10 @@ fn car_packs_open_in_other_tools_and_recover_volume() {
         skip("packs::archives", "ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
         return;
     }
-    let Some(kubo) = KuboDaemon::start(&world, "packs::archives") else { return };
+    let Some(mut kubo) = KuboDaemon::start(&world, "packs::archives") else { return };
+    // Kubo 0.40 imports version 2 archives only when no daemon runs.
+    kubo.kill();
+    fs::remove_file(kubo.repo().join("api")).unwrap();
     let url = world.archives_url("car", "archives");
     let volume = world.volume_on(std::slice::from_ref(&url), "min=2,target=2,max=2");
     let mount = volume.mount();

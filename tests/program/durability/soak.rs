@@ -493,7 +493,7 @@ fn pause(time: Duration) {
 
 #[test]
 fn what_fsync_acknowledged_survives_kill_9() {
-    soak(50, false);
+    soak(crate::support::sized(25, 50), false);
 }
 
 #[test]

@@ -165,8 +165,12 @@ impl Chromium {
         wait_until(text, || self.text().contains(text));
     }
 
-    /// Saves a full-page screenshot in `target/tmp/screenshots` for manual inspection.
+    /// Saves a full-page screenshot in `target/tmp/screenshots` for manual inspection, in the long
+    /// run or if `CAIRN_SCREENSHOTS` is set.
     pub fn screenshot(&self, name: &str) {
+        if !super::is_long_run() && std::env::var_os("CAIRN_SCREENSHOTS").is_none() {
+            return;
+        }
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
         fs::create_dir_all(&dir).unwrap();
         let root = "document.documentElement";

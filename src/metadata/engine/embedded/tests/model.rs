@@ -41,7 +41,7 @@ fn snapshots_are_stable_across_flushes_and_reopens() {
     println!("seed {seed}");
     let random = &mut fastrand::Rng::with_seed(seed);
     let (dir, mut model) = (tempfile::tempdir().unwrap(), Model::new());
-    for session in 0..6 {
+    for session in 0..crate::runtime::test_size(3, 6) {
         let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, 1 << 20).unwrap();
         let mut moments = Vec::new();
         for step in 0..random.u32(100..700) {
