@@ -213,7 +213,8 @@ fn sftp_layout_matches_directory_backend() {
     wait(&bridge, near.put_name("a/b", &cids[0])).unwrap();
     assert_eq!(wait(&bridge, far.names("a")).unwrap(), [("a/b".to_owned(), cids[0])]);
     // With a capacity limit, usage is tracked and the limit is enforced.
-    let small = backend(&format!("{}&capacity=200MB", server.url("place")));
+    let capacity = 65_000_000 + blocks.iter().map(|block| block.data.len()).sum::<usize>();
+    let small = backend(&format!("{}&capacity={capacity}", server.url("place")));
     let large = block(999, 2_000_000);
     let full = (0..60u32).find_map(|n| {
         wait(&bridge, small.put(&block(1000 + n, 2_000_000))).err().map(|error| (n, error))
