@@ -1,4 +1,4 @@
-//! Runs most commands once on one volume, as a script written for release 0.1.0 would.
+//! Runs most commands once on one volume, as a script written for release 37b5821 would.
 
 use crate::support::{World, detach};
 
