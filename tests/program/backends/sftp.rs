@@ -171,8 +171,9 @@ fn sftp_layout_matches_directory_backend() {
     let near = backend(path.to_str().unwrap());
     assert_eq!(far.id(), near.id());
     // Include blocks larger than a packet, and several in the same shard.
-    let step =
-        |n: u32| if n % 37 == 0 || n == 299 { 3000 } else { crate::support::sized(30, 3000) };
+    let step = |n: u32| {
+        if n.is_multiple_of(37) || n == 299 { 3000 } else { crate::support::sized(30, 3000) }
+    };
     let blocks: Vec<Block> = (0..300).map(|n| block(n, 1 + n as usize * step(n))).collect();
     wait(&bridge, far.put_many(&blocks)).unwrap();
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
