@@ -2,9 +2,9 @@
 //! declare.
 //!
 //! They are removed before the handler runs, and named in the response header [`IGNORED`]. They are
-//! refused where ignoring them could destroy data: on the [`DESTRUCTIVE`] routes, and if they ask
-//! for a dry run of a change. The fields of a declared JSON body are checked by its type, which
-//! denies unknown fields.
+//! refused where ignoring them could destroy data: on the [`DESTRUCTIVE`] routes, in an upload that
+//! replaces a file, and if they ask for a dry run of a change or are one of its options in the wrong
+//! place. The fields of a declared JSON body are checked by its type, which denies unknown fields.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -21,7 +21,7 @@ use http_body::Body as _;
 use serde_json::{Map, Value};
 use url::form_urlencoded;
 use utoipa::openapi::path::{Operation, ParameterIn};
-use utoipa::openapi::{RefOr, Schema};
+use utoipa::openapi::{Ref, RefOr, Schema};
 use utoipa_axum::router::UtoipaMethodRouter;
 
 use super::error::{Problem, usage};
@@ -43,12 +43,13 @@ const WHOLE_BODY: &str = "body";
 const TUS_PREFIX: &str = "/api/uploads";
 /// The routes of the Pinning Service API, which has its own error format.
 const PINNING_PREFIX: &str = "/psa/";
-/// Downloads use the last value of a repeated parameter.
+/// The routes of downloads and uploads.
 const FILES_PREFIX: &str = "/api/files/";
 
-/// The routes that would delete or overwrite more without one of their options.
+/// The routes that delete or overwrite data, which the ignored input may have been meant to limit.
 const DESTRUCTIVE: &[(Method, &str)] = &[
     (Method::DELETE, "/api/files/{*path}"),
+    (Method::DELETE, "/api/snapshots/{name}"),
     (Method::POST, "/api/backup/operation"),
     (Method::POST, "/api/gc"),
     (Method::POST, "/api/replication/pins/unpin"),
@@ -58,42 +59,54 @@ const DESTRUCTIVE: &[(Method, &str)] = &[
     (Method::PUT, "/api/schedules/{name}"),
 ];
 
-/// The routes that ignored any body in release 37b5821, each with the schema of the body that it
-/// takes now. They still ignore the other fields.
-const OPEN_BODIES: &[(&str, &str)] = &[
-    ("/api/replication/pins/{cid}/register", "RegisterOptions"),
-    ("/api/replication/pins/{cid}/replicate", "ReplicateOptions"),
-];
+/// The routes that take options in their body, but ignored any body in release 37b5821. They still
+/// ignore the other fields.
+const OPEN_BODIES: &[&str] =
+    &["/api/replication/pins/{cid}/register", "/api/replication/pins/{cid}/replicate"];
 
 /// What a route accepts as its body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DeclaredBody {
     Absent,
-    /// A JSON object, from which only these fields reach the handler.
-    Fields(Vec<String>),
+    /// A JSON object, from which only the declared fields reach the handler.
+    Open,
     /// The handler checks all of it.
     Checked,
 }
 
-impl DeclaredBody {
-    fn of(path: &str, operation: &Operation, schemas: &[(String, RefOr<Schema>)]) -> Self {
-        let open = OPEN_BODIES.iter().find(|(route, _)| *route == path);
-        match open.and_then(|(_, wanted)| schemas.iter().find(|(name, _)| name == wanted)) {
-            Some((_, RefOr::T(Schema::Object(object)))) => {
-                Self::Fields(object.properties.keys().cloned().collect())
-            }
-            _ if operation.request_body.is_some() => Self::Checked,
-            _ => Self::Absent,
+type Schemas = [(String, RefOr<Schema>)];
+
+/// Returns the names of the fields of an object, or of all its variants.
+fn field_names(schema: &RefOr<Schema>, schemas: &Schemas) -> Vec<String> {
+    let variants = match schema {
+        RefOr::Ref(reference) => {
+            let wanted = reference.ref_location.rsplit('/').next();
+            let found = schemas.iter().find(|(name, _)| Some(name.as_str()) == wanted);
+            return found.map(|(_, schema)| field_names(schema, schemas)).unwrap_or_default();
         }
-    }
+        RefOr::T(Schema::Object(object)) => return object.properties.keys().cloned().collect(),
+        RefOr::T(Schema::OneOf(one_of)) => &one_of.items,
+        RefOr::T(Schema::AllOf(all_of)) => &all_of.items,
+        RefOr::T(_) => return Vec::new(),
+    };
+    variants.iter().flat_map(|variant| field_names(variant, schemas)).collect()
+}
+
+/// Returns the names of the fields of an operation's JSON body.
+fn body_fields(operation: &Operation, schemas: &Schemas) -> Vec<String> {
+    let body = serde_json::to_value(&operation.request_body).unwrap_or_default();
+    let reference = body["content"]["application/json"]["schema"]["$ref"].as_str();
+    reference.map(|to| field_names(&RefOr::Ref(Ref::new(to)), schemas)).unwrap_or_default()
 }
 
 /// The input that one method of a route declares.
 struct DeclaredInput {
     parameters: Vec<String>,
     body: DeclaredBody,
+    fields: Vec<String>,
     is_change: bool,
     is_destructive: bool,
-    is_download: bool,
+    is_file: bool,
 }
 
 /// Returns whether `name` is `dry_run` in any spelling, or one typing error away from it.
@@ -109,55 +122,77 @@ fn decode(pair: &str) -> (Cow<'_, str>, Cow<'_, str>) {
 }
 
 impl DeclaredInput {
-    fn of(method: &Method, path: &str, operation: &Operation, body: DeclaredBody) -> Self {
+    fn of(method: &Method, path: &str, operation: &Operation, schemas: &Schemas) -> Self {
         let parameters = operation.parameters.iter().flatten().filter_map(|one| match one {
             RefOr::T(one) if one.parameter_in == ParameterIn::Query => Some(one.name.clone()),
             _ => None,
         });
+        let body = match &operation.request_body {
+            None => DeclaredBody::Absent,
+            Some(_) if OPEN_BODIES.contains(&path) => DeclaredBody::Open,
+            Some(_) => DeclaredBody::Checked,
+        };
         Self {
             parameters: parameters.collect(),
             body,
+            fields: body_fields(operation, schemas),
             is_change: !method.is_safe(),
             is_destructive: DESTRUCTIVE.iter().any(|route| route.0 == method && route.1 == path),
-            is_download: method == Method::GET && path.starts_with(FILES_PREFIX),
+            is_file: path.starts_with(FILES_PREFIX),
         }
     }
 
     /// Fails if the unknown input `name` must not be ignored. `what` is its kind, for the message.
     fn check_ignorable(&self, what: &str, name: &str, is_false: bool) -> Result<(), Problem> {
-        let reason = if self.is_destructive {
+        let has = |names: &[String]| self.is_change && names.iter().any(|known| known == name);
+        let reason = if has(&self.fields) {
+            "it belongs in the JSON body"
+        } else if has(&self.parameters) {
+            "it belongs in the query"
+        } else if self.is_destructive {
             "this route can delete data, so it ignores nothing"
         } else if self.is_change && !is_false && resembles_dry_run(name) {
             "a request for a dry run is never ignored"
         } else {
             return Ok(());
         };
+        Err(self.refusal(what, name, reason))
+    }
+
+    fn refusal(&self, what: &str, name: &str, reason: &str) -> Problem {
         let parameters = match self.parameters.as_slice() {
             [] => "no query parameters".to_owned(),
             names => format!("the query parameters {}", names.join(", ")),
         };
-        let body = if matches!(self.body, DeclaredBody::Absent) { "no" } else { "a" };
-        Err(usage(format!(
-            "unknown {what} `{}`: {reason}; it takes {parameters} and {body} request body",
-            printable(name)
-        )))
+        let body = if self.body == DeclaredBody::Absent { "no" } else { "a" };
+        let name = printable(name);
+        usage(format!(
+            "unknown {what} `{name}`: {reason}; the route takes {body} request body, and {parameters}"
+        ))
     }
 
     /// Removes the unknown parameters from `uri`, and adds their names to `ignored`.
     fn filter_query(&self, uri: &mut Uri, ignored: &mut Vec<String>) -> Result<(), Problem> {
         let Some(query) = uri.query() else { return Ok(()) };
+        let is_download = self.is_file && !self.is_change;
+        let is_replace = |pair| decode(pair) == ("replace".into(), "true".into());
+        let replaces = self.is_file && self.is_change && query.split('&').any(is_replace);
         // The pairs stay encoded, because a path need not be UTF-8.
         let mut kept: Vec<&str> = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = decode(pair);
             if !self.parameters.iter().any(|known| *known == name) {
-                self.check_ignorable("query parameter", &name, value == "false")?;
+                if replaces {
+                    let reason = "a request that replaces a file ignores nothing";
+                    return Err(self.refusal("query parameter", &name, reason));
+                }
+                self.check_ignorable("query parameter", &name, value == "false" || value == "0")?;
                 ignored.push(name.into_owned());
                 continue;
             }
             match kept.iter_mut().find(|earlier| decode(earlier).0 == name) {
                 None => kept.push(pair),
-                Some(earlier) if *earlier == pair || self.is_download => *earlier = pair,
+                Some(earlier) if *earlier == pair || is_download => *earlier = pair,
                 Some(_) => {
                     return Err(usage(format!("query parameter `{name}` is given more than once")));
                 }
@@ -178,9 +213,9 @@ impl DeclaredInput {
         body: Body,
         ignored: &mut Vec<String>,
     ) -> Result<Body, Problem> {
-        let known: &[String] = match &self.body {
+        let known: &[String] = match self.body {
             DeclaredBody::Absent if !body.is_end_stream() => &[],
-            DeclaredBody::Fields(known) => known,
+            DeclaredBody::Open => &self.fields,
             DeclaredBody::Absent | DeclaredBody::Checked => return Ok(body),
         };
         let body = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
@@ -287,8 +322,7 @@ pub(super) fn filtered((schemas, paths, handlers): DocumentedRoute) -> Documente
             (Method::OPTIONS, &item.options),
         ] {
             let Some(operation) = operation else { continue };
-            let body = DeclaredBody::of(path, operation, &schemas);
-            let input = DeclaredInput::of(&method, path, operation, body);
+            let input = DeclaredInput::of(&method, path, operation, &schemas);
             declared.insert(method, input);
         }
     }

@@ -24,7 +24,8 @@ use crate::api::unknown_input::{DocumentedRoute, filtered};
         title = "Cairn",
         description = "Access to a volume's state, copies and files. Responses match `cairn --json`. \
                        Errors are RFC 9457 problems with a stable `code` and a `hint`. To fetch \
-                       the next page of a list, pass its `next` value as `after`."
+                       the next page of a list, pass its `next` value as `after`. The response \
+                       header `Cairn-Ignored-Parameters` names the input that had no effect."
     ),
     components(schemas(Problem)),
     security(("token" = []), ("session" = []))

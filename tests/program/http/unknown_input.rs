@@ -20,8 +20,9 @@ pub fn assert_rejected(response: &HttpResponse, words: &[&str]) {
 }
 
 /// The routes that refuse all unknown input, because a misspelt option could cost data.
-const DESTRUCTIVE: [&str; 8] = [
+const DESTRUCTIVE: [&str; 9] = [
     "DELETE /api/files/{path}",
+    "DELETE /api/snapshots/{name}",
     "POST /api/backup/operation",
     "POST /api/gc",
     "POST /api/replication/pins/unpin",
@@ -132,6 +133,20 @@ fn every_route_refuses_harmful_input_and_is_in_the_reference() {
                 assert_eq!(media["schema"]["format"], "binary", "{template}");
             }
         }
+    }
+    for (method, path, body, reason) in [
+        (Method::POST, "/api/replication/backends/b/drain?stop=true", "", "JSON body"),
+        (
+            Method::POST,
+            "/api/replication/operation?stop=true",
+            r#"{"operation": "rebalance"}"#,
+            "JSON body",
+        ),
+        (Method::POST, "/api/tokens?lasts=1h", r#"{"name": "t", "role": "admin"}"#, "JSON body"),
+        (Method::DELETE, "/api/replication/backends/b", r#"{"force": false}"#, "in the query"),
+        (Method::PUT, "/api/files/file?replace=true&fromat=car", "new", "replaces a file"),
+    ] {
+        assert_rejected(&site.by(&admin, method, path, body), &[reason]);
     }
     assert_eq!(state(), before);
     assert_eq!(fs::read_to_string(site.mount.path("file")).unwrap(), "kept");
