@@ -226,14 +226,16 @@ impl DeclaredInput {
             if text.is_empty() {
                 return Ok(Body::empty());
             }
-            if !known.is_empty() && text.starts_with(['{', '[']) {
-                // Options with a syntax error, which the handler reports.
-                return Ok(body.into());
-            }
             // A form, or broken JSON, may ask for a dry run too.
             let mut words = text.split(|c: char| !c.is_alphanumeric() && !"_-".contains(c));
             let name = words.find(|word| resembles_dry_run(word)).unwrap_or(WHOLE_BODY);
             self.check_ignorable("input", name, false)?;
+            let media_type = parts.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+            let is_json = media_type.is_some_and(|name| name.starts_with(b"application/json"));
+            if self.body == DeclaredBody::Open && (is_json || text.starts_with(['{', '['])) {
+                // Malformed options, which the handler reports.
+                return Ok(body.into());
+            }
             ignored.push(WHOLE_BODY.to_owned());
             return Ok(Body::empty());
         };

@@ -108,7 +108,6 @@ pub(super) struct ReplicateRequest {
 
 /// Options for replicating one pin.
 #[derive(Debug, Default, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct ReplicateOptions {
     /// Backend on which to create a copy, even if none is missing.
     to: Option<String>,
@@ -307,7 +306,6 @@ pub(super) async fn register_all(
 
 /// The options that IPFS Kit clients send when they register a pin.
 #[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct RegisterOptions {
     /// Must equal the target that the content's policy already has.
     target_replicas: Option<u64>,

@@ -230,15 +230,16 @@ fn requests_of_the_first_release_keep_their_results() {
     for (verb, body, name) in [
         ("replicate?dry_run=false", r#"{"wait": false, "note": 1}"#, "dry_run, note"),
         ("register", r#"{"note": 1}"#, "note"),
-        ("replicate", "note=1", "body"),
         ("verify", "note=1", "body"),
     ] {
         let response = site.by(&admin, Method::POST, &format!("{pin}/{verb}"), body);
         assert!(response.status < 300, "{verb}: {}", response.body);
         assert_eq!(ignored(&response), Some(name), "{verb}");
     }
-    let broken = site.by(&admin, Method::POST, &format!("{pin}/replicate"), r#"{"to": "b""#);
-    assert_rejected(&broken, &["request body"]);
+    for broken in [r#"{"to": "b""#, r#""b""#] {
+        let response = site.by(&admin, Method::POST, &format!("{pin}/replicate"), broken);
+        assert_rejected(&response, &["request body"]);
+    }
 }
 
 #[test]
