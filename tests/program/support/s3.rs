@@ -157,10 +157,12 @@ impl S3Server {
         self.software.configure(&mut command, &self.dir.join("data"), "127.0.0.1", self.port);
         let log = fs::File::options().create(true).append(true).open(self.dir.join("log")).unwrap();
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        self.child = Some(command.spawn().unwrap());
+        let endpoint = self.endpoint();
+        let child = self.child.insert(command.spawn().unwrap());
         wait_until("the store is ready", || {
+            assert_eq!(child.try_wait().unwrap(), None, "the server at {endpoint} exited");
             TcpStream::connect(("127.0.0.1", self.port)).is_ok()
-                && self.software.is_ready(Command::new("curl"), &self.endpoint())
+                && self.software.is_ready(Command::new("curl"), &endpoint)
         });
     }
 
