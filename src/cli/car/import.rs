@@ -9,7 +9,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::files::{archives_in, failure};
 use crate::cli::client::Target;
-use crate::cli::output::{Output, shown};
+use crate::cli::output::{Output, print_stderr, shown};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::archive::Import;
 use crate::runtime::Worker;
@@ -42,8 +42,14 @@ fn open(file: &Path) -> Result<OwnedFd, Failure> {
     }
     let (from, mut to) = std::io::pipe().map_err(failed)?;
     // The thread is not joined: it stops at end of input or when the process exits.
-    // After a failure the import reports that its archive is truncated.
-    let copy = move || drop(std::io::copy(&mut std::io::stdin().lock(), &mut to));
+    // A broken pipe means that the import has ended. After any other failure, it goes on to
+    // report a truncated archive, so the cause is printed first.
+    let copy = move || match std::io::copy(&mut std::io::stdin().lock(), &mut to) {
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
+            print_stderr(format_args!("cannot read standard input: {error}"));
+        }
+        _ => {}
+    };
     Worker::new("cairn-stdin").run(copy).map_err(failed)?;
     Ok(from.into())
 }
