@@ -64,7 +64,7 @@ const DESTRUCTIVE: &[(Method, &str)] = &[
 const OPEN_BODIES: &[&str] =
     &["/api/replication/pins/{cid}/register", "/api/replication/pins/{cid}/replicate"];
 
-/// What a route accepts as its body.
+/// The request body that a route declares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DeclaredBody {
     Absent,

@@ -145,7 +145,7 @@ impl DownloadParams {
     }
 }
 
-/// What the path of a download turned out to be.
+/// The kind of resource that a download path names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Served {
     Content,

@@ -35,10 +35,8 @@ impl<'w> Minio<'w> {
 
     /// Sends a request with the volume's own keys, and returns the whole response.
     fn request(&self, method: &str, path: &str, more: &[&str]) -> String {
-        let (url, user) = (
-            format!("http://127.0.0.1:{}/{path}", self.server.port()),
-            format!("cairn-test-key:{SECRET}"),
-        );
+        let url = format!("http://127.0.0.1:{}/{path}", self.server.port());
+        let user = format!("cairn-test-key:{SECRET}");
         let signing =
             ["--aws-sigv4", "aws:amz:us-east-1:s3", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"];
         let words = ["-si", "--noproxy", "*", "-u", &user, "-X", method, &url];
