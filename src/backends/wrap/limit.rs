@@ -19,6 +19,9 @@ pub struct Limit {
     bytes: Option<Rate>,
 }
 
+// Release 37b5821 had this by its fields. A panic leaves none of them inconsistent.
+impl std::panic::UnwindSafe for Limit {}
+
 impl Limit {
     /// Allows `calls` concurrent calls (at least one).
     #[must_use]
