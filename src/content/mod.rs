@@ -32,6 +32,7 @@ pub use self::holes::{holes, seek};
 pub use self::link::{DirectoryEntry, Link, Load, Sink};
 pub use self::measure::{Measured, measure_file};
 pub use self::names::{escape_name, unescape_name};
+pub(crate) use self::node::is_self_contained;
 pub use self::node::{Node, UnixFsMetadata, inline_block, parse_node};
 pub use self::profile::{DirectoryEstimate, Profile, UnknownProfile};
 pub use self::rebuild::{Changed, Rebuilt, rebuild};

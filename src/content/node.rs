@@ -100,6 +100,13 @@ pub fn inline_block(id: &Cid) -> Option<Bytes> {
     (id.hash().code() == cid::IDENTITY).then(|| Bytes::copy_from_slice(id.hash().digest()))
 }
 
+/// Returns whether a CID embeds its whole DAG, which then needs no storage. An inline node may also
+/// link to stored blocks.
+pub(crate) fn is_self_contained(id: &Cid) -> bool {
+    let node = inline_block(id).and_then(|block| parse_node(id, &block).ok());
+    node.is_some_and(|node| node.children().iter().all(is_self_contained))
+}
+
 /// Decodes a block whose hash has already been verified.
 ///
 /// # Errors

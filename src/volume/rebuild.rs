@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::identity::{Identity, Lock};
 use crate::backends::BackendSpec;
 use crate::config::Config;
-use crate::content::{Profile, inline_block};
+use crate::content::{Profile, inline_block, is_self_contained};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{
     ContentRecord, CopyState, EmbeddedEngine, Engine, EventKind, EventRecord, Namespace, Note,
@@ -223,7 +223,7 @@ impl Stage {
         old.each_content(&mut |root, record| {
             if record.refs > journaled.get(root).copied().unwrap_or(0)
                 && !record.is_elsewhere()
-                && inline_block(root).is_none()
+                && !is_self_contained(root)
             {
                 match self.namespace.content(root) {
                     Ok(new) => stranded += u64::from(new.is_none_or(|new| new.refs == 0)),

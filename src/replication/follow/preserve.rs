@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 
 use crate::backends::{BackendError, ErrorKind, Presence};
-use crate::content::{ContentError, inline_block, walk_post_order};
+use crate::content::{ContentError, inline_block, is_self_contained, walk_post_order};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{ContentRecord, Namespace};
 use crate::replication::checkpoint::checkpointer::Checkpointer;
@@ -24,7 +24,7 @@ const PRESENCE_BATCH: usize = 1000;
 fn local_only_pins(namespace: &Namespace) -> Result<Vec<(Cid, ContentRecord)>, ReplicationError> {
     let mut pins = Vec::new();
     namespace.each_content(&mut |root, record| {
-        if record.refs > 0 && !record.is_elsewhere() && inline_block(root).is_none() {
+        if record.refs > 0 && !record.is_elsewhere() && !is_self_contained(root) {
             pins.push((*root, record.clone()));
         }
         ControlFlow::Continue(())

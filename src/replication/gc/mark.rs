@@ -49,12 +49,14 @@ impl Mark {
         let mut stack = vec![*root];
         while let Some(id) = stack.pop() {
             self.marks.insert(&id);
-            if id.codec() != cid::DAG_PB || !self.remember(&id, partial) {
+            if id.codec() != cid::DAG_PB {
                 continue;
             }
+            // An inline node is not remembered, because its digest is no hash.
             let block = match inline_block(&id) {
                 Some(block) => Some(block),
-                None => load(&id)?,
+                None if self.remember(&id, partial) => load(&id)?,
+                None => None,
             };
             if let Some(block) = block {
                 stack.extend(parse_node(&id, &block)?.children());

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 
 use super::survey::{Survey, Surveyed};
 use crate::backends::Presence;
-use crate::content::inline_block;
+use crate::content::{inline_block, is_self_contained};
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, Namespace, VerifyMethod};
 use crate::replication::error::ReplicationError;
 use crate::types::{BackendId, Cid, Ino, Timestamp, printable_path};
@@ -151,7 +151,7 @@ pub(crate) fn unreadable(
     let mut linked = HashSet::new();
     namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
         let inode = namespace.inode(entry.ino)?;
-        let root = inode.content.filter(|root| inline_block(root).is_none());
+        let root = inode.content.filter(|root| !is_self_contained(root));
         let record = root.map(|root| namespace.content(&root)).transpose()?.flatten();
         let Some(record) = record else { return Ok(ControlFlow::Continue(())) };
         let backends: Vec<_> = record.good_copies().map(|copy| copy.backend.clone()).collect();

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use super::survey::Survey;
-use crate::content::inline_block;
+use crate::content::is_self_contained;
 use crate::metadata::{Chain, ContentCommit, ContentRecord, InodeRecord, MetadataError, Namespace};
 use crate::replication::error::ReplicationError;
 use crate::replication::journal::patches::SavedPatches;
@@ -112,7 +112,7 @@ fn replace(namespace: &Namespace, ino: Ino, inode: &InodeRecord) -> Result<bool,
     let known = match (former, inode.former, inode.content) {
         (Some(root), ..) => namespace
             .content(&root)?
-            .filter(|known| known.is_elsewhere() || inline_block(&root).is_some()),
+            .filter(|known| known.is_elsewhere() || is_self_contained(&root)),
         // The file was last acknowledged as empty.
         (None, Some(_), Some(lost)) => {
             namespace.content(&lost)?.map(|record| ContentRecord { size: 0, holes: 0, ..record })

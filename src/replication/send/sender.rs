@@ -15,7 +15,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::complete_nodes::BackendNodes;
 use crate::backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Presence, Source};
-use crate::content::{ContentError, inline_block, parse_node, walk_post_order};
+use crate::content::{ContentError, is_self_contained, parse_node, walk_post_order};
 use crate::replication::backend::calls::BackendCalls;
 use crate::replication::dag_walk::{children, outcome, stopped};
 use crate::replication::error::ReplicationError;
@@ -137,7 +137,7 @@ impl<'s> Sender<'s> {
     /// Adds a DAG to the upload. It is durable only once [`Sender::finish`] succeeds. After an
     /// error, no node is uploaded without its children.
     pub fn add(&mut self, root: &Cid) -> Result<(), ReplicationError> {
-        if inline_block(root).is_some() {
+        if is_self_contained(root) {
             return Ok(());
         }
         if root.codec() == cid::RAW {

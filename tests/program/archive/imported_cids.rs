@@ -111,6 +111,25 @@ fn trees_keep_their_cid_under_random_kubo_options() {
 }
 
 #[test]
+fn data_below_an_inline_root_is_uploaded() {
+    let Some(world) = World::mountable("imported_cids::inline_root") else { return };
+    let Some(kubo) = Kubo::new(&world, "imported_cids::inline_root") else { return };
+    let volume = world.volume(&["b"], POLICY);
+    let mount = volume.mount();
+    fs::write(world.path("file"), Random::new(1).bytes(200)).unwrap();
+    let options = ["--trickle", "--raw-leaves=false", "--inline", "--inline-limit=128"];
+    let root = add(&kubo, &world.text("file"), &options);
+    assert!(root.starts_with("bafyaa"), "{root} is not inline");
+    world.cairn(&["import", &kubo.export(&root, "in.car"), &mount.text("file")]).ok();
+    volume.cairn(&["sync"]).ok();
+    volume.cairn(&["pin", "verify", &mount.text("file"), "--wait"]).ok();
+    let log = fs::read_to_string(volume.dir.join("daemon.log")).unwrap();
+    assert!(!log.contains("replica is missing"), "only a repair uploaded it:\n{log}");
+    let mount = lose_disk(&volume, mount, &world.backend_url("b"));
+    same(&world, &world.text("file"), &mount.text("file"));
+}
+
+#[test]
 fn only_the_changed_path_gets_new_nodes() {
     let Some(world) = World::mountable("imported_cids::change") else { return };
     let Some(kubo) = Kubo::new(&world, "imported_cids::change") else { return };
