@@ -45,6 +45,8 @@ pub(crate) fn gc(
             std::iter::once(BackendId::local()).chain(all).collect()
         }
     };
+    // A point that is being created suspends the collection.
+    volume.vfs.finish_restore_point().map_err(failed)?;
     let keeper = RestorePointKeeper::new(volume);
     let removed_restore_points = if request.no_grace { keeper.remove_all()? } else { 0 };
     if run {

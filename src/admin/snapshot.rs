@@ -18,7 +18,7 @@ use crate::protocol::operations::snapshot::{
     CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RemovedSnapshot, RestoreSnapshot,
     RestoredTree, ShowSnapshot, Snapshot, SnapshotDetails, Snapshots,
 };
-use crate::types::input::time::rfc3339;
+use crate::types::input::time::rfc3339_rounded_up;
 use crate::types::{Ino, Name, counted, printable};
 use crate::vfs::VfsError;
 use crate::volume::lookup::{resolve, split_path, vfs_failure};
@@ -38,7 +38,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[
 fn describe(name: &Name, note: &SnapshotNote) -> Snapshot {
     Snapshot {
         name: printable(&String::from_utf8_lossy(name.as_bytes())),
-        created: humantime::format_rfc3339_seconds(note.created.to_system()).to_string(),
+        created: rfc3339_rounded_up(note.created),
         path: note.path.clone(),
         files: note.files,
         directories: note.directories,
@@ -52,7 +52,7 @@ fn describe(name: &Name, note: &SnapshotNote) -> Snapshot {
 fn describe_point(point: &RestorePoint) -> Snapshot {
     Snapshot {
         name: point.name(),
-        created: rfc3339(point.created),
+        created: rfc3339_rounded_up(point.created),
         path: "/".into(),
         files: point.files,
         directories: point.directories,
@@ -249,7 +249,7 @@ impl Operation for RestoreSnapshot {
             let RestoredPath { path, files, directories, bytes, .. } = done;
             return Ok(RestoredTree { path, files, directories, bytes });
         }
-        let Context { volume, progress, .. } = context;
+        let Context { volume, mountpoint, progress, .. } = context;
         let text = self.name.as_str();
         let (_, root_ino, _) = find(volume, text)?;
         let (names, display_path) = split_path(&self.path)?;
@@ -259,11 +259,15 @@ impl Operation for RestoreSnapshot {
         let source = source
             .map_err(|error| vfs_failure(error.into(), &format!("{display_path} in `{text}`")))?;
         let spool = Spool::new(&volume.dir).map_err(failed)?;
-        let (counts, path) = create_atomically(volume, &self.to, spool, |builder, destination| {
-            let copied =
-                builder.copy_tree(source, destination, &mut progress_reporter(volume, progress));
-            copied.map_err(|error| vfs_failure(error, "restore").into())
-        })?;
+        let (counts, path) =
+            create_atomically(volume, mountpoint, &self.to, spool, |builder, destination| {
+                let copied = builder.copy_tree(
+                    source,
+                    destination,
+                    &mut progress_reporter(volume, progress),
+                );
+                copied.map_err(|error| vfs_failure(error, "restore").into())
+            })?;
         let TreeCounts { files, directories, bytes } = counts;
         Ok(RestoredTree { path, files, directories, bytes })
     }

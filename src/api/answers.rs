@@ -3,6 +3,7 @@
 //! Routes forward a command's JSON unchanged, exactly as `cairn --json` prints it. The test
 //! `api_matches_cli_output` checks each response against its type here.
 
+pub use crate::protocol::operations::backup::BackupRecord;
 pub use crate::protocol::operations::files::{Entry, Found, Tree};
 pub use crate::protocol::operations::info::{Info, InfoCopy};
 pub use crate::protocol::operations::pins::{

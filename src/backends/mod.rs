@@ -57,13 +57,18 @@ pub use self::kinds::pinning::PinningBackend;
 #[cfg(feature = "rclone")]
 pub(crate) use self::kinds::rclone::login::DriveLogin;
 pub use self::layout::blocks::block_paths;
+pub(crate) use self::layout::pack::encoded::age_payload::{
+    Identity as AgeIdentity, Payload as AgePayload,
+};
 #[cfg(any(test, fuzzing))]
 pub use self::layout::pack::fuzz::fuzz_pack;
 pub(crate) use self::layout::pack::index::copy_indexes;
+pub(crate) use self::layout::plain_folder::PlainFolder;
 pub use self::leaves::{Leaves, Source};
 pub(crate) use self::notice::{Notice, Topic};
 pub use self::open::{InvalidBackendUrl, kind_of, open, open_in, publisher, retriever};
 pub use self::operation::Operation;
+pub(crate) use self::overlap::mount_point_of;
 pub use self::overlap::{overlaps, refuse_overlap};
 pub use self::registry::config::{BackendConfig, OpenContext};
 pub use self::registry::kind::{BackendKind, UrlParser};

@@ -16,6 +16,7 @@ use super::error::{BackendError, ErrorKind};
 use super::http::client;
 use super::kinds::kubo::descriptor::KuboConfig;
 use super::kinds::kubo::{Publisher, Retriever};
+use super::layout::plain_folder::{PlainFolder, PlainFolderSlot};
 use super::registry::config::{BackendConfig, OpenContext};
 use super::registry::kind::BackendKind;
 use super::registry::setting::Setting;
@@ -292,6 +293,25 @@ pub(crate) fn open_with_keys(
     dir: Option<&Path>,
     keys: Option<KeyStore>,
 ) -> Result<Arc<dyn Backend>, BackendError> {
+    open_encoded(spec, create, dir, keys, None)
+}
+
+/// Opens an existing backend. Also returns the files at its address, if its kind stores files,
+/// whether or not they are a backend.
+pub(crate) fn open_with_folder(
+    spec: &BackendSpec,
+) -> (Result<Arc<dyn Backend>, BackendError>, Option<Arc<dyn PlainFolder>>) {
+    let slot = PlainFolderSlot::default();
+    (open_encoded(spec, false, None, None, Some(&slot)), slot.into_inner())
+}
+
+fn open_encoded(
+    spec: &BackendSpec,
+    create: bool,
+    dir: Option<&Path>,
+    keys: Option<KeyStore>,
+    plain_folder: Option<&PlainFolderSlot>,
+) -> Result<Arc<dyn Backend>, BackendError> {
     let parsed = parse_spec(spec)?;
     let (encrypt, is_on_ipfs) = (spec.is_encrypted(), parsed.kind.is_on_ipfs);
     let is_set = |value| has_pair(&parsed.url, (Setting::COMPRESS.key, value));
@@ -310,8 +330,13 @@ pub(crate) fn open_with_keys(
         return Err(BackendError::new(ErrorKind::Invalid, text));
     }
     let listing_cache = dir.map(|dir| dir.join(format!("{}.listing", spec.id)));
-    let plain =
-        open_parsed(spec, parsed, create, (plain_dir.as_deref(), listing_cache.as_deref()))?;
+    let plain = open_parsed(
+        spec,
+        parsed,
+        create,
+        (plain_dir.as_deref(), listing_cache.as_deref()),
+        plain_folder,
+    )?;
     match state {
         Some(state) if encrypt => return plain.encrypted(state, compress, index.as_deref()),
         Some(state) => plain.refuse_encrypted(&state)?,
@@ -322,7 +347,7 @@ pub(crate) fn open_with_keys(
 
 /// Opens a backend without its compression or encryption, to reach its key files.
 pub(crate) fn open_plain(spec: &BackendSpec, create: bool) -> Result<Plain, BackendError> {
-    open_parsed(spec, parse_spec(spec)?, create, (None, None))
+    open_parsed(spec, parse_spec(spec)?, create, (None, None), None)
 }
 
 fn parse_spec(spec: &BackendSpec) -> Result<Parsed, BackendError> {
@@ -334,9 +359,10 @@ fn open_parsed(
     parsed: Parsed,
     create: bool,
     (cache_dir, listing_cache): (Option<&Path>, Option<&Path>),
+    plain_folder: Option<&PlainFolderSlot>,
 ) -> Result<Plain, BackendError> {
     let (options, deadline) = (parsed.options, spec.open_deadline(OPEN_DEADLINE, create));
-    let context = OpenContext { options, create, cache_dir, listing_cache, deadline };
+    let context = OpenContext { options, create, cache_dir, listing_cache, deadline, plain_folder };
     let backend = parsed.config.open(context)?;
     Ok(Plain { backend, is_on_ipfs: parsed.kind.is_on_ipfs })
 }

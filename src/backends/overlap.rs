@@ -37,6 +37,16 @@ pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
     Ok(one == two && (inner.starts_with(&outer) || outer.starts_with(&inner)))
 }
 
+/// Returns the mountpoint of the filesystem that holds a path, or would hold it.
+pub(crate) fn mount_point_of(path: &Path) -> std::io::Result<PathBuf> {
+    let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
+    let existing = existing.unwrap_or_else(|| path.to_owned());
+    let table = std::fs::read("/proc/self/mountinfo")?;
+    let points = mounts(&String::from_utf8_lossy(&table)).into_iter().map(|mount| mount.point);
+    let innermost = points.filter(|point| existing.starts_with(point)).max();
+    Ok(innermost.unwrap_or_else(|| PathBuf::from("/")))
+}
+
 /// A path whose existing prefix is canonicalised, with the missing components appended.
 struct Resolved {
     path: PathBuf,

@@ -7,7 +7,7 @@
 //! Commands use the daemon's control socket. If no daemon is running, this process opens the volume
 //! and executes the command itself.
 
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,6 +32,8 @@ use crate::volume::{Volume, VolumeMode};
 pub(super) struct MountEntry {
     pub mountpoint: PathBuf,
     pub volume: PathBuf,
+    /// The path in the volume that is mounted: empty, except for a bind mount of a part.
+    pub root: PathBuf,
 }
 
 /// Decodes the octal escapes of /proc/self/mountinfo (proc(5)).
@@ -54,19 +56,43 @@ fn unescape(text: &str) -> PathBuf {
     std::ffi::OsString::from_vec(out).into()
 }
 
-/// Returns all Cairn mounts from the kernel's mount table, without accessing any of them.
-pub(super) fn mounts() -> Vec<MountEntry> {
-    let Ok(text) = std::fs::read_to_string("/proc/self/mountinfo") else { return Vec::new() };
+/// Returns the FUSE mounts whose source is a path, without accessing any of them.
+fn fuse_mounts() -> Vec<MountEntry> {
+    let Ok(table) = std::fs::read("/proc/self/mountinfo") else { return Vec::new() };
     let entry = |line: &str| {
         let (left, right) = line.split_once(" - ")?;
-        let mut right = right.split(' ');
+        let (mut left, mut right) = (left.split(' ').skip(3), right.split(' '));
         // The type is `fuse` for mounts made by root and `fuse.cairn` for fusermount3.
         matches!(right.next()?, "fuse" | "fuse.cairn").then_some(())?;
-        let volume = unescape(right.next()?);
-        let ours = volume.is_absolute() && Identity::exists(&volume);
-        ours.then(|| Some(MountEntry { mountpoint: unescape(left.split(' ').nth(4)?), volume }))?
+        let volume = Some(unescape(right.next()?)).filter(|source| source.is_absolute())?;
+        let root = from_root(&unescape(left.next()?));
+        Some(MountEntry { mountpoint: unescape(left.next()?), volume, root })
     };
-    text.lines().filter_map(entry).collect()
+    String::from_utf8_lossy(&table).lines().filter_map(entry).collect()
+}
+
+/// Returns all Cairn mounts, including bind mounts.
+pub(super) fn mounts() -> Vec<MountEntry> {
+    fuse_mounts().into_iter().filter(|mount| Identity::exists(&mount.volume)).collect()
+}
+
+/// Returns the error for a path in a mount whose volume directory belongs to another user.
+fn not_permitted(path: &Path) -> Option<Failure> {
+    let absolute = std::path::absolute(path).ok()?;
+    let is_denied = |dir: &Path| {
+        dir.read_dir().is_err_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied)
+    };
+    let holder =
+        fuse_mounts().into_iter().rfind(|mount| absolute.starts_with(&mount.mountpoint))?;
+    is_denied(&holder.volume).then(|| {
+        let text = format!(
+            "no permission to use {}, the volume directory of {}\nhint: run this as the user who \
+             mounted it",
+            printable(&holder.volume.to_string_lossy()),
+            printable(&path.to_string_lossy())
+        );
+        Failure::new(ErrorCode::NotFound, text)
+    })
 }
 
 /// Maximum number of mounts that an error lists.
@@ -85,9 +111,11 @@ pub(super) fn volume_not_found(problem: &str) -> Failure {
     } else {
         lines.push("hint: name a volume with --volume DIR, or run the command inside its mount; these are mounted:".into());
     }
-    lines.extend(mounts.iter().take(LISTED_MOUNTS).map(|MountEntry { mountpoint, volume }| {
-        printable(&format!("  {}  (volume {})", mountpoint.display(), volume.display()))
-    }));
+    lines.extend(mounts.iter().take(LISTED_MOUNTS).map(
+        |MountEntry { mountpoint, volume, .. }| {
+            printable(&format!("  {}  (volume {})", mountpoint.display(), volume.display()))
+        },
+    ));
     if mounts.len() > LISTED_MOUNTS {
         lines.push(format!("  and {} more", mounts.len() - LISTED_MOUNTS));
     }
@@ -124,10 +152,11 @@ impl Target {
         }
         // A symlink outside any mount can only be meant as its target.
         let resolved = path.canonicalize().ok().map(|target| Self::try_of_path(&target));
-        resolved
-            .transpose()?
-            .flatten()
-            .ok_or_else(|| volume_not_found(&format!("{} is not in a cairn mount", path.display())))
+        resolved.transpose()?.flatten().ok_or_else(|| {
+            not_permitted(&path).unwrap_or_else(|| {
+                volume_not_found(&format!("{} is not in a cairn mount", path.display()))
+            })
+        })
     }
 
     /// Resolves a command's path argument together with `--volume`.
@@ -164,11 +193,16 @@ impl Target {
         };
         let absolute = resolved.unwrap_or(absolute);
         let holders = mounts().into_iter().filter_map(|mount| {
-            let inner = absolute.strip_prefix(&mount.mountpoint).ok()?;
-            Some((Self { volume: mount.volume }, inner.as_os_str().as_bytes().to_vec()))
+            let below = absolute.strip_prefix(&mount.mountpoint).ok()?;
+            Some((below, mount))
         });
         // The innermost mount wins, and the newest of those on one mountpoint.
-        Ok(holders.max_by_key(|(_, inner)| std::cmp::Reverse(inner.len())))
+        let holder = holders.max_by_key(|(below, _)| std::cmp::Reverse(below.as_os_str().len()));
+        Ok(holder.map(|(below, mount)| {
+            let is_top = below.as_os_str().is_empty();
+            let inner = if is_top { mount.root } else { mount.root.join(below) };
+            (Self { volume: mount.volume }, inner.into_os_string().into_vec())
+        }))
     }
 
     /// Selects the volume that `--volume` names, or the implied one for `None`.
@@ -251,10 +285,10 @@ impl Target {
         )))
     }
 
-    /// Returns where the volume is mounted.
+    /// Returns where the root of the volume is mounted.
     pub fn mountpoint(&self) -> Option<PathBuf> {
-        let mount =
-            mounts().into_iter().find(|mount| is_same_directory(&mount.volume, &self.volume));
+        let mut whole = mounts().into_iter().filter(|mount| mount.root.as_os_str().is_empty());
+        let mount = whole.find(|mount| is_same_directory(&mount.volume, &self.volume));
         mount.map(|mount| mount.mountpoint)
     }
 
@@ -353,7 +387,7 @@ fn intent_of(request: &impl Request) -> Intent {
 
 /// Returns a flag that is set on SIGINT or SIGTERM. After this call, those signals do not terminate
 /// the process.
-fn termination_flag() -> Result<Arc<AtomicBool>, Failure> {
+pub(super) fn termination_flag() -> Result<Arc<AtomicBool>, Failure> {
     use tokio::signal::unix::{SignalKind, signal};
     let failed = |error: std::io::Error| Failure::new(ErrorCode::Failed, error.to_string());
     let terminated = Arc::<AtomicBool>::default();

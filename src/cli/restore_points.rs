@@ -1,20 +1,25 @@
 //! `cairn versions`, `cairn diff` and `cairn restore`: go back to an earlier state.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
 
+use super::args::path::expand_home;
+use super::args::time::check_time_zone;
 use super::client::Target;
-use super::output::{Output, or_dash, shell_word};
+use super::output::{Output, or_dash, shell_word, shown};
 use super::table::Table;
-use crate::protocol::failure::{ErrorCode, Failure, usage};
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::operations::restore_points::{
-    ChangeKind, ChangedPath, CompareTrees, ListVersions, MAX_CHANGES, Moment, PathVersion,
-    RestorePath, RestoredPath,
+    ChangeKind, ChangedPath, CompareTrees, ListVersions, LocateVersion, LocatedVersion,
+    MAX_CHANGES, Moment, PathVersion, RestorePath, RestoredPath,
 };
 use crate::types::input::duration::format_duration;
-use crate::types::input::time::local_time;
+use crate::types::input::time::{exact_local_time, local_time};
 use crate::types::{ByteSize, counted, grouped};
 
 #[derive(Debug, Args)]
@@ -56,7 +61,7 @@ pub(super) struct Restore {
     /// A time, or the name of a restore point or snapshot [default: the last one that has the path].
     #[arg(long, value_name = "TIME|NAME")]
     at: Option<String>,
-    /// Restore to this new path in the same volume, and replace nothing.
+    /// Restore to this new path, which may be outside the volume, and replace nothing.
     #[arg(long, value_name = "DEST")]
     to: Option<PathBuf>,
     /// Also delete the files that did not exist then.
@@ -74,7 +79,7 @@ fn locate(path: Option<&Path>, volume: Option<PathBuf>) -> Result<(Target, Vec<u
 }
 
 fn describe(moment: &Moment) -> String {
-    format!("{} ({})", local_time(&moment.time), moment.name)
+    format!("{} ({})", exact_local_time(&moment.time), moment.name)
 }
 
 fn version_row(version: &PathVersion) -> Vec<String> {
@@ -86,7 +91,7 @@ fn version_row(version: &PathVersion) -> Vec<String> {
     };
     vec![
         version.at.name.clone(),
-        local_time(&version.at.time),
+        exact_local_time(&version.at.time),
         or_dash(version.modified.as_deref().map(local_time)),
         or_dash(version.size.map(ByteSize)),
         content.to_owned(),
@@ -133,6 +138,7 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<(), Failure> {
             shell_word(&to)
         )));
     }
+    check_time_zone(Some(&from)).and(check_time_zone(Some(&to)))?;
     let (target, path) = locate(path.as_deref(), volume)?;
     let found = target.call(&CompareTrees { from, to, path, limit }, output)?;
     output.lines(&found, &found.changes.iter().map(change_line).collect::<Vec<_>>());
@@ -206,9 +212,47 @@ pub(super) fn destination(
     Ok(Some(to))
 }
 
+/// Restores to a path outside the volume, by copying from where the mount shows the old version.
+fn copy_out(
+    target: &Target,
+    request: &LocateVersion,
+    to: &Path,
+    output: &Output,
+) -> Result<(), Failure> {
+    let shown = shown(to);
+    if to.symlink_metadata().is_ok() {
+        return Err(usage(format!(
+            "{shown} already exists and is not replaced; choose a new path"
+        )));
+    }
+    let mountpoint = target.mountpoint().ok_or_else(|| {
+        usage("a restore to a path outside the volume needs its root mounted\nhint: run `cairn mount`")
+    })?;
+    let LocatedVersion { path, report } = target.call(request, output)?;
+    let mut copy = Command::new("cp");
+    copy.args(["-a", "-T", "--"]).arg(mountpoint.join(OsStr::from_bytes(&path))).arg(to);
+    let status = copy.status().map_err(|error| failed(format!("cannot run cp: {error}")))?;
+    let done = RestoredPath { path: shown, ..report };
+    if !status.success() {
+        // `cp` has named each file, and leaves the unreadable ones empty.
+        restore_outcome(&done)?;
+        let state = if to.symlink_metadata().is_ok() { "is incomplete" } else { "was not created" };
+        return Err(failed(format!("{} {state}, for the reasons above", done.path)));
+    }
+    output.lines(&done, &restored_lines(&done));
+    Ok(())
+}
+
 pub(super) fn restore(arguments: Restore, output: &Output) -> Result<(), Failure> {
     let Restore { path: typed, at, to, delete, volume } = arguments;
+    check_time_zone(at.as_deref())?;
     let (target, path) = Target::of_path_in(&typed, volume.clone())?;
+    if let Some(to) = to.as_deref().filter(|_| volume.is_none()) {
+        let to = expand_home(to.to_owned()).map_err(usage)?;
+        if Target::try_of_path(&to)?.is_none_or(|(holder, _)| holder.volume() != target.volume()) {
+            return copy_out(&target, &LocateVersion { path, at }, &to, output);
+        }
+    }
     let to = destination(&target, to.as_deref(), volume.clone())?;
     let done = target.call(&RestorePath { path, at, to, delete }, output)?;
     let mut lines = restored_lines(&done);

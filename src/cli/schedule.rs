@@ -6,7 +6,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::args::target::MountOrVolume;
-use super::backup::args::{CompressionArgument, KeepArguments, PASSPHRASE_VARIABLE};
+use super::backup::args::{
+    CompressionArgument, ExcludeArguments, KeepArguments, PASSPHRASE_VARIABLE,
+};
 use super::client::Target;
 use super::output::{Output, or_dash};
 use super::table::Table;
@@ -78,6 +80,8 @@ pub(super) struct Add {
     /// Compression of a backup's new parts [default: zstd].
     #[arg(long, value_name = "METHOD", ignore_case = true)]
     compress: Option<CompressionArgument>,
+    #[command(flatten)]
+    exclusions: ExcludeArguments,
     /// Verify only this share of the file data, such as 5%.
     #[arg(long, value_name = "PERCENT")]
     sample: Option<String>,
@@ -106,9 +110,20 @@ fn absolute(path: Option<PathBuf>) -> Result<Option<String>, Failure> {
     path.map(|path| text_of(path.into_os_string().into_encoded_bytes())).transpose()
 }
 
+/// Formats a duration without `m`, which retention would read as months.
+fn unambiguous(age: Duration) -> String {
+    let text = humantime::format_duration(age).to_string();
+    let terms = text
+        .split(' ')
+        .map(|term| term.strip_suffix('m').map_or(term.into(), |n| format!("{n}min")));
+    terms.collect::<Vec<String>>().join(" ")
+}
+
 fn add(arguments: Add, output: &Output) -> Result<(), Failure> {
     let MountOrVolume { mountpoint, volume } = arguments.volume_argument;
     let target = Target::of_volume_or_path(mountpoint.clone(), volume)?;
+    let exclude =
+        arguments.exclusions.patterns(arguments.path.as_deref().or(mountpoint.as_deref()));
     let path = match (arguments.path, mountpoint) {
         (Some(path), _) => Target::of_path_in(&path, Some(target.volume().to_owned()))?.1,
         (None, Some(dir)) => Target::of_path(&dir)?.1,
@@ -123,6 +138,10 @@ fn add(arguments: Add, output: &Output) -> Result<(), Failure> {
              hint: pass --passphrase-file FILE, or unset the variable"
         )));
     }
+    if let Some(text) = arguments.to.as_deref().filter(|_| arguments.task == ScheduleTask::Backup) {
+        Location::refuse_encrypt_setting(text, has_keys)?;
+        super::backup::command::warn_of_shared_disk(&Location::parse(text)?, &target, output);
+    }
     let location = match arguments.to.as_deref().map(Location::parse).transpose()? {
         Some(Location::Directory(path)) => absolute(Some(path))?,
         Some(Location::Backend(url)) => {
@@ -132,7 +151,7 @@ fn add(arguments: Add, output: &Output) -> Result<(), Failure> {
         }
         None => None,
     };
-    let rules = arguments.keep.retention();
+    let rules = arguments.keep.retention(output);
     let count = |count: u32| (count > 0).then_some(count);
     let schedule = ScheduleSpec {
         name: arguments.name,
@@ -142,6 +161,9 @@ fn add(arguments: Add, output: &Output) -> Result<(), Failure> {
         path: (!path.is_empty()).then(|| text_of([b"/", &path[..]].concat())).transpose()?,
         target: location,
         compress: arguments.compress.map(Into::into),
+        exclude,
+        exclude_file: absolute(arguments.exclusions.exclude_file)?,
+        exclude_caches: arguments.exclusions.exclude_caches,
         encrypt_to: arguments.encrypt_to,
         identity: absolute(arguments.identity)?,
         passphrase_file: absolute(arguments.passphrase_file)?,
@@ -153,7 +175,7 @@ fn add(arguments: Add, output: &Output) -> Result<(), Failure> {
         keep_weekly: count(rules.weekly),
         keep_monthly: count(rules.monthly),
         keep_yearly: count(rules.yearly),
-        keep_within: rules.within.map(|age| humantime::format_duration(age).to_string()),
+        keep_within: rules.within.map(unambiguous),
     };
     let added = target.call(&SetSchedule { schedule, replace: arguments.replace }, output)?;
     let (name, next) = (&added.schedule.name, local_time(&added.next));

@@ -137,6 +137,13 @@ pub(super) const KEYS: &[Key] = &[
          volume's file sets it to 5 minutes.",
     ),
     Key::new(
+        "restore_points",
+        "quiet_s",
+        SECONDS,
+        "Pause after which the next change starts a burst, which a restore point precedes; 0 \
+         leaves only the periodic points.",
+    ),
+    Key::new(
         "backup",
         "folders",
         List,

@@ -34,7 +34,9 @@ pub(super) fn start_workers(
         MigrationWorker::new(volume).start().map_err(no_thread)?;
         backend_gc::start(volume).map_err(no_thread)?;
         encryption::start(volume).map_err(no_thread)?;
-        RestorePointKeeper::new(volume).start(&volume.vfs).map_err(no_thread)?;
+        RestorePointKeeper::new(volume)
+            .start(&volume.vfs, mountpoint.clone())
+            .map_err(no_thread)?;
         Scheduler::start(volume, mountpoint).map_err(no_thread)?;
     }
     Ok(())

@@ -96,9 +96,11 @@ pub(super) fn set_time(time: Option<TimeOrNow>) -> Option<Option<Timestamp>> {
     })
 }
 
-/// Whether the kernel may cache a name. Imports and snapshots are removed without its knowledge.
+/// Whether the kernel may cache a name. Imports, snapshots and restore points are removed without
+/// its knowledge.
 pub(super) fn is_cacheable(directory: Ino, name: &[u8]) -> bool {
-    directory != Ino::SNAPSHOTS && !name.starts_with(HIDDEN.as_bytes())
+    !matches!(directory, Ino::SNAPSHOTS | Ino::RESTORE_POINTS)
+        && !name.starts_with(HIDDEN.as_bytes())
 }
 
 /// The caller must have taken a kernel reference to the inode.

@@ -23,6 +23,7 @@ use super::journal::tracker::{JournalEffects, Tracker};
 use super::keys;
 use super::namespace::quota::ledger::{Charges, Quotas, detached_directory_error};
 use super::records::{InodeRecord, Stored, decode, encode};
+use super::restore_points::browsing::Browsing;
 use super::restore_points::records::Points;
 use crate::types::{FileKind, Ino};
 
@@ -75,6 +76,7 @@ pub struct Namespace {
     /// Held while versions are swept.
     pub(super) version_sweep: Mutex<()>,
     pub(super) has_unswept_versions: AtomicBool,
+    pub(super) browsing: Mutex<Browsing>,
     /// Set by the layer that interprets policies.
     pub(super) strictest: RwLock<Option<KeepStrictest>>,
 }

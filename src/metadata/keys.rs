@@ -40,6 +40,7 @@
 //! | `Fcache` | the local store is a cache and holds no replicas |
 //! | `Fcheckpoint` | newest checkpoint that was started |
 //! | `Funchanged` | restore point since which the tree has not changed |
+//! | `Fmounted` | seconds for which the volume was open (`restore_points::clock`) |
 //! | `Flineage`, `Fchanged`, `Fsession`, `Fbackend:` id, `Fcoverage`, `Frecord`, `Fcovered` | JSON notes (`catalog::notes`) |
 //! | `Ffollowing`, `Ffollowed`, `Flinks` | JSON notes of a follower |
 //! | `Fpolicies` | fingerprint of the configured policies last applied to all pins |
@@ -87,6 +88,7 @@ pub(crate) const PAUSED: &[u8] = b"Fpaused";
 pub(crate) const CACHE: &[u8] = b"Fcache";
 pub(crate) const CHECKPOINT: &[u8] = b"Fcheckpoint";
 pub(crate) const UNCHANGED_SINCE: &[u8] = b"Funchanged";
+pub(crate) const MOUNTED_SECONDS: &[u8] = b"Fmounted";
 pub(crate) const POLICIES: &[u8] = b"Fpolicies";
 pub(crate) const COVERED: &[u8] = b"Fcovered";
 

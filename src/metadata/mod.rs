@@ -76,4 +76,5 @@ pub use self::records::{
     BackendRecord, ContentRecord, CopyRecord, CopyState, DentryRecord, InodeRecord, MoveKind,
     MoveRecord, PinState, PolicyRecord, QueueRecord, StagedRecord, TryRecord, VerifyMethod,
 };
-pub(crate) use self::restore_points::records::{AUTOMATIC, RestorePoint};
+pub(crate) use self::restore_points::browsing::RESTORE_POINTS_FOLDER;
+pub(crate) use self::restore_points::records::{AUTOMATIC, PointKind, RestorePoint};

@@ -92,6 +92,7 @@ impl Namespace {
             snapshots: Mutex::default(),
             points: RwLock::default(),
             version_sweep: Mutex::default(),
+            browsing: Mutex::default(),
             has_unswept_versions: AtomicBool::new(false),
             strictest: RwLock::default(),
         };

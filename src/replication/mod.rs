@@ -96,3 +96,4 @@ pub use self::report::status::ReplicationStatus;
 
 #[cfg(test)]
 mod tests;
+pub(crate) use self::alerts::events::MASS_CHANGE;

@@ -82,6 +82,10 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
     }
     /// Records the file's new path, for implementations that reopen it.
     fn renamed(&self, _to: &Path) {}
+    /// Returns a handle that stays usable after the file is removed, if this one does not.
+    fn pin(&self) -> io::Result<Option<Arc<dyn DiskFile>>> {
+        Ok(None)
+    }
 }
 
 /// The host filesystem, with one descriptor per file handle. See [`super::file_pool::system_disk`]

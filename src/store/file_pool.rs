@@ -276,6 +276,10 @@ impl DiskFile for PooledFile {
     fn renamed(&self, to: &Path) {
         to.clone_into(&mut self.slot.state.lock().path);
     }
+
+    fn pin(&self) -> io::Result<Option<Arc<dyn DiskFile>>> {
+        self.file().map(Some)
+    }
 }
 
 impl Drop for PooledFile {

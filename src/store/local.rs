@@ -321,6 +321,11 @@ impl LocalStore {
         self.packs.sync(ticket.0)
     }
 
+    /// Like [`LocalStore::sync`], for everything appended so far.
+    pub(crate) fn sync_appended(&self) -> Result<(), StoreError> {
+        self.packs.sync(self.packs.appended())
+    }
+
     /// Replaces a corrupt or missing block: verifies `block`, then appends, syncs and indexes it.
     ///
     /// # Errors

@@ -38,6 +38,7 @@ pub use self::local::{LocalStore, PackTicket, StoreUsage, VerifyProblem};
 pub use self::options::StoreOptions;
 pub(crate) use self::reindex::{copy_index, reindex};
 pub use self::staging::base::BaseReader;
+pub(crate) use self::staging::frozen::FrozenStaging;
 pub use self::staging::leaf_reader::LeafReader;
 pub use self::staging::overlay::{SealedLeaf, StagedLeaves, Staging, StagingOptions};
 pub use self::staging::record::StagedPages;

@@ -18,6 +18,24 @@ impl Ino {
     pub const ROOT: Self = Self(1);
     /// The directory that contains the snapshots.
     pub const SNAPSHOTS: Self = Self(1 << SNAPSHOT_BITS);
+    /// The directory that shows the restore points. No inode from here on is stored.
+    pub(crate) const RESTORE_POINTS: Self = Self(1 << 63);
+    /// The number of ranges after [`Ino::RESTORE_POINTS`], each of which can show one point.
+    pub(crate) const POINT_SLOTS: u64 = (Self::RESTORE_POINTS.0 >> SNAPSHOT_BITS) - 2;
+
+    /// Returns the number of this inode in the restore point that is shown in `slot`.
+    pub(crate) const fn in_point(self, slot: u64) -> Self {
+        Self(Self::RESTORE_POINTS.0 | self.in_snapshot(slot + 1).0)
+    }
+
+    pub(crate) const fn is_in_restore_points(self) -> bool {
+        self.0 >= Self::RESTORE_POINTS.0
+    }
+
+    /// The inverse of [`Ino::in_point`].
+    pub(crate) fn point_slot(self) -> Option<u64> {
+        (self.0.checked_sub(Self::RESTORE_POINTS.0)? >> SNAPSHOT_BITS).checked_sub(1)
+    }
 
     /// Returns the number of this inode within `snapshot`. Snapshot numbers are defined in
     /// `metadata::namespace`.

@@ -24,7 +24,7 @@ pub use self::ids::{BackendId, InvalidBackendId, SegmentId, VolumeId, WriterId};
 pub use self::inode::{AccessTimes, FileKind, Ino};
 pub use self::name::{InvalidName, Name};
 pub use self::secret::Secret;
-pub(crate) use self::text::{counted, readable_url};
+pub(crate) use self::text::{counted, readable_url, shell_word};
 pub use self::text::{grouped, hex, path_in_url, printable, printable_path};
 pub use self::units::{ByteSize, InvalidByteSize, Timestamp};
 pub(crate) use self::wide_cid::WideCid;

@@ -15,6 +15,8 @@ use super::cache::kernel::KernelCache;
 use super::cache::pending_atimes::PendingAtimes;
 use super::cache::pending_reads::PendingReads;
 use super::cache::references::References;
+use super::cut::bursts::Bursts;
+use super::cut::state::Cuts;
 use super::error::VfsError;
 use super::follow::Following;
 use super::handle::Handle;
@@ -95,6 +97,7 @@ pub struct Vfs {
     pub(super) keep_blocks_permit: Arc<Semaphore>,
     pub(super) spool: Arc<Spool>,
     pub(super) blocked_commits: BlockedCommits,
+    pub(super) cuts: Cuts,
     pub(super) following: Option<Following>,
     /// Changes are refused, as in a fenced session, but pending ones are still replicated.
     frozen: AtomicBool,
@@ -147,6 +150,7 @@ impl Vfs {
             keep_blocks_permit: Arc::new(Semaphore::new(1)),
             spool,
             blocked_commits: BlockedCommits::default(),
+            cuts: Cuts::default(),
         });
         if vfs.is_following() {
             vfs.start_committer()?;
@@ -184,6 +188,7 @@ impl Vfs {
         if self.options.read_only || inos.iter().any(|ino| ino.is_frozen()) {
             return Err(rustix::io::Errno::ROFS.into());
         }
+        self.cuts.bursts.note_request();
         self.refuse_fenced()
     }
 
@@ -254,6 +259,10 @@ impl Vfs {
         if let Some(kernel) = self.kernel.read().as_ref() {
             kernel.invalidate_listing(directory);
         }
+    }
+
+    pub(crate) fn bursts(&self) -> &Bursts {
+        &self.cuts.bursts
     }
 
     pub(crate) fn journal(&self) -> &Journal {
@@ -403,6 +412,9 @@ impl Vfs {
         }
         self.commit_timer.stop();
         self.forget_all();
+        if let Err(error) = self.close_restore_points() {
+            tracing::warn!(%error, "cannot save the state of the restore points");
+        }
         let committed = self.commit_all();
         self.committer.stop();
         self.policy_walker.stop();
@@ -469,6 +481,11 @@ impl Vfs {
             }
         }
         Ok(())
+    }
+
+    /// Waits for the changes of directories that are in progress.
+    pub(super) fn await_directory_changes(&self) {
+        self.stripes.iter().for_each(|stripe| drop(stripe.lock()));
     }
 
     /// Invalidates the CIDs of a directory and its ancestors.

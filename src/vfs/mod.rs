@@ -15,6 +15,7 @@
 mod active;
 mod block_index;
 mod cache;
+mod cut;
 mod error;
 mod filesystem;
 mod follow;
@@ -30,6 +31,7 @@ mod write;
 pub(crate) use self::active::{ActiveVfs, CacheTimes, SHARED_TTL};
 pub use self::block_index::EngineIndex;
 pub use self::cache::kernel::KernelCache;
+pub(crate) use self::cut::{BurstSign, Cut, MassChange};
 pub use self::error::{Errno, VfsError};
 pub use self::filesystem::{FileInfo, Vfs};
 pub use self::handle::{HandleId, OpenOptions};

@@ -93,6 +93,9 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
     if let Some(name) = alarm.subject.strip_prefix(ALARM_PREFIX) {
         return format!("fix the cause, then run `cairn schedule run {name}`");
     }
+    if alarm.subject.starts_with(crate::replication::MASS_CHANGE) {
+        return "if the change was not intended, stop its cause and run that command".to_owned();
+    }
     if let Some((_, topic)) = notice_of(alarm) {
         return topic.advice().to_owned();
     }

@@ -147,9 +147,10 @@ fn unpack(
     store_blocks(volume, read, progress)?;
     let car_files = store_block_files(volume, &tree)?;
     // The closure owns the tree, whose files must be dropped before the spool.
-    let (nodes, path) = create_atomically(volume, path, spool, move |builder, destination| {
-        create_tree(volume, destination, builder, (&tree, names), progress)
-    })?;
+    let (nodes, path) =
+        create_atomically(volume, None, path, spool, move |builder, destination| {
+            create_tree(volume, destination, builder, (&tree, names), progress)
+        })?;
     let cid = read.wide_roots().first().map(ToString::to_string);
     Ok(ImportedTree { path, cid, nodes, blocks: read.blocks(), car_files })
 }

@@ -2,16 +2,19 @@
 
 use std::os::unix::fs::DirBuilderExt;
 
+use super::log::BackupLog;
 use super::target::Job;
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::archive::backup::Location;
 use crate::archive::backup::create::{Created, Source, create};
 use crate::archive::backup::error::BackupError;
+use crate::archive::backup::patterns::Patterns;
 use crate::archive::backup::repository::{Access, Repository};
 use crate::archive::io_error;
-use crate::metadata::TreeView;
-use crate::protocol::operations::backup::CreateBackup;
+use crate::protocol::operations::backup::{BackupRecord, CreateBackup};
 use crate::replication::Wanted;
+use crate::types::input::time::rfc3339;
 use crate::types::{BackendId, Cid, FileKind, cid, hex};
 use crate::volume::Volume;
 use crate::volume::lookup::{known_backend, resolve};
@@ -42,7 +45,13 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     let path = format!("/{}", path.trim_matches('/'));
     let backend = request.backend.as_deref().map(|id| known_location(volume, id)).transpose()?;
     job.refuse_own_directory(&request.target)?;
+    Patterns::parse(request.options.exclude.iter().map(String::as_str))?;
+    let log = BackupLog::of(&volume.dir);
+    if matches!(request.target, Location::Directory(_)) && !Repository::exists(&request.target)? {
+        log.refuse_missing_disk(&request.target)?;
+    }
     let target = Repository::open(&request.target, &request.credentials, Access::Write)?;
+    log.note_target(&request.target);
     let caches = volume.dir.join(CACHE_FOLDER);
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&caches).map_err(failed)?;
     let cache = caches.join(hex(&cid::sha256(request.target.to_string().as_bytes())[..16]));
@@ -50,11 +59,10 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     // Block garbage collection, so that files that are removed meanwhile stay readable.
     let _hold = volume.store.hold();
     let freeze = || {
-        volume.vfs.commit_all().map_err(|error| {
-            BackupError::Failed(format!("cannot commit the open files: {error}"))
-        })?;
-        let view = volume.while_sealed(|| TreeView::of(&volume.namespace));
-        Ok((view.map_err(|failure| BackupError::Failed(failure.message))??, volume.clock.now()))
+        let cut = volume.while_sealed(|| volume.vfs.cut(top));
+        let cut = cut.map_err(|failure| BackupError::Failed(failure.message))?;
+        let cut = cut.map_err(|error| BackupError::Failed(error.to_string()))?;
+        Ok((cut.view, cut.time))
     };
     let replicator = &volume.replicator;
     let prefetch = |id: &Cid, bytes: u64| {
@@ -74,5 +82,17 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
         load: &mut |id| replicator.fetch(id).map_err(|error| io_error(&error)),
         prefetch: &prefetch,
     };
-    job.run("the backup", |progress| create(&target, source, &request.options, progress))
+    let created =
+        job.run("the backup", |progress| create(&target, source, &request.options, progress))?;
+    // A run that finds no change writes nothing, so that an unused disk can sleep.
+    if !created.unchanged {
+        log.note_backup(&BackupRecord {
+            time: rfc3339(volume.clock.now()),
+            id: created.id.clone(),
+            path: created.path.clone(),
+            target: request.target.to_string(),
+            problems: created.unreadable.count,
+        });
+    }
+    Ok(created)
 }

@@ -225,13 +225,16 @@ impl Operation for ImportBackup {
         job.run("the restore", |progress| store_blocks(volume, &mut browser, &top, progress))?;
         let mut report = ImportedBackup { id: manifest.id, ..ImportedBackup::default() };
         let spool = Spool::new(&volume.dir).map_err(failed)?;
-        let (quotas, path) = create_atomically(volume, &to, spool, |making, place| {
-            let (links, quotas, report) = (HashMap::new(), Vec::new(), &mut report);
-            let mut builder = Builder { volume, making, report, links, quotas };
-            let walk = Walk::new(&self.path, top);
-            job.run("the restore", |progress| builder.build(&mut browser, walk, place, progress))?;
-            Ok(builder.quotas)
-        })?;
+        let (quotas, path) =
+            create_atomically(volume, job.mountpoint, &to, spool, |making, place| {
+                let (links, quotas, report) = (HashMap::new(), Vec::new(), &mut report);
+                let mut builder = Builder { volume, making, report, links, quotas };
+                let walk = Walk::new(&self.path, top);
+                job.run("the restore", |progress| {
+                    builder.build(&mut browser, walk, place, progress)
+                })?;
+                Ok(builder.quotas)
+            })?;
         drop((hold, browser));
         report.path = format!("/{}", path.trim_matches('/'));
         for (path, ino, limits) in quotas {

@@ -1,18 +1,19 @@
 //! The backup commands for HTTP clients, which name a configured target and send no keys.
 
 use super::create::{create_backup, known_location};
+use super::log::BackupLog;
 use super::target::{Job, locate};
 use crate::admin::error::{Error, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::backup::browse::{Browser, ListedBackups};
 use crate::archive::backup::check::{Verified, verify};
 use crate::archive::backup::create::Created;
-use crate::archive::backup::prune::{Pruned, prune};
+use crate::archive::backup::prune::{Pruned, Pruning, prune};
 use crate::archive::backup::repository::Repository;
 use crate::archive::backup::restore::{Restored, drill};
 use crate::protocol::operations::backup::{
-    BackupChange, BackupDirectory, BrowseBackup, ChangeBackup, ChangedBackup, CreateBackup,
-    DrillBackup, ExportBackup, ListBackups, PruneBackups, VerifyBackups,
+    BackupChange, BackupDirectory, BackupRecord, BrowseBackup, ChangeBackup, ChangedBackup,
+    CreateBackup, DrillBackup, ExportBackup, ListBackups, PruneBackups, VerifyBackups,
 };
 use crate::types::{FileKind, printable_path};
 
@@ -86,7 +87,17 @@ impl Operation for DrillBackup {
         let target = job.open_named(&self.target)?;
         let manifest = target.select(self.at.as_deref())?;
         job.refuse_in_mount(&scratch)?;
-        job.run("the drill", |progress| drill(&target, &manifest, &scratch, progress))
+        let drilled =
+            job.run("the drill", |progress| drill(&target, &manifest, &scratch, progress))?;
+        if manifest.volume == job.volume.identity.id.to_string() {
+            let record = BackupRecord::of_drill(
+                std::slice::from_ref(&manifest),
+                &locate(job.volume, &self.target)?.0,
+                &drilled,
+            );
+            BackupLog::of(&job.volume.dir).note_drill(&record);
+        }
+        Ok(drilled)
     }
 }
 
@@ -94,7 +105,8 @@ impl Operation for PruneBackups {
     fn run(self, context: Context<'_>) -> Result<Pruned, Error> {
         let mut job = Job::of(context);
         let target = job.open_named(&self.target)?;
-        job.run("the prune", |progress| prune(&target, &self.rules, None, self.dry_run, progress))
+        let pruning = Pruning { rules: self.rules, now: job.volume.clock.now(), schedule: None };
+        job.run("the prune", |progress| prune(&target, &pruning, self.dry_run, progress))
     }
 }
 

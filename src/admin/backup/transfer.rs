@@ -2,15 +2,16 @@
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::interruption::Interruption;
 use crate::admin::error::{Error, failed, usage};
+use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::pieces::write::{check_piece_size, write_pieces};
 use crate::archive::{self, ArchiveError, ExportReport};
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
-use crate::metadata::{Change, DIRECTORY_PROFILE, TreeView};
+use crate::metadata::{Change, DIRECTORY_PROFILE, MetadataError, TreeView};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::archive::{
@@ -18,7 +19,7 @@ use crate::protocol::operations::archive::{
 };
 use crate::runtime::{Streamed, failpoint};
 use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name, WideCid};
-use crate::vfs::{HIDDEN, Making};
+use crate::vfs::{Cut, HIDDEN, Making};
 use crate::volume::lookup::{known_backend, resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
 use crate::volume::{Volume, blocks};
@@ -46,11 +47,12 @@ fn client_output(pid: i32, fd: i32) -> Result<File, Error> {
     opened.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))
 }
 
-/// Returns the current CID of an inode, with all nodes that lead to its files in the store.
-fn root_of(volume: &Volume, ino: Ino, label: &str) -> Result<WideCid, Error> {
-    volume.vfs.forget_directory_cids();
-    let root = volume.vfs.link_of(ino).and_then(|link| volume.vfs.public_cid(ino, &link));
-    Ok(root.map_err(|e| vfs_failure(e, label))?)
+/// Takes a cut of an inode, and returns it with the inode's CID. The cut keeps all its blocks
+/// readable.
+fn cut_of<'v>(volume: &'v Volume, ino: Ino, label: &str) -> Result<(Cut<'v>, WideCid), Error> {
+    let cut = volume.vfs.cut(ino).map_err(|e| vfs_failure(e, label))?;
+    let root = volume.vfs.cid_at(&cut, ino).map_err(|e| vfs_failure(e, label))?;
+    Ok((cut, root))
 }
 
 pub(super) fn archive_error(error: ArchiveError) -> Error {
@@ -66,20 +68,19 @@ impl Operation for Export {
         let Self { path, fd, version, metadata } = self;
         let out = client_output(client, fd)?;
         let (ino, display_path) = resolve(volume, &path)?;
-        // Block garbage collection, so that the tree stays readable even if files are removed.
-        let _hold = volume.store.hold();
-        let top = root_of(volume, ino, &display_path)?;
+        let (cut, top) = cut_of(volume, ino, &display_path)?;
         let mut roots = vec![top];
         let mut unrestored_rules = 0;
         if metadata {
-            let rows = subtree_rows(volume, ino)?;
-            unrestored_rules = count_rules(volume, &rows)?;
+            let rows = subtree_rows(&cut.view, ino).map_err(failed)?;
+            unrestored_rules = count_rules(&cut.view, &rows)?;
             let spool = Spool::new(&volume.dir).map_err(failed)?;
             let (root, blocks) =
                 archive::encode_metadata(&rows, spool.path()).map_err(archive_error)?;
             volume.store.append(&blocks).map_err(failed)?;
             roots.push(root.into());
         }
+        let _hold = cut.into_hold();
         let report = write(volume, &roots, out, version, progress)?;
         Ok(ExportedTree {
             path: display_path,
@@ -158,8 +159,8 @@ impl Operation for ExportPieces {
     ) -> Result<ExportedPieces, Error> {
         check_piece_size(self.piece_size).map_err(usage)?;
         let (ino, path) = resolve(volume, &self.path)?;
-        let _hold = volume.store.hold();
-        let root = root_of(volume, ino, &path)?;
+        let (cut, root) = cut_of(volume, ino, &path)?;
+        let _hold = cut.into_hold();
         let (dir, interruption) = (
             client_path(client, self.fd),
             Interruption::new(volume, Some(client_path(client, self.fd))),
@@ -239,8 +240,7 @@ fn write(
 }
 
 /// Counts the policies and quotas of the inodes among `rows`.
-fn count_rules(volume: &Volume, rows: &[Change]) -> Result<u64, Error> {
-    let view = TreeView::of(&volume.namespace).map_err(failed)?;
+fn count_rules(view: &TreeView<'_>, rows: &[Change]) -> Result<u64, Error> {
     let mut count = 0;
     for row in rows {
         if let Change::Inode(ino, Some(inode)) = row {
@@ -253,7 +253,7 @@ fn count_rules(volume: &Volume, rows: &[Change]) -> Result<u64, Error> {
 }
 
 /// Returns the metadata rows of the subtree rooted at `top`.
-fn subtree_rows(volume: &Volume, top: Ino) -> Result<Vec<Change>, Error> {
+fn subtree_rows(view: &TreeView<'_>, top: Ino) -> Result<Vec<Change>, MetadataError> {
     let mut rows = Vec::new();
     let mut seen = std::collections::HashSet::new();
     let mut stack = vec![top];
@@ -261,28 +261,24 @@ fn subtree_rows(volume: &Volume, top: Ino) -> Result<Vec<Change>, Error> {
         if !seen.insert(ino) {
             continue;
         }
-        let inode = volume.namespace.inode(ino).map_err(failed)?;
+        let mut inode = view.inode(ino)?;
         if inode.has_xattrs {
-            for name in volume.namespace.list_xattrs(ino).map_err(failed)? {
-                let value = volume.namespace.get_xattr(ino, &name).map_err(failed)?;
-                rows.push(Change::Xattr(ino, name, Some(value)));
-            }
+            let xattrs = view.xattrs(ino)?.into_iter();
+            rows.extend(xattrs.map(|(name, value)| Change::Xattr(ino, name, Some(value))));
         }
         if inode.kind == FileKind::Directory {
-            let mut after = 0;
+            let mut entries = view.dentries_after(ino, None)?;
             loop {
-                let page = volume.namespace.read_directory(ino, after, 1024).map_err(failed)?;
-                after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
-                for (name, dentry) in page.entries {
-                    stack.push(dentry.ino);
-                    rows.push(Change::Dentry(ino, name, Some(dentry)));
-                }
-                if page.last {
-                    break;
-                }
+                let page = entries.last().map(|(last, _)| view.dentries_after(ino, Some(last)));
+                let Some(page) = page.transpose()?.filter(|page| !page.is_empty()) else { break };
+                entries.extend(page);
+            }
+            entries.sort_by_key(|(_, dentry)| dentry.cookie);
+            for (name, dentry) in entries {
+                stack.push(dentry.ino);
+                rows.push(Change::Dentry(ino, name, Some(dentry)));
             }
         }
-        let mut inode = inode;
         if ino == top {
             // Marks the top of the exported tree.
             inode.parent = ino;
@@ -312,9 +308,11 @@ pub(crate) fn resolve_new_entry(
 /// Atomically creates a tree at a path that does not exist.
 ///
 /// `make` receives the parent directory and a hidden name, under which it builds the tree. The tree
-/// is renamed on success, and removed after a failure or crash.
+/// is renamed on success, through `mountpoint` if watchers must see that, and removed after a
+/// failure or crash.
 pub(crate) fn create_atomically<T>(
     volume: &Volume,
+    mountpoint: Option<&Path>,
     path: &[u8],
     spool: Spool,
     make: impl FnOnce(&Making, (Ino, &Name)) -> Result<T, Error>,
@@ -324,12 +322,13 @@ pub(crate) fn create_atomically<T>(
     spool.record(parent, &hidden).map_err(failed)?;
     failpoint::reach("daemon.import.recorded");
     let hidden = Name::new(hidden).map_err(failed)?;
-    let builder = volume.vfs.begin_making(parent, &name);
+    let builder = volume.vfs.begin_making(parent, &hidden);
+    let mut parents = split_path(path)?.0;
+    parents.pop();
+    let entry = EntryPath { parents, parent, name, what: display_path.clone() };
     let finished = make(&builder, (parent, &hidden)).and_then(|made| {
         failpoint::reach("daemon.import.grafted");
-        let (from, to) = ((parent, &hidden), (parent, &name));
-        let rename = volume.vfs.rename(from, to, crate::metadata::RenameMode::NoReplace);
-        rename.map_err(|e| vfs_failure(e, &display_path))?;
+        NameEditor::new(mountpoint.map(Into::into)).publish(volume, &hidden, &entry)?;
         drop(builder);
         failpoint::reach("daemon.import.named");
         // The tree must survive a power failure once success is reported.

@@ -7,6 +7,7 @@ pub(crate) mod listing;
 pub(crate) mod names;
 pub(super) mod removal_check;
 mod sorted;
+pub(crate) mod staging;
 pub(super) mod tree;
 pub(super) mod tree_walk;
 pub(crate) mod upload;

@@ -140,6 +140,21 @@ impl NameEditor {
         renamed.map_err(|errno| refused(errno, &entry.what))
     }
 
+    /// Renames `from`, which is in the same directory, to `entry`, which must not exist.
+    pub fn publish(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<(), Failure> {
+        let (old, new) = (from.as_bytes(), entry.name.as_bytes());
+        if let Ok(Some(at)) = self.directory(entry)
+            && rustix::fs::renameat_with(&at, old, &at, new, RenameFlags::NOREPLACE).is_ok()
+        {
+            return Ok(());
+        }
+        // The mount also refuses a directory that is not writable or whose path is too long. Only
+        // the watchers lose by that.
+        let _making = volume.vfs.begin_making(entry.parent, &entry.name);
+        let (from, to) = ((entry.parent, from), (entry.parent, &entry.name));
+        volume.vfs.rename(from, to, RenameMode::NoReplace).map_err(|e| vfs_failure(e, &entry.what))
+    }
+
     /// Moves `from` to `to`, which must not exist.
     pub fn rename(&self, volume: &Volume, from: &EntryPath, to: &EntryPath) -> Result<(), Failure> {
         let renamed = if let Some((old, new)) = self.directory(from)?.zip(self.directory(to)?) {

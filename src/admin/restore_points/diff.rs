@@ -10,7 +10,7 @@ use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::restore_points::{
     ChangeKind, ChangedPath, CompareTrees, Differences,
 };
-use crate::types::FileKind;
+use crate::types::{FileKind, Ino};
 use crate::volume::lookup::split_path;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CompareTrees>()];
@@ -38,10 +38,15 @@ impl Operation for CompareTrees {
     ) -> Result<Differences, Error> {
         let (top, _) = split_path(&self.path)?;
         let (from, to) = (State::select(volume, &self.from)?, State::select(volume, &self.to)?);
-        if from.is_current() || to.is_current() {
-            volume.vfs.commit_all().map_err(failed)?;
-        }
-        let ((old, old_top), (new, new_top)) = (from.open(volume, &top)?, to.open(volume, &top)?);
+        let open = |state: &State| {
+            if !state.is_current() {
+                return state.open(volume, &top);
+            }
+            let view = volume.vfs.cut(Ino::ROOT).map_err(failed)?.view;
+            let ino = view.resolve(Ino::ROOT, &top).map_err(failed)?;
+            Ok((view, ino))
+        };
+        let ((old, old_top), (new, new_top)) = (open(&from)?, open(&to)?);
         if old_top.or(new_top).is_none() {
             let text = format!("{} exists at neither time", path_of(&top));
             return Err(Error::new(ErrorCode::NotFound, text));

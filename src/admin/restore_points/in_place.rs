@@ -6,45 +6,24 @@
 use super::select::path_of;
 use crate::admin::error::{Error, failed};
 use crate::admin::files::names::{EntryPath, NameEditor};
+use crate::admin::files::staging::StagingName;
 use crate::metadata::{Compared, Comparison, Pair, Restoration, TreeCounts, TreeNode, TreeView};
 use crate::protocol::operations::restore_points::RestoredPath;
 use crate::types::{Ino, Name};
 use crate::vfs::HIDDEN;
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
-use crate::volume::spool::Spool;
 
 /// A directory that exists in both trees.
 struct Directory {
-    ino: Ino,
+    staging: StagingName,
     /// The restore has changed its entries, and with them its modification time.
     is_changed: bool,
-    /// The temporary name of replacements here, and the record that removes it after a crash.
-    staging: Option<(Name, Spool)>,
 }
 
 impl Directory {
     fn new(ino: Ino) -> Self {
-        Self { ino, is_changed: false, staging: None }
-    }
-
-    fn staging_name(&mut self, volume: &Volume) -> Result<Name, Error> {
-        if let Some((name, _)) = &self.staging {
-            return Ok(name.clone());
-        }
-        let text = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
-        let spool = Spool::new(&volume.dir).map_err(failed)?;
-        spool.record(self.ino, &text).map_err(failed)?;
-        let name = Name::new(text).map_err(failed)?;
-        Ok(self.staging.insert((name, spool)).0.clone())
-    }
-
-    /// Drops the crash record, once no power failure can bring the temporary name back.
-    fn close(self, volume: &Volume) -> Result<(), Error> {
-        match self.staging {
-            Some(_spool) => volume.namespace.engine().persist().map_err(failed),
-            None => Ok(()),
-        }
+        Self { staging: StagingName::new(ino), is_changed: false }
     }
 }
 
@@ -86,6 +65,11 @@ impl InPlace<'_, '_> {
                 Compared::Entry(pair) => match (&pair.old, &pair.new) {
                     (Some(old), Some(new)) if old.is_directory() && new.is_directory() => {
                         (self.progress)(self.report.files)?;
+                        // First, so that the files below it are not replicated by another rule.
+                        if old.inode.policy != new.inode.policy {
+                            let set = volume.vfs.set_policy_at(new.ino, &old.inode.policy);
+                            set.map_err(|error| vfs_failure(error, &path_of(names)))?;
+                        }
                         ancestors.push(std::mem::replace(&mut directory, Directory::new(new.ino)));
                         walk.enter(pair);
                     }
@@ -103,11 +87,11 @@ impl InPlace<'_, '_> {
                         let restored = volume.vfs.restore_attributes(new.ino, &old);
                         restored.map_err(|error| vfs_failure(error, &path_of(names)))?;
                     }
-                    left.close(volume)?;
+                    left.staging.close(volume)?;
                 }
             }
         }
-        directory.close(volume)
+        directory.staging.close(volume)
     }
 
     /// Creates, replaces or removes one entry of `directory`.
@@ -121,33 +105,31 @@ impl InPlace<'_, '_> {
         // A hidden name belongs to an import or upload that was in progress.
         let is_visible = |name: &mut Name| !name.as_bytes().starts_with(HIDDEN.as_bytes());
         let Some(name) = parents.pop_if(is_visible) else { return Ok(()) };
-        let entry = EntryPath { parents, parent: directory.ino, name, what };
+        let entry = EntryPath { parents, parent: directory.staging.directory, name, what };
         if let Some(old) = &pair.old
             && self.restoration.skips(&volume.namespace, old.ino, &old.inode).map_err(failed)?
         {
             return Ok(());
         }
         match (&pair.old, &pair.new) {
-            (Some(old), None) => self.copy(old, &entry, &entry.name)?,
+            (Some(old), None) => {
+                let editor = self.editor;
+                directory
+                    .staging
+                    .create(volume, editor, &entry, |name| self.copy(old, &entry, name))?;
+            }
             (Some(_), Some(new)) if new.is_directory() && !self.deletes => {
                 self.report.blocked += 1;
                 return Ok(());
             }
             (Some(old), Some(new)) => {
-                let staged = directory.staging_name(volume)?;
-                let replaced = self.copy(old, &entry, &staged).and_then(|()| {
+                directory.staging.with(volume, |staged| {
+                    self.copy(old, &entry, staged)?;
                     if old.is_directory() || new.is_directory() {
                         self.editor.remove_all(volume, &entry, new.inode.kind)?;
                     }
-                    Ok(self.editor.replace(volume, &staged, &entry)?)
-                });
-                if replaced.is_err()
-                    && let Err(error) = volume.remove_import(entry.parent, &staged)
-                {
-                    tracing::error!(%error, "cannot remove a partially restored file");
-                    directory.staging.take().into_iter().for_each(|(_, spool)| spool.leave());
-                }
-                replaced?;
+                    Ok(self.editor.replace(volume, staged, &entry)?)
+                })?;
                 self.report.replaced += 1;
             }
             (None, Some(new)) if self.deletes => {

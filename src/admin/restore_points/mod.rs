@@ -2,6 +2,7 @@
 
 pub(crate) mod diff;
 mod in_place;
+mod last_state;
 pub(crate) mod restore;
 mod select;
 pub(crate) mod versions;

@@ -1,43 +1,101 @@
 //! `cairn restore`: brings back a path as it was at a restore point or snapshot. No data is copied.
 
 use super::in_place::InPlace;
+use super::last_state::last_state_with;
 use super::select::{State, path_of};
-use super::versions::{history, never_existed};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::backup::transfer::create_atomically;
 use crate::admin::error::{Error, failed, usage};
-use crate::admin::files::names::NameEditor;
+use crate::admin::files::names::{EntryPath, NameEditor};
+use crate::admin::files::staging::StagingName;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{
-    EventKind, MetadataError, NewNode, Restoration, SetAttributes, TreeCounts, TreeNode, TreeView,
+    Compared, Comparison, EventKind, MetadataError, NewNode, PointKind, Restoration, SetAttributes,
+    TreeCounts, TreeNode, TreeView,
 };
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
-use crate::types::input::time::local_time;
+use crate::protocol::operations::restore_points::{
+    LocateVersion, LocatedVersion, RestorePath, RestoredPath,
+};
+use crate::types::input::time::exact_local_time;
 use crate::types::{FileKind, Ino, Name, printable};
 use crate::vfs::VfsError;
 use crate::volume::lookup::{split_path, vfs_failure};
 use crate::volume::spool::Spool;
 use crate::volume::{Volume, record_event};
 
-pub(crate) const OPERATIONS: &[Registered] = &[register::<RestorePath>()];
+pub(crate) const OPERATIONS: &[Registered] =
+    &[register::<RestorePath>(), register::<LocateVersion>()];
 
-/// Returns the newest state that has a path which no longer exists.
-fn last_state_with(volume: &Volume, names: &[Name], is_in_place: bool) -> Result<State, Error> {
-    if is_in_place && volume.vfs.resolve(names).is_ok() {
-        return Err(usage(format!(
-            "{} exists, so --at must say which version to restore\nhint: `cairn versions` lists them",
-            path_of(names)
-        )));
+/// Opens the state that `at` selects, or the last one with the path, and finds the path in it.
+fn open_source<'v>(
+    volume: &'v Volume,
+    names: &[Name],
+    at: Option<&str>,
+) -> Result<(State, TreeView<'v>, Ino), Error> {
+    let state = match at {
+        Some(at) => State::select(volume, at)?,
+        None => last_state_with(volume, names)?,
+    };
+    if state.is_current() {
+        return Err(usage("choose an earlier time than now\nhint: `cairn versions` lists them"));
     }
-    let last = history(volume, names)?.into_iter().rfind(|(_, node)| node.is_some());
-    Ok(last.ok_or_else(|| never_existed(names))?.0)
+    let (view, top) = state.open(volume, names)?;
+    let top = top.ok_or_else(|| {
+        let text = format!(
+            "{} did not exist at {} ({})\nhint: `cairn versions` shows when it did",
+            path_of(names),
+            exact_local_time(&state.moment().time),
+            printable(&state.name)
+        );
+        Error::new(ErrorCode::NotFound, text)
+    })?;
+    Ok((state, view, top))
+}
+
+fn report_lost_files(
+    view: &TreeView<'_>,
+    restoration: &Restoration,
+    report: &mut RestoredPath,
+) -> Result<(), Error> {
+    report.lost_files = restoration.lost_files;
+    for ino in &restoration.first_lost {
+        report.lost.extend(view.path_of(*ino).map_err(failed)?.as_ref().map(path_of));
+    }
+    Ok(())
+}
+
+impl Operation for LocateVersion {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<LocatedVersion, Error> {
+        let (names, _) = split_path(&self.path)?;
+        let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
+        let mut report = RestoredPath { from: state.moment(), ..RestoredPath::default() };
+        let mut restoration = Restoration { skips_lost_files: true, ..Restoration::default() };
+        let mut walk = Comparison::new((&view, Some(top)), (&view, None)).map_err(failed)?;
+        while let Some(step) = walk.step().map_err(failed)? {
+            let Compared::Entry(pair) = step else { continue };
+            let Some(node) = &pair.old else { continue };
+            if node.is_directory() {
+                report.directories += 1;
+                walk.enter(pair);
+            } else if !restoration
+                .skips(&volume.namespace, node.ino, &node.inode)
+                .map_err(failed)?
+            {
+                report.files += 1;
+                report.bytes += if node.inode.kind == FileKind::File { node.inode.size } else { 0 };
+            }
+        }
+        report_lost_files(&view, &restoration, &mut report)?;
+        Ok(LocatedVersion { path: state.browsable_path(&names), report })
+    }
 }
 
 /// Returns the directory that contains a path, and recreates it and its ancestors as they were.
 fn restore_parents(
     volume: &Volume,
+    editor: &NameEditor,
     (state, view): (&State, &TreeView<'_>),
     parents: &[Name],
 ) -> Result<Ino, Error> {
@@ -53,7 +111,13 @@ fn restore_parents(
                 let old = old.transpose().map_err(failed)?.flatten();
                 let old = old.ok_or_else(|| fail(MetadataError::NotFound.into()))?;
                 let old = TreeNode::load(view, old).map_err(failed)?;
-                at = create_directory(volume, (at, name), &old).map_err(fail)?;
+                let (parents, what) = (parents[..depth].to_vec(), path_of(names));
+                let entry = EntryPath { parents, parent: at, name: name.clone(), what };
+                let mut staging = StagingName::new(at);
+                at = staging.create(volume, editor, &entry, |hidden| {
+                    Ok(create_directory(volume, (at, hidden), &old).map_err(fail)?)
+                })?;
+                staging.close(volume)?;
             }
             Err(error) => return Err(fail(error).into()),
         }
@@ -62,7 +126,7 @@ fn restore_parents(
 }
 
 /// Creates an empty directory with the attributes and the policy of `old`.
-fn create_directory(
+pub(crate) fn create_directory(
     volume: &Volume,
     (parent, name): (Ino, &Name),
     old: &TreeNode,
@@ -79,22 +143,17 @@ fn create_directory(
     };
     let making = volume.vfs.begin_making(parent, name);
     let ino = making.graft(parent, name, &node, &SetAttributes::default(), &[], None)?;
-    if !old.inode.policy.is_empty() {
-        making.set_policy(ino, &old.inode.policy)?;
-    }
     volume.vfs.restore_attributes(ino, old).map(|()| ino)
 }
 
 /// Returns the name of a restore point that has the current tree.
 fn point_of_now(volume: &Volume) -> Result<String, Error> {
-    volume.vfs.commit_all().map_err(failed)?;
-    let points = volume.namespace.restore_points();
-    if let Some(newest) = points.all.last()
-        && volume.namespace.unchanged_state().map_err(failed)?.is_some()
+    if volume.vfs.unchanged_state().map_err(failed)?.is_some()
+        && let Some(newest) = volume.namespace.restore_points().all.last()
     {
         return Ok(newest.name());
     }
-    let point = volume.vfs.create_restore_point(None);
+    let point = volume.vfs.create_restore_point(PointKind::BeforeBurst);
     Ok(point.map_err(|error| vfs_failure(error, "restore"))?.name())
 }
 
@@ -107,25 +166,14 @@ impl Operation for RestorePath {
         }
         // Blocks local garbage collection until the restored files refer to their content.
         let _hold = volume.store.hold();
-        let state = match &self.at {
-            Some(at) => State::select(volume, at)?,
-            None => last_state_with(volume, &names, self.to.is_none())?,
-        };
-        if state.is_current() {
-            return Err(usage(
-                "choose an earlier time than now\nhint: `cairn versions` lists them",
-            ));
+        let _intended = volume.vfs.bursts().intend_losses();
+        if self.at.is_none() && self.to.is_none() && volume.vfs.resolve(&names).is_ok() {
+            return Err(usage(format!(
+                "{} exists, so --at must say which version to restore\nhint: `cairn versions` lists them",
+                path_of(&names)
+            )));
         }
-        let (view, top) = state.open(volume, &names)?;
-        let top = top.ok_or_else(|| {
-            let text = format!(
-                "{} did not exist at {} ({})\nhint: `cairn versions` shows when it did",
-                path_of(&names),
-                local_time(&state.moment().time),
-                printable(&state.name)
-            );
-            Error::new(ErrorCode::NotFound, text)
-        })?;
+        let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
         let mut restoration = Restoration { skips_lost_files: true, ..Restoration::default() };
         let inode = view.inode(top).map_err(failed)?;
         if restoration.skips(&volume.namespace, top, &inode).map_err(failed)? {
@@ -144,21 +192,26 @@ impl Operation for RestorePath {
         let mut report = RestoredPath { from: state.moment(), ..RestoredPath::default() };
         if let Some(to) = &self.to {
             let spool = Spool::new(&volume.dir).map_err(failed)?;
-            let (counts, _) = create_atomically(volume, to, spool, |making, destination| {
-                let mut on_page = |counts: &TreeCounts| {
-                    report_files(counts.files).map_err(|error| std::io::Error::other(error).into())
-                };
-                let copied =
-                    making.copy_from((&view, top), destination, &mut restoration, &mut on_page);
-                copied.map_err(|error| vfs_failure(error, "restore").into())
-            })?;
+            let (counts, _) =
+                create_atomically(volume, mountpoint, to, spool, |making, destination| {
+                    let saved = volume.vfs.policy_in(&view, top).map_err(failed)?;
+                    let rule = volume.vfs.rule_to_keep(&saved, destination.0, &inode.policy);
+                    restoration.top_rule = rule.map_err(failed)?;
+                    let mut on_page = |counts: &TreeCounts| {
+                        report_files(counts.files)
+                            .map_err(|error| std::io::Error::other(error).into())
+                    };
+                    let copied =
+                        making.copy_from((&view, top), destination, &mut restoration, &mut on_page);
+                    copied.map_err(|error| vfs_failure(error, "restore").into())
+                })?;
             (report.path, report.files) = (path_of(&split_path(to)?.0), counts.files);
             (report.directories, report.bytes) = (counts.directories, counts.bytes);
         } else {
             (report.path, report.undo) = (path_of(&names), Some(point_of_now(volume)?));
             let parents = &names[..names.len().saturating_sub(1)];
-            let parent = restore_parents(volume, (&state, &view), parents)?;
             let editor = NameEditor::new(mountpoint.map(Into::into));
+            let parent = restore_parents(volume, &editor, (&state, &view), parents)?;
             let mut in_place = InPlace {
                 volume,
                 editor: &editor,
@@ -174,10 +227,7 @@ impl Operation for RestorePath {
             let undo = report.undo.as_deref().unwrap_or_default();
             record_event(volume, EventKind::SnapshotCreated, undo, &detail);
         }
-        report.lost_files = restoration.lost_files;
-        for ino in restoration.first_lost {
-            report.lost.extend(view.path_of(ino).map_err(failed)?.as_ref().map(path_of));
-        }
+        report_lost_files(&view, &restoration, &mut report)?;
         Ok(report)
     }
 }

@@ -1,10 +1,14 @@
 //! Resolves a time or a name to a restore point, a snapshot or the current tree.
 
 use crate::admin::error::{Error, failed};
-use crate::metadata::{MetadataError, RestorePoint, TreeView};
+use crate::metadata::{
+    MetadataError, RESTORE_POINTS_FOLDER, RestorePoint, SNAPSHOTS_FOLDER, TreeView,
+};
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::restore_points::Moment;
-use crate::types::input::time::{local_time, parse_time, rfc3339};
+use crate::types::input::time::{
+    exact_local_time, local_time, parse_time, rfc3339, rfc3339_exact, rfc3339_rounded_up,
+};
 use crate::types::{Ino, Name, Timestamp, printable, printable_path};
 use crate::volume::Volume;
 
@@ -13,7 +17,7 @@ const NOW: &str = "now";
 
 enum Source {
     Current,
-    Point(u64),
+    Point(RestorePoint),
     /// A snapshot's root, and the printable path of the directory that it was taken of.
     Snapshot(Ino, String),
 }
@@ -21,8 +25,10 @@ enum Source {
 /// A state of the tree that can be read.
 pub(super) struct State {
     pub name: String,
-    time: Timestamp,
+    pub time: Timestamp,
     source: Source,
+    /// The next state is of the same second, so that only the exact time selects this one.
+    needs_exact_time: bool,
 }
 
 /// Returns the printable path from the root that consists of `names`.
@@ -33,24 +39,35 @@ pub(super) fn path_of<'n>(names: impl IntoIterator<Item = &'n Name>) -> String {
 }
 
 impl State {
+    fn new(name: String, time: Timestamp, source: Source) -> Self {
+        Self { name, time, source, needs_exact_time: false }
+    }
+
     /// Returns the current tree. Uncommitted writes are not part of it.
     pub fn current(volume: &Volume) -> Self {
-        Self { name: NOW.into(), time: volume.clock.now(), source: Source::Current }
+        Self::new(NOW.into(), volume.clock.now(), Source::Current)
     }
 
     fn of_point(point: &RestorePoint) -> Self {
-        Self { name: point.name(), time: point.created, source: Source::Point(point.number) }
+        Self::new(point.name(), point.created, Source::Point(point.clone()))
     }
 
     /// Returns every restore point and snapshot, oldest first.
     pub fn earlier(volume: &Volume) -> Result<Vec<Self>, Error> {
+        volume.vfs.finish_restore_point().map_err(failed)?;
         let mut all: Vec<_> =
             volume.namespace.restore_points().all.iter().map(Self::of_point).collect();
         for (name, top, note) in volume.namespace.snapshots().map_err(failed)? {
             let name = String::from_utf8_lossy(name.as_bytes()).into_owned();
-            all.push(Self { name, time: note.created, source: Source::Snapshot(top, note.path) });
+            all.push(Self::new(name, note.created, Source::Snapshot(top, note.path)));
         }
         all.sort_by_key(|state| state.time.as_nanos());
+        let mut next_second = None;
+        for state in all.iter_mut().rev() {
+            let second = Some(rfc3339_rounded_up(state.time));
+            state.needs_exact_time = second == next_second;
+            next_second = second;
+        }
         Ok(all)
     }
 
@@ -77,7 +94,7 @@ impl State {
             Some(first) => format!(
                 "the oldest is {} of {}; older states are in backups (`cairn backup ls`)",
                 printable(&first.name),
-                local_time(&first.moment().time)
+                exact_local_time(&first.moment().time)
             ),
             None if volume.restore_points.interval().is_some() => {
                 "the volume has none yet; `cairn trash ls` lists deleted files".to_owned()
@@ -97,11 +114,28 @@ impl State {
         matches!(self.source, Source::Current)
     }
 
+    /// Returns how long this state lasted, if it is a restore point before a burst of changes.
+    pub fn lasted_before_burst_s(&self, now: Timestamp) -> Option<i64> {
+        let Source::Point(point) = &self.source else { return None };
+        let so_far = now.seconds.saturating_sub(point.created.seconds);
+        point.is_before_burst.then(|| point.end.map_or(so_far, |end| end.lasted_s.cast_signed()))
+    }
+
+    /// Returns the path from the volume's root at which the mount shows `names` in this state.
+    pub fn browsable_path(&self, names: &[Name]) -> Vec<u8> {
+        let is_point = matches!(self.source, Source::Point(_));
+        let folder = if is_point { RESTORE_POINTS_FOLDER } else { SNAPSHOTS_FOLDER };
+        let below = self.scope(names).map_or(names, |(_, below)| below).iter().map(Name::as_bytes);
+        [folder, self.name.as_bytes()].into_iter().chain(below).collect::<Vec<_>>().join(&b'/')
+    }
+
     pub fn moment(&self) -> Moment {
-        // Rounded up, so that the time that is shown selects this state and not the one before.
-        let is_rounded = self.time.nanoseconds > 0 && !self.is_current();
-        let time = Timestamp { seconds: self.time.seconds + i64::from(is_rounded), nanoseconds: 0 };
-        Moment { name: printable(&self.name), time: rfc3339(time) }
+        let format = match self.source {
+            Source::Current => rfc3339,
+            _ if self.needs_exact_time => rfc3339_exact,
+            _ => rfc3339_rounded_up,
+        };
+        Moment { name: printable(&self.name), time: format(self.time) }
     }
 
     /// Returns the root of the state, and the part of a path that lies below it. A snapshot of one
@@ -128,8 +162,8 @@ impl State {
             );
             Error::new(ErrorCode::NotFound, text)
         })?;
-        let view = match self.source {
-            Source::Point(number) => TreeView::at(&volume.namespace, number),
+        let view = match &self.source {
+            Source::Point(point) => TreeView::at(&volume.namespace, point.number),
             _ => TreeView::of(&volume.namespace),
         };
         let view = view.map_err(|error| match error {

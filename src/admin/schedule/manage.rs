@@ -1,9 +1,11 @@
 //! `cairn schedule`: lists, adds, removes and runs schedules.
 
 use super::run::{Permit, status};
+use crate::admin::backup::log::BackupLog;
 use crate::admin::backup::target::{Job, confine, credentials_of, find_schedule, settings};
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::archive::backup::patterns::Patterns;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::config::{Config, MAX_SCHEDULES, Settings};
 use crate::metadata::EventKind;
@@ -44,7 +46,8 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<(), Error> {
     }
     let peers: Vec<_> =
         settings.schedules.iter().filter(|one| one.location() == spec.location()).collect();
-    let files: [(&str, fn(&ScheduleSpec) -> &Option<String>); 3] = [
+    let files: [(&str, fn(&ScheduleSpec) -> &Option<String>); 4] = [
+        ("exclude_file", |spec| &spec.exclude_file),
         ("identity", |spec| &spec.identity),
         ("passphrase_file", |spec| &spec.passphrase_file),
         ("scratch", |spec| &spec.scratch),
@@ -73,7 +76,7 @@ impl Operation for SetSchedule {
         if job.client == 0 {
             restrict(&mut spec, &settings)?;
         }
-        spec.check().map_err(usage)?;
+        spec.check().and_then(|()| spec.check_encryption()).map_err(usage)?;
         let exists = settings.schedules.iter().any(|known| known.name == spec.name);
         if exists && !self.replace {
             return Err(usage(format!(
@@ -93,6 +96,15 @@ impl Operation for SetSchedule {
             let (ino, path) = found.map_err(|error| Error::from(error).after("path"))?;
             if volume.namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
                 return Err(usage(format!("path: {path} is not a directory")));
+            }
+            spec.exclude_file
+                .as_deref()
+                .map(|file| Patterns::read_file(file.as_ref()))
+                .transpose()?;
+            // A disk that is missing now stays known.
+            let (log, target) = (BackupLog::of(&volume.dir), spec.location().map_err(usage)?);
+            if log.refuse_missing_disk(&target).is_ok() {
+                log.note_target(&target);
             }
         }
         Config::set_schedule(&volume.dir, &spec.name, Some(&spec)).map_err(failed)?;

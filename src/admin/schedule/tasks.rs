@@ -5,17 +5,20 @@ use std::path::PathBuf;
 use jiff::tz::TimeZone;
 
 use crate::admin::backup::create::create_backup;
-use crate::admin::backup::target::{Job, credentials_of};
+use crate::admin::backup::log::BackupLog;
+use crate::admin::backup::target::{Job, credentials_of, settings};
 use crate::admin::error::{Error, failed, usage};
 use crate::archive::backup::create::Options;
-use crate::archive::backup::manifest::{Manifest, Problems};
+use crate::archive::backup::manifest::Problems;
+use crate::archive::backup::patterns::Patterns;
+use crate::archive::backup::prune::{Pruning, ScheduleScope, prune};
 use crate::archive::backup::repository::Repository;
 use crate::archive::backup::retention::Retention;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
-use crate::archive::backup::{Compression, check, prune, restore};
-use crate::metadata::{EventKind, RestorePoint};
+use crate::archive::backup::{Compression, Location, check, restore};
+use crate::metadata::{EventKind, PointKind, RestorePoint};
 use crate::protocol::failure::ErrorCode;
-use crate::protocol::operations::backup::CreateBackup;
+use crate::protocol::operations::backup::{BackupRecord, CreateBackup};
 use crate::types::{counted, printable};
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
@@ -56,11 +59,11 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<(),
     if let Some(reason) = volume.registry.fence_reason() {
         return Err(failed(format!("this mount accepts no changes: {reason}")));
     }
-    volume.vfs.commit_all().map_err(failed)?;
-    let state = volume.namespace.unchanged_state().map_err(failed)?;
+    let state = volume.vfs.unchanged_state().map_err(failed)?;
     let same = own().pop().filter(|last| Some(last.state) == state);
     done.is_skipped = same.is_some();
-    let point = same.map_or_else(|| volume.vfs.create_restore_point(Some(&spec.name)), Ok);
+    let point =
+        same.map_or_else(|| volume.vfs.create_restore_point(PointKind::Scheduled(&spec.name)), Ok);
     let point = point.map_err(|error| vfs_failure(error, "snapshot"))?;
     (done.bytes, done.detail) = (point.bytes, point.name());
     if !done.is_skipped {
@@ -69,7 +72,8 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<(),
 
     let points = own();
     let times: Vec<_> = points.iter().map(|point| point.created).collect();
-    let reasons = spec.retention().map_err(usage)?.reasons(&times, &TimeZone::system());
+    let reasons =
+        spec.retention().map_err(usage)?.reasons(&times, volume.clock.now(), &TimeZone::system());
     let unkept = points.iter().zip(reasons).filter(|(point, why)| why.is_empty() && !point.held);
     let expired: Vec<&RestorePoint> = unkept.map(|(point, _)| point).collect();
     let numbers: Vec<u64> = expired.iter().map(|point| point.number).collect();
@@ -102,34 +106,67 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<(),
             ),
         ));
     }
+    spec.check_encryption().map_err(usage)?;
+    let from_file = spec.exclude_file.as_deref().map(|file| Patterns::read_file(file.as_ref()));
     let options = Options {
+        schedule: Some(spec.name.clone()),
+        exclude: [from_file.transpose()?.unwrap_or_default(), spec.exclude.clone()].concat(),
+        exclude_caches: spec.exclude_caches,
         compression: spec.compress.unwrap_or(Compression::Zstd),
         unless_same_as: done.backup.clone(),
         ..Options::default()
     };
     let credentials = credentials_of(spec)?;
-    let request =
-        CreateBackup { path: path.clone().into(), target, backend: None, options, credentials };
-    let created = create_backup(job, &request)?;
+    let request = CreateBackup { path: path.into(), target, backend: None, options, credentials };
+    let created = create_backup(job, &request).or_else(|error| {
+        // A full target would otherwise never get the space of its expired backups.
+        let is_pruned = prune_own(job, spec, &request).is_ok_and(|removed| removed);
+        if is_pruned { create_backup(job, &request) } else { Err(error) }
+    })?;
     (done.bytes, done.written_bytes) = (created.bytes, created.written_bytes);
     (done.is_skipped, done.detail) = (created.unchanged, created.id.clone());
     refuse(&created.unreadable, ErrorCode::Damaged, ["file", "files"], "could not be read")?;
     done.backup = Some((created.id, created.fingerprint));
+    let pruned = prune_own(job, spec, &request).map(drop);
+    pruned.map_err(|error| error.after(&format!("{} exists, but pruning failed", done.detail)))
+}
 
+/// Applies a schedule's rules to its own backups. Returns whether any had expired.
+fn prune_own(
+    job: &mut Job<'_>,
+    spec: &ScheduleSpec,
+    request: &CreateBackup,
+) -> Result<bool, Error> {
     let rules = spec.retention().map_err(usage)?;
     if rules == Retention::default() {
-        return Ok(());
+        return Ok(false);
     }
-    let volume = job.volume.identity.id.to_string();
-    let series = Some((volume.as_str(), path.as_str(), None));
-    let repository = job.open(&request.target, &request.credentials)?;
-    let pruned = job.run("the prune", |progress| {
-        if prune::has_expired(&repository, &rules, series)? {
-            prune::prune(&repository, &rules, series, false, progress)?;
+    let (volume, path) = (job.volume.identity.id.to_string(), spec.source_path());
+    let (settings, mut others) = (settings(job.volume)?, Vec::new());
+    for other in settings.schedules.iter().filter(|other| other.name != spec.name) {
+        if other.task == ScheduleTask::Backup
+            && other.source_path() == path
+            && other.location().is_ok_and(|at| may_be_same(&at, &request.target))
+        {
+            others.push((other.name.as_str(), other.retention().map_err(usage)?));
         }
-        Ok(())
-    });
-    pruned.map_err(|error| error.after(&format!("{} exists, but pruning failed", done.detail)))
+    }
+    let scope = ScheduleScope { name: &spec.name, series: (&volume, &path, None), others };
+    let pruning = Pruning { rules, now: job.volume.clock.now(), schedule: Some(scope) };
+    let repository = job.open(&request.target, &request.credentials)?;
+    job.run("the prune", |progress| {
+        Ok(pruning.has_expired(&repository)?
+            && prune(&repository, &pruning, false, progress).map(|_| true)?)
+    })
+}
+
+/// Returns whether two addresses lead to one target, apart from their settings and links.
+fn may_be_same(one: &Location, other: &Location) -> bool {
+    let canonical = |location: &Location| match location {
+        Location::Directory(path) => path.canonicalize().unwrap_or_else(|_| path.clone()),
+        Location::Backend(_) => PathBuf::from(location.to_string()),
+    };
+    canonical(one) == canonical(other)
 }
 
 fn open(job: &Job<'_>, spec: &ScheduleSpec) -> Result<Repository, Error> {
@@ -155,22 +192,27 @@ fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<(),
 fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<(), Error> {
     let target = open(job, spec)?;
     let (volume, path) = (job.volume.identity.id.to_string(), spec.source_path());
-    let mut manifests = Vec::new();
-    for head in target.heads()? {
-        manifests.push(head.manifest.map_err(|reason| {
-            let text = format!("backup {} is damaged: {reason}", printable(&head.id));
-            Error::new(ErrorCode::Damaged, text)
-        })?);
+    let mut manifests = target.newest_of_each()?;
+    manifests.retain(|one| one.volume == volume && (spec.path.is_none() || one.path == path));
+    if manifests.is_empty() {
+        let text = format!("the target has no backup of this volume's {path}");
+        return Err(Error::new(ErrorCode::NotFound, text));
     }
-    let is_own = |one: &Manifest| one.volume == volume && (spec.path.is_none() || one.path == path);
-    let manifest = manifests.into_iter().rfind(is_own).ok_or_else(|| {
-        Error::new(ErrorCode::NotFound, format!("the target has no backup of this volume's {path}"))
-    })?;
     let scratch = spec.scratch.as_ref().map_or_else(std::env::temp_dir, PathBuf::from);
     job.refuse_in_mount(&scratch)?;
-    let drilled =
-        job.run("the drill", |progress| restore::drill(&target, &manifest, &scratch, progress))?;
-    (done.bytes, done.detail) = (drilled.bytes, printable(&manifest.id));
-    refuse(&drilled.damaged, ErrorCode::Damaged, ["path is", "paths are"], "damaged")?;
-    refuse(&drilled.failed, ErrorCode::Failed, ["path", "paths"], "could not be restored")
+    let (location, mut ids) = (spec.location().map_err(usage)?, Vec::new());
+    for (position, manifest) in manifests.iter().enumerate() {
+        let drilled =
+            job.run("the drill", |progress| restore::drill(&target, manifest, &scratch, progress))?;
+        BackupLog::of(&job.volume.dir).note_drill(&BackupRecord::of_drill(
+            &manifests[..=position],
+            &location,
+            &drilled,
+        ));
+        ids.push(printable(&manifest.id));
+        (done.bytes, done.detail) = (done.bytes + drilled.bytes, ids.join(", "));
+        refuse(&drilled.damaged, ErrorCode::Damaged, ["path is", "paths are"], "damaged")?;
+        refuse(&drilled.failed, ErrorCode::Failed, ["path", "paths"], "could not be restored")?;
+    }
+    Ok(())
 }

@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::memory;
 use super::summary::{Diagnosis, Verdict};
 use crate::admin::backend::migration;
+use crate::admin::backup::log::BackupLog;
 use crate::admin::error::Error;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::encryption::key_store::KeyStore;
@@ -100,12 +101,15 @@ fn build_report(volume: &Volume) -> VolumeStatus {
     };
     let policy = volume.policy.read().clone();
     let paused = volume.registry.fleet().read().is_paused();
+    let backups = BackupLog::of(&volume.dir);
     VolumeStatus {
         volume: volume.identity.id.to_string(),
         state,
         summary,
         next_step,
         safety: Some(safety),
+        last_backup: backups.last_backup(),
+        last_drill: backups.last_drill(),
         files: stats.files,
         directories: stats.directories,
         bytes: stats.bytes,

@@ -4,11 +4,18 @@ use std::collections::BTreeMap;
 
 use super::list::{Batch, parse_cid};
 use crate::admin::backup::interruption::Interruption;
+use crate::admin::backup::transfer::create_atomically;
 use crate::admin::error::{Error, failed, usage};
+use crate::admin::files::names::{EntryPath, NameEditor};
+use crate::admin::files::staging::StagingName;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::select::stored_cid_version;
+use crate::admin::restore_points::restore::create_directory;
 use crate::content::Link;
-use crate::metadata::{ContentRecord, InodeRecord, MetadataError, NewNode, SetAttributes};
+use crate::metadata::{
+    ContentRecord, InodeRecord, MetadataError, NewNode, Restoration, SetAttributes, TreeNode,
+    TreeView,
+};
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::gc::{
@@ -18,6 +25,7 @@ use crate::types::{Cid, FileKind, Ino, Name, printable_path};
 use crate::vfs::{GraftContent, VfsError};
 use crate::volume::Volume;
 use crate::volume::lookup::{split_path, vfs_failure};
+use crate::volume::spool::Spool;
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<RestoreTrash>(), register::<RestoreTrashPath>()];
@@ -26,6 +34,8 @@ pub(crate) const OPERATIONS: &[Registered] =
 const SEARCH_BATCH: usize = 20_000;
 /// Maximum number of files of one restore, all of which are held in memory.
 const MAX_FILES: usize = 100_000;
+/// Number of restore points in which the attributes of a file are searched.
+const MAX_POINTS: usize = 8;
 
 /// Describes a new inode that only its owner can access.
 fn private_node(volume: &Volume, kind: FileKind, owner: Option<&InodeRecord>) -> NewNode {
@@ -52,8 +62,16 @@ fn restorable(volume: &Volume, root: &Cid) -> Result<ContentRecord, Error> {
     })
 }
 
-/// Downloads the content and creates a file of it, with the attributes of `old` if they are known.
-/// The caller must hold the local store.
+/// Downloads content. The caller must hold the local store.
+fn fetch(volume: &Volume, root: Cid, path: &str) -> Result<(), Error> {
+    volume.replicator.fetch_all(&[root]).map(drop).map_err(|error| {
+        let text = format!("{path}: {root} is no longer complete: {error}");
+        Error::new(ErrorCode::Damaged, text).caused_by(error)
+    })
+}
+
+/// Creates a file of content under the policy that it had, with the attributes of `old` if they are
+/// known.
 fn create_file(
     volume: &Volume,
     (root, record): (Cid, &ContentRecord),
@@ -61,10 +79,6 @@ fn create_file(
     old: Option<&InodeRecord>,
     path: &str,
 ) -> Result<(), Error> {
-    volume.replicator.fetch_all(&[root]).map_err(|error| {
-        let text = format!("{path}: {root} is no longer complete: {error}");
-        Error::new(ErrorCode::Damaged, text).caused_by(error)
-    })?;
     let is_own_profile = record.profile == volume.identity.profile;
     let content = GraftContent {
         link: Link { cid: root, size: record.size, tsize: record.tsize },
@@ -79,12 +93,21 @@ fn create_file(
     };
     let node = private_node(volume, FileKind::File, old);
     let making = volume.vfs.begin_making(parent, name);
-    let created = making.graft(parent, name, &node, &attributes, &[], Some(content));
-    created.map(drop).map_err(|error| vfs_failure(error, path).into())
+    let own = old.map_or("", |old| old.policy.as_str());
+    let saved = volume.replicator.policies().of(&record.policies);
+    let created = volume.vfs.rule_to_keep(&saved, parent, own).and_then(|rule| {
+        let ino = making.graft(parent, name, &node, &attributes, &[], None)?;
+        // The rule comes before the content, whose upload starts at once.
+        if let Some(rule) = Some(rule.as_deref().unwrap_or(own)).filter(|rule| !rule.is_empty()) {
+            making.set_policy(ino, rule)?;
+        }
+        making.fill(ino, &content, &attributes)
+    });
+    created.map_err(|error| vfs_failure(error, path).into())
 }
 
 impl Operation for RestoreTrash {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RestoredFile, Error> {
+    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<RestoredFile, Error> {
         let root = stored_cid_version(volume, parse_cid(&self.cid)?)?;
         let record = restorable(volume, &root)?;
         let (mut parents, path) = split_path(&self.path)?;
@@ -96,8 +119,11 @@ impl Operation for RestoreTrash {
             return Err(usage(format!("{path} already exists; choose a new path")));
         }
         let _hold = volume.store.hold();
-        create_file(volume, (root, &record), (parent, &name), None, &path)?;
-        volume.namespace.engine().persist().map_err(failed)?;
+        fetch(volume, root, &path)?;
+        let spool = Spool::new(&volume.dir).map_err(failed)?;
+        create_atomically(volume, mountpoint, &self.path, spool, |_, place| {
+            create_file(volume, (root, &record), place, None, &path)
+        })?;
         let copies_elsewhere = record.good_copies().count();
         Ok(RestoredFile { path, cid: root.to_string(), size: record.size, copies_elsewhere })
     }
@@ -133,39 +159,160 @@ fn files_below(
     }
 }
 
-/// Returns the directory at `names`, creating it for `owner` if necessary. Returns `None` if a
-/// name is in use by something else.
-fn ensure_directory(
-    volume: &Volume,
-    names: &[Name],
-    owner: &InodeRecord,
-    report: &mut RestoredFiles,
-) -> Result<Option<Ino>, VfsError> {
-    let mut at = Ino::ROOT;
-    for name in names {
-        at = match volume.vfs.lookup(at, name) {
-            Ok((ino, inode)) if inode.kind == FileKind::Directory => ino,
-            Ok(_) => return Ok(None),
-            Err(VfsError::Metadata(MetadataError::NotFound)) => {
-                let node = private_node(volume, FileKind::Directory, Some(owner));
-                report.directories += 1;
-                let making = volume.vfs.begin_making(at, name);
-                making.graft(at, name, &node, &SetAttributes::default(), &[], None)?
+/// One restore by path.
+struct PathRestore<'v> {
+    volume: &'v Volume,
+    editor: NameEditor,
+    source: Vec<Name>,
+    destination: Vec<Name>,
+    /// The newest restore points that have `source`. They know the attributes that the trash lacks.
+    points: Vec<TreeView<'v>>,
+    staging: StagingName,
+    /// The directories that were created as they were, whose times are set last.
+    directories: Vec<(Ino, TreeNode)>,
+    report: RestoredFiles,
+}
+
+impl<'v> PathRestore<'v> {
+    fn points_with(volume: &'v Volume, path: &[Name]) -> Result<Vec<TreeView<'v>>, MetadataError> {
+        let mut views = Vec::new();
+        for point in volume.namespace.restore_points().all.iter().rev() {
+            let view = match TreeView::at(&volume.namespace, point.number) {
+                Err(MetadataError::NotFound) => continue,
+                view => view?,
+            };
+            if view.resolve(Ino::ROOT, path)?.is_some() {
+                views.push(view);
             }
-            Err(error) => return Err(error),
-        };
+            if views.len() == MAX_POINTS {
+                break;
+            }
+        }
+        Ok(views)
     }
-    Ok(Some(at))
+
+    /// Finds what is restored to `names` in the newest point in which it `fits`.
+    fn saved(
+        &self,
+        names: &[Name],
+        fits: impl Fn(&InodeRecord) -> bool,
+    ) -> Result<Option<(usize, TreeNode)>, MetadataError> {
+        let path = match names.strip_prefix(self.destination.as_slice()) {
+            Some(below) => [self.source.as_slice(), below].concat(),
+            None if self.source.starts_with(names) => names.to_vec(),
+            None => return Ok(None),
+        };
+        for (position, view) in self.points.iter().enumerate() {
+            let node = view.resolve(Ino::ROOT, &path)?.map(|ino| TreeNode::load(view, ino));
+            if let Some(node) = node.transpose()?.filter(|node| fits(&node.inode)) {
+                return Ok(Some((position, node)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the entry for the last of `names`, and makes `staging` that of its directory.
+    fn enter(&mut self, parent: Ino, names: &[Name]) -> Result<EntryPath, Error> {
+        if self.staging.directory != parent {
+            std::mem::replace(&mut self.staging, StagingName::new(parent)).close(self.volume)?;
+        }
+        let bytes: Vec<&[u8]> = names.iter().map(Name::as_bytes).collect();
+        let (name, parents) = names.split_last().ok_or_else(|| usage("the root exists"))?;
+        let what = printable_path(&bytes.join(&b'/'));
+        Ok(EntryPath { parents: parents.to_vec(), parent, name: name.clone(), what })
+    }
+
+    /// Returns the directory at `names`, creating it if necessary: as it was, or else as a private
+    /// one of `owner`. Returns `None` if a name is in use by something else.
+    fn ensure_directory(
+        &mut self,
+        names: &[Name],
+        owner: &InodeRecord,
+    ) -> Result<Option<Ino>, Error> {
+        let (volume, mut at) = (self.volume, Ino::ROOT);
+        for (depth, name) in names.iter().enumerate() {
+            match volume.vfs.lookup(at, name) {
+                Ok((ino, inode)) if inode.kind == FileKind::Directory => {
+                    at = ino;
+                    continue;
+                }
+                Ok(_) => return Ok(None),
+                Err(VfsError::Metadata(MetadataError::NotFound)) => {}
+                Err(error) => return Err(failed(error)),
+            }
+            let entry = self.enter(at, &names[..=depth])?;
+            let saved = self.saved(&names[..=depth], |inode| inode.kind == FileKind::Directory);
+            let saved = saved.map_err(failed)?.map(|(_, node)| node);
+            at = self.staging.create(volume, &self.editor, &entry, |hidden| {
+                let created = if let Some(old) = &saved {
+                    create_directory(volume, (at, hidden), old)
+                } else {
+                    let node = private_node(volume, FileKind::Directory, Some(owner));
+                    let making = volume.vfs.begin_making(at, hidden);
+                    making.graft(at, hidden, &node, &SetAttributes::default(), &[], None)
+                };
+                Ok(created.map_err(|error| vfs_failure(error, &entry.what))?)
+            })?;
+            self.directories.extend(saved.map(|old| (at, old)));
+            self.report.directories += 1;
+        }
+        Ok(Some(at))
+    }
+
+    fn restore_file(&mut self, below: &[Name], root: Cid, old: &InodeRecord) -> Result<(), Error> {
+        let (volume, names) = (self.volume, [self.destination.as_slice(), below].concat());
+        let Some((name, parents)) = names.split_last() else { return Ok(()) };
+        let parent = self.ensure_directory(parents, old)?;
+        let Some(parent) = parent.filter(|at| volume.vfs.lookup(*at, name).is_err()) else {
+            self.report.existing += 1;
+            return Ok(());
+        };
+        let (entry, record) = (self.enter(parent, &names)?, restorable(volume, &root)?);
+        fetch(volume, root, &entry.what)?;
+        let saved = self.saved(&names, |inode| inode.content == Some(root)).map_err(failed)?;
+        self.staging.create(volume, &self.editor, &entry, |hidden| {
+            let Some((position, node)) = saved else {
+                return create_file(
+                    volume,
+                    (root, &record),
+                    (parent, hidden),
+                    Some(old),
+                    &entry.what,
+                );
+            };
+            let view = &self.points[position];
+            let copied = volume.vfs.policy_in(view, node.ino).and_then(|policy| {
+                let top_rule = volume.vfs.rule_to_keep(&policy, parent, &node.inode.policy)?;
+                let mut restoration = Restoration { top_rule, ..Restoration::default() };
+                let making = volume.vfs.begin_making(parent, hidden);
+                making.copy_from((view, node.ino), (parent, hidden), &mut restoration, &mut |_| {
+                    Ok(())
+                })
+            });
+            Ok(copied.map(drop).map_err(|error| vfs_failure(error, &entry.what))?)
+        })?;
+        self.report.files += 1;
+        self.report.bytes += record.size;
+        Ok(())
+    }
+
+    fn finish(self) -> Result<RestoredFiles, Error> {
+        for (ino, old) in &self.directories {
+            self.volume.vfs.restore_attributes(*ino, old).map_err(failed)?;
+        }
+        self.staging.close(self.volume).map(|()| self.report)
+    }
 }
 
 impl Operation for RestoreTrashPath {
     fn run(
         self,
-        Context { volume, client, progress, .. }: Context<'_>,
+        Context { volume, mountpoint, client, progress, .. }: Context<'_>,
     ) -> Result<RestoredFiles, Error> {
         let (top, source) = split_path(&self.path)?;
         let (destination, path) = split_path(self.to.as_ref().unwrap_or(&self.path))?;
         let _hold = volume.store.hold();
+        volume.vfs.finish_restore_point().map_err(failed)?;
         let files = files_below(volume, &top)?;
         if files.is_empty() {
             let text = format!(
@@ -174,27 +321,25 @@ impl Operation for RestoreTrashPath {
             );
             return Err(Error::new(ErrorCode::NotFound, text));
         }
-        let mut report = RestoredFiles { path, ..RestoredFiles::default() };
+        let mut restore = PathRestore {
+            volume,
+            editor: NameEditor::new(mountpoint.map(Into::into)),
+            points: PathRestore::points_with(volume, &top).map_err(failed)?,
+            source: top,
+            destination,
+            staging: StagingName::new(Ino::ROOT),
+            directories: Vec::new(),
+            report: RestoredFiles { path, ..RestoredFiles::default() },
+        };
         let interruption = Interruption::of_client(volume, client);
         let total = Some(files.len() as u64);
         for (below, (root, old)) in files {
             interruption.stop("the restore")?;
-            progress(ProgressReport { what: "files restored".into(), done: report.files, total });
-            let names = [destination.as_slice(), &below].concat();
-            let Some((name, parents)) = names.split_last() else { continue };
-            let bytes: Vec<&[u8]> = names.iter().map(Name::as_bytes).collect();
-            let path = printable_path(&bytes.join(&b'/'));
-            let parent = ensure_directory(volume, parents, &old, &mut report);
-            let parent = parent.map_err(|error| vfs_failure(error, &path))?;
-            let Some(parent) = parent.filter(|at| volume.vfs.lookup(*at, name).is_err()) else {
-                report.existing += 1;
-                continue;
-            };
-            let record = restorable(volume, &root)?;
-            create_file(volume, (root, &record), (parent, name), Some(&old), &path)?;
-            report.files += 1;
-            report.bytes += record.size;
+            let done = restore.report.files;
+            progress(ProgressReport { what: "files restored".into(), done, total });
+            restore.restore_file(&below, root, &old)?;
         }
+        let report = restore.finish()?;
         if report.files == 0 {
             return Err(usage(format!(
                 "nothing was restored, because {} exists and is not replaced\nhint: add a new path \

@@ -6,11 +6,12 @@ use utoipa::ToSchema;
 
 use super::Progress;
 use super::error::{BackupError, catch_damage};
+use super::heads::Head;
 use super::index::Index;
 use super::lock::Lock;
 use super::manifest::{Entry, Manifest, join};
 use super::reader::{Listing, Piece, Reader};
-use super::repository::{Head, Repository};
+use super::repository::Repository;
 use crate::content::inline_block;
 use crate::types::input::time::rfc3339;
 use crate::types::{Block, FileKind, Name, cid, path_in_url, printable_path};
@@ -31,6 +32,8 @@ pub(crate) struct ListedBackup {
     pub files: Option<u64>,
     pub bytes: Option<u64>,
     pub unreadable_files: Option<u64>,
+    /// The schedule that made it, and alone prunes it.
+    pub schedule: Option<String>,
 }
 
 /// The backups of a target, oldest first.
@@ -57,6 +60,7 @@ impl ListedBackups {
                 files: Some(manifest.files),
                 bytes: Some(manifest.bytes),
                 unreadable_files: Some(manifest.unreadable_files),
+                schedule: manifest.schedule,
             },
         };
         Self { backups: heads.into_iter().map(row).collect() }

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use super::Progress;
 use super::error::{BackupError, catch_damage};
-use super::index::{Index, PartKind};
+use super::index::{HEADS, Index, PartKind};
 use super::lock::Lock;
 use super::manifest::{Entry, Manifest, Problems, join};
 use super::reader::{Listing, Piece, Reader, missing};
@@ -39,6 +39,12 @@ pub(crate) struct Verified {
     pub rebuilt_indexes: u64,
     pub damaged_parts: Problems,
     pub backups: Vec<BackupState>,
+    /// Number of damaged or missing copies of heads, keys and settings that were replaced.
+    #[serde(default)]
+    pub repaired_copies: u64,
+    /// Number of backups by release 00105881, which may mix moments if the volume was in use.
+    #[serde(default)]
+    pub possibly_inconsistent: u64,
 }
 
 impl Verified {
@@ -178,7 +184,7 @@ impl<'r, 't> Marker<'r, 't> {
 /// Reads every tree part and `fraction` of the data parts, and checks that every backup is whole.
 ///
 /// Damaged parts are marked, so that the next backup stores their blocks again. Missing indexes are
-/// rebuilt.
+/// rebuilt, and second copies repaired.
 pub(crate) fn verify(
     target: &Repository,
     fraction: f64,
@@ -197,12 +203,16 @@ pub(crate) fn verify(
             Ok(())
         })?;
         let part = &reader.index.parts[number];
-        if lock.is_some() && !is_whole {
-            target.store.put_marker(&part.marker())?;
-        } else if lock.is_some() && part.suspect {
+        if lock.is_some() && is_whole && part.suspect {
             target.store.delete(&[part.marker()])?;
         }
     }
+    let repaired_copies = match lock {
+        Some(_) => target.repair_config(false)? + target.repair_heads(Some(&heads))?,
+        None => 0,
+    };
+    let manifests = heads.iter().filter_map(|head| head.manifest.as_ref().ok());
+    let possibly_inconsistent = manifests.filter(|manifest| !manifest.one_moment).count() as u64;
     let mut backups = Vec::new();
     let mut marker = Marker::new(&mut reader)?;
     for head in heads {
@@ -216,6 +226,10 @@ pub(crate) fn verify(
     }
     let mut damaged_parts = Problems::default();
     reader.damaged_parts().for_each(|(name, reason)| damaged_parts.add(name.as_bytes(), reason));
+    if !reader.index.parts.is_empty() && target.has_lost_its_heads()? {
+        let reason = "there are parts, but no backup: the heads are lost, or the first backup has not finished";
+        damaged_parts.add(HEADS.as_bytes(), reason);
+    }
     Ok(Verified {
         parts: reader.index.parts.len() as u64,
         parts_read: chosen.len() as u64,
@@ -223,6 +237,8 @@ pub(crate) fn verify(
         rebuilt_indexes: reader.index.rebuilt,
         damaged_parts,
         backups,
+        repaired_copies,
+        possibly_inconsistent,
     })
 }
 

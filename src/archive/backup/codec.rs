@@ -1,6 +1,7 @@
 //! Compresses and encrypts objects. An object's suffix names its layers: `.car.zst.age`.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::FileExt;
 
 use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
@@ -12,6 +13,10 @@ use crate::runtime::Writeback;
 
 const BUFFER: usize = 256 << 10;
 const ZSTD_LEVEL: i32 = 3;
+/// A frame ends with the first section that takes it beyond this, before compression.
+const FRAME_BYTES: usize = 256 << 10;
+/// Enough for more than a hundred post-quantum recipients.
+const MAX_AGE_HEADER: u64 = 256 << 10;
 
 /// The compression of an object.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +47,11 @@ impl Compression {
 
 /// A layer of an object that is being written.
 pub(super) trait Encoder: Write + Send {
+    /// Notes that a section ends here, so that a frame may.
+    fn end_section(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Writes this layer's trailer and those below it.
     fn close(self: Box<Self>) -> io::Result<NamedTempFile>;
 }
@@ -78,15 +88,51 @@ impl Encoder for age::stream::StreamWriter<Box<dyn Encoder>> {
     }
 }
 
-impl Encoder for zstd::Encoder<'static, Box<dyn Encoder>> {
-    fn close(self: Box<Self>) -> io::Result<NamedTempFile> {
-        self.finish()?.close()
+/// Compresses into independent frames, so that damage ends with the frame that it hits.
+struct Frames {
+    out: Box<dyn Encoder>,
+    /// `None` for gzip.
+    zstd: Option<zstd::bulk::Compressor<'static>>,
+    pending: Vec<u8>,
+    compressed: Vec<u8>,
+}
+
+impl Frames {
+    fn write_frame(&mut self) -> io::Result<()> {
+        self.compressed.clear();
+        if let Some(zstd) = &mut self.zstd {
+            self.compressed.reserve(zstd::zstd_safe::compress_bound(self.pending.len()));
+            zstd.compress_to_buffer(&self.pending, &mut self.compressed)?;
+        } else {
+            let mut member = GzEncoder::new(&mut self.compressed, flate2::Compression::default());
+            member.write_all(&self.pending)?;
+            member.finish()?;
+        }
+        self.pending.clear();
+        self.out.write_all(&self.compressed)
     }
 }
 
-impl Encoder for GzEncoder<Box<dyn Encoder>> {
-    fn close(self: Box<Self>) -> io::Result<NamedTempFile> {
-        self.finish()?.close()
+impl Write for Frames {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.pending.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Encoder for Frames {
+    fn end_section(&mut self) -> io::Result<()> {
+        if self.pending.len() < FRAME_BYTES { Ok(()) } else { self.write_frame() }
+    }
+
+    fn close(mut self: Box<Self>) -> io::Result<NamedTempFile> {
+        if !self.pending.is_empty() {
+            self.write_frame()?;
+        }
+        self.out.close()
     }
 }
 
@@ -101,20 +147,31 @@ pub(super) fn encoder(
     if let Some(keys) = keys {
         out = Box::new(keys.encryptor()?.wrap_output(out)?);
     }
-    Ok(match compression {
-        Compression::None => out,
-        Compression::Gzip => Box::new(GzEncoder::new(out, flate2::Compression::default())),
+    let zstd = match compression {
+        Compression::None => return Ok(out),
+        Compression::Gzip => None,
         Compression::Zstd => {
-            let mut encoder = zstd::Encoder::new(out, ZSTD_LEVEL)?;
-            encoder.include_checksum(true)?;
-            Box::new(encoder)
+            let mut compressor = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
+            compressor.include_checksum(true)?;
+            Some(compressor)
         }
-    })
+    };
+    Ok(Box::new(Frames { out, zstd, pending: Vec::new(), compressed: Vec::new() }))
+}
+
+/// Returns the start of an age file up to its first chunk: the header, and the payload's nonce.
+pub(super) fn age_header(file: &std::fs::File) -> io::Result<Option<Vec<u8>>> {
+    // The header ends with this, 43 characters and a newline.
+    const LAST_LINE: &[u8] = b"\n--- ";
+    let mut start = vec![0; file.metadata()?.len().min(MAX_AGE_HEADER) as usize];
+    file.read_exact_at(&mut start, 0)?;
+    let line = start.windows(LAST_LINE.len()).position(|bytes| bytes == LAST_LINE);
+    Ok(line.and_then(|at| start.get(..at + LAST_LINE.len() + 44 + 16)).map(<[u8]>::to_vec))
 }
 
 /// Returns a reader of the plain content of the object `name`.
 pub(super) fn decoder(
-    file: std::fs::File,
+    file: impl Read + Send + 'static,
     name: &str,
     keys: Option<&Keys>,
 ) -> Result<Box<dyn Read + Send>, BackupError> {

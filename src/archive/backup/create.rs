@@ -15,6 +15,7 @@ use super::index::{Index, PartKind};
 use super::lock::Lock;
 use super::manifest::{Entry, FORMAT, Manifest, Problems, join};
 use super::part_writer::{DEFAULT_PART_BYTES, PartWriter, Written};
+use super::patterns::{CACHE_SIGNATURE, CACHE_TAG, Patterns};
 use super::repository::{Repository, stem};
 use crate::content::{
     DirectoryEntry, Link, Load, Node, Profile, build_directory, escape_name, import_file,
@@ -22,7 +23,9 @@ use crate::content::{
 };
 use crate::metadata::{InodeRecord, TreeView};
 use crate::runtime::{failpoint, pipeline};
-use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, VolumeId, cid, hex};
+use crate::types::{
+    BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, VolumeId, cid, hex, printable_path,
+};
 
 /// The smallest `split`. A part must hold a block of the maximum size.
 pub(crate) const MIN_SPLIT: u64 = 4 << 20;
@@ -32,6 +35,8 @@ const BATCH_BYTES: usize = 2 << 20;
 const LISTING_IN_MEMORY: usize = 64 << 10;
 /// Number of leaves that are announced before they are read.
 const LOOKAHEAD: usize = 16;
+/// The longest name that Linux filesystems take.
+const MAX_NAME_BYTES: usize = 255;
 
 /// The settings of one backup.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -47,6 +52,12 @@ pub(crate) struct Options {
     /// The ID and [`Created::fingerprint`] of an earlier backup. While the target has that backup
     /// whole and nothing has changed, no new one is added.
     pub unless_same_as: Option<(String, String)>,
+    /// The schedule that the backup belongs to.
+    pub schedule: Option<String>,
+    /// Patterns of the paths to leave out, as in a gitignore file.
+    pub exclude: Vec<String>,
+    /// Leave out what is in directories with a `CACHEDIR.TAG`, except for that file.
+    pub exclude_caches: bool,
 }
 
 /// The directory to back up.
@@ -60,7 +71,7 @@ pub(crate) struct Source<'s> {
     pub backend: Option<BackendId>,
     /// A directory for the indexes of a target that cannot be decrypted here.
     pub cache: &'s Path,
-    /// Commits pending writes, and returns the resulting view with its time.
+    /// Takes a cut, and returns its view and time.
     pub freeze: &'s dyn Fn() -> Result<(TreeView<'s>, Timestamp), BackupError>,
     /// Returns a verified block.
     pub load: &'s mut Load<'s>,
@@ -87,6 +98,12 @@ pub(crate) struct Created {
     /// Number of existing parts that could not be reused without the private key.
     pub unknown_parts: u64,
     pub unreadable: Problems,
+    /// Number of paths that were excluded. A directory counts once.
+    #[serde(default)]
+    pub excluded: u64,
+    /// The paths whose names are too long for IPFS tools once their invalid UTF-8 is escaped.
+    #[serde(default)]
+    pub long_names: Problems,
     /// A hash of all names, attributes and contents.
     pub fingerprint: String,
     /// No backup was added, because `id` already has the same files.
@@ -115,14 +132,16 @@ struct Tree {
     links: [Link; 2],
     /// Size of the files that are known to be in the target already.
     stored_bytes: u64,
+    excluded: u64,
+    long_names: Problems,
 }
 
 /// Decides which blocks are new, and stores those of the tree.
 struct Blocks<'t> {
     index: Index,
     full: bool,
-    without_metadata: bool,
-    tree: PartWriter<'t>,
+    /// Many files depend on a block of the tree, so two parts hold it.
+    trees: [PartWriter<'t>; 2],
 }
 
 impl Blocks<'_> {
@@ -134,11 +153,41 @@ impl Blocks<'_> {
     }
 
     fn add_to_tree(&mut self, block: Block) -> Result<(), BackupError> {
-        if !self.has(&block.cid)? {
-            self.index.see(&block.cid)?;
-            self.tree.push(&block)?;
+        let holders = if self.full { Vec::new() } else { self.index.holders(&block.cid)? };
+        let sound = holders.iter().filter(|number| !self.index.parts[**number].suspect).count();
+        if sound < self.trees.len() && self.index.see(&block.cid)? {
+            self.trees[sound..].iter_mut().try_for_each(|tree| tree.push(&block))?;
         }
         Ok(())
+    }
+}
+
+/// Decides which entries are left out.
+struct Exclusions {
+    patterns: Patterns,
+    caches: bool,
+}
+
+impl Exclusions {
+    /// Returns whether only the tag of a directory is backed up. An unreadable tag marks nothing.
+    fn is_cache(
+        &self,
+        view: &TreeView<'_>,
+        directory: Ino,
+        load: &mut Load<'_>,
+    ) -> Result<bool, BackupError> {
+        let Some(name) = self.caches.then(|| Name::new(CACHE_TAG).ok()).flatten() else {
+            return Ok(false);
+        };
+        let tag = view.resolve(directory, &[name])?.map(|ino| view.inode(ino)).transpose()?;
+        let Some(root) = tag.filter(|tag| tag.kind == FileKind::File).and_then(|tag| tag.content)
+        else {
+            return Ok(false);
+        };
+        let loaded = inline_block(&root).map_or_else(|| load(&root), Ok);
+        Ok(loaded.and_then(|data| parse_node(&root, &data)).is_ok_and(|node| {
+            matches!(node, Node::Raw(data) | Node::File { data, .. } if data.starts_with(CACHE_SIGNATURE))
+        }))
     }
 }
 
@@ -147,6 +196,7 @@ struct Frame {
     ino: Ino,
     path: Vec<u8>,
     entry: Entry,
+    is_cache: bool,
     /// The last name that was listed.
     after: Option<Name>,
     page: std::vec::IntoIter<(Name, Ino)>,
@@ -155,10 +205,10 @@ struct Frame {
 }
 
 impl Frame {
-    fn new(ino: Ino, path: Vec<u8>, entry: Entry) -> Self {
+    fn new(ino: Ino, path: Vec<u8>, entry: Entry, is_cache: bool) -> Self {
         let listing = BufWriter::new(tempfile::spooled_tempfile(LISTING_IN_MEMORY));
         let page = Vec::new().into_iter();
-        Self { ino, path, entry, after: None, page, links: Vec::new(), listing }
+        Self { ino, path, entry, is_cache, after: None, page, links: Vec::new(), listing }
     }
 
     fn next(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, Ino)>, BackupError> {
@@ -249,18 +299,51 @@ fn describe(
     })
 }
 
+/// Stores the node of an empty file or a symbolic link. A special file has none.
+fn store_small_node(
+    profile: &Profile,
+    blocks: &mut Blocks<'_>,
+    inode: &InodeRecord,
+    path: &[u8],
+) -> Result<Option<Link>, BackupError> {
+    let (link, data) = match inode.kind {
+        FileKind::File if inode.size > 0 => {
+            return Err(BackupError::Damaged(format!(
+                "/{} has {} bytes, but no content\nhint: run `cairn fsck`",
+                printable_path(path),
+                inode.size
+            )));
+        }
+        FileKind::File => {
+            let (link, data) = leaf(profile, &[]);
+            (link, data.unwrap_or_default())
+        }
+        FileKind::Symlink => symlink(profile, &inode.target),
+        _ => return Ok(None),
+    };
+    blocks.add_to_tree(Block { cid: link.cid, data }).map(|()| Some(link))
+}
+
 /// Stores the listings and directory nodes, and writes the files that may lack blocks to `pending`.
 fn store_tree(
-    source: &Source<'_>,
+    source: &mut Source<'_>,
+    options: &Options,
     blocks: &mut Blocks<'_>,
     pending: &mut impl Write,
     progress: Progress<'_>,
 ) -> Result<Tree, BackupError> {
+    let patterns = Patterns::parse(options.exclude.iter().map(String::as_str))?;
+    let exclusions = Exclusions { patterns, caches: options.exclude_caches };
+    let (mut excluded, mut long_names) = (0, Problems::default());
     let (view, created) = (source.freeze)()?;
-    let (top, is_bare) = (view.inode(source.top)?, blocks.without_metadata);
+    let (top, is_bare) = (view.inode(source.top)?, options.without_metadata);
     let (mut files, mut directories, mut bytes, mut stored_bytes) = (0, 0, 0, 0);
-    let mut frame =
-        Frame::new(source.top, Vec::new(), describe(&view, b"", source.top, &top, is_bare)?);
+    let mut frame = Frame::new(
+        source.top,
+        Vec::new(),
+        describe(&view, b"", source.top, &top, is_bare)?,
+        exclusions.is_cache(&view, source.top, source.load)?,
+    );
     let mut parents: Vec<Frame> = Vec::new();
     let (root, links) = loop {
         progress("files listed", files, None)?;
@@ -276,14 +359,22 @@ fn store_tree(
             continue;
         };
         let inode = view.inode(ino)?;
-        let mut entry = describe(&view, name.as_bytes(), ino, &inode, is_bare)?;
         let path = join(&frame.path, name.as_bytes());
-        let mut add_node = |link: Link, data| {
-            blocks.add_to_tree(Block { cid: link.cid, data }).map(|()| Some(link))
-        };
+        if (frame.is_cache && name.as_bytes() != CACHE_TAG)
+            || exclusions.patterns.matches(&path, inode.kind == FileKind::Directory)
+        {
+            excluded += 1;
+            continue;
+        }
+        let mut entry = describe(&view, name.as_bytes(), ino, &inode, is_bare)?;
+        if entry.name.len() > MAX_NAME_BYTES {
+            long_names.add(&path, "its escaped name has more than 255 bytes");
+        }
         let link = match (inode.kind, inode.content) {
             (FileKind::Directory, _) => {
-                parents.push(std::mem::replace(&mut frame, Frame::new(ino, path, entry)));
+                let below =
+                    Frame::new(ino, path, entry, exclusions.is_cache(&view, ino, source.load)?);
+                parents.push(std::mem::replace(&mut frame, below));
                 continue;
             }
             // A single leaf needs no content record, whose lookup is a random read.
@@ -311,15 +402,7 @@ fn store_tree(
                 PendingFile::write(pending, &path, &root, entry.size)?;
                 Some(Link { cid: root, size: content.size, tsize: content.tsize })
             }
-            (FileKind::File, None) => {
-                let (link, data) = leaf(&source.profile, &[]);
-                add_node(link, data.unwrap_or_default())?
-            }
-            (FileKind::Symlink, _) => {
-                let (link, data) = symlink(&source.profile, &inode.target);
-                add_node(link, data)?
-            }
-            _ => None,
+            _ => store_small_node(&source.profile, blocks, &inode, &path)?,
         };
         entry.cid = link.map(|link| cid::text(&link.cid));
         files += 1;
@@ -337,9 +420,11 @@ fn store_tree(
         directories,
         bytes,
         unreadable_files: 0,
+        one_moment: true,
+        schedule: options.schedule.clone(),
         root,
     };
-    Ok(Tree { manifest, links, stored_bytes })
+    Ok(Tree { manifest, links, stored_bytes, excluded, long_names })
 }
 
 /// Returns `VOLUME-YYYYMMDD-HHMMSS-NONCE`, with the time in UTC.
@@ -449,7 +534,9 @@ pub(crate) fn create(
     options: &Options,
     progress: Progress<'_>,
 ) -> Result<Created, BackupError> {
-    let lock = Lock::shared(target.store.as_ref())?;
+    let lock = Lock::shared_when_free(target.store.as_ref(), progress)?;
+    target.repair_config(true)?;
+    target.repair_heads(None)?;
     let cache = (!target.can_read()).then_some(source.cache);
     let index = Index::load(target, cache, true)?;
     if let Some(cache) = cache {
@@ -461,13 +548,12 @@ pub(crate) fn create(
     let mut blocks = Blocks {
         index,
         full: options.full,
-        without_metadata: options.without_metadata,
-        tree: writer(PartKind::Tree),
+        trees: [false, true].map(|is_mirror| writer(PartKind::Tree).mirror(is_mirror)),
     };
 
     let mut pending = BufWriter::new(tempfile::spooled_tempfile(BATCH_BYTES));
-    let Tree { mut manifest, links, stored_bytes } =
-        store_tree(&source, &mut blocks, &mut pending, progress)?;
+    let Tree { mut manifest, links, stored_bytes, excluded, long_names } =
+        store_tree(&mut source, options, &mut blocks, &mut pending, progress)?;
     let mut pending = pending.into_inner().map_err(std::io::IntoInnerError::into_error)?;
     pending.rewind()?;
 
@@ -501,7 +587,8 @@ pub(crate) fn create(
     pipeline(read, write, BackupError::Io)?;
     let unreadable = leaves.unreadable;
 
-    let written: [Written; 2] = [data.finish()?, blocks.tree.finish()?];
+    let [tree, mirror] = blocks.trees;
+    let written: [Written; 3] = [data.finish()?, tree.finish()?, mirror.finish()?];
     manifest.unreadable_files = unreadable.count;
     let fingerprint = hex(&cid::sha256(&serde_json::to_vec(&manifest.root)?));
     let is_whole = unreadable.count == 0 && written.iter().all(|written| written.blocks == 0);
@@ -530,6 +617,8 @@ pub(crate) fn create(
         encrypted: target.is_encrypted(),
         unknown_parts: blocks.index.unknown,
         unreadable,
+        excluded,
+        long_names,
         fingerprint,
         unchanged: head_bytes == 0,
     })

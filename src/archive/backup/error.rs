@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::backends::BackendError;
+use crate::backends::{BackendError, ErrorKind};
 use crate::content::ContentError;
 use crate::metadata::MetadataError;
 use crate::types::printable;
@@ -37,6 +37,17 @@ pub(crate) enum BackupError {
 }
 
 impl BackupError {
+    /// Returns whether the target has no space left.
+    pub(super) fn is_full(&self) -> bool {
+        match self {
+            Self::Io(error) => {
+                matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+            }
+            Self::Backend(error) => error.kind == ErrorKind::Full,
+            _ => false,
+        }
+    }
+
     /// Returns a conversion that adds `path` to an I/O error.
     pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
         move |error| {

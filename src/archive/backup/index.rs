@@ -5,18 +5,20 @@ use std::collections::{BTreeMap, HashSet};
 use std::io::Read;
 use std::path::Path;
 
+use data_encoding::BASE64;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
 
-use super::codec::Compression;
+use super::codec::{Compression, age_header};
 use super::error::{BackupError, catch_damage};
-use super::repository::{Repository, stem};
+use super::repository::{Repository, is_object, stem};
 use crate::types::{Cid, cid};
 
 pub(super) const PARTS: &str = "parts";
+pub(super) const HEADS: &str = "backups";
 const INDEXES: &str = "index";
-/// Markers of the parts that failed verification.
+/// Markers of the objects in which a command has found damage.
 pub(super) const DAMAGED: &str = "damaged";
 
 /// Maximum number of blocks in a part, which bounds the size of its index.
@@ -58,6 +60,9 @@ pub(super) struct PartIndex {
     pub part: String,
     /// The CID and length of each block, in stored order.
     pub blocks: Vec<(String, u32)>,
+    /// A copy of the encrypted part's bytes before its first chunk, in base64.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age_header: Option<String>,
 }
 
 impl PartIndex {
@@ -83,6 +88,10 @@ impl PartIndex {
         Ok(index)
     }
 
+    pub fn stored(target: &Repository, part: &str) -> Result<Self, BackupError> {
+        Self::parse(target.reader(&index_name(target, part))?, part)
+    }
+
     /// Reads the copy in `cache`. Without a usable one, the part's blocks are only stored again.
     fn cached(cache: &Path, part: &str) -> Option<Self> {
         let file = std::fs::File::open(cache.join(stem(part))).ok()?;
@@ -92,14 +101,21 @@ impl PartIndex {
     /// Rebuilds the index from the part. Also returns the part's damage, if any.
     fn scan(target: &Repository, part: &str) -> Result<(Self, Option<String>), BackupError> {
         let mut blocks = Vec::new();
-        let read = target.read_archive(&format!("{PARTS}/{part}"), &mut |block| {
+        let read = target.read_part(part, &mut |block| {
             if blocks.len() == MAX_PART_BLOCKS {
                 return Err(BackupError::Damaged("the part has too many blocks".into()));
             }
             blocks.push((cid::text(&block.cid), block.data.len() as u32));
             Ok(())
         });
-        Ok((Self { part: part.to_owned(), blocks }, catch_damage(read)?.err()))
+        let damage = catch_damage(read)?.err();
+        let age_header = if target.is_encrypted() && damage.is_none() {
+            age_header(&target.store.get(&format!("{PARTS}/{part}"))?)?
+        } else {
+            None
+        };
+        let age_header = age_header.map(|header| BASE64.encode(&header));
+        Ok((Self { part: part.to_owned(), blocks, age_header }, damage))
     }
 }
 
@@ -163,8 +179,10 @@ impl Index {
         let marked: HashSet<String> = target.store.list(DAMAGED)?.into_iter().collect();
         // Indexes are listed first, because a concurrent backup stores a part before its index.
         let mut names = BTreeMap::new();
-        for (folder, missing) in [(INDEXES, true), (PARTS, false)] {
-            for name in target.store.list(folder)? {
+        for (folder, extension, missing) in [(INDEXES, "json", true), (PARTS, "car", false)] {
+            for name in
+                target.store.list(folder)?.into_iter().filter(|name| is_object(name, extension))
+            {
                 names.insert(stem(&name).to_owned(), (name, missing));
             }
         }
@@ -198,13 +216,14 @@ impl Index {
         if !target.can_read() {
             return Ok(cache.and_then(|cache| PartIndex::cached(cache, &part.name)));
         }
-        let stored = target.reader(&index_name(target, &part.name));
-        match catch_damage(stored.and_then(|input| PartIndex::parse(input, &part.name)))? {
+        match catch_damage(PartIndex::stored(target, &part.name))? {
             Ok(found) => Ok(Some(found)),
             Err(_) if part.missing => Ok(None),
             Err(_) => {
                 let (found, damage) = PartIndex::scan(target, &part.name)?;
-                part.suspect |= damage.is_some();
+                if damage.is_some() && !std::mem::replace(&mut part.suspect, true) {
+                    target.store.remember_damage(&part.marker());
+                }
                 if repair && damage.is_none() && target.can_write() {
                     match found.save(target, None) {
                         Ok(_) => self.rebuilt += 1,

@@ -3,11 +3,13 @@
 
 use std::io::{Read, Write};
 use std::path::Path;
+use std::sync::Arc;
 
 use age::secrecy::ExposeSecret;
 use serde::{Deserialize, Serialize};
 
 use super::error::BackupError;
+use crate::backends::{AgeIdentity, AgePayload};
 use crate::types::{cid, hex, printable};
 
 /// log2 of the scrypt cost of a passphrase, as the `age` program uses it.
@@ -86,7 +88,7 @@ impl Credentials {
 pub(super) struct Keys {
     /// Sorted by their canonical text.
     recipients: Vec<(String, Box<dyn age::Recipient + Send + Sync>)>,
-    identities: Vec<Box<dyn age::Identity + Send + Sync>>,
+    identities: Vec<AgeIdentity>,
 }
 
 impl Keys {
@@ -97,10 +99,10 @@ impl Keys {
         for text in identities {
             if let Ok(identity) = text.parse::<age::x25519::Identity>() {
                 derived.push(identity.to_public().to_string());
-                keys.identities.push(Box::new(identity));
+                keys.identities.push(Arc::new(identity));
             } else if let Ok(identity) = text.parse::<age::pq::Identity>() {
                 derived.push(identity.to_public().to_string());
-                keys.identities.push(Box::new(identity));
+                keys.identities.push(Arc::new(identity));
             } else {
                 return Err(BackupError::Usage(
                     "the identity file has a line that is not an age private key \
@@ -156,7 +158,9 @@ impl Keys {
             other => BackupError::Damaged(format!("the target's key file is damaged: {other}")),
         })?;
         let mut text = String::new();
-        reader.take(4096).read_to_string(&mut text)?;
+        let damaged =
+            |error| BackupError::Damaged(format!("the target's key file is damaged: {error}"));
+        reader.take(4096).read_to_string(&mut text).map_err(damaged)?;
         Self::parse(&[], &[text.trim().to_owned()])
     }
 
@@ -178,6 +182,11 @@ impl Keys {
         let recipients = self.recipients.iter().map(|(_, key)| key.as_ref() as &dyn age::Recipient);
         age::Encryptor::with_recipients(recipients)
             .map_err(|error| BackupError::Usage(format!("cannot encrypt to these keys: {error}")))
+    }
+
+    /// Opens the payload of an age file of `len` bytes that starts with `header`.
+    pub fn payload(&self, header: &[u8], len: u64) -> Option<AgePayload> {
+        AgePayload::open(header, len, &self.identities).ok()
     }
 
     pub fn decrypt<R: Read>(

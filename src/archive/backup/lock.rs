@@ -4,16 +4,23 @@
 //! others, so of two conflicting processes at least one sees the other. Locks do not expire: a
 //! process that ended is detected on its own machine, and elsewhere needs `cairn backup unlock`.
 
+use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
+use super::Progress;
 use super::error::BackupError;
 use super::store::Store;
 use crate::types::{cid, hex};
 
 pub(super) const FOLDER: &str = "locks";
+/// A backup waits for a prune on this machine this many times, for [`WAIT_STEP`] each.
+const WAIT_STEPS: u64 = 2 * 3600;
+const WAIT_STEP: Duration = Duration::from_millis(500);
 
 /// A lock on a target, released on drop.
 pub(super) struct Lock<'s> {
@@ -31,7 +38,15 @@ fn machine() -> String {
     hex(&cid::sha256(&facts)[..8])
 }
 
-fn has_ended(pid: &str) -> bool {
+/// The names of the locks that this process holds. Any other with its id could not be released, or
+/// is of an earlier process.
+static HELD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+/// Returns whether the holder of a lock of this machine is gone.
+fn is_stale(name: &str, pid: &str) -> bool {
+    if pid == std::process::id().to_string() {
+        return !HELD.lock().contains(name);
+    }
     let pid = pid.parse().ok().and_then(Pid::from_raw);
     pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
@@ -40,6 +55,28 @@ impl<'s> Lock<'s> {
     /// Takes the lock of a process that reads or adds objects.
     pub fn shared(store: &'s dyn Store) -> Result<Self, BackupError> {
         Self::take(store, "shared")
+    }
+
+    /// Like [`Lock::shared`], but waits for a process on this machine, which is known to be alive.
+    #[expect(clippy::disallowed_methods, reason = "nothing announces that a lock is released")]
+    pub fn shared_when_free(
+        store: &'s dyn Store,
+        progress: Progress<'_>,
+    ) -> Result<Self, BackupError> {
+        let own_machine = format!("exclusive-{}-", machine());
+        for step in 0..WAIT_STEPS {
+            let taken = Self::shared(store);
+            let is_remote =
+                |name: &String| name.starts_with("exclusive-") && !name.starts_with(&own_machine);
+            if !matches!(taken, Err(BackupError::Busy(_)))
+                || store.list(FOLDER)?.iter().any(is_remote)
+            {
+                return taken;
+            }
+            progress("seconds waited for a prune", step / 2, None)?;
+            std::thread::sleep(WAIT_STEP);
+        }
+        Self::shared(store)
     }
 
     /// Takes the lock of a process that deletes objects.
@@ -62,14 +99,16 @@ impl<'s> Lock<'s> {
     fn take(store: &'s dyn Store, mode: &str) -> Result<Self, BackupError> {
         let (machine, nonce) = (machine(), uuid::Uuid::new_v4().simple());
         let name = format!("{mode}-{machine}-{}-{nonce}", std::process::id());
-        store.put_marker(&format!("{FOLDER}/{name}"))?;
+        HELD.lock().insert(name.clone());
+        let stored = store.put_marker(&format!("{FOLDER}/{name}"));
+        stored.inspect_err(|_| drop(HELD.lock().take(&name)))?;
         let lock = Self { store, name };
         for other in store.list(FOLDER)?.iter().filter(|other| **other != lock.name) {
             let [other_mode, other_machine, pid, _] = other.split('-').collect::<Vec<_>>()[..]
             else {
                 continue;
             };
-            if other_machine == machine && has_ended(pid) {
+            if other_machine == machine && is_stale(other, pid) {
                 store.delete(&[format!("{FOLDER}/{other}")])?;
             } else if mode == "exclusive" || other_mode == "exclusive" {
                 let place = if other_machine == machine { "this" } else { "another" };
@@ -96,5 +135,6 @@ impl Drop for Lock<'_> {
         if let Err(error) = self.store.delete(&[format!("{FOLDER}/{}", self.name)]) {
             tracing::warn!(%error, "cannot release the backup target; run `cairn backup unlock`");
         }
+        HELD.lock().remove(&self.name);
     }
 }

@@ -33,6 +33,13 @@ pub(crate) struct Manifest {
     pub bytes: u64,
     /// Number of files whose content the volume could not supply.
     pub unreadable_files: u64,
+    /// It was made of a cut. Release 00105881 could mix moments of a busy volume, and did not
+    /// record the schedule.
+    #[serde(default)]
+    pub one_moment: bool,
+    /// The schedule that made it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub schedule: Option<String>,
     /// The top directory.
     pub root: Entry,
 }

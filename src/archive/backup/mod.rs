@@ -11,18 +11,22 @@
 pub(crate) mod browse;
 pub(crate) mod check;
 mod codec;
+mod copies;
 pub(crate) mod create;
 pub(crate) mod error;
+pub(crate) mod heads;
 mod index;
 pub(crate) mod keys;
 mod lock;
 pub(crate) mod manifest;
 mod part_writer;
+pub(crate) mod patterns;
 pub(crate) mod prune;
 mod reader;
 pub(crate) mod repository;
 pub(crate) mod restore;
 pub(crate) mod retention;
+mod salvage;
 pub(crate) mod schedule;
 mod store;
 

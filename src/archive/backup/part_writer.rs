@@ -3,7 +3,9 @@
 use std::io::Write;
 use std::path::Path;
 
-use super::codec::{Compression, Encoder};
+use data_encoding::BASE64;
+
+use super::codec::{Compression, Encoder, age_header};
 use super::error::BackupError;
 use super::index::{MAX_PART_BLOCKS, PARTS, PartIndex, PartKind};
 use super::repository::Repository;
@@ -38,6 +40,7 @@ pub(super) struct PartWriter<'t> {
     /// Maximum bytes of a CAR before compression.
     limit: u64,
     cache: Option<&'t Path>,
+    is_mirror: bool,
     open: Option<OpenPart>,
     written: Written,
 }
@@ -53,7 +56,22 @@ impl<'t> PartWriter<'t> {
     ) -> Self {
         // Compression can add 0.4 % to random data, and encryption adds a header and 0.03 %.
         let limit = split.saturating_sub(split / 128 + (64 << 10));
-        Self { target, kind, compression, limit, cache, open: None, written: Written::default() }
+        Self {
+            target,
+            kind,
+            compression,
+            limit,
+            cache,
+            is_mirror: false,
+            open: None,
+            written: Written::default(),
+        }
+    }
+
+    /// Makes this the writer of second copies. Their bytes must differ from the first, which a
+    /// content-addressed store would otherwise hold only once.
+    pub fn mirror(self, is_mirror: bool) -> Self {
+        Self { is_mirror, ..self }
     }
 
     pub fn push(&mut self, block: &Block) -> Result<(), BackupError> {
@@ -68,6 +86,7 @@ impl<'t> PartWriter<'t> {
             None => self.begin(block)?,
         };
         put_section(&mut part.out, &block.cid, &block.data)?;
+        part.out.end_section()?;
         part.bytes += len;
         part.index.blocks.push((cid::text(&block.cid), block.data.len() as u32));
         self.open = Some(part);
@@ -78,16 +97,21 @@ impl<'t> PartWriter<'t> {
     fn begin(&self, first: &Block) -> Result<OpenPart, BackupError> {
         let base = format!("{}-{}.car", uuid::Uuid::now_v7().simple(), self.kind.as_str());
         let part = self.target.object_name(&base, self.compression);
-        let header = encode_header(&[first.cid]).map_err(std::io::Error::other)?;
+        let header = encode_header(&vec![first.cid; 1 + usize::from(self.is_mirror)])
+            .map_err(std::io::Error::other)?;
         let mut out = self.target.writer(self.compression)?;
         out.write_all(&header)?;
-        let index = PartIndex { part, blocks: Vec::new() };
+        let index = PartIndex { part, blocks: Vec::new(), age_header: None };
         Ok(OpenPart { out, index, bytes: header.len() as u64 })
     }
 
     fn seal(&mut self) -> Result<(), BackupError> {
-        let Some(OpenPart { out, index, .. }) = self.open.take() else { return Ok(()) };
-        self.written.bytes += self.target.commit(&format!("{PARTS}/{}", index.part), out)?;
+        let Some(OpenPart { out, mut index, .. }) = self.open.take() else { return Ok(()) };
+        let file = out.close()?;
+        if self.target.is_encrypted() {
+            index.age_header = age_header(file.as_file())?.map(|header| BASE64.encode(&header));
+        }
+        self.written.bytes += self.target.commit(&format!("{PARTS}/{}", index.part), file)?;
         failpoint::reach("backup.part.stored");
         self.written.bytes += index.save(self.target, self.cache)?;
         failpoint::reach("backup.part.indexed");

@@ -4,7 +4,7 @@
 //! blocks is deleted only after another copy of each was stored or verified.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
@@ -13,15 +13,16 @@ use super::Progress;
 use super::check::Marker;
 use super::codec::Compression;
 use super::error::BackupError;
-use super::index::Index;
+use super::heads::Head;
+use super::index::{Index, PartKind};
 use super::lock::Lock;
 use super::manifest::{Manifest, Series};
 use super::part_writer::PartWriter;
 use super::reader::Reader;
-use super::repository::{Head, Repository};
+use super::repository::Repository;
 use super::retention::Retention;
 use crate::runtime::failpoint;
-use crate::types::{cid, printable};
+use crate::types::{Timestamp, cid, printable};
 
 /// A part is rewritten once more than one in this many of its bytes are unused.
 const REPACK_RATIO: u64 = 4;
@@ -48,39 +49,136 @@ pub(crate) struct Pruned {
     pub skipped_parts: u64,
 }
 
-/// Applies the rules to `only`, or to each series. An incomplete backup satisfies no rule, so that it never
-/// displaces a complete one; it stays until a complete backup follows it.
-fn decide(
-    backups: &[(&Head, &Manifest)],
-    rules: &Retention,
-    only: Option<Series<'_>>,
-) -> Vec<Decision> {
-    let zone = &TimeZone::system();
-    let undecided = |(head, _): &(&Head, _)| Decision {
-        id: head.id.clone(),
-        kept_by: if head.held { vec!["hold".into()] } else { Vec::new() },
-    };
-    let mut decisions: Vec<Decision> = backups.iter().map(undecided).collect();
-    let mut series: BTreeMap<_, Vec<usize>> = BTreeMap::new();
-    for (position, (_, manifest)) in backups.iter().enumerate() {
-        series.entry(manifest.source()).or_default().push(position);
+/// The backups that a schedule may prune.
+pub(crate) struct ScheduleScope<'s> {
+    pub name: &'s str,
+    pub series: Series<'s>,
+    /// The other schedules of this series and target, with their rules.
+    pub others: Vec<(&'s str, Retention)>,
+}
+
+impl ScheduleScope<'_> {
+    /// Those of release 00105881 name no schedule, so each schedule counts them as its own.
+    fn may_belong_to(name: &str, manifest: &Manifest) -> bool {
+        !manifest.one_moment || manifest.schedule.as_deref() == Some(name)
     }
-    for (source, positions) in series {
-        let rules =
-            if only.is_none_or(|only| only == source) { rules } else { &Retention::default() };
+
+    fn covers(&self, manifest: &Manifest) -> bool {
+        manifest.source() == self.series && Self::may_belong_to(self.name, manifest)
+    }
+}
+
+/// What a prune keeps.
+pub(crate) struct Pruning<'s> {
+    pub rules: Retention,
+    pub now: Timestamp,
+    /// Without a schedule, the rules apply to each series.
+    pub schedule: Option<ScheduleScope<'s>>,
+}
+
+impl Pruning<'_> {
+    /// Adds the reasons by which `rules` keep the backups at `positions`. An incomplete backup
+    /// satisfies no rule, so that it never displaces a complete one; it stays until one follows it.
+    fn apply(
+        &self,
+        rules: &Retention,
+        backups: &[(&Head, &Manifest)],
+        positions: Vec<usize>,
+        keep: &mut dyn FnMut(usize, &'static str),
+    ) {
         let (complete, incomplete): (Vec<usize>, Vec<usize>) =
             positions.into_iter().partition(|at| backups[*at].1.unreadable_files == 0);
         let times: Vec<_> = complete.iter().map(|at| backups[*at].1.created).collect();
-        for (at, reasons) in complete.iter().zip(rules.reasons(&times, zone)) {
-            decisions[*at].kept_by.extend(reasons.into_iter().map(Cow::from));
+        for (at, reasons) in
+            complete.iter().zip(rules.reasons(&times, self.now, &TimeZone::system()))
+        {
+            reasons.into_iter().for_each(|reason| keep(*at, reason));
         }
         for at in incomplete {
             if complete.last().is_none_or(|newest| *newest < at) || *rules == Retention::default() {
-                decisions[at].kept_by.push("incomplete".into());
+                keep(at, "incomplete");
             }
         }
     }
-    decisions
+
+    fn decide(&self, backups: &[(&Head, &Manifest)]) -> Vec<Decision> {
+        let undecided = |(head, _): &(&Head, _)| Decision {
+            id: head.id.clone(),
+            kept_by: if head.held { vec!["hold".into()] } else { Vec::new() },
+        };
+        let mut decisions: Vec<Decision> = backups.iter().map(undecided).collect();
+        let mut keep = |at: usize, reason: &'static str| decisions[at].kept_by.push(reason.into());
+        let mut series: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+        for (at, (_, manifest)) in backups.iter().enumerate() {
+            if self.schedule.as_ref().is_none_or(|scope| scope.covers(manifest)) {
+                series.entry(manifest.source()).or_default().push(at);
+            } else {
+                keep(at, "not of this schedule");
+            }
+        }
+        for positions in series.into_values() {
+            self.apply(&self.rules, backups, positions, &mut keep);
+        }
+        if let Some(scope) = &self.schedule {
+            for (name, rules) in &scope.others {
+                let is_theirs = |at: &usize| {
+                    backups[*at].1.source() == scope.series
+                        && ScheduleScope::may_belong_to(name, backups[*at].1)
+                };
+                self.apply(
+                    rules,
+                    backups,
+                    (0..backups.len()).filter(is_theirs).collect(),
+                    &mut keep,
+                );
+            }
+        }
+        decisions
+    }
+
+    /// Returns whether [`prune`] may remove a backup. Reads only the heads.
+    pub fn has_expired(&self, target: &Repository) -> Result<bool, BackupError> {
+        let decisions = self.decide(&with_manifests(&target.heads()?)?);
+        Ok(decisions.iter().any(|decision| decision.kept_by.is_empty()))
+    }
+
+    /// Marks the blocks of the backups that stay, and keeps the newest sound one of each series
+    /// whatever the rules say. Returns whether one of them lacks blocks.
+    fn mark_kept(
+        &self,
+        reader: &mut Reader<'_>,
+        backups: &[(&Head, &Manifest)],
+        decisions: &mut [Decision],
+        progress: Progress<'_>,
+    ) -> Result<bool, BackupError> {
+        // Their lost blocks then leave the index.
+        for number in 0..reader.index.parts.len() {
+            if reader.index.parts[number].suspect {
+                reader.read_part(number, &mut |_, _| Ok(()))?;
+            }
+        }
+        let (mut marker, mut has_sound, mut lacks_blocks) =
+            (Marker::new(reader)?, HashSet::new(), false);
+        for ((head, manifest), decision) in backups.iter().zip(decisions).rev() {
+            let group =
+                (manifest.source(), self.schedule.as_ref().map(|scope| scope.covers(manifest)));
+            let is_kept = !decision.kept_by.is_empty();
+            if !is_kept && (has_sound.contains(&group) || manifest.unreadable_files > 0) {
+                continue;
+            }
+            let affected = marker.mark(manifest, progress)?;
+            // The nodes that an incomplete backup lacks were never stored, so they hide no blocks.
+            let is_damaged = affected.count > manifest.unreadable_files;
+            if std::mem::take(&mut marker.incomplete) && is_damaged && is_kept {
+                return Err(unknown_references(&head.id, "part of its tree is damaged"));
+            }
+            lacks_blocks |= is_damaged && is_kept;
+            if affected.count == 0 && has_sound.insert(group) && !is_kept {
+                decision.kept_by.push("newest sound".into());
+            }
+        }
+        Ok(lacks_blocks)
+    }
 }
 
 fn unknown_references(id: &str, reason: &str) -> BackupError {
@@ -100,40 +198,47 @@ fn with_manifests(heads: &[Head]) -> Result<Vec<(&Head, &Manifest)>, BackupError
     Ok(backups)
 }
 
-/// Returns whether [`prune`] would remove a backup. Reads only the heads.
-pub(crate) fn has_expired(
-    target: &Repository,
-    rules: &Retention,
-    only: Option<Series<'_>>,
-) -> Result<bool, BackupError> {
-    let decisions = decide(&with_manifests(&target.heads()?)?, rules, only);
-    Ok(decisions.iter().any(|decision| decision.kept_by.is_empty()))
-}
-
-/// The bytes of a part, and those of the live blocks for which it is the preferred holder.
+/// The bytes of a part, and those of the live blocks that it keeps.
 #[derive(Debug, Clone, Copy)]
 struct PartUse {
     bytes: u64,
     live_bytes: u64,
     live_blocks: u64,
+    /// It has the second copy of some.
+    is_mirror: bool,
 }
 
-/// Assigns each live block to its preferred holder in the table `keepers`.
+/// Assigns each live block to its preferred holder in the table `keepers`, and a block of a tree to
+/// the next sound one too.
 fn assign_keepers(index: &Index) -> Result<Vec<PartUse>, BackupError> {
+    index.db.execute_batch("CREATE TABLE mirrors (part INTEGER PRIMARY KEY)")?;
+    for (number, part) in index.parts.iter().enumerate() {
+        if part.kind == PartKind::Tree && !part.suspect {
+            index.db.prepare_cached("INSERT INTO mirrors VALUES (?)")?.execute([number as u32])?;
+        }
+    }
     index.db.execute_batch(
-        "CREATE TABLE keepers (cid BLOB PRIMARY KEY, part INTEGER) WITHOUT ROWID;
-         INSERT INTO keepers SELECT cid, min(part) FROM blocks JOIN seen USING (cid) GROUP BY cid;
+        "CREATE TABLE keepers (cid BLOB, part INTEGER, is_second INTEGER, PRIMARY KEY (cid, part))
+             WITHOUT ROWID;
+         INSERT INTO keepers SELECT cid, min(part), 0 FROM blocks JOIN seen USING (cid) GROUP BY cid;
+         INSERT INTO keepers SELECT cid, min(b.part), 1 FROM blocks b JOIN keepers k USING (cid)
+             WHERE b.part > k.part AND b.part IN mirrors GROUP BY cid;
          CREATE INDEX blocks_by_part ON blocks (part);",
     )?;
     let mut select = index.db.prepare(
-        "SELECT coalesce(sum(len), 0), coalesce(sum(len) FILTER (WHERE k.part = ?1), 0),
-                count(*) FILTER (WHERE k.part = ?1)
-         FROM blocks b LEFT JOIN keepers k USING (cid) WHERE b.part = ?1",
+        "SELECT coalesce(sum(len), 0), coalesce(sum(len) FILTER (WHERE k.part IS NOT NULL), 0),
+                count(k.part), coalesce(max(is_second), 0)
+         FROM blocks b LEFT JOIN keepers k USING (cid, part) WHERE b.part = ?1",
     )?;
     let usage = (0..index.parts.len() as u32).map(|number| {
         select.query_row([number], |row| {
             let column = |at: usize| row.get::<_, i64>(at).map(i64::cast_unsigned);
-            Ok(PartUse { bytes: column(0)?, live_bytes: column(1)?, live_blocks: column(2)? })
+            Ok(PartUse {
+                bytes: column(0)?,
+                live_bytes: column(1)?,
+                live_blocks: column(2)?,
+                is_mirror: column(3)? > 0,
+            })
         })
     });
     Ok(usage.collect::<Result<_, _>>()?)
@@ -145,6 +250,8 @@ struct Sweep<'t> {
     reader: Reader<'t>,
     /// Whether each part that was read is whole.
     verified: HashMap<usize, bool>,
+    /// The objects of the parts that are no longer needed.
+    obsolete: Vec<String>,
 }
 
 impl Sweep<'_> {
@@ -158,7 +265,7 @@ impl Sweep<'_> {
         for keeper in keepers.into_iter().map(|keeper| keeper as usize) {
             if !self.verified.contains_key(&keeper) {
                 let is_whole = self.reader.read_part(keeper, &mut |_, _| Ok(()))?;
-                self.record(keeper, is_whole)?;
+                self.verified.insert(keeper, is_whole);
             }
             if self.verified.get(&keeper) != Some(&true) {
                 return Ok(false);
@@ -167,22 +274,44 @@ impl Sweep<'_> {
         Ok(true)
     }
 
-    fn record(&mut self, number: usize, is_whole: bool) -> Result<(), BackupError> {
-        self.verified.insert(number, is_whole);
-        if is_whole {
-            return Ok(());
-        }
-        self.target.store.put_marker(&self.reader.index.parts[number].marker())
+    /// Deletes the parts that were replaced.
+    fn delete_obsolete(&mut self, lock: &Lock<'_>) -> Result<(), BackupError> {
+        lock.confirm()?;
+        self.target.store.delete(&std::mem::take(&mut self.obsolete))?;
+        self.target.store.reclaim()
     }
 
-    /// Copies the `count` blocks that a part keeps into a new part. Returns false, and stores
+    /// Rewrites a part, on a full target after freeing what can be freed. Returns whether it could.
+    fn rewrite_if_possible(
+        &mut self,
+        number: usize,
+        used: PartUse,
+        lock: &Lock<'_>,
+    ) -> Result<bool, BackupError> {
+        let rewritten = match self.rewrite(number, used) {
+            Err(error) if error.is_full() => {
+                self.delete_obsolete(lock).and_then(|()| self.rewrite(number, used))
+            }
+            rewritten => rewritten,
+        };
+        match rewritten {
+            Err(error) if error.is_full() => {
+                tracing::warn!(%error, "a partly unused part stays, because the target has no space to rewrite it");
+                Ok(false)
+            }
+            rewritten => rewritten,
+        }
+    }
+
+    /// Copies the blocks that a part keeps into a new part. Returns false, and stores
     /// nothing, if any of them is damaged.
-    fn rewrite(&mut self, number: usize, count: u64) -> Result<bool, BackupError> {
+    fn rewrite(&mut self, number: usize, used: PartUse) -> Result<bool, BackupError> {
         let part = &self.reader.index.parts[number];
         let compression = Compression::of_name(&part.name);
         // The new part is smaller than the old one, so the backup's `--split` still holds.
         let limit = u64::MAX;
-        let mut writer = PartWriter::new(self.target, part.kind, compression, limit, None);
+        let mut writer = PartWriter::new(self.target, part.kind, compression, limit, None)
+            .mirror(used.is_mirror);
         let mut copied = 0;
         let is_whole = self.reader.read_part(number, &mut |index, block| {
             let sql = "SELECT 1 FROM keepers WHERE cid = ? AND part = ?";
@@ -193,8 +322,8 @@ impl Sweep<'_> {
             }
             Ok(())
         })?;
-        self.record(number, is_whole)?;
-        if copied < count {
+        self.verified.insert(number, is_whole);
+        if copied < used.live_blocks {
             return Ok(false);
         }
         writer.finish()?;
@@ -202,49 +331,44 @@ impl Sweep<'_> {
     }
 }
 
-/// Applies `rules` and frees unused space. With `dry_run`, only reports what it would do.
+/// Applies the rules and frees unused space. With `dry_run`, only reports what it would do.
 pub(crate) fn prune(
     target: &Repository,
-    rules: &Retention,
-    only: Option<Series<'_>>,
+    pruning: &Pruning<'_>,
     dry_run: bool,
     progress: Progress<'_>,
 ) -> Result<Pruned, BackupError> {
     let store = target.store.as_ref();
     let lock = if dry_run { Lock::for_reading(store)? } else { Some(Lock::exclusive(store)?) };
+    let exclusive = lock.as_ref().filter(|_| !dry_run);
     let heads = target.heads()?;
     let backups = with_manifests(&heads)?;
-    let decisions = decide(&backups, rules, only);
+    let mut decisions = pruning.decide(&backups);
 
     let mut reader = Reader::new(target, Index::load(target, None, !dry_run)?)?;
-    let mut marker = Marker::new(&mut reader)?;
-    let (mut expired, mut lacks_blocks) = (Vec::new(), false);
-    for ((head, manifest), decision) in backups.into_iter().zip(&decisions) {
-        if decision.kept_by.is_empty() {
-            expired.push(head);
-            continue;
-        }
-        let affected = marker.mark(manifest, progress)?;
-        // The nodes that an incomplete backup lacks were never stored, so they hide no blocks.
-        let is_damaged = affected.count > manifest.unreadable_files;
-        if std::mem::take(&mut marker.incomplete) && is_damaged {
-            return Err(unknown_references(&head.id, "part of its tree is damaged"));
-        }
-        lacks_blocks |= is_damaged;
+    if !reader.index.parts.is_empty() && target.has_lost_its_heads()? {
+        return Err(BackupError::Damaged(
+            "nothing was pruned, because the target has data but lists no backup\nhint: put the \
+             files of its folder `backups` back, or finish a backup that was interrupted"
+                .into(),
+        ));
     }
+    let lacks_blocks = pruning.mark_kept(&mut reader, &backups, &mut decisions, progress)?;
     let usage = assign_keepers(&reader.index)?;
-    let confirm = || lock.as_ref().map_or(Ok(()), Lock::confirm);
-    if !dry_run {
-        confirm()?;
-        target.delete_heads(&expired)?;
+    if let Some(lock) = exclusive {
+        let expired = heads.iter().zip(&decisions).filter(|(_, one)| one.kept_by.is_empty());
+        lock.confirm()?;
+        target.delete_heads(&expired.map(|(head, _)| head).collect::<Vec<_>>())?;
         failpoint::reach("backup.prune.forgotten");
     }
 
     let mut pruned = Pruned { dry_run, backups: decisions, ..Pruned::default() };
-    let mut sweep = Sweep { target, reader, verified: HashMap::new() };
-    let mut obsolete = Vec::new();
-    for (number, used) in usage.iter().enumerate() {
-        progress("parts checked", number as u64, Some(usage.len() as u64))?;
+    let mut sweep = Sweep { target, reader, verified: HashMap::new(), obsolete: Vec::new() };
+    // Unused parts come first, because deleting them makes room to rewrite the others.
+    let mut parts: Vec<(usize, PartUse)> = usage.into_iter().enumerate().collect();
+    parts.sort_by_key(|(_, used)| used.live_blocks > 0);
+    for (done, &(number, used)) in parts.iter().enumerate() {
+        progress("parts checked", done as u64, Some(parts.len() as u64))?;
         let unused = used.bytes - used.live_bytes;
         let is_live = used.live_blocks > 0;
         let part = &sweep.reader.index.parts[number];
@@ -252,7 +376,7 @@ pub(crate) fn prune(
         if is_live && (part.missing || (!part.suspect && unused * REPACK_RATIO <= used.bytes)) {
             continue;
         }
-        // A damaged part without its index may hold the blocks that a backup lacks.
+        // A damaged part may hold the blocks that a backup lacks.
         if lacks_blocks && part.suspect {
             continue;
         }
@@ -260,21 +384,23 @@ pub(crate) fn prune(
             pruned.skipped_parts += 1;
             continue;
         }
-        let is_replaced = dry_run
-            || (sweep.has_sound_keepers(number)?
-                && (!is_live || sweep.rewrite(number, used.live_blocks)?));
+        let is_replaced = match exclusive {
+            None => true,
+            Some(lock) => {
+                sweep.has_sound_keepers(number)?
+                    && (!is_live || sweep.rewrite_if_possible(number, used, lock)?)
+            }
+        };
         if is_replaced {
-            obsolete.extend(sweep.reader.index.parts[number].objects(target));
+            sweep.obsolete.extend(sweep.reader.index.parts[number].objects(target));
             pruned.deleted_parts += 1;
             pruned.rewritten_parts += u64::from(is_live);
             pruned.freed_bytes += unused;
         }
     }
-    if !dry_run {
+    if let Some(lock) = exclusive {
         failpoint::reach("backup.prune.rewritten");
-        confirm()?;
-        store.delete(&obsolete)?;
-        store.reclaim()?;
+        sweep.delete_obsolete(lock)?;
     }
     Ok(pruned)
 }

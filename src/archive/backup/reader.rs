@@ -78,7 +78,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Passes the intact blocks of a part to `visit`. Returns whether the part is whole. If not,
-    /// its damage is recorded and the blocks that were not read leave the index.
+    /// its damage is recorded, also in the target, and the blocks that were not read leave the index.
     pub fn read_part(
         &mut self,
         number: usize,
@@ -86,16 +86,18 @@ impl<'t> Reader<'t> {
     ) -> Result<bool, BackupError> {
         let (index, part) = (&self.index, &self.index.parts[number]);
         let mut intact = HashSet::new();
-        let read = self.target.read_archive(&part.object(), &mut |block| {
+        let read = self.target.read_part(&part.name, &mut |block| {
             intact.insert(cid::bytes(&block.cid));
             visit(index, block)
         });
         let reason = match catch_damage(read)? {
-            Ok(_) if intact.len() as u64 >= part.blocks => return Ok(true),
-            Ok(_) => "the part is truncated".to_owned(),
+            Ok(()) if intact.len() as u64 >= part.blocks => return Ok(true),
+            Ok(()) => "the part is truncated".to_owned(),
             Err(reason) => reason,
         };
-        self.damage.insert(number, reason);
+        if self.damage.insert(number, reason).is_none() && !part.suspect {
+            self.target.store.remember_damage(&part.marker());
+        }
         let mut select = index.db.prepare_cached("SELECT cid FROM blocks WHERE part = ?")?;
         let listed = select.query_map([number as u32], |row| row.get(0))?;
         for id in listed.collect::<Result<Vec<Vec<u8>>, _>>()? {

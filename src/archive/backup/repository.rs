@@ -1,33 +1,33 @@
-//! An open backup target: its configuration, keys, heads and markers.
+//! An open backup target: its configuration and keys, and the encoding of its objects.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::io::{Read, Write};
 use std::sync::mpsc::sync_channel;
 
-use bytes::Bytes;
+use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
 
 use super::codec::{self, Compression, Encoder};
+use super::copies::{Duplicated, SPARE};
 use super::error::{BackupError, catch_damage};
+use super::index::{HEADS, PARTS, PartIndex};
 use super::keys::{Credentials, Keys};
 use super::lock::{self, Lock};
-use super::manifest::{FORMAT, Manifest};
+use super::manifest::FORMAT;
+use super::salvage::salvage;
 use super::store::{Location, Store};
-use crate::content::car::{CarError, CarReader, encode_header, put_section};
-use crate::content::{DirectoryEntry, Link, Node, Profile, build_directory, parse_node};
-use crate::runtime::{Clock, SystemClock, side_by_side};
+use crate::content::car::{CarError, CarReader};
+use crate::runtime::side_by_side;
 use crate::types::cid::Verdict;
-use crate::types::input::time::parse_time;
-use crate::types::{Block, Cid, Timestamp, printable};
+use crate::types::{Block, Cid, cid, hex};
 
-const CONFIG: &str = "config/target.json";
+const CONFIG_FOLDER: &str = "config";
+const CONFIG: &str = "target.json";
 /// The target's identity, encrypted with its passphrase.
-const WRAPPED_KEY: &str = "config/key.age";
+const WRAPPED_KEY: &str = "key.age";
 /// An encrypted constant, which tells a wrong key from a damaged object.
 const KEY_CHECK: &str = "config/check.age";
-const HEADS: &str = "backups";
-const HOLDS: &str = "holds";
-const MANIFEST: &str = "backup.json";
 /// Bytes of blocks that pass from the decoding thread at a time.
 const BATCH_BYTES: usize = 1 << 20;
 
@@ -47,6 +47,30 @@ enum Encryption {
 struct Config {
     format: u32,
     encryption: Encryption,
+    /// Tells which of two copies is sound. Release 00105881 wrote none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    checksum: Option<String>,
+}
+
+impl Config {
+    fn encode(encryption: &Encryption) -> Result<Vec<u8>, BackupError> {
+        let mut config = Self { format: FORMAT, encryption: encryption.clone(), checksum: None };
+        config.checksum = Some(hex(&cid::sha256(&serde_json::to_vec(&config)?)[..8]));
+        Ok(serde_json::to_vec_pretty(&config)?)
+    }
+
+    fn decode(json: &[u8]) -> Result<Self, BackupError> {
+        let config: serde_json::Value = serde_json::from_slice(json)?;
+        refuse_newer(&config)?;
+        Ok(serde_json::from_value(config)?)
+    }
+
+    /// Decodes a copy that is exactly as it was written.
+    fn decode_sound(json: &[u8]) -> Option<Self> {
+        Self::decode(json)
+            .ok()
+            .filter(|config| Self::encode(&config.encryption).is_ok_and(|own| own == json))
+    }
 }
 
 /// The purpose of opening a target, which determines the keys that are needed.
@@ -58,22 +82,14 @@ pub(crate) enum Access {
     Read,
 }
 
-/// A backup as the target lists it.
-#[derive(Debug, Clone)]
-pub(crate) struct Head {
-    pub id: String,
-    pub held: bool,
-    /// The manifest, or the reason why it is unreadable.
-    pub manifest: Result<Manifest, String>,
-    object: String,
-}
-
 /// An open backup target.
 pub(crate) struct Repository {
     pub(super) store: Box<dyn Store>,
-    location: Location,
+    pub(super) location: Location,
     encryption: Encryption,
     keys: Keys,
+    /// The key file that the passphrase has opened.
+    wrapped_key: Option<Vec<u8>>,
 }
 
 fn usage(text: String) -> BackupError {
@@ -83,6 +99,20 @@ fn usage(text: String) -> BackupError {
 /// Returns an object's name without its suffixes.
 pub(super) fn stem(name: &str) -> &str {
     name.split('.').next().unwrap_or(name)
+}
+
+/// Returns whether `name` has `extension` and then only the suffixes of layers. A stray copy, such
+/// as `NAME.car.zst.bak`, has not.
+pub(super) fn is_object(name: &str, extension: &str) -> bool {
+    let name = name.strip_suffix(".age").unwrap_or(name);
+    let name = name.strip_suffix(Compression::of_name(name).suffix()).unwrap_or(name);
+    name.split_once('.').is_some_and(|(_, rest)| rest == extension)
+}
+
+/// Returns whether the store has a copy of a file of the configuration.
+fn has_config(store: &dyn Store, name: &str) -> Result<bool, BackupError> {
+    let is_in = |folder| store.list(folder).map(|names| names.iter().any(|one| one == name));
+    Ok(is_in(CONFIG_FOLDER)? || is_in(SPARE)?)
 }
 
 impl Repository {
@@ -95,10 +125,10 @@ impl Repository {
         let keys = Keys::parse(&credentials.recipients, &credentials.identities)?;
         let passphrase = credentials.passphrase.as_deref();
         let store = location.open(access == Access::Write)?;
-        let mut target =
-            Self { store, location: location.clone(), encryption: Encryption::None, keys };
-        let is_new = !target.store.list("config")?.iter().any(|name| name == "target.json");
-        if is_new && target.store.list(HEADS)?.is_empty() {
+        let (location, encryption) = (location.clone(), Encryption::None);
+        let mut target = Self { store, location, encryption, keys, wrapped_key: None };
+        if !has_config(target.store.as_ref(), CONFIG)? && target.head_objects()?.is_empty() {
+            let location = &target.location;
             if access == Access::Read {
                 return Err(BackupError::NotFound(format!(
                     "{location} is not a backup target\nhint: name the directory or URL that \
@@ -120,7 +150,10 @@ impl Repository {
     pub fn exists(location: &Location) -> Result<bool, BackupError> {
         match location.open(false) {
             Err(BackupError::NotFound(_)) => Ok(false),
-            store => Ok(!store?.list("config")?.is_empty()),
+            store => {
+                let store = store?;
+                Ok(!store.list(CONFIG_FOLDER)?.is_empty() || has_config(store.as_ref(), CONFIG)?)
+            }
         }
     }
 
@@ -131,27 +164,70 @@ impl Repository {
         self.store.claim()?;
         // Two first backups must not generate different keys.
         let _lock = Lock::exclusive(self.store.as_ref())?;
-        if self.store.list("config")?.iter().any(|name| name == "target.json") {
+        if has_config(self.store.as_ref(), CONFIG)? {
             return Err(BackupError::Busy("the target was just created; run this again".into()));
         }
         if let Some(passphrase) = passphrase {
             let wrapped = Keys::generate_wrapped(passphrase)?;
             self.keys = Keys::unwrap_with(wrapped.as_slice(), passphrase)?;
-            self.store.put(WRAPPED_KEY, &wrapped)?;
+            self.config_object(WRAPPED_KEY).put(&wrapped)?;
+            self.wrapped_key = Some(wrapped);
             self.encryption = Encryption::Passphrase;
         } else if self.keys.can_encrypt() {
             self.encryption = Encryption::Recipients { fingerprint: self.keys.fingerprint() };
             self.put(KEY_CHECK, Compression::None, KEY_CHECK.as_bytes())?;
         }
-        let config = Config { format: FORMAT, encryption: self.encryption.clone() };
-        self.store.put(CONFIG, &serde_json::to_vec_pretty(&config)?)
+        self.config_object(CONFIG).put(&Config::encode(&self.encryption)?).map(drop)
+    }
+
+    fn config_object(&self, name: &str) -> Duplicated<'_> {
+        Duplicated::new(self.store.as_ref(), CONFIG_FOLDER, name)
     }
 
     fn read_config(&self) -> Result<Config, BackupError> {
-        let config: serde_json::Value =
-            serde_json::from_reader(std::io::BufReader::new(self.store.get(CONFIG)?.take(4096)))?;
-        refuse_newer(&config)?;
-        Ok(serde_json::from_value(config)?)
+        let object = self.config_object(CONFIG);
+        let original = catch_damage(object.original())?;
+        let sound = match original.as_deref().ok().and_then(Config::decode_sound) {
+            None => catch_damage(object.spare())?.ok().as_deref().and_then(Config::decode_sound),
+            sound => sound,
+        };
+        sound.map_or_else(|| Config::decode(&original.map_err(BackupError::Damaged)?), Ok)
+    }
+
+    /// Opens the key file with the passphrase. Damage can look like a wrong passphrase, so a spare
+    /// copy that differs is tried too.
+    fn unwrap_key(&mut self, passphrase: &str) -> Result<(), BackupError> {
+        let object = self.config_object(WRAPPED_KEY);
+        let open = |wrapped: Vec<u8>| {
+            Keys::unwrap_with(wrapped.as_slice(), passphrase).map(|keys| (keys, wrapped))
+        };
+        let original = catch_damage(object.original())?;
+        let (keys, wrapped) = match original.clone().map_err(BackupError::Damaged).and_then(open) {
+            Ok(opened) => opened,
+            Err(error) => match catch_damage(object.spare())? {
+                Ok(spare) if original.as_ref() != Ok(&spare) => open(spare).map_err(|_| error)?,
+                _ => return Err(error),
+            },
+        };
+        (self.keys, self.wrapped_key) = (keys, Some(wrapped));
+        Ok(())
+    }
+
+    /// Gives the configuration and the key two sound copies. Returns the number that it wrote.
+    /// Unless `upgrades`, a target of release 00105881 is left as it is. Needs a lock.
+    pub(super) fn repair_config(&self, upgrades: bool) -> Result<u64, BackupError> {
+        let (object, json) = (self.config_object(CONFIG), Config::encode(&self.encryption)?);
+        let mut repaired = u64::from(object.repair(|data| data == json)?);
+        if repaired == 0 && catch_damage(object.original())?.ok().is_none_or(|data| data != json) {
+            if !upgrades {
+                return Ok(0);
+            }
+            object.put(&json)?;
+        }
+        if let Some(wrapped) = &self.wrapped_key {
+            repaired += u64::from(self.config_object(WRAPPED_KEY).repair(|data| data == wrapped)?);
+        }
+        Ok(repaired)
     }
 
     /// Derives the encryption from the names of the objects, so that backups outlive the
@@ -159,16 +235,16 @@ impl Repository {
     fn infer_encryption(&self, reason: &str, access: Access) -> Result<Encryption, BackupError> {
         if access == Access::Write {
             return Err(BackupError::Damaged(format!(
-                "cannot read {CONFIG} of {}: {reason}\nhint: its backups can still be restored; \
+                "cannot read config/{CONFIG} of {}: {reason}\nhint: its backups can still be restored; \
                  write new ones to a new target",
                 self.location
             )));
         }
-        tracing::warn!(reason, "cannot read {CONFIG} of the backup target");
+        tracing::warn!(reason, "cannot read config/{CONFIG} of the backup target");
         let is_encrypted = |name: &String| name.rsplit('.').next() == Some("age");
-        Ok(if !self.store.list(HEADS)?.iter().any(is_encrypted) {
+        Ok(if !self.head_objects()?.iter().any(is_encrypted) {
             Encryption::None
-        } else if self.store.list("config")?.iter().any(|name| name == "key.age") {
+        } else if has_config(self.store.as_ref(), WRAPPED_KEY)? {
             Encryption::Passphrase
         } else {
             Encryption::Recipients { fingerprint: String::new() }
@@ -184,10 +260,7 @@ impl Repository {
                      it out, or start a new target for encrypted backups"
                 )))
             }
-            (Encryption::Passphrase, Some(passphrase)) => {
-                self.keys = Keys::unwrap_with(self.store.get(WRAPPED_KEY)?, passphrase)?;
-                Ok(())
-            }
+            (Encryption::Passphrase, Some(passphrase)) => self.unwrap_key(passphrase),
             (Encryption::Passphrase, None) => Err(usage(format!(
                 "{location} is encrypted with a passphrase\nhint: pass --passphrase-file FILE, or \
                  set CAIRN_BACKUP_PASSPHRASE"
@@ -259,29 +332,80 @@ impl Repository {
     ) -> Result<u64, BackupError> {
         let mut out = self.writer(compression)?;
         out.write_all(data)?;
-        self.commit(name, out)
+        self.commit(name, out.close()?)
     }
 
     /// Completes an object. Returns its stored size.
-    pub(super) fn commit(&self, name: &str, out: Box<dyn Encoder>) -> Result<u64, BackupError> {
-        let file = out.close()?;
+    pub(super) fn commit(&self, name: &str, file: NamedTempFile) -> Result<u64, BackupError> {
         let size = file.as_file().metadata()?.len();
         self.store.commit(name, file)?;
         Ok(size)
     }
 
     pub(super) fn reader(&self, name: &str) -> Result<Box<dyn Read + Send>, BackupError> {
-        codec::decoder(self.store.get(name)?, name, self.is_encrypted().then_some(&self.keys))
+        self.decoder(self.store.get(name)?, name)
+    }
+
+    /// Returns a reader of the content of the object `name`, given its stored bytes.
+    pub(super) fn decoder(
+        &self,
+        stored: impl Read + Send + 'static,
+        name: &str,
+    ) -> Result<Box<dyn Read + Send>, BackupError> {
+        codec::decoder(stored, name, self.is_encrypted().then_some(&self.keys))
+    }
+
+    /// Passes each intact block of a part to `visit`, once. Damage is returned after the blocks
+    /// behind it.
+    pub(super) fn read_part(
+        &self,
+        part: &str,
+        visit: &mut dyn FnMut(Block) -> Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
+        let (name, mut visited, mut is_refused) =
+            (format!("{PARTS}/{part}"), HashSet::new(), false);
+        let read = self.reader(&name).and_then(|input| {
+            Self::read_archive(input, &mut |block| {
+                visited.insert(block.cid);
+                visit(block).inspect_err(|_| is_refused = true)
+            })
+        });
+        let Err(reason) = catch_damage(read)? else { return Ok(()) };
+        if !is_refused && let Ok(file) = catch_damage(self.store.get_damaged(&name))? {
+            let payload = self.payload_of(part, &file)?;
+            if payload.is_some() == self.is_encrypted() {
+                salvage(file, payload, Compression::of_name(part), &mut |block| {
+                    if visited.insert(block.cid) { visit(block) } else { Ok(()) }
+                })?;
+            }
+        }
+        Err(BackupError::Damaged(reason))
+    }
+
+    /// Opens the payload of a damaged part that is encrypted. The header in its index is preferred,
+    /// because nothing shows damage to the part's own nonce.
+    fn payload_of(
+        &self,
+        part: &str,
+        file: &std::fs::File,
+    ) -> Result<Option<crate::backends::AgePayload>, BackupError> {
+        if !self.is_encrypted() {
+            return Ok(None);
+        }
+        let copy =
+            catch_damage(PartIndex::stored(self, part))?.ok().and_then(|index| index.age_header);
+        let copy = copy.and_then(|text| BASE64.decode(text.as_bytes()).ok());
+        let (header, len) =
+            (copy.or_else(|| codec::age_header(file).ok()?), file.metadata()?.len());
+        Ok(header.and_then(|header| self.keys.payload(&header, len)))
     }
 
     /// Passes each block of an archive to `visit`, after checking its hash, and returns the roots.
     /// Reading continues after a mismatch, which is then returned as `Damaged`.
     pub(super) fn read_archive(
-        &self,
-        name: &str,
+        input: Box<dyn Read + Send>,
         visit: &mut dyn FnMut(Block) -> Result<(), BackupError>,
     ) -> Result<Vec<Cid>, BackupError> {
-        let input = self.reader(name)?;
         let (sender, batches) = sync_channel::<Vec<Block>>(1);
         // Decrypting, decompressing and hashing take longer than writing the files.
         let decode = move || decode_archive(input, &mut |batch| sender.send(batch).is_ok());
@@ -290,158 +414,10 @@ impl Repository {
         visited.and(decoded.map_err(|error| BackupError::Damaged(error.to_string())))
     }
 
-    /// Stores the head of a backup, which makes it visible. Returns its stored size.
-    pub(super) fn put_head(
-        &self,
-        manifest: &Manifest,
-        [files, listing]: [Link; 2],
-        compression: Compression,
-    ) -> Result<u64, BackupError> {
-        let json = Block::raw(serde_json::to_vec_pretty(manifest)?.into());
-        if json.data.len() > Block::MAX_LEN {
-            let text = "the top directory has too many extended attributes for a manifest";
-            return Err(BackupError::Failed(text.into()));
-        }
-        let size = json.data.len() as u64;
-        let links = [
-            (MANIFEST, Link { cid: json.cid, size, tsize: size }),
-            ("files", files),
-            ("listing.jsonl", listing),
-        ];
-        let entries = links.map(|(name, link)| DirectoryEntry { name: name.into(), link });
-        let mut blocks = vec![json];
-        let root = build_directory(&Profile::UNIXFS_V1_2025, entries.into(), &mut |cid, data| {
-            blocks.push(Block { cid, data });
-            Ok(())
-        })?;
-        let mut car = encode_header(&[root.cid]).map_err(std::io::Error::other)?;
-        for block in blocks.iter().rev() {
-            put_section(&mut car, &block.cid, &block.data)?;
-        }
-        let name = self.object_name(&format!("{HEADS}/{}.car", manifest.id), compression);
-        self.put(&name, compression, &car)
-    }
-
-    fn read_head(&self, object: &str) -> Result<Manifest, BackupError> {
-        let invalid = || BackupError::Damaged("the archive is not the head of this backup".into());
-        let mut blocks: HashMap<Cid, Bytes> = HashMap::new();
-        let roots = self.read_archive(&format!("{HEADS}/{object}"), &mut |block| {
-            blocks.insert(block.cid, block.data);
-            if blocks.len() > 2 { Err(invalid()) } else { Ok(()) }
-        })?;
-        let root = roots.first().ok_or_else(invalid)?;
-        let node = parse_node(root, blocks.get(root).ok_or_else(invalid)?)?;
-        let Node::Directory { entries, .. } = node else { return Err(invalid()) };
-        let entry = entries.iter().find(|entry| entry.name == MANIFEST).ok_or_else(invalid)?;
-        let json = serde_json::from_slice(blocks.get(&entry.link.cid).ok_or_else(invalid)?)?;
-        refuse_newer(&json)?;
-        let manifest: Manifest = serde_json::from_value(json)?;
-        if manifest.id == stem(object) { Ok(manifest) } else { Err(invalid()) }
-    }
-
-    /// Returns all backups, oldest first. Those with an unreadable head come before the rest.
-    pub fn heads(&self) -> Result<Vec<Head>, BackupError> {
-        let holds = self.store.list(HOLDS)?;
-        let mut heads = Vec::new();
-        for object in self.store.list(HEADS)? {
-            let (id, manifest) = (stem(&object).to_owned(), catch_damage(self.read_head(&object))?);
-            heads.push(Head { held: holds.contains(&id), id, manifest, object });
-        }
-        heads.sort_by_key(|head| head.manifest.as_ref().ok().map(|found| found.created.as_nanos()));
-        Ok(heads)
-    }
-
-    /// Returns whether a backup exists and, if the keys can tell, has an intact head.
-    pub(super) fn has_head(&self, id: &str) -> Result<bool, BackupError> {
-        let Some(object) = self.store.list(HEADS)?.into_iter().find(|name| stem(name) == id) else {
-            return Ok(false);
-        };
-        Ok(!self.can_read() || catch_damage(self.read_head(&object))?.is_ok())
-    }
-
-    /// Returns the backup with this ID, or the newest at or before this time, or else the newest.
-    pub fn select(&self, at: Option<&str>) -> Result<Manifest, BackupError> {
-        let Some(at) = at.map(str::trim).filter(|at| *at != "latest") else {
-            return self.newest(None);
-        };
-        match (self.head(at), parse_time(at, SystemClock.now())) {
-            (Ok(head), _) => head.manifest.map_err(|reason| {
-                BackupError::Damaged(format!("{} is damaged: {reason}", printable(at)))
-            }),
-            (Err(BackupError::NotFound(_)), Ok(time)) => self.newest(Some(time)),
-            (Err(BackupError::NotFound(_)), Err(reason)) => Err(BackupError::NotFound(format!(
-                "--at is neither a backup's ID nor a time: {reason}\nhint: `cairn backup ls` lists \
-                 the IDs"
-            ))),
-            (Err(error), _) => Err(error),
-        }
-    }
-
-    /// Returns the backup with this id.
-    pub fn head(&self, id: &str) -> Result<Head, BackupError> {
-        self.heads()?.into_iter().find(|head| head.id == id).ok_or_else(|| {
-            BackupError::NotFound(format!(
-                "{} has no backup `{}`\nhint: `cairn backup ls` lists them",
-                self.location,
-                printable(id)
-            ))
-        })
-    }
-
-    /// Returns the newest backup, or the newest that is not later than `time`. Fails if the choice
-    /// could be a backup of the wrong directory, or hide a newer one that is damaged.
-    pub fn newest(&self, time: Option<Timestamp>) -> Result<Manifest, BackupError> {
-        let hint = "hint: choose one with --at ID; `cairn backup ls` lists them";
-        let mut manifests = Vec::new();
-        for head in self.heads()? {
-            manifests.push(head.manifest.map_err(|reason| {
-                let id = printable(&head.id);
-                BackupError::Damaged(format!(
-                    "cannot tell which backup is the newest, because {id} is damaged: \
-                     {reason}\n{hint}"
-                ))
-            })?);
-        }
-        if manifests.windows(2).any(|pair| pair[0].source() != pair[1].source()) {
-            let location = &self.location;
-            return Err(usage(format!("{location} has backups of several directories\n{hint}")));
-        }
-        let limit = time.map_or(i64::MAX, Timestamp::as_nanos);
-        manifests.into_iter().rfind(|manifest| manifest.created.as_nanos() <= limit).ok_or_else(
-            || {
-                let when = if time.is_some() { " from that time or earlier" } else { "" };
-                BackupError::NotFound(format!("{} has no backup{when}", self.location))
-            },
-        )
-    }
-
-    /// Protects a backup from `prune` and `rm`, or ends that protection.
-    pub fn set_hold(&self, id: &str, held: bool) -> Result<(), BackupError> {
-        let _lock = Lock::shared(self.store.as_ref())?;
-        let name = format!("{HOLDS}/{}", self.head(id)?.id);
-        if held { self.store.put_marker(&name) } else { self.store.delete(&[name]) }
-    }
-
-    /// Removes one backup. Its blocks stay until the next prune.
-    pub fn remove(&self, id: &str) -> Result<(), BackupError> {
-        let _lock = Lock::exclusive(self.store.as_ref())?;
-        let head = self.head(id)?;
-        if head.held {
-            let id = printable(id);
-            return Err(usage(format!("{id} is held\nhint: run `cairn backup release` first")));
-        }
-        self.delete_heads(&[&head])
-    }
-
-    pub(super) fn delete_heads(&self, heads: &[&Head]) -> Result<(), BackupError> {
-        let names: Vec<_> = heads.iter().map(|head| format!("{HEADS}/{}", head.object)).collect();
-        self.store.delete(&names)
-    }
-
     /// Removes every lock of a target, which needs no key. Returns their number.
     pub fn unlock(location: &Location) -> Result<u64, BackupError> {
         let store = location.open(false)?;
-        if store.list("config")?.is_empty() {
+        if store.list(CONFIG_FOLDER)?.is_empty() {
             return Err(BackupError::NotFound(format!("{location} is not a backup target")));
         }
         let names = store.list(lock::FOLDER)?;
@@ -483,7 +459,7 @@ fn decode_archive(
     mismatch.map_or_else(|| Ok(car.header_of().roots.clone()), Err)
 }
 
-fn refuse_newer(record: &serde_json::Value) -> Result<(), BackupError> {
+pub(super) fn refuse_newer(record: &serde_json::Value) -> Result<(), BackupError> {
     match record["format"].as_u64() {
         Some(format) if format > u64::from(FORMAT) => Err(BackupError::Failed(format!(
             "the backup target has format {format}, and this version reads up to {FORMAT}\nhint: \

@@ -6,6 +6,48 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use crate::types::Timestamp;
+use crate::types::input::duration::parse_duration;
+
+/// The clocks of two machines that share a target may differ by this much.
+const CLOCK_SKEW_S: i64 = 300;
+/// A gap is unusual if it is this many times the previous one.
+const JUMP_FACTOR: u64 = 4;
+
+/// Returns whether the gap from `last` to `next` may be a jump of the clock, which would expire all
+/// earlier backups at once. They stay until those after the gap span `within` themselves.
+fn is_jump(
+    previous: Option<&Timestamp>,
+    last: &Timestamp,
+    next: &Timestamp,
+    within: Duration,
+) -> bool {
+    let gap_s = next.seconds.abs_diff(last.seconds);
+    let usual_s = previous.map_or(0, |previous| last.seconds.abs_diff(previous.seconds));
+    gap_s > within.as_secs() && gap_s / JUMP_FACTOR > usual_s
+}
+
+/// Parses the duration of `--keep-within`. `m` is minutes elsewhere in Cairn, and months in restic
+/// and borg, so it keeps the longer. Also returns the note that says so.
+pub(crate) fn parse_within(text: &str) -> Result<(Duration, Option<String>), String> {
+    let (as_minutes, mut as_months) = (parse_duration(text)?, String::new());
+    let chars: Vec<char> = text.chars().collect();
+    for (at, c) in chars.iter().enumerate() {
+        let is_letter = |at: usize| chars.get(at).is_some_and(|c| c.is_alphabetic());
+        as_months.push(*c);
+        if *c == 'm' && !is_letter(at.wrapping_sub(1)) && !is_letter(at + 1) {
+            as_months.push_str("onths");
+        }
+    }
+    if as_months == text {
+        return Ok((as_minutes, None));
+    }
+    let note = format!(
+        "`m` in {} can be minutes or months, so the backups of {} are kept; write `min` for minutes",
+        text.trim(),
+        as_months.trim().replace("months", " months")
+    );
+    Ok((parse_duration(&as_months).unwrap_or(Duration::MAX).max(as_minutes), Some(note)))
+}
 
 /// Retention rules. A backup is kept if any rule selects it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,10 +68,25 @@ pub(crate) struct Retention {
 impl Retention {
     /// Returns, for each of `times` (oldest first), the rules that keep it. A calendar rule that has
     /// fewer periods than its count also keeps the oldest backup. Without rules, all are kept.
-    pub fn reasons(&self, times: &[Timestamp], zone: &TimeZone) -> Vec<Vec<&'static str>> {
+    ///
+    /// One that is dated after `now` shows a wrong clock. It stays, and takes no part in the rules.
+    pub fn reasons(
+        &self,
+        times: &[Timestamp],
+        now: Timestamp,
+        zone: &TimeZone,
+    ) -> Vec<Vec<&'static str>> {
         if *self == Self::default() {
             return vec![vec!["no rule given"]; times.len()];
         }
+        let past =
+            times.partition_point(|time| time.seconds <= now.seconds.saturating_add(CLOCK_SKEW_S));
+        let mut reasons = self.reasons_of_past(&times[..past], zone);
+        reasons.resize(times.len(), vec!["dated in the future"]);
+        reasons
+    }
+
+    fn reasons_of_past(&self, times: &[Timestamp], zone: &TimeZone) -> Vec<Vec<&'static str>> {
         let mut reasons = vec![Vec::new(); times.len()];
         reasons.iter_mut().rev().take(self.last as usize).for_each(|kept| kept.push("last"));
         let calendar = [
@@ -52,10 +109,18 @@ impl Retention {
             }
         }
         if let (Some(within), Some(newest)) = (self.within, times.last()) {
-            for (kept, time) in reasons.iter_mut().zip(times) {
-                if newest.seconds.abs_diff(time.seconds) <= within.as_secs() {
-                    kept.push("within");
-                }
+            let is_within =
+                |a: &Timestamp, b: &Timestamp| a.seconds.abs_diff(b.seconds) <= within.as_secs();
+            let recent = times.partition_point(|time| !is_within(time, newest));
+            reasons[recent..].iter_mut().for_each(|kept| kept.push("within"));
+            if let [earlier @ .., last] = &times[..recent]
+                && is_jump(earlier.last(), last, &times[recent], within)
+            {
+                let before_jump =
+                    times.partition_point(|time| !is_within(time, last) && time < last);
+                reasons[before_jump..recent]
+                    .iter_mut()
+                    .for_each(|kept| kept.push("within, before a gap"));
             }
         }
         reasons
@@ -66,10 +131,12 @@ impl Retention {
 mod tests {
     use super::*;
 
+    const NOW: i64 = 10_000;
+
     /// Returns the positions kept of backups at these hours after Monday, 5 January 1970.
     fn kept(rules: Retention, hours: &[i64], zone: &TimeZone) -> Vec<usize> {
         let at = |hour: &i64| Timestamp { seconds: (4 * 24 + hour) * 3600, nanoseconds: 0 };
-        let reasons = rules.reasons(&hours.iter().map(at).collect::<Vec<_>>(), zone);
+        let reasons = rules.reasons(&hours.iter().map(at).collect::<Vec<_>>(), at(&NOW), zone);
         (0..hours.len()).filter(|at| !reasons[*at].is_empty()).collect()
     }
 
@@ -82,7 +149,31 @@ mod tests {
         assert_eq!(kept(Retention { daily: 3, ..none }, &hours, &utc), [3, 4, 6]);
         assert_eq!(kept(Retention { weekly: 2, ..none }, &hours, &utc), [4, 6]);
         let within = Some(Duration::from_hours(2));
-        assert_eq!(kept(Retention { within, ..none }, &hours, &utc), [4, 5, 6]);
+        assert_eq!(kept(Retention { within, ..none }, &[100, 165, 167, 168, 169], &utc), [2, 3, 4]);
+    }
+
+    #[test]
+    fn wrong_clock_expires_nothing() {
+        let within = Retention { within: Some(Duration::from_hours(48)), ..Retention::default() };
+        let kept = |rules, hours: &[i64]| kept(rules, hours, &TimeZone::UTC);
+        // While the clock is ahead, and after it was corrected.
+        assert_eq!(kept(within, &[0, 24, 48, 72, 9000, 9024]), [1, 2, 3, 4, 5]);
+        assert_eq!(kept(within, &[9904, 9928, 9952, 9976, 20_000]), [1, 2, 3, 4]);
+        assert_eq!(kept(Retention { last: 1, ..Retention::default() }, &[1, 2, 20_000]), [1, 2]);
+        // After a real pause the old ones go too, and a regular gap is no jump.
+        assert_eq!(kept(within, &[48, 72, 9000, 9024, 9048, 9072]), [3, 4, 5]);
+        assert_eq!(kept(within, &[0, 720, 1440]), [2]);
+    }
+
+    #[test]
+    fn m_keeps_the_longer_of_minutes_and_months() {
+        let days =
+            |text| parse_within(text).map(|(age, note)| (age.as_secs() / 86_400, note.is_some()));
+        assert_eq!(days("6m"), Ok((182, true)));
+        assert_eq!(days("1y 1m2d"), Ok((397, true)));
+        for text in ["6min", "6 minutes", "5ms", "12h"] {
+            assert_eq!(days(text), Ok((0, false)), "{text}");
+        }
     }
 
     #[test]

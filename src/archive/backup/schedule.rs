@@ -10,7 +10,8 @@ use utoipa::ToSchema;
 
 use super::check::parse_sample;
 use super::codec::Compression;
-use super::retention::Retention;
+use super::patterns::Patterns;
+use super::retention::{Retention, parse_within};
 use super::store::Location;
 use crate::metadata::AUTOMATIC;
 use crate::types::input::duration::parse_duration;
@@ -31,7 +32,7 @@ pub(crate) enum ScheduleTask {
     Backup,
     /// Read the archives of a target.
     Verify,
-    /// Restore the newest backup into a temporary directory.
+    /// Restore the newest backup of each directory into a temporary directory.
     Drill,
 }
 
@@ -76,6 +77,15 @@ pub(crate) struct ScheduleSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub compress: Option<Compression>,
+    /// Patterns of the paths that a backup leaves out, as in a gitignore file.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exclude: Vec<String>,
+    /// File with more such patterns, which is read at each run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exclude_file: Option<String>,
+    /// Leave out the contents of directories with a `CACHEDIR.TAG`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exclude_caches: bool,
     /// Public age keys that the target is encrypted to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub encrypt_to: Vec<String>,
@@ -176,7 +186,11 @@ impl ScheduleSpec {
             Some(0) => Err(format!("{key}: use at least 1, or leave it out")),
             value => Ok(value.unwrap_or(0)),
         };
-        let within = self.keep_within.as_deref().map(parse_duration).transpose();
+        let within = self
+            .keep_within
+            .as_deref()
+            .map(|text| parse_within(text).map(|(age, _)| age))
+            .transpose();
         Ok(Retention {
             last: count("keep_last", self.keep_last)?,
             hourly: count("keep_hourly", self.keep_hourly)?,
@@ -197,6 +211,19 @@ impl ScheduleSpec {
             return Err("target: use an absolute path or a backend URL".into());
         }
         Location::parse(text).map_err(|error| format!("target: {error}"))
+    }
+
+    /// Refuses a target whose URL asks for an encryption that would not be applied.
+    pub fn check_encryption(&self) -> Result<(), String> {
+        let has_keys = !self.encrypt_to.is_empty()
+            || self.identity.is_some()
+            || self.passphrase_file.is_some();
+        let Some(target) = self.target.as_deref().filter(|_| self.task == ScheduleTask::Backup)
+        else {
+            return Ok(());
+        };
+        Location::refuse_encrypt_setting(target.trim(), has_keys)
+            .map_err(|e| format!("target: {e}"))
     }
 
     /// Returns the share of the data that a verification reads.
@@ -228,11 +255,14 @@ impl ScheduleSpec {
         }
         self.timing()?;
         self.fraction()?;
+        Patterns::parse(self.exclude.iter().map(String::as_str))
+            .map_err(|e| format!("exclude: {e}"))?;
         let has_rules = self.retention()? != Retention::default();
         let files = [
             ("identity", &self.identity),
             ("passphrase_file", &self.passphrase_file),
             ("scratch", &self.scratch),
+            ("exclude_file", &self.exclude_file),
         ];
         for (key, path) in files {
             if path.as_ref().is_some_and(|path| !Path::new(path).is_absolute()) {
@@ -240,7 +270,10 @@ impl ScheduleSpec {
             }
         }
         let with_target = [Backup, Verify, Drill];
-        let uses: [(&str, bool, &[ScheduleTask]); 9] = [
+        let uses: [(&str, bool, &[ScheduleTask]); 12] = [
+            ("exclude", !self.exclude.is_empty(), &[Backup]),
+            ("exclude_file", self.exclude_file.is_some(), &[Backup]),
+            ("exclude_caches", self.exclude_caches, &[Backup]),
             ("path", self.path.is_some(), &[Backup, Drill]),
             ("target", self.target.is_some(), &with_target),
             ("compress", self.compress.is_some(), &[Backup]),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
+use crate::backends::layout::plain_folder::PlainFolderSlot;
 use crate::backends::settings::PlaceOptions;
 
 /// The address and kind-specific settings of one backend.
@@ -89,4 +90,5 @@ pub struct OpenContext<'a> {
     pub(crate) listing_cache: Option<&'a Path>,
     /// How long the requests of opening may take.
     pub(crate) deadline: Duration,
+    pub(crate) plain_folder: Option<&'a PlainFolderSlot>,
 }

@@ -4,4 +4,5 @@ pub(super) mod local_store;
 pub(super) mod mount;
 pub(super) mod path;
 pub(super) mod target;
+pub(super) mod time;
 pub(super) mod tree;

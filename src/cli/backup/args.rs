@@ -10,11 +10,11 @@ use crate::archive::backup::check::parse_sample;
 use crate::archive::backup::keys::Credentials;
 use crate::archive::backup::repository::{Access, Repository};
 use crate::archive::backup::restore::OnConflict;
-use crate::archive::backup::retention::Retention;
+use crate::archive::backup::retention::{Retention, parse_within};
 use crate::archive::backup::{Compression, Location};
+use crate::cli::output::Output;
 use crate::protocol::failure::{Failure, usage};
 use crate::types::ByteSize;
-use crate::types::input::duration::parse_duration;
 
 pub(crate) const PASSPHRASE_VARIABLE: &str = "CAIRN_BACKUP_PASSPHRASE";
 
@@ -73,7 +73,8 @@ pub(crate) enum BackupVerb {
     Drill {
         #[command(flatten)]
         target: Target,
-        /// Backup ID, or the newest backup at or before a time [default: the newest].
+        /// Backup ID, or the newest backup at or before a time [default: the newest of each
+        /// directory].
         #[arg(long, value_name = "TIME|ID")]
         at: Option<String>,
         /// Directory with free space for the whole backup [default: $TMPDIR, else /tmp].
@@ -150,6 +151,8 @@ pub(crate) struct Create {
     #[arg(long, value_name = "ID")]
     pub(super) backend: Option<String>,
     #[command(flatten)]
+    pub(super) exclusions: ExcludeArguments,
+    #[command(flatten)]
     pub(super) keys: KeyArguments,
     #[arg(from_global)]
     pub(super) volume: Option<PathBuf>,
@@ -165,7 +168,8 @@ pub(crate) struct Restore {
     /// Backup ID, or the newest backup at or before a time [default: the newest].
     #[arg(long, value_name = "TIME|ID")]
     pub(super) at: Option<String>,
-    /// Restore only this path, relative to the directory that was backed up; can be repeated.
+    /// Restore only this path or pattern, relative to the directory that was backed up; can be
+    /// repeated.
     #[arg(long, value_name = "PATH")]
     pub(super) include: Vec<PathBuf>,
     /// Restore the files at or below this path first; can be repeated.
@@ -191,6 +195,38 @@ pub(crate) struct Prune {
     pub(super) dry_run: bool,
 }
 
+/// The paths that a backup leaves out.
+#[derive(Debug, Args)]
+pub(crate) struct ExcludeArguments {
+    /// Leave out the paths that match, as in a gitignore file; can be repeated.
+    #[arg(long, value_name = "PATTERN")]
+    pub exclude: Vec<String>,
+    /// File with one such pattern per line.
+    #[arg(long, value_name = "FILE")]
+    pub exclude_file: Option<PathBuf>,
+    /// Leave out the contents of directories that have a CACHEDIR.TAG.
+    #[arg(long)]
+    pub exclude_caches: bool,
+}
+
+impl ExcludeArguments {
+    /// Returns the patterns of `--exclude`. A full path below `source` is anchored at the top of
+    /// the backup.
+    pub fn patterns(&self, source: Option<&Path>) -> Vec<String> {
+        let spellings =
+            source.into_iter().flat_map(|path| [std::path::absolute(path), path.canonicalize()]);
+        let tops: Vec<PathBuf> = spellings.flatten().filter(|top| top.parent().is_some()).collect();
+        let anchored = |pattern: &String| {
+            let below = tops.iter().find_map(|top| {
+                let below = pattern.strip_prefix(top.to_str()?.trim_end_matches('/'))?;
+                below.starts_with('/').then_some(below)
+            });
+            below.unwrap_or(pattern).to_owned()
+        };
+        self.exclude.iter().map(anchored).collect()
+    }
+}
+
 /// Retention rules.
 #[derive(Debug, Args)]
 #[expect(clippy::struct_field_names, reason = "they are the names of the options")]
@@ -214,12 +250,15 @@ pub(crate) struct KeepArguments {
     #[arg(long, value_name = "N", value_parser = parse_keep)]
     keep_yearly: Option<u32>,
     /// Keep all that are at most this much older than the newest, such as 30d.
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    keep_within: Option<Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_within)]
+    keep_within: Option<(Duration, Option<String>)>,
 }
 
 impl KeepArguments {
-    pub fn retention(&self) -> Retention {
+    pub fn retention(&self, output: &Output) -> Retention {
+        if let Some((_, Some(note))) = &self.keep_within {
+            output.note(note);
+        }
         Retention {
             last: self.keep_last.unwrap_or(0),
             hourly: self.keep_hourly.unwrap_or(0),
@@ -227,7 +266,7 @@ impl KeepArguments {
             weekly: self.keep_weekly.unwrap_or(0),
             monthly: self.keep_monthly.unwrap_or(0),
             yearly: self.keep_yearly.unwrap_or(0),
-            within: self.keep_within,
+            within: self.keep_within.as_ref().map(|(age, _)| *age),
         }
     }
 }
@@ -251,8 +290,12 @@ pub(crate) struct Target {
 }
 
 impl Target {
+    pub(super) fn location(&self) -> Result<Location, Failure> {
+        Ok(Location::parse(&self.from)?)
+    }
+
     pub(super) fn open(&self) -> Result<Repository, Failure> {
-        Ok(Repository::open(&Location::parse(&self.from)?, &self.keys.read()?, Access::Read)?)
+        Ok(Repository::open(&self.location()?, &self.keys.read()?, Access::Read)?)
     }
 }
 

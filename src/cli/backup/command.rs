@@ -1,29 +1,38 @@
 //! Runs the `cairn backup` commands. Only `create` uses a volume.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 
 use serde::Serialize;
 
-use super::args::{BackupVerb, Create, OneBackup, Restore, path_in_backup};
+use super::args::{BackupVerb, Create, ExcludeArguments, OneBackup, Restore, path_in_backup};
 use super::text;
+use crate::admin::backup::log::BackupLog;
 use crate::archive::backup::browse::{BackupFile, Browser, ListedBackups, Visit, Walk};
 use crate::archive::backup::error::BackupError;
+use crate::archive::backup::patterns::Patterns;
 use crate::archive::backup::repository::Repository;
 use crate::archive::backup::restore::{Restored, drill};
 use crate::archive::backup::{Location, Progress, check, create, prune, restore};
 use crate::backends::{BackendSpec, public_warning};
 use crate::cli::args::path::expand_home;
-use crate::cli::client::Target;
+use crate::cli::args::time::check_time_zone;
+use crate::cli::client::{Target, mounts, termination_flag};
 use crate::cli::output::{Output, shown};
 use crate::metadata::QuotaLimits;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::backup::{BackupChange, ChangedBackup, CreateBackup};
+use crate::protocol::operations::backup::{
+    BackupChange, BackupRecord, ChangedBackup, CreateBackup,
+};
 use crate::protocol::operations::pins::{ReplicatePins, What};
 use crate::protocol::operations::quota::SetQuota;
 use crate::protocol::operations::status::report::ListBackends;
 use crate::protocol::operations::status::volume::as_backends;
+use crate::runtime::{Clock, SystemClock};
 use crate::types::{counted, printable, printable_path};
+use crate::volume::identity::Identity;
 use crate::volume::lookup::unknown_backend;
 
 /// Number of steps between updates of the progress display.
@@ -48,16 +57,80 @@ fn with_progress<T>(
     })?)
 }
 
+/// Warns of a target that is lost together with the volume directory.
+pub(crate) fn warn_of_shared_disk(target: &Location, volume: &Target, output: &Output) {
+    let Location::Directory(path) = target else { return };
+    let device = |path: &Path| path.ancestors().find_map(|one| Some(one.metadata().ok()?.dev()));
+    if device(path) == device(volume.volume()) {
+        output.note(&format!(
+            "warning: {target} is on the same disk as the volume, and would be lost with it; if it \
+             should be on another disk, check that this is mounted"
+        ));
+    }
+}
+
+/// Drills the backup that `at` selects, or the newest of each directory.
+fn drill_backups(
+    arguments: &super::args::Target,
+    at: Option<&str>,
+    scratch: &Path,
+    output: &Output,
+) -> Result<(), Failure> {
+    let target = arguments.open()?;
+    let mut manifests = if at.is_none() { target.newest_of_each()? } else { Vec::new() };
+    if manifests.is_empty() {
+        manifests.push(target.select(at)?);
+    }
+    // A signal ends the drill by an error, so that its files are deleted.
+    let (terminated, mut outcome) = (termination_flag()?, Ok(()));
+    for (position, manifest) in manifests.iter().enumerate() {
+        let drilled = with_progress(output, |progress| {
+            drill(&target, manifest, scratch, &mut |what, done, total| {
+                if terminated.load(Ordering::Acquire) {
+                    return Err(BackupError::Failed("the drill was interrupted".into()));
+                }
+                progress(what, done, total)
+            })
+        })?;
+        output.lines(&drilled, &text::drilled(&drilled));
+        let is_source = |dir: &PathBuf| {
+            Identity::load(dir).is_ok_and(|one| one.id.to_string() == manifest.volume)
+        };
+        let volumes = mounts().into_iter().map(|mount| mount.volume);
+        let named = Target::of_volume(None).ok().map(|one| one.volume().to_owned());
+        if let Some(dir) = volumes.chain(named).find(is_source).filter(|_| outcome.is_ok()) {
+            BackupLog::of(&dir).note_drill(&BackupRecord::of_drill(
+                &manifests[..=position],
+                &arguments.location()?,
+                &drilled,
+            ));
+        }
+        outcome = outcome.and(restore_outcome(&drilled));
+    }
+    outcome
+}
+
 fn create(arguments: Create, output: &Output) -> Result<(), Failure> {
     let (volume, path) = Target::of_path_in(&arguments.path, arguments.volume)?;
     let (target, credentials) = (Location::parse(&arguments.to)?, arguments.keys.read()?);
+    Location::refuse_encrypt_setting(&arguments.to, !credentials.is_empty())?;
+    if credentials.is_empty() && std::env::var_os("CAIRN_PASSPHRASE").is_some() {
+        output.note(
+            "CAIRN_PASSPHRASE is for backends; to encrypt a backup, set CAIRN_BACKUP_PASSPHRASE",
+        );
+    }
     if let Location::Backend(url) = &target
         && credentials.is_empty()
         && let Some(warning) = public_warning(&BackendSpec::parse(url, &[]).map_err(usage)?)
     {
         output.note(&warning);
     }
+    let exclude = arguments.exclusions.patterns(Some(&arguments.path));
+    let ExcludeArguments { exclude_file, exclude_caches, .. } = arguments.exclusions;
+    let from_file = exclude_file.as_deref().map(Patterns::read_file).transpose()?;
     let options = create::Options {
+        exclude: [from_file.unwrap_or_default(), exclude].concat(),
+        exclude_caches,
         full: arguments.full,
         compression: arguments.compress.into(),
         split: arguments.split.map(|size| size.0),
@@ -67,6 +140,7 @@ fn create(arguments: Create, output: &Output) -> Result<(), Failure> {
     let request = CreateBackup { path, target, backend, options, credentials };
     let created = volume.call(&request, output)?;
     output.lines(&created, &text::created(&created, &request.target));
+    warn_of_shared_disk(&request.target, &volume, output);
     if created.unreadable.count > 0 {
         return Err(Failure::new(
             ErrorCode::Damaged,
@@ -130,6 +204,7 @@ fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<(), Fail
 }
 
 fn restore(arguments: Restore, output: &Output) -> Result<(), Failure> {
+    check_time_zone(arguments.at.as_deref())?;
     let target = arguments.target.open()?;
     let manifest = target.select(arguments.at.as_deref())?;
     let destination = expand_home(arguments.to).map_err(usage)?;
@@ -205,6 +280,7 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<(), Failure> {
             Ok(())
         }
         BackupVerb::Files { target, at, path } => {
+            check_time_zone(at.as_deref())?;
             let path = path.as_deref().map(path_in_backup).unwrap_or_default();
             files(&target.open()?, at.as_deref(), &path, output)
         }
@@ -216,29 +292,28 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<(), Failure> {
             if verified.is_sound() {
                 return Ok(());
             }
-            Err(Failure::new(
-                ErrorCode::Damaged,
-                "the target is damaged\nhint: `cairn backup create` stores again whatever the \
-                 volume still has, and `cairn backup prune` then removes the damaged parts",
-            ))
+            let hint = if verified.backups.iter().all(check::BackupState::is_whole) {
+                "no backup depends on the damage, and `cairn backup prune` removes it"
+            } else {
+                "`cairn backup create` stores again whatever the volume still has, and `cairn \
+                 backup prune` then removes the damaged parts"
+            };
+            Err(Failure::new(ErrorCode::Damaged, format!("the target is damaged\nhint: {hint}")))
         }
         BackupVerb::Restore(arguments) => restore(arguments, output),
         BackupVerb::Prune(arguments) => {
-            let (target, rules) = (arguments.target.open()?, arguments.keep.retention());
+            let (target, rules) = (arguments.target.open()?, arguments.keep.retention(output));
+            let pruning = prune::Pruning { rules, now: SystemClock.now(), schedule: None };
             let pruned = with_progress(output, |progress| {
-                prune::prune(&target, &rules, None, arguments.dry_run, progress)
+                prune::prune(&target, &pruning, arguments.dry_run, progress)
             })?;
             output.lines(&pruned, &text::pruned(&pruned));
             Ok(())
         }
         BackupVerb::Drill { target, at, scratch } => {
-            let target = target.open()?;
-            let manifest = target.select(at.as_deref())?;
+            check_time_zone(at.as_deref())?;
             let scratch = expand_home(scratch.unwrap_or_else(std::env::temp_dir)).map_err(usage)?;
-            let drilled =
-                with_progress(output, |progress| drill(&target, &manifest, &scratch, progress))?;
-            output.lines(&drilled, &text::drilled(&drilled));
-            restore_outcome(&drilled)
+            drill_backups(&target, at.as_deref(), &scratch, output)
         }
         BackupVerb::Hold(one) => {
             change(&one, BackupChange::Held, output, |target, id| target.set_hold(id, true))

@@ -41,6 +41,7 @@ pub(super) fn listed(listed: &ListedBackups) -> Vec<String> {
         let unreadable = backup.unreadable_files.filter(|count| *count > 0);
         let notes = [
             backup.held.then(|| "held".to_owned()),
+            backup.schedule.as_ref().map(|name| format!("schedule {name}")),
             backup.backend.as_ref().map(|id| format!("backend {id}")),
             unreadable.map(|count| format!("lacks {}", counted(count, "file", "files"))),
             backup.damage.as_ref().map(|reason| format!("damaged: {reason}")),
@@ -90,6 +91,10 @@ pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
             counted(created.unknown_parts, "existing part", "existing parts")
         ));
     }
+    if created.excluded > 0 {
+        lines.push(format!("Excluded {}.", counted(created.excluded, "path", "paths")));
+    }
+    add_problems(&mut lines, "Only Cairn can restore these, not `ipfs get`", &created.long_names);
     add_problems(&mut lines, "Not backed up", &created.unreadable);
     lines
 }
@@ -104,6 +109,17 @@ pub(super) fn verified(verified: &Verified) -> Vec<String> {
     if verified.rebuilt_indexes > 0 {
         lines.push(format!("Rebuilt {}.", counted(verified.rebuilt_indexes, "index", "indexes")));
     }
+    if verified.repaired_copies > 0 {
+        let copies = counted(verified.repaired_copies, "copy", "copies");
+        lines.push(format!("Repaired {copies} of heads, keys and settings."));
+    }
+    if verified.possibly_inconsistent > 0 {
+        lines.push(format!(
+            "{} by Cairn 0.1.0. If the volume was in use then, files that were being written may be \
+             empty or inconsistent, which no verification can detect. Create a new backup.",
+            counted(verified.possibly_inconsistent, "backup was made", "backups were made")
+        ));
+    }
     add_problems(&mut lines, "Damaged parts", &verified.damaged_parts);
     for backup in &verified.backups {
         let title = format!("Paths that {} cannot restore", printable(&backup.id));
@@ -113,7 +129,10 @@ pub(super) fn verified(verified: &Verified) -> Vec<String> {
     }
     let whole = verified.backups.iter().filter(|backup| backup.is_whole()).count();
     let all = counted(verified.backups.len() as u64, "backup", "backups");
-    lines.push(format!("No damage found in {} of {all}.", grouped(whole as u64)));
+    lines.push(match verified.backups.len() - whole {
+        0 => format!("No damage found in {} of {all}.", grouped(whole as u64)),
+        damaged => format!("Damage found in {} of {all}.", grouped(damaged as u64)),
+    });
     lines
 }
 

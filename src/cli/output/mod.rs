@@ -12,6 +12,7 @@ use serde_json::Value;
 pub(super) use self::progress::Progress;
 use crate::telemetry::repeats::take_repeat_summaries;
 use crate::types::printable;
+pub(super) use crate::types::shell_word;
 
 /// Prints responses as text or JSON.
 pub(super) struct Output {
@@ -58,15 +59,6 @@ pub(super) fn or_dash(value: Option<impl Display>) -> String {
 /// Formats a path with control characters escaped.
 pub(super) fn shown(path: &Path) -> String {
     printable(&path.to_string_lossy())
-}
-
-/// Formats text as one word of a suggested shell command, quoted only if necessary.
-pub(super) fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", printable(text).replace('\'', r"'\''"))
 }
 
 impl Output {

@@ -298,6 +298,7 @@ fn add_replicated(total: &mut PinsReplicated, batch: &PinsReplicated) {
 }
 
 fn parse_time_argument(text: &str) -> Result<Timestamp, String> {
+    crate::cli::args::time::check_time_zone(Some(text)).map_err(|failure| failure.message)?;
     parse_time(text, Timestamp::from_system(SystemTime::now()))
 }
 

@@ -10,6 +10,7 @@ use crate::cli::output::{Output, line, or_dash};
 use crate::cli::table::Table;
 use crate::cli::volume::conflict;
 use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::operations::backup::BackupRecord;
 use crate::protocol::operations::status::report::{Alarm, Backend, GetStatus, VolumeState};
 use crate::protocol::operations::status::safety::{Safety, lag_text};
 use crate::protocol::operations::status::volume::{VolumeStatus, as_backends};
@@ -152,10 +153,36 @@ impl Report<'_> {
         format!("{heading} {files}").trim_end().to_owned()
     }
 
+    fn print_backups(&self) {
+        let describe = |record: &BackupRecord, relation: &str| {
+            let BackupRecord { time, path, target, problems, .. } = record;
+            let failed = (*problems > 0).then(|| {
+                format!("; FAILED for {}", crate::types::counted(*problems, "path", "paths"))
+            });
+            format!(
+                "{}: {path} {relation} {target}{}",
+                local_time(time),
+                failed.unwrap_or_default()
+            )
+        };
+        let VolumeStatus { last_backup, last_drill, .. } = self.status;
+        if last_backup.is_some() || last_drill.is_some() || self.verbose {
+            self.field(
+                "last backup",
+                &last_backup.as_ref().map_or("none".into(), |one| describe(one, "to")),
+            );
+            self.field(
+                "last drill",
+                &last_drill.as_ref().map_or("none".into(), |one| describe(one, "from")),
+            );
+        }
+    }
+
     fn print_counters(&self) {
         let VolumeStatus { files, bytes, policy, pins, queue, moves, .. } = self.status;
         self.field("files", &format!("{} ({})", grouped(*files), ByteSize(*bytes)));
         self.field("policy", policy);
+        self.print_backups();
         if let Some(following) = self.safety().and_then(|safety| safety.following.as_ref()) {
             return self.field("following", &following.to_string());
         }

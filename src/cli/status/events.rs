@@ -23,6 +23,7 @@ const MAX_BACKEND_WIDTH: usize = 64;
 
 /// Parses the value of `--flag` as an age, a date or a time.
 pub(crate) fn time(flag: &str, text: &str) -> Result<Timestamp, Failure> {
+    crate::cli::args::time::check_time_zone(Some(text))?;
     parse_time(text, Timestamp::from_system(SystemTime::now()))
         .map_err(|reason| Failure::new(ErrorCode::Usage, format!("--{flag} {reason}")))
 }

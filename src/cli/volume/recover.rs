@@ -62,6 +62,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
     let usage = |text: &str| Failure::new(ErrorCode::Usage, text);
     let dir = volume_dir(request.volume.as_ref())?;
     let volume_id = request.volume_id.as_deref().map(str::parse).transpose();
+    crate::cli::args::time::check_time_zone(request.at.as_deref())?;
     let volume_id = volume_id.map_err(|error| usage(&format!("--volume-id: {error}")))?;
     let local = request.local.change();
     if request.full && local.role == Some(LocalRole::Cache) {

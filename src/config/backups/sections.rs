@@ -14,21 +14,34 @@ pub(in crate::config) const BACKUP: &str = "backup";
 /// to off, so that an existing volume keeps its format and its use of space.
 pub(in crate::config) const NEW_VOLUME: &str = "\
 [restore_points]
-# While files change, the state of the volume is kept at this interval for an hour, and then hourly
-# for replication.collect_grace_s. See `cairn versions`. 0 turns restore points off.
+# The state of the volume is kept before each burst of changes, and at this interval while files
+# change. See `cairn versions`. 0 turns restore points off.
 interval_s = 300
 ";
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct RestorePointsConfig {
     interval_s: u64,
+    quiet_s: u64,
+}
+
+impl Default for RestorePointsConfig {
+    fn default() -> Self {
+        Self { interval_s: 0, quiet_s: 2 }
+    }
 }
 
 impl RestorePointsConfig {
     /// Returns the time between automatic restore points, or `None` if they are off.
     pub fn interval(self) -> Option<Duration> {
         (self.interval_s > 0).then(|| Duration::from_secs(self.interval_s))
+    }
+
+    /// Returns the pause that separates two bursts of changes, or `None` if points are only
+    /// periodic.
+    pub fn quiet(self) -> Option<Duration> {
+        (self.quiet_s > 0).then(|| Duration::from_secs(self.quiet_s))
     }
 }
 

@@ -41,6 +41,22 @@ pub struct ContentCommit {
     pub mtime: Timestamp,
 }
 
+impl ContentCommit {
+    /// Returns the record of the file after this commit.
+    pub(crate) fn applied_to(&self, before: &InodeRecord) -> InodeRecord {
+        InodeRecord {
+            content: self.root,
+            profile: self.record.profile.clone(),
+            size: self.size,
+            holes: self.record.holes,
+            mtime: self.mtime,
+            ctime: before.ctime.max(self.mtime),
+            version: before.version + 1,
+            ..before.clone()
+        }
+    }
+}
+
 /// Callback that edits a content record and sets, keeps or clears its queue row.
 pub type ContentChange<'a> = dyn FnMut(&Cid, &mut ContentRecord, &mut Option<QueueRecord>) + 'a;
 
@@ -167,7 +183,7 @@ impl Tx<'_> {
     /// Attaches `root` to a file; `new` is true if the file had different content before. An
     /// existing record keeps its replicas and gains the new ones. While it is referenced, its
     /// replica limits only increase.
-    fn take_content(
+    pub(crate) fn take_content(
         &mut self,
         root: &Cid,
         commit: &ContentCommit,
@@ -225,6 +241,19 @@ impl Tx<'_> {
         Ok(())
     }
 
+    /// Records content that is stored, and that no file refers to yet.
+    pub(crate) fn put_unreferenced(&mut self, commit: &ContentCommit) -> Result<(), MetadataError> {
+        let Some(root) = &commit.root else { return Ok(()) };
+        let before: Option<ContentRecord> = self.get(&keys::of_cid(keys::CONTENT, root))?;
+        if before.as_ref().is_some_and(|record| record.refs > 0) {
+            return Ok(());
+        }
+        let mut copies = before.as_ref().map(|record| record.copies.clone()).unwrap_or_default();
+        Namespace::merge_copies(&mut copies, &commit.record.copies);
+        let after = ContentRecord { refs: 0, copies, ..commit.record.clone() };
+        self.put_content(root, before.as_ref(), &after)
+    }
+
     /// Performs one update of [`Namespace::update_contents`], given the rows that this transaction
     /// has read.
     pub(crate) fn update_content(
@@ -268,19 +297,12 @@ impl Tx<'_> {
         if self.chain(commit.ino)?.is_some_and(is_all) {
             self.journal.unchanged.insert(commit.ino.0);
         }
-        let mut inode = before.clone();
+        let mut inode = commit.applied_to(&before);
         if let Some(root) = before.content.as_ref().filter(|_| changed)
             && self.release_content(root, before.ctime.max(commit.mtime).seconds)?
         {
             inode.former = Some(*root);
         }
-        inode.content = commit.root;
-        inode.profile.clone_from(&commit.record.profile);
-        inode.size = commit.size;
-        inode.holes = commit.record.holes;
-        inode.mtime = commit.mtime;
-        inode.ctime = inode.ctime.max(commit.mtime);
-        inode.version += 1;
         self.delta.inode(Some(&before), Some(&inode));
         self.charge_resize(commit.ino, &before, &inode)?;
         self.put_inode(commit.ino, &inode);
@@ -306,6 +328,13 @@ impl Namespace {
             done.extend(flags?);
         }
         Ok(done)
+    }
+
+    /// Records the content of `commits` without attaching it to their files.
+    pub(crate) fn note_contents(&self, commits: &[ContentCommit]) -> Result<(), MetadataError> {
+        commits.chunks(PAGE).try_for_each(|page| {
+            self.run(|tx| page.iter().try_for_each(|commit| tx.put_unreferenced(commit)))
+        })
     }
 
     /// Attaches the block file of an imported directory, or without `commit`, detaches it together

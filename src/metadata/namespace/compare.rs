@@ -34,10 +34,12 @@ impl TreeNode {
             && (self.is_directory() || a.content == b.content)
     }
 
-    /// Compares mode, owner, extended attributes and, except for a directory, modification time.
+    /// Compares mode, owner, extended attributes, policy rule and, except for a directory,
+    /// modification time.
     pub fn has_attributes_of(&self, other: &Self) -> bool {
         let (a, b) = (&self.inode, &other.inode);
         (a.mode, a.uid, a.gid, &self.xattrs) == (b.mode, b.uid, b.gid, &other.xattrs)
+            && a.policy == b.policy
             && (self.is_directory() || a.mtime == b.mtime)
     }
 }

@@ -71,6 +71,9 @@ impl Namespace {
         after: u64,
         limit: usize,
     ) -> Result<DirectoryPage, MetadataError> {
+        if ino.is_in_restore_points() {
+            return self.read_browsed_directory(ino, after, limit);
+        }
         page(self.engine.snapshot()?.as_ref(), ino, after, limit)
     }
 
@@ -80,7 +83,7 @@ impl Namespace {
     /// Fails with `NotFound`.
     pub fn parents(&self, ino: Ino) -> Result<Vec<Ino>, MetadataError> {
         let inode = self.inode(ino)?;
-        if inode.kind == FileKind::Directory || inode.nlink <= 1 {
+        if inode.kind == FileKind::Directory || inode.nlink <= 1 || ino.is_in_restore_points() {
             return Ok(vec![inode.parent]);
         }
         let prefix = keys::number(keys::PARENT, ino.0);
@@ -107,6 +110,9 @@ impl Namespace {
     /// # Errors
     /// Same as [`Namespace::path_of`].
     pub fn path_within(&self, ino: Ino, names: u64) -> Result<Option<Vec<u8>>, MetadataError> {
+        if ino.is_in_restore_points() {
+            return Ok(None);
+        }
         let snapshot = self.engine.snapshot()?;
         let (mut at, mut parts, mut left) = (ino, Vec::new(), names);
         while at != Ino::ROOT {

@@ -5,6 +5,7 @@ use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, decode, encode};
+use crate::metadata::restore_points::browsing::RESTORE_POINTS_FOLDER;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
 /// The initial attributes of a new inode.
@@ -213,7 +214,7 @@ impl Namespace {
     /// Fails with `NotFound`.
     pub fn lookup(&self, parent: Ino, name: &Name) -> Result<DentryRecord, MetadataError> {
         let key = dentry_key(parent, name);
-        match self.engine.get(&key)? {
+        match self.tree_row(&key)? {
             Some(value) => decode(&key, &value),
             // The snapshots directory resolves by name but is not listed, so that tools that copy a
             // tree skip it.
@@ -222,6 +223,12 @@ impl Namespace {
                 && self.has_snapshots()? =>
             {
                 Ok(DentryRecord { ino: Ino::SNAPSHOTS, kind: FileKind::Directory, cookie: 0 })
+            }
+            None if parent == Ino::ROOT
+                && name.as_bytes() == RESTORE_POINTS_FOLDER
+                && !self.restore_points().all.is_empty() =>
+            {
+                Ok(DentryRecord { ino: Ino::RESTORE_POINTS, kind: FileKind::Directory, cookie: 0 })
             }
             None => Err(MetadataError::NotFound),
         }

@@ -34,7 +34,7 @@ impl Namespace {
     /// Fails with `NotFound`.
     pub fn inode(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
         let key = keys::inode(ino);
-        let value = self.engine.get(&key)?.ok_or(MetadataError::NotFound)?;
+        let value = self.tree_row(&key)?.ok_or(MetadataError::NotFound)?;
         decode(&key, &value)
     }
 

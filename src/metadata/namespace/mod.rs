@@ -4,6 +4,7 @@
 
 mod acl;
 pub(super) mod compare;
+mod cut;
 pub(super) mod directory;
 pub(super) mod entries;
 pub(super) mod fsck;

@@ -84,7 +84,7 @@ impl Namespace {
         inode: &InodeRecord,
     ) -> Result<Option<Origin>, MetadataError> {
         let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
-        Origin::decode(&key, if inode.has_xattrs { self.engine.get(&key)? } else { None })
+        Origin::decode(&key, if inode.has_xattrs { self.tree_row(&key)? } else { None })
     }
 
     pub(crate) fn set_origin(&self, ino: Ino, origin: &Origin) -> Result<(), MetadataError> {

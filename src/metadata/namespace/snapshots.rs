@@ -135,6 +135,18 @@ impl Namespace {
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<SnapshotNote, MetadataError> {
+        self.create_snapshot_of(&TreeView::of(self)?, name, (top, path), now, progress)
+    }
+
+    /// Like [`Namespace::create_snapshot`], of the tree in `moment`.
+    pub(crate) fn create_snapshot_of(
+        &self,
+        moment: &TreeView<'_>,
+        name: &Name,
+        (top, path): (Ino, &str),
+        now: Timestamp,
+        progress: CopyProgress<'_>,
+    ) -> Result<SnapshotNote, MetadataError> {
         if name.as_bytes().starts_with(b".") {
             return Err(MetadataError::Invalid("a snapshot name cannot start with a dot"));
         }
@@ -148,9 +160,8 @@ impl Namespace {
         }
         let hidden = hidden(name)?;
         let number = self.reserve_snapshot(now)?;
-        let moment = TreeView::of(self)?;
         let numbers = InodeNumbering::Snapshot(number);
-        let copier = TreeCopier::new(self, &moment, numbers, now, progress);
+        let copier = TreeCopier::new(self, moment, numbers, now, progress);
         let slot = EntrySlot { parent: Ino::SNAPSHOTS, name: hidden.clone(), cookie: number };
         let made = copier.copy(top, slot).and_then(|(copied, counts)| {
             let TreeCounts { files, directories, bytes } = counts;

@@ -41,6 +41,8 @@ pub(crate) struct Restoration {
     pub links: HashMap<Ino, Ino>,
     /// Leave out files whose content is no longer stored, instead of failing.
     pub skips_lost_files: bool,
+    /// The policy rule that the top of the next copy gets in place of its own.
+    pub top_rule: Option<String>,
     pub lost_files: u64,
     /// The first of the files that were left out.
     pub first_lost: Vec<Ino>,
@@ -135,6 +137,12 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             (&self.numbers, self.entries.first_mut())
         {
             self.tree.restrict_to_ancestors(top, &mut entry.inode, &mut entry.xattrs)?;
+        }
+        if let (InodeNumbering::Live(_, restoration), Some(entry)) =
+            (&mut self.numbers, self.entries.first_mut())
+            && let Some(rule) = restoration.top_rule.take()
+        {
+            entry.inode.policy = rule;
         }
         while let Some((from, to)) = self.stack.pop() {
             let mut page = self.from.dentries_after(from, None)?;

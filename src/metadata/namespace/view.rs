@@ -10,6 +10,7 @@ use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{ContentRecord, DentryRecord, InodeRecord, Stored, damaged, decode};
+use crate::metadata::restore_points::browse::BrowsingReader;
 use crate::metadata::restore_points::reader::PointReader;
 use crate::types::{Cid, Ino, Name};
 
@@ -23,14 +24,16 @@ pub(crate) struct TreeView<'n> {
 
 impl<'n> TreeView<'n> {
     pub fn of(namespace: &'n Namespace) -> Result<Self, MetadataError> {
-        Ok(Self { rows: namespace.engine.snapshot()? })
+        let rows = namespace.engine.snapshot()?;
+        Ok(Self { rows: Box::new(BrowsingReader { tree: namespace, rows }) })
     }
 
     /// Returns the tree at a restore point, or `NotFound` if that has been removed.
     pub fn at(namespace: &'n Namespace, number: u64) -> Result<Self, MetadataError> {
         let rows = namespace.engine.snapshot()?;
         // Checked afterwards: a point that still exists had all of its versions in the snapshot.
-        if namespace.restore_points().all.iter().all(|point| point.number != number) {
+        let points = namespace.restore_points();
+        if points.get(number).or(points.newest()).is_none_or(|point| point.number != number) {
             return Err(MetadataError::NotFound);
         }
         Ok(Self { rows: Box::new(PointReader { rows, number }) })
@@ -89,8 +92,34 @@ impl<'n> TreeView<'n> {
         self.row(&keys::inode(ino))
     }
 
+    /// Like [`TreeView::inode`], for an inode that need not exist.
+    pub fn find_inode(&self, ino: Ino) -> Result<Option<InodeRecord>, MetadataError> {
+        let key = keys::inode(ino);
+        self.rows.get(&key)?.map(|value| decode(&key, &value)).transpose()
+    }
+
+    /// Returns whether `directory` is `top` or lies below it.
+    pub fn is_at_or_below(&self, mut directory: Ino, top: Ino) -> Result<bool, MetadataError> {
+        for _ in 0..MAX_DEPTH {
+            if top == Ino::ROOT || directory == top {
+                return Ok(true);
+            }
+            if directory == Ino::ROOT {
+                return Ok(false);
+            }
+            directory = self.inode(directory)?.parent;
+        }
+        // Too deep to tell, and a file too many does no harm.
+        Ok(true)
+    }
+
     pub fn content(&self, root: &Cid) -> Result<ContentRecord, MetadataError> {
         self.row(&keys::of_cid(keys::CONTENT, root))
+    }
+
+    pub fn find_content(&self, root: &Cid) -> Result<Option<ContentRecord>, MetadataError> {
+        let key = keys::of_cid(keys::CONTENT, root);
+        self.rows.get(&key)?.map(|value| decode(&key, &value)).transpose()
     }
 
     /// Returns the names and values of the extended attributes that users can see.
@@ -114,7 +143,7 @@ impl<'n> TreeView<'n> {
         Ok(page.into_iter().map(|(name, dentry)| (name, dentry.ino)).collect())
     }
 
-    pub(super) fn dentries_after(
+    pub fn dentries_after(
         &self,
         directory: Ino,
         after: Option<&Name>,

@@ -40,7 +40,7 @@ impl Namespace {
             return Err(MetadataError::NoAttribute);
         }
         let key = keys::under(keys::XATTR, ino, name);
-        self.engine.get(&key)?.ok_or(MetadataError::NoAttribute)
+        self.tree_row(&key)?.ok_or(MetadataError::NoAttribute)
     }
 
     /// Sets an extended attribute. `create` and `replace` correspond to `XATTR_CREATE` and
@@ -83,7 +83,7 @@ impl Namespace {
     pub fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, MetadataError> {
         let prefix = keys::number(keys::XATTR, ino.0);
         let mut names = Vec::new();
-        self.engine.snapshot()?.scan(&prefix, &keys::end_of(&prefix), &mut |key, _| {
+        self.snapshot_with(ino)?.scan(&prefix, &keys::end_of(&prefix), &mut |key, _| {
             if !is_internal(&key[9..]) {
                 names.push(key[9..].to_vec());
             }

@@ -17,7 +17,7 @@ impl Tx<'_> {
         &mut self,
         points: &Points,
     ) -> Result<(), MetadataError> {
-        let Some(newest) = points.all.last() else { return Ok(()) };
+        let Some(newest) = points.newest() else { return Ok(()) };
         let is_old =
             |key: &&Vec<u8>| versioned_ino(key).is_some_and(|ino| ino < newest.first_new_ino);
         let mut rows: Vec<Vec<u8>> = self.marked.iter().filter(is_old).cloned().collect();
@@ -47,7 +47,11 @@ impl Tx<'_> {
     }
 
     /// Returns whether a pinned point will see the new version `key`.
-    fn is_pinned(&self, points: &Points, key: VersionKey<'_>) -> Result<bool, MetadataError> {
+    pub(super) fn is_pinned(
+        &self,
+        points: &Points,
+        key: VersionKey<'_>,
+    ) -> Result<bool, MetadataError> {
         let Some(pinned) = points.seeing(key, 0).filter(|point| point.is_pinned()).last() else {
             return Ok(false);
         };

@@ -1,22 +1,17 @@
-//! Creates, lists, holds and removes restore points.
+//! Lists, holds and removes restore points.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::records::{LAST_NUMBER, Points, RestorePoint, point_key};
+use super::records::{Points, RestorePoint, point_key};
 use crate::metadata::catalog::stats::Stats;
 use crate::metadata::database::{Namespace, Tx};
-use crate::metadata::engine::traits::Commit;
+use crate::metadata::engine::traits::{Commit, transact};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::open::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::records::{decode, encode};
-use crate::types::Timestamp;
 
-/// Maximum number of points, all of which are held in memory.
-const MAX_POINTS: usize = 20_000;
-
-fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<(), MetadataError> {
+pub(super) fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<(), MetadataError> {
     let json = serde_json::to_vec(point).map_err(|e| MetadataError::Storage(e.to_string()))?;
     let key = point_key(point.number);
     tx.inner.put(&key, &json);
@@ -45,7 +40,7 @@ impl Namespace {
     }
 
     /// Changes the points while no other transaction commits. Those in progress are retried.
-    fn edit_points<T>(
+    pub(super) fn edit_points<T>(
         &self,
         mut edit: impl FnMut(&mut Tx<'_>, &mut Points, &Stats) -> Result<T, MetadataError>,
     ) -> Result<T, MetadataError> {
@@ -59,40 +54,6 @@ impl Namespace {
         }
         *self.points.write() = Arc::new(points);
         Ok(value)
-    }
-
-    /// Creates a point of the committed tree, in constant time.
-    pub(crate) fn create_restore_point(
-        &self,
-        schedule: Option<&str>,
-        now: Timestamp,
-    ) -> Result<RestorePoint, MetadataError> {
-        self.edit_points(|tx, points, stats| {
-            if points.all.len() >= MAX_POINTS {
-                return Err(MetadataError::Invalid(
-                    "the volume has 20,000 restore points and scheduled snapshots; keep fewer",
-                ));
-            }
-            let number = points.last_number + 1;
-            let point = RestorePoint {
-                number,
-                created: now,
-                first_new_ino: self.numbers_from().0,
-                state: self.unchanged_state()?.unwrap_or(number),
-                schedule: schedule.map(str::to_owned),
-                held: false,
-                files: stats.files,
-                directories: stats.directories,
-                bytes: stats.bytes,
-            };
-            put_point(tx, &point)?;
-            tx.put(LAST_NUMBER.to_vec(), &number);
-            tx.inner.put(keys::UNCHANGED_SINCE, &encode(&number));
-            tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
-            points.last_number = number;
-            points.all.push(point.clone());
-            Ok(point)
-        })
     }
 
     /// Removes those of the points that are not held, and returns their count. Their versions stay
@@ -112,6 +73,35 @@ impl Namespace {
         })?;
         self.has_unswept_versions.store(true, Ordering::Release);
         Ok(removed)
+    }
+
+    /// Keeps an automatic point from expiring for `seconds` of mounted time, and returns it.
+    pub(crate) fn keep_restore_point(
+        &self,
+        number: u64,
+        seconds: u64,
+    ) -> Result<RestorePoint, MetadataError> {
+        self.edit_points(|tx, points, _| {
+            let until_s = points.clock.seconds().saturating_add(seconds);
+            let point = points.all.iter_mut().find(|point| point.number == number);
+            let point = point.ok_or(MetadataError::NotFound)?;
+            point.kept_until_s = until_s;
+            put_point(tx, point).map(|()| point.clone())
+        })
+    }
+
+    /// Stores the clock by which points age, if one can expire. A crash sets it back to the last
+    /// call, so that points stay longer.
+    pub(crate) fn save_mounted_time(&self) -> Result<(), MetadataError> {
+        let points = self.restore_points();
+        if points.all.iter().all(RestorePoint::is_pinned) {
+            return Ok(());
+        }
+        // Not by `run`, whose commits count as activity.
+        transact(self.engine.as_ref(), |tx| {
+            tx.put(keys::MOUNTED_SECONDS, &encode(&points.clock.seconds()));
+            Ok(())
+        })
     }
 
     /// Sets or ends a hold. The references of existing versions follow in the next sweep.

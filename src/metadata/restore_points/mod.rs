@@ -9,7 +9,11 @@
 //! replicated and repaired like a file. Other points only keep garbage collection from deleting
 //! their content. See decision 0039.
 
+pub(super) mod browse;
+pub(super) mod browsing;
 mod capture;
+mod clock;
+mod create;
 mod manage;
 pub(super) mod reader;
 pub(super) mod records;

@@ -1,6 +1,6 @@
 //! Reads the rows of the tree as they were at a restore point.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Deref};
 
 use super::records::{VERSIONS, Version, VersionKey, versioned_ino};
 use crate::metadata::engine::traits::Reader;
@@ -17,12 +17,12 @@ type EarlierRow = (Vec<u8>, Option<Vec<u8>>);
 ///
 /// Only inodes, entries and extended attributes that are reachable from the root are meaningful.
 /// Derived rows, such as the order of a directory, and content records are the current ones.
-pub(crate) struct PointReader<'n> {
-    pub rows: Box<dyn Reader + 'n>,
+pub(crate) struct PointReader<R> {
+    pub rows: R,
     pub number: u64,
 }
 
-impl PointReader<'_> {
+impl<'n, R: Deref<Target = dyn Reader + 'n>> PointReader<R> {
     /// Returns up to [`PAGE`] of the rows in `start..end` that have changed since the point.
     fn earlier(&self, start: &[u8], end: &[u8]) -> Result<Vec<EarlierRow>, MetadataError> {
         let (mut page, mut outcome) = (Vec::<EarlierRow>::new(), Ok(()));
@@ -43,7 +43,7 @@ impl PointReader<'_> {
     }
 }
 
-impl Reader for PointReader<'_> {
+impl<'n, R: Deref<Target = dyn Reader + 'n>> Reader for PointReader<R> {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
         let mut first = None;
         if versioned_ino(row).is_some() {

@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 
 use serde::{Deserialize, Serialize};
 
+use super::clock::MountedClock;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -25,8 +26,32 @@ pub(crate) const VERSIONS: &[u8] = b"X\0\0\0\0\0\0\0\0v";
 /// The name of automatic points, in place of a schedule's.
 pub(crate) const AUTOMATIC: &str = "auto";
 
+/// The occasion for a restore point.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PointKind<'s> {
+    /// The interval has passed while the tree was changing.
+    Periodic,
+    /// The tree is at rest, or many changes are about to follow.
+    BeforeBurst,
+    Scheduled(&'s str),
+}
+
+impl<'s> PointKind<'s> {
+    pub(super) fn schedule(self) -> Option<&'s str> {
+        if let Self::Scheduled(name) = self { Some(name) } else { None }
+    }
+}
+
+/// The creation of the next point.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PointEnd {
+    /// Seconds for which the point was the newest.
+    pub lasted_s: u64,
+    pub mounted_s: u64,
+}
+
 /// An earlier state of the whole tree.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RestorePoint {
     /// Increases with each point, and is never reused.
     pub number: u64,
@@ -42,9 +67,26 @@ pub(crate) struct RestorePoint {
     pub files: u64,
     pub directories: u64,
     pub bytes: u64,
+    #[serde(default)]
+    pub is_before_burst: bool,
+    /// The [`MountedClock`] at its creation.
+    #[serde(default)]
+    pub mounted_s: u64,
+    #[serde(default)]
+    pub end: Option<PointEnd>,
+    /// It precedes a mass change, and does not expire before the [`MountedClock`] shows this.
+    #[serde(default)]
+    pub kept_until_s: u64,
 }
 
 impl RestorePoint {
+    /// Records that `next` follows this point.
+    pub fn end_at(&mut self, next: &Self) {
+        let lasted_s = next.created.seconds.saturating_sub(self.created.seconds);
+        let lasted_s = lasted_s.try_into().unwrap_or(0);
+        self.end = Some(PointEnd { lasted_s, mounted_s: next.mounted_s });
+    }
+
     /// Returns the name by which users select it: `daily-17` or `auto-18`.
     pub fn name(&self) -> String {
         format!("{}-{}", self.schedule.as_deref().unwrap_or(AUTOMATIC), self.number)
@@ -67,6 +109,9 @@ pub(crate) struct Points {
     pub all: Vec<RestorePoint>,
     /// The number that new versions get. Its point may have been removed. 0 if there never was one.
     pub last_number: u64,
+    /// The point that is being created. Versions are stored for it, but it has no row yet.
+    pub unfinished: Option<RestorePoint>,
+    pub clock: MountedClock,
 }
 
 impl Points {
@@ -77,7 +122,31 @@ impl Points {
             all.push(serde_json::from_slice(value).map_err(|e| damaged(key, e.to_string())));
             ControlFlow::Continue(())
         })?;
-        Ok(Self { all: all.into_iter().collect::<Result<_, _>>()?, last_number: last.unwrap_or(0) })
+        let mut all: Vec<RestorePoint> = all.into_iter().collect::<Result<_, _>>()?;
+        // Release 00105881 records no ends.
+        for position in 1..all.len() {
+            if let ([.., point], [next, ..]) = all.split_at_mut(position)
+                && point.end.is_none()
+            {
+                point.end_at(next);
+            }
+        }
+        // A recovered volume has no such row, so its clock resumes at the newest point.
+        let key = keys::MOUNTED_SECONDS;
+        let saved: Option<u64> = reader.get(key)?.map(|value| decode(key, &value)).transpose()?;
+        let mounted_s = saved.max(all.last().map(|point| point.mounted_s)).unwrap_or(0);
+        let clock = MountedClock::starting_at(mounted_s);
+        Ok(Self { all, last_number: last.unwrap_or(0), unfinished: None, clock })
+    }
+
+    /// Returns the finished point with this number.
+    pub fn get(&self, number: u64) -> Option<&RestorePoint> {
+        self.all.get(self.all.binary_search_by_key(&number, |point| point.number).ok()?)
+    }
+
+    /// Returns the newest point, finished or not.
+    pub fn newest(&self) -> Option<&RestorePoint> {
+        self.unfinished.as_ref().or(self.all.last())
     }
 
     /// Returns the points that see `version`, given the number of the row's previous version.
@@ -89,7 +158,9 @@ impl Points {
         let ino = keys::number_in(version.row).unwrap_or(0);
         let later = &self.all[self.all.partition_point(|point| point.number <= previous)..];
         let number = version.number;
-        let between = later.iter().take_while(move |point| point.number <= number);
+        let unfinished = self.unfinished.iter().filter(move |point| point.number > previous);
+        let between =
+            later.iter().chain(unfinished).take_while(move |point| point.number <= number);
         between.filter(move |point| ino < point.first_new_ino)
     }
 }

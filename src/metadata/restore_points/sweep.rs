@@ -132,7 +132,7 @@ impl Namespace {
         &self,
         visit: &mut dyn FnMut(FileVersion<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        if self.restore_points().all.is_empty() {
+        if self.restore_points().newest().is_none() {
             return Ok(());
         }
         // The lock makes the points as old as the rows.

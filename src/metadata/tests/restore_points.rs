@@ -42,7 +42,10 @@ fn earlier(tree: &Namespace, number: u64) -> Listing {
 }
 
 fn point(tree: &Namespace, schedule: Option<&str>) -> u64 {
-    tree.create_restore_point(schedule, at(5)).unwrap().number
+    let kind = schedule
+        .map_or(crate::metadata::PointKind::Periodic, crate::metadata::PointKind::Scheduled);
+    let point = tree.begin_restore_point(kind, at(5), || ()).unwrap();
+    tree.finish_restore_point(point, &[]).unwrap().number
 }
 
 fn sweep(tree: &Namespace) {

@@ -10,13 +10,16 @@ use crate::archive::backup::check::Verified;
 use crate::archive::backup::create::{Created, MIN_SPLIT, Options};
 use crate::archive::backup::error::BackupError;
 use crate::archive::backup::keys::Credentials;
+use crate::archive::backup::manifest::Manifest;
 use crate::archive::backup::manifest::Problems;
 use crate::archive::backup::prune::Pruned;
 use crate::archive::backup::restore::Restored;
 use crate::archive::backup::retention::Retention;
 use crate::protocol::failure::{ErrorCode, Failure, usage};
 use crate::protocol::request::Request;
+use crate::runtime::{Clock, SystemClock};
 use crate::types::ByteSize;
+use crate::types::input::time::rfc3339;
 
 /// Backs up a directory. It has no `Debug`, because it may hold a key.
 #[derive(Clone, Serialize, Deserialize)]
@@ -240,5 +243,36 @@ impl From<BackupError> for Failure {
             _ => ErrorCode::Failed,
         };
         Self::new(code, error.to_string())
+    }
+}
+
+/// A backup that was made or drilled.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[non_exhaustive]
+pub struct BackupRecord {
+    /// When the work ended (RFC 3339).
+    pub time: String,
+    /// The ID of the backup.
+    pub id: String,
+    /// The directory that was backed up. A drill lists each that it has covered.
+    pub path: String,
+    /// The backup target, without secrets.
+    pub target: String,
+    /// Number of paths that could not be backed up or restored.
+    pub problems: u64,
+}
+
+impl BackupRecord {
+    /// Describes a drill that has just restored the last of `manifests`, after the others.
+    pub(crate) fn of_drill(manifests: &[Manifest], target: &Location, drilled: &Restored) -> Self {
+        let volume = manifests.last().map(|last| &last.volume);
+        let covered = manifests.iter().filter(|one| Some(&one.volume) == volume);
+        Self {
+            time: rfc3339(SystemClock.now()),
+            id: manifests.last().map(|last| last.id.clone()).unwrap_or_default(),
+            path: covered.map(|one| one.path.as_str()).collect::<Vec<_>>().join(", "),
+            target: target.to_string(),
+            problems: drilled.damaged.count + drilled.failed.count,
+        }
     }
 }

@@ -79,6 +79,32 @@ impl Request for RestorePath {
     }
 }
 
+/// Finds the version that [`RestorePath`] would restore, for a copy out of the mount.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct LocateVersion {
+    pub path: Vec<u8>,
+    pub at: Option<String>,
+}
+
+impl Request for LocateVersion {
+    const NAME: &'static str = "locate_version";
+    type Response = LocatedVersion;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// The response to [`LocateVersion`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct LocatedVersion {
+    /// Where the mount shows it, from the volume's root.
+    pub path: Vec<u8>,
+    /// What a copy of it contains.
+    pub report: RestoredPath,
+}
+
 /// A restore point, a snapshot or the current tree.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Moment {

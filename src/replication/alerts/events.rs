@@ -24,6 +24,8 @@ use crate::runtime::{Activity, Clock};
 use crate::telemetry;
 use crate::types::{BackendId, Cid, Timestamp};
 
+/// The kind of the event, and the start of the subject of the notice, for a mass change.
+pub(crate) const MASS_CHANGE: &str = "mass_change";
 /// Maximum individual events in the buffer.
 const MAX_PENDING_EVENTS: usize = 4096;
 /// Maximum replica events per second, kind and backend that are recorded individually. More are
@@ -196,6 +198,10 @@ impl Inner {
             event.backend.clone_from(subject);
         }
         self.emit(event);
+        self.queue_for_hooks(fire);
+    }
+
+    fn queue_for_hooks(&self, fire: Fire) {
         let mut fires = self.fires.lock();
         if fires.len() == MAX_PENDING_FIRES {
             tracing::error!("the alarm delivery queue is full; dropping the oldest entry");
@@ -273,6 +279,18 @@ impl Events {
         if let Some(inner) = &self.0 {
             inner.emit(EventRecord::new(inner.clock.now(), kind, subject).detail(detail));
         }
+    }
+
+    /// Records a `mass_change` warning, and sends it to the hooks once. It raises no alarm, because
+    /// the change may be intended. [`EventKind`] and [`AlarmKind`] are released, and cannot grow.
+    pub(crate) fn warn_of_mass_change(&self, point: &str, detail: &str) {
+        let Some(inner) = &self.0 else { return };
+        let (since, subject) = (inner.clock.now(), format!("{MASS_CHANGE}/{point}"));
+        let event = EventRecord::new(since, EventKind::SnapshotCreated, point).detail(detail);
+        inner.emit(EventRecord { kind: MASS_CHANGE.into(), severity: Severity::Warning, ..event });
+        let alarm =
+            Alarm { kind: AlarmKind::Corrupt, subject, detail: detail.into(), since, told: false };
+        inner.queue_for_hooks(Fire { alarm, cleared: false });
     }
 
     /// Records an event that concerns a backend.

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::base::BaseReader;
+use super::frozen::FrozenReaders;
 use super::header::{encode_header, parse_header};
 use super::overlay::{Body, Staging, StagingOptions, create};
 use super::page_map::PAGE;
@@ -128,6 +129,7 @@ impl Staging {
         let file = create(self.disk.as_ref(), &path)?;
         copy_sparse(from, file.as_ref()).map_err(|e| StoreError::io(&path, e))?;
         self.body = Body::File { path, file };
+        self.frozen = FrozenReaders::default();
         self.mark_unsynced();
         self.named = false;
         Ok(())
@@ -152,6 +154,7 @@ impl Staging {
         self.release()?;
         self.id = layout::new_id(SegmentKind::Flat);
         self.body = Body::Nothing;
+        self.frozen = FrozenReaders::default();
         self.mark_unsynced();
         self.named = false;
         (self.sealed, self.recorded) = (false, false);
@@ -334,6 +337,7 @@ impl Staging {
         if self.sealed {
             return Ok(());
         }
+        self.frozen.before_removal();
         let gone = if self.recorded {
             self.retire_file(path, file.as_ref())
         } else {
@@ -382,6 +386,7 @@ impl Staging {
             return Err(StoreError::invalid(&self.dir, "staged bytes are not in a file"));
         };
         self.synced = false;
+        self.frozen.before_write(&(offset..offset + data.len() as u64));
         let written = file.write_at(offset, data).or_else(|error| {
             if offset + data.len() as u64 > self.len {
                 file.set_len(self.len)?;

@@ -3,6 +3,7 @@
 
 mod backing_file;
 pub(super) mod base;
+pub(super) mod frozen;
 mod header;
 pub(super) mod leaf_reader;
 pub(super) mod overlay;

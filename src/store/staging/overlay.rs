@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::base::{BaseReader, NoBase};
+use super::frozen::FrozenReaders;
 use super::leaf_reader::{LeafReader, read_exact};
 use super::page_map::{Generations, PAGE, PageMap};
 use super::record::Record;
@@ -105,6 +106,7 @@ pub struct Staging {
     pub(crate) valid: PageMap,
     pub(crate) generations: Generations,
     pub(crate) record: Record,
+    pub(crate) frozen: FrozenReaders,
     /// The file's data is durable.
     pub(crate) synced: bool,
     /// The file's directory entry is durable.
@@ -156,6 +158,7 @@ impl Staging {
             valid: PageMap::new(options.leaf_size),
             generations: Generations::default(),
             record: Record::default(),
+            frozen: FrozenReaders::default(),
             synced: false,
             named: false,
             poisoned: false,
@@ -328,7 +331,7 @@ impl Staging {
         if len == self.len {
             return Ok(());
         }
-        if len == 0 && self.recorded {
+        if len == 0 && (self.recorded || !self.frozen.is_empty()) {
             self.restart_empty()?;
         }
         self.copy_if_sealed()?;
@@ -343,6 +346,7 @@ impl Staging {
             Body::Nothing => {}
             Body::Memory(bytes) => bytes.resize(len as usize, 0),
             Body::File { path, file } => {
+                self.frozen.before_discard(&(len..self.len));
                 file.set_len(len).map_err(|e| StoreError::io(path, e))?;
             }
         }
@@ -382,6 +386,7 @@ impl Staging {
             self.complete_edges(range.clone(), base)?;
             self.mark_unsynced();
             if let Body::File { path, file } = &self.body {
+                self.frozen.before_discard(&range);
                 file.punch(range.start, range.end - range.start)
                     .map_err(|e| StoreError::io(path, e))?;
             }

@@ -50,6 +50,12 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp, String
 
 /// Parses a date with an optional time and offset, and returns its distance from the Unix epoch.
 fn absolute(text: &str) -> Option<SignedDuration> {
+    // As in the IDs of backups and the default names of snapshots.
+    for format in ["%Y%m%d-%H%M%S", "%Y-%m-%dT%H-%M-%SZ"] {
+        if let Ok(time) = DateTime::strptime(format, text) {
+            return Some(time.duration_since(EPOCH));
+        }
+    }
     if text.contains('[') {
         return text.parse::<jiff::Zoned>().ok().map(|time| time.timestamp().as_duration());
     }
@@ -77,6 +83,26 @@ fn absolute(text: &str) -> Option<SignedDuration> {
     civil.filter(|_| !clock.contains(['+', '-'])).map(|time| time.duration_since(EPOCH))
 }
 
+/// Returns a date, with or without a time of day, if `text` is one and names no zone.
+pub(crate) fn civil_time(text: &str) -> Option<DateTime> {
+    let (text, as_utc) = (text.trim().to_ascii_uppercase(), absolute(text.trim())?);
+    let clock = text.split_once(['T', ' ']).map_or("", |(_, clock)| clock);
+    let has_zone = clock.contains(['+', '-', 'Z', 'U', 'G', '[']) || text.ends_with('Z');
+    EPOCH.checked_add(as_utc).ok().filter(|_| !has_zone)
+}
+
+/// Formats the time of a saved state for a response. It is rounded up to whole seconds, so that it
+/// selects this state and not the one before.
+pub(crate) fn rfc3339_rounded_up(time: Timestamp) -> String {
+    rfc3339(Timestamp { seconds: time.seconds + i64::from(time.nanoseconds > 0), nanoseconds: 0 })
+}
+
+/// Formats a time for a response, in UTC and with its fraction of a second.
+pub(crate) fn rfc3339_exact(time: Timestamp) -> String {
+    let time = jiff::Timestamp::new(time.seconds, time.nanoseconds.cast_signed());
+    time.unwrap_or_default().to_string()
+}
+
 /// Formats a time for a response, in UTC and whole seconds.
 pub(crate) fn rfc3339(time: Timestamp) -> String {
     jiff::Timestamp::from_second(time.seconds).unwrap_or_default().to_string()
@@ -85,8 +111,17 @@ pub(crate) fn rfc3339(time: Timestamp) -> String {
 /// Formats an RFC 3339 time of a response in the local time zone: `2026-11-22 09:00:00 +01:00`.
 /// Other text is returned unchanged.
 pub(crate) fn local_time(rfc3339: &str) -> String {
+    format_locally(rfc3339, "%F %T %:z")
+}
+
+/// Like [`local_time`], but keeps a fraction of a second.
+pub(crate) fn exact_local_time(rfc3339: &str) -> String {
+    format_locally(rfc3339, "%F %T%.f %:z")
+}
+
+fn format_locally(rfc3339: &str, format: &str) -> String {
     rfc3339.parse::<jiff::Timestamp>().map_or_else(
         |_| rfc3339.to_owned(),
-        |time| time.to_zoned(jiff::tz::TimeZone::system()).strftime("%F %T %:z").to_string(),
+        |time| time.to_zoned(jiff::tz::TimeZone::system()).strftime(format).to_string(),
     )
 }

@@ -19,7 +19,8 @@ const MAX_WALKS: usize = 2;
 const MIN_CAPACITY: usize = 16;
 
 pub(crate) struct DirectoryCidCache {
-    links: Cache<Ino, Link>,
+    /// Each with the version at which it was computed.
+    links: Cache<Ino, (Link, u64)>,
     tree_version: AtomicU64,
     walk_permits: Arc<Semaphore>,
 }
@@ -38,7 +39,12 @@ impl DirectoryCidCache {
     }
 
     pub fn get(&self, directory: Ino) -> Option<Link> {
-        self.links.get(&directory)
+        self.get_since(directory, u64::MAX)
+    }
+
+    /// Returns a link that has been valid at least since version `seen`.
+    pub fn get_since(&self, directory: Ino, seen: u64) -> Option<Link> {
+        self.links.get(&directory).filter(|(_, version)| *version <= seen).map(|(link, _)| link)
     }
 
     /// Waits for permission to walk a tree.
@@ -57,9 +63,11 @@ impl DirectoryCidCache {
     pub fn insert(&self, directory: Ino, link: Link, seen: u64) {
         // A change raises the version before it removes entries. In this order, either the change
         // removes the new entry or the check below sees the change.
-        self.links.insert(directory, link);
+        if self.version() == seen {
+            self.links.insert(directory, (link, seen));
+        }
         if self.version() != seen {
-            self.links.remove(&directory);
+            self.links.remove_if(&directory, |(_, version)| *version == seen);
         }
     }
 

@@ -50,6 +50,7 @@ impl Vfs {
         let [seen, child_seen] = [parent, ino].map(|ino| self.inodes.version(ino));
         let created = self.namespace.create_as(ino, parent, name, node)?;
         if node.kind == FileKind::File {
+            self.cuts.bursts.note_new_file();
             // Cache the record, because an open usually follows.
             self.inodes.insert(ino, created.inode.clone(), child_seen);
         }
@@ -147,6 +148,7 @@ impl Vfs {
     pub fn unlink(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
         self.refuse_read_only(&[parent])?;
         self.refuse_busy_name(parent, name)?;
+        self.before_unlink(parent, name);
         let _stripe = self.stripe(parent);
         // Hold the version lock, so that a concurrent open sees the change and reloads the record.
         let mut held = None;
@@ -174,6 +176,7 @@ impl Vfs {
     /// `NotFound`, `NotADirectory`, `NotEmpty`.
     pub fn remove_directory(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
         self.refuse_read_only(&[parent])?;
+        self.before_unlink(parent, name);
         let _stripe = self.stripe(parent);
         let removed = self.namespace.rmdir(parent, name, self.now())?;
         self.reload(&[parent])?;
@@ -195,6 +198,9 @@ impl Vfs {
         self.refuse_read_only(&[from.0, to.0])?;
         self.refuse_busy_name(from.0, from.1)?;
         self.refuse_busy_name(to.0, to.1)?;
+        if matches!(mode, RenameMode::Replace) {
+            self.before_unlink(to.0, to.1);
+        }
         let _stripes = self.two_stripes(from.0, to.0);
         let walk = self.have_different_rules(from.0, to.0)?;
         let removed = self.namespace.rename_and_walk(from, to, mode, self.now(), walk)?;

@@ -1,52 +1,61 @@
-//! Computes the CID of the current content of a file or a directory tree. An imported inode keeps its
+//! Computes the CID of a file, or of a directory tree at one cut. An imported inode keeps its
 //! original CID while it is unchanged.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use data_encoding::BASE64;
 use parking_lot::Mutex;
 use rustix::io::Errno;
+use tokio::sync::oneshot;
 
 use crate::content::{
     DirectoryEntry, Link, build_directory, escape_name, inline_block, leaf, symlink, unescape_name,
 };
-use crate::metadata::{DentryRecord, EntriesDigest, InodeRecord, MetadataError, Origin};
-use crate::runtime::Step;
+use crate::metadata::{DentryRecord, EntriesDigest, InodeRecord, MetadataError, Origin, TreeView};
+use crate::runtime::{Step, Worker};
 use crate::types::{Block, FileKind, Ino, Name, WideCid};
+use crate::vfs::cut::Cut;
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
-
-/// Directory entries read per page.
-const PAGE: usize = 1024;
-/// Entries processed before a walk yields its thread.
-const STEP_ENTRIES: usize = 1024;
-
-/// Ignores `NotFound`, so that the walk skips entries that were removed after they were listed.
-fn is_gone(error: VfsError) -> Result<(), VfsError> {
-    match error {
-        VfsError::Metadata(MetadataError::NotFound) => Ok(()),
-        other => Err(other),
-    }
-}
 
 /// A partly processed directory.
 struct Frame {
     ino: Ino,
     name: String,
-    children: std::vec::IntoIter<(Name, DentryRecord)>,
+    /// The rest of the current page of entries.
+    page: std::vec::IntoIter<(Name, DentryRecord)>,
+    after: Option<Name>,
     built: Vec<DirectoryEntry>,
 }
 
-/// A bottom-up tree walk in progress. It uses an explicit stack, because a deep tree could overflow
-/// the thread's.
-struct Walk {
+impl Frame {
+    fn new(ino: Ino, name: String) -> Self {
+        Self { ino, name, page: Vec::new().into_iter(), after: None, built: Vec::new() }
+    }
+
+    fn next(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, DentryRecord)>, MetadataError> {
+        if self.page.len() == 0 {
+            let page = view.dentries_after(self.ino, self.after.as_ref())?;
+            self.after = page.last().map(|(name, _)| name.clone());
+            self.page = page.into_iter();
+        }
+        Ok(self.page.next())
+    }
+}
+
+/// The part of the cache of directory CIDs that is valid for a cut.
+struct CacheScope {
+    /// The version of the cache before the cut.
     version: u64,
-    stack: Vec<Frame>,
+    /// Directories with uncommitted data, which the cache knows nothing of.
+    excluded: HashSet<Ino>,
 }
 
 impl Vfs {
-    /// Returns the CID of the current content. Dirty files are committed first, and directory nodes
-    /// are written to the store. Devices, pipes and sockets are not part of the `UnixFS` view.
+    /// Returns the CID of the content at one moment, which is after everything written before the
+    /// call. Directory nodes are written to the store. Devices, pipes and sockets are not part of
+    /// the `UnixFS` view.
     ///
     /// # Errors
     /// Fails if a commit fails, or with `EINVAL` if `ino` is itself a special file.
@@ -54,88 +63,118 @@ impl Vfs {
         self.finish(self.link_steps(ino))
     }
 
-    /// The non-blocking steps of [`Vfs::link_of`]. Writes made after the first step are not waited
-    /// for, and may or may not be included.
+    /// The non-blocking steps of [`Vfs::link_of`].
     pub fn link_steps(
         self: &Arc<Self>,
         ino: Ino,
     ) -> impl FnMut() -> Result<Step<Link, VfsError>, VfsError> + Send + use<> {
-        let vfs = Arc::clone(self);
-        let walk_permit = Arc::new(Mutex::new(None));
-        let (mut committed, mut walk) = (self.options.read_only, None);
+        let (vfs, walked) = (Arc::clone(self), Arc::new(Mutex::new(None)));
+        let mut is_committed = self.options.read_only;
         move || {
-            if let Some(walk) = &mut walk {
-                return vfs.walk_step(walk);
+            if let Some(link) = walked.lock().take() {
+                return Ok(Step::Done(link));
             }
-            let is_directory = vfs.record(ino)?.kind == FileKind::Directory;
-            if !committed {
-                committed = true;
-                if is_directory
-                    && let Some(link) = vfs.directory_cids.get(ino)
+            if vfs.record(ino)?.kind == FileKind::Directory {
+                if let Some(link) = vfs.directory_cids.get(ino)
                     && vfs.nodes.dirty_count() == 0
                 {
                     return Ok(Step::Done(link));
                 }
-                let waits = vfs.begin_commits(ino)?;
+                let (walk, walked) = (vfs.walk_on_thread(ino), Arc::clone(&walked));
                 return Ok(Step::wait(async move {
-                    for wait in waits {
-                        wait.await?;
-                    }
+                    let link = walk.await?;
+                    *walked.lock() = Some(link);
                     Ok(())
                 }));
             }
-            if !is_directory {
-                let link = vfs.leaf_link(ino)?;
-                return link.map(Step::Done).ok_or_else(|| Errno::INVAL.into());
+            if !std::mem::replace(&mut is_committed, true)
+                && let Some(node) = vfs.nodes.get(ino)
+            {
+                return Ok(Step::wait(vfs.begin_commit(&node)));
             }
-            if let Some(link) = vfs.directory_cids.get(ino) {
-                return Ok(Step::Done(link));
-            }
-            if walk_permit.lock().is_none() {
-                let (acquire, walk_permit) =
-                    (vfs.directory_cids.walk_permit(), Arc::clone(&walk_permit));
-                return Ok(Step::wait(async move {
-                    let permit = acquire.await.map_err(|_| Errno::SHUTDOWN)?;
-                    *walk_permit.lock() = Some(permit);
-                    Ok(())
-                }));
-            }
-            if !vfs.options.read_only {
-                vfs.persist()?;
-            }
-            let version = vfs.directory_cids.version();
-            let stack = vec![vfs.frame(ino, String::new())?];
-            vfs.walk_step(walk.insert(Walk { version, stack }))
+            let view = TreeView::of(&vfs.namespace)?;
+            let record = view.find_inode(ino)?.map_or_else(|| vfs.record(ino), Ok)?;
+            let link = vfs.leaf_link(&view, ino, &record)?;
+            link.map(Step::Done).ok_or_else(|| Errno::INVAL.into())
         }
     }
 
-    /// Returns the link to the committed content of a file or symlink, or `None` for a special
-    /// file.
-    fn leaf_link(&self, ino: Ino) -> Result<Option<Link>, VfsError> {
+    /// Computes a directory's CID on a thread of its own, which stops if the future is dropped.
+    fn walk_on_thread(
+        self: &Arc<Self>,
+        ino: Ino,
+    ) -> impl Future<Output = Result<Link, VfsError>> + Send + use<> {
+        let (vfs, permit) = (Arc::clone(self), self.directory_cids.walk_permit());
+        async move {
+            let permit = permit.await.map_err(|_| Errno::SHUTDOWN)?;
+            let (done, ended) = oneshot::channel();
+            let walk = move || {
+                let link = vfs.cached_link(ino, &|| done.is_closed());
+                drop((vfs, permit));
+                // The caller may have been interrupted.
+                drop(done.send(link));
+            };
+            Worker::new("cairn-cid").run(walk).map_err(|e| VfsError::Replication(e.into()))?;
+            ended.await.map_err(|_| Errno::IO)?
+        }
+    }
+
+    fn cached_link(&self, ino: Ino, is_cancelled: &dyn Fn() -> bool) -> Result<Link, VfsError> {
+        self.commit_closed_files();
+        let version = self.directory_cids.version();
+        let cut = self.cut_now(ino)?;
+        // A change before the cut may not have invalidated its directories yet.
+        self.await_directory_changes();
+        let scope = cut.uncommitted_directories()?.map(|excluded| CacheScope { version, excluded });
+        if !self.options.read_only {
+            self.persist()?;
+        }
+        self.walk_tree(&cut.view, ino, scope.as_ref(), is_cancelled)
+    }
+
+    /// Returns the CID to show for `ino` at a cut, with all nodes that lead to its files in the
+    /// store.
+    pub(crate) fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid, VfsError> {
+        let record = cut.view.find_inode(ino)?.ok_or(MetadataError::NotFound)?;
+        let link = match record.kind {
+            FileKind::Directory => self.walk_tree(&cut.view, ino, None, &|| false)?,
+            _ => self.leaf_link(&cut.view, ino, &record)?.ok_or(Errno::INVAL)?,
+        };
+        Ok(shown_cid(cut.view.origin(ino, &record)?.as_ref(), &link))
+    }
+
+    /// Returns the CID to show for an inode's current `link`.
+    pub(crate) fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid, VfsError> {
+        Ok(shown_cid(self.namespace.origin(ino, &self.record(ino)?)?.as_ref(), link))
+    }
+
+    /// Returns the link to the content of a file or symlink, or `None` for a special file.
+    fn leaf_link(
+        &self,
+        view: &TreeView<'_>,
+        ino: Ino,
+        record: &InodeRecord,
+    ) -> Result<Option<Link>, VfsError> {
         if self.patched(ino).is_some_and(|file| !file.is_sealed) {
             let text = "the writer has not computed the CID of a changed file yet; try again";
             return Err(VfsError::Latched(crate::vfs::error::Errno(libc::EAGAIN), text.to_owned()));
         }
-        let record = self.record(ino)?;
-        if let Some(link) =
-            self.imported_link(ino, &record, || Origin::state_of(record.content.as_ref()))?
-        {
+        let state = || Origin::state_of(record.content.as_ref());
+        if let Some(link) = self.imported_link(view, ino, record, state)? {
             return Ok(Some(link));
         }
         let profile = &self.options.profile;
-        Ok(match record.kind {
-            FileKind::File => Some(if let Some(root) = &record.content {
-                // Use the content's size, because the inode's includes uncommitted writes.
-                let content = self.namespace.content(root)?;
-                let (size, tsize) =
-                    content.map_or((record.size, record.size), |c| (c.size, c.tsize));
-                Link { cid: *root, size, tsize }
-            } else {
+        Ok(match (record.kind, &record.content) {
+            (FileKind::File, Some(root)) => {
+                let tsize = view.find_content(root)?.map_or(record.size, |content| content.tsize);
+                Some(Link { cid: *root, size: record.size, tsize })
+            }
+            (FileKind::File, None) => {
                 let (link, block) = leaf(profile, &[]);
                 self.store.append(&[Block { cid: link.cid, data: block.unwrap_or_default() }])?;
-                link
-            }),
-            FileKind::Symlink => {
+                Some(link)
+            }
+            (FileKind::Symlink, _) => {
                 let (link, data) = symlink(profile, &record.target);
                 self.store.append(&[Block { cid: link.cid, data }])?;
                 Some(link)
@@ -147,11 +186,12 @@ impl Vfs {
     /// Returns the link that an inode was imported with, if it is still in that `state`.
     fn imported_link(
         &self,
+        view: &TreeView<'_>,
         ino: Ino,
         record: &InodeRecord,
         state: impl FnOnce() -> String,
     ) -> Result<Option<Link>, VfsError> {
-        let origin = self.namespace.origin(ino, record)?.filter(|origin| origin.state == state());
+        let origin = view.origin(ino, record)?.filter(|origin| origin.state == state());
         let Some(origin) = origin else { return Ok(None) };
         let cid = origin.wide_cid().ok_or(Errno::IO)?.narrow();
         if let Some(block) = origin.block.filter(|_| inline_block(&cid).is_none()) {
@@ -162,15 +202,13 @@ impl Vfs {
         Ok(Some(Link { cid, size, tsize: origin.tsize }))
     }
 
-    /// Returns the CID to show for an inode's current `link`, which cannot hold a long inline CID.
-    pub(crate) fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid, VfsError> {
-        let imported =
-            self.namespace.origin(ino, &self.record(ino)?)?.and_then(|one| one.wide_cid());
-        Ok(imported.filter(|id| id.narrow() == link.cid).unwrap_or_else(|| link.cid.into()))
-    }
-
     /// Returns the link to a directory with these entries, and stores any new nodes.
-    fn directory_link(&self, ino: Ino, entries: Vec<DirectoryEntry>) -> Result<Link, VfsError> {
+    fn directory_link(
+        &self,
+        view: &TreeView<'_>,
+        ino: Ino,
+        entries: Vec<DirectoryEntry>,
+    ) -> Result<Link, VfsError> {
         let state = || {
             let mut digest = EntriesDigest::default();
             entries
@@ -178,10 +216,9 @@ impl Vfs {
                 .for_each(|entry| digest.add(&unescape_name(&entry.name), &entry.link.cid));
             digest.state()
         };
-        match self.record(ino).and_then(|record| self.imported_link(ino, &record, state)) {
-            Ok(Some(link)) => return Ok(link),
-            Ok(None) => {}
-            Err(error) => is_gone(error)?,
+        let record = view.find_inode(ino)?.ok_or(MetadataError::NotFound)?;
+        if let Some(link) = self.imported_link(view, ino, &record, state)? {
+            return Ok(link);
         }
         let mut nodes = Vec::new();
         let link = build_directory(&self.options.profile, entries, &mut |cid, data| {
@@ -192,63 +229,50 @@ impl Vfs {
         Ok(link)
     }
 
-    fn frame(&self, ino: Ino, name: String) -> Result<Frame, VfsError> {
-        let (mut after, mut children) = (0, Vec::new());
-        loop {
-            let page = self.namespace.read_directory(ino, after, PAGE)?;
-            after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
-            children.extend(page.entries);
-            if page.last {
-                return Ok(Frame { ino, name, children: children.into_iter(), built: Vec::new() });
-            }
+    /// Builds the DAG of a directory bottom-up. The stack is explicit, because a deep tree could
+    /// overflow the thread's.
+    fn walk_tree(
+        &self,
+        view: &TreeView<'_>,
+        top: Ino,
+        cache: Option<&CacheScope>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Link, VfsError> {
+        let version_for =
+            |ino| cache.filter(|scope| !scope.excluded.contains(&ino)).map(|s| s.version);
+        let cached = |ino| self.directory_cids.get_since(ino, version_for(ino)?);
+        if let Some(link) = cached(top) {
+            return Ok(link);
         }
-    }
-
-    /// Advances a walk by up to `STEP_ENTRIES` entries.
-    fn walk_step(&self, walk: &mut Walk) -> Result<Step<Link, VfsError>, VfsError> {
-        for _ in 0..STEP_ENTRIES {
-            if let Some(link) = self.walk_one(walk)? {
-                return Ok(Step::Done(link));
-            }
-        }
-        // Yield, so that other requests can use this thread and signals are noticed.
-        Ok(Step::wait(async {
-            tokio::task::yield_now().await;
-            Ok(())
-        }))
-    }
-
-    /// Processes the next entry or completes a directory. Returns the link once the top directory
-    /// is complete.
-    fn walk_one(&self, Walk { version, stack }: &mut Walk) -> Result<Option<Link>, VfsError> {
-        let Some(frame) = stack.last_mut() else { return Err(Errno::IO.into()) };
-        if let Some((name, dentry)) = frame.children.next() {
+        let (mut frame, mut ancestors) = (Frame::new(top, String::new()), Vec::new());
+        while !is_cancelled() {
+            let Some((name, DentryRecord { ino, kind, .. })) = frame.next(view)? else {
+                let link = self.directory_link(view, frame.ino, frame.built)?;
+                if let Some(version) = version_for(frame.ino) {
+                    self.directory_cids.insert(frame.ino, link, version);
+                }
+                let entry = DirectoryEntry { name: frame.name, link };
+                let Some(parent) = ancestors.pop() else { return Ok(link) };
+                frame = parent;
+                frame.built.push(entry);
+                continue;
+            };
             let name = escape_name(name.as_bytes());
-            if dentry.kind == FileKind::Directory {
-                match self.directory_cids.get(dentry.ino) {
-                    Some(link) => frame.built.push(DirectoryEntry { name, link }),
-                    None => match self.frame(dentry.ino, name) {
-                        Ok(frame) => stack.push(frame),
-                        Err(error) => is_gone(error)?,
-                    },
-                }
+            if kind != FileKind::Directory {
+                let link = self.leaf_link(view, ino, &view.inode(ino)?)?;
+                frame.built.extend(link.map(|link| DirectoryEntry { name, link }));
+            } else if let Some(link) = cached(ino) {
+                frame.built.push(DirectoryEntry { name, link });
             } else {
-                match self.leaf_link(dentry.ino) {
-                    Ok(link) => frame.built.extend(link.map(|link| DirectoryEntry { name, link })),
-                    Err(error) => is_gone(error)?,
-                }
+                ancestors.push(std::mem::replace(&mut frame, Frame::new(ino, name)));
             }
-            return Ok(None);
         }
-        let Some(done) = stack.pop() else { return Err(Errno::IO.into()) };
-        let link = self.directory_link(done.ino, done.built)?;
-        self.directory_cids.insert(done.ino, link, *version);
-        Ok(match stack.last_mut() {
-            Some(parent) => {
-                parent.built.push(DirectoryEntry { name: done.name, link });
-                None
-            }
-            None => Some(link),
-        })
+        Err(Errno::INTR.into())
     }
+}
+
+/// A [`Link`] cannot hold a long inline CID, so that comes from the inode's origin.
+fn shown_cid(origin: Option<&Origin>, link: &Link) -> WideCid {
+    let imported = origin.and_then(Origin::wide_cid);
+    imported.filter(|id| id.narrow() == link.cid).unwrap_or_else(|| link.cid.into())
 }

@@ -40,6 +40,10 @@ impl Vfs {
         let view = self.stable_view();
         let node = self.node(ino)?;
         drop(view);
+        if options.write && !options.append && !options.truncate {
+            let record = node.row();
+            self.before_overwrite(&record);
+        }
         if options.write && self.namespace.has_quotas() && node.row().nlink == 0 {
             // The orphan was released from its quotas while no handle was open.
             self.namespace.charge_orphan(ino, true)?;
@@ -160,6 +164,9 @@ impl Vfs {
         self.admit(&state, at, data.len() as u64)?;
         let end = at.saturating_add(data.len() as u64);
         let len = end.max(state.record.size);
+        if at < state.record.size && !state.dirty {
+            self.cuts.bursts.note_loss(&self.namespace, handle.node.ino, &state.record);
+        }
         self.change(&handle.node, &mut state, len, |staging, base| {
             staging.write_at(at, data, base)
         })?;
@@ -225,6 +232,7 @@ impl Vfs {
         if state.record.kind != FileKind::File {
             return Err(Errno::INVAL.into());
         }
+        self.cuts.bursts.note_write();
         let record = state.record.clone();
         let resized = len != record.size;
         if resized {
@@ -288,7 +296,14 @@ impl Vfs {
         seen: Option<&AtomicU64>,
     ) -> Result<(), VfsError> {
         node.failures.lock().deliver(seen)?;
+        let before = node.row();
+        if size < before.size {
+            self.before_removal(&before);
+        }
         let mut state = self.write_node(node)?;
+        if size < state.record.size && !state.dirty {
+            self.cuts.bursts.note_loss(&self.namespace, node.ino, &state.record);
+        }
         if state.record.size == size && state.staging.is_none() && state.record.content.is_none() {
             return Ok(());
         }

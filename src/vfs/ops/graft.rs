@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use crate::content::Link;
 use crate::metadata::{
-    Created, DIRECTORY_PROFILE, InodeRecord, NewNode, Origin, SNAPSHOTS_FOLDER, SetAttributes,
+    Created, DIRECTORY_PROFILE, InodeRecord, NewNode, Origin, RESTORE_POINTS_FOLDER,
+    SNAPSHOTS_FOLDER, SetAttributes,
 };
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::cache::external_creates::CreateScope;
@@ -173,8 +174,8 @@ impl Vfs {
 
     /// Returns how long the kernel may cache a lookup that failed after version `seen`, if at all.
     pub fn lease_absence(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
-        // This directory appears with the first snapshot.
-        if directory == Ino::ROOT && name == SNAPSHOTS_FOLDER {
+        // These appear with the first snapshot or restore point.
+        if directory == Ino::ROOT && [SNAPSHOTS_FOLDER, RESTORE_POINTS_FOLDER].contains(&name) {
             return None;
         }
         self.external_creates.negative_lease(directory, name, seen)

@@ -125,6 +125,7 @@ impl Vfs {
                 // An `O_TMPFILE` file that was linked after it had been retained.
                 return Ok(());
             }
+            self.cuts.captures.before_change(ino, &mut state);
             if let Some(staging) = state.staging.take() {
                 self.account_dirty_bytes(&mut state);
                 staging.discard()?;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use crate::metadata::{EventKind, InodeRecord, MetadataError, merge_policies};
+use crate::metadata::{EventKind, InodeRecord, MetadataError, TreeView, merge_policies};
 use crate::replication::{
     Assignment, Policy, ReplicationError, canonical_rule, expression, split_rule,
 };
@@ -212,6 +212,67 @@ impl Vfs {
             return Ok(Vec::new());
         }
         self.numbers_by(ino, record, |parent| self.rules(Some(parent), ""))
+    }
+
+    /// Like `policy_numbers`, by the rules in `view`.
+    pub(crate) fn policy_numbers_in(
+        &self,
+        view: &TreeView<'_>,
+        ino: Ino,
+        record: &InodeRecord,
+    ) -> Result<Vec<u32>, VfsError> {
+        if self.options.mount_rule.is_empty() && !self.has_rules() {
+            return Ok(Vec::new());
+        }
+        let above = |directory| Self::rules_in(view, directory);
+        match self.numbers_by(ino, record, above) {
+            // Only the current tree knows all directories of a file with several names.
+            Err(VfsError::Metadata(MetadataError::NotFound)) => {
+                self.numbers_by(ino, &InodeRecord { nlink: 1, ..record.clone() }, above)
+            }
+            numbers => numbers,
+        }
+    }
+
+    fn rules_in(view: &TreeView<'_>, ino: Ino) -> Result<Vec<String>, VfsError> {
+        let load = |at| Ok(view.find_inode(at)?.ok_or(MetadataError::NotFound)?);
+        Ok(Self::rules_by(ino, load)?.into_iter().map(|(_, rule)| rule).collect())
+    }
+
+    /// Returns the policy that the rules in `view` give an inode.
+    pub(crate) fn policy_in(&self, view: &TreeView<'_>, ino: Ino) -> Result<Policy, VfsError> {
+        let base = self.policy.read().clone();
+        Ok(self.replicator.policies().resolve(&base, &Self::rules_in(view, ino)?).policy)
+    }
+
+    /// Returns the rule that an inode in `directory` needs to keep what rules had changed in its
+    /// `saved` policy, or `None` if its `own` rule does that.
+    pub(crate) fn rule_to_keep(
+        &self,
+        saved: &Policy,
+        directory: Ino,
+        own: &str,
+    ) -> Result<Option<String>, VfsError> {
+        let base = self.policy.read().parts();
+        let (inherited, with_own) =
+            (self.policy_of(directory)?, self.policy_below(Some(directory), own)?);
+        let changed: Vec<_> =
+            saved.parts().into_iter().filter(|part| !base.contains(part)).collect();
+        if changed.iter().all(|part| with_own.parts().contains(part)) {
+            return Ok(None);
+        }
+        // The limits are only valid together.
+        let is_limit = |key: &str| matches!(key, "min" | "target" | "max");
+        let has_limit = changed.iter().any(|(key, _)| is_limit(key));
+        let needed = saved.parts().into_iter().filter(|part| {
+            (changed.contains(part) || (has_limit && is_limit(part.0)))
+                && !inherited.parts().contains(part)
+        });
+        let rule =
+            needed.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
+        // Registering a number turns on rule lookups for all inodes.
+        self.replicator.policy_number(&expression("", &self.rules(Some(directory), &rule)?))?;
+        Ok(Some(rule))
     }
 
     /// Like `policy_numbers`, with `above` supplying the rules in effect in a directory.

@@ -1,11 +1,10 @@
-//! Creates snapshots and restore points, and copies trees out of them.
+//! Creates snapshots, and copies trees out of them and out of restore points.
 
 use rustix::io::Errno;
 
 use super::graft::Making;
 use crate::metadata::{
-    MetadataError, Restoration, RestorePoint, SetAttributes, SnapshotNote, TreeCounts, TreeNode,
-    TreeView,
+    MetadataError, Restoration, SetAttributes, SnapshotNote, TreeCounts, TreeNode, TreeView,
 };
 use crate::types::{Ino, Name, printable_path};
 use crate::vfs::error::VfsError;
@@ -15,8 +14,8 @@ use crate::vfs::filesystem::Vfs;
 type Progress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<(), MetadataError>;
 
 impl Vfs {
-    /// Takes a snapshot of a directory, including everything written before the call. Returns once
-    /// the snapshot is durable locally.
+    /// Takes a snapshot of a directory at one moment, which is after everything written before the
+    /// call. Returns once the snapshot is durable locally.
     ///
     /// # Errors
     /// `Exists`, `NotADirectory`, or a commit error. `EROFS` if the mount is read-only or `top` is
@@ -28,12 +27,13 @@ impl Vfs {
         progress: Progress<'_>,
     ) -> Result<SnapshotNote, VfsError> {
         self.refuse_read_only(&[top])?;
-        // Block garbage collection until the snapshot references the files' current content.
-        let _hold = self.store.hold();
-        self.commit_all()?;
+        let cut = self.cut(top)?;
+        let roots = self.keep_sealed(&cut)?;
         let path = self.namespace.path_of(top)?.ok_or(MetadataError::NotFound)?;
         let path = printable_path(&path);
-        let made = self.namespace.create_snapshot(name, (top, &path), self.now(), progress);
+        let made =
+            self.namespace.create_snapshot_of(&cut.view, name, (top, &path), cut.time, progress);
+        self.replicator.submit(&roots);
         self.snapshots_changed();
         let made = made?;
         self.namespace.engine().persist()?;
@@ -59,22 +59,13 @@ impl Vfs {
         Ok(self.namespace.engine().persist()?)
     }
 
-    /// Creates a restore point that includes everything written before the call, and makes it
-    /// durable locally.
-    pub(crate) fn create_restore_point(
-        &self,
-        schedule: Option<&str>,
-    ) -> Result<RestorePoint, VfsError> {
-        self.refuse_read_only(&[])?;
-        self.commit_all()?;
-        let point = self.namespace.create_restore_point(schedule, self.now())?;
-        self.namespace.engine().persist()?;
-        Ok(point)
-    }
-
-    /// Gives a directory the mode, owner, extended attributes and modification time of `old`.
+    /// Gives a directory the mode, owner, extended attributes, policy rule and modification time of
+    /// `old`.
     pub(crate) fn restore_attributes(&self, ino: Ino, old: &TreeNode) -> Result<(), VfsError> {
         self.refuse_read_only(&[ino])?;
+        if self.record(ino)?.policy != old.inode.policy {
+            self.set_policy_at(ino, &old.inode.policy)?;
+        }
         let (namespace, now) = (&self.namespace, self.now());
         for name in namespace.list_xattrs(ino)? {
             if old.xattrs.iter().all(|(kept, _)| *kept != name) {

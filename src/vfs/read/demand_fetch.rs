@@ -149,7 +149,7 @@ impl Vfs {
         Ok(node.state.read())
     }
 
-    /// Like [`Vfs::read_node`], but locks for writing.
+    /// Like [`Vfs::read_node`], but locks for a change.
     ///
     /// # Errors
     /// Aborts the work in the scope if the file is busy.
@@ -158,7 +158,9 @@ impl Vfs {
         node: &'n Node,
     ) -> Result<RwLockWriteGuard<'n, NodeState>, VfsError> {
         self.refuse_if_busy(node)?;
-        Ok(node.state.write())
+        let mut state = node.state.write();
+        self.cuts.captures.before_change(node.ino, &mut state);
+        Ok(state)
     }
 
     /// Checks that `ino` is not being committed or synced. Call it before changing a record that

@@ -25,7 +25,7 @@ use crate::metadata::{
 use crate::runtime::{Step, failpoint};
 use crate::store::{PackTicket, SealedLeaf, StagedLeaves, Staging};
 use crate::telemetry;
-use crate::types::{BackendId, Block, Cid, FileKind, Ino, Timestamp};
+use crate::types::{BackendId, Block, Cid, Ino, Timestamp};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::journal::dirty_ranges::DirtyRanges;
@@ -41,6 +41,17 @@ struct HashedFile {
     sealed: Vec<SealedLeaf>,
     /// The pack position that covers the blocks already appended.
     appended: PackTicket,
+}
+
+/// A file whose changed leaves are hashed.
+pub(in crate::vfs) struct Rebuild<'r> {
+    pub ino: Ino,
+    /// Has the base content and the new modification time.
+    pub record: &'r InodeRecord,
+    /// The size of the base.
+    pub original_size: u64,
+    pub size: u64,
+    pub changes: &'r Changed,
 }
 
 fn run_committer(weak: &Weak<Vfs>) {
@@ -105,27 +116,15 @@ impl Vfs {
         }
     }
 
-    /// Starts the commits that the CID of `ino` depends on.
-    pub(crate) fn begin_commits(
-        &self,
-        ino: Ino,
-    ) -> Result<Vec<impl Future<Output = Result<(), VfsError>> + Send + use<>>, VfsError> {
-        let nodes = if self.record(ino)?.kind == FileKind::Directory {
-            self.nodes.all()
-        } else {
-            self.nodes.get(ino).into_iter().collect()
-        };
-        let named = |node: &&Arc<Node>| node.ino == ino || node.state.read().record.nlink > 0;
-        Ok(nodes.iter().filter(named).map(|node| self.begin_commit(node)).collect())
-    }
-
     /// Commits all dirty files, and makes their data and metadata durable locally.
     ///
     /// # Errors
     /// Returns the first failure.
     pub fn commit_all(&self) -> Result<(), VfsError> {
         let mut first = Ok(());
-        for wait in self.begin_commits(Ino::ROOT)? {
+        let named = self.nodes.all().into_iter().filter(|node| node.state.read().record.nlink > 0);
+        let waits: Vec<_> = named.map(|node| self.begin_commit(&node)).collect();
+        for wait in waits {
             let ended = self.replicator.block_on(wait);
             first = first.and(ended);
         }
@@ -326,6 +325,7 @@ impl Vfs {
         commit: &ContentCommit,
         kept: bool,
     ) -> Result<(), VfsError> {
+        self.cuts.captures.committed(commit);
         (state.chain, state.unjournaled) = (None, DirtyRanges::default());
         if let Some(staging) = state.staging.take() {
             self.account_dirty_bytes(state);
@@ -445,30 +445,43 @@ impl Vfs {
                 changes.leaves.insert(index, link);
             }
         }
+        self.punch_zero_leaves(staging, &changes)?;
+        let (original_size, size) = (staging.original_size(), staging.len());
+        let rebuild =
+            Rebuild { ino: node.ino, record: &record, original_size, size, changes: &changes };
+        let (commit, nodes) = self.rebuild_content(&rebuild, numbers)?;
+        blocks.extend(nodes);
+        Ok(HashedFile { commit, blocks, sealed, appended })
+    }
+
+    /// Builds the DAG of a changed file. Returns its commit and the new interior nodes.
+    pub(in crate::vfs) fn rebuild_content(
+        &self,
+        &Rebuild { ino, record, original_size, size, changes }: &Rebuild<'_>,
+        numbers: Vec<u32>,
+    ) -> Result<(ContentCommit, Vec<Block>), VfsError> {
+        let profile = self.options.profile;
         let base = match &record.content {
-            Some(root) if !foreign => self.namespace.content(root)?.map(|base| (*root, base)),
+            Some(root) if record.profile.is_empty() => {
+                self.namespace.content(root)?.map(|base| (*root, base))
+            }
             _ => None,
         };
         // The unchanged parts are local only if the base content was.
         let whole = base.as_ref().is_none_or(|(_, base)| base.is_here());
-        let old = base.map(|(root, base)| Link {
-            cid: root,
-            size: staging.original_size(),
-            tsize: base.tsize,
-        });
-        self.punch_zero_leaves(staging, &changes)?;
+        let old =
+            base.map(|(root, base)| Link { cid: root, size: original_size, tsize: base.tsize });
         let metrics = telemetry::metrics();
         metrics.vfs_leaves_hashed.inc_by(changes.leaves.len() as u64);
-        let size = staging.len();
+        let mut nodes = Vec::new();
         let (root, count, holes) = if size == 0 {
             (None, 0, 0)
         } else {
-            let mut nodes = Vec::new();
             let rebuilt = rebuild(
                 &profile,
                 old.as_ref(),
                 size,
-                (&changes, &self.zeros),
+                (changes, &self.zeros),
                 &mut |id| self.load(id),
                 &mut |cid, data| {
                     self.count_hashed(data.len() as u64);
@@ -477,14 +490,13 @@ impl Vfs {
                 },
             )?;
             metrics.vfs_nodes_hashed.inc_by(rebuilt.nodes_hashed);
-            blocks.extend(nodes);
-            let holes = self.holes_after(record.holes, old.as_ref(), &changes, size)?;
+            let holes = self.holes_after(record.holes, old.as_ref(), changes, size)?;
             (Some(rebuilt.root), rebuilt.blocks, holes)
         };
         let link = root.unwrap_or(Link { cid: Cid::default(), size: 0, tsize: 0 });
         let commit = ContentCommit {
             shared: false,
-            ino: node.ino,
+            ino,
             version: record.version,
             root: root.map(|root| root.cid),
             // Content that is not fully local has no replica yet.
@@ -493,7 +505,29 @@ impl Vfs {
             size,
             mtime: record.mtime,
         };
-        Ok(HashedFile { commit, blocks, sealed, appended })
+        Ok((commit, nodes))
+    }
+
+    /// Returns `commit` under the policies `numbers`.
+    pub(in crate::vfs) fn with_policy(
+        &self,
+        commit: ContentCommit,
+        numbers: Vec<u32>,
+    ) -> ContentCommit {
+        let policy = self.replicator.policies().of(&numbers);
+        let record = ContentRecord {
+            min: policy.min,
+            target: policy.target,
+            max: policy.max,
+            pin: self.replicator.judge(&policy, &commit.record.copies),
+            policies: numbers,
+            ..commit.record
+        };
+        ContentCommit {
+            record,
+            enqueue: commit.enqueue || self.replicator.wants_copies(&policy),
+            ..commit
+        }
     }
 
     /// Frees the space of zero leaves, preallocated or written, before the staging file becomes a
@@ -537,7 +571,7 @@ impl Vfs {
         self.replicator.wants_copies(&self.replicator.policies().of(numbers))
     }
 
-    fn new_record(
+    pub(in crate::vfs) fn new_record(
         &self,
         numbers: Vec<u32>,
         link: &Link,

@@ -2,7 +2,7 @@
 
 mod batch_delay;
 pub(super) mod blocked_commits;
-mod commit;
+pub(super) mod commit;
 mod commit_interval;
 pub(super) mod commit_timer;
 pub(super) mod committer;

@@ -69,7 +69,28 @@ fn volume_at<'w>(world: &'w World, dir: PathBuf, words: &[&str]) -> Volume<'w> {
     let mut all = vec!["init", "--volume", &text];
     all.extend_from_slice(words);
     world.cairn(&all).ok();
-    Volume { world, dir }
+    let volume = Volume { world, dir };
+    // A point before a deletion keeps the data until the disk is nearly full.
+    volume.cairn(&["config", "set", "restore_points.quiet_s=0"]).ok();
+    volume
+}
+
+#[test]
+fn restore_points_give_up_their_space_on_a_full_disk() {
+    let test = "full_disk::restore_points";
+    let Some(world) = World::mountable(test) else { return };
+    let Some(disk) = Disk::new(test, &world, "disk", 256) else { return };
+    let volume = volume_at(&world, disk.at.join("volume"), &["--policy", "min=1,target=1,max=1"]);
+    volume.cairn(&["config", "set", "restore_points.quiet_s=2"]).ok();
+    let mount = volume.mount();
+    for round in 0..5 {
+        let numbers = || round * 60..round * 60 + 60;
+        let path = |number: usize| mount.path(&number.to_string());
+        for number in numbers() {
+            wait_until("the file fits", || copy_in(&path(number), &bytes_of(number)).is_ok());
+        }
+        numbers().for_each(|number| fs::remove_file(path(number)).unwrap());
+    }
 }
 
 #[test]

@@ -139,6 +139,15 @@ impl World {
             words.extend(["--backend".to_owned(), url.clone()]);
         }
         self.cairn(&words).ok();
+        // Points before bursts come at times that depend on the machine's speed, and keep deleted
+        // data. The tests of them turn them on.
+        let config = volume.dir.join("cairn.toml");
+        let text = fs::read_to_string(&config).unwrap();
+        fs::write(
+            config,
+            text.replace("\n[restore_points]\n", "\n[restore_points]\nquiet_s = 0\n"),
+        )
+        .unwrap();
         volume
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The range is below the kernel's ephemeral ports (32768 and above;
 /// `net.ipv4.ip_local_port_range`), which another test could be assigned before the server binds.
-/// It is above 13333, on which MinIO refuses to start: that is its console's port, even when the
+/// It is above 13333, on which `MinIO` refuses to start: that is its console's port, even when the
 /// console is off.
 const FIRST: u32 = 14_000;
 const COUNT: u32 = 18_000;

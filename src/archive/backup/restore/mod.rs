@@ -7,8 +7,11 @@
 mod attributes;
 mod job;
 mod plan;
+mod selection;
 mod write;
 
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 pub(crate) use self::job::{OnConflict, Options, Restored};
@@ -19,6 +22,10 @@ use super::lock::Lock;
 use super::manifest::Manifest;
 use super::reader::Reader;
 use super::repository::Repository;
+
+const DRILL_PREFIX: &str = "cairn-drill-";
+/// A file in a drill's directory that is locked while the drill runs.
+const DRILL_LOCK: &str = "lock";
 
 /// Restores a backup. Files that are damaged or cannot be created are reported in the result, and
 /// do not stop the rest.
@@ -40,6 +47,22 @@ pub(crate) fn restore(
     Ok(report)
 }
 
+/// Deletes what this user's drills left in `scratch` when they were killed.
+fn remove_abandoned_drills(scratch: &Path) {
+    let is_own = |found: std::fs::Metadata| {
+        found.is_dir() && found.uid() == rustix::process::geteuid().as_raw()
+    };
+    for entry in std::fs::read_dir(scratch).into_iter().flatten().flatten() {
+        if entry.file_name().to_string_lossy().starts_with(DRILL_PREFIX)
+            && entry.metadata().is_ok_and(is_own)
+            && File::open(entry.path().join(DRILL_LOCK)).is_ok_and(|lock| lock.try_lock().is_ok())
+            && let Err(error) = std::fs::remove_dir_all(entry.path())
+        {
+            tracing::warn!(%error, "cannot remove the files of an earlier drill");
+        }
+    }
+}
+
 /// Restores the files of a backup into a temporary directory in `scratch`, reads them back and
 /// compares them with their CIDs. The directory is then deleted.
 pub(crate) fn drill(
@@ -48,8 +71,15 @@ pub(crate) fn drill(
     scratch: &Path,
     progress: Progress<'_>,
 ) -> Result<Restored, BackupError> {
-    let directory = tempfile::Builder::new().prefix("cairn-drill-").tempdir_in(scratch);
+    remove_abandoned_drills(scratch);
+    let directory = tempfile::Builder::new().prefix(DRILL_PREFIX).tempdir_in(scratch);
     let directory = directory.map_err(BackupError::at(scratch))?;
+    // The lock has its name only once it is held.
+    let (unnamed, named) = (directory.path().join("new"), directory.path().join(DRILL_LOCK));
+    let lock = File::create(&unnamed).map_err(BackupError::at(&unnamed))?;
+    if lock.try_lock().is_ok() {
+        std::fs::rename(&unnamed, &named).map_err(BackupError::at(&named))?;
+    }
     let options = Options {
         on_conflict: OnConflict::Skip,
         attributes: false,

@@ -1,6 +1,5 @@
 //! Compares a backup with the destination, and records the steps that restore it.
 
-use std::collections::HashSet;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
@@ -10,6 +9,7 @@ use std::path::Path;
 use rusqlite::{OptionalExtension, params};
 
 use super::job::{OnConflict, Options, Restored, SCHEMA, StepKind, temporary};
+use super::selection::Selection;
 use crate::archive::backup::Progress;
 use crate::archive::backup::error::{BackupError, catch_damage};
 use crate::archive::backup::index::Index;
@@ -78,8 +78,7 @@ struct Planner<'p, 't> {
     is_fresh: bool,
     report: &'p mut Restored,
     conflicts: Problems,
-    /// The positions of the `include` paths that were found, or lie below damage.
-    matched: HashSet<usize>,
+    selection: Selection,
 }
 
 impl Planner<'_, '_> {
@@ -299,34 +298,18 @@ impl Planner<'_, '_> {
         let options = self.options;
         let source = join(&parent.source, name.as_bytes());
         let is_directory = entry.kind == FileKind::Directory;
-        let mut is_wanted = options.include.is_empty();
-        for (position, top) in options.include.iter().enumerate() {
-            if is_within(&source, top) {
-                self.matched.insert(position);
-            }
-            is_wanted |= is_within(&source, top) || (is_directory && is_within(top, &source));
-        }
-        if !is_wanted {
+        if !self.selection.covers(&source, is_directory) {
             return Ok(None);
         }
         let path = join(&parent.path, name.as_bytes());
         let resolved =
             if parent.exists { self.resolve(path, entry)? } else { Some((path, Found::Nothing)) };
-        let Some((path, found)) = resolved else {
-            self.excuse_below(&source);
-            return Ok(None);
-        };
+        let Some((path, found)) = resolved else { return Ok(None) };
         if is_directory {
             return self.plan_directory(source, path, entry, found).map(Some);
         }
         let priority = options.priority.iter().any(|top| is_within(&source, top));
         self.plan_name(&path, entry, found, priority).map(|()| None)
-    }
-
-    /// Counts the `include` paths below a directory that is not entered as found.
-    fn excuse_below(&mut self, source: &[u8]) {
-        let include = self.options.include.iter().enumerate();
-        self.matched.extend(include.filter(|(_, top)| is_within(top, source)).map(|(at, _)| at));
     }
 
     /// Records an error that affects only `source`, and returns any other.
@@ -338,7 +321,6 @@ impl Planner<'_, '_> {
             }
             other => return Err(other),
         }
-        self.excuse_below(source);
         Ok(())
     }
 }
@@ -367,8 +349,18 @@ pub(super) fn plan(
     progress: Progress<'_>,
 ) -> Result<(), BackupError> {
     reader.index.db.execute_batch(SCHEMA)?;
-    let (conflicts, matched) = (Problems::default(), HashSet::new());
-    let mut planner = Planner { reader, options, is_fresh, report, conflicts, matched };
+    let (selection, unknown) = Selection::resolve(reader, &manifest.root, &options.include)?;
+    if let Some(path) = unknown {
+        return Err(BackupError::NotFound(format!(
+            "backup {} has no `{}`; nothing was restored\nhint: --include is relative to the \
+             directory that was backed up, {}",
+            printable(&manifest.id),
+            printable(&String::from_utf8_lossy(path)),
+            printable(&manifest.path)
+        )));
+    }
+    let conflicts = Problems::default();
+    let mut planner = Planner { reader, options, is_fresh, report, conflicts, selection };
     let found = if options.destination.is_dir() { Found::Same } else { Found::Nothing };
     let mut stack = Vec::new();
     match planner.plan_directory(Vec::new(), Vec::new(), &manifest.root, found) {
@@ -390,18 +382,6 @@ pub(super) fn plan(
                 stack.pop();
             }
         }
-    }
-    let mut include = options.include.iter().enumerate();
-    if let Some((_, path)) =
-        include.find(|(at, path)| !path.is_empty() && !planner.matched.contains(at))
-    {
-        return Err(BackupError::NotFound(format!(
-            "backup {} has no `{}`; nothing was restored\nhint: --include is relative to the \
-             directory that was backed up, {}",
-            printable(&manifest.id),
-            printable(&String::from_utf8_lossy(path)),
-            printable(&manifest.path)
-        )));
     }
     match planner.conflicts.first.first() {
         Some(first) => Err(BackupError::Failed(format!(

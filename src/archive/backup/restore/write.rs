@@ -22,8 +22,9 @@ use crate::content::{inline_block, unescape_name};
 use crate::runtime::Writeback;
 use crate::types::{Block, Cid, FileKind, cid, printable};
 
-/// Exists in a destination that was empty, until its restore has finished.
-const IN_PROGRESS: &str = ".cairn-restore";
+/// Exists in a destination that was empty, until its restore has finished. The name is one that no
+/// file of a user has.
+const IN_PROGRESS: &str = ".cairn-restore-in-progress-5d0c7e1a9b";
 
 /// Returns whether the destination is new or empty, or was so when an interrupted restore began.
 pub(super) fn is_fresh(destination: &Path) -> Result<bool, BackupError> {

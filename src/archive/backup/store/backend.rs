@@ -10,7 +10,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tempfile::NamedTempFile;
 
-use super::object::Store;
+use super::copied::CopiedStore;
+use super::object::{Store, temporary_file};
 use crate::archive::backup::error::{BackupError, catch_damage};
 use crate::backends::{self, Backend, BackendSpec, ErrorKind, wrap};
 use crate::content::{Profile, import_file, parse_node};
@@ -35,9 +36,20 @@ pub(super) struct BackendStore {
 }
 
 impl BackendStore {
-    pub fn open(url: &str, create: bool) -> Result<Self, BackupError> {
+    /// Opens the target at a backend's address, in whichever layout it has.
+    pub fn open(url: &str, create: bool) -> Result<Box<dyn Store>, BackupError> {
         let spec = BackendSpec::parse(url, &[]).map_err(|e| BackupError::Usage(e.to_string()))?;
-        let opened = backends::open(&spec, create).map_err(|error| {
+        let opened = match backends::open::open_with_folder(&spec) {
+            (Ok(backend), _) => Ok(backend),
+            (Err(error), folder) => {
+                // If the folder cannot be listed either, the backend's error says why.
+                if let Some(Ok(Some(copied))) = folder.map(CopiedStore::open) {
+                    return Ok(Box::new(copied));
+                }
+                if create { backends::open(&spec, true) } else { Err(error) }
+            }
+        };
+        let opened = opened.map_err(|error| {
             // The backend's own advice is for the backends of a volume.
             let Some((cause, _)) = error.message.split_once(" or create a new backend") else {
                 return error.into();
@@ -45,7 +57,30 @@ impl BackendStore {
             BackupError::NotFound(format!("not a backup target: {}", cause.trim_end_matches(',')))
         })?;
         let backend = wrap::standard(opened, CALL_DEADLINE, &spec.settings());
-        Ok(Self { backend, bridge: Bridge::start(2)? })
+        Ok(Box::new(Self { backend, bridge: Bridge::start(2)? }))
+    }
+
+    /// Downloads an object. With `is_lenient`, a damaged leaf becomes zeros.
+    fn download(&self, name: &str, is_lenient: bool) -> Result<File, BackupError> {
+        let missing = || BackupError::Damaged("the object is missing".into());
+        let mut leaves = self.blocks(self.root_of(name)?.ok_or_else(missing)?)?;
+        leaves.retain(|id| id.codec() == cid::RAW);
+        let mut file = self.stage()?.into_file();
+        let leaf_size = Profile::UNIXFS_V1_2025.chunk_size as usize;
+        self.bridge.block_on(async {
+            let mut downloads = stream::iter(leaves).map(|id| self.block(id)).buffered(BATCH);
+            while let Some(data) = downloads.next().await {
+                match data {
+                    Err(BackupError::Damaged(_)) if is_lenient => {
+                        file.write_all(&vec![0; leaf_size])?;
+                    }
+                    data => file.write_all(&data?)?,
+                }
+            }
+            Ok::<(), BackupError>(())
+        })?;
+        file.rewind()?;
+        Ok(file)
     }
 
     fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackupError> {
@@ -91,7 +126,7 @@ impl BackendStore {
 
 impl Store for BackendStore {
     fn stage(&self) -> Result<NamedTempFile, BackupError> {
-        NamedTempFile::with_prefix("cairn-backup-").map_err(BackupError::at(&std::env::temp_dir()))
+        temporary_file()
     }
 
     fn commit(&self, name: &str, file: NamedTempFile) -> Result<(), BackupError> {
@@ -113,19 +148,11 @@ impl Store for BackendStore {
     }
 
     fn get(&self, name: &str) -> Result<File, BackupError> {
-        let missing = || BackupError::Damaged("the object is missing".into());
-        let mut leaves = self.blocks(self.root_of(name)?.ok_or_else(missing)?)?;
-        leaves.retain(|id| id.codec() == cid::RAW);
-        let mut file = self.stage()?.into_file();
-        self.bridge.block_on(async {
-            let mut downloads = stream::iter(leaves).map(|id| self.block(id)).buffered(BATCH);
-            while let Some(data) = downloads.next().await {
-                file.write_all(&data?)?;
-            }
-            Ok::<(), BackupError>(())
-        })?;
-        file.rewind()?;
-        Ok(file)
+        self.download(name, false)
+    }
+
+    fn get_damaged(&self, name: &str) -> Result<File, BackupError> {
+        self.download(name, true)
     }
 
     fn list(&self, folder: &str) -> Result<Vec<String>, BackupError> {

@@ -2,12 +2,12 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
-use super::object::Store;
+use super::object::{Store, is_stray};
 use crate::archive::backup::error::BackupError;
 use crate::types::printable;
 
@@ -15,7 +15,7 @@ use crate::types::printable;
 const STAGING: &str = "tmp";
 
 /// Entries that may exist in a directory that becomes a target.
-const TOLERATED: [&str; 4] = [STAGING, "config", "locks", "lost+found"];
+const TOLERATED: [&str; 5] = [STAGING, "config", "spare", "locks", "lost+found"];
 
 pub(super) struct DirectoryStore {
     root: PathBuf,
@@ -96,14 +96,23 @@ impl Store for DirectoryStore {
         };
         let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         let mut names = names.collect::<io::Result<Vec<_>>>().map_err(BackupError::at(&path))?;
-        // File managers and copy tools leave hidden files of their own.
-        names.retain(|name| !name.starts_with('.'));
+        names.retain(|name| !is_stray(name));
         names.sort_unstable();
         Ok(names)
     }
 
     fn delete(&self, names: &[String]) -> Result<(), BackupError> {
         names.iter().try_for_each(|name| self.remove(name))
+    }
+
+    /// An empty file needs no data block, so a full disk can still be locked and pruned.
+    fn put_marker(&self, name: &str) -> Result<(), BackupError> {
+        let path = self.root.join(name);
+        let folder = path.parent().unwrap_or(&self.root);
+        ensure_directory(folder)?;
+        let created = File::options().append(true).create(true).mode(0o600).open(&path);
+        created.map_err(BackupError::at(&path))?;
+        sync_directory(folder)
     }
 
     fn claim(&self) -> Result<(), BackupError> {

@@ -1,6 +1,7 @@
 //! Named objects in a backup target: files in a directory, or `UnixFS` files on a backend.
 
 mod backend;
+mod copied;
 mod directory;
 mod object;
 
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::object::Store;
 use super::error::BackupError;
-use crate::backends::BackendSpec;
+use crate::backends::{BackendSpec, has_flag};
 use crate::types::printable;
 
 /// The address of a backup target.
@@ -33,11 +34,30 @@ impl Location {
         Ok(spec.path().map_or(Self::Backend(url), Self::Directory))
     }
 
+    /// Refuses `encrypt=1`, a setting of backends, unless the backups get keys and it is harmless.
+    pub fn refuse_encrypt_setting(text: &str, has_keys: bool) -> Result<(), BackupError> {
+        let is_directory = matches!(Self::parse(text)?, Self::Directory(_));
+        if !text.contains("://") || !has_flag(text, "encrypt") || (has_keys && is_directory) {
+            return Ok(());
+        }
+        Err(BackupError::Usage(
+            "encrypt=1 does not encrypt backups\nhint: remove it from the URL, and pass --encrypt-to \
+             KEY or --passphrase-file FILE"
+                .into(),
+        ))
+    }
+
     /// Opens the target's storage. With `create`, a missing directory or prefix is created.
     pub(super) fn open(&self, create: bool) -> Result<Box<dyn Store>, BackupError> {
         Ok(match self {
+            // It was written through a server, or copied from one.
+            Self::Directory(path) if path.join("names/cairn-backup").is_dir() => {
+                let url = url::Url::from_file_path(path)
+                    .map_err(|()| BackupError::Usage(format!("{self} is not an absolute path")))?;
+                backend::BackendStore::open(url.as_str(), false)?
+            }
             Self::Directory(path) => Box::new(directory::DirectoryStore::open(path, create)?),
-            Self::Backend(url) => Box::new(backend::BackendStore::open(url, create)?),
+            Self::Backend(url) => backend::BackendStore::open(url, create)?,
         })
     }
 }

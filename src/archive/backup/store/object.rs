@@ -7,6 +7,18 @@ use tempfile::NamedTempFile;
 
 use crate::archive::backup::error::BackupError;
 
+/// Returns whether a file was left by a file manager, a NAS or a copy tool.
+pub(super) fn is_stray(name: &str) -> bool {
+    let known =
+        ["Thumbs.db", "desktop.ini", "#recycle", "$RECYCLE.BIN", "System Volume Information"];
+    name.starts_with(['.', '@']) || known.iter().any(|one| one.eq_ignore_ascii_case(name))
+}
+
+/// Returns a local file for an object of a remote store.
+pub(super) fn temporary_file() -> Result<NamedTempFile, BackupError> {
+    NamedTempFile::with_prefix("cairn-backup-").map_err(BackupError::at(&std::env::temp_dir()))
+}
+
 /// A set of immutable objects named `FOLDER/NAME`.
 pub(crate) trait Store: Send + Sync {
     /// Returns a temporary file to fill and pass to [`Store::commit`].
@@ -17,6 +29,12 @@ pub(crate) trait Store: Send + Sync {
 
     /// Opens an object. A missing one is `Damaged`; an unreachable store is another error.
     fn get(&self, name: &str) -> Result<File, BackupError>;
+
+    /// Like [`Store::get`], but returns as much as there is of an object that the store knows to
+    /// be damaged.
+    fn get_damaged(&self, name: &str) -> Result<File, BackupError> {
+        self.get(name)
+    }
 
     /// Returns the sorted names in `folder`, without the folder.
     fn list(&self, folder: &str) -> Result<Vec<String>, BackupError>;
@@ -40,5 +58,12 @@ pub(crate) trait Store: Send + Sync {
     /// Stores an object whose only meaning is that it exists.
     fn put_marker(&self, name: &str) -> Result<(), BackupError> {
         self.put(name, format!("{name}\n").as_bytes())
+    }
+
+    /// Stores the marker of a damaged object, unless the store is read-only or full.
+    fn remember_damage(&self, marker: &str) {
+        if let Err(error) = self.put_marker(marker) {
+            tracing::debug!(%error, marker, "cannot record damage in the backup target");
+        }
     }
 }

@@ -30,6 +30,7 @@ mod listing;
 mod names;
 pub(super) mod open;
 mod packs;
+mod plain_folder;
 pub(super) mod settings;
 mod store;
 #[cfg(test)]

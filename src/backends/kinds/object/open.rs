@@ -21,6 +21,9 @@ pub(crate) fn open_store(
     context: OpenContext<'_>,
 ) -> Result<Arc<dyn Backend>, BackendError> {
     let OpenContext { options, create, cache_dir, deadline, .. } = context;
+    if let Some(slot) = context.plain_folder {
+        slot.offer(super::plain_folder::ObjectFolder(make_store()?));
+    }
     if options.as_is {
         let files = Arc::new(Objects::open(make_store, deadline)?);
         return Ok(Arc::new(AsIsBackend::new(files, options, cache_dir)?));

@@ -25,6 +25,8 @@ use crate::backends::pacing::restart_deadline;
 /// A name or segment reappears if it was deleted no earlier than this before the last one was
 /// written.
 const UNDELETE_WINDOW_MS: i64 = 10 * 60 * 1000;
+/// The names of the objects of a backup target.
+const BACKUP_NAMES: &str = "names/cairn-backup/";
 const KEYS_MAX: usize = 2_000_000;
 /// The number of listed versions between two passes that drop keys which will not reappear.
 const PRUNE_INTERVAL: usize = 100_000;
@@ -62,6 +64,22 @@ impl Folder {
             history.newest = Some(Version { id, len: about.content_length(), written_ms: time_ms });
             self.last_write_ms = self.last_write_ms.max(time_ms);
         }
+    }
+
+    /// Drops the names of a backup target that a prune has deleted. It deletes them after its last
+    /// write, but before it releases its lock, while the target still has its configuration.
+    fn drop_pruned_backups(&mut self) {
+        let deleted = |key: &str| self.keys.get(key).and_then(|history| history.deleted_ms);
+        let emptied_ms = deleted(&format!("{BACKUP_NAMES}config/target.json")).unwrap_or(i64::MAX);
+        let lock = format!("{BACKUP_NAMES}locks/exclusive-");
+        let released =
+            self.keys.keys().filter(|key| key.starts_with(&lock)).filter_map(|key| deleted(key));
+        let Some(pruned_ms) = released.filter(|at| *at < emptied_ms).max() else { return };
+        self.keys.retain(|key, History { newest, deleted_ms }| {
+            let written = newest.as_ref().map_or(0, |version| version.written_ms);
+            !key.starts_with(BACKUP_NAMES)
+                || deleted_ms.is_none_or(|at| at <= written || at > pruned_ms)
+        });
     }
 
     /// Drops the keys that were deleted long before the last write, except among the last `spared`.
@@ -142,6 +160,7 @@ impl PastVersions {
             }
         }
         if is_short_lived {
+            folder.drop_pruned_backups();
             folder.prune(0);
         }
         Ok(folder)

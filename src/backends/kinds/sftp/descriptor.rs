@@ -58,6 +58,9 @@ impl BackendConfig for SftpSettings {
     }
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+        if let Some(slot) = context.plain_folder {
+            slot.offer(super::plain_folder::SftpFolder::new(Self::clone(&self)));
+        }
         let backend =
             Arc::new(SftpBackend::open(*self, context.options, context.create, context.deadline)?);
         // Read packs created on the remote machine, but write each new block as its own file.

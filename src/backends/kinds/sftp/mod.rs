@@ -17,6 +17,7 @@ mod folder;
 mod journal;
 mod names;
 mod packs;
+mod plain_folder;
 mod root;
 mod settings;
 #[cfg(test)]

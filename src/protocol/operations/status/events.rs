@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 use crate::metadata::{EventKind, EventQuery, Severity};
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::request::{Request, StreamRequest};
-use crate::replication::AlarmKind;
+use crate::replication::{AlarmKind, MASS_CHANGE};
 use crate::types::input::word::closest;
 use crate::types::printable;
 
@@ -25,11 +25,11 @@ impl Request for ListEvents {
     type Response = EventsResponse;
 
     fn validate(&self) -> Result<(), Failure> {
-        let Some(kind) = self.query.kinds.iter().find(|kind| EventKind::from_name(kind).is_none())
-        else {
+        let all: Vec<&str> =
+            EventKind::ALL.iter().map(|kind| kind.as_str()).chain([MASS_CHANGE]).collect();
+        let Some(kind) = self.query.kinds.iter().find(|kind| !all.contains(&kind.as_str())) else {
             return Ok(());
         };
-        let all: Vec<&str> = EventKind::ALL.iter().map(|kind| kind.as_str()).collect();
         let hint = match closest(kind, all.iter().copied()) {
             Some(meant) => format!("did you mean `{meant}`?"),
             None => format!("valid kinds: {}", all.join(", ")),

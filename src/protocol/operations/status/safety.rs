@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::report::{Health, Status, VolumeState};
+use crate::protocol::operations::backup::BackupRecord;
 use crate::types::input::duration::format_duration;
 
 /// The full response of `cairn status`.
@@ -20,6 +21,12 @@ pub struct StatusReport {
     pub next_step: Option<String>,
     /// Ownership, conflicts, and the data that each backend could restore.
     pub safety: Safety,
+    /// The last backup that this machine made of the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup: Option<BackupRecord>,
+    /// The last drill of a backup of the volume on this machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_drill: Option<BackupRecord>,
 }
 
 /// The volume's state, summary, next step and alarms, for monitoring.

@@ -13,6 +13,7 @@ use super::report::{
 };
 use super::safety::Safety;
 use crate::backends::encryption::state::EncryptionState;
+use crate::protocol::operations::backup::BackupRecord;
 use crate::replication::BackendState;
 
 /// The volume's status.
@@ -60,6 +61,10 @@ pub(crate) struct VolumeStatus {
     /// Whether the volume could be recovered from its backends. Older daemons omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub safety: Option<Safety>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup: Option<BackupRecord>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_drill: Option<BackupRecord>,
 }
 
 /// A backend or the local store.

@@ -60,6 +60,8 @@ fn indexes_and_configuration_are_not_needed() {
     assert_eq!(site.objects("index", ""), indexes);
 
     fs::remove_dir_all(world.path("target/config")).unwrap();
+    site.assert_restores("with-the-spare-configuration");
+    fs::remove_file(world.path("target/spare/target.json")).unwrap();
     site.assert_restores("without-configuration");
     site.try_create(&[]).fails(6, &["can still be restored"]);
 }
@@ -70,8 +72,13 @@ fn prune_deletes_nothing_while_a_kept_tree_is_unreadable() {
         let Some(world) = World::mountable("backup::prune_refuses") else { return };
         let site = Site::new(&world);
         let [first, second] = two_backups(&site);
-        let name = if folder == "parts" { "tree" } else { &second };
-        fs::write(site.objects(folder, name).pop().unwrap(), b"overwritten").unwrap();
+        let copies = match folder {
+            "parts" => site.objects(folder, "tree").split_off(2),
+            _ => [site.objects(folder, &second), site.objects("spare", &second)].concat(),
+        };
+        for copy in copies {
+            fs::write(copy, b"overwritten").unwrap();
+        }
         let parts = site.objects("parts", "");
 
         site.run(&["prune", "--keep-last", "1"]).fails(6, &["nothing was pruned", &second]);
@@ -177,7 +184,7 @@ fn verify_reports_nodes_that_only_ipfs_tools_need() {
     site.create(&[]);
     site.run(&["rm", &first]).ok();
     for folder in ["parts", "index"] {
-        fs::remove_file(&site.objects(folder, "tree")[0]).unwrap();
+        site.objects(folder, "tree")[..2].iter().for_each(|copy| fs::remove_file(copy).unwrap());
     }
     let verified = site.run(&["verify"]).fails(6, &["damaged"]).json();
     assert_eq!(paths(&verified["backups"][0]["lost_nodes"]), [".", "dir"]);

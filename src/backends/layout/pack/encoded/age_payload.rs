@@ -117,7 +117,7 @@ impl NewFile {
 }
 
 /// The payload of an age file whose header has been authenticated.
-pub(super) struct Payload {
+pub(crate) struct Payload {
     key: aead::LessSafeKey,
     /// The stored range of the chunks.
     stored: Range<u64>,
@@ -139,6 +139,21 @@ impl Payload {
     pub fn stored_range(&self, range: &Range<u64>) -> Range<u64> {
         let at = |chunk: u64| (self.stored.start + chunk * STORED_CHUNK).min(self.stored.end);
         at(range.start / CHUNK)..at(range.end.div_ceil(CHUNK))
+    }
+
+    /// Decrypts the stored chunk that holds `offset`, and returns its bytes from there on. Damage
+    /// changes only the bytes that it hit, and the caller must detect it.
+    pub fn decrypt_unauthenticated<'c>(&self, offset: u64, chunk: &'c mut [u8]) -> &'c [u8] {
+        let (number, len) = (offset / CHUNK, chunk.len());
+        let is_last = self.stored.start + (number + 1) * STORED_CHUNK >= self.stored.end;
+        // A truncated file ends with a chunk that is not the last, which then reads as garbage.
+        let data = &mut chunk[..len.saturating_sub(TAG_BYTES)];
+        // Encryption applies the same key stream. Its tag is never used.
+        match self.key.seal_in_place_separate_tag(nonce(number, is_last), aead::Aad::empty(), data)
+        {
+            Ok(_) => data.get((offset % CHUNK) as usize..).unwrap_or_default(),
+            Err(_) => &[],
+        }
     }
 
     /// Authenticates and decrypts the chunks at [`Self::stored_range`]. Returns `range`, cut at the

@@ -1,0 +1,96 @@
+//! What a volume remembers of its backups, in the folder `backup-log`: the last backup, the last
+//! drill, and the disk of each directory target.
+
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use crate::admin::error::Error;
+use crate::archive::backup::Location;
+use crate::backends::mount_point_of;
+use crate::protocol::failure::ErrorCode;
+use crate::protocol::operations::backup::BackupRecord;
+use crate::runtime::replace_file;
+use crate::types::{cid, hex, printable};
+
+const BACKUP: &str = "backup.json";
+const DRILL: &str = "drill.json";
+
+pub(crate) struct BackupLog {
+    folder: PathBuf,
+}
+
+fn name_of(target: &Path) -> String {
+    format!("target-{}", hex(&cid::sha256(target.as_os_str().as_bytes())[..16]))
+}
+
+impl BackupLog {
+    pub fn of(volume: &Path) -> Self {
+        Self { folder: volume.join("backup-log") }
+    }
+
+    /// A failure is only logged, because the work that is recorded has succeeded.
+    fn save(&self, name: &str, data: std::io::Result<Vec<u8>>) {
+        let saved = data.and_then(|data| {
+            // Files of another user, such as root, would lock the volume's owner out.
+            let owner = self.folder.parent().unwrap_or(&self.folder).metadata()?.uid();
+            if owner != rustix::process::geteuid().as_raw() {
+                return Ok(());
+            }
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
+            replace_file(&self.folder.join(name), &data, 0o600)
+        });
+        if let Err(error) = saved {
+            tracing::warn!(%error, name, "cannot update the volume's backup log");
+        }
+    }
+
+    fn record(&self, name: &str) -> Option<BackupRecord> {
+        serde_json::from_slice(&std::fs::read(self.folder.join(name)).ok()?).ok()
+    }
+
+    pub fn last_backup(&self) -> Option<BackupRecord> {
+        self.record(BACKUP)
+    }
+
+    pub fn last_drill(&self) -> Option<BackupRecord> {
+        self.record(DRILL)
+    }
+
+    pub fn note_backup(&self, record: &BackupRecord) {
+        self.save(BACKUP, serde_json::to_vec(record).map_err(Into::into));
+    }
+
+    pub fn note_drill(&self, record: &BackupRecord) {
+        self.save(DRILL, serde_json::to_vec(record).map_err(Into::into));
+    }
+
+    /// Remembers where the disk of a directory target is mounted.
+    pub fn note_target(&self, target: &Location) {
+        let Location::Directory(path) = target else { return };
+        let point = mount_point_of(path).map(|point| point.into_os_string().into_vec());
+        let known = std::fs::read(self.folder.join(name_of(path))).ok();
+        if known.as_ref() != point.as_ref().ok() {
+            self.save(&name_of(path), point);
+        }
+    }
+
+    /// Fails if the target was last seen on a disk that is not mounted now. Its backups would
+    /// otherwise go to the disk below the empty mountpoint.
+    pub fn refuse_missing_disk(&self, target: &Location) -> Result<(), Error> {
+        let Location::Directory(path) = target else { return Ok(()) };
+        let Ok(known) = std::fs::read(self.folder.join(name_of(path))) else { return Ok(()) };
+        let known = PathBuf::from(std::ffi::OsString::from_vec(known));
+        if !mount_point_of(path).is_ok_and(|now| now != known && known.starts_with(&now)) {
+            return Ok(());
+        }
+        Err(Error::new(
+            ErrorCode::NotFound,
+            format!(
+                "{target} no longer holds backups: no disk is mounted at {}\nhint: mount its disk, \
+                 or name another directory",
+                printable(&known.to_string_lossy())
+            ),
+        ))
+    }
+}

@@ -1,0 +1,71 @@
+//! Gives restored files their names by a rename in the mount, so that programs which watch a
+//! directory see them arrive, and never see them incomplete.
+
+use super::names::{EntryPath, NameEditor};
+use crate::admin::error::{Error, failed};
+use crate::types::{Ino, Name};
+use crate::vfs::HIDDEN;
+use crate::volume::Volume;
+use crate::volume::spool::Spool;
+
+/// The hidden name under which the new entries of one directory are built, one after the other.
+pub(crate) struct StagingName {
+    pub directory: Ino,
+    /// The name, and the record that removes it after a crash.
+    hidden: Option<(Name, Spool)>,
+}
+
+impl StagingName {
+    pub fn new(directory: Ino) -> Self {
+        Self { directory, hidden: None }
+    }
+
+    /// Calls `work` with the hidden name, and removes what it leaves there if it fails.
+    pub fn with<T>(
+        &mut self,
+        volume: &Volume,
+        work: impl FnOnce(&Name) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let (name, spool) = if let Some(hidden) = self.hidden.take() {
+            hidden
+        } else {
+            let text = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
+            let spool = Spool::new(&volume.dir).map_err(failed)?;
+            spool.record(self.directory, &text).map_err(failed)?;
+            (Name::new(text).map_err(failed)?, spool)
+        };
+        let done = work(&name);
+        if done.is_err()
+            && let Err(error) = volume.remove_import(self.directory, &name)
+        {
+            tracing::error!(%error, "cannot remove a partially restored file");
+            spool.leave();
+        } else {
+            self.hidden = Some((name, spool));
+        }
+        done
+    }
+
+    /// Creates `entry`, which must not exist. `make` builds it under the name that it is given.
+    pub fn create<T>(
+        &mut self,
+        volume: &Volume,
+        editor: &NameEditor,
+        entry: &EntryPath,
+        make: impl FnOnce(&Name) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        self.with(volume, |hidden| {
+            let made = make(hidden)?;
+            editor.publish(volume, hidden, entry)?;
+            Ok(made)
+        })
+    }
+
+    /// Drops the crash record, once no power failure can bring the hidden name back.
+    pub fn close(self, volume: &Volume) -> Result<(), Error> {
+        match self.hidden {
+            Some(_spool) => volume.namespace.engine().persist().map_err(failed),
+            None => Ok(()),
+        }
+    }
+}

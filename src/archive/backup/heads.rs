@@ -1,0 +1,270 @@
+//! The heads of a target, which make its backups visible: storing, listing, choosing and removing
+//! them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io::{Cursor, Write};
+
+use bytes::Bytes;
+
+use super::codec::Compression;
+use super::copies::{Duplicated, SPARE};
+use super::error::{BackupError, catch_damage};
+use super::index::{DAMAGED, HEADS};
+use super::lock::Lock;
+use super::manifest::Manifest;
+use super::repository::{Repository, is_object, refuse_newer, stem};
+use crate::content::car::{encode_header, put_section};
+use crate::content::{DirectoryEntry, Link, Node, Profile, build_directory, parse_node};
+use crate::runtime::{Clock, SystemClock};
+use crate::types::input::time::parse_time;
+use crate::types::{Block, Cid, Timestamp, printable};
+
+const HOLDS: &str = "holds";
+const CHOOSE_ONE: &str = "hint: choose one with --at ID; `cairn backup ls` lists them";
+const MANIFEST: &str = "backup.json";
+/// A marker: the last backup was removed on purpose, so parts without any head are unused.
+const EMPTIED: &str = "emptied";
+/// The folder of [`EMPTIED`]. It always exists, which matters on a full disk.
+const MARKERS: &str = "config";
+
+/// A backup as the target lists it.
+#[derive(Debug, Clone)]
+pub(crate) struct Head {
+    pub id: String,
+    pub held: bool,
+    /// The manifest, or the reason why it is unreadable.
+    pub manifest: Result<Manifest, String>,
+    object: String,
+}
+
+impl Repository {
+    /// Stores the head of a backup, which makes it visible. Returns its stored size.
+    pub(super) fn put_head(
+        &self,
+        manifest: &Manifest,
+        [files, listing]: [Link; 2],
+        compression: Compression,
+    ) -> Result<u64, BackupError> {
+        let json = Block::raw(serde_json::to_vec_pretty(manifest)?.into());
+        if json.data.len() > Block::MAX_LEN {
+            let text = "the top directory has too many extended attributes for a manifest";
+            return Err(BackupError::Failed(text.into()));
+        }
+        let size = json.data.len() as u64;
+        let links = [
+            (MANIFEST, Link { cid: json.cid, size, tsize: size }),
+            ("files", files),
+            ("listing.jsonl", listing),
+        ];
+        let entries = links.map(|(name, link)| DirectoryEntry { name: name.into(), link });
+        let mut blocks = vec![json];
+        let root = build_directory(&Profile::UNIXFS_V1_2025, entries.into(), &mut |cid, data| {
+            blocks.push(Block { cid, data });
+            Ok(())
+        })?;
+        let mut car = encode_header(&[root.cid]).map_err(std::io::Error::other)?;
+        for block in blocks.iter().rev() {
+            put_section(&mut car, &block.cid, &block.data)?;
+        }
+        let mut out = self.writer(compression)?;
+        out.write_all(&car)?;
+        let stored = std::fs::read(out.close()?.path())?;
+        self.store.delete(&[format!("{MARKERS}/{EMPTIED}")])?;
+        self.head_object(&self.object_name(&format!("{}.car", manifest.id), compression))
+            .put(&stored)
+    }
+
+    fn head_object(&self, object: &str) -> Duplicated<'_> {
+        Duplicated::new(self.store.as_ref(), HEADS, object)
+    }
+
+    /// Returns the name of each head of which there is a copy, one per backup. A file that only
+    /// resembles a head is included, so that it is reported as damaged instead of being overlooked.
+    pub(super) fn head_objects(&self) -> Result<Vec<String>, BackupError> {
+        let mut names = [self.store.list(HEADS)?, self.store.list(SPARE)?].concat();
+        names.retain(|name| name.contains(".car"));
+        names.sort_by_key(|name| is_object(name, "car"));
+        let by_id: BTreeMap<_, _> =
+            names.into_iter().map(|name| (stem(&name).to_owned(), name)).collect();
+        Ok(by_id.into_values().collect())
+    }
+
+    fn read_head(&self, object: &str) -> Result<Manifest, BackupError> {
+        self.head_object(object).read(|stored| self.decode_head(object, stored))
+    }
+
+    fn decode_head(&self, object: &str, stored: Vec<u8>) -> Result<Manifest, BackupError> {
+        let invalid = || BackupError::Damaged("the archive is not the head of this backup".into());
+        let mut blocks: HashMap<Cid, Bytes> = HashMap::new();
+        let roots = Self::read_archive(self.decoder(Cursor::new(stored), object)?, &mut |block| {
+            blocks.insert(block.cid, block.data);
+            if blocks.len() > 2 { Err(invalid()) } else { Ok(()) }
+        })?;
+        let root = roots.first().ok_or_else(invalid)?;
+        let node = parse_node(root, blocks.get(root).ok_or_else(invalid)?)?;
+        let Node::Directory { entries, .. } = node else { return Err(invalid()) };
+        let entry = entries.iter().find(|entry| entry.name == MANIFEST).ok_or_else(invalid)?;
+        let json = serde_json::from_slice(blocks.get(&entry.link.cid).ok_or_else(invalid)?)?;
+        refuse_newer(&json)?;
+        let manifest: Manifest = serde_json::from_value(json)?;
+        if manifest.id == stem(object) { Ok(manifest) } else { Err(invalid()) }
+    }
+
+    /// Returns all backups, oldest first. Those with an unreadable head come before the rest.
+    pub fn heads(&self) -> Result<Vec<Head>, BackupError> {
+        let holds = self.store.list(HOLDS)?;
+        let mut heads = Vec::new();
+        for object in self.head_objects()? {
+            let (id, manifest) = (stem(&object).to_owned(), catch_damage(self.read_head(&object))?);
+            heads.push(Head { held: holds.contains(&id), id, manifest, object });
+        }
+        heads.sort_by_key(|head| head.manifest.as_ref().ok().map(|found| found.created.as_nanos()));
+        Ok(heads)
+    }
+
+    /// Returns whether a backup exists and, if the keys can tell, has an intact head.
+    pub(super) fn has_head(&self, id: &str) -> Result<bool, BackupError> {
+        let Some(object) = self.head_objects()?.into_iter().find(|name| stem(name) == id) else {
+            return Ok(false);
+        };
+        Ok(!self.can_read() || catch_damage(self.read_head(&object))?.is_ok())
+    }
+
+    /// Returns the backup with this ID, or the newest at or before this time, or else the newest.
+    pub fn select(&self, at: Option<&str>) -> Result<Manifest, BackupError> {
+        let Some(at) = at.map(str::trim).filter(|at| *at != "latest") else {
+            return self.newest(None);
+        };
+        match (self.head(at), parse_time(at, SystemClock.now())) {
+            (Ok(head), _) => head.manifest.map_err(|reason| {
+                BackupError::Damaged(format!("{} is damaged: {reason}", printable(at)))
+            }),
+            (Err(BackupError::NotFound(_)), Ok(time)) => self.newest(Some(time)),
+            (Err(BackupError::NotFound(_)), Err(reason)) => Err(BackupError::NotFound(format!(
+                "--at is neither a backup's ID nor a time: {reason}\nhint: `cairn backup ls` lists \
+                 the IDs"
+            ))),
+            (Err(error), _) => Err(error),
+        }
+    }
+
+    /// Returns the backup with this id.
+    pub fn head(&self, id: &str) -> Result<Head, BackupError> {
+        self.heads()?.into_iter().find(|head| head.id == id).ok_or_else(|| {
+            BackupError::NotFound(format!(
+                "{} has no backup `{}`\nhint: `cairn backup ls` lists them",
+                self.location,
+                printable(id)
+            ))
+        })
+    }
+
+    /// Returns every backup, oldest first. Fails if a damaged one could be the newest.
+    fn manifests(&self) -> Result<Vec<Manifest>, BackupError> {
+        let manifest = |head: Head| {
+            head.manifest.map_err(|reason| {
+                let id = printable(&head.id);
+                BackupError::Damaged(format!(
+                    "cannot tell which backup is the newest, because {id} is damaged: \
+                     {reason}\n{CHOOSE_ONE}"
+                ))
+            })
+        };
+        self.heads()?.into_iter().map(manifest).collect()
+    }
+
+    /// Returns the newest backup of each directory.
+    pub fn newest_of_each(&self) -> Result<Vec<Manifest>, BackupError> {
+        let manifests = self.manifests()?;
+        let newest: BTreeMap<_, _> = manifests.iter().map(|one| (one.source(), one)).collect();
+        Ok(newest.into_values().cloned().collect())
+    }
+
+    /// Returns the newest backup, or the newest that is not later than `time`. Fails if the choice
+    /// could be a backup of the wrong directory, or hide a newer one that is damaged.
+    pub fn newest(&self, time: Option<Timestamp>) -> Result<Manifest, BackupError> {
+        let (hint, manifests) = (CHOOSE_ONE, self.manifests()?);
+        if manifests.windows(2).any(|pair| pair[0].source() != pair[1].source()) {
+            let location = &self.location;
+            return Err(BackupError::Usage(format!(
+                "{location} has backups of several directories\n{hint}"
+            )));
+        }
+        // A time in whole seconds, as `ls` prints it, includes that second.
+        let end_of = |time: Timestamp| {
+            if time.nanoseconds == 0 {
+                Timestamp { nanoseconds: 999_999_999, ..time }
+            } else {
+                time
+            }
+        };
+        let limit = time.map_or(i64::MAX, |time| end_of(time).as_nanos());
+        manifests.into_iter().rfind(|manifest| manifest.created.as_nanos() <= limit).ok_or_else(
+            || {
+                let when = if time.is_some() { " from that time or earlier" } else { "" };
+                BackupError::NotFound(format!("{} has no backup{when}", self.location))
+            },
+        )
+    }
+
+    /// Protects a backup from `prune` and `rm`, or ends that protection.
+    pub fn set_hold(&self, id: &str, held: bool) -> Result<(), BackupError> {
+        let _lock = Lock::shared(self.store.as_ref())?;
+        let name = format!("{HOLDS}/{}", self.head(id)?.id);
+        if held { self.store.put_marker(&name) } else { self.store.delete(&[name]) }
+    }
+
+    /// Removes one backup. Its blocks stay until the next prune.
+    pub fn remove(&self, id: &str) -> Result<(), BackupError> {
+        let _lock = Lock::exclusive(self.store.as_ref())?;
+        let head = self.head(id)?;
+        if head.held {
+            let id = printable(id);
+            return Err(BackupError::Usage(format!(
+                "{id} is held\nhint: run `cairn backup release` first"
+            )));
+        }
+        if self.head_objects()?.len() == 1 {
+            self.store.put_marker(&format!("{MARKERS}/{EMPTIED}"))?;
+        }
+        self.delete_heads(&[&head])
+    }
+
+    pub(super) fn delete_heads(&self, heads: &[&Head]) -> Result<(), BackupError> {
+        let names: Vec<_> =
+            heads.iter().flat_map(|head| self.head_object(&head.object).into_names()).collect();
+        self.store.delete(&names)
+    }
+
+    /// Returns whether the target has no head, although none was removed on purpose.
+    pub(super) fn has_lost_its_heads(&self) -> Result<bool, BackupError> {
+        Ok(self.head_objects()?.is_empty()
+            && !self.store.list(MARKERS)?.iter().any(|name| name == EMPTIED))
+    }
+
+    /// Gives heads two sound copies: those that lack one or are marked as damaged, and those of
+    /// `checked`. Returns the number of copies that it wrote. Needs a lock.
+    pub(super) fn repair_heads(&self, checked: Option<&[Head]>) -> Result<u64, BackupError> {
+        let (originals, spares) = (self.store.list(HEADS)?, self.store.list(SPARE)?);
+        let (marked, mut repaired) = (self.store.list(DAMAGED)?, 0);
+        for object in self.head_objects()? {
+            let has_both =
+                originals.binary_search(&object).is_ok() && spares.binary_search(&object).is_ok();
+            let is_due = match checked {
+                Some(heads) => heads.iter().any(|head| {
+                    head.object == object
+                        && (has_both || head.manifest.as_ref().is_ok_and(|one| one.one_moment))
+                }),
+                None => !has_both,
+            };
+            let is_marked = marked.iter().any(|name| name == stem(&object));
+            // Without the key, only a copy that is missing is known to be bad.
+            let is_sound =
+                |data: &[u8]| !self.can_read() || self.decode_head(&object, data.to_vec()).is_ok();
+            if is_due || is_marked {
+                repaired += u64::from(self.head_object(&object).repair(is_sound)?);
+            }
+        }
+        Ok(repaired)
+    }
+}

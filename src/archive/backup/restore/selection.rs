@@ -1,0 +1,96 @@
+//! Resolves `--include` to the paths that a restore covers.
+
+use std::collections::BTreeSet;
+
+use crate::archive::backup::error::{BackupError, catch_damage};
+use crate::archive::backup::manifest::{Entry, join};
+use crate::archive::backup::patterns::Patterns;
+use crate::archive::backup::reader::Reader;
+use crate::types::FileKind;
+
+/// Paths with everything below them. Without any, the whole backup.
+pub(super) struct Selection {
+    paths: BTreeSet<Vec<u8>>,
+}
+
+/// A path that was asked for.
+struct Wanted<'w> {
+    path: &'w [u8],
+    /// Set if the path has a wildcard. It then also selects whatever it matches.
+    pattern: Option<Patterns>,
+    is_found: bool,
+}
+
+fn is_below(path: &[u8], directory: &[u8]) -> bool {
+    path.strip_prefix(directory).is_some_and(|rest| rest.starts_with(b"/"))
+}
+
+impl Selection {
+    /// Finds what `include` names. Also returns the first of them that names nothing.
+    pub fn resolve<'w>(
+        reader: &mut Reader<'_>,
+        root: &Entry,
+        include: &'w [Vec<u8>],
+    ) -> Result<(Self, Option<&'w [u8]>), BackupError> {
+        let mut wanted = Vec::new();
+        for path in include.iter().filter(|path| !path.is_empty()) {
+            let text = std::str::from_utf8(path).ok().filter(|text| text.contains(['*', '?', '[']));
+            // A name such as `[draft` is no valid pattern, and still a valid path.
+            let pattern = text.and_then(|text| Patterns::parse([text]).ok());
+            wanted.push(Wanted { path, pattern, is_found: false });
+        }
+        let (mut paths, mut stack) = (BTreeSet::new(), Vec::new());
+        stack.extend((!wanted.is_empty()).then(|| (Vec::new(), root.clone())));
+        while let Some((directory, entry)) = stack.pop() {
+            let listed = reader.listing(&entry).and_then(|mut listing| {
+                while let Some((name, entry)) = listing.next_entry()? {
+                    let (path, is_directory) =
+                        (join(&directory, name.as_bytes()), entry.kind == FileKind::Directory);
+                    for one in &mut wanted {
+                        if one.path == path
+                            || one.pattern.as_ref().is_some_and(|p| p.matches(&path, is_directory))
+                        {
+                            one.is_found = true;
+                            paths.insert(path.clone());
+                        }
+                    }
+                    if is_directory
+                        && wanted
+                            .iter()
+                            .any(|one| one.pattern.is_some() || is_below(one.path, &path))
+                    {
+                        stack.push((path, entry));
+                    }
+                }
+                Ok(())
+            });
+            // What lies below damage may be wanted, so the restore must report it.
+            if catch_damage(listed)?.is_err() {
+                for one in &mut wanted {
+                    if one.pattern.is_some()
+                        || directory.is_empty()
+                        || is_below(one.path, &directory)
+                    {
+                        one.is_found = true;
+                        paths.insert(join(&directory, b""));
+                        paths.insert(one.path.to_vec());
+                    }
+                }
+            }
+        }
+        if include.iter().any(Vec::is_empty) {
+            paths.clear();
+        }
+        Ok((Self { paths }, wanted.iter().find(|one| !one.is_found).map(|one| one.path)))
+    }
+
+    /// Returns whether an entry is selected, or is a directory above one that is.
+    pub fn covers(&self, path: &[u8], is_directory: bool) -> bool {
+        let ends = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
+        let leads_on =
+            || self.paths.range(join(path, b"")..).next().is_some_and(|next| is_below(next, path));
+        self.paths.is_empty()
+            || ends.chain([path.len()]).any(|end| self.paths.contains(&path[..end]))
+            || (is_directory && leads_on())
+    }
+}

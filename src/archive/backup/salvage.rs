@@ -1,0 +1,144 @@
+//! Recovers the intact blocks of a damaged part.
+//!
+//! Every block is checked against its CID, so the layers around it need not be trusted. Chunks are
+//! decrypted without authentication, each compressed frame is found by its magic number and decoded
+//! on its own, and sections are found by trying every offset.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
+
+use bytes::Bytes;
+
+use super::codec::Compression;
+use super::error::BackupError;
+use crate::backends::AgePayload;
+use crate::types::cid::{self, Verdict};
+use crate::types::{Block, Cid};
+
+/// The length of a section with the largest block.
+const MAX_SECTION: usize = Block::MAX_LEN + 256;
+/// A frame is given up after this many bytes without a block. It may be part of a file's content.
+const MAX_UNRECOGNISED: usize = 2 * MAX_SECTION;
+const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b, 0x08];
+const BUFFER: usize = 64 << 10;
+
+type Visit<'v> = &'v mut dyn FnMut(Block) -> Result<(), BackupError>;
+
+/// The bytes of a part below its encryption.
+struct Plaintext {
+    file: File,
+    payload: Option<AgePayload>,
+    position: u64,
+}
+
+impl Plaintext {
+    /// Fills `buf` up to the end of the file. What the disk cannot read becomes zeros.
+    fn read_stored(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        let len = self.file.metadata()?.len().saturating_sub(offset).min(buf.len() as u64) as usize;
+        if self.file.read_exact_at(&mut buf[..len], offset).is_err() {
+            buf[..len].fill(0);
+        }
+        Ok(len)
+    }
+}
+
+impl Read for Plaintext {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let len = if let Some(payload) = &self.payload {
+            let stored = payload.stored_range(&(self.position..self.position + 1));
+            let mut chunk = vec![0; (stored.end - stored.start) as usize];
+            self.read_stored(stored.start, &mut chunk)?;
+            payload.decrypt_unauthenticated(self.position, &mut chunk).read(buf)?
+        } else {
+            self.read_stored(self.position, buf)?
+        };
+        self.position += len as u64;
+        Ok(len)
+    }
+}
+
+impl Seek for Plaintext {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.position = match to {
+            SeekFrom::Start(position) => position,
+            SeekFrom::Current(distance) => self.position.saturating_add_signed(distance),
+            SeekFrom::End(_) => return Err(io::ErrorKind::Unsupported.into()),
+        };
+        Ok(self.position)
+    }
+}
+
+/// Returns the block of the section at the start of `bytes` and the section's length, if it is one.
+fn section_at(bytes: &[u8]) -> Option<(Block, usize)> {
+    let head = bytes.iter().take(4).position(|byte| *byte < 0x80)? + 1;
+    let len = bytes[..head].iter().rev().fold(0, |len, byte| len << 7 | usize::from(byte & 0x7f));
+    let mut data = bytes.get(head..head + len).filter(|rest| matches!(rest, [0x01 | 0x12, ..]))?;
+    let id = Cid::read_bytes(&mut data).ok().filter(|id| id.hash().digest().len() >= 20)?;
+    (data.len() <= Block::MAX_LEN && cid::verify(&id, data) == Verdict::Match)
+        .then(|| (Block { cid: id, data: Bytes::copy_from_slice(data) }, head + len))
+}
+
+/// Visits the intact sections anywhere in `input`. Returns whether it was read to its end.
+fn scan(mut input: impl Read, patience: usize, visit: Visit<'_>) -> Result<bool, BackupError> {
+    let (mut window, mut at, mut skipped) = (Vec::new(), 0, 0);
+    let mut is_whole = None;
+    while skipped <= patience {
+        if is_whole.is_none() && window.len() - at < MAX_SECTION {
+            window.drain(..std::mem::take(&mut at));
+            is_whole = match input.by_ref().take(MAX_SECTION as u64).read_to_end(&mut window) {
+                Ok(MAX_SECTION) => None,
+                end => Some(end.is_ok()),
+            };
+        }
+        if at == window.len() {
+            return Ok(is_whole == Some(true));
+        }
+        if let Some((block, len)) = section_at(&window[at..]) {
+            visit(block)?;
+            (at, skipped) = (at + len, 0);
+        } else {
+            (at, skipped) = (at + 1, skipped + 1);
+        }
+    }
+    Ok(false)
+}
+
+/// Moves to the next occurrence of `magic`, whose first byte must not recur in it.
+fn find(input: &mut BufReader<Plaintext>, magic: &[u8]) -> io::Result<bool> {
+    let mut matched = 0;
+    while matched < magic.len() {
+        let Some(&byte) = input.fill_buf()?.first() else { return Ok(false) };
+        input.consume(1);
+        matched = if byte == magic[matched] { matched + 1 } else { usize::from(byte == magic[0]) };
+    }
+    input.seek_relative(-(magic.len() as u64).cast_signed()).map(|()| true)
+}
+
+/// Visits every block of a part that can still be found. `payload` decrypts an encrypted one.
+pub(super) fn salvage(
+    file: File,
+    payload: Option<AgePayload>,
+    compression: Compression,
+    visit: Visit<'_>,
+) -> Result<(), BackupError> {
+    let mut input = BufReader::with_capacity(BUFFER, Plaintext { file, payload, position: 0 });
+    let magic = match compression {
+        Compression::None => return scan(input, usize::MAX, visit).map(drop),
+        Compression::Zstd => ZSTD_MAGIC,
+        Compression::Gzip => GZIP_MAGIC,
+    };
+    while find(&mut input, magic)? {
+        let start = input.stream_position()?;
+        let is_whole = if compression == Compression::Zstd {
+            scan(zstd::Decoder::with_buffer(&mut input)?.single_frame(), MAX_UNRECOGNISED, visit)?
+        } else {
+            scan(flate2::bufread::GzDecoder::new(&mut input), MAX_UNRECOGNISED, visit)?
+        };
+        if !is_whole {
+            input.seek(SeekFrom::Start(start + 1))?;
+        }
+    }
+    Ok(())
+}

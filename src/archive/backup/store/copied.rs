@@ -1,0 +1,98 @@
+//! A target with the layout of a directory, at a backend's address: one that was copied or moved to
+//! a server.
+
+use std::fs::File;
+use std::io::{Read, Seek, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tempfile::NamedTempFile;
+
+use super::object::{Store, is_stray, temporary_file};
+use crate::archive::backup::error::BackupError;
+use crate::backends::{BackendError, PlainFolder};
+use crate::runtime::Bridge;
+
+/// Bytes per download request.
+const READ_BYTES: u64 = 4 << 20;
+/// A file is uploaded in one request, from memory.
+const MAX_FILE_BYTES: u64 = 256 << 20;
+/// A request may take this long, plus the time for its bytes at [`MIN_BYTES_PER_SECOND`].
+const CALL_DEADLINE: Duration = Duration::from_mins(5);
+const MIN_BYTES_PER_SECOND: u64 = 8 << 10;
+
+pub(super) struct CopiedStore {
+    folder: Arc<dyn PlainFolder>,
+    bridge: Bridge,
+}
+
+impl CopiedStore {
+    /// Returns `None` unless the folder holds a target.
+    pub fn open(folder: Arc<dyn PlainFolder>) -> Result<Option<Self>, BackupError> {
+        let store = Self { folder, bridge: Bridge::start(2)? };
+        let is_target = store.list("config")?.iter().any(|name| name == "target.json")
+            || store.list("spare")?.iter().any(|name| name == "target.json");
+        Ok(is_target.then_some(store))
+    }
+
+    fn call<T>(
+        &self,
+        bytes: u64,
+        request: impl Future<Output = Result<T, BackendError>>,
+    ) -> Result<T, BackupError> {
+        let deadline = CALL_DEADLINE + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+        let response =
+            self.bridge.block_on(async { tokio::time::timeout(deadline, request).await });
+        Ok(response
+            .map_err(|_| BackupError::Failed("the backup target does not respond".into()))??)
+    }
+}
+
+impl Store for CopiedStore {
+    fn stage(&self) -> Result<NamedTempFile, BackupError> {
+        temporary_file()
+    }
+
+    fn commit(&self, name: &str, mut file: NamedTempFile) -> Result<(), BackupError> {
+        let (len, mut data) = (file.as_file().metadata()?.len(), Vec::new());
+        if len > MAX_FILE_BYTES {
+            let text = "a target that was copied to a server takes parts of up to 256 MiB\nhint: \
+                        lower --split";
+            return Err(BackupError::Usage(text.into()));
+        }
+        file.rewind()?;
+        file.read_to_end(&mut data)?;
+        self.call(len, self.folder.write(name, data.into()))
+    }
+
+    fn get(&self, name: &str) -> Result<File, BackupError> {
+        let missing = || BackupError::Damaged("the file is missing".into());
+        let len = self.call(0, self.folder.length(name))?.ok_or_else(missing)?;
+        let mut file = temporary_file()?.into_file();
+        for start in (0..len).step_by(READ_BYTES as usize) {
+            let range = start..len.min(start + READ_BYTES);
+            file.write_all(&self.call(READ_BYTES, self.folder.read(name, range))?)?;
+        }
+        file.rewind()?;
+        Ok(file)
+    }
+
+    fn list(&self, folder: &str) -> Result<Vec<String>, BackupError> {
+        let mut names = self.call(0, self.folder.list(folder))?;
+        names.retain(|name| !is_stray(name));
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    fn delete(&self, names: &[String]) -> Result<(), BackupError> {
+        names.iter().try_for_each(|name| self.call(0, self.folder.delete(name)))
+    }
+
+    fn claim(&self) -> Result<(), BackupError> {
+        Ok(())
+    }
+
+    fn reclaim(&self) -> Result<(), BackupError> {
+        self.delete(&self.list("tmp")?.iter().map(|name| format!("tmp/{name}")).collect::<Vec<_>>())
+    }
+}

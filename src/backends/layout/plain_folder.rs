@@ -1,0 +1,52 @@
+//! Direct access to the files at a backend's address, for a folder that was copied there and is no
+//! backend.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use crate::backends::error::BackendError;
+
+/// Files named `FOLDER/NAME`.
+#[async_trait]
+pub(crate) trait PlainFolder: Send + Sync {
+    /// Returns the names of the files in `folder`, and none if it does not exist.
+    async fn list(&self, folder: &str) -> Result<Vec<String>, BackendError>;
+
+    /// Returns a file's length, or `None` if it does not exist.
+    async fn length(&self, path: &str) -> Result<Option<u64>, BackendError>;
+
+    /// Reads a range that is within a file.
+    async fn read(&self, path: &str, range: Range<u64>) -> Result<Bytes, BackendError>;
+
+    /// Creates or replaces a file atomically.
+    async fn write(&self, path: &str, data: Bytes) -> Result<(), BackendError>;
+
+    /// Deletes a file, if it exists.
+    async fn delete(&self, path: &str) -> Result<(), BackendError>;
+}
+
+/// Receives the [`PlainFolder`] of a kind that stores files, while a backend is opened.
+#[derive(Default)]
+pub(crate) struct PlainFolderSlot(OnceLock<Arc<dyn PlainFolder>>);
+
+// Keeps `OpenContext`, which is released, unwind-safe. The slot is only ever set once.
+impl std::panic::RefUnwindSafe for PlainFolderSlot {}
+
+impl PlainFolderSlot {
+    pub fn offer(&self, folder: impl PlainFolder + 'static) {
+        self.0.get_or_init(|| Arc::new(folder));
+    }
+
+    pub fn into_inner(self) -> Option<Arc<dyn PlainFolder>> {
+        self.0.into_inner()
+    }
+}
+
+impl std::fmt::Debug for PlainFolderSlot {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("PlainFolderSlot")
+    }
+}

@@ -1,0 +1,64 @@
+//! Guards against a time that was typed in the local time zone, and is read as UTC.
+
+use std::time::SystemTime;
+
+use jiff::tz::TimeZone;
+
+use crate::cli::output::print_stderr;
+use crate::protocol::failure::{Failure, usage};
+use crate::types::Timestamp;
+use crate::types::input::time::{civil_time, local_time, rfc3339};
+
+/// Returns the note for a time without a zone that differs from its local reading, or the refusal of
+/// one that lies in the future only as UTC.
+fn compare_readings(text: &str, zone: &TimeZone, now: Timestamp) -> Result<Option<String>, String> {
+    let Some(civil) = civil_time(text) else { return Ok(None) };
+    let (Ok(utc), Ok(local)) = (civil.to_zoned(TimeZone::UTC), civil.to_zoned(zone.clone())) else {
+        return Ok(None);
+    };
+    let [utc_s, local_s] = [&utc, &local].map(|time| time.timestamp().as_second());
+    if utc_s == local_s {
+        return Ok(None);
+    }
+    let here = local_time(&rfc3339(Timestamp { seconds: utc_s, nanoseconds: 0 }));
+    let read = format!("{} has no time zone, so it is read as UTC, which is {here}", text.trim());
+    let instead = format!("for local time, write '{}'", local.strftime("%F %T %:z"));
+    if utc_s > now.seconds && local_s <= now.seconds {
+        return Err(format!("{read} and in the future\nhint: {instead}"));
+    }
+    Ok(Some(format!("{read}; {instead}")))
+}
+
+/// Checks an argument that may be a time.
+pub(in crate::cli) fn check_time_zone(text: Option<&str>) -> Result<(), Failure> {
+    let now = Timestamp::from_system(SystemTime::now());
+    let note = text.map_or(Ok(None), |text| compare_readings(text, &TimeZone::system(), now));
+    if let Some(note) = note.map_err(usage)? {
+        print_stderr(format_args!("cairn: {note}"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_times_without_a_zone_get_both_readings() {
+        let east = TimeZone::fixed(jiff::tz::offset(1));
+        // 1970-01-02 10:00 UTC, which is 11:00 in that zone.
+        let now = Timestamp { seconds: 34 * 3600, nanoseconds: 0 };
+        let compare = |text| compare_readings(text, &east, now);
+        for text in
+            ["2h", "auto-3", "1970-01-02T10:30Z", "1970-01-02 10:30 +01:00", "1970-01-02 9:00 UTC"]
+        {
+            assert_eq!(compare(text), Ok(None), "{text}");
+        }
+        assert!(
+            compare("1970-01-02 09:30").unwrap().unwrap().contains("'1970-01-02 09:30:00 +01:00'")
+        );
+        assert!(compare("1970-01-02 10:30").unwrap_err().contains("in the future"));
+        assert!(compare("1970-01-02 12:00").unwrap().is_some());
+        assert_eq!(compare_readings("1970-01-02 10:30", &TimeZone::UTC, now), Ok(None));
+    }
+}

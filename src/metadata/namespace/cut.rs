@@ -1,0 +1,61 @@
+//! The metadata side of a cut: one point in the order of commits, and the files that had
+//! uncommitted data then.
+
+use std::collections::HashMap;
+use std::ops::ControlFlow;
+
+use super::view::TreeView;
+use crate::metadata::catalog::contents::ContentCommit;
+use crate::metadata::database::Namespace;
+use crate::metadata::engine::traits::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::encode;
+
+/// Replaces single rows of a snapshot. A view scans neither inodes nor content records.
+struct Overlay<'n> {
+    rows: Box<dyn Reader + 'n>,
+    replaced: HashMap<Vec<u8>, Vec<u8>>,
+}
+
+impl Reader for Overlay<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+        self.replaced.get(key).map_or_else(|| self.rows.get(key), |row| Ok(Some(row.clone())))
+    }
+
+    fn scan(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) -> Result<(), MetadataError> {
+        self.rows.scan(start, end, visit)
+    }
+}
+
+impl Namespace {
+    /// Returns the committed tree. No transaction commits between `at_cut` and the view.
+    pub(crate) fn view_at_cut(&self, at_cut: impl FnOnce()) -> Result<TreeView<'_>, MetadataError> {
+        let _commits = self.commit_state.lock();
+        at_cut();
+        TreeView::of(self)
+    }
+}
+
+impl TreeView<'_> {
+    /// Returns this view as it would be after `commits`.
+    pub fn with_contents(self, commits: &[ContentCommit]) -> Result<Self, MetadataError> {
+        let mut replaced = HashMap::new();
+        for commit in commits {
+            let inode = commit.applied_to(&self.inode(commit.ino)?);
+            replaced.insert(keys::inode(commit.ino), encode(&inode));
+            if let Some(root) = &commit.root {
+                let key = keys::of_cid(keys::CONTENT, root);
+                if self.rows.get(&key)?.is_none() {
+                    replaced.insert(key, encode(&commit.record));
+                }
+            }
+        }
+        Ok(Self { rows: Box::new(Overlay { rows: self.rows, replaced }) })
+    }
+}

@@ -1,0 +1,210 @@
+//! Shows the restore points as read-only directories below [`Ino::RESTORE_POINTS`].
+//!
+//! Nothing is stored for this. Each point that is visited gets a *slot*, a range of inode numbers
+//! like a snapshot's, and reads in that range are translated to reads at the point.
+
+use std::ops::ControlFlow;
+
+use super::reader::PointReader;
+use super::records::Points;
+use crate::metadata::database::Namespace;
+use crate::metadata::engine::traits::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::namespace::directory::DirectoryPage;
+use crate::metadata::namespace::entries::{NewNode, new_inode};
+use crate::metadata::namespace::limits::FIRST_COOKIE;
+use crate::metadata::namespace::view::TreeView;
+use crate::metadata::records::{DentryRecord, InodeRecord, decode, encode};
+use crate::types::{FileKind, Ino, Name};
+
+/// An engine snapshot that also has the rows of the browsed points.
+pub(crate) struct BrowsingReader<'n> {
+    pub tree: &'n Namespace,
+    pub rows: Box<dyn Reader + 'n>,
+}
+
+/// Returns the inode of a row that exists only by translation.
+fn browsed_ino(key: &[u8]) -> Option<Ino> {
+    let is_tree = matches!(key.first(), Some(&(keys::INODE | keys::DENTRY | keys::XATTR)));
+    keys::number_in(key).map(Ino).filter(|ino| is_tree && ino.is_in_restore_points())
+}
+
+/// Returns `key` with the inode number `ino`.
+fn with_ino(key: &[u8], ino: Ino) -> Vec<u8> {
+    keys::under(key[0], ino, keys::rest_of(key).unwrap_or_default())
+}
+
+/// Moves the inode numbers in the value of the live row `key` into `slot`.
+fn translated(key: &[u8], value: &[u8], slot: u64) -> Result<Vec<u8>, MetadataError> {
+    Ok(match key[0] {
+        keys::INODE => {
+            let inode: InodeRecord = decode(key, value)?;
+            let is_root = keys::number_in(key) == Some(Ino::ROOT.0);
+            let parent = if is_root { Ino::RESTORE_POINTS } else { inode.parent.in_point(slot) };
+            encode(&InodeRecord { parent, ..inode })
+        }
+        keys::DENTRY => {
+            let dentry: DentryRecord = decode(key, value)?;
+            encode(&DentryRecord { ino: dentry.ino.in_point(slot), ..dentry })
+        }
+        _ => value.to_vec(),
+    })
+}
+
+impl BrowsingReader<'_> {
+    /// Returns the slot of a browsed inode and the rows of its point, unless that was removed.
+    fn point_of(&self, ino: Ino) -> Option<(u64, PointReader<&dyn Reader>)> {
+        let slot = ino.point_slot()?;
+        let number = self.tree.browsing.lock().point_in(slot)?;
+        self.tree.restore_points().get(number)?;
+        Some((slot, PointReader { rows: self.rows.as_ref(), number }))
+    }
+}
+
+impl Reader for BrowsingReader<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+        let Some(ino) = browsed_ino(key) else { return self.rows.get(key) };
+        if ino == Ino::RESTORE_POINTS {
+            let name = keys::rest_of(key).unwrap_or_default();
+            return Ok(match key[0] {
+                keys::INODE => Some(encode(&self.tree.folder_of_points()?)),
+                keys::DENTRY => self.tree.entry_of_point(name).as_ref().map(encode),
+                _ => None,
+            });
+        }
+        let Some((slot, point)) = self.point_of(ino) else { return Ok(None) };
+        let live = with_ino(key, ino.in_snapshot(0));
+        point.get(&live)?.map(|value| translated(&live, &value, slot)).transpose()
+    }
+
+    /// A range of browsed rows must end with the last one of an inode.
+    fn scan(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) -> Result<(), MetadataError> {
+        let Some(ino) = browsed_ino(start) else { return self.rows.scan(start, end, visit) };
+        if ino == Ino::RESTORE_POINTS && start[0] == keys::DENTRY {
+            return Err(MetadataError::Invalid("name one of the restore points"));
+        }
+        let Some((slot, point)) = self.point_of(ino) else {
+            return if ino == Ino::RESTORE_POINTS { Ok(()) } else { Err(MetadataError::NotFound) };
+        };
+        let (live, mut outcome) = (ino.in_snapshot(0), Ok(()));
+        let end = keys::end_of(&keys::number(start[0], live.0));
+        point.scan(&with_ino(start, live), &end, &mut |key, value| {
+            translated(key, value, slot).map_or_else(
+                |error| {
+                    outcome = Err(error);
+                    ControlFlow::Break(())
+                },
+                |value| visit(&with_ino(key, ino), &value),
+            )
+        })?;
+        outcome
+    }
+}
+
+impl Namespace {
+    /// Returns a snapshot in which the rows of `ino` can be read.
+    pub(in crate::metadata) fn snapshot_with(
+        &self,
+        ino: Ino,
+    ) -> Result<Box<dyn Reader + '_>, MetadataError> {
+        let rows = self.engine.snapshot()?;
+        Ok(if ino.is_in_restore_points() {
+            Box::new(BrowsingReader { tree: self, rows })
+        } else {
+            rows
+        })
+    }
+
+    /// Reads an inode, an entry or an extended attribute.
+    pub(in crate::metadata) fn tree_row(
+        &self,
+        key: &[u8],
+    ) -> Result<Option<Vec<u8>>, MetadataError> {
+        match browsed_ino(key) {
+            Some(ino) => self.snapshot_with(ino)?.get(key),
+            None => self.engine.get(key),
+        }
+    }
+
+    /// Only the user of the daemon may enter, because a point has the permissions of its time, and
+    /// nobody chose to keep it.
+    fn folder_of_points(&self) -> Result<InodeRecord, MetadataError> {
+        let newest = self.restore_points().all.last().map(|point| point.created);
+        let folder = new_inode(&NewNode {
+            kind: FileKind::Directory,
+            mode: 0o500,
+            uid: rustix::process::geteuid().as_raw(),
+            gid: rustix::process::getegid().as_raw(),
+            umask: None,
+            rdev: 0,
+            target: Vec::new(),
+            now: newest.map_or_else(|| self.inode(Ino::ROOT).map(|root| root.ctime), Ok)?,
+        });
+        // A link count of 1 tells `find` that the number of subdirectories is unknown.
+        Ok(InodeRecord { parent: Ino::ROOT, nlink: 1, ..folder })
+    }
+
+    fn entry_at(&self, number: u64, points: &Points) -> DentryRecord {
+        let ino = Ino::ROOT.in_point(self.browsing.lock().slot_of(number, points));
+        DentryRecord { ino, kind: FileKind::Directory, cookie: FIRST_COOKIE + number }
+    }
+
+    fn entry_of_point(&self, name: &[u8]) -> Option<DentryRecord> {
+        let points = self.restore_points();
+        let point = points.all.iter().find(|point| point.name().as_bytes() == name)?;
+        Some(self.entry_at(point.number, &points))
+    }
+
+    fn page_of_points(&self, after: u64, limit: usize) -> DirectoryPage {
+        let points = self.restore_points();
+        let later = points.all.iter().filter(|point| FIRST_COOKIE + point.number > after);
+        let mut named = later.filter_map(|point| Some((Name::new(point.name()).ok()?, point)));
+        let entries = named.by_ref().take(limit);
+        let entries = entries.map(|(name, point)| (name, self.entry_at(point.number, &points)));
+        DirectoryPage { entries: entries.collect(), last: named.next().is_none() }
+    }
+
+    /// [`Namespace::read_directory`] for a browsed directory. It never changes, so the cookie of an
+    /// entry is its position in name order.
+    pub(in crate::metadata) fn read_browsed_directory(
+        &self,
+        ino: Ino,
+        after: u64,
+        limit: usize,
+    ) -> Result<DirectoryPage, MetadataError> {
+        if ino == Ino::RESTORE_POINTS {
+            return Ok(self.page_of_points(after, limit));
+        }
+        let (mut cookie, mut name) = match self.browsing.lock().cursor_before(ino, after) {
+            Some((cookie, name)) => (cookie, Some(name)),
+            None => (FIRST_COOKIE, None),
+        };
+        let view = TreeView::of(self)?;
+        let mut page = DirectoryPage { entries: Vec::new(), last: true };
+        while page.last {
+            let read = view.dentries_after(ino, name.as_ref())?;
+            name = read.last().map(|(name, _)| name.clone());
+            if name.is_none() {
+                break;
+            }
+            for (name, dentry) in read {
+                cookie += 1;
+                if cookie > after && page.entries.len() < limit {
+                    page.entries.push((name, DentryRecord { cookie, ..dentry }));
+                } else if cookie > after {
+                    page.last = false;
+                }
+            }
+        }
+        if let Some((name, dentry)) = page.entries.first().filter(|_| !page.last) {
+            self.browsing.lock().add_cursor(ino, dentry.cookie, name.clone());
+        }
+        Ok(page)
+    }
+}

@@ -1,0 +1,26 @@
+//! The clock by which restore points age. It runs only while the volume is open, so neither a
+//! machine that is switched off nor a wrong date uses up the time to go back.
+
+use std::time::Instant;
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MountedClock {
+    base_s: u64,
+    since: Instant,
+}
+
+impl Default for MountedClock {
+    fn default() -> Self {
+        Self::starting_at(0)
+    }
+}
+
+impl MountedClock {
+    pub fn starting_at(base_s: u64) -> Self {
+        Self { base_s, since: Instant::now() }
+    }
+
+    pub fn seconds(self) -> u64 {
+        self.base_s.saturating_add(self.since.elapsed().as_secs())
+    }
+}

@@ -1,0 +1,378 @@
+//! [`FrozenStaging`]: the bytes of a staging at one moment, while its writer continues.
+//!
+//! Freezing copies no file data. Both sides share the staging file, and before the writer changes a
+//! page of it for the first time, it saves that page in a sparse file without a name
+//! (copy-before-write). The layout that a crash recovers is therefore the same as without a freeze.
+
+use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+use super::base::BaseReader;
+use super::overlay::{Body, StagedLeaves, Staging};
+use super::page_map::{PAGE, PageMap};
+use crate::store::disk::{Disk, DiskFile, FileStat, OpenMode};
+use crate::store::error::StoreError;
+use crate::store::layout::{self, SegmentKind};
+use crate::types::SegmentId;
+
+/// Bytes copied at a time, and the unit of the bitmaps of saved pages.
+const COPY_BYTES: u64 = 1 << 20;
+
+/// A read-only [`Staging`] that later writes do not change.
+pub(crate) struct FrozenStaging(Staging);
+
+impl FrozenStaging {
+    /// The id of the staging that this was taken of.
+    pub fn id(&self) -> SegmentId {
+        self.0.id
+    }
+
+    pub fn len(&self) -> u64 {
+        self.0.len
+    }
+
+    pub fn original_size(&self) -> u64 {
+        self.0.original_size
+    }
+
+    pub fn generation(&self, leaf: u64) -> u64 {
+        self.0.generation(leaf)
+    }
+
+    pub fn leaves_to_commit(&self, all: bool) -> Result<StagedLeaves, StoreError> {
+        self.0.check_poison()?;
+        self.0.leaves_to_commit(all)
+    }
+
+    pub fn read_leaf(&self, leaf: u64, base: &dyn BaseReader) -> Result<Vec<u8>, StoreError> {
+        let size = self.0.options.leaf_size;
+        let mut bytes = vec![0; self.0.len.saturating_sub(leaf * size).min(size) as usize];
+        self.0.read_at(leaf * size, &mut bytes, base)?;
+        Ok(bytes)
+    }
+
+    /// Fails if the bytes that were read may differ from those written; see
+    /// [`Staging::sync_bytes`].
+    pub fn confirm(mut self) -> Result<(), StoreError> {
+        self.0.sync_bytes()
+    }
+}
+
+/// A staging file as it was at a freeze.
+#[derive(Debug)]
+pub(crate) struct FrozenFile {
+    disk: Arc<dyn Disk>,
+    live: Arc<dyn DiskFile>,
+    len: u64,
+    /// The name under which the file of saved pages is created.
+    path: PathBuf,
+    saved: Mutex<SavedPages>,
+}
+
+#[derive(Debug)]
+struct SavedPages {
+    pages: PageMap,
+    /// Has `pages` at their own offsets.
+    file: Option<Arc<dyn DiskFile>>,
+    /// Keeps the live file readable after its removal.
+    pinned: Option<Arc<dyn DiskFile>>,
+    /// Set if a page could not be saved. The writer continues, and the reader fails.
+    failure: Option<(io::ErrorKind, String)>,
+}
+
+impl SavedPages {
+    fn fail(&mut self, error: &io::Error) {
+        self.failure = Some((error.kind(), error.to_string()));
+    }
+
+    fn check(&self) -> io::Result<()> {
+        self.failure.as_ref().map_or(Ok(()), |(kind, text)| {
+            Err(io::Error::new(*kind, format!("cannot keep the earlier data: {text}")))
+        })
+    }
+}
+
+/// Fills `buf`, with zeros after the end of the file.
+fn read_padded(file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+    let count = file.read_at(offset, buf)?;
+    buf[count..].fill(0);
+    Ok(())
+}
+
+impl FrozenFile {
+    fn create_unnamed(&self) -> io::Result<Arc<dyn DiskFile>> {
+        let file = self.disk.open(&self.path, OpenMode::CreateNew)?;
+        let pinned = file.pin();
+        self.disk.remove(&self.path)?;
+        Ok(pinned?.unwrap_or(file))
+    }
+
+    /// Saves the pages of `range` that have not changed yet.
+    fn save(&self, saved: &mut SavedPages, range: Range<u64>) -> io::Result<()> {
+        let (mut page, end) = (range.start / PAGE, range.end.min(self.len).div_ceil(PAGE));
+        while page < end {
+            let (is_saved, stop) = saved.pages.run(page, end.min(page + COPY_BYTES / PAGE));
+            if !is_saved {
+                let mut bytes = vec![0; ((stop - page) * PAGE) as usize];
+                read_padded(self.live.as_ref(), page * PAGE, &mut bytes)?;
+                let file = match saved.file.take() {
+                    Some(file) => file,
+                    None => self.create_unnamed()?,
+                };
+                saved.file.insert(file).write_at(page * PAGE, &bytes)?;
+                saved.pages.set(page, stop);
+            }
+            page = stop;
+        }
+        Ok(())
+    }
+
+    /// Like [`FrozenFile::save`], but skips holes, which a truncation or a punch leaves as they are.
+    fn save_data(&self, saved: &mut SavedPages, range: Range<u64>) -> io::Result<()> {
+        let (mut at, end) = (range.start, range.end.min(self.len));
+        while at < end
+            && let Some(start) = self.live.seek(at, false)?.filter(|start| *start < end)
+        {
+            at = self.live.seek(start, true)?.unwrap_or(end).clamp(start + 1, end);
+            self.save(saved, start..at)?;
+        }
+        Ok(())
+    }
+
+    /// Calls `read` on the live file without blocking its writer.
+    fn with_live<T>(&self, mut read: impl FnMut(&dyn DiskFile) -> io::Result<T>) -> io::Result<T> {
+        read(self.live.as_ref()).or_else(|error| {
+            let pinned = self.saved.lock().pinned.clone();
+            pinned.map_or(Err(error), |file| read(file.as_ref()))
+        })
+    }
+}
+
+fn read_only<T>() -> io::Result<T> {
+    Err(io::ErrorKind::ReadOnlyFilesystem.into())
+}
+
+/// Each read goes to the live file first. A page that changed meanwhile was saved before that, so
+/// the saved pages that are read next cover it.
+impl DiskFile for FrozenFile {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        let count = self.len.saturating_sub(offset).min(buf.len() as u64);
+        self.with_live(|live| read_padded(live, offset, &mut buf[..count as usize]))?;
+        let saved = self.saved.lock();
+        saved.check()?;
+        let (mut at, end) = (offset, offset + count);
+        while let Some(file) = saved.file.as_ref().filter(|_| at < end) {
+            let (is_saved, stop) = saved.pages.run(at / PAGE, end.div_ceil(PAGE));
+            let stop = end.min(stop * PAGE);
+            if is_saved {
+                let part = &mut buf[(at - offset) as usize..(stop - offset) as usize];
+                read_padded(file.as_ref(), at, part)?;
+            }
+            at = stop;
+        }
+        Ok(count as usize)
+    }
+
+    /// Reports no holes, and may report data where there was a hole.
+    fn seek(&self, offset: u64, hole: bool) -> io::Result<Option<u64>> {
+        if hole {
+            return Ok((offset < self.len).then_some(self.len));
+        }
+        let live = self.with_live(|live| live.seek(offset, false))?;
+        let saved = self.saved.lock();
+        saved.check()?;
+        let earlier = saved.file.as_ref().map(|file| file.seek(offset, false)).transpose()?;
+        Ok(live.into_iter().chain(earlier.flatten()).min().filter(|at| *at < self.len))
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.live.sync_data()?;
+        let file = self.saved.lock().file.clone();
+        file.map_or(Ok(()), |file| file.sync_data())
+    }
+
+    fn is_lost(&self) -> bool {
+        self.live.is_lost()
+    }
+
+    fn stat(&self) -> io::Result<FileStat> {
+        Ok(FileStat { len: self.len, ..self.with_live(|live| live.stat())? })
+    }
+
+    fn uncache(&self, _: u64, _: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn write_at(&self, _: u64, _: &[u8]) -> io::Result<()> {
+        read_only()
+    }
+
+    fn set_len(&self, _: u64) -> io::Result<()> {
+        read_only()
+    }
+
+    fn reserve(&self, _: u64, _: u64) -> io::Result<()> {
+        read_only()
+    }
+
+    fn punch(&self, _: u64, _: u64) -> io::Result<()> {
+        read_only()
+    }
+}
+
+/// The frozen readers of a staging's current file.
+#[derive(Default)]
+pub(crate) struct FrozenReaders(Vec<Weak<FrozenFile>>);
+
+impl FrozenReaders {
+    pub fn is_empty(&self) -> bool {
+        self.0.iter().all(|reader| reader.strong_count() == 0)
+    }
+
+    fn each(&self, step: impl Fn(&FrozenFile, &mut SavedPages) -> io::Result<()>) {
+        for reader in self.0.iter().filter_map(Weak::upgrade) {
+            let mut saved = reader.saved.lock();
+            if saved.failure.is_none()
+                && let Err(error) = step(&reader, &mut saved)
+            {
+                saved.fail(&error);
+            }
+        }
+    }
+
+    /// Must be called before `range` is written.
+    pub fn before_write(&self, range: &Range<u64>) {
+        self.each(|reader, saved| reader.save(saved, range.clone()));
+    }
+
+    /// Must be called before `range` is punched out or truncated away.
+    pub fn before_discard(&self, range: &Range<u64>) {
+        self.each(|reader, saved| reader.save_data(saved, range.clone()));
+    }
+
+    /// Must be called before the file is removed.
+    pub fn before_removal(&self) {
+        self.each(|reader, saved| reader.live.pin().map(|pinned| saved.pinned = pinned));
+    }
+}
+
+impl Staging {
+    /// Returns the staged bytes as they are now. It takes no I/O.
+    pub(crate) fn freeze(&mut self) -> FrozenStaging {
+        let body = match &self.body {
+            Body::Nothing => Body::Nothing,
+            Body::Memory(bytes) => Body::Memory(bytes.clone()),
+            Body::File { path, file } => {
+                let pages = PageMap::new(COPY_BYTES);
+                let name = layout::staging_name(self.ino, layout::new_id(SegmentKind::Flat));
+                let frozen = Arc::new(FrozenFile {
+                    disk: Arc::clone(&self.disk),
+                    live: Arc::clone(file),
+                    len: self.len,
+                    path: self.dir.join(name),
+                    saved: Mutex::new(SavedPages {
+                        pages,
+                        file: None,
+                        pinned: None,
+                        failure: None,
+                    }),
+                });
+                self.frozen.0.retain(|reader| reader.strong_count() > 0);
+                self.frozen.0.push(Arc::downgrade(&frozen));
+                Body::File { path: path.clone(), file: frozen }
+            }
+        };
+        let disk = Arc::clone(&self.disk);
+        FrozenStaging(Self {
+            id: self.id,
+            len: self.len,
+            original_size: self.original_size,
+            body,
+            valid: self.valid.clone(),
+            generations: self.generations.clone(),
+            poisoned: self.poisoned,
+            ..Self::on(disk, &self.dir, self.ino, self.base_size, self.options)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::StagingOptions;
+    use crate::types::Ino;
+
+    const OPTIONS: StagingOptions = StagingOptions { memory_limit: 8192, leaf_size: 16384 };
+    const SPAN: u64 = 100_000;
+
+    struct Base(Vec<u8>);
+
+    impl BaseReader for Base {
+        fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), StoreError> {
+            buf.copy_from_slice(&self.0[offset as usize..][..buf.len()]);
+            Ok(())
+        }
+    }
+
+    fn random_bytes(random: &mut fastrand::Rng, len: u64) -> Vec<u8> {
+        (0..len).map(|_| random.u8(1..)).collect()
+    }
+
+    /// Rebuilds the file as a commit does: only the leaves that it lists differ from the base.
+    fn rebuilt(frozen: &FrozenStaging, base: &Base) -> Vec<u8> {
+        let (mut bytes, size) = (base.0.clone(), OPTIONS.leaf_size as usize);
+        bytes.resize(frozen.len() as usize, 0xff);
+        let StagedLeaves { data, zeros } = frozen.leaves_to_commit(false).unwrap();
+        for run in zeros {
+            bytes[run.start as usize * size..run.end as usize * size].fill(0);
+        }
+        for leaf in data {
+            let read = frozen.read_leaf(leaf, base).unwrap();
+            bytes[leaf as usize * size..][..read.len()].copy_from_slice(&read);
+        }
+        bytes
+    }
+
+    #[test]
+    fn frozen_bytes_survive_any_later_change() {
+        for seed in 0..200 {
+            let (dir, mut random) = (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(seed));
+            let len = random.u64(..SPAN) >> random.u32(..6);
+            let base = Base(random_bytes(&mut random, len));
+            let mut staging = Staging::over(dir.path(), Ino(2), len, OPTIONS);
+            let (mut model, mut frozen) = (base.0.clone(), Vec::new());
+            for _ in 0..30 {
+                let start = random.u64(..SPAN) >> random.u32(..4);
+                let end = start + random.u64(1..20_000);
+                match random.u32(..8) {
+                    0 | 1 => frozen.push((staging.freeze(), model.clone())),
+                    2 => {
+                        let len = if random.bool() { 0 } else { start };
+                        staging.set_len(len, &base).unwrap();
+                        model.resize(len as usize, 0);
+                    }
+                    3 => {
+                        staging.zero_range(start..end, false, &base).unwrap();
+                        model.resize(model.len().max(end as usize), 0);
+                        model[start as usize..end as usize].fill(0);
+                    }
+                    _ => {
+                        let data = random_bytes(&mut random, end - start);
+                        staging.write_at(start, &data, &base).unwrap();
+                        model.resize(model.len().max(end as usize), 0);
+                        model[start as usize..end as usize].copy_from_slice(&data);
+                    }
+                }
+            }
+            staging.discard().unwrap();
+            assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "seed {seed}");
+            for (frozen, expected) in frozen {
+                assert!(rebuilt(&frozen, &base) == expected, "seed {seed}");
+            }
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! Detects where a burst of changes begins, and whether it destroys much of the volume.
+//!
+//! A burst begins after a quiet time without any change. Since some volumes are never quiet, one also
+//! begins with a removal after a quiet time without removals. Temporary files are removed all the
+//! time, so removals of older files are timed on their own as well.
+//!
+//! Weaker signs are a removal after several new files, and the first of a series of files that are
+//! opened to be overwritten. Ordinary work shows them often, so they get only spare permits.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::metadata::{InodeRecord, Namespace, RestorePoint};
+use crate::types::{FileKind, Ino, Timestamp};
+
+/// A file that was modified more recently than this may be a temporary one.
+const TEMPORARY_S: i64 = 10;
+/// A removal after this many new files may start to delete them.
+const NEW_FILES: u64 = 3;
+/// Points before bursts that can be created in a row. Each may store and upload a version of every
+/// open file, so their rate is limited.
+const MAX_PERMITS: u32 = 30;
+const PERMIT_INTERVAL: Duration = Duration::from_mins(1);
+
+/// How surely a change starts a burst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BurstSign {
+    Strong,
+    /// It leaves half of the permits to the strong signs.
+    Weak,
+}
+
+/// A mass change overwrites or deletes one file in this many, and at least [`MIN_LOST_FILES`].
+const LOST_SHARE: u64 = 4;
+const MIN_LOST_FILES: u64 = 20;
+/// Losses count together if they are no further apart than this, for up to [`MAX_RUN`].
+const MAX_GAP: Duration = Duration::from_mins(1);
+const MAX_RUN: Duration = Duration::from_mins(15);
+
+/// A large share of the files of a restore point was overwritten or deleted within minutes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MassChange {
+    /// The number of the point before it.
+    pub point: u64,
+    pub lost_files: u64,
+}
+
+/// Files of one restore point that were lost in close succession.
+struct Run {
+    point: RestorePoint,
+    began: Instant,
+    latest: Instant,
+    files: u64,
+}
+
+impl Run {
+    /// Counts a loss if the point has that version, so that a file counts once however often it is
+    /// written. Returns the mass change that it completes.
+    fn count(&mut self, ino: Ino, record: &InodeRecord, now: Instant) -> Option<MassChange> {
+        let point = &self.point;
+        if ino.0 >= point.first_new_ino || record.mtime.as_nanos() > point.created.as_nanos() {
+            return None;
+        }
+        (self.latest, self.files) = (now, self.files + 1);
+        (self.files == MIN_LOST_FILES.max(point.files / LOST_SHARE))
+            .then_some(MassChange { point: point.number, lost_files: self.files })
+    }
+}
+
+/// Notes an event at `now`, and returns whether `quiet` has passed since the `last` one.
+fn is_first(last: &mut Option<Instant>, now: Instant, quiet: Duration) -> bool {
+    last.replace(now).is_none_or(|last| now - last >= quiet)
+}
+
+#[derive(Default)]
+struct State {
+    removed: Option<Instant>,
+    removed_old: Option<Instant>,
+    overwritten: Option<Instant>,
+    /// The time at which all permits are available again.
+    replenished: Option<Instant>,
+    /// The oldest run that still goes on, and that of the newest point, which has newer files.
+    runs: Vec<Run>,
+    mass_changes: Vec<MassChange>,
+    /// Number of restores in progress, whose replacements are no losses.
+    restores: u32,
+}
+
+impl State {
+    /// Returns `None` if no permit is available.
+    fn replenished_after_permit(&self, sign: BurstSign, now: Instant) -> Option<Instant> {
+        let permits = if sign == BurstSign::Strong { MAX_PERMITS } else { MAX_PERMITS / 2 };
+        let replenished = self.replenished.map_or(now, |time| time.max(now)) + PERMIT_INTERVAL;
+        (replenished - now <= PERMIT_INTERVAL * permits).then_some(replenished)
+    }
+}
+
+/// Suspends the detection of mass changes until it is dropped.
+pub(crate) struct IntendedLosses<'b>(&'b Bursts);
+
+impl Drop for IntendedLosses<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().restores -= 1;
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Bursts {
+    /// Set once automatic restore points are maintained; `None` inside if only at intervals.
+    quiet: OnceLock<Option<Duration>>,
+    requests: AtomicU64,
+    writes: AtomicU64,
+    /// Files created since the last removal.
+    new_files: AtomicU64,
+    state: Mutex<State>,
+}
+
+impl Bursts {
+    /// Starts watching. Without `quiet`, no removal starts a burst.
+    pub fn enable(&self, quiet: Option<Duration>) {
+        self.quiet.get_or_init(|| quiet);
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.quiet.get().is_some()
+    }
+
+    /// Counts a request that may change the tree.
+    pub fn note_request(&self) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts a change of staged data.
+    pub fn note_write(&self) {
+        self.writes.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub fn writes(&self) -> u64 {
+        self.writes.load(Ordering::SeqCst)
+    }
+
+    /// Returns a number that stays the same while the volume is quiet.
+    pub fn changes(&self) -> u64 {
+        self.requests.load(Ordering::Relaxed) + self.writes()
+    }
+
+    pub fn note_new_file(&self) {
+        self.new_files.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Notes a removal, and returns whether it starts a burst.
+    pub(super) fn note_removal(&self, record: &InodeRecord, time: Timestamp) -> Option<BurstSign> {
+        let quiet = (*self.quiet.get()?)?;
+        let (now, mut state) = (Instant::now(), self.state.lock());
+        let follows_new_files = self.new_files.swap(0, Ordering::Relaxed) >= NEW_FILES;
+        let is_old = time.seconds.saturating_sub(record.mtime.seconds) >= TEMPORARY_S;
+        let is_first_old = is_old && is_first(&mut state.removed_old, now, quiet);
+        if is_first(&mut state.removed, now, quiet) || is_first_old {
+            return Some(BurstSign::Strong);
+        }
+        follows_new_files.then_some(BurstSign::Weak)
+    }
+
+    /// Notes that a file is opened to be overwritten, and returns whether that starts a burst. A
+    /// file that is changing anyway starts none.
+    pub(super) fn note_overwrite(
+        &self,
+        record: &InodeRecord,
+        time: Timestamp,
+    ) -> Option<BurstSign> {
+        let quiet = (*self.quiet.get()?)?;
+        let age_s = time.seconds.saturating_sub(record.mtime.seconds);
+        let is_at_rest = record.size > 0 && age_s > quiet.as_secs().cast_signed();
+        (is_at_rest && is_first(&mut self.state.lock().overwritten, Instant::now(), quiet))
+            .then_some(BurstSign::Weak)
+    }
+
+    /// Returns whether the rate limit allows another point before a burst.
+    pub fn has_permit(&self, sign: BurstSign) -> bool {
+        self.state.lock().replenished_after_permit(sign, Instant::now()).is_some()
+    }
+
+    /// Like [`Bursts::has_permit`], and counts the point if it is allowed.
+    pub fn take_permit(&self, sign: BurstSign) -> bool {
+        self.take_permit_at(sign, Instant::now())
+    }
+
+    fn take_permit_at(&self, sign: BurstSign, now: Instant) -> bool {
+        let mut state = self.state.lock();
+        let replenished = state.replenished_after_permit(sign, now);
+        state.replenished = replenished.or(state.replenished);
+        replenished.is_some()
+    }
+
+    /// Notes that a file with this `record` is about to be overwritten or deleted.
+    pub fn note_loss(&self, tree: &Namespace, ino: Ino, record: &InodeRecord) {
+        if !self.is_enabled() || record.kind != FileKind::File || record.nlink > 1 {
+            return;
+        }
+        let (now, points, mut state) = (Instant::now(), tree.restore_points(), self.state.lock());
+        let Some(newest) = points.newest().filter(|_| state.restores == 0) else { return };
+        let State { runs, mass_changes, .. } = &mut *state;
+        runs.retain(|run| {
+            run.files > 0 && now - run.latest <= MAX_GAP && now - run.began <= MAX_RUN
+        });
+        if runs.last().is_none_or(|run| run.point.number != newest.number) {
+            runs.truncate(1);
+            runs.push(Run { point: newest.clone(), began: now, latest: now, files: 0 });
+        }
+        // A run completes one change, and the list is emptied every second.
+        mass_changes.extend(runs.iter_mut().filter_map(|run| run.count(ino, record, now)));
+    }
+
+    /// Declares the losses that follow to be what the user asked for.
+    pub fn intend_losses(&self) -> IntendedLosses<'_> {
+        self.state.lock().restores += 1;
+        IntendedLosses(self)
+    }
+
+    /// Returns the mass changes that have not been reported yet.
+    pub fn take_mass_changes(&self) -> Vec<MassChange> {
+        std::mem::take(&mut self.state.lock().mass_changes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn permits_allow_a_series_and_then_one_per_interval() {
+        let (bursts, start) = (Bursts::default(), Instant::now());
+        let granted_to = |sign, at| (0..100).filter(|_| bursts.take_permit_at(sign, at)).count();
+        let granted = |at| granted_to(BurstSign::Strong, at);
+        assert_eq!([granted_to(BurstSign::Weak, start), granted(start)], [15, 15]);
+        assert_eq!(granted(start + PERMIT_INTERVAL), 1);
+        assert_eq!(granted(start + Duration::from_hours(5)), 30);
+    }
+}

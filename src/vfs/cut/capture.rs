@@ -1,0 +1,119 @@
+//! Records what each file had at the moment of a cut, before anything changes it.
+//!
+//! Lock order: a file's state, the list of captures, then the files of one capture.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+
+use crate::content::Link;
+use crate::metadata::{ContentCommit, InodeRecord};
+use crate::store::FrozenStaging;
+use crate::types::Ino;
+use crate::vfs::node::NodeState;
+
+/// The data of a file that was uncommitted at a cut.
+pub(super) enum CapturedFile {
+    /// It was committed without a further change.
+    Committed(Box<ContentCommit>),
+    Frozen(Box<FrozenData>),
+}
+
+pub(super) struct FrozenData {
+    /// Has the base content, and the modification time of the staged data.
+    pub record: InodeRecord,
+    pub staging: FrozenStaging,
+    /// The leaves that were hashed before.
+    pub known: BTreeMap<u64, Link>,
+}
+
+fn freeze(state: &mut NodeState) -> Option<CapturedFile> {
+    let staging = state.staging.as_mut().filter(|_| state.dirty)?.freeze();
+    let hashes = state.hashes.of(staging.id()).iter();
+    let current =
+        hashes.filter(|(leaf, (generation, _))| staging.generation(**leaf) == *generation);
+    let known = current.map(|(leaf, (_, link))| (*leaf, *link)).collect();
+    let record = state.record.clone();
+    Some(CapturedFile::Frozen(Box::new(FrozenData { record, staging, known })))
+}
+
+#[derive(Default)]
+struct Files {
+    /// Inodes from this number on were created after the cut.
+    first_new: u64,
+    /// `None` stands for a file whose stored record was up to date.
+    seen: HashMap<Ino, Option<CapturedFile>>,
+}
+
+/// The cuts that have not seen every dirty file yet.
+#[derive(Default)]
+pub(crate) struct Captures {
+    /// The length of `active`, so that a write takes no lock while it is empty.
+    count: AtomicUsize,
+    active: RwLock<Vec<Arc<Mutex<Files>>>>,
+}
+
+impl Captures {
+    fn note(&self, ino: Ino, mut file: impl FnMut() -> Option<CapturedFile>) {
+        if self.count.load(Ordering::SeqCst) == 0 {
+            return;
+        }
+        for files in self.active.read().iter() {
+            let mut files = files.lock();
+            if ino.0 < files.first_new
+                && let Entry::Vacant(entry) = files.seen.entry(ino)
+            {
+                entry.insert(file());
+            }
+        }
+    }
+
+    /// Must be called under the file's lock, before its staged data is changed or discarded.
+    pub fn before_change(&self, ino: Ino, state: &mut NodeState) {
+        self.note(ino, || freeze(state));
+    }
+
+    /// Must be called after a commit, before the file's lock is released.
+    pub fn committed(&self, commit: &ContentCommit) {
+        self.note(commit.ino, || Some(CapturedFile::Committed(Box::new(commit.clone()))));
+    }
+}
+
+/// The capture of one cut. Dropping it ends the capture.
+pub(super) struct Capture {
+    all: Arc<Captures>,
+    files: Arc<Mutex<Files>>,
+}
+
+impl Capture {
+    pub fn new(all: &Arc<Captures>) -> Self {
+        Self { all: Arc::clone(all), files: Arc::default() }
+    }
+
+    /// Must be called at the moment of the cut, while no metadata can be committed.
+    pub fn begin(&self, first_new: Ino) {
+        self.files.lock().first_new = first_new.0;
+        let mut active = self.all.active.write();
+        active.push(Arc::clone(&self.files));
+        self.all.count.store(active.len(), Ordering::SeqCst);
+    }
+
+    /// Ends the capture, and returns the files that were dirty.
+    pub fn into_files(self) -> Vec<(Ino, CapturedFile)> {
+        let files = Arc::clone(&self.files);
+        drop(self);
+        let seen = std::mem::take(&mut files.lock().seen);
+        seen.into_iter().filter_map(|(ino, file)| Some((ino, file?))).collect()
+    }
+}
+
+impl Drop for Capture {
+    fn drop(&mut self) {
+        let mut active = self.all.active.write();
+        active.retain(|files| !Arc::ptr_eq(files, &self.files));
+        self.all.count.store(active.len(), Ordering::SeqCst);
+    }
+}

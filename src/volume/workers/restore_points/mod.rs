@@ -1,0 +1,222 @@
+//! Creates automatic restore points when the tree comes to rest and while it changes, and removes
+//! them as they age.
+
+mod expiry;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::RwLock;
+
+use crate::config::{RestorePointsConfig, Upkeep};
+use crate::metadata::{Namespace, PointKind};
+use crate::protocol::failure::{Failure, failed};
+use crate::replication::{Events, Registry};
+use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
+use crate::types::{Timestamp, grouped, shell_word};
+use crate::vfs::{BurstSign, MassChange, Vfs};
+use crate::volume::handle::Volume;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_mins(1);
+/// Minimum interval between sweeps, each of which reads every version.
+const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
+/// An overdue periodic point waits this long after the first change, which may be part of a short
+/// burst.
+const BURST_GRACE: Duration = Duration::from_mins(1);
+/// Mounted time for which the point before a mass change stays.
+const MASS_CHANGE_KEPT_S: u64 = 7 * 24 * 3600;
+
+/// The changes since the newest point, as far as polling shows them.
+#[derive(Default)]
+struct Unsaved {
+    changes: u64,
+    commits: u64,
+    /// When the first change was seen.
+    since: Option<Instant>,
+    /// When the latest request was seen. Other changes, such as of access times, are no burst.
+    latest: Option<Instant>,
+}
+
+impl Unsaved {
+    fn poll(&mut self, vfs: &Vfs) {
+        let (changes, commits, now) =
+            (vfs.bursts().changes(), vfs.namespace().commits(), Instant::now());
+        if changes != self.changes {
+            self.latest = Some(now);
+        }
+        if (changes, commits) != (self.changes, self.commits) {
+            self.since.get_or_insert(now);
+        }
+        (self.changes, self.commits) = (changes, commits);
+    }
+}
+
+/// Maintains the automatic restore points of a volume.
+pub(crate) struct RestorePointKeeper {
+    namespace: Arc<Namespace>,
+    registry: Arc<Registry>,
+    events: Events,
+    clock: Arc<dyn Clock>,
+    upkeep: Arc<RwLock<Upkeep>>,
+    shutdown: Shutdown,
+    config: RestorePointsConfig,
+    /// The creation of the volume folder, from which the first interval counts.
+    began: Timestamp,
+    dir: PathBuf,
+}
+
+impl RestorePointKeeper {
+    pub fn new(volume: &Volume) -> Self {
+        Self {
+            namespace: Arc::clone(&volume.namespace),
+            registry: Arc::clone(&volume.registry),
+            events: volume.events.clone(),
+            clock: Arc::clone(&volume.clock),
+            upkeep: Arc::clone(&volume.upkeep),
+            shutdown: volume.shutdown.clone(),
+            config: volume.restore_points,
+            began: volume.identity.created,
+            dir: volume.dir.clone(),
+        }
+    }
+
+    /// Creates a point if one is due, so that it precedes the changes of this mount, and starts the
+    /// thread.
+    pub fn start(self, vfs: &Arc<Vfs>, mountpoint: Option<PathBuf>) -> std::io::Result<()> {
+        if self.config.interval().is_some() {
+            vfs.bursts().enable(self.config.quiet());
+        }
+        if let Err(error) = self.create_at_mount(vfs) {
+            tracing::warn!(%error, "cannot create a restore point");
+        }
+        let activity = self.registry.activity().clone();
+        let schedule = Schedule::new(POLL_INTERVAL, self.shutdown.clone(), activity);
+        let (vfs, mut swept) = (Arc::downgrade(vfs), None::<Instant>);
+        let (mut unsaved, mut listed) = (Unsaved::default(), self.namespace.restore_points());
+        Worker::new("cairn-points").every(schedule, move || {
+            let Some(vfs) = vfs.upgrade().filter(|_| !self.registry.is_fenced()) else {
+                return Next::Continue;
+            };
+            let created = vfs.finish_restore_point().map_err(failed).and_then(|()| {
+                for change in vfs.bursts().take_mass_changes() {
+                    self.report_mass_change(&vfs, change, mountpoint.as_deref())?;
+                }
+                self.create_if_due(&vfs, &mut unsaved)
+            });
+            // Removal frees space, so it runs even if the creation has failed.
+            let mut done = self.remove_expired().and(created);
+            let points = self.namespace.restore_points();
+            if !Arc::ptr_eq(&std::mem::replace(&mut listed, Arc::clone(&points)), &points) {
+                vfs.restore_points_changed();
+            }
+            drop(vfs);
+            if done.is_ok() && swept.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
+                let saved = swept.map_or(Ok(()), |_| self.namespace.save_mounted_time());
+                (done, swept) =
+                    (saved.map_err(failed).and_then(|()| self.sweep()), Some(Instant::now()));
+            }
+            let Err(error) = done else { return Next::Continue };
+            tracing::warn!(%error, "cannot maintain the restore points; retrying");
+            Next::Backoff(RETRY_DELAY)
+        })
+    }
+
+    /// Returns whether the interval has passed since the newest point.
+    fn is_overdue(&self, interval: Duration) -> bool {
+        let last =
+            self.namespace.restore_points().all.last().map_or(self.began, |last| last.created);
+        // The distance also counts backwards, so that a clock that was set back stops nothing.
+        Duration::from_nanos(self.clock.now().as_nanos().abs_diff(last.as_nanos())) >= interval
+    }
+
+    fn create_at_mount(&self, vfs: &Vfs) -> Result<(), Failure> {
+        let Some(interval) = self.config.interval() else { return Ok(()) };
+        let has_files = self.config.quiet().is_some() && self.namespace.stats().files > 0;
+        if (has_files || self.is_overdue(interval))
+            && vfs.unchanged_state().map_err(failed)?.is_none()
+        {
+            vfs.create_restore_point(PointKind::BeforeBurst).map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    fn create_if_due(&self, vfs: &Vfs, unsaved: &mut Unsaved) -> Result<(), Failure> {
+        unsaved.poll(vfs);
+        let Some((interval, since)) = self.config.interval().zip(unsaved.since) else {
+            return Ok(());
+        };
+        let is_quiet = self
+            .config
+            .quiet()
+            .zip(unsaved.latest)
+            .is_some_and(|(quiet, at)| at.elapsed() >= quiet);
+        if vfs.unchanged_state().map_err(failed)?.is_none() {
+            let kind = if is_quiet && vfs.bursts().take_permit(BurstSign::Strong) {
+                PointKind::BeforeBurst
+            } else if self.is_overdue(interval) && since.elapsed() >= interval.min(BURST_GRACE) {
+                PointKind::Periodic
+            } else {
+                // An idle volume is not polled, so it stays awake until it has its point.
+                if unsaved.latest.is_some() && self.config.quiet().is_some() {
+                    self.registry.activity().note();
+                }
+                return Ok(());
+            };
+            vfs.create_restore_point(kind).map_err(failed)?;
+            unsaved.commits = self.namespace.commits();
+            (unsaved.since, unsaved.latest) = (None, None);
+        } else if is_quiet || self.config.quiet().is_none() || unsaved.latest.is_none() {
+            // A request that was counted may still be running, so this waits for the quiet time.
+            (unsaved.since, unsaved.latest) = (None, None);
+        }
+        Ok(())
+    }
+
+    /// Keeps the point before a mass change, and sends a warning with the command that undoes it.
+    fn report_mass_change(
+        &self,
+        vfs: &Vfs,
+        MassChange { point, lost_files }: MassChange,
+        mountpoint: Option<&Path>,
+    ) -> Result<(), Failure> {
+        // It may have been begun since this round finished one, or been removed.
+        vfs.finish_restore_point().map_err(failed)?;
+        if self.namespace.restore_points().get(point).is_none() {
+            return Ok(());
+        }
+        let point = self.namespace.keep_restore_point(point, MASS_CHANGE_KEPT_S).map_err(failed)?;
+        let word = |path: &Path| shell_word(&path.to_string_lossy());
+        let place = mountpoint.map_or_else(|| format!("/ --volume {}", word(&self.dir)), word);
+        let (name, lost, all) = (point.name(), grouped(lost_files), grouped(point.files));
+        let detail = format!(
+            "at least {lost} of {all} files were overwritten or deleted within minutes. The restore \
+             point before that stays for a week; to go back, run: cairn restore {place} --at {name}"
+        );
+        tracing::warn!("{detail}");
+        self.events.warn_of_mass_change(&name, &detail);
+        self.namespace.engine().persist().map_err(failed)
+    }
+
+    pub fn remove_expired(&self) -> Result<(), Failure> {
+        let keep_s = self.upkeep.read().replication.collect_grace_s;
+        let (points, is_on) = (self.namespace.restore_points(), self.config.interval().is_some());
+        let expired = expiry::expired(&points.all, points.clock.seconds(), keep_s, is_on);
+        self.namespace.remove_restore_points(&expired).map(drop).map_err(failed)
+    }
+
+    /// Removes every automatic point that the user does not hold, and returns their number.
+    pub fn remove_all(&self) -> Result<u64, Failure> {
+        let points = self.namespace.restore_points();
+        let automatic = points.all.iter().filter(|point| !point.is_pinned());
+        let numbers: Vec<u64> = automatic.map(|point| point.number).collect();
+        self.namespace.remove_restore_points(&numbers).map_err(failed)
+    }
+
+    /// Deletes the versions of removed points, and updates the references of held ones.
+    pub fn sweep(&self) -> Result<(), Failure> {
+        let is_cancelled = || self.shutdown.is_triggered();
+        self.namespace.sweep_versions(self.clock.now(), &is_cancelled).map_err(failed)
+    }
+}
