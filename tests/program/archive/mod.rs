@@ -1,8 +1,10 @@
 //! CAR export and import, and interoperability with other IPFS tools.
 
 mod backup;
+mod cuts;
 mod export_import;
 mod foreign;
+mod going_back;
 mod imported_cids;
 mod ipfs_car;
 mod kubo_interop;

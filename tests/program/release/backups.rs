@@ -64,3 +64,31 @@ fn target_with_a_passphrase_restores_and_grows() {
 fn encrypted_target_on_a_backend_restores_and_grows() {
     check_target("car://", "backups-backend", &["--identity", IDENTITY]);
 }
+
+#[test]
+fn unnamed_backups_go_only_when_no_schedule_keeps_them() {
+    let Some(world) = world_of_root("release::unnamed_backups") else { return };
+    SECOND.extract(&world, "backups");
+    let mount = SECOND.unpack(&world, "unmounted").mount();
+    let (target, volume) = (world.text("backups-plain"), mount.text(""));
+    let schedule = |words: String| {
+        let words: Vec<&str> = words.split(' ').collect();
+        world.cairn_ok(&[&["schedule"], &words[..], &["--volume", &volume]].concat())
+    };
+    let later = jiff::Zoned::now().checked_add(jiff::SignedDuration::from_hours(12)).unwrap();
+    for (name, kept) in [("long", 9), ("short", 1)] {
+        let at = later.strftime("%H:%M");
+        schedule(format!(
+            "add {name} backup --every 1d --at {at} --to {target} --keep-last {kept}"
+        ));
+    }
+    let count_after_run = |text: &str| {
+        fs::write(mount.path("changing"), text).unwrap();
+        schedule("run short".into());
+        let listed = world.cairn(&["--json", "backup", "ls", "--from", &target]).ok().json();
+        listed["backups"].as_array().unwrap().len()
+    };
+    assert_eq!([count_after_run("one"), count_after_run("two")], [3, 3]);
+    schedule("rm long".into());
+    assert_eq!(count_after_run("three"), 1);
+}

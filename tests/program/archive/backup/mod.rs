@@ -1,8 +1,11 @@
 //! Tests of `cairn backup`.
 
+mod bit_rot;
 mod damage;
+mod intent;
 mod model;
 mod restore;
+mod retention;
 mod targets;
 
 use std::fs;
@@ -79,6 +82,23 @@ impl<'w> Site<'w> {
     fn assert_restores(&self, to: &str) {
         self.restore(to, &[]).ok();
         assert_same(&self.tree(), &self.world.path(to));
+    }
+}
+
+/// A filesystem that root has mounted, and that is detached on drop.
+struct Mounted(PathBuf);
+
+impl Mounted {
+    fn new(world: &World, name: &str, arguments: &[&str]) -> Self {
+        let at = world.make_dir(name);
+        world.run_ok("mount", &[arguments, &[name]].concat());
+        Self(at)
+    }
+}
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        drop(std::process::Command::new("umount").arg("-l").arg(&self.0).status());
     }
 }
 

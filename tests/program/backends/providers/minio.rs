@@ -197,3 +197,23 @@ fn versioned_bucket_is_reported() {
     volume.cairn(&["backend", "set", "s3", "versioned=1"]).ok();
     assert!(!volume.cairn(&["backend", "test", "s3"]).ok().stderr.contains(warning));
 }
+
+#[test]
+fn pruned_backups_stay_pruned_in_a_past_view() {
+    let Some(world) = World::mountable("minio::pruned") else { return };
+    let Some(minio) = Minio::start(&world, "minio::pruned") else { return };
+    let (mount, url) = (world.mount_new_volume(&[]), minio.url("locked", "&lock=1d"));
+    for text in ["first", "second"] {
+        fs::write(mount.path("file"), text).unwrap();
+        world.cairn_ok(&["backup", "create", &mount.text(""), "--to", &url]);
+    }
+    world.cairn_ok(&["backup", "prune", "--from", &url, "--keep-last", "1"]);
+    let before = SystemTime::now() + Duration::from_secs(1);
+    wait_until("the next second has begun", || SystemTime::now() > before);
+    minio.wipe();
+    let as_of = format!("{url}&as_of={}", humantime::format_rfc3339_seconds(before));
+    let listed = world.cairn(&["--json", "backup", "ls", "--from", &as_of]).ok().json();
+    assert_eq!(listed["backups"].as_array().unwrap().len(), 1, "{listed}");
+    world.cairn_ok(&["backup", "restore", "--from", &as_of, "--to", &world.text("out")]);
+    assert_eq!(fs::read(world.path("out/file")).unwrap(), b"second");
+}
