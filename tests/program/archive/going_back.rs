@@ -106,9 +106,8 @@ fn each_printed_time_selects_its_own_point() {
     }
     let listed = volume.cairn(&["versions", "file"]).ok().stdout;
     let lines: Vec<&str> = listed.lines().filter(|line| line.starts_with("point-")).collect();
-    assert_eq!(lines.len(), 6, "{listed}");
-    // The last would share its second with a point that a restore creates.
-    for (version, line) in lines.into_iter().take(5).enumerate() {
+    assert_eq!(lines.len(), 5, "the last version is listed as the current one:\n{listed}");
+    for (version, line) in lines.into_iter().enumerate() {
         let time = line.split_whitespace().skip(1).take(3).collect::<Vec<_>>().join(" ");
         let copy = format!("copy-{version}");
         volume.cairn(&["restore", "file", "--at", &time, "--to", &copy]).ok();
@@ -228,15 +227,17 @@ fn restored_files_keep_their_policy_and_attributes() {
     fs::write(mount.path("saved/file"), "PRIVATE saved").unwrap();
     world.run_ok("setfattr", &["-n", "user.note", "-v", "kept", &mount.text("saved/file")]);
     let (name, expected) = (point(&volume), snapshot(&mount.path("saved")));
-    // No restore point knows this one.
-    fs::create_dir(mount.path("brief/below")).unwrap();
-    fs::write(mount.path("brief/below/file"), "PRIVATE brief").unwrap();
-    volume.cairn(&["checkpoint", "--now"]).ok();
 
     world.cairn(&["policy", "set", "target=2,exclude=open,prefer=b", &mount.text("saved")]).ok();
     volume.cairn(&["restore", "saved", "--at", &name]).ok();
     assert_eq!(policy("saved"), policy("brief"));
 
+    // What a snapshot holds is not in the trash. The restore has left an automatic point.
+    volume.cairn(&["snapshot", "rm", &name]).ok();
+    // No restore point knows this one.
+    fs::create_dir(mount.path("brief/below")).unwrap();
+    fs::write(mount.path("brief/below/file"), "PRIVATE brief").unwrap();
+    volume.cairn(&["checkpoint", "--now"]).ok();
     for dir in ["saved", "brief"] {
         fs::remove_dir_all(mount.path(dir)).unwrap();
     }
@@ -248,7 +249,7 @@ fn restored_files_keep_their_policy_and_attributes() {
         policy("saved/file").contains("exclude=open")
             && policy("from-trash").contains("exclude=open")
     );
-    volume.cairn(&["restore", "saved/file", "--at", &name, "--to", "moved"]).ok();
+    volume.cairn(&["restore", "saved/file", "--at", &point(&volume), "--to", "moved"]).ok();
     assert!(policy("moved").contains("exclude=open"));
     volume.cairn(&["sync"]).ok();
     assert_eq!(world.run_ok("sh", &["-c", "grep -rla PRIVATE open; true"]), "");
