@@ -29,7 +29,7 @@ as_user() {
 chmod 755 "$scratch"
 mount -t tmpfs tmpfs "$scratch"
 mkdir "$scratch/source"
-cp -a README.md CHANGELOG.md LICENSE-* src scripts tests/install "$scratch/source/"
+cp -a README.md CHANGELOG.md LICENSE-* examples src scripts tests/install "$scratch/source/"
 install "$binary" "$scratch/built"
 for directory in usr etc var; do
     mkdir "$scratch/$directory"{,.work}
