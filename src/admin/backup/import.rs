@@ -227,7 +227,9 @@ impl Operation for ImportBackup {
         let spool = Spool::new(&volume.dir).map_err(failed)?;
         let (quotas, path) =
             create_atomically(volume, job.mountpoint, &to, spool, |making, place| {
-                let (links, quotas, report) = (HashMap::new(), Vec::new(), &mut report);
+                let links = HashMap::new();
+                let quotas = Vec::new();
+                let report = &mut report;
                 let mut builder = Builder { volume, making, report, links, quotas };
                 let walk = Walk::new(&self.path, top);
                 job.run("the restore", |progress| {

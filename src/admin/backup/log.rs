@@ -1,4 +1,4 @@
-//! What a volume remembers of its backups, in the folder `backup-log`: the last backup, the last
+//! A volume's backup log, in the folder `backup-log`. It records the last backup, the last
 //! drill, and the disk of each directory target.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};

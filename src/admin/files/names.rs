@@ -134,7 +134,8 @@ impl NameEditor {
         let renamed = if let Some(at) = self.directory(entry)? {
             rustix::fs::renameat(&at, from.as_bytes(), &at, entry.name.as_bytes())
         } else {
-            let (from, to) = ((entry.parent, from), (entry.parent, &entry.name));
+            let from = (entry.parent, from);
+            let to = (entry.parent, &entry.name);
             volume.vfs.rename(from, to, RenameMode::Replace).map_err(errno)
         };
         renamed.map_err(|errno| refused(errno, &entry.what))
@@ -142,7 +143,8 @@ impl NameEditor {
 
     /// Renames `from`, which is in the same directory, to `entry`, which must not exist.
     pub fn publish(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<(), Failure> {
-        let (old, new) = (from.as_bytes(), entry.name.as_bytes());
+        let old = from.as_bytes();
+        let new = entry.name.as_bytes();
         if let Ok(Some(at)) = self.directory(entry)
             && rustix::fs::renameat_with(&at, old, &at, new, RenameFlags::NOREPLACE).is_ok()
         {
@@ -151,7 +153,8 @@ impl NameEditor {
         // The mount also refuses a directory that is not writable or whose path is too long. Only
         // the watchers lose by that.
         let _making = volume.vfs.begin_making(entry.parent, &entry.name);
-        let (from, to) = ((entry.parent, from), (entry.parent, &entry.name));
+        let from = (entry.parent, from);
+        let to = (entry.parent, &entry.name);
         volume.vfs.rename(from, to, RenameMode::NoReplace).map_err(|e| vfs_failure(e, &entry.what))
     }
 

@@ -46,7 +46,8 @@ impl Operation for CompareTrees {
             let ino = view.resolve(Ino::ROOT, &top).map_err(failed)?;
             Ok((view, ino))
         };
-        let ((old, old_top), (new, new_top)) = (open(&from)?, open(&to)?);
+        let (old, old_top) = open(&from)?;
+        let (new, new_top) = open(&to)?;
         if old_top.or(new_top).is_none() {
             let text = format!("{} exists at neither time", path_of(&top));
             return Err(Error::new(ErrorCode::NotFound, text));

@@ -26,7 +26,9 @@ fn is_mid_deletion(
     let ((old, old_top), (new, new_top)) =
         (previous.open(volume, names)?, state.open(volume, names)?);
     let mut walk = Comparison::new((&old, old_top), (&new, new_top)).map_err(failed)?;
-    let (mut removed, mut newer, mut is_recent) = (0u64, 0u64, false);
+    let mut removed = 0u64;
+    let mut newer = 0u64;
+    let mut is_recent = false;
     while let Some(step) = walk.step().map_err(failed)? {
         let Compared::Entry(pair) = step else { continue };
         match (&pair.old, &pair.new) {

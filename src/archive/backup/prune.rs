@@ -68,7 +68,7 @@ impl ScheduleScope<'_> {
     }
 }
 
-/// What a prune keeps.
+/// The retention rules and scope of a prune.
 pub(crate) struct Pruning<'s> {
     pub rules: Retention,
     pub now: Timestamp,

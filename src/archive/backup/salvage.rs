@@ -18,7 +18,8 @@ use crate::types::{Block, Cid};
 
 /// The length of a section with the largest block.
 const MAX_SECTION: usize = Block::MAX_LEN + 256;
-/// A frame is given up after this many bytes without a block. It may be part of a file's content.
+/// Decoding of a frame stops after this many bytes without a block, because the frame may be part
+/// of a file's content.
 const MAX_UNRECOGNISED: usize = 2 * MAX_SECTION;
 const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b, 0x08];
@@ -34,7 +35,7 @@ struct Plaintext {
 }
 
 impl Plaintext {
-    /// Fills `buf` up to the end of the file. What the disk cannot read becomes zeros.
+    /// Fills `buf` up to the end of the file. Unreadable ranges are filled with zeros.
     fn read_stored(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
         let len = self.file.metadata()?.len().saturating_sub(offset).min(buf.len() as u64) as usize;
         if self.file.read_exact_at(&mut buf[..len], offset).is_err() {

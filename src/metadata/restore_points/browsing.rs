@@ -1,4 +1,4 @@
-//! What is remembered while restore points are browsed: their slots, and positions in listings.
+//! The inode slots and listing cursors of the restore points that are being browsed.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -101,7 +101,7 @@ impl Request for LocateVersion {
 pub(crate) struct LocatedVersion {
     /// Where the mount shows it, from the volume's root.
     pub path: Vec<u8>,
-    /// What a copy of it contains.
+    /// The file counts and size of that version.
     pub report: RestoredPath,
 }
 

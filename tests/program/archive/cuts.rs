@@ -129,7 +129,7 @@ fn every_kind_of_cut_is_one_moment() {
     for (dir, saved) in &states {
         assert_one_moment(dir, &filler, *saved, &dir.to_string_lossy());
     }
-    // What only a cut refers to must survive a collection and a crash.
+    // Blocks that only a cut references must survive a collection and a crash.
     volume.cairn(&["gc", "--run"]).ok();
     volume.cairn(&["sync"]).ok();
     mount.kill();

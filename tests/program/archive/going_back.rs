@@ -232,7 +232,7 @@ fn restored_files_keep_their_policy_and_attributes() {
     volume.cairn(&["restore", "saved", "--at", &name]).ok();
     assert_eq!(policy("saved"), policy("brief"));
 
-    // What a snapshot holds is not in the trash. The restore has left an automatic point.
+    // Content pinned by a snapshot is not in the trash. The restore has left an automatic point.
     volume.cairn(&["snapshot", "rm", &name]).ok();
     // No restore point knows this one.
     fs::create_dir(mount.path("brief/below")).unwrap();

@@ -64,7 +64,7 @@ impl Selection {
                 }
                 Ok(())
             });
-            // What lies below damage may be wanted, so the restore must report it.
+            // A damaged directory may contain selected paths, so the restore must report it.
             if catch_damage(listed)?.is_err() {
                 for one in &mut wanted {
                     if one.pattern.is_some()
