@@ -30,6 +30,8 @@ fn set(path: &Path, atime: (i64, i64), mtime: (i64, i64)) {
     let at = |(ago, nanos)| Timespec { tv_sec: now() - ago, tv_nsec: nanos };
     let times = Timestamps { last_access: at(atime), last_modification: at(mtime) };
     rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW).unwrap();
+    // Just after a second begins, the kernel would stamp the next change with the previous one.
+    tick();
 }
 
 /// Waits until the kernel's coarse clock has passed the current time. That clock advances every few
