@@ -58,8 +58,10 @@ pub use self::kinds::pinning::PinningBackend;
 pub(crate) use self::kinds::rclone::login::DriveLogin;
 pub use self::layout::blocks::block_paths;
 pub(crate) use self::layout::pack::encoded::age_payload::{
-    Identity as AgeIdentity, Payload as AgePayload,
+    Identity as AgeIdentity, NewFile as NewAgeFile, Payload as AgePayload,
+    Recipient as AgeRecipient,
 };
+pub(crate) use self::layout::pack::encoded::age_stream;
 #[cfg(any(test, fuzzing))]
 pub use self::layout::pack::fuzz::fuzz_pack;
 pub(crate) use self::layout::pack::index::copy_indexes;

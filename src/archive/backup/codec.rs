@@ -9,14 +9,13 @@ use tempfile::NamedTempFile;
 
 use super::error::BackupError;
 use super::keys::Keys;
+use crate::backends::age_stream;
 use crate::runtime::Writeback;
 
 const BUFFER: usize = 256 << 10;
 const ZSTD_LEVEL: i32 = 3;
 /// A frame ends with the first section that takes it beyond this, before compression.
 const FRAME_BYTES: usize = 256 << 10;
-/// Enough for more than a hundred post-quantum recipients.
-const MAX_AGE_HEADER: u64 = 256 << 10;
 
 /// The compression of an object.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +81,7 @@ impl Encoder for BufWriter<StagedFile> {
     }
 }
 
-impl Encoder for age::stream::StreamWriter<Box<dyn Encoder>> {
+impl Encoder for age_stream::Writer<Box<dyn Encoder>> {
     fn close(self: Box<Self>) -> io::Result<NamedTempFile> {
         self.finish()?.close()
     }
@@ -145,7 +144,7 @@ pub(super) fn encoder(
     let file = StagedFile { file, len: 0, writeback: Writeback::default() };
     let mut out: Box<dyn Encoder> = Box::new(BufWriter::with_capacity(BUFFER, file));
     if let Some(keys) = keys {
-        out = Box::new(keys.encryptor()?.wrap_output(out)?);
+        out = Box::new(age_stream::Writer::new(keys.new_file()?, out)?);
     }
     let zstd = match compression {
         Compression::None => return Ok(out),
@@ -163,7 +162,7 @@ pub(super) fn encoder(
 pub(super) fn age_header(file: &std::fs::File) -> io::Result<Option<Vec<u8>>> {
     // The header ends with this, 43 characters and a newline.
     const LAST_LINE: &[u8] = b"\n--- ";
-    let mut start = vec![0; file.metadata()?.len().min(MAX_AGE_HEADER) as usize];
+    let mut start = vec![0; file.metadata()?.len().min(age_stream::MAX_HEADER_BYTES) as usize];
     file.read_exact_at(&mut start, 0)?;
     let line = start.windows(LAST_LINE.len()).position(|bytes| bytes == LAST_LINE);
     Ok(line.and_then(|at| start.get(..at + LAST_LINE.len() + 44 + 16)).map(<[u8]>::to_vec))
@@ -175,11 +174,12 @@ pub(super) fn decoder(
     name: &str,
     keys: Option<&Keys>,
 ) -> Result<Box<dyn Read + Send>, BackupError> {
-    let mut input: Box<dyn Read + Send> = Box::new(BufReader::with_capacity(BUFFER, file));
-    if let Some(keys) = keys {
-        let damaged = |error| BackupError::Damaged(format!("cannot decrypt: {error}"));
-        input = Box::new(keys.decrypt(input).map_err(damaged)?);
-    }
+    let input = BufReader::with_capacity(BUFFER, file);
+    let damaged = |error| BackupError::Damaged(format!("cannot decrypt: {error}"));
+    let input: Box<dyn Read + Send> = match keys {
+        Some(keys) => Box::new(keys.decrypt(input).map_err(damaged)?),
+        None => Box::new(input),
+    };
     Ok(match Compression::of_name(name) {
         Compression::None => input,
         Compression::Zstd => Box::new(BufReader::new(zstd::Decoder::new(input)?)),

@@ -1,7 +1,7 @@
 //! The `age` recipients and identities of a backup target.
 #![allow(deprecated, reason = "X25519 keys are the ones that Debian's `age` reads")]
 
-use std::io::{Read, Write};
+use std::io::{BufRead, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use age::secrecy::ExposeSecret;
 use serde::{Deserialize, Serialize};
 
 use super::error::BackupError;
-use crate::backends::{AgeIdentity, AgePayload};
+use crate::backends::{AgeIdentity, AgePayload, AgeRecipient, NewAgeFile, age_stream};
 use crate::types::{cid, hex, printable};
 
 /// log2 of the scrypt cost of a passphrase, as the `age` program uses it.
@@ -87,7 +87,7 @@ impl Credentials {
 #[derive(Default)]
 pub(super) struct Keys {
     /// Sorted by their canonical text.
-    recipients: Vec<(String, Box<dyn age::Recipient + Send + Sync>)>,
+    recipients: Vec<(String, AgeRecipient)>,
     identities: Vec<AgeIdentity>,
 }
 
@@ -113,9 +113,9 @@ impl Keys {
         }
         for text in if recipients.is_empty() { &derived[..] } else { recipients } {
             if let Ok(recipient) = text.parse::<age::x25519::Recipient>() {
-                keys.recipients.push((recipient.to_string(), Box::new(recipient)));
+                keys.recipients.push((recipient.to_string(), Arc::new(recipient)));
             } else if let Ok(recipient) = text.parse::<age::pq::Recipient>() {
-                keys.recipients.push((recipient.to_string(), Box::new(recipient)));
+                keys.recipients.push((recipient.to_string(), Arc::new(recipient)));
             } else {
                 // The text is not repeated, because it may be a private key.
                 return Err(BackupError::Usage(
@@ -129,7 +129,7 @@ impl Keys {
         keys.recipients.dedup_by(|a, b| a.0 == b.0);
         if keys.can_encrypt() {
             // Post-quantum and classic recipients cannot be mixed.
-            keys.encryptor()?;
+            keys.new_file()?;
         }
         Ok(keys)
     }
@@ -178,9 +178,8 @@ impl Keys {
         hex(&cid::sha256(texts.join("\n").as_bytes()))
     }
 
-    pub fn encryptor(&self) -> Result<age::Encryptor, BackupError> {
-        let recipients = self.recipients.iter().map(|(_, key)| key.as_ref() as &dyn age::Recipient);
-        age::Encryptor::with_recipients(recipients)
+    pub fn new_file(&self) -> Result<NewAgeFile, BackupError> {
+        NewAgeFile::for_all(self.recipients.iter().map(|(_, key)| key))
             .map_err(|error| BackupError::Usage(format!("cannot encrypt to these keys: {error}")))
     }
 
@@ -189,11 +188,7 @@ impl Keys {
         AgePayload::open(header, len, &self.identities).ok()
     }
 
-    pub fn decrypt<R: Read>(
-        &self,
-        input: R,
-    ) -> Result<age::stream::StreamReader<R>, age::DecryptError> {
-        let identities = self.identities.iter().map(|key| key.as_ref() as &dyn age::Identity);
-        age::Decryptor::new(input)?.decrypt(identities)
+    pub fn decrypt<R: BufRead>(&self, input: R) -> Result<impl Read + use<R>, age::DecryptError> {
+        age_stream::Reader::new(input, &self.identities)
     }
 }

@@ -1,8 +1,8 @@
 //! Writes age files, and decrypts any range of one without reading the rest.
 //!
 //! The `age` crate makes the keys, and writes and checks the header. Its reader seeks only
-//! synchronously, and its writer copies and wipes every chunk, so the chunks are sealed and opened
-//! here, as the specification at age-encryption.org/v1 describes.
+//! synchronously, and its cipher is several times slower than `ring`'s, so the chunks are sealed
+//! and opened here, as the specification at age-encryption.org/v1 describes.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -23,12 +23,12 @@ pub(crate) type Identity = Arc<dyn age::Identity + Send + Sync>;
 /// Plaintext bytes per chunk.
 pub(super) const CHUNK: u64 = 64 << 10;
 const TAG_BYTES: usize = 16;
-const STORED_CHUNK: u64 = CHUNK + TAG_BYTES as u64;
+pub(super) const STORED_CHUNK: u64 = CHUNK + TAG_BYTES as u64;
 const NONCE_BYTES: usize = 16;
 /// Covers a header with a post-quantum recipient, and the first chunk.
 pub(super) const PREFIX_BYTES: u64 = (4 << 10) + STORED_CHUNK;
 
-/// Passes calls on to recipients or identities, and records the file key.
+/// Passes calls on to a recipient or to identities, and records the file key.
 struct KeyRecorder<'k, K: ?Sized> {
     keys: &'k K,
     file_key: Cell<Option<[u8; 16]>>,
@@ -40,11 +40,11 @@ impl<'k, K: ?Sized> KeyRecorder<'k, K> {
     }
 
     /// Derives the payload key. `start` is the file up to its first chunk.
-    fn payload_key(&self, start: &[u8]) -> Option<aead::LessSafeKey> {
+    fn cipher(&self, start: &[u8]) -> Option<ChunkCipher> {
         let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, start.last_chunk::<NONCE_BYTES>()?);
         let secret = salt.extract(&self.file_key.get()?);
         let key = secret.expand(&[b"payload"], &aead::CHACHA20_POLY1305).ok()?;
-        Some(aead::LessSafeKey::new(key.into()))
+        Some(ChunkCipher(aead::LessSafeKey::new(key.into())))
     }
 }
 
@@ -65,26 +65,68 @@ impl age::Recipient for KeyRecorder<'_, Recipient> {
     }
 }
 
-fn nonce(chunk: u64, is_last: bool) -> aead::Nonce {
-    let mut nonce = [0; aead::NONCE_LEN];
-    nonce[3..11].copy_from_slice(&chunk.to_be_bytes());
-    nonce[11] = is_last.into();
-    aead::Nonce::assume_unique_for_key(nonce)
+/// The payload key of one file.
+pub(super) struct ChunkCipher(aead::LessSafeKey);
+
+impl ChunkCipher {
+    /// Authenticates the header in `prefix`. Returns the cipher, and the offset of the first chunk.
+    pub fn of_header(
+        prefix: &[u8],
+        identities: &[Identity],
+    ) -> Result<(Self, u64), age::DecryptError> {
+        let recorder = KeyRecorder::new(identities);
+        let mut rest = prefix;
+        age::Decryptor::new_buffered(&mut rest)?.decrypt(std::iter::once(&recorder as _))?;
+        let start = &prefix[..prefix.len() - rest.len()];
+        let cipher = recorder.cipher(start).ok_or(age::DecryptError::InvalidHeader)?;
+        Ok((cipher, start.len() as u64))
+    }
+
+    fn nonce(number: u64, is_last: bool) -> aead::Nonce {
+        let mut nonce = [0; aead::NONCE_LEN];
+        nonce[3..11].copy_from_slice(&number.to_be_bytes());
+        nonce[11] = is_last.into();
+        aead::Nonce::assume_unique_for_key(nonce)
+    }
+
+    /// Encrypts a chunk in place, and returns its tag.
+    pub fn seal(&self, number: u64, is_last: bool, chunk: &mut [u8]) -> io::Result<aead::Tag> {
+        let nonce = Self::nonce(number, is_last);
+        let tag = self.0.seal_in_place_separate_tag(nonce, aead::Aad::empty(), chunk);
+        tag.map_err(|_| io::Error::other("cannot encrypt"))
+    }
+
+    /// Decrypts a stored chunk in place, and returns the length of its plaintext.
+    pub fn open(&self, number: u64, is_last: bool, chunk: &mut [u8]) -> Result<usize, FormatError> {
+        let opened = self.0.open_in_place(Self::nonce(number, is_last), aead::Aad::empty(), chunk);
+        opened.map(|plain| plain.len()).map_err(|_| format!("chunk {number} fails authentication"))
+    }
 }
 
 /// The header and the key of one new file. Writing the file consumes it, so no key is used twice.
 pub(crate) struct NewFile {
     start: Vec<u8>,
-    key: aead::LessSafeKey,
+    cipher: ChunkCipher,
 }
 
 impl NewFile {
     pub fn new(recipient: &Recipient) -> io::Result<Self> {
-        let (recorder, mut start) = (KeyRecorder::new(recipient), Vec::new());
-        let encryptor = age::Encryptor::with_recipients(std::iter::once(&recorder as _));
+        Self::for_all([recipient])
+    }
+
+    /// Starts a file that each of the recipients can decrypt.
+    pub fn for_all<'r>(recipients: impl IntoIterator<Item = &'r Recipient>) -> io::Result<Self> {
+        let recorders: Vec<_> = recipients.into_iter().map(KeyRecorder::new).collect();
+        let encryptor = age::Encryptor::with_recipients(recorders.iter().map(|one| one as _));
+        let mut start = Vec::new();
         drop(encryptor.map_err(io::Error::other)?.wrap_output(&mut start)?);
-        let key = recorder.payload_key(&start).ok_or_else(|| io::Error::other("no payload key"))?;
-        Ok(Self { start, key })
+        let cipher = recorders.first().and_then(|recorder| recorder.cipher(&start));
+        Ok(Self { start, cipher: cipher.ok_or_else(|| io::Error::other("no payload key"))? })
+    }
+
+    /// Writes the file up to its first chunk, and returns the cipher of the chunks.
+    pub(super) fn write_header(self, out: &mut impl io::Write) -> io::Result<ChunkCipher> {
+        out.write_all(&self.start).map(|()| self.cipher)
     }
 
     /// Appends the file to `out`. `fill` appends the plaintext, which is encrypted in place.
@@ -94,7 +136,7 @@ impl NewFile {
         fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
         const PLAIN: usize = CHUNK as usize;
-        out.extend(self.start);
+        let cipher = self.write_header(out)?;
         let start = out.len();
         fill(out)?;
         let len = out.len() - start;
@@ -107,10 +149,8 @@ impl NewFile {
                 (number * PLAIN..len.min((number + 1) * PLAIN), number * (PLAIN + TAG_BYTES));
             payload.copy_within(from.clone(), to);
             let (chunk, rest) = payload[to..].split_at_mut(from.len());
-            let nonce = nonce(number as u64, number + 1 == chunks);
-            let tag = self.key.seal_in_place_separate_tag(nonce, aead::Aad::empty(), chunk);
-            rest[..TAG_BYTES]
-                .copy_from_slice(tag.map_err(|_| io::Error::other("cannot encrypt"))?.as_ref());
+            let tag = cipher.seal(number as u64, number + 1 == chunks, chunk)?;
+            rest[..TAG_BYTES].copy_from_slice(tag.as_ref());
         }
         Ok(())
     }
@@ -118,7 +158,7 @@ impl NewFile {
 
 /// The payload of an age file whose header has been authenticated.
 pub(crate) struct Payload {
-    key: aead::LessSafeKey,
+    cipher: ChunkCipher,
     /// The stored range of the chunks.
     stored: Range<u64>,
 }
@@ -126,13 +166,9 @@ pub(crate) struct Payload {
 impl Payload {
     /// Opens a file of `len` bytes from its `prefix`.
     pub fn open(prefix: &[u8], len: u64, identities: &[Identity]) -> Result<Self, FormatError> {
-        let (recorder, mut rest) = (KeyRecorder::new(identities), prefix);
-        age::Decryptor::new_buffered(&mut rest)
-            .and_then(|file| file.decrypt(std::iter::once(&recorder as _)).map(drop))
+        let (cipher, start) = ChunkCipher::of_header(prefix, identities)
             .map_err(|error| format!("its header cannot be decrypted: {error}"))?;
-        let start = prefix.len() - rest.len();
-        let key = recorder.payload_key(&prefix[..start]).ok_or("it has no payload key")?;
-        Ok(Self { key, stored: start as u64..len })
+        Ok(Self { cipher, stored: start..len })
     }
 
     /// Returns the stored range of the chunks that hold `range`, cut at the end of the file.
@@ -149,8 +185,7 @@ impl Payload {
         // A truncated file ends with a chunk that is not the last, which then reads as garbage.
         let data = &mut chunk[..len.saturating_sub(TAG_BYTES)];
         // Encryption applies the same key stream. Its tag is never used.
-        match self.key.seal_in_place_separate_tag(nonce(number, is_last), aead::Aad::empty(), data)
-        {
+        match self.cipher.seal(number, is_last, data) {
             Ok(_) => data.get((offset % CHUNK) as usize..).unwrap_or_default(),
             Err(_) => &[],
         }
@@ -162,10 +197,9 @@ impl Payload {
         let mut out = Vec::with_capacity(chunks.len());
         for (number, chunk) in (range.start / CHUNK..).zip(chunks.chunks(STORED_CHUNK as usize)) {
             let is_last = self.stored.start + (number + 1) * STORED_CHUNK >= self.stored.end;
-            let (nonce, at) = (nonce(number, is_last), out.len());
+            let at = out.len();
             out.extend_from_slice(chunk);
-            let opened = self.key.open_in_place(nonce, aead::Aad::empty(), &mut out[at..]);
-            let len = opened.map_err(|_| format!("chunk {number} fails authentication"))?.len();
+            let len = self.cipher.open(number, is_last, &mut out[at..])?;
             out.truncate(at + len);
         }
         let base = range.start / CHUNK * CHUNK;
