@@ -227,7 +227,22 @@ impl Repository {
         if let Some(wrapped) = &self.wrapped_key {
             repaired += u64::from(self.config_object(WRAPPED_KEY).repair(|data| data == wrapped)?);
         }
-        Ok(repaired)
+        Ok(repaired + u64::from(self.repair_key_check()?))
+    }
+
+    /// Replaces a damaged key check, if the keys can both tell and write it. Returns whether it did.
+    fn repair_key_check(&self) -> Result<bool, BackupError> {
+        let has_check = matches!(self.encryption, Encryption::Recipients { .. });
+        if !has_check || !self.can_read() || !self.can_write() {
+            return Ok(false);
+        }
+        let is_sound = catch_damage(self.reader(KEY_CHECK))?
+            .is_ok_and(|mut content| std::io::copy(&mut content, &mut std::io::sink()).is_ok());
+        if !is_sound {
+            self.store.delete(&[KEY_CHECK.to_owned()])?;
+            self.put(KEY_CHECK, Compression::None, KEY_CHECK.as_bytes())?;
+        }
+        Ok(!is_sound)
     }
 
     /// Derives the encryption from the names of the objects, so that backups outlive the

@@ -101,3 +101,20 @@ fn prune_keeps_two_copies_of_the_tree() {
         fs::rename(world.path("aside"), &part).unwrap();
     }
 }
+
+#[test]
+fn verify_repairs_the_key_check() {
+    let Some(world) = World::mountable("backup::key_check") else { return };
+    let mut site = Site::new(&world);
+    world.run_ok("age-keygen", &["-o", "key"]);
+    site.keys = vec!["--identity".into(), world.text("key")];
+    site.write("file", b"content");
+    site.create(&[]);
+    let check = site.objects("config", "check.age").remove(0);
+    for offset in [60, fs::metadata(&check).unwrap().len() as usize - 1] {
+        flip(&check, offset, 0);
+        assert_eq!(site.run(&["verify"]).ok().json()["repaired_copies"], 1);
+        world.run_ok("age", &["-d", "-i", "key", check.to_str().unwrap()]);
+        assert_eq!(site.run(&["verify"]).ok().json()["repaired_copies"], 0);
+    }
+}
