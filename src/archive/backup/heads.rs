@@ -12,7 +12,7 @@ use super::error::{BackupError, catch_damage};
 use super::index::{DAMAGED, HEADS};
 use super::lock::Lock;
 use super::manifest::Manifest;
-use super::repository::{Repository, is_object, refuse_newer, stem};
+use super::repository::{Repository, is_object, read_archive, refuse_newer, stem};
 use crate::content::car::{encode_header, put_section};
 use crate::content::{DirectoryEntry, Link, Node, Profile, build_directory, parse_node};
 use crate::runtime::{Clock, SystemClock};
@@ -96,7 +96,7 @@ impl Repository {
     fn decode_head(&self, object: &str, stored: Vec<u8>) -> Result<Manifest, BackupError> {
         let invalid = || BackupError::Damaged("the archive is not the head of this backup".into());
         let mut blocks: HashMap<Cid, Bytes> = HashMap::new();
-        let roots = Self::read_archive(self.decoder(Cursor::new(stored), object)?, &mut |block| {
+        let roots = read_archive(self.decoder(Cursor::new(stored), object)?, &mut |block| {
             blocks.insert(block.cid, block.data);
             if blocks.len() > 2 { Err(invalid()) } else { Ok(()) }
         })?;

@@ -1,13 +1,15 @@
 //! An open backup target: its configuration and keys, and the encoding of its objects.
 
+mod archive_reader;
+
 use std::collections::HashSet;
 use std::io::{Read, Write};
-use std::sync::mpsc::sync_channel;
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
+pub(super) use self::archive_reader::read_archive;
 use super::codec::{self, Compression, Encoder};
 use super::copies::{Duplicated, SPARE};
 use super::error::{BackupError, catch_damage};
@@ -17,10 +19,7 @@ use super::lock::{self, Lock};
 use super::manifest::FORMAT;
 use super::salvage::salvage;
 use super::store::{Location, Store};
-use crate::content::car::{CarError, CarReader};
-use crate::runtime::side_by_side;
-use crate::types::cid::Verdict;
-use crate::types::{Block, Cid, cid, hex};
+use crate::types::{Block, cid, hex};
 
 const CONFIG_FOLDER: &str = "config";
 const CONFIG: &str = "target.json";
@@ -28,8 +27,6 @@ const CONFIG: &str = "target.json";
 const WRAPPED_KEY: &str = "key.age";
 /// An encrypted constant, which tells a wrong key from a damaged object.
 const KEY_CHECK: &str = "config/check.age";
-/// Bytes of blocks that pass from the decoding thread at a time.
-const BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
@@ -380,7 +377,7 @@ impl Repository {
         let (name, mut visited, mut is_refused) =
             (format!("{PARTS}/{part}"), HashSet::new(), false);
         let read = self.reader(&name).and_then(|input| {
-            Self::read_archive(input, &mut |block| {
+            read_archive(input, &mut |block| {
                 visited.insert(block.cid);
                 visit(block).inspect_err(|_| is_refused = true)
             })
@@ -415,20 +412,6 @@ impl Repository {
         Ok(header.and_then(|header| self.keys.payload(&header, len)))
     }
 
-    /// Passes each block of an archive to `visit`, after checking its hash, and returns the roots.
-    /// Reading continues after a mismatch, which is then returned as `Damaged`.
-    pub(super) fn read_archive(
-        input: Box<dyn Read + Send>,
-        visit: &mut dyn FnMut(Block) -> Result<(), BackupError>,
-    ) -> Result<Vec<Cid>, BackupError> {
-        let (sender, batches) = sync_channel::<Vec<Block>>(1);
-        // Decrypting, decompressing and hashing take longer than writing the files.
-        let decode = move || decode_archive(input, &mut |batch| sender.send(batch).is_ok());
-        let consume = || batches.into_iter().flatten().try_for_each(visit);
-        let (visited, decoded) = side_by_side(consume, decode)?;
-        visited.and(decoded.map_err(|error| BackupError::Damaged(error.to_string())))
-    }
-
     /// Removes every lock of a target, which needs no key. Returns their number.
     pub fn unlock(location: &Location) -> Result<u64, BackupError> {
         let store = location.open(false)?;
@@ -440,38 +423,6 @@ impl Repository {
         store.delete(&names)?;
         Ok(names.len() as u64)
     }
-}
-
-/// Passes the intact blocks of a CAR to `sink` in batches, until it returns false. Returns the
-/// roots, or the damage once every block that can be read has been passed on.
-fn decode_archive(
-    input: impl Read,
-    sink: &mut dyn FnMut(Vec<Block>) -> bool,
-) -> Result<Vec<Cid>, CarError> {
-    let mut car = CarReader::new(input)?;
-    let (mut batch, mut bytes, mut mismatch) = (Vec::new(), 0, None);
-    let end = loop {
-        let read = match car.next_unchecked() {
-            Ok(Some(read)) => read,
-            end => break end.map(drop),
-        };
-        let (cid, offset) = (read.section.cid, read.section.offset);
-        if read.verdict != Verdict::Match {
-            mismatch.get_or_insert(CarError::Mismatch { cid, offset });
-            continue;
-        }
-        bytes += size_of::<Block>() + read.section.data.len();
-        batch.push(Block { cid, data: read.section.data });
-        if bytes >= BATCH_BYTES {
-            bytes = 0;
-            if !sink(std::mem::take(&mut batch)) {
-                break Ok(());
-            }
-        }
-    };
-    sink(batch);
-    end?;
-    mismatch.map_or_else(|| Ok(car.header_of().roots.clone()), Err)
 }
 
 pub(super) fn refuse_newer(record: &serde_json::Value) -> Result<(), BackupError> {

@@ -40,7 +40,7 @@ pub struct Section {
     pub cid: Cid,
     /// Offset of the section's length varint from the start of the archive.
     pub offset: u64,
-    /// The block's data. It is verified, except within a [`ReadSection`].
+    /// The block's data. It is verified, except within a [`ReadSection`] or if read unhashed.
     pub data: Bytes,
 }
 
@@ -278,6 +278,15 @@ impl<R: Read> CarReader<R> {
     /// # Errors
     /// `Truncated`, `Malformed`, `Io`.
     pub fn next_unchecked(&mut self) -> Result<Option<ReadSection>, CarError> {
+        Ok(self.next_unhashed()?.map(|(section, body)| ReadSection {
+            verdict: cid::verify(&section.cid, &section.data),
+            section,
+            body,
+        }))
+    }
+
+    /// Returns the next section and its whole body. The caller must verify the block's hash.
+    pub(crate) fn next_unhashed(&mut self) -> Result<Option<(Section, Bytes)>, CarError> {
         let start = self.input.offset;
         match self.end {
             Some(end) if start >= end => return Ok(None),
@@ -312,8 +321,7 @@ impl<R: Read> CarReader<R> {
                 format!("block {id} has {} bytes; the limit is {}", data.len(), Block::MAX_LEN);
             return Err(bad(reason));
         }
-        let verdict = cid::verify(&id, &data);
-        Ok(Some(ReadSection { section: Section { cid: id, offset: start, data }, verdict, body }))
+        Ok(Some((Section { cid: id, offset: start, data }, body)))
     }
 
     /// Returns the offset of the first section.

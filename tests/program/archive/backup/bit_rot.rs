@@ -111,8 +111,9 @@ fn verify_repairs_the_key_check() {
     site.write("file", b"content");
     site.create(&[]);
     let check = site.objects("config", "check.age").remove(0);
-    for offset in [60, fs::metadata(&check).unwrap().len() as usize - 1] {
-        flip(&check, offset, 0);
+    for is_in_header in [true, false] {
+        let last = fs::metadata(&check).unwrap().len() as usize - 1;
+        flip(&check, if is_in_header { 60 } else { last }, 0);
         assert_eq!(site.run(&["verify"]).ok().json()["repaired_copies"], 1);
         world.run_ok("age", &["-d", "-i", "key", check.to_str().unwrap()]);
         assert_eq!(site.run(&["verify"]).ok().json()["repaired_copies"], 0);

@@ -1,0 +1,86 @@
+//! Reads and verifies the blocks of a stored CAR on two threads.
+//!
+//! One thread decrypts and decompresses, and the caller's consumes the blocks. Hashing can take
+//! longer than both, so it falls to whichever thread would otherwise wait.
+
+use std::io::Read;
+use std::sync::mpsc::{TrySendError, sync_channel};
+
+use crate::archive::backup::error::BackupError;
+use crate::content::car::{CarError, CarReader, Section};
+use crate::runtime::side_by_side;
+use crate::types::cid::Verdict;
+use crate::types::{Block, Cid, cid};
+
+/// Bytes of blocks that pass from the decoding thread at a time.
+const BATCH_BYTES: usize = 1 << 20;
+
+#[derive(Default)]
+struct Batch {
+    unverified: Vec<Section>,
+    intact: Vec<Block>,
+    mismatch: Option<CarError>,
+}
+
+impl Batch {
+    fn verify(&mut self) {
+        for Section { cid, offset, data } in self.unverified.drain(..) {
+            if cid::verify(&cid, &data) == Verdict::Match {
+                self.intact.push(Block { cid, data });
+            } else {
+                self.mismatch.get_or_insert(CarError::Mismatch { cid, offset });
+            }
+        }
+    }
+}
+
+/// Passes each block of an archive to `visit`, after checking its hash, and returns the roots.
+/// Reading continues after a mismatch, which is then returned as `Damaged`.
+pub(in crate::archive::backup) fn read_archive(
+    input: Box<dyn Read + Send>,
+    visit: &mut dyn FnMut(Block) -> Result<(), BackupError>,
+) -> Result<Vec<Cid>, BackupError> {
+    let (sender, batches) = sync_channel::<Batch>(2);
+    let mut send = move |batch| match sender.try_send(batch) {
+        Err(TrySendError::Full(mut batch)) => {
+            batch.verify();
+            sender.send(batch).is_ok()
+        }
+        sent => sent.is_ok(),
+    };
+    let mut mismatch = None;
+    let consume = || {
+        batches.into_iter().try_for_each(|mut batch| {
+            batch.verify();
+            mismatch = mismatch.take().or(batch.mismatch);
+            batch.intact.into_iter().try_for_each(&mut *visit)
+        })
+    };
+    let (visited, decoded) = side_by_side(consume, move || decode(input, &mut send))?;
+    let roots = decoded.and_then(|roots| mismatch.map_or(Ok(roots), Err));
+    visited.and(roots.map_err(|error| BackupError::Damaged(error.to_string())))
+}
+
+/// Passes the sections of a CAR to `sink` in batches, until it returns false. Returns the roots, or
+/// the damage once every section that can be read has been passed on.
+fn decode(input: impl Read, sink: &mut dyn FnMut(Batch) -> bool) -> Result<Vec<Cid>, CarError> {
+    let mut car = CarReader::new(input)?;
+    let mut batch = Batch::default();
+    let mut bytes = 0;
+    let end = loop {
+        let section = match car.next_unhashed() {
+            Ok(Some((section, _))) => section,
+            end => break end.map(drop),
+        };
+        bytes += size_of::<Section>() + section.data.len();
+        batch.unverified.push(section);
+        if bytes >= BATCH_BYTES {
+            bytes = 0;
+            if !sink(std::mem::take(&mut batch)) {
+                break Ok(());
+            }
+        }
+    };
+    sink(batch);
+    end.map(|()| car.header_of().roots.clone())
+}
