@@ -5,6 +5,7 @@ it judge each one. Then measures the longest pause of a writer at a cut. Needs r
 import argparse
 import contextlib
 import glob
+import itertools
 import json
 import multiprocessing
 import os
@@ -57,10 +58,13 @@ def git(repository, *words):
 
 
 def commit_forever(repository):
-    while True:
+    for number in itertools.count(1):
         (repository / f"file{random.randrange(5)}").write_text(str(time.time_ns()))
         git(repository, "add", ".")
         git(repository, "commit", "-qm", "next")
+        if number % 20 == 0:
+            # Otherwise each round would copy more loose objects than the last.
+            git(repository, "repack", "-adq")
         time.sleep(0.5)
 
 
@@ -113,6 +117,10 @@ def start_writers(data, sockets, stack):
     run(*AS_POSTGRES, POSTGRES / "psql", "-h", sockets, "-c", f"""create extension amcheck;
         create table accounts as select id, 0 as balance, repeat('x', 300) from generate_series(1, {ROWS}) id;
         create index by_id on accounts(id)""")
+    # The templates never change, and are two thirds of the files.
+    for name in ["template0", "template1"]:
+        run(*AS_POSTGRES, POSTGRES / "psql", "-h", sockets,
+            "-c", f"alter database {name} is_template false", "-c", f"drop database {name}")
     (sockets / "transfer.sql").write_text(TRANSFER)
     clients = subprocess.Popen([*AS_POSTGRES, POSTGRES / "pgbench", "-h", sockets, "-n", "-R", "50", "-T", "1000000",
                                 "-f", sockets / "transfer.sql"], stdout=subprocess.DEVNULL)
