@@ -3,8 +3,10 @@
 use cairnfs::metadata::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, NewNode, PinState, VerifyMethod,
 };
-use cairnfs::replication::machine::{DomainSet, LevelProgress, Places, is_aged};
-use cairnfs::replication::{Level, Policy};
+use cairnfs::replication::machine::{
+    Decision, DomainSet, LevelProgress, Places, Requirement, Waiter, is_aged,
+};
+use cairnfs::replication::{Level, OnDegraded, Policy};
 use cairnfs::runtime::Clock;
 use cairnfs::types::{BackendId, Cid, FileKind, Ino, Name, cid};
 
@@ -162,7 +164,8 @@ impl World {
             let progress = LevelProgress::of(Some(&record), &policy, &places);
             // The daemon does not wait for more replicas than are possible; it reports that.
             let possible = self.possible_copies(&record, &policy, &places);
-            if progress.have >= progress.want.min(possible) {
+            let level = Requirement::new(progress.have, progress.want, possible);
+            if Waiter::new(OnDegraded::Queue).decide(&[level]) != Decision::Wait {
                 self.check_promise(root, known, possible);
                 // Replicas above the target are not guaranteed, because they may be trimmed.
                 acked.push((*root, progress.held.min(policy.target.into())));

@@ -20,10 +20,9 @@ use crate::replication::fetch::replica_locations::Whereabouts;
 use crate::replication::follow::peers::Peers;
 use crate::replication::gc::tracker::Tracker;
 use crate::replication::machine::{
-    BackendAccess, Facts, Fleet, Holds, Misled, Places, Source, Spent, order,
+    BackendAccess, Facts, Fleet, Holds, Misled, Places, Source, Spent, Waiter, order,
 };
 use crate::replication::ownership::Ownership;
-use crate::replication::policy::OnDegraded;
 use crate::replication::policy::Policy;
 use crate::replication::send::throttle::Throttle;
 use crate::runtime::{Activity, Cancel, Clock};
@@ -247,10 +246,11 @@ impl Registry {
         self.peers.get()
     }
 
-    /// Returns whether a write that has not reached its level is acknowledged. In a cluster it must
-    /// at least be on a backend, where the next leader finds it.
-    pub(crate) fn accepts_degraded(&self, on_degraded: OnDegraded, is_on_backend: bool) -> bool {
-        on_degraded == OnDegraded::Queue && (is_on_backend || self.peers().is_none())
+    /// Returns the circumstances of a wait for an acknowledgement. A cluster's leader never
+    /// acknowledges a change that only its own disk has.
+    pub(crate) fn waiter(&self, policy: &Policy, is_on_backend: bool, is_late: bool) -> Waiter {
+        let would_be_stranded = !is_on_backend && self.peers().is_some();
+        Waiter { on_degraded: policy.on_degraded, is_late, would_be_stranded }
     }
 
     /// Returns the backends that are open and not down.
@@ -602,11 +602,6 @@ impl Registry {
     /// Returns the failure domain of a location.
     pub fn domain_of(&self, id: &BackendId) -> Option<String> {
         self.fleet.read().domain_of(id).map(str::to_owned)
-    }
-
-    /// Returns the failure domain in which a location's replicas count, or `None` if they do not.
-    pub(crate) fn counted_domain_of(&self, id: &BackendId) -> Option<String> {
-        self.places().domain_of(id).map(str::to_owned)
     }
 
     /// Returns the number of distinct failure domains that accept writes, including the local store

@@ -1,8 +1,7 @@
 //! Decides whether a set of backends satisfies an acknowledgement.
 
-use crate::replication::machine::{Candidate, DomainSet, LevelProgress, Places};
-use crate::replication::policy::{Domain, Policy, Strategy};
-use crate::types::BackendId;
+use crate::replication::machine::{Candidate, LevelProgress, Places};
+use crate::replication::policy::{Policy, Strategy};
 
 /// The copies of a record that a caller waits for.
 #[derive(Debug, Clone)]
@@ -29,14 +28,4 @@ impl Quorum {
             && (!place.available
                 || (!place.draining && place.settings.bandwidth.is_none() && place.takes(bytes)))
     }
-}
-
-/// Counts the failure domains of the local replica and of `backends`.
-pub(super) fn domains(places: &Places, backends: &[&BackendId], kind: Domain) -> usize {
-    let mut found = DomainSet::default();
-    let numbers = backends.iter().filter_map(|id| places.number(id));
-    for number in numbers.chain(places.local_replica()) {
-        found.insert(places.domain(number, kind));
-    }
-    found.len()
 }

@@ -12,13 +12,15 @@ use parking_lot::Mutex;
 use tokio::sync::watch::Receiver;
 
 use super::appender::Appender;
-use super::quorum::{Quorum, domains};
+use super::quorum::Quorum;
 use super::record::{Edit, Header, Patch};
 use super::streams::{Run, Target};
 use crate::metadata::{Chain, InodeRecord};
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::error::ReplicationError;
-use crate::replication::machine::{Candidate, LevelProgress, is_aged};
+use crate::replication::machine::{
+    Candidate, Decision, LevelProgress, Requirement, domains_of, is_aged,
+};
 use crate::replication::policy::{Domain, Policy};
 use crate::replication::replicator::Replicator;
 use crate::replication::shared::Shared;
@@ -143,26 +145,47 @@ impl Journal {
         targets
     }
 
-    fn suffice<'t>(&self, targets: impl IntoIterator<Item = &'t Target>, quorum: &Quorum) -> bool {
+    /// Returns what a record must meet, if it is at `stored` and may still get to `expected`: the
+    /// level of file data, and for an `fsync` the metadata quorum.
+    fn requirements(
+        &self,
+        stored: &[Target],
+        expected: &[Target],
+        quorum: &Quorum,
+    ) -> Vec<Requirement> {
         let places = self.shared.registry.places();
-        let ids: Vec<&BackendId> = targets.into_iter().map(|target| &target.id).collect();
-        domains(&places, &ids, quorum.policy.distinct) >= quorum.level_copies(&places)
-            && (!quorum.with_metadata
-                || domains(&places, &ids, Domain::Device)
-                    >= self.checkpointer.quorum(&quorum.policy))
+        let requirement = |kind, want| {
+            let held = stored.iter().map(|target| &target.id);
+            let all = held.clone().chain(expected.iter().map(|target| &target.id));
+            let have = domains_of(&places, held, kind).len();
+            Requirement::new(have, want, domains_of(&places, all, kind).len())
+        };
+        let mut all = vec![requirement(quorum.policy.distinct, quorum.level_copies(&places))];
+        if quorum.with_metadata {
+            all.push(requirement(Domain::Device, self.checkpointer.quorum(&quorum.policy)));
+        }
+        all
     }
 
-    /// Returns whether the backends in `stored` and a cluster's workers make up the metadata quorum.
-    /// Workers only add to the copies on the backends, where the fencing check is.
-    fn workers_suffice(&self, stored: &[Target], ticket: Ticket, quorum: &Quorum) -> bool {
-        let Some(peers) = self.shared.registry.peers().filter(|_| quorum.with_metadata) else {
-            return true;
-        };
-        let (workers, places) = (peers.copies_of(ticket.record), self.shared.registry.places());
-        let ids: Vec<&BackendId> = stored.iter().map(|target| &target.id).collect();
-        workers.stored == workers.reachable
-            || domains(&places, &ids, Domain::Device) + workers.stored
-                >= self.checkpointer.quorum_with(&quorum.policy, workers.reachable)
+    fn suffice(&self, targets: &[Target], quorum: &Quorum) -> bool {
+        self.requirements(targets, &[], quorum).into_iter().all(Requirement::is_met)
+    }
+
+    /// Returns the metadata quorum of a cluster, in which the reachable workers count too. They only
+    /// add to the copies on the backends, where the fencing check is.
+    fn worker_quorum(
+        &self,
+        stored: &[Target],
+        ticket: Ticket,
+        quorum: &Quorum,
+    ) -> Option<Requirement> {
+        let peers = self.shared.registry.peers().filter(|_| quorum.with_metadata)?;
+        let workers = peers.copies_of(ticket.record);
+        let backends = stored.iter().map(|target| &target.id);
+        let devices = domains_of(&self.shared.registry.places(), backends, Domain::Device).len();
+        let reachable = devices + workers.reachable;
+        let want = self.checkpointer.quorum_with(&quorum.policy, workers.reachable).min(reachable);
+        Some(Requirement::new(devices + workers.stored, want, reachable))
     }
 
     /// Returns a number that changes whenever a backend stores a record or a checkpoint.
@@ -347,27 +370,21 @@ impl Journal {
                     expected.push(target);
                 }
             }
-            if self.suffice(&stored, quorum) && self.workers_suffice(&stored, ticket, quorum) {
-                break Receipt::Stored;
-            }
-            if !self.suffice(stored.iter().chain(&expected), quorum) {
+            let mut requirements = self.requirements(&stored, &expected, quorum);
+            if !requirements.iter().copied().all(Requirement::is_attainable) {
                 return Ok(Receipt::Refused);
             }
-            if start.elapsed() >= self.shared.options.level_deadline {
-                if self
-                    .shared
-                    .registry
-                    .accepts_degraded(quorum.policy.on_degraded, !stored.is_empty())
-                {
-                    break Receipt::Late;
+            requirements.extend(self.worker_quorum(&stored, ticket, quorum));
+            let is_late = start.elapsed() >= self.shared.options.level_deadline;
+            let waiter = self.shared.registry.waiter(&quorum.policy, !stored.is_empty(), is_late);
+            match waiter.decide(&requirements) {
+                Decision::Wait => {}
+                Decision::Succeed => break Receipt::Stored,
+                Decision::Degrade => break Receipt::Late,
+                Decision::Fail(Requirement { have, want, .. }) => {
+                    let reason = "the backends are too slow".to_owned();
+                    return Err(ReplicationError::BelowLevel { have, want, reason });
                 }
-                let places = self.shared.registry.places();
-                let have = stored.len() + usize::from(places.local_replica().is_some());
-                let (want, reason) = (
-                    quorum.level_copies(&places).max(have + 1),
-                    "the backends are too slow".to_owned(),
-                );
-                return Err(ReplicationError::BelowLevel { have, want, reason });
             }
             tokio::select! {
                 _ = records.changed() => {}

@@ -32,6 +32,8 @@ pub(crate) use self::backend::table::BackendAccess;
 pub use self::backend::table::{Facts, Fleet, Member};
 pub use self::deletion::LetGo;
 pub use self::migration_job::MoveReport;
+pub(crate) use self::planning::acknowledgement::domains_of;
+pub use self::planning::acknowledgement::{Decision, Requirement, Waiter};
 pub use self::planning::forecast::{Forecast, Step, forecast};
 pub use self::planning::job::{Job, Plan};
 pub use self::planning::level::LevelProgress;

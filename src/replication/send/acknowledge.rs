@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::replication::error::ReplicationError;
-use crate::replication::machine::{LevelProgress, Places, is_aged};
-use crate::replication::policy::{OnDegraded, Policy, WriteResult};
+use crate::replication::machine::{Decision, LevelProgress, Places, Requirement, is_aged};
+use crate::replication::policy::{Policy, WriteResult};
 use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
 
@@ -36,24 +36,23 @@ pub(crate) async fn wait(
         let aged = record.copies.len() < all;
         {
             let places = shared.registry.places();
-            let LevelProgress { have, want, held, reachable, .. } =
-                LevelProgress::of(Some(&record), &policy, &places);
-            if have >= want {
-                return Ok(if held >= usize::from(policy.target) {
-                    WriteResult::TargetAchieved
-                } else {
-                    WriteResult::QuorumAchieved
-                });
-            }
-            let no_place =
-                reachable < want && (have >= reachable || policy.on_degraded == OnDegraded::Fail);
-            let row = shared.namespace.queue_row(&root)?;
-            let cancelled = row.is_some_and(|row| shared.machine.is_cancelled(&row));
-            let never = cancelled || shared.registry.write_refusal().is_some();
-            let late = never || start.elapsed() >= shared.options.level_deadline;
-            if no_place || late || shared.is_stopped() {
+            let progress = LevelProgress::of(Some(&record), &policy, &places);
+            let level = Requirement::from(&progress);
+            let is_on_backend = level.have > usize::from(!places.is_local_cache());
+            let is_late = !level.is_met() && is_late(&shared, &root, start)?;
+            let decision = shared.registry.waiter(&policy, is_on_backend, is_late).decide(&[level]);
+            if matches!(decision, Decision::Degrade | Decision::Fail(_)) {
                 shared.registry.refuse_if_fenced()?;
-                return degraded(&shared, &policy, (have, want), (no_place, &places));
+            }
+            match decision {
+                Decision::Wait => {}
+                Decision::Succeed if progress.held >= usize::from(policy.target) => {
+                    return Ok(WriteResult::TargetAchieved);
+                }
+                Decision::Succeed => return Ok(WriteResult::QuorumAchieved),
+                Decision::Degrade if is_on_backend => return Ok(WriteResult::BelowQuorum),
+                Decision::Degrade => return Ok(WriteResult::NoReplication),
+                Decision::Fail(level) => return Err(failure(&shared, level, &places)),
             }
         }
         if polls.is_power_of_two() && (aged || polls == 1) {
@@ -67,30 +66,26 @@ pub(crate) async fn wait(
     }
 }
 
-fn degraded(
-    shared: &Shared,
-    policy: &Policy,
-    (have, want): (usize, usize),
-    (no_place, places): (bool, &Places),
-) -> Result<WriteResult, ReplicationError> {
-    let is_on_backend = have > usize::from(!places.is_local_cache());
-    if shared.registry.accepts_degraded(policy.on_degraded, is_on_backend) {
-        return Ok(if is_on_backend {
-            WriteResult::BelowQuorum
-        } else {
-            WriteResult::NoReplication
-        });
-    }
+/// Returns whether a wait that began at `start` must end, because no replica will come in time.
+fn is_late(shared: &Shared, root: &Cid, start: Instant) -> Result<bool, ReplicationError> {
+    let row = shared.namespace.queue_row(root)?;
+    Ok(row.is_some_and(|row| shared.machine.is_cancelled(&row))
+        || shared.registry.write_refusal().is_some()
+        || shared.is_stopped()
+        || start.elapsed() >= shared.options.level_deadline)
+}
+
+fn failure(shared: &Shared, level: Requirement, places: &Places) -> ReplicationError {
     if shared.is_stopped() {
-        return Err(ReplicationError::ShuttingDown);
+        return ReplicationError::ShuttingDown;
     }
-    let reason = if no_place {
+    let reason = if level.is_attainable() {
+        "the backends are too slow".to_owned()
+    } else {
         let why = describe_unavailable(shared, places);
         format!("too few backends in distinct failure domains are reachable ({why})")
-    } else {
-        "the backends are too slow".to_owned()
     };
-    Err(ReplicationError::BelowLevel { have, want, reason })
+    ReplicationError::BelowLevel { have: level.have, want: level.want, reason }
 }
 
 /// Describes why each location cannot provide another replica.

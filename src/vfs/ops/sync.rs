@@ -257,12 +257,8 @@ impl SyncRequest {
         self.rounds += 1;
         if self.rounds > MAX_ROUNDS {
             let text = "concurrent writers replace the file faster than it can be replicated";
-            if self
-                .vfs
-                .replicator
-                .registry()
-                .accepts_degraded(self.quorum.policy.on_degraded, false)
-            {
+            let waiter = self.vfs.replicator.registry().waiter(&self.quorum.policy, false, true);
+            if waiter.accepts_degraded() {
                 return Ok(None);
             }
             return Err(ReplicationError::Io(std::io::Error::other(text)).into());

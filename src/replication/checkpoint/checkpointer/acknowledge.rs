@@ -1,23 +1,12 @@
 //! Acknowledges a write once its metadata has the replicas that the consistency level requires.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::{Checkpointer, POLL_INTERVAL, State};
+use super::{Checkpointer, POLL_INTERVAL};
 use crate::replication::error::ReplicationError;
-use crate::replication::machine::DomainSet;
-use crate::replication::policy::{Level, Policy, WriteResult};
-use crate::types::BackendId;
-
-/// Actual and required replica counts of a checkpoint.
-struct CopyCount {
-    have: usize,
-    /// Replicas required, based on the reachable locations.
-    want: usize,
-    /// Lower bound: metadata never has fewer replicas than the level requires for file data.
-    least: usize,
-}
+use crate::replication::machine::{Decision, DomainSet, Requirement, domains_of};
+use crate::replication::policy::{Domain, Level, Policy, WriteResult};
 
 fn majority(places: usize) -> usize {
     3.max(places / 2 + 1).min(places)
@@ -68,30 +57,26 @@ impl Checkpointer {
             let start = Instant::now();
             let mut changes = this.events.subscribe();
             loop {
-                let CopyCount { have, want, least } = this.standing(sequence, &policy);
+                let [level, quorum] = this.requirements(sequence, &policy);
                 this.registry.refuse_if_fenced()?;
-                if have >= want && have >= least {
-                    this.require(sequence);
-                    return Ok(WriteResult::TargetAchieved);
-                }
-                let late = start.elapsed() >= this.options.level_deadline
-                    || this.registry.write_refusal().is_some();
-                if have >= want || late || this.shutdown.is_triggered() {
-                    this.require(sequence);
-                    let here = usize::from(!this.registry.is_local_cache());
-                    if !this.registry.accepts_degraded(policy.on_degraded, have > here) {
+                let is_on_backend = quorum.have > usize::from(!this.registry.is_local_cache());
+                let is_late = start.elapsed() >= this.options.level_deadline
+                    || this.registry.write_refusal().is_some()
+                    || this.shutdown.is_triggered();
+                let waiter = this.registry.waiter(&policy, is_on_backend, is_late);
+                let outcome = match waiter.decide(&[level, quorum]) {
+                    Decision::Wait => None,
+                    Decision::Succeed => Some(Ok(WriteResult::TargetAchieved)),
+                    Decision::Degrade if is_on_backend => Some(Ok(WriteResult::BelowQuorum)),
+                    Decision::Degrade => Some(Ok(WriteResult::NoReplication)),
+                    Decision::Fail(Requirement { have, want, .. }) => {
                         let reason = "the metadata has not reached enough backends".to_owned();
-                        return Err(ReplicationError::BelowLevel {
-                            have,
-                            want: want.max(least),
-                            reason,
-                        });
+                        Some(Err(ReplicationError::BelowLevel { have, want, reason }))
                     }
-                    return Ok(if have > here {
-                        WriteResult::BelowQuorum
-                    } else {
-                        WriteResult::NoReplication
-                    });
+                };
+                if let Some(outcome) = outcome {
+                    this.require(sequence);
+                    return outcome;
                 }
                 // The result can be ignored: without further changes, the deadline ends the loop.
                 drop(tokio::time::timeout(POLL_INTERVAL, changes.changed()).await);
@@ -127,10 +112,19 @@ impl Checkpointer {
         policy.copies_to_wait_for(configured, !self.registry.is_local_cache()).min(configured)
     }
 
-    fn standing(&self, sequence: u64, policy: &Policy) -> CopyCount {
-        let least = self.least(policy);
-        let have = self.copies_of(&self.state.lock(), sequence);
-        CopyCount { have, want: self.wanted(policy), least }
+    /// Returns what a checkpoint must meet: the level of file data, in the policy's failure domains,
+    /// and the metadata quorum, in devices.
+    fn requirements(&self, sequence: u64, policy: &Policy) -> [Requirement; 2] {
+        let mut holders = self.state.lock().complete.clone();
+        holders.retain(|_, held| *held >= sequence);
+        let places = self.registry.places();
+        let held = domains_of(&places, holders.keys(), policy.distinct);
+        let devices = domains_of(&places, holders.keys(), Domain::Device);
+        let wanted = self.wanted(policy);
+        [
+            Requirement::new(held.len(), self.least(policy), places.reachable(&held, 0, policy)),
+            Requirement::new(devices.len(), wanted, wanted),
+        ]
     }
 
     /// Returns the number of metadata replicas that the level requires. For N reachable locations
@@ -151,14 +145,5 @@ impl Checkpointer {
             }
             Level::All => places,
         }
-    }
-
-    fn copies_of(&self, state: &State, sequence: u64) -> usize {
-        let holders = state.complete.iter().filter(|(_, held)| **held >= sequence);
-        let mut domains: BTreeSet<String> =
-            holders.filter_map(|(id, _)| self.registry.counted_domain_of(id)).collect();
-        // A local cache does not count: losing its disk also loses the metadata there.
-        domains.extend(self.registry.counted_domain_of(&BackendId::local()));
-        domains.len()
     }
 }

@@ -1,6 +1,7 @@
 //! Compares the desired replicas of a content with the actual ones, and decides which jobs to run.
 //! Performs no I/O.
 
+pub(super) mod acknowledgement;
 pub(crate) mod forecast;
 pub(super) mod job;
 pub(super) mod level;
