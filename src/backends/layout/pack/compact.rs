@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend};
 use super::format::PackFormat;
-use super::head::Positions;
+use super::head::{Positions, RETIRED_MAX};
 use super::label::{BLOCKS_MAX, Label, Read, Sealed};
 use super::name::{is_encoded, now};
 use crate::backends::backend::Backend;
@@ -116,6 +116,9 @@ impl PackBackend {
     /// Returns the groups worth repacking: mostly dead and outdated packs first, then small ones.
     async fn groups(&self) -> Result<Vec<Vec<String>>, BackendError> {
         let CachedHead { head, dead, .. } = self.refresh_head().await?;
+        if head.retired.len() >= RETIRED_MAX {
+            return Ok(Vec::new());
+        }
         let target = self.limits.pack as u64;
         let (mut worn, mut small) = (Groups::new(target), Groups::new(target));
         let is_outdated = self.encoding.outdated();
@@ -199,7 +202,10 @@ impl PackBackend {
     /// Replaces these packs with new ones that hold their live blocks. Returns the numbers of packs
     /// retired and written.
     async fn repack(&self, group: &[String]) -> Result<(u64, u64), BackendError> {
-        let CachedHead { dead, .. } = self.refresh_head().await?;
+        let CachedHead { head, dead, .. } = self.refresh_head().await?;
+        if head.retired.len() >= RETIRED_MAX {
+            return Ok((0, 0));
+        }
         let (mut old, mut moved): (Vec<String>, Vec<Moved>) = (Vec::new(), Vec::new());
         for name in group {
             if let Some(blocks) = self.read_pack(name, dead.get(name)).await? {

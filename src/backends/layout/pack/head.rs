@@ -13,8 +13,12 @@ use crate::types::cid;
 
 /// Format version of the head.
 const FORMAT: u32 = 1;
-/// Size limit in bytes. A real head has a few kilobytes.
-pub(super) const HEAD_MAX: usize = 4 << 20;
+/// Size limit in bytes, for readers and writers. It admits the heads of release 00105881, whose
+/// compaction did not stop at [`RETIRED_MAX`].
+pub(super) const HEAD_MAX: usize = 256 << 20;
+/// Number of retired packs at which compaction pauses until some are deleted. It keeps a head below
+/// the 4 MiB that earlier releases read.
+pub(super) const RETIRED_MAX: usize = 20_000;
 /// Number of dead lists at which they are merged into one.
 pub(super) const LISTS_MAX: usize = 64;
 /// The error for the head of an encrypted backend.
@@ -48,10 +52,15 @@ impl Head {
     /// Serialises the head with its checksum.
     ///
     /// # Errors
-    /// Propagates encoder errors, which do not occur in practice.
+    /// Fails if a reader would refuse the result.
     pub fn encode(&self) -> Result<Vec<u8>, String> {
         let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
-        Ok(format!("{text}\n{}\n", digest_of(&text)).into_bytes())
+        let bytes = format!("{text}\n{}\n", digest_of(&text)).into_bytes();
+        if bytes.len() > HEAD_MAX {
+            Err("the pack head would be too long".into())
+        } else {
+            Ok(bytes)
+        }
     }
 
     /// Parses a head and verifies its checksum.

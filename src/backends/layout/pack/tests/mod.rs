@@ -639,6 +639,26 @@ async fn damaged_parquet_pack_serves_only_intact_blocks() {
 }
 
 #[tokio::test]
+async fn oversized_head_opens_and_pauses_compaction() {
+    let fixture = Fixture::of(PackFormat::Car);
+    let (_, backend) = fixture.open();
+    let blocks: Vec<Block> = (0..200).map(|n| block(n, 100)).collect();
+    for part in blocks.chunks(5) {
+        backend.put_many(part).await.unwrap();
+    }
+    let retire = |head: &mut super::head::Head| {
+        head.retired.extend((0..50_000).map(|n| (format!("{n:070}.car"), i64::from(u32::MAX))));
+        assert!(head.encode().unwrap().len() > 4 << 20);
+    };
+    let known = backend.refresh_head().await.unwrap();
+    assert!(backend.change(known, super::head::Positions::new(), retire).await.unwrap());
+    let (_, other) = fixture.open();
+    while other.compact().await.unwrap() {}
+    assert_eq!(other.refresh_head().await.unwrap().head.retired.len(), 50_000);
+    assert_eq!(presence_flags(&fixture, &blocks).await, [true; 200]);
+}
+
+#[tokio::test]
 async fn mixed_pack_formats_coexist_and_converge() {
     let mut fixture = Fixture::of(PackFormat::Car);
     let blocks: Vec<Block> = (0..300).map(|n| block(n, 100)).collect();
