@@ -38,7 +38,8 @@ pub(super) struct Root {
     pub sync: Syncer,
     tmp: OwnedFd,
     identity_at_open: (u64, u64),
-    blocks_identity: (u64, u64),
+    /// `None` for a read-only copy without the folder.
+    blocks_identity: Option<(u64, u64)>,
 }
 
 pub(super) fn identity(stat: &Stat) -> (u64, u64) {
@@ -48,6 +49,13 @@ pub(super) fn identity(stat: &Stat) -> (u64, u64) {
 pub(super) fn open_dir(at: impl AsFd, path: &str) -> Result<OwnedFd, Errno> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     rustix::fs::openat(at, path, flags, Mode::empty())
+}
+
+/// Opens a directory that is empty and stays so, because it has been removed.
+fn empty_directory() -> Result<OwnedFd, Errno> {
+    let scratch = tempfile::tempdir().map_err(|error| errno_of(&error))?;
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    rustix::fs::open(scratch.path(), flags, Mode::empty())
 }
 
 /// Creates a directory. Returns `false` if it already exists.
@@ -117,18 +125,17 @@ impl Root {
                 Syncer::new(&root).dir(&root)?;
                 open_dir(&root, name)
             }
+            Err(Errno::NOENT) => empty_directory(),
             other => other,
         };
         let blocks = folder("blocks").map_err(fail("open the folder `blocks` of"))?;
         let names = folder("names").map_err(fail("open the folder `names` of"))?;
         // A read-only backend never uses `tmp`, so any descriptor will do.
-        let tmp = match folder("tmp") {
-            Err(Errno::NOENT) if !writable => open_dir(&root, "."),
-            other => other,
-        }
-        .map_err(fail("open the folder `tmp` of"))?;
+        let tmp = if writable { folder("tmp") } else { open_dir(&root, ".") };
+        let tmp = tmp.map_err(fail("open the folder `tmp` of"))?;
         let stat = rustix::fs::fstat(&root).map_err(fail("stat"))?;
         let blocks_stat = rustix::fs::fstat(&blocks).map_err(fail("stat"))?;
+        let has_blocks = writable || path.join("blocks").exists();
         let root_dir = Self {
             path: path.to_owned(),
             id: marker.id,
@@ -137,7 +144,7 @@ impl Root {
             dir: root,
             sync: Syncer::new(&blocks),
             identity_at_open: identity(&stat),
-            blocks_identity: identity(&blocks_stat),
+            blocks_identity: has_blocks.then(|| identity(&blocks_stat)),
             blocks,
             names,
             tmp,
@@ -154,8 +161,11 @@ impl Root {
     pub(super) fn check(&self) -> Result<(), BackendError> {
         let same =
             |path: &Path, wanted| rustix::fs::stat(path).map(|stat| identity(&stat) == wanted);
-        let found = same(&self.path, self.identity_at_open)
-            .and_then(|root| Ok(root && same(&self.path.join("blocks"), self.blocks_identity)?));
+        let blocks = self.path.join("blocks");
+        let same_blocks =
+            || self.blocks_identity.map_or_else(|| Ok(!blocks.exists()), |id| same(&blocks, id));
+        let found =
+            same(&self.path, self.identity_at_open).and_then(|root| Ok(root && same_blocks()?));
         match found {
             Ok(true) => Ok(()),
             Ok(false) => {
