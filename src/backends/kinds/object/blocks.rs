@@ -75,7 +75,7 @@ impl Bucket {
                 Err(error) => match status_of(&error) {
                     // The object already exists, or another writer is uploading it.
                     Some(409 | 412) => {
-                        if self.length(&key).await.map_err(fail)? == Some(len) {
+                        if self.has_intact(&key, block).await.map_err(fail)? {
                             return Ok(());
                         }
                     }
@@ -83,14 +83,18 @@ impl Bucket {
                     // A store may respond with 412 and close the connection before reading the
                     // body, which loses the response. Check whether the object exists.
                     None if is_broken(&error) => {
-                        let there = self.length(&key).await.map_err(fail)?;
-                        return if there == Some(len) { Ok(()) } else { Err(fail(error)) };
+                        if self.has_intact(&key, block).await.map_err(fail)? {
+                            return Ok(());
+                        }
+                        if self.length(&key).await.map_err(fail)?.is_none() {
+                            return Err(fail(error));
+                        }
                     }
                     _ => return Err(fail(error)),
                 },
             }
         }
-        // Write unconditionally: the existing object has the wrong length or may be archived, or
+        // Write unconditionally: the existing object is damaged or may be archived, or
         // conditional writes are not available.
         let before =
             if self.counter.counts() { self.length(&key).await.map_err(fail)? } else { None };
@@ -100,6 +104,19 @@ impl Bucket {
         }
         self.counter.added(&key, len);
         Ok(())
+    }
+
+    /// Returns whether an object holds exactly `block`. The store's checksum covers only the request
+    /// that carried it, so an object that was there before has to be read.
+    async fn has_intact(&self, key: &str, block: &Block) -> Result<bool, opendal::Error> {
+        if self.length(key).await? != Some(block.data.len() as u64) {
+            return Ok(false);
+        }
+        match self.store.blocks.read(key).await {
+            Ok(data) => Ok(data.to_bytes() == block.data),
+            Err(error) if is_missing(&error) || is_archived(&error) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the length of an object, or `None` if it does not exist. An archived object cannot
