@@ -7,6 +7,8 @@ use crate::types::{FileKind, Ino, Name};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 
+/// How long a rename waits for the commit of its file, which may need a slow backend.
+const REPLACEMENT_DEADLINE: std::time::Duration = std::time::Duration::from_mins(1);
 /// Cookies of `.` and `..`; real entries start at 16.
 const DOT: u64 = 1;
 const DOT_DOT: u64 = 2;
@@ -199,6 +201,7 @@ impl Vfs {
         self.refuse_busy_name(from.0, from.1)?;
         self.refuse_busy_name(to.0, to.1)?;
         if matches!(mode, RenameMode::Replace) {
+            self.commit_replacement(from, to);
             self.before_unlink(to.0, to.1);
         }
         let _stripes = self.two_stripes(from.0, to.0);
@@ -217,6 +220,24 @@ impl Vfs {
         match removed {
             Some(removed) => self.after_unlink(removed),
             None => Ok(()),
+        }
+    }
+
+    /// Commits a file that is about to replace a non-empty one, as `auto_da_alloc` does on ext4.
+    /// Otherwise the rename could become durable first, and a crash would leave an empty file.
+    fn commit_replacement(&self, from: (Ino, &Name), to: (Ino, &Name)) {
+        // The request itself reports a name that cannot be read.
+        let ino = |(parent, name)| self.namespace.lookup(parent, name).ok().map(|entry| entry.ino);
+        let Some(node) = ino(from).and_then(|source| self.nodes.get(source)) else { return };
+        if node.pending.get().is_none_or(|changes| changes.journaled)
+            || !ino(to).is_some_and(|target| self.record(target).is_ok_and(|old| old.size > 0))
+        {
+            return;
+        }
+        let committed = self.bridge().wait(REPLACEMENT_DEADLINE, self.begin_commit(&node));
+        if !matches!(committed, Ok(Ok(()))) {
+            // The file keeps its changes and the failure, and the commit is retried.
+            tracing::warn!(ino = %node.ino, "renaming a file whose data is not committed yet");
         }
     }
 
