@@ -25,7 +25,7 @@ use crate::replication::{
     Survey, Takeover, TreeReader, alias_error, standing,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
-use crate::store::LocalStore;
+use crate::store::{LocalStore, Staging};
 use crate::types::{BackendId, counted};
 use crate::vfs::Vfs;
 
@@ -166,6 +166,9 @@ impl Startup<'_> {
         let mut session = self.session(config, registry, &namespace)?;
         let reachable = reachable(&backends);
         if self.options.intent == Intent::Inspect {
+            // This session seals the staged files too.
+            let survey = || Survey::run(self.identity.id, &reachable, self.bridge, SURVEY_DEADLINE);
+            self.fetch_staged_patches(&namespace, &history, survey)?;
             return Ok(Started { namespace, backends, session, slow: false, follower: None });
         }
         let mut survey = Survey::run(self.identity.id, &reachable, self.bridge, SURVEY_DEADLINE);
@@ -200,6 +203,7 @@ impl Startup<'_> {
         } else {
             self.fetch_patches((&namespace, &history), &mut survey, backends.len())
                 .map_err(failed)?;
+            self.fetch_staged_patches(&namespace, &history, || survey)?;
         }
         Ok(Started { namespace, backends, session, slow, follower: None })
     }
@@ -469,6 +473,29 @@ impl Startup<'_> {
                 let files = counted(lost as u64, "file", "files");
                 (self.options.notify)(&format!("no backend has the latest changes to {files}"));
             }
+        }
+        Ok(())
+    }
+
+    /// Downloads the patches of the staging files that a crash left, so that a damaged one does not
+    /// replace them. Without the patches, the files are used as they are.
+    fn fetch_staged_patches(
+        &self,
+        namespace: &Namespace,
+        history: &LocalHistory,
+        survey: impl FnOnce() -> Survey,
+    ) -> Result<(), Failure> {
+        let checkpoints = self.dir.join("checkpoints");
+        let staged = namespace.staged_chains().map_err(|e| metadata_failure(self.dir, &e))?;
+        if self.options.handover().is_some()
+            || staged.iter().all(|(_, _, record)| Staging::has_bytes(&record.pages))
+            || checkpoints.join(PATCH_FILE).exists()
+        {
+            return Ok(());
+        }
+        if let Err(error) = survey().read_journal().copy.save_patches(&history.vector, &checkpoints)
+        {
+            tracing::warn!(%error, "cannot save the journal to check the files that were open");
         }
         Ok(())
     }

@@ -117,6 +117,23 @@ impl Namespace {
         Ok(found)
     }
 
+    /// Returns the staged records that a crash left, whose chains end in the same state.
+    pub(crate) fn staged_chains(&self) -> Result<Vec<(Ino, Chain, StagedRecord)>, MetadataError> {
+        let mut found = Vec::new();
+        if self.chain_count() == 0 {
+            return Ok(found);
+        }
+        for (ino, staged) in self.staged()? {
+            if let Some(chain) =
+                self.chain(ino).filter(|one| one.ends_at(staged.size, staged.mtime))
+                && self.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode))
+            {
+                found.push((ino, chain, staged));
+            }
+        }
+        Ok(found)
+    }
+
     /// Starts or extends a file's chain.
     pub(crate) fn put_chain(&self, ino: Ino, chain: &Chain) -> Result<(), MetadataError> {
         self.run(|tx| {

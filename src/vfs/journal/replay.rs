@@ -1,8 +1,14 @@
 //! Turns downloaded patches into staged files, which are then adopted like those of a crash.
+//!
+//! A staging file has no checksums, and journal records do. So after a crash, a staging file is
+//! rebuilt from the journal too, if that has all of its recorded changes.
 
-use crate::metadata::{Chain, StagedRecord};
+use std::ops::Range;
+
+use crate::metadata::{Chain, EventKind, StagedRecord};
 use crate::replication::SavedPatches;
 use crate::runtime::failpoint;
+use crate::store::Staging;
 use crate::types::Ino;
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
@@ -11,10 +17,21 @@ impl Vfs {
     /// Stages every chain that has saved patches. Needs no backend, and can be repeated after a crash.
     pub(crate) fn replay_patches(&self) -> Result<(), VfsError> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;
+        let staged_chains =
+            if patches.is_empty() { Vec::new() } else { self.namespace.staged_chains()? };
         for (ino, chain) in self.namespace.unreplayed_chains()? {
             if !patches.of(chain.id).is_empty() {
-                self.replay_chain(ino, &chain, &patches)?;
+                let staging = self.replay_chain(ino, &chain, &patches)?;
+                self.record_replayed(ino, &chain, &staging)?;
                 failpoint::reach("journal.replay.staged");
+            }
+        }
+        for (ino, chain, staged) in staged_chains {
+            if !Staging::has_bytes(&staged.pages)
+                && patches.of(chain.id).len() as u64 == chain.patches
+                && let Err(error) = self.rebuild_staged(ino, &chain, &staged, &patches)
+            {
+                tracing::warn!(%error, %ino, "cannot rebuild a synced file from the journal; keeping the local copy");
             }
         }
         if !patches.is_empty() {
@@ -24,12 +41,64 @@ impl Vfs {
         Ok(patches.remove()?)
     }
 
+    /// Replaces a file's staged bytes by those of its whole chain, and reports a difference.
+    fn rebuild_staged(
+        &self,
+        ino: Ino,
+        chain: &Chain,
+        staged: &StagedRecord,
+        patches: &SavedPatches,
+    ) -> Result<(), VfsError> {
+        let replayed = self.replay_chain(ino, chain, patches)?;
+        let ranges = patches.of(chain.id).iter().flat_map(|saved| &saved.edit.ranges);
+        let difference = match self.is_staged_as(ino, staged, &replayed, ranges) {
+            Ok(true) => None,
+            Ok(false) => Some("was damaged, or had later writes that were never synced".to_owned()),
+            Err(error) => Some(format!("was unreadable ({error})")),
+        };
+        self.record_replayed(ino, chain, &replayed)?;
+        if let Some(difference) = difference {
+            let detail =
+                format!("rebuilt from the journal; after a crash, the local copy {difference}");
+            self.replicator.events().emit(
+                EventKind::CopyRepaired,
+                &self.event_subject(ino),
+                &detail,
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns whether the bytes that `staged` records equal those of `expected` in `ranges`.
+    fn is_staged_as<'r>(
+        &self,
+        ino: Ino,
+        staged: &StagedRecord,
+        expected: &Staging,
+        ranges: impl Iterator<Item = &'r Range<u64>>,
+    ) -> Result<bool, VfsError> {
+        let inode = self.namespace.inode(ino)?;
+        let sizes = (staged.size, staged.base_size, inode.size);
+        let local = self.store.adopt(ino, sizes, &staged.pages, self.staging_options())?;
+        let base = self.base_of(&inode, inode.size);
+        let read = |staging: &Staging, range: &Range<u64>| {
+            let mut bytes = vec![0; (range.end - range.start) as usize];
+            staging.read_at(range.start, &mut bytes, &base).map(|_| bytes)
+        };
+        for range in ranges {
+            if read(&local, range)? != read(expected, range)? {
+                return Ok(false);
+            }
+        }
+        Ok(local.len() == expected.len())
+    }
+
     fn replay_chain(
         &self,
         ino: Ino,
         chain: &Chain,
         patches: &SavedPatches,
-    ) -> Result<(), VfsError> {
+    ) -> Result<Staging, VfsError> {
         let inode = self.namespace.inode(ino)?;
         let mut staging = self.store.stage(ino, inode.size, self.staging_options());
         let base = self.base_of(&inode, inode.size);
@@ -51,9 +120,13 @@ impl Vfs {
         if !staging.is_row() {
             staging.sync()?;
         }
+        Ok(staging)
+    }
+
+    fn record_replayed(&self, ino: Ino, chain: &Chain, staging: &Staging) -> Result<(), VfsError> {
         let staged = StagedRecord {
             size: staging.len(),
-            base: inode.content,
+            base: self.namespace.inode(ino)?.content,
             base_size: staging.base_size(),
             mtime: chain.mtime,
             pages: staging.pages(),

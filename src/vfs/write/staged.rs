@@ -199,7 +199,11 @@ impl Vfs {
             });
             self.count_growth(ino, &state, state.record.size, true)?;
             // Record the adopted state, so that it survives another crash.
-            self.record_staged(&node, &mut state)?;
+            match self.record_staged(&node, &mut state) {
+                // The old record can be adopted again, and the file must be readable now.
+                Err(VfsError::Metadata(MetadataError::NoSpace)) => state.recorded = true,
+                recorded => recorded?,
+            }
             failpoint::reach("vfs.adopt.adopted");
             drop(state);
             self.commit_later(&node);
