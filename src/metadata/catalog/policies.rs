@@ -153,20 +153,30 @@ impl Namespace {
         &self,
         visit: &mut dyn FnMut(Ino, &str) -> ControlFlow<()>,
     ) -> Result<(), MetadataError> {
+        self.each_inode(&mut |ino, inode| {
+            if inode.policy.is_empty() {
+                ControlFlow::Continue(())
+            } else {
+                visit(ino, &inode.policy)
+            }
+        })
+    }
+
+    /// Visits every inode of one snapshot of the metadata, in the order of their numbers.
+    pub(crate) fn each_inode(
+        &self,
+        visit: &mut dyn FnMut(Ino, &InodeRecord) -> ControlFlow<()>,
+    ) -> Result<(), MetadataError> {
         let mut outcome = Ok(());
-        let (start, end) = ([keys::INODE], [keys::INODE + 1]);
-        self.engine.snapshot()?.scan(
-            &start,
-            &end,
-            &mut |key, value| match decode::<InodeRecord>(key, value) {
-                Ok(inode) if inode.policy.is_empty() => ControlFlow::Continue(()),
-                Ok(inode) => visit(Ino(keys::number_in(key).unwrap_or_default()), &inode.policy),
+        self.engine.snapshot()?.scan(&[keys::INODE], &[keys::INODE + 1], &mut |key, value| {
+            match decode::<InodeRecord>(key, value) {
+                Ok(inode) => visit(Ino(keys::number_in(key).unwrap_or_default()), &inode),
                 Err(error) => {
                     outcome = Err(error);
                     ControlFlow::Break(())
                 }
-            },
-        )?;
+            }
+        })?;
         outcome
     }
 }

@@ -14,8 +14,9 @@ use super::sweep::{Owners, Sweep};
 use super::tracker::Tracker;
 use crate::backends::{Backend, ErrorKind};
 use crate::content::{inline_block, parse_node};
-use crate::metadata::ContentRecord;
 use crate::metadata::checkpoint::Manifest;
+use crate::metadata::{ContentRecord, InodeRecord, PinState};
+use crate::replication::backend::status::BackendState;
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::checkpoint::event_files;
 use crate::replication::checkpoint::transfer::Source;
@@ -319,11 +320,16 @@ impl Pass<'_> {
     }
 
     /// Writes a checkpoint and waits for it to reach the backend, so that the newest checkpoint
-    /// there references no unmarked block.
+    /// there references no unmarked block. A full backend can take it only after the pass, and until
+    /// then its checkpoint may name deleted files whose blocks are gone.
     fn write_checkpoint(&self) -> Result<(), ReplicationError> {
         let sequence = self.checkpointer.write_local()?;
         let start = Instant::now();
-        while self.checkpointer.held_by(self.id) < sequence {
+        let is_full = || {
+            let places = self.shared.registry.places();
+            places.get(self.id).is_some_and(|place| place.state == BackendState::Full)
+        };
+        while self.checkpointer.held_by(self.id) < sequence && !is_full() {
             self.check_running()?;
             if let Some(why) = self.shared.registry.write_refusal() {
                 return Err(self.refusal(why));
@@ -377,10 +383,16 @@ impl Pass<'_> {
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         outcome?;
+        let mut outcome = Ok(());
         // Read after the pins, so that content that was released meanwhile is in one of the two.
         for base in namespace.chains().values().filter_map(|chain| chain.base) {
             self.keep_part(&mut mark, &base)?;
         }
+        namespace.each_inode(&mut |_, inode| {
+            outcome = self.keep_fallback(&mut mark, inode);
+            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        outcome?;
         namespace.each_file_version(&mut |version| {
             self.check_running()?;
             let record = namespace.content(&version.root)?;
@@ -390,6 +402,25 @@ impl Pass<'_> {
             }
         })?;
         Ok((mark, spared, released))
+    }
+
+    /// Marks the content that a recovery from this backend would fall back on, while the file's
+    /// newest content is still on its way.
+    fn keep_fallback(&self, mark: &mut Mark, inode: &InodeRecord) -> Result<(), ReplicationError> {
+        let Some((newest, former)) = inode.content.zip(inode.former) else { return Ok(()) };
+        self.check_running()?;
+        let namespace = &self.shared.namespace;
+        if !namespace.content(&former)?.is_some_and(|record| self.has_replica_record(&record)) {
+            return Ok(());
+        }
+        let Some(record) = namespace.content(&newest)? else { return Ok(()) };
+        let is_lagging = !record.is_elsewhere()
+            || matches!(record.pin, PinState::BelowMin | PinState::BelowTarget)
+            || namespace.queue_row(&newest)?.is_some();
+        if is_lagging && !self.has_replica_record(&record) {
+            self.keep_part(mark, &former)?;
+        }
+        Ok(())
     }
 
     pub(super) fn mark_content(&self, mark: &mut Mark, root: &Cid) -> Result<(), ReplicationError> {
