@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::error::{BackendError, ErrorKind};
+use crate::runtime::Mount;
 
 /// Returns whether two directories are the same or one contains the other. Neither has to exist.
 ///
@@ -23,8 +24,8 @@ pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
     if a.contains(&b)? || b.contains(&a)? {
         return Ok(true);
     }
-    let mounts = match std::fs::read_to_string("/proc/self/mountinfo") {
-        Ok(text) => mounts(&text),
+    let mounts = match Mount::all() {
+        Ok(mounts) => mounts,
         // Without /proc, rely on the inode comparison alone.
         Err(error) if error.kind() == IoKind::NotFound => Vec::new(),
         Err(error) => return Err(error),
@@ -41,10 +42,9 @@ pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
 pub(crate) fn mount_point_of(path: &Path) -> std::io::Result<PathBuf> {
     let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
     let existing = existing.unwrap_or_else(|| path.to_owned());
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    let points = mounts(&String::from_utf8_lossy(&table)).into_iter().map(|mount| mount.point);
-    let innermost = points.filter(|point| existing.starts_with(point)).max();
-    Ok(innermost.unwrap_or_else(|| PathBuf::from("/")))
+    let mounts = Mount::all()?;
+    Ok(Mount::containing(&existing, &mounts)
+        .map_or_else(|| "/".into(), |mount| mount.point.clone()))
 }
 
 /// A path whose existing prefix is canonicalised, with the missing components appended.
@@ -103,54 +103,9 @@ impl Resolved {
     }
 }
 
-/// One line of mountinfo (`proc_pid_mountinfo(5)`, fields 3 to 5).
-#[derive(Debug, PartialEq, Eq)]
-struct Mount {
-    device: String,
-    /// The directory within the filesystem that is mounted at `point`.
-    root: PathBuf,
-    point: PathBuf,
-}
-
-fn mounts(text: &str) -> Vec<Mount> {
-    let parse = |line: &str| {
-        let mut fields = line.split(' ').skip(2);
-        let device = fields.next()?.to_owned();
-        let (root, point) = (unescape(fields.next()?), unescape(fields.next()?));
-        Some(Mount { device, root, point })
-    };
-    text.lines().filter_map(parse).collect()
-}
-
-/// Decodes the octal escapes, such as `\040`, that mountinfo uses for space, tab, newline and
-/// backslash.
-fn unescape(field: &str) -> PathBuf {
-    use std::os::unix::ffi::OsStringExt;
-    let bytes = field.as_bytes();
-    let (mut out, mut i) = (Vec::new(), 0);
-    while i < bytes.len() {
-        let code = field.get(i + 1..i + 4).and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        match (bytes[i], code) {
-            (b'\\', Some(code)) => {
-                out.push(code);
-                i += 4;
-            }
-            (byte, _) => {
-                out.push(byte);
-                i += 1;
-            }
-        }
-    }
-    std::ffi::OsString::from_vec(out).into()
-}
-
 /// Returns the device that holds `path`, and the path relative to that filesystem's root.
 fn inside<'m>(path: &Path, mounts: &'m [Mount]) -> Option<(&'m str, PathBuf)> {
-    // If several mounts share a mountpoint, the last one listed is visible.
-    let mount = mounts
-        .iter()
-        .filter(|mount| path.starts_with(&mount.point))
-        .max_by_key(|mount| mount.point.components().count())?;
+    let mount = Mount::containing(path, mounts)?;
     let rest = path.strip_prefix(&mount.point).ok()?;
     Some((&mount.device, mount.root.join(rest)))
 }
@@ -207,7 +162,7 @@ mod tests {
         let text = "22 1 8:1 / / rw - ext4 /dev/sda1 rw\n\
                     30 22 8:1 /real/vol/sub /mnt/a\\040b rw - ext4 /dev/sda1 rw\n\
                     31 22 8:2 / /mnt/disk rw - ext4 /dev/sdb1 rw\n";
-        let mounts = mounts(text);
+        let mounts = Mount::parse_table(text);
         let place = |path: &str| inside(Path::new(path), &mounts).unwrap();
         assert_eq!(place("/mnt/a b/x"), ("8:1", "/real/vol/sub/x".into()));
         assert_eq!(place("/real/vol"), ("8:1", "/real/vol".into()));

@@ -36,39 +36,18 @@ pub(super) struct MountEntry {
     pub root: PathBuf,
 }
 
-/// Decodes the octal escapes of /proc/self/mountinfo (proc(5)).
-fn unescape(text: &str) -> PathBuf {
-    let bytes = text.as_bytes();
-    let (mut out, mut at) = (Vec::with_capacity(bytes.len()), 0);
-    while at < bytes.len() {
-        let code = bytes.get(at + 1..at + 4).and_then(|c| std::str::from_utf8(c).ok());
-        match (bytes[at], code.and_then(|c| u8::from_str_radix(c, 8).ok())) {
-            (b'\\', Some(byte)) => {
-                out.push(byte);
-                at += 4;
-            }
-            (byte, _) => {
-                out.push(byte);
-                at += 1;
-            }
-        }
-    }
-    std::ffi::OsString::from_vec(out).into()
-}
-
 /// Returns the FUSE mounts whose source is a path, without accessing any of them.
 fn fuse_mounts() -> Vec<MountEntry> {
-    let Ok(table) = std::fs::read("/proc/self/mountinfo") else { return Vec::new() };
-    let entry = |line: &str| {
-        let (left, right) = line.split_once(" - ")?;
-        let (mut left, mut right) = (left.split(' ').skip(3), right.split(' '));
+    let entry = |mount: crate::runtime::Mount| {
         // The type is `fuse` for mounts made by root and `fuse.cairn` for fusermount3.
-        matches!(right.next()?, "fuse" | "fuse.cairn").then_some(())?;
-        let volume = Some(unescape(right.next()?)).filter(|source| source.is_absolute())?;
-        let root = from_root(&unescape(left.next()?));
-        Some(MountEntry { mountpoint: unescape(left.next()?), volume, root })
+        let is_fuse = matches!(mount.filesystem.as_str(), "fuse" | "fuse.cairn");
+        (is_fuse && mount.source.is_absolute()).then(|| MountEntry {
+            mountpoint: mount.point,
+            root: from_root(&mount.root),
+            volume: mount.source,
+        })
     };
-    String::from_utf8_lossy(&table).lines().filter_map(entry).collect()
+    crate::runtime::Mount::all().unwrap_or_default().into_iter().filter_map(entry).collect()
 }
 
 /// Returns all Cairn mounts, including bind mounts.
@@ -410,14 +389,4 @@ pub(super) fn termination_flag() -> Result<Arc<AtomicBool>, Failure> {
     };
     Worker::new("cairn-signals").run(wait).map_err(failed)?;
     Ok(terminated)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unescapes_mountinfo_paths() {
-        assert_eq!(unescape("/a\\040b\\134c"), PathBuf::from("/a b\\c"));
-    }
 }

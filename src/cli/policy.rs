@@ -152,6 +152,12 @@ fn set(
         }
         PolicyChange::Volume(change) => {
             output.lines(change, &[format!("Set the volume's policy: {}", change.policy)]);
+            if let Some(policy) = &change.root_policy {
+                output.note(&format!(
+                    "a rule on / overrides it, so files get {policy}; remove that rule with `cairn \
+                     policy set '' MOUNTPOINT`"
+                ));
+            }
         }
     }
     Ok(())

@@ -35,6 +35,8 @@ pub use self::clock::{Clock, ManualClock, SystemClock};
 pub use self::os::atomic_replace::replace_file;
 pub use self::os::descriptors::{descriptor_share, raise_descriptor_limit};
 pub use self::os::disk_space::Room;
+pub(crate) use self::os::medium::Medium;
+pub(crate) use self::os::mounts::Mount;
 pub use self::os::user::User;
 pub(crate) use self::pipeline::{in_parallel, on_threads};
 pub use self::pipeline::{pipeline, side_by_side};

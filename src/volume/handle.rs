@@ -74,6 +74,19 @@ impl Volume {
         &self.vfs
     }
 
+    /// Returns the policy that files inherit: the volume's, changed by a rule on the root directory.
+    pub(crate) fn policy_in_effect(&self) -> Policy {
+        let policy = self.policy.read().clone();
+        match self.namespace.inode(crate::types::Ino::ROOT) {
+            Ok(root) if root.policy.is_empty() => policy,
+            Ok(root) => self.replicator.policies().resolve(&policy, &[root.policy]).policy,
+            Err(error) => {
+                tracing::error!(%error, "cannot read the policy rule of the root directory");
+                policy
+            }
+        }
+    }
+
     /// Returns whether a daemon's background workers are running.
     pub(crate) fn is_served(&self) -> bool {
         self.is_served

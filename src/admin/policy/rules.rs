@@ -163,7 +163,9 @@ pub(crate) fn set_volume(
     volume.replicator.replan().map_err(failed)?;
     record_applied(volume, &policy)?;
     record_event(volume, EventKind::PolicySet, "volume", &policy.to_string());
-    Ok(VolumePolicyChange { policy: policy.to_string(), contents })
+    let in_effect = volume.policy_in_effect();
+    let root_policy = (in_effect != policy).then(|| in_effect.to_string());
+    Ok(VolumePolicyChange { root_policy, policy: policy.to_string(), contents })
 }
 
 /// Sets the policy of a file or directory tree. An empty `text` restores inheritance.

@@ -5,5 +5,6 @@ mod file_events;
 pub(crate) mod history;
 pub(crate) mod memory;
 pub(crate) mod report;
+mod shared_disks;
 pub(crate) mod stats;
 pub(crate) mod summary;

@@ -99,7 +99,7 @@ fn build_report(volume: &Volume) -> VolumeStatus {
         let fleet = volume.registry.fleet().read();
         (fleet.costs(), fleet.used_up())
     };
-    let policy = volume.policy.read().clone();
+    let policy = volume.policy_in_effect();
     let paused = volume.registry.fleet().read().is_paused();
     let backups = BackupLog::of(&volume.dir);
     VolumeStatus {
@@ -170,17 +170,19 @@ fn local_store(
     alarm_bytes: u64,
     cache: Option<CacheUse>,
 ) -> Location {
-    let usage = volume.store.usage().unwrap_or_default();
+    let usage = volume.store.usage();
+    let failure = usage.as_ref().err().map(|error| format!("cannot read its usage: {error}"));
+    let usage = usage.unwrap_or_default();
     Location {
         id: "local".to_owned(),
         kind: "local".to_owned(),
         url: volume.dir.join("store").display().to_string(),
-        state: BackendState::Up,
+        state: if failure.is_some() { BackendState::Degraded } else { BackendState::Up },
         copies: replica_count(stats, &BackendId::local()),
         used_bytes: usage.used_bytes,
-        capacity_bytes: Some(usage.capacity_bytes),
+        capacity_bytes: failure.is_none().then_some(usage.capacity_bytes),
         domain: volume.registry.domain_of(&BackendId::local()),
-        last_error: String::new(),
+        last_error: failure.unwrap_or_default(),
         alarm_bytes: Some(alarm_bytes),
         details: LocationDetails::Local {
             role: volume.config.store.role.as_str().to_owned(),

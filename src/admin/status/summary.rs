@@ -61,7 +61,7 @@ pub(crate) struct Diagnosis<'a> {
 impl<'a> Diagnosis<'a> {
     pub fn new(volume: &'a Volume, stats: &'a Stats, backends: &'a [BackendStatus]) -> Self {
         let places = volume.registry.fleet().read().places();
-        Self { volume, stats, backends, places, policy: volume.policy.read().clone() }
+        Self { volume, stats, backends, places, policy: volume.policy_in_effect() }
     }
 
     /// Returns the verdict for the most serious finding. Reads only counters.
@@ -96,7 +96,7 @@ impl<'a> Diagnosis<'a> {
             .or_else(|| self.outage().or_else(|| self.backend_problem()).map(degraded))
             .or_else(|| condition(|_| true))
             .or_else(|| self.suspect_copies().or_else(|| self.failures()).map(degraded))
-            .or_else(|| cache().map(degraded))
+            .or_else(|| self.shared_disks().or_else(cache).map(degraded))
             .unwrap_or_else(|| Verdict {
                 state: VolumeState::Ok,
                 summary: if is_writer { self.healthy().sentence() } else { FOLLOWING.to_owned() },
@@ -180,6 +180,16 @@ impl<'a> Diagnosis<'a> {
                 cause(obstacle.or_else(|| self.backend_problem())).unwrap_or_else(|| own(WAIT))
             }
         }
+    }
+
+    fn shared_disks(&self) -> Option<Finding> {
+        let shared =
+            super::shared_disks::find(self.volume, &self.places, self.policy.target.into())?;
+        let files = counted(shared.files, "file has", "files have");
+        let remedy = "Move a backend to another disk with `cairn backend replace ID URL`. If it is \
+                      independent, say so with `cairn backend set ID domain=NAME`.";
+        let effect = format!("{files} fewer independent copies than the policy's target.");
+        Some(Finding::new(shared.cause, remedy).causing(&effect))
     }
 
     fn outage(&self) -> Option<Finding> {

@@ -219,6 +219,9 @@ pub(crate) struct PathPolicyChange {
 /// The result of changing the volume's policy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct VolumePolicyChange {
+    /// The policy that applies instead, because of a rule on the root directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub root_policy: Option<String>,
     /// The new policy.
     pub policy: String,
     /// Number of pins to which the policy was applied.

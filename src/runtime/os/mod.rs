@@ -1,7 +1,9 @@
-//! Operating system resources: file descriptor limits, disk space, users and atomic file
+//! Operating system resources: file descriptor limits, disks and mounts, users and atomic file
 //! replacement.
 
 pub(super) mod atomic_replace;
 pub(super) mod descriptors;
 pub(super) mod disk_space;
+pub(super) mod medium;
+pub(super) mod mounts;
 pub(super) mod user;

@@ -1,0 +1,87 @@
+//! Finds files whose copies count as separate, but are on one physical disk or only in memory.
+//!
+//! Placement and acknowledgements count filesystems, so such a volume goes on accepting writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::metadata::Holders;
+use crate::replication::machine::Places;
+use crate::runtime::Medium;
+use crate::types::BackendId;
+use crate::volume::Volume;
+
+/// The files with too few independent copies, and one of the causes as a sentence.
+pub(super) struct SharedDisks {
+    pub files: u64,
+    pub cause: String,
+}
+
+/// A location's failure domain, and the disks that it depends on. A backend in memory has none.
+struct Storage<'p> {
+    domain: &'p str,
+    disks: BTreeSet<String>,
+}
+
+pub(super) fn find(volume: &Volume, places: &Places, target: usize) -> Option<SharedDisks> {
+    let storages = storages(volume, places);
+    let cause = describe(&storages)?;
+    let is_short = |holders: &Holders| {
+        let held: Vec<_> =
+            holders.copies.iter().filter_map(|copy| storages.get(&copy.id)).collect();
+        let domains: BTreeSet<_> = held.iter().map(|storage| storage.domain).collect();
+        count_independent(&held) < domains.len().min(target)
+    };
+    let files = volume.namespace.coverage().files(is_short);
+    (files > 0).then_some(SharedDisks { files, cause })
+}
+
+fn storages<'p>(volume: &Volume, places: &'p Places) -> BTreeMap<&'p BackendId, Storage<'p>> {
+    let specs = volume.registry.specs();
+    let mut storages = BTreeMap::new();
+    for place in places.all.iter().filter(|place| place.holds_copies()) {
+        let domain = place.domains[0].as_str();
+        let path = match specs.iter().find(|spec| spec.id == place.id) {
+            Some(spec) => spec.path().filter(|_| place.readable),
+            None => Some(volume.dir.clone()),
+        };
+        // A domain that the user has named is taken as it is.
+        let device = domain.strip_prefix("device:").zip(path);
+        let disks = match device.map(|(device, path)| Medium::of(device, &path)).transpose() {
+            Ok(Some(Medium::Disks(disks))) => disks,
+            Ok(Some(Medium::Memory)) if !place.id.is_local() => BTreeSet::new(),
+            Ok(_) => [domain.to_owned()].into(),
+            Err(error) => {
+                tracing::warn!(%error, backend = %place.id, "cannot find the physical disk");
+                [domain.to_owned()].into()
+            }
+        };
+        storages.insert(&place.id, Storage { domain, disks });
+    }
+    storages
+}
+
+fn describe(storages: &BTreeMap<&BackendId, Storage<'_>>) -> Option<String> {
+    storages.iter().find_map(|(id, storage)| {
+        if storage.disks.is_empty() {
+            return Some(format!("Backend \"{id}\" is in memory, and is lost at a restart."));
+        }
+        let mut others = storages.iter().filter(|(_, other)| other.domain != storage.domain);
+        others.find_map(|(other_id, other)| {
+            let disk = storage.disks.intersection(&other.disks).next()?;
+            Some(format!("\"{id}\" and \"{other_id}\" are on the same physical disk ({disk})."))
+        })
+    })
+}
+
+/// Counts storages that share no disk, preferring those with few disks.
+fn count_independent(storages: &[&Storage<'_>]) -> usize {
+    let mut sets: Vec<_> = storages.iter().map(|storage| &storage.disks).collect();
+    sets.sort_by_key(|disks| disks.len());
+    let mut counted: Vec<&BTreeSet<String>> = Vec::new();
+    for disks in sets {
+        if !disks.is_empty() && counted.iter().all(|other| other.is_disjoint(disks)) {
+            counted.push(disks);
+        }
+    }
+    counted.len()
+}

@@ -1,0 +1,71 @@
+//! Parses the mount table, `proc_pid_mountinfo(5)`.
+
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+/// One line of the mount table.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Mount {
+    /// `MAJOR:MINOR`.
+    pub device: String,
+    /// The directory within the filesystem that is mounted at `point`.
+    pub root: PathBuf,
+    pub point: PathBuf,
+    pub filesystem: String,
+    pub source: PathBuf,
+}
+
+impl Mount {
+    /// Reads this process's mount table, without accessing any mount.
+    pub fn all() -> std::io::Result<Vec<Self>> {
+        Ok(Self::parse_table(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?)))
+    }
+
+    pub fn parse_table(text: &str) -> Vec<Self> {
+        text.lines().filter_map(Self::parse).collect()
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        let (left, right) = line.split_once(" - ")?;
+        let mut left = left.split(' ').skip(2);
+        let mut right = right.split(' ');
+        Some(Self {
+            device: left.next()?.to_owned(),
+            root: unescape(left.next()?),
+            point: unescape(left.next()?),
+            filesystem: right.next()?.to_owned(),
+            source: unescape(right.next()?),
+        })
+    }
+
+    /// Returns the mount that holds a canonical path.
+    pub fn containing<'m>(path: &Path, mounts: &'m [Self]) -> Option<&'m Self> {
+        // If several mounts share a mountpoint, the last one listed is visible.
+        let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
+        above.max_by_key(|mount| mount.point.components().count())
+    }
+}
+
+/// Decodes the octal escapes, such as `\040`, of space, tab, newline and backslash.
+fn unescape(field: &str) -> PathBuf {
+    let bytes = field.as_bytes();
+    let mut out = Vec::new();
+    let mut at = 0;
+    while at < bytes.len() {
+        let code = field.get(at + 1..at + 4).and_then(|digits| u8::from_str_radix(digits, 8).ok());
+        let escaped = code.filter(|_| bytes[at] == b'\\');
+        out.push(escaped.unwrap_or(bytes[at]));
+        at += if escaped.is_some() { 4 } else { 1 };
+    }
+    std::ffi::OsString::from_vec(out).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unescapes_mountinfo_paths() {
+        assert_eq!(unescape("/a\\040b\\134c"), PathBuf::from("/a b\\c"));
+    }
+}
