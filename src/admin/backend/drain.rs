@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use crate::admin::backup::interruption::Interruption;
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::pace_suffix;
@@ -153,6 +154,7 @@ fn wait_until_empty(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> 
         if left != last || !volume.replicator.is_idle() {
             (last, progressed_at) = (left, Instant::now());
         }
+        Interruption::new(volume, None).stop("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(POLL_INTERVAL) {
             let reason = stall_reason(volume, id)?;
             let text = format!(

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
+use crate::admin::backup::interruption::Interruption;
 use crate::admin::error::{Error, failed};
 use crate::admin::files::tree::each_file;
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -21,6 +22,7 @@ use crate::replication::machine::Ailing;
 use crate::types::{BackendId, ByteSize, Cid, Ino, counted, grouped};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::open::RECONCILE_DEADLINE;
+use crate::volume::workers::encryption;
 use crate::volume::{Volume, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
@@ -120,7 +122,10 @@ impl Scope {
 }
 
 impl Operation for Heal {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<HealReport, Error> {
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<HealReport, Error> {
         let scope = match (self.backend.as_deref(), self.path.as_deref()) {
             (Some(id), None) => Scope::At(known_backend(volume, id)?),
             (backend, Some(path)) => {
@@ -133,6 +138,7 @@ impl Operation for Heal {
         volume.replicator.look_at_space();
         volume.replicator.ask_those_away();
         volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);
+        encryption::repair_key_files(&volume.collector, &volume.registry).map_err(failed)?;
         let settings = volume.upkeep.read().replication.clone();
         if !settings.automatic {
             // With automatic maintenance off, nothing else writes off the replicas on
@@ -141,20 +147,33 @@ impl Operation for Heal {
             volume.replicator.machine().give_up(grace);
         }
         volume.replicator.look_at_all();
-        heal_scope(volume, &scope, self.wait, progress)
+        heal_scope(
+            volume,
+            &scope,
+            self.wait.then(|| Interruption::of_client(volume, client)),
+            progress,
+        )
     }
 }
 
 impl Operation for Trim {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<HealReport, Error> {
-        heal_scope(volume, &Scope::Surplus, self.wait, progress)
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<HealReport, Error> {
+        heal_scope(
+            volume,
+            &Scope::Surplus,
+            self.wait.then(|| Interruption::of_client(volume, client)),
+            progress,
+        )
     }
 }
 
 fn heal_scope(
     volume: &Volume,
     scope: &Scope,
-    wait: bool,
+    wait: Option<Interruption>,
     progress: Progress<'_>,
 ) -> Result<HealReport, Error> {
     let mut found = Ailing::default();
@@ -165,13 +184,13 @@ fn heal_scope(
             format!("{}, {}", counted(first.due, "file", "files"), ByteSize(first.due_bytes));
         record_event(volume, EventKind::HealStarted, &scope.name(), &detail);
     }
-    if wait && first.due > 0 {
-        found = wait_until_healed(volume, scope, &first, progress)?;
+    if let Some(interruption) = wait.as_ref().filter(|_| first.due > 0) {
+        found = wait_until_healed(volume, scope, &first, interruption, progress)?;
         let detail =
             format!("{}; {} remaining", counted(first.due, "file", "files"), grouped(found.due));
         record_event(volume, EventKind::HealFinished, &scope.name(), &detail);
     }
-    response(volume, scope, &first, &found, wait)
+    response(volume, scope, &first, &found, wait.is_some())
 }
 
 fn response(
@@ -227,6 +246,7 @@ fn wait_until_healed(
     volume: &Volume,
     scope: &Scope,
     first: &Ailing,
+    interruption: &Interruption,
     progress: Progress<'_>,
 ) -> Result<Ailing, Error> {
     let (mut last, mut progressed_at) = ((Ailing::default(), 0), Instant::now());
@@ -242,6 +262,7 @@ fn wait_until_healed(
         if now.due == 0 {
             return Ok(now);
         }
+        interruption.stop("the wait")?;
         let state = (now.clone(), volume.replicator.progress().bytes_sent);
         if state != last {
             (last, progressed_at) = (state, Instant::now());
@@ -255,7 +276,10 @@ fn wait_until_healed(
 }
 
 impl Operation for RecoverBackend {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<RecoveredBackend, Error> {
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<RecoveredBackend, Error> {
         let id = known_backend(volume, &self.id)?;
         volume.replicator.recover_backend(&id).map_err(|error| {
             let text = format!(
@@ -273,7 +297,9 @@ impl Operation for RecoverBackend {
         );
         let mut verification = volume.replicator.proven_at(&id).map_err(failed)?;
         let (total, mut progressed_at) = (verification.waiting, Instant::now());
+        let interruption = Interruption::of_client(volume, client);
         while self.wait && verification.waiting > 0 {
+            interruption.stop("the wait")?;
             progress(ProgressReport {
                 what: format!("copies at {id} verified"),
                 done: total.saturating_sub(verification.waiting),

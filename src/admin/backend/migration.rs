@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::membership;
+use crate::admin::backup::interruption::Interruption;
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::pace_suffix;
@@ -265,6 +266,7 @@ fn wait_until_moved(
             (last, progressed_at) = (state, Instant::now());
         }
         known = (record, report);
+        Interruption::new(volume, None).stop("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(STEP_INTERVAL) {
             let reasons: Vec<String> = known
                 .1

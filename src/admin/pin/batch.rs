@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use super::select::each_pin;
-use crate::admin::error::Error;
+use crate::admin::backup::interruption::Interruption;
+use crate::admin::error::{Error, failed};
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::pins::What;
@@ -132,7 +133,9 @@ pub(super) fn must_wait(volume: &Volume, requested: bool) -> bool {
 }
 
 pub(crate) fn sleep_unless_closing(volume: &Volume) -> Result<(), Error> {
-    if volume.shutdown.wait(POLL_INTERVAL) {
+    if volume.shutdown.wait(POLL_INTERVAL)
+        || Interruption::new(volume, None).cause().map_err(failed)?.is_some()
+    {
         return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
     }
     Ok(())

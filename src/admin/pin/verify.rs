@@ -80,6 +80,8 @@ impl VerificationTally {
 
 impl Operation for VerifyPins {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsVerified, Error> {
+        crate::volume::workers::encryption::repair_key_files(&volume.collector, &volume.registry)
+            .map_err(failed)?;
         verify(volume, &self, progress)
     }
 }

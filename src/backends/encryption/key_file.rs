@@ -115,6 +115,11 @@ impl KeyFiles {
         Ok(())
     }
 
+    /// Returns whether no copy is missing or damaged.
+    pub fn is_complete(&self) -> bool {
+        self.0.len() == Self::COPIES
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

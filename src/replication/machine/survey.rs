@@ -6,7 +6,8 @@ use super::planning::job::Plan;
 use super::planning::locations::Standing;
 use super::planning::planner::{Moment, Verdict};
 use super::state::Machine;
-use crate::metadata::{ContentRecord, CopyState, MetadataError, PinState};
+use crate::backends::Scrub;
+use crate::metadata::{ContentRecord, CopyState, MetadataError, PinState, VerifyMethod};
 use crate::types::{BackendId, Cid};
 
 /// Contents per metadata page.
@@ -164,7 +165,12 @@ impl Machine {
                     continue;
                 };
                 match places.standing(copy) {
-                    Some((_, Standing::Good)) if copy.state == CopyState::Verified => {
+                    // An audit is all that a backend with `scrub=audit` is due for.
+                    Some((number, Standing::Good))
+                        if copy.state == CopyState::Verified
+                            || (copy.method == VerifyMethod::Audit
+                                && places.all[number].settings.scrub == Scrub::Audit) =>
+                    {
                         proven.good += 1;
                     }
                     Some((_, Standing::Good | Standing::Stale | Standing::Uncounted)) => {
