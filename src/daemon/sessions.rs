@@ -16,6 +16,7 @@ use crate::volume::workers::local_gc::Collector;
 use crate::volume::workers::migration::MigrationWorker;
 use crate::volume::workers::monitor::Monitor;
 use crate::volume::workers::restore_points::RestorePointKeeper;
+use crate::volume::workers::rollback::RollbackWorker;
 use crate::volume::workers::{backend_gc, encryption, eviction};
 use crate::volume::{Volume, VolumeMode};
 
@@ -34,6 +35,7 @@ pub(super) fn start_workers(
         MigrationWorker::new(volume).start().map_err(no_thread)?;
         backend_gc::start(volume).map_err(no_thread)?;
         encryption::start(volume).map_err(no_thread)?;
+        RollbackWorker::start(volume).map_err(no_thread)?;
         RestorePointKeeper::new(volume)
             .start(&volume.vfs, mountpoint.clone())
             .map_err(no_thread)?;

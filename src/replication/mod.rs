@@ -83,7 +83,9 @@ pub use self::recovery::load::{RecoverSource, Recovered, recover};
 pub(crate) use self::recovery::load::{
     choose_volume, load_head, load_newest, newest_local_head, volumes_on_backend,
 };
+pub(crate) use self::recovery::pending::PendingRollback;
 pub use self::recovery::rollback::{NamedFiles, Unsent};
+pub(crate) use self::recovery::rollback::{names_of_contents, remove_unsent, restore_fallback};
 pub(crate) use self::recovery::survey::{Survey, Surveyed, Takeover};
 pub use self::replicator::{Progress, Replicator};
 pub use self::report::explain::{ExplainedPlace, ExplainedWait, Explanation};

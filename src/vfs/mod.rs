@@ -38,6 +38,7 @@ pub use self::handle::{HandleId, OpenOptions};
 pub use self::ops::attr::{SetAttr, StatFs};
 pub use self::ops::dir::DirEntry;
 pub use self::ops::graft::{GraftContent, HIDDEN, Making};
+pub(crate) use self::ops::rollback::Rollback;
 pub use self::options::{VfsOptions, VfsParts};
 pub use self::read::fetched_blocks::Brought;
 pub(crate) use self::write::commit_timer::CommitIntervals;

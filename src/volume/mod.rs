@@ -25,6 +25,7 @@
 //! | `collect/` | state of garbage collection on the backends |
 //! | `spool/` | temporary files of imports and exports |
 //! | `rebuild/` | replacement metadata, while it is being staged |
+//! | `recovering` | marker of a recovery that has not written the identity yet |
 //! | `follow/` | a follower's journal records |
 //! | `cluster/` | a cluster node's certificate and key |
 //! | `schedules.json` | history of the scheduled runs |

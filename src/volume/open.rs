@@ -18,6 +18,7 @@ use super::settings;
 use super::settings::{mount_rule, policy_fingerprint};
 use super::startup::{Attached, StartOptions, Started, Startup, metadata_failure};
 use super::workers::event_log::EventLogWorker;
+use super::workers::rollback::{RollbackWorker, UnsentNames};
 use crate::config::{Config, LocalRole, MemoryPlan, Settings};
 use crate::content::Profile;
 use crate::metadata::{
@@ -70,6 +71,9 @@ impl Volume {
             open.namespace.forget_strictest();
             (Arc::clone(&open.lock), open.bridge.clone())
         } else {
+            if start.intent.writes() {
+                super::identity::refuse_root_in_users_volume(dir)?;
+            }
             let lock = Arc::new(Lock::take(dir)?);
             rebuild::finish(dir)?;
             (lock, Bridge::start(2).map_err(failed)?)
@@ -313,6 +317,9 @@ impl Volume {
                 ErrorCode::Busy,
                 format!("cannot take ownership of the volume: {reason}"),
             ));
+        }
+        if start.intent.writes() && !mode.read_only && handover.is_none() {
+            RollbackWorker::new(&volume).attempt(UnsentNames::Remove);
         }
         if !mode.read_only
             && !is_standby

@@ -11,7 +11,7 @@ use super::create::{prepare_folder, write_settings};
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
 use super::options::{RecoverOptions, VolumeMode, check_local};
-use super::rebuild::{new_namespace, note_backends};
+use super::rebuild::{new_namespace, note_backends, remove_all};
 use super::settings::saved::{RestoredSettings, SavedSettings};
 use super::startup::{Intent, StartOptions};
 use crate::backends::encryption::key_store::{self, KeyStore};
@@ -21,7 +21,7 @@ use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Name
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{
     RecoverSource, Recovered, Survey, Surveyed, Unreadable, Version, VolumeSummary, choose_volume,
-    load_newest, recover_events, unreadable, volumes_on_backend,
+    load_newest, recover_events, remove_unsent, unreadable, volumes_on_backend,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
 use crate::types::{BackendId, Timestamp};
@@ -31,11 +31,16 @@ pub(crate) const SURVEY_DEADLINE: Duration = Duration::from_secs(30);
 /// Limit on discovery rounds: a newer head may list more backends, which may have a still newer
 /// head.
 const DISCOVERY_ROUNDS: usize = 8;
+/// Marks a folder whose contents an interrupted recovery has left, so that the next one may start
+/// over in it.
+const UNFINISHED: &str = "recovering";
 
 /// The result of a recovery.
 pub(crate) struct Recovery {
     pub recovered: Recovered,
     pub unreadable: Unreadable,
+    /// Number of files that were removed, because they never reached a backend.
+    pub removed_files: u64,
     /// Backends that could not be reached. They may have a newer checkpoint.
     pub unreachable: Vec<BackendSpec>,
     pub settings: RestoredSettings,
@@ -98,8 +103,13 @@ pub(crate) fn recover(
     ask: Ask<'_>,
 ) -> Result<Recovery, Failure> {
     check_local(&options.local, LocalRole::Replica, 1)?;
+    if dir.join(UNFINISHED).exists() && !Identity::exists(dir) {
+        let _lock = Lock::take(dir)?;
+        discard_loaded(dir, None)?;
+    }
     prepare_folder(dir)?;
     let lock = Lock::take(dir)?;
+    std::fs::write(dir.join(UNFINISHED), "").map_err(failed)?;
     let (mut recovery, specs, saved) = empty_on_failure(dir, || load(dir, options, ask))?;
     let recovered = &recovery.recovered;
     write_settings(dir, &specs, &recovered.policy, &recovered.definitions)?;
@@ -115,17 +125,25 @@ pub(super) fn empty_on_failure<T>(
 ) -> Result<T, Failure> {
     let imported_keys = (!KeyStore::of_volume(dir).exists()).then_some(key_store::FOLDER);
     let loaded = load();
-    let written =
-        ["meta", "checkpoints", "events", PACK_INDEX_DIR].into_iter().chain(imported_keys);
-    for left in written.filter(|_| loaded.is_err()) {
-        match std::fs::remove_dir_all(dir.join(left)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(failed(error));
-            }
-            _ => {}
-        }
+    if loaded.is_err() {
+        discard_loaded(dir, imported_keys)?;
     }
     loaded
+}
+
+/// Removes what loading a checkpoint writes into a new folder, and the folder `keys` if given.
+fn discard_loaded(dir: &Path, keys: Option<&str>) -> Result<(), Failure> {
+    for folder in ["meta", "checkpoints", "events", PACK_INDEX_DIR].into_iter().chain(keys) {
+        remove_all(&dir.join(folder)).map_err(failed)?;
+    }
+    remove_marker(dir)
+}
+
+fn remove_marker(dir: &Path) -> Result<(), Failure> {
+    match std::fs::remove_file(dir.join(UNFINISHED)) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(failed(error)),
+        _ => Ok(()),
+    }
 }
 
 /// Writes the identity of a loaded folder and plans its replicas. Returns the number of conflicts.
@@ -139,6 +157,7 @@ pub(crate) fn complete_folder(
     failpoint::reach("recover.settled");
     let manifest = &recovered.manifest;
     Identity::new(manifest.volume, manifest.profile.clone(), SystemClock.now()).store(dir)?;
+    remove_marker(dir)?;
     failpoint::reach("recover.identified");
     drop(lock);
     let volume = Volume::start(dir, &VolumeMode::default(), &StartOptions::new(Intent::Inspect))?;
@@ -230,6 +249,10 @@ fn load(
     let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
     backends.forget_dropped(&namespace).map_err(failed)?;
     let recovered = loaded.check(&namespace, &survey).map_err(failed)?;
+    let removed_files = match recovered.unsent.missing.count {
+        0 => 0,
+        _ => remove_unsent(&namespace, SystemClock.now()).map_err(failed)?,
+    };
     backends.distrust_moved(&namespace, SystemClock.now()).map_err(failed)?;
     note_backends(&namespace, &backends.specs, &survey, (&recovered.manifest, &markers))?;
 
@@ -244,7 +267,8 @@ fn load(
     let mut unreachable = backends.specs.clone();
     unreachable.retain(|spec| !reachable.contains(&spec.id));
     let settings = RestoredSettings::default();
-    let recovery = Recovery { recovered, unreadable, unreachable, settings, conflicts: 0 };
+    let recovery =
+        Recovery { recovered, unreadable, removed_files, unreachable, settings, conflicts: 0 };
     Ok((recovery, backends.specs, saved))
 }
 

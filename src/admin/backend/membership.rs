@@ -20,6 +20,7 @@ use crate::protocol::operations::backend::membership::{
     AddBackend, AddedBackend, AdoptionReport, ChangedBackend, ImportBackend, RemoveBackend,
     RemovedBackend, SetBackend,
 };
+use crate::replication::BackendNote;
 use crate::replication::loss::Harm;
 use crate::replication::machine::Standing;
 use crate::replication::{BlockSource, block_of_folder};
@@ -30,6 +31,7 @@ use crate::volume::backend::{aliases, connect};
 use crate::volume::lookup::known_backend;
 use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::startup::StartOptions;
+use crate::volume::workers::rollback::{RollbackWorker, UnsentNames};
 use crate::volume::{Volume, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
@@ -128,6 +130,10 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
     }
     if let Some(twin) = moved {
         drop(opened);
+        // Reconciliation compares the addresses, and an earlier release has recorded none.
+        let mut note = BackendNote::load(&volume.namespace, &twin.id).map_err(failed)?;
+        note.url.get_or_insert_with(|| twin.without_auth().url);
+        note.store(&volume.namespace, &twin.id).map_err(failed)?;
         return relocate(volume, &twin.moved_to(&wanted), mountpoint).map(Addition::Done);
     }
     let spec = spec?;
@@ -359,6 +365,7 @@ impl Operation for RemoveBackend {
             return Err(Error::new(ErrorCode::Busy, text));
         }
         Membership::new(volume).forget(&id)?;
+        RollbackWorker::new(volume).attempt(UnsentNames::Keep);
         volume.replicator.replan().map_err(failed)?;
         let cids: Vec<String> = lost.keys().map(ToString::to_string).collect();
         Ok(RemovedBackend {

@@ -87,7 +87,8 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
     }
     let Recovery { recovered, unreadable, settings, .. } = &recovery;
     let Unsent { earlier, missing } = &recovered.unsent;
-    let readable = recovered.manifest.files.saturating_sub(unreadable.files);
+    let readable =
+        recovered.manifest.files.saturating_sub(unreadable.files + recovery.removed_files);
     let display_dir = dir.display().to_string();
     let restored = request.at.as_deref().map(|at| go_back(&dir, at, output)).transpose()?;
     let fetched = request
@@ -124,7 +125,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
         let changes = restored.iter().flat_map(restored_lines);
         output.lines(&summary, &std::iter::once(text).chain(changes).collect::<Vec<_>>());
     }
-    report(&recovery, readable);
+    report(&recovery, &dir, readable);
     let mount = format!("cairn mount MOUNTPOINT --volume {}", shell_word(&dir.to_string_lossy()));
     let fetched = fetched.map_err(|Failure { code, message }| {
         let text = format!(
@@ -161,8 +162,8 @@ fn go_back(dir: &Path, at: &str, output: &Output) -> Result<RestoredPath, Failur
 
 /// Reports how the recovered volume differs from the original. The last line is the number of
 /// readable files.
-fn report(recovery: &Recovery, readable: u64) {
-    let Recovery { recovered, unreadable, unreachable, settings, conflicts } = recovery;
+fn report(recovery: &Recovery, dir: &Path, readable: u64) {
+    let Recovery { recovered, unreadable, unreachable, settings, conflicts, .. } = recovery;
     for skipped in &recovered.skipped {
         print_stderr(format_args!("cairn: skipped an incomplete checkpoint: {skipped}"));
     }
@@ -191,12 +192,21 @@ fn report(recovery: &Recovery, readable: u64) {
         ));
         list(paths.iter().map(|path| printable(path)), *count);
     }
+    let NamedFiles { count, paths } = &recovered.unsent.missing;
+    if *count > 0 {
+        print_stderr(format_args!("cairn: files lost (their data is on no backend): {count}"));
+        list(paths.iter().map(|path| printable(path)), *count);
+    }
     if unreadable.files > 0 {
         let count = counted(unreadable.files, "file", "files");
         print_stderr(format_args!("cairn: {count} cannot be read from the reachable backends:"));
         let lines = unreadable.first.iter().map(|file| {
             let ids: Vec<&str> = file.backends.iter().map(BackendId::as_str).collect();
-            let holders = if ids.is_empty() { "no known backend".into() } else { ids.join(", ") };
+            let holders = match (ids.is_empty(), unreachable.is_empty()) {
+                (false, _) => ids.join(", "),
+                (true, false) => "an unreachable backend, if any".into(),
+                (true, true) => "no known backend".into(),
+            };
             format!("{}  (on {holders})", file.path)
         });
         list(lines, unreadable.files);
@@ -204,6 +214,14 @@ fn report(recovery: &Recovery, readable: u64) {
             print_stderr(format_args!(
                 "cairn: attach backend \"{id}\" to read {} of them",
                 grouped(*files)
+            ));
+        }
+        for spec in unreachable {
+            print_stderr(format_args!(
+                "cairn: if backend \"{0}\" is lost, run `cairn backend remove {0} --force --volume \
+                 {1}`; files that only it had then return in their previous version",
+                spec.id,
+                shell_word(&dir.to_string_lossy())
             ));
         }
     }

@@ -33,6 +33,8 @@ pub(crate) enum Note<'a> {
     FollowedManifest,
     /// A following tree has changed hard links, so the rows of their parents are out of date.
     StaleLinks,
+    /// Exists until every backend has been asked for the contents of a recovered tree.
+    PendingRollback,
 }
 
 impl Note<'_> {
@@ -47,6 +49,7 @@ impl Note<'_> {
             Self::Covered => keys::COVERED.to_vec(),
             Self::Following => b"Ffollowing".to_vec(),
             Self::FollowedManifest => b"Ffollowed".to_vec(),
+            Self::PendingRollback => b"Frollback".to_vec(),
             Self::StaleLinks => b"Flinks".to_vec(),
         }
     }

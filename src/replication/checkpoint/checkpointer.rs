@@ -392,6 +392,8 @@ impl Checkpointer {
     pub(crate) fn checkpoint_as(&self, version: Version) -> Result<(), ReplicationError> {
         self.write_local()?;
         self.namespace.write_note(&Note::LastChange, &Some(&version))?;
+        // While the tree had these changes, a later head of the same history looked diverged.
+        self.conflicts.forget_descendants(&version)?;
         self.state.lock().history.last_change = Some(version);
         Ok(())
     }

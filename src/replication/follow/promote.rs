@@ -55,7 +55,7 @@ impl Follower {
                 tip = Version { writer: stream, sequence: progress.record };
             }
         }
-        let unsent = find_unrecorded_copies(namespace, survey, SystemClock.now())?;
+        let unsent = find_unrecorded_copies(namespace, survey, SystemClock.now())?.unsent;
         let patches = self.save_patches(&history)?;
         let incomplete = rewind_to_chains(namespace, &patches, survey)?;
         if is_complete {

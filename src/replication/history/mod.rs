@@ -63,6 +63,8 @@ pub(crate) enum Relation {
 pub(crate) struct BackendNote {
     /// The id in its marker.
     pub marker: Option<Uuid>,
+    /// Its URL, without credentials.
+    pub url: Option<String>,
     /// The session of this folder that last claimed it.
     pub claim: Option<String>,
     /// Its newest manifest.

@@ -36,14 +36,21 @@ pub(crate) struct Unreadable {
     pub first: Vec<UnreadableFile>,
 }
 
+/// The result of querying the surveyed backends.
+pub(crate) struct CheckedCopies {
+    /// The pins that have no recorded replica, and that none of these backends has.
+    pub unsent: HashSet<Cid>,
+    /// Every query was answered.
+    pub is_conclusive: bool,
+}
+
 /// Corrects the replica records by querying the surveyed backends for each pin's root, which is
-/// always stored after its descendants. Returns the pins that have no recorded replica and are on
-/// no backend, because they were never uploaded.
+/// always stored after its descendants.
 pub(crate) fn check_copies(
     namespace: &Namespace,
     survey: &Survey,
     now: Timestamp,
-) -> Result<HashSet<Cid>, ReplicationError> {
+) -> Result<CheckedCopies, ReplicationError> {
     check_pins(namespace, survey, now, &|_| true)
 }
 
@@ -53,7 +60,7 @@ pub(crate) fn find_unrecorded_copies(
     namespace: &Namespace,
     survey: &Survey,
     now: Timestamp,
-) -> Result<HashSet<Cid>, ReplicationError> {
+) -> Result<CheckedCopies, ReplicationError> {
     check_pins(namespace, survey, now, &|record| !record.is_elsewhere())
 }
 
@@ -62,12 +69,14 @@ fn check_pins(
     survey: &Survey,
     now: Timestamp,
     is_wanted: &dyn Fn(&ContentRecord) -> bool,
-) -> Result<HashSet<Cid>, ReplicationError> {
+) -> Result<CheckedCopies, ReplicationError> {
     let mut failed = BTreeSet::new();
     let (mut after, mut unsent) = (None, HashSet::new());
     loop {
         let mut page = namespace.contents_page(after.as_ref(), PAGE)?;
-        let Some((last, _)) = page.last() else { return Ok(unsent) };
+        let Some((last, _)) = page.last() else {
+            return Ok(CheckedCopies { unsent, is_conclusive: failed.is_empty() });
+        };
         after = Some(*last);
         page.retain(|(root, record)| is_wanted(record) && inline_block(root).is_none());
         let (mut found, mut changes) = (HashSet::new(), HashMap::<_, Vec<_>>::new());

@@ -5,7 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::availability::check_copies;
+use super::availability::{CheckedCopies, check_copies};
+use super::pending::PendingRollback;
 use super::rollback::{Unsent, rewind_to_chains, roll_back};
 use super::survey::{Survey, Surveyed, ranked};
 use crate::backends::{Backend, BackendSpec};
@@ -128,13 +129,19 @@ pub(crate) struct Loaded {
 
 impl Loaded {
     /// Checks the replica records against the backends. A file whose content never reached a
-    /// backend is rolled back to its previous content.
+    /// backend is rolled back to its previous content. Unless every backend has answered, that is
+    /// left pending.
     pub fn check(
         mut self,
         namespace: &Namespace,
         survey: &Survey,
     ) -> Result<Recovered, ReplicationError> {
-        let unsent = check_copies(namespace, survey, SystemClock.now())?;
+        let CheckedCopies { mut unsent, is_conclusive } =
+            check_copies(namespace, survey, SystemClock.now())?;
+        if !is_conclusive || !self.is_covered_by(survey) {
+            unsent.clear();
+            PendingRollback::begin(namespace)?;
+        }
         let patches = SavedPatches::open(&self.checkpoints)?;
         let incomplete = rewind_to_chains(namespace, &patches, survey)?;
         if self.has_whole_journal {
@@ -142,6 +149,14 @@ impl Loaded {
         }
         self.recovered.unsent = roll_back(namespace, &unsent, &incomplete)?;
         Ok(self.recovered)
+    }
+
+    /// Returns whether every backend of the checkpoint is in the survey. One whose id is unknown is
+    /// surveyed as `local`.
+    fn is_covered_by(&self, survey: &Survey) -> bool {
+        let is_surveyed = |id: &str| survey.backends.iter().any(|one| one.id.as_str() == id);
+        let absent = self.recovered.manifest.backends.keys().filter(|id| !is_surveyed(id));
+        absent.count() <= survey.backends.iter().filter(|one| one.id.is_local()).count()
     }
 }
 

@@ -2,5 +2,6 @@
 
 pub(super) mod availability;
 pub(super) mod load;
+pub(super) mod pending;
 pub(super) mod rollback;
 pub(super) mod survey;

@@ -7,12 +7,13 @@
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
+use super::pending::unplaced_contents;
 use super::survey::Survey;
 use crate::content::is_self_contained;
 use crate::metadata::{Chain, ContentCommit, ContentRecord, InodeRecord, MetadataError, Namespace};
 use crate::replication::error::ReplicationError;
 use crate::replication::journal::patches::SavedPatches;
-use crate::types::{BackendId, Cid, FileKind, Ino, Name, cid};
+use crate::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp, cid};
 
 /// Maximum number of files listed by path.
 const MAX_LISTED_PATHS: usize = 100;
@@ -31,8 +32,8 @@ pub struct NamedFiles {
 pub struct Unsent {
     /// Files that were rolled back to their previous content.
     pub earlier: NamedFiles,
-    /// Files with no previous content available. They are unreadable unless another backend turns
-    /// out to hold their data.
+    /// Files with no previous content available. [`crate::volume::Volume::recover`] removes their
+    /// names.
     pub missing: NamedFiles,
 }
 
@@ -59,7 +60,7 @@ pub(crate) fn rewind_to_chains(
                 continue;
             }
             let former = Some(chain.base.unwrap_or_else(cid::of_nothing));
-            if !replace(namespace, ino, &InodeRecord { former, ..inode.clone() })? {
+            if !restore_fallback(namespace, ino, &InodeRecord { former, ..inode.clone() })? {
                 continue;
             }
             is_whole &= chain.ends_at(inode.size, inode.mtime);
@@ -95,7 +96,7 @@ pub(crate) fn roll_back(
             // Only its imported CID is lost, not its entries.
             namespace.set_directory_blocks(dentry.ino, None)?;
         } else if is_lost && seen.insert(dentry.ino) {
-            let back = replace(namespace, dentry.ino, &inode)?;
+            let back = restore_fallback(namespace, dentry.ino, &inode)?;
             let list = if back { &mut unsent.earlier } else { &mut unsent.missing };
             list.add(namespace, parent, name)?;
         } else if incomplete.contains(&dentry.ino) && seen.insert(dentry.ino) {
@@ -106,8 +107,61 @@ pub(crate) fn roll_back(
     Ok(unsent)
 }
 
+/// A name of an inode whose content is `root`.
+pub(crate) struct ContentName {
+    pub parent: Ino,
+    pub name: Name,
+    pub ino: Ino,
+    pub kind: FileKind,
+    pub root: Cid,
+}
+
+/// Returns every name, outside snapshots, whose content is one of `roots`.
+pub(crate) fn names_of_contents(
+    namespace: &Namespace,
+    roots: &HashSet<Cid>,
+) -> Result<Vec<ContentName>, MetadataError> {
+    let mut names = Vec::new();
+    if roots.is_empty() {
+        return Ok(names);
+    }
+    namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
+        let content = namespace.linked_inode(entry.ino)?.and_then(|inode| inode.content);
+        if let Some(root) = content.filter(|root| roots.contains(root)) {
+            names.push(ContentName {
+                parent,
+                name: name.clone(),
+                ino: entry.ino,
+                kind: entry.kind,
+                root,
+            });
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(names)
+}
+
+/// Removes the files of a loaded tree that never reached a backend, as a power cut before their
+/// creation would have. Returns their number. Every backend must have been asked.
+pub(crate) fn remove_unsent(namespace: &Namespace, now: Timestamp) -> Result<u64, MetadataError> {
+    let mut removed_files = 0;
+    for file in names_of_contents(namespace, &unplaced_contents(namespace)?)? {
+        if file.kind == FileKind::File
+            && namespace.unlink(file.parent, &file.name, now)?.inode.nlink == 0
+        {
+            namespace.reap(file.ino)?;
+            removed_files += 1;
+        }
+    }
+    Ok(removed_files)
+}
+
 /// Restores a file's previous content. Returns whether that succeeded.
-fn replace(namespace: &Namespace, ino: Ino, inode: &InodeRecord) -> Result<bool, MetadataError> {
+pub(crate) fn restore_fallback(
+    namespace: &Namespace,
+    ino: Ino,
+    inode: &InodeRecord,
+) -> Result<bool, MetadataError> {
     let former = inode.former.filter(|root| *root != cid::of_nothing());
     let known = match (former, inode.former, inode.content) {
         (Some(root), ..) => namespace
@@ -139,7 +193,7 @@ fn replace(namespace: &Namespace, ino: Ino, inode: &InodeRecord) -> Result<bool,
 }
 
 impl NamedFiles {
-    fn add(
+    pub(crate) fn add(
         &mut self,
         namespace: &Namespace,
         parent: Ino,

@@ -173,9 +173,10 @@ impl Survey {
         }
         dead.iter().for_each(|(_, claim)| ownership.supersede(claim));
         let abandoned = |(one, claim): &(&Surveyed, &Claim)| {
+            // A session whose record cannot be read may not have ended, so it is fenced too.
             let record = OwnerRecord::read(&self.source(one), claim);
-            !own_sessions.contains(&claim.session)
-                && record.is_ok_and(|record| record.is_some_and(|record| !record.released))
+            let is_open = record.map_or(true, |record| record.is_some_and(|one| !one.released));
+            is_open && !own_sessions.contains(&claim.session)
         };
         dead.retain(abandoned);
         if dead.is_empty() {

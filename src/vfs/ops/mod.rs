@@ -11,6 +11,7 @@ mod last_read;
 mod orphans;
 mod policy;
 mod quota;
+pub(super) mod rollback;
 mod snapshots;
 mod steps;
 mod sync;

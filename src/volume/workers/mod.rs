@@ -1,8 +1,8 @@
 //! The background workers of an open volume.
 //!
 //! The event log worker starts with every open volume. A daemon starts the monitor, the hooks and
-//! cache eviction, and, unless it is read-only, garbage collection, migration, re-encryption and
-//! restore points. Each worker holds the components it needs instead of the `Volume`, and ends on
+//! cache eviction, and, unless it is read-only, garbage collection, migration, re-encryption,
+//! restore points and a pending rollback. Each worker holds the components it needs instead of the `Volume`, and ends on
 //! the volume's shutdown signal.
 
 pub(crate) mod backend_gc;
@@ -18,4 +18,5 @@ pub(super) mod metrics_history;
 pub(crate) mod migration;
 pub(crate) mod monitor;
 pub(crate) mod restore_points;
+pub(crate) mod rollback;
 mod webhook;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::Checkpointer;
 use super::peer_state::Opening;
-use crate::backends::Backend;
+use crate::backends::{Backend, BackendSpec};
 use crate::metadata::EventKind;
 use crate::metadata::checkpoint::Manifest;
 use crate::replication::checkpoint::transfer::{Source, relist, upload};
@@ -252,8 +252,16 @@ impl<'c> Publisher<'c> {
         let tip = heads.newest.as_ref().map(|head| self.tip(source, head, &journal)).transpose()?;
         let diverged = self.compare(source, &Heads { newest: tip.clone(), ..heads.clone() })?;
         let marker = source.backend.id();
+        let spec = checkpointer.registry.specs().into_iter().find(|spec| spec.id == *id);
+        let has_moved =
+            note.url.take().zip(spec.as_ref()).is_some_and(|(url, spec)| {
+                !spec.is_same_place(&BackendSpec { id: id.clone(), url })
+            });
+        note.url = spec.map(|spec| spec.without_auth().url);
         let reason = if note.marker.is_some() && note.marker != marker {
             Some("its marker has a different id")
+        } else if has_moved {
+            Some("it is at a new address, and may be an incomplete copy")
         } else if last_seen > heads.highest() {
             Some("its newest checkpoint is older than the one last seen there")
         } else {
