@@ -325,10 +325,11 @@ impl<'w> Case<'w> {
         if let Some(point) = armed {
             let died = recover(Some(point));
             assert!(died.stderr.contains(&format!("killed at {point}")), "{died:?}");
-            // The interrupted recovery only leaves a directory that must be removed.
-            fs::remove_dir_all(&self.volume.dir).unwrap();
         }
-        recover(None).ok();
+        // A recovery that has written the identity has left a volume. Any other is repeated.
+        if !self.volume.dir.join("volume.json").exists() {
+            recover(None).ok();
+        }
         self.mount_armed(None).ok();
         let at = self.at();
         for writer in &mut self.writers {

@@ -8,5 +8,6 @@ mod failpoints;
 mod journal;
 mod ownership;
 mod recovery;
+mod rollback;
 mod soak;
 mod stale_volumes;

@@ -4,6 +4,7 @@ mod backend_admin;
 mod cache;
 mod cold_reads;
 mod degraded;
+mod evidence;
 mod gc;
 mod healing;
 mod pins;

@@ -103,3 +103,20 @@ impl World {
         assert_eq!(self.run_ok("rsync", &["-aHXnci", "--delete", &a, &b]), "", "trees differ");
     }
 }
+
+/// A mount of a kernel filesystem, which needs root. It is detached on drop.
+pub struct Mounted(std::path::PathBuf);
+
+impl Mounted {
+    pub fn new(world: &World, name: &str, arguments: &[&str]) -> Self {
+        let at = world.make_dir(name);
+        world.run_ok("mount", &[arguments, &[name]].concat());
+        Self(at)
+    }
+}
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        drop(std::process::Command::new("umount").arg("-l").arg(&self.0).status());
+    }
+}

@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 pub use self::chromium::{Chromium, VIEWPORTS};
 pub use self::cloud::{CLOUD_KEY, Cloud, Kind as CloudKind};
 pub use self::cluster::ClusterPeer;
-pub use self::commands::IDENTITY;
+pub use self::commands::{IDENTITY, Mounted};
 pub use self::crash_model::Random;
 pub use self::http_mount::{HttpMount, HttpResponse, token};
 pub use self::kubo::KuboDaemon;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::support::{Mount, Run, World, difference, snapshot};
+use crate::support::{Mount, Mounted, Run, World, difference, snapshot};
 
 /// A mounted volume, and a backup target with the options that open it.
 struct Site<'w> {
@@ -82,23 +82,6 @@ impl<'w> Site<'w> {
     fn assert_restores(&self, to: &str) {
         self.restore(to, &[]).ok();
         assert_same(&self.tree(), &self.world.path(to));
-    }
-}
-
-/// A filesystem that root has mounted, and that is detached on drop.
-struct Mounted(PathBuf);
-
-impl Mounted {
-    fn new(world: &World, name: &str, arguments: &[&str]) -> Self {
-        let at = world.make_dir(name);
-        world.run_ok("mount", &[arguments, &[name]].concat());
-        Self(at)
-    }
-}
-
-impl Drop for Mounted {
-    fn drop(&mut self) {
-        drop(std::process::Command::new("umount").arg("-l").arg(&self.0).status());
     }
 }
 

@@ -1,0 +1,168 @@
+//! Tests that acknowledgements and the status rest on what was found, and that no state is a dead end.
+
+use std::fs::{self, File};
+use std::io::Write;
+
+use crate::support::{Mounted, Random, S3Server, World, skip, wait_until};
+
+fn as_root(test: &str) -> Option<World> {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        skip(test, "it needs root");
+    }
+    World::mountable(test).filter(|_| is_root)
+}
+
+#[test]
+fn rename_needs_the_sites_that_data_needs() {
+    let Some(world) = World::mountable("evidence::sites") else { return };
+    let urls = [world.backend_url("near"), world.backend_url("far") + "&site=other"];
+    let volume = world.volume_on(&urls, "min=2,target=2,max=3,distinct=site,on_degraded=fail");
+    let mount = volume.mount();
+    mount.try_write(1).unwrap();
+    volume.cairn(&["sync"]).ok();
+    fs::rename(world.path("far"), world.path("away")).unwrap();
+    fs::rename(mount.path("f1"), mount.path("final")).unwrap();
+    assert!(File::open(&mount.at).unwrap().sync_all().is_err());
+    mount.kill();
+}
+
+#[test]
+fn copies_at_a_new_address_are_checked() {
+    let Some(world) = World::mountable("evidence::moved") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    let data = Random::new(1).bytes(2 << 20);
+    fs::write(mount.path("large"), &data).unwrap();
+    volume.cairn(&["pin", "verify", "/", "--wait"]).ok();
+    mount.umount().ok();
+    fs::rename(world.path("b"), world.path("new")).unwrap();
+    world.run_ok("find", &["new", "-type", "f", "-size", "+900k", "-delete"]);
+    let mount = volume.mount();
+    volume.cairn(&["backend", "add", &world.backend_url("new")]).ok();
+    wait_until("the state is ok", || volume.status()["state"] == "ok");
+    mount.umount().ok();
+    let (mount, _) = world.recover("new", "recovered").0.mount_apart(&["--read-only"]);
+    assert!(fs::read(mount.path("large")).unwrap() == data);
+}
+
+#[test]
+fn upload_replaces_a_damaged_object_of_the_right_length() {
+    let Some(world) = World::mountable("evidence::object") else { return };
+    let Some(s3) = S3Server::start(&world, "evidence::object") else { return };
+    let volume = world.volume_on(&[s3.url("p", "")], "min=2,target=2,wait_on=fsync");
+    let mount = volume.mount();
+    let data = Random::new(1).bytes(500_000);
+    let name = cairnfs::types::cid::of_raw(&data).to_string();
+    let key = format!("blocks/{}/{name}", &name[name.len() - 3..name.len() - 1]);
+    let damaged = world.path("damaged").join(&key);
+    fs::create_dir_all(damaged.parent().unwrap()).unwrap();
+    fs::write(damaged, vec![0; data.len()]).unwrap();
+    s3.upload(&world.path("damaged"), "p");
+    fs::write(mount.path("file"), &data).unwrap();
+    volume.cairn(&["sync"]).ok();
+    assert!(fs::read(s3.download("p").join(key)).unwrap() == data);
+}
+
+#[test]
+fn heal_and_verify_rewrite_lost_key_files() {
+    let Some(world) = World::mountable("evidence::keys") else { return };
+    let volume = world.encrypted_volume(&[world.backend_url("b")], "min=2,target=2");
+    let mount = volume.mount();
+    mount.try_write(1).unwrap();
+    for check in [&["heal"][..], &["pin", "verify", "/", "--wait"]] {
+        world.run_ok("sh", &["-c", "rm b/packs/keys-*.json"]);
+        volume.cairn(check).ok();
+        assert_eq!(world.run_ok("sh", &["-c", "ls b/packs/keys-*.json"]).lines().count(), 2);
+    }
+}
+
+#[test]
+fn status_shows_the_policy_in_effect() {
+    let Some(world) = World::mountable("evidence::policy") else { return };
+    let volume = world.volume(&["b", "c"], "min=2,target=2");
+    let mount = volume.mount();
+    let root = mount.at.to_str().unwrap();
+    world.cairn(&["policy", "set", "target=2", root]).ok();
+    let changed = volume.cairn(&["policy", "set", "target=3,max=3"]).ok();
+    assert!(changed.stderr.contains("a rule on / overrides it"), "{changed:?}");
+    assert!(volume.status()["policy"].as_str().unwrap().contains("target=2"));
+    world.cairn(&["policy", "set", "", root]).ok();
+    assert!(volume.status()["policy"].as_str().unwrap().contains("target=3"));
+}
+
+#[test]
+fn backend_in_memory_is_degraded_and_accepts_writes() {
+    let Some(world) = as_root("evidence::memory") else { return };
+    let _memory = Mounted::new(&world, "memory", &["-t", "tmpfs", "tmpfs"]);
+    let volume = world.volume_on(&[world.text("memory/b")], "min=2,target=2,on_degraded=fail");
+    let mount = volume.mount();
+    mount.try_write(1).unwrap();
+    wait_until("the status names the cause", || {
+        let status = volume.status();
+        status["state"] == "degraded" && status["summary"].as_str().unwrap().contains("in memory")
+    });
+    volume.cairn(&["backend", "set", "b", "domain=trusted"]).ok();
+    wait_until("the state is ok", || volume.status()["state"] == "ok");
+    mount.umount().ok();
+}
+
+#[test]
+fn full_disk_mounts_read_only_after_a_crash() {
+    let Some(world) = as_root("evidence::full_disk") else { return };
+    let _disk = Mounted::new(&world, "volume", &["-t", "tmpfs", "-o", "size=100m", "tmpfs"]);
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    let data = Random::new(1).bytes(300_000);
+    let mut file = File::create(mount.path("ledger")).unwrap();
+    file.write_all(&data).and_then(|()| file.sync_all()).unwrap();
+    mount.kill();
+    assert!(fs::write(volume.dir.join("filler"), vec![1; 100 << 20]).is_err());
+    let mount = volume.mount_with(&["--read-only"]);
+    assert!(fs::read(mount.path("ledger")).unwrap() == data);
+    mount.kill();
+}
+
+#[test]
+fn gc_frees_a_full_backend() {
+    let Some(world) = as_root("evidence::full_backend") else { return };
+    let _disk = Mounted::new(&world, "disk", &["-t", "tmpfs", "-o", "size=100m", "tmpfs"]);
+    let url = format!("file://{}?domain=c&id=c", world.text("disk/c"));
+    let volume = world.volume_on(&[world.backend_url("b"), url], "min=2,target=3");
+    let mount = volume.mount();
+    fs::write(mount.path("large"), Random::new(1).bytes(6 << 20)).unwrap();
+    volume.cairn(&["sync"]).ok();
+    assert!(fs::write(world.path("disk/filler"), vec![1; 100 << 20]).is_err());
+    fs::remove_file(mount.path("large")).unwrap();
+    volume.cairn(&["gc", "--backend", "c", "--run", "--no-grace"]).ok();
+    let space = rustix::fs::statvfs(world.path("disk")).unwrap();
+    assert!(space.f_bavail * space.f_frsize > 5 << 20);
+    mount.kill();
+}
+
+#[test]
+fn root_does_not_write_to_another_users_volume() {
+    let Some(world) = as_root("evidence::sudo") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    mount.try_write(1).unwrap();
+    mount.umount().ok();
+    world.run_ok("chown", &["-R", "65534", "volume", "b"]);
+    volume.cairn(&["gc", "--run"]).fails(2, &["belongs to user 65534"]);
+    assert_eq!(world.run_ok("find", &["volume", "b", "-uid", "0"]), "");
+    assert_eq!(volume.status()["files"], 1);
+}
+
+#[test]
+fn backend_recover_ends_when_copies_are_only_audited() {
+    let Some(world) = World::mountable("evidence::audited") else { return };
+    let url = world.backend_url("b") + "&scrub_budget=1MiB";
+    let volume = world.volume_on(&[url], "min=2,target=2");
+    let mount = volume.mount();
+    fs::write(mount.path("large"), Random::new(1).bytes(2_500_000)).unwrap();
+    volume.cairn(&["sync"]).ok();
+    for _ in 0..4 {
+        let report = volume.cairn(&["--json", "backend", "recover", "b", "--wait"]).ok().json();
+        assert_eq!((&report["proven"], &report["waiting"]), (&1.into(), &0.into()), "{report}");
+    }
+}
