@@ -102,7 +102,8 @@ impl Operation for SetSchedule {
                 .map(|file| Patterns::read_file(file.as_ref()))
                 .transpose()?;
             // A disk that is missing now stays known.
-            let (log, target) = (BackupLog::of(&volume.dir), spec.location().map_err(usage)?);
+            let log = BackupLog::of(&volume.dir);
+            let target = spec.location().map_err(usage)?;
             if log.refuse_missing_disk(&target).is_ok() {
                 log.note_target(&target);
             }

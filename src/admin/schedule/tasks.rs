@@ -141,8 +141,10 @@ fn prune_own(
     if rules == Retention::default() {
         return Ok(false);
     }
-    let (volume, path) = (job.volume.identity.id.to_string(), spec.source_path());
-    let (settings, mut others) = (settings(job.volume)?, Vec::new());
+    let volume = job.volume.identity.id.to_string();
+    let path = spec.source_path();
+    let settings = settings(job.volume)?;
+    let mut others = Vec::new();
     for other in settings.schedules.iter().filter(|other| other.name != spec.name) {
         if other.task == ScheduleTask::Backup
             && other.source_path() == path
@@ -200,7 +202,8 @@ fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<(), 
     }
     let scratch = spec.scratch.as_ref().map_or_else(std::env::temp_dir, PathBuf::from);
     job.refuse_in_mount(&scratch)?;
-    let (location, mut ids) = (spec.location().map_err(usage)?, Vec::new());
+    let location = spec.location().map_err(usage)?;
+    let mut ids = Vec::new();
     for (position, manifest) in manifests.iter().enumerate() {
         let drilled =
             job.run("the drill", |progress| restore::drill(&target, manifest, &scratch, progress))?;

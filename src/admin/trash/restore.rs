@@ -229,7 +229,8 @@ impl<'v> PathRestore<'v> {
         names: &[Name],
         owner: &InodeRecord,
     ) -> Result<Option<Ino>, Error> {
-        let (volume, mut at) = (self.volume, Ino::ROOT);
+        let volume = self.volume;
+        let mut at = Ino::ROOT;
         for (depth, name) in names.iter().enumerate() {
             match volume.vfs.lookup(at, name) {
                 Ok((ino, inode)) if inode.kind == FileKind::Directory => {
@@ -260,14 +261,16 @@ impl<'v> PathRestore<'v> {
     }
 
     fn restore_file(&mut self, below: &[Name], root: Cid, old: &InodeRecord) -> Result<(), Error> {
-        let (volume, names) = (self.volume, [self.destination.as_slice(), below].concat());
+        let volume = self.volume;
+        let names = [self.destination.as_slice(), below].concat();
         let Some((name, parents)) = names.split_last() else { return Ok(()) };
         let parent = self.ensure_directory(parents, old)?;
         let Some(parent) = parent.filter(|at| volume.vfs.lookup(*at, name).is_err()) else {
             self.report.existing += 1;
             return Ok(());
         };
-        let (entry, record) = (self.enter(parent, &names)?, restorable(volume, &root)?);
+        let entry = self.enter(parent, &names)?;
+        let record = restorable(volume, &root)?;
         fetch(volume, root, &entry.what)?;
         let saved = self.saved(&names, |inode| inode.content == Some(root)).map_err(failed)?;
         self.staging.create(volume, &self.editor, &entry, |hidden| {

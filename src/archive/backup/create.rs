@@ -334,9 +334,11 @@ fn store_tree(
 ) -> Result<Tree, BackupError> {
     let patterns = Patterns::parse(options.exclude.iter().map(String::as_str))?;
     let exclusions = Exclusions { patterns, caches: options.exclude_caches };
-    let (mut excluded, mut long_names) = (0, Problems::default());
+    let mut excluded = 0;
+    let mut long_names = Problems::default();
     let (view, created) = (source.freeze)()?;
-    let (top, is_bare) = (view.inode(source.top)?, options.without_metadata);
+    let top = view.inode(source.top)?;
+    let is_bare = options.without_metadata;
     let (mut files, mut directories, mut bytes, mut stored_bytes) = (0, 0, 0, 0);
     let mut frame = Frame::new(
         source.top,

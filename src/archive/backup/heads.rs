@@ -115,7 +115,8 @@ impl Repository {
         let holds = self.store.list(HOLDS)?;
         let mut heads = Vec::new();
         for object in self.head_objects()? {
-            let (id, manifest) = (stem(&object).to_owned(), catch_damage(self.read_head(&object))?);
+            let id = stem(&object).to_owned();
+            let manifest = catch_damage(self.read_head(&object))?;
             heads.push(Head { held: holds.contains(&id), id, manifest, object });
         }
         heads.sort_by_key(|head| head.manifest.as_ref().ok().map(|found| found.created.as_nanos()));
@@ -183,7 +184,8 @@ impl Repository {
     /// Returns the newest backup, or the newest that is not later than `time`. Fails if the choice
     /// could be a backup of the wrong directory, or hide a newer one that is damaged.
     pub fn newest(&self, time: Option<Timestamp>) -> Result<Manifest, BackupError> {
-        let (hint, manifests) = (CHOOSE_ONE, self.manifests()?);
+        let hint = CHOOSE_ONE;
+        let manifests = self.manifests()?;
         if manifests.windows(2).any(|pair| pair[0].source() != pair[1].source()) {
             let location = &self.location;
             return Err(BackupError::Usage(format!(
@@ -245,8 +247,10 @@ impl Repository {
     /// Gives heads two sound copies: those that lack one or are marked as damaged, and those of
     /// `checked`. Returns the number of copies that it wrote. Needs a lock.
     pub(super) fn repair_heads(&self, checked: Option<&[Head]>) -> Result<u64, BackupError> {
-        let (originals, spares) = (self.store.list(HEADS)?, self.store.list(SPARE)?);
-        let (marked, mut repaired) = (self.store.list(DAMAGED)?, 0);
+        let originals = self.store.list(HEADS)?;
+        let spares = self.store.list(SPARE)?;
+        let marked = self.store.list(DAMAGED)?;
+        let mut repaired = 0;
         for object in self.head_objects()? {
             let has_both =
                 originals.binary_search(&object).is_ok() && spares.binary_search(&object).is_ok();

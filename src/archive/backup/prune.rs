@@ -157,8 +157,9 @@ impl Pruning<'_> {
                 reader.read_part(number, &mut |_, _| Ok(()))?;
             }
         }
-        let (mut marker, mut has_sound, mut lacks_blocks) =
-            (Marker::new(reader)?, HashSet::new(), false);
+        let mut marker = Marker::new(reader)?;
+        let mut has_sound = HashSet::new();
+        let mut lacks_blocks = false;
         for ((head, manifest), decision) in backups.iter().zip(decisions).rev() {
             let group =
                 (manifest.source(), self.schedule.as_ref().map(|scope| scope.covers(manifest)));

@@ -122,7 +122,8 @@ impl Repository {
         let keys = Keys::parse(&credentials.recipients, &credentials.identities)?;
         let passphrase = credentials.passphrase.as_deref();
         let store = location.open(access == Access::Write)?;
-        let (location, encryption) = (location.clone(), Encryption::None);
+        let location = location.clone();
+        let encryption = Encryption::None;
         let mut target = Self { store, location, encryption, keys, wrapped_key: None };
         if !has_config(target.store.as_ref(), CONFIG)? && target.head_objects()?.is_empty() {
             let location = &target.location;
@@ -213,7 +214,8 @@ impl Repository {
     /// Gives the configuration and the key two sound copies. Returns the number that it wrote.
     /// Unless `upgrades`, a target of release 00105881 is left as it is. Needs a lock.
     pub(super) fn repair_config(&self, upgrades: bool) -> Result<u64, BackupError> {
-        let (object, json) = (self.config_object(CONFIG), Config::encode(&self.encryption)?);
+        let object = self.config_object(CONFIG);
+        let json = Config::encode(&self.encryption)?;
         let mut repaired = u64::from(object.repair(|data| data == json)?);
         if repaired == 0 && catch_damage(object.original())?.ok().is_none_or(|data| data != json) {
             if !upgrades {
@@ -374,8 +376,9 @@ impl Repository {
         part: &str,
         visit: &mut dyn FnMut(Block) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
-        let (name, mut visited, mut is_refused) =
-            (format!("{PARTS}/{part}"), HashSet::new(), false);
+        let name = format!("{PARTS}/{part}");
+        let mut visited = HashSet::new();
+        let mut is_refused = false;
         let read = self.reader(&name).and_then(|input| {
             read_archive(input, &mut |block| {
                 visited.insert(block.cid);
@@ -407,8 +410,8 @@ impl Repository {
         let copy =
             catch_damage(PartIndex::stored(self, part))?.ok().and_then(|index| index.age_header);
         let copy = copy.and_then(|text| BASE64.decode(text.as_bytes()).ok());
-        let (header, len) =
-            (copy.or_else(|| codec::age_header(file).ok()?), file.metadata()?.len());
+        let header = copy.or_else(|| codec::age_header(file).ok()?);
+        let len = file.metadata()?.len();
         Ok(header.and_then(|header| self.keys.payload(&header, len)))
     }
 

@@ -29,7 +29,8 @@ fn is_jump(
 /// Parses the duration of `--keep-within`. `m` is minutes elsewhere in Cairn, and months in restic
 /// and borg, so it keeps the longer. Also returns the note that says so.
 pub(crate) fn parse_within(text: &str) -> Result<(Duration, Option<String>), String> {
-    let (as_minutes, mut as_months) = (parse_duration(text)?, String::new());
+    let as_minutes = parse_duration(text)?;
+    let mut as_months = String::new();
     let chars: Vec<char> = text.chars().collect();
     for (at, c) in chars.iter().enumerate() {
         let is_letter = |at: usize| chars.get(at).is_some_and(|c| c.is_alphabetic());

@@ -83,7 +83,9 @@ fn section_at(bytes: &[u8]) -> Option<(Block, usize)> {
 
 /// Visits the intact sections anywhere in `input`. Returns whether it was read to its end.
 fn scan(mut input: impl Read, patience: usize, visit: Visit<'_>) -> Result<bool, BackupError> {
-    let (mut window, mut at, mut skipped) = (Vec::new(), 0, 0);
+    let mut window = Vec::new();
+    let mut at = 0;
+    let mut skipped = 0;
     let mut is_whole = None;
     while skipped <= patience {
         if is_whole.is_none() && window.len() - at < MAX_SECTION {

@@ -82,7 +82,8 @@ fn drill_backups(
         manifests.push(target.select(at)?);
     }
     // A signal ends the drill by an error, so that its files are deleted.
-    let (terminated, mut outcome) = (termination_flag()?, Ok(()));
+    let terminated = termination_flag()?;
+    let mut outcome = Ok(());
     for (position, manifest) in manifests.iter().enumerate() {
         let drilled = with_progress(output, |progress| {
             drill(&target, manifest, scratch, &mut |what, done, total| {
@@ -302,7 +303,8 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<(), Failure> {
         }
         BackupVerb::Restore(arguments) => restore(arguments, output),
         BackupVerb::Prune(arguments) => {
-            let (target, rules) = (arguments.target.open()?, arguments.keep.retention(output));
+            let target = arguments.target.open()?;
+            let rules = arguments.keep.retention(output);
             let pruning = prune::Pruning { rules, now: SystemClock.now(), schedule: None };
             let pruned = with_progress(output, |progress| {
                 prune::prune(&target, &pruning, arguments.dry_run, progress)

@@ -92,7 +92,8 @@ impl Reader for BrowsingReader<'_> {
         let Some((slot, point)) = self.point_of(ino) else {
             return if ino == Ino::RESTORE_POINTS { Ok(()) } else { Err(MetadataError::NotFound) };
         };
-        let (live, mut outcome) = (ino.in_snapshot(0), Ok(()));
+        let live = ino.in_snapshot(0);
+        let mut outcome = Ok(());
         let end = keys::end_of(&keys::number(start[0], live.0));
         point.scan(&with_ino(start, live), &end, &mut |key, value| {
             translated(key, value, slot).map_or_else(

@@ -37,7 +37,8 @@ impl Tx<'_> {
     ) -> Result<u64, MetadataError> {
         let row = &keys::inode(commit.ino);
         let key = VersionKey { row, number: point.number };
-        let (stored, current) = (self.inner.get(&key.encode())?, self.inner.get(row)?);
+        let stored = self.inner.get(&key.encode())?;
+        let current = self.inner.get(row)?;
         let mut old = match &stored {
             Some(value) => Version::decode(row, value)?,
             None => Version { row: current.as_deref(), has_reference: false },

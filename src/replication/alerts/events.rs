@@ -285,7 +285,8 @@ impl Events {
     /// the change may be intended. [`EventKind`] and [`AlarmKind`] are released, and cannot grow.
     pub(crate) fn warn_of_mass_change(&self, point: &str, detail: &str) {
         let Some(inner) = &self.0 else { return };
-        let (since, subject) = (inner.clock.now(), format!("{MASS_CHANGE}/{point}"));
+        let since = inner.clock.now();
+        let subject = format!("{MASS_CHANGE}/{point}");
         let event = EventRecord::new(since, EventKind::SnapshotCreated, point).detail(detail);
         inner.emit(EventRecord { kind: MASS_CHANGE.into(), severity: Severity::Warning, ..event });
         let alarm =

@@ -113,7 +113,8 @@ impl FrozenFile {
 
     /// Saves the pages of `range` that have not changed yet.
     fn save(&self, saved: &mut SavedPages, range: Range<u64>) -> io::Result<()> {
-        let (mut page, end) = (range.start / PAGE, range.end.min(self.len).div_ceil(PAGE));
+        let mut page = range.start / PAGE;
+        let end = range.end.min(self.len).div_ceil(PAGE);
         while page < end {
             let (is_saved, stop) = saved.pages.run(page, end.min(page + COPY_BYTES / PAGE));
             if !is_saved {
@@ -133,7 +134,8 @@ impl FrozenFile {
 
     /// Like [`FrozenFile::save`], but skips holes, which a truncation or a punch leaves as they are.
     fn save_data(&self, saved: &mut SavedPages, range: Range<u64>) -> io::Result<()> {
-        let (mut at, end) = (range.start, range.end.min(self.len));
+        let mut at = range.start;
+        let end = range.end.min(self.len);
         while at < end
             && let Some(start) = self.live.seek(at, false)?.filter(|start| *start < end)
         {
@@ -164,7 +166,8 @@ impl DiskFile for FrozenFile {
         self.with_live(|live| read_padded(live, offset, &mut buf[..count as usize]))?;
         let saved = self.saved.lock();
         saved.check()?;
-        let (mut at, end) = (offset, offset + count);
+        let mut at = offset;
+        let end = offset + count;
         while let Some(file) = saved.file.as_ref().filter(|_| at < end) {
             let (is_saved, stop) = saved.pages.run(at / PAGE, end.div_ceil(PAGE));
             let stop = end.min(stop * PAGE);
@@ -324,7 +327,8 @@ mod tests {
 
     /// Rebuilds the file as a commit does: only the leaves that it lists differ from the base.
     fn rebuilt(frozen: &FrozenStaging, base: &Base) -> Vec<u8> {
-        let (mut bytes, size) = (base.0.clone(), OPTIONS.leaf_size as usize);
+        let mut bytes = base.0.clone();
+        let size = OPTIONS.leaf_size as usize;
         bytes.resize(frozen.len() as usize, 0xff);
         let StagedLeaves { data, zeros } = frozen.leaves_to_commit(false).unwrap();
         for run in zeros {
@@ -340,11 +344,13 @@ mod tests {
     #[test]
     fn frozen_bytes_survive_any_later_change() {
         for seed in 0..200 {
-            let (dir, mut random) = (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(seed));
+            let dir = tempfile::tempdir().unwrap();
+            let mut random = fastrand::Rng::with_seed(seed);
             let len = random.u64(..SPAN) >> random.u32(..6);
             let base = Base(random_bytes(&mut random, len));
             let mut staging = Staging::over(dir.path(), Ino(2), len, OPTIONS);
-            let (mut model, mut frozen) = (base.0.clone(), Vec::new());
+            let mut model = base.0.clone();
+            let mut frozen = Vec::new();
             for _ in 0..30 {
                 let start = random.u64(..SPAN) >> random.u32(..4);
                 let end = start + random.u64(1..20_000);

@@ -154,7 +154,8 @@ impl Bursts {
     /// Notes a removal, and returns whether it starts a burst.
     pub(super) fn note_removal(&self, record: &InodeRecord, time: Timestamp) -> Option<BurstSign> {
         let quiet = (*self.quiet.get()?)?;
-        let (now, mut state) = (Instant::now(), self.state.lock());
+        let now = Instant::now();
+        let mut state = self.state.lock();
         let follows_new_files = self.new_files.swap(0, Ordering::Relaxed) >= NEW_FILES;
         let is_old = time.seconds.saturating_sub(record.mtime.seconds) >= TEMPORARY_S;
         let is_first_old = is_old && is_first(&mut state.removed_old, now, quiet);
@@ -200,7 +201,9 @@ impl Bursts {
         if !self.is_enabled() || record.kind != FileKind::File || record.nlink > 1 {
             return;
         }
-        let (now, points, mut state) = (Instant::now(), tree.restore_points(), self.state.lock());
+        let now = Instant::now();
+        let points = tree.restore_points();
+        let mut state = self.state.lock();
         let Some(newest) = points.newest().filter(|_| state.restores == 0) else { return };
         let State { runs, mass_changes, .. } = &mut *state;
         runs.retain(|run| {
@@ -232,7 +235,8 @@ mod tests {
 
     #[test]
     fn permits_allow_a_series_and_then_one_per_interval() {
-        let (bursts, start) = (Bursts::default(), Instant::now());
+        let bursts = Bursts::default();
+        let start = Instant::now();
         let granted_to = |sign, at| (0..100).filter(|_| bursts.take_permit_at(sign, at)).count();
         let granted = |at| granted_to(BurstSign::Strong, at);
         assert_eq!([granted_to(BurstSign::Weak, start), granted(start)], [15, 15]);

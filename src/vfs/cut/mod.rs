@@ -98,7 +98,8 @@ impl Vfs {
     /// Like [`Vfs::cut`], after the caller has called [`Vfs::commit_closed_files`].
     pub(super) fn cut_now(&self, top: Ino) -> Result<Cut<'_>, VfsError> {
         let hold = self.store.hold();
-        let (capture, mut time) = (Capture::new(&self.cuts.captures), self.now());
+        let capture = Capture::new(&self.cuts.captures);
+        let mut time = self.now();
         let view = self.namespace.view_at_cut(|| {
             capture.begin(self.namespace.numbers_from());
             time = self.now();

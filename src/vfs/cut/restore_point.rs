@@ -90,7 +90,8 @@ impl Vfs {
     /// Only one point can be in progress. Unless the previous one is quickly finished, it has to
     /// serve for this burst too.
     fn begin_point_before_burst(&self, sign: BurstSign) -> Result<(), VfsError> {
-        let (bursts, point) = (&self.cuts.bursts, &self.cuts.point);
+        let bursts = &self.cuts.bursts;
+        let point = &self.cuts.point;
         if !bursts.has_permit(sign) {
             return Ok(());
         }
@@ -112,7 +113,8 @@ impl Vfs {
     }
 
     fn begin_point(&self, kind: PointKind<'_>) -> Result<BegunPoint, VfsError> {
-        let (hold, writes) = (self.store.hold(), self.cuts.bursts.writes());
+        let hold = self.store.hold();
+        let writes = self.cuts.bursts.writes();
         let capture = Capture::new(&self.cuts.captures);
         let at_cut = || capture.begin(self.namespace.numbers_from());
         let point = self.namespace.begin_restore_point(kind, self.now(), at_cut)?;

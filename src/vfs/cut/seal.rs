@@ -63,7 +63,9 @@ impl Vfs {
             changes.leaves.extend(part?);
         }
         let FrozenData { record, staging, .. } = data;
-        let (id, original_size, size) = (staging.id(), staging.original_size(), staging.len());
+        let id = staging.id();
+        let original_size = staging.original_size();
+        let size = staging.len();
         let hashes: Vec<(u64, (u64, Link))> = changes
             .leaves
             .iter()

@@ -68,7 +68,8 @@ impl Vfs {
         self: &Arc<Self>,
         ino: Ino,
     ) -> impl FnMut() -> Result<Step<Link, VfsError>, VfsError> + Send + use<> {
-        let (vfs, walked) = (Arc::clone(self), Arc::new(Mutex::new(None)));
+        let vfs = Arc::clone(self);
+        let walked = Arc::new(Mutex::new(None));
         let mut is_committed = self.options.read_only;
         move || {
             if let Some(link) = walked.lock().take() {
@@ -80,7 +81,8 @@ impl Vfs {
                 {
                     return Ok(Step::Done(link));
                 }
-                let (walk, walked) = (vfs.walk_on_thread(ino), Arc::clone(&walked));
+                let walk = vfs.walk_on_thread(ino);
+                let walked = Arc::clone(&walked);
                 return Ok(Step::wait(async move {
                     let link = walk.await?;
                     *walked.lock() = Some(link);
@@ -104,7 +106,8 @@ impl Vfs {
         self: &Arc<Self>,
         ino: Ino,
     ) -> impl Future<Output = Result<Link, VfsError>> + Send + use<> {
-        let (vfs, permit) = (Arc::clone(self), self.directory_cids.walk_permit());
+        let vfs = Arc::clone(self);
+        let permit = self.directory_cids.walk_permit();
         async move {
             let permit = permit.await.map_err(|_| Errno::SHUTDOWN)?;
             let (done, ended) = oneshot::channel();
@@ -244,7 +247,8 @@ impl Vfs {
         if let Some(link) = cached(top) {
             return Ok(link);
         }
-        let (mut frame, mut ancestors) = (Frame::new(top, String::new()), Vec::new());
+        let mut frame = Frame::new(top, String::new());
+        let mut ancestors = Vec::new();
         while !is_cancelled() {
             let Some((name, DentryRecord { ino, kind, .. })) = frame.next(view)? else {
                 let link = self.directory_link(view, frame.ino, frame.built)?;

@@ -254,8 +254,8 @@ impl Vfs {
         own: &str,
     ) -> Result<Option<String>, VfsError> {
         let base = self.policy.read().parts();
-        let (inherited, with_own) =
-            (self.policy_of(directory)?, self.policy_below(Some(directory), own)?);
+        let inherited = self.policy_of(directory)?;
+        let with_own = self.policy_below(Some(directory), own)?;
         let changed: Vec<_> =
             saved.parts().into_iter().filter(|part| !base.contains(part)).collect();
         if changed.iter().all(|part| with_own.parts().contains(part)) {

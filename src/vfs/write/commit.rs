@@ -446,7 +446,8 @@ impl Vfs {
             }
         }
         self.punch_zero_leaves(staging, &changes)?;
-        let (original_size, size) = (staging.original_size(), staging.len());
+        let original_size = staging.original_size();
+        let size = staging.len();
         let rebuild =
             Rebuild { ino: node.ino, record: &record, original_size, size, changes: &changes };
         let (commit, nodes) = self.rebuild_content(&rebuild, numbers)?;

@@ -25,7 +25,9 @@ impl Drop for Stop<'_> {
 /// open files, then by appending, and last by write, fsync and rename.
 fn write_generations(dir: &Path, saved: &AtomicU64, stop: &AtomicBool) {
     let open = |name| File::options().write(true).open(dir.join(name)).unwrap();
-    let (large, small, mut log) = (open("large"), open("small"), open("log"));
+    let large = open("large");
+    let small = open("small");
+    let mut log = open("log");
     for generation in (1u64..).take_while(|_| !stop.load(Ordering::Acquire)) {
         let bytes = generation.to_le_bytes();
         OFFSETS.iter().for_each(|offset| large.write_all_at(&bytes, *offset).unwrap());
@@ -46,7 +48,8 @@ fn assert_one_moment(dir: &Path, filler: &[u8], saved: u64, what: &str) {
     let number = |bytes: &[u8]| {
         u64::from_le_bytes(bytes.try_into().unwrap_or_else(|_| panic!("{what}: a file is empty")))
     };
-    let (mut large, log) = (read("large"), read("log"));
+    let mut large = read("large");
+    let log = read("log");
     let mut generations = Vec::new();
     for offset in OFFSETS.map(|offset| offset as usize) {
         generations.push(number(&large[offset..offset + 8]));
@@ -58,7 +61,8 @@ fn assert_one_moment(dir: &Path, filler: &[u8], saved: u64, what: &str) {
         "{what}: the log has a gap"
     );
     generations.extend([number(&read("small")), log.len() as u64 / 8, number(&read("document"))]);
-    let (first, last) = (generations[0], generations[generations.len() - 1]);
+    let first = generations[0];
+    let last = generations[generations.len() - 1];
     let is_ordered = generations.is_sorted_by(|a, b| a >= b);
     assert!(
         is_ordered && first - last <= 1 && last >= saved,
@@ -77,8 +81,10 @@ fn every_kind_of_cut_is_one_moment() {
     volume
         .cairn(&["config", "set", "restore_points.interval_s=1", "restore_points.quiet_s=1"])
         .ok();
-    let (mount, mut random) = (volume.mount(), Random::new(seed()));
-    let (dir, mut filler) = (mount.path("dir"), random.bytes(3 << 20));
+    let mount = volume.mount();
+    let mut random = Random::new(seed());
+    let dir = mount.path("dir");
+    let mut filler = random.bytes(3 << 20);
     OFFSETS.iter().for_each(|offset| filler[*offset as usize..][..8].fill(0));
     fs::create_dir(mount.path("new")).unwrap();
     for (name, data) in
@@ -89,7 +95,9 @@ fn every_kind_of_cut_is_one_moment() {
     fs::rename(mount.path("new"), &dir).unwrap();
     volume.cairn(&["schedule", "add", "point", "snapshot", "--every", "1d", "--at", "03:00"]).ok();
 
-    let (saved, stop, mut states) = (AtomicU64::new(0), AtomicBool::new(false), Vec::new());
+    let saved = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
+    let mut states = Vec::new();
     std::thread::scope(|scope| {
         let _stop = Stop(&stop);
         scope.spawn(|| write_generations(&dir, &saved, &stop));

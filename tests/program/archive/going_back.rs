@@ -168,11 +168,12 @@ fn points_can_be_browsed_and_restored_outside_the_volume() {
     fs::create_dir(world.path("source/wide")).unwrap();
     (0..700).for_each(|n| fs::write(world.path(&format!("source/wide/{n}")), "").unwrap());
     world.run_ok("cp", &["-aT", &world.text("source"), &mount.text("tree")]);
-    let (name, cid) = (point(&volume), world.cairn(&["cid", &mount.text("tree")]).ok().stdout);
+    let name = point(&volume);
+    let cid = world.cairn(&["cid", &mount.text("tree")]).ok().stdout;
     fs::remove_dir_all(mount.path("tree")).unwrap();
 
-    let (expected, old) =
-        (snapshot(&world.path("source")), mount.path(".restore-points").join(&name));
+    let expected = snapshot(&world.path("source"));
+    let old = mount.path(".restore-points").join(&name);
     assert_eq!(difference(&expected, &snapshot(&old.join("tree"))), [""; 0]);
     let old_cid = world.cairn(&["cid", old.join("tree").to_str().unwrap()]).ok().stdout;
     assert_eq!(old_cid.split_whitespace().next(), cid.split_whitespace().next());
@@ -203,7 +204,8 @@ fn watchers_see_restored_files() {
 
     volume.cairn(&["restore", "dir", "--at", &name]).ok();
     volume.cairn(&["restore", "dir/1", "--at", &name, "--to", "dir/copy"]).ok();
-    let (mut buffer, mut names) = ([MaybeUninit::uninit(); 4096], Vec::new());
+    let mut buffer = [MaybeUninit::uninit(); 4096];
+    let mut names = Vec::new();
     let mut events = inotify::Reader::new(&watch, &mut buffer);
     while let Ok(event) = events.next() {
         names.push(event.file_name().unwrap().to_str().unwrap().to_owned());
@@ -226,7 +228,8 @@ fn restored_files_keep_their_policy_and_attributes() {
     }
     fs::write(mount.path("saved/file"), "PRIVATE saved").unwrap();
     world.run_ok("setfattr", &["-n", "user.note", "-v", "kept", &mount.text("saved/file")]);
-    let (name, expected) = (point(&volume), snapshot(&mount.path("saved")));
+    let name = point(&volume);
+    let expected = snapshot(&mount.path("saved"));
 
     world.cairn(&["policy", "set", "target=2,exclude=open,prefer=b", &mount.text("saved")]).ok();
     volume.cairn(&["restore", "saved", "--at", &name]).ok();

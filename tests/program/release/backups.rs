@@ -70,7 +70,8 @@ fn unnamed_backups_go_only_when_no_schedule_keeps_them() {
     let Some(world) = world_of_root("release::unnamed_backups") else { return };
     SECOND.extract(&world, "backups");
     let mount = SECOND.unpack(&world, "unmounted").mount();
-    let (target, volume) = (world.text("backups-plain"), mount.text(""));
+    let target = world.text("backups-plain");
+    let volume = mount.text("");
     let schedule = |words: String| {
         let words: Vec<&str> = words.split(' ').collect();
         world.cairn_ok(&[&["schedule"], &words[..], &["--volume", &volume]].concat())

@@ -75,7 +75,8 @@ pub(crate) fn drill(
     let directory = tempfile::Builder::new().prefix(DRILL_PREFIX).tempdir_in(scratch);
     let directory = directory.map_err(BackupError::at(scratch))?;
     // The lock has its name only once it is held.
-    let (unnamed, named) = (directory.path().join("new"), directory.path().join(DRILL_LOCK));
+    let unnamed = directory.path().join("new");
+    let named = directory.path().join(DRILL_LOCK);
     let lock = File::create(&unnamed).map_err(BackupError::at(&unnamed))?;
     if lock.try_lock().is_ok() {
         std::fs::rename(&unnamed, &named).map_err(BackupError::at(&named))?;

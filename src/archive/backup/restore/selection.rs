@@ -39,13 +39,14 @@ impl Selection {
             let pattern = text.and_then(|text| Patterns::parse([text]).ok());
             wanted.push(Wanted { path, pattern, is_found: false });
         }
-        let (mut paths, mut stack) = (BTreeSet::new(), Vec::new());
+        let mut paths = BTreeSet::new();
+        let mut stack = Vec::new();
         stack.extend((!wanted.is_empty()).then(|| (Vec::new(), root.clone())));
         while let Some((directory, entry)) = stack.pop() {
             let listed = reader.listing(&entry).and_then(|mut listing| {
                 while let Some((name, entry)) = listing.next_entry()? {
-                    let (path, is_directory) =
-                        (join(&directory, name.as_bytes()), entry.kind == FileKind::Directory);
+                    let path = join(&directory, name.as_bytes());
+                    let is_directory = entry.kind == FileKind::Directory;
                     for one in &mut wanted {
                         if one.path == path
                             || one.pattern.as_ref().is_some_and(|p| p.matches(&path, is_directory))

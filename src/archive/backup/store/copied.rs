@@ -54,7 +54,8 @@ impl Store for CopiedStore {
     }
 
     fn commit(&self, name: &str, mut file: NamedTempFile) -> Result<(), BackupError> {
-        let (len, mut data) = (file.as_file().metadata()?.len(), Vec::new());
+        let len = file.as_file().metadata()?.len();
+        let mut data = Vec::new();
         if len > MAX_FILE_BYTES {
             let text = "a target that was copied to a server takes parts of up to 256 MiB\nhint: \
                         lower --split";

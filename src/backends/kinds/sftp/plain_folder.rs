@@ -22,7 +22,8 @@ pub(super) struct SftpFolder {
 impl SftpFolder {
     /// Connects on first use.
     pub fn new(settings: SftpSettings) -> Self {
-        let (at, root) = (settings.shown(), settings.folder().to_owned());
+        let at = settings.shown();
+        let root = settings.folder().to_owned();
         Self { links: ConnectionPool::new(settings), at, root }
     }
 
@@ -53,7 +54,8 @@ impl PlainFolder for SftpFolder {
     }
 
     async fn read(&self, path: &str, range: Range<u64>) -> Result<Bytes, BackendError> {
-        let (full, range) = (&self.path(path), &range);
+        let full = &self.path(path);
+        let range = &range;
         let read = |link: Arc<Connection>| async move {
             link.read(full, Some(range.clone()), u64::MAX).await
         };
@@ -63,7 +65,9 @@ impl PlainFolder for SftpFolder {
     }
 
     async fn write(&self, path: &str, data: Bytes) -> Result<(), BackendError> {
-        let (staging, folder, data) = (&self.path("tmp"), &self.folder_of(path), &data);
+        let staging = &self.path("tmp");
+        let folder = &self.folder_of(path);
+        let data = &data;
         let write = |link: Arc<Connection>| async move {
             link.make_dir(staging).await?;
             link.make_dir(folder).await?;

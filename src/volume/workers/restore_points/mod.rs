@@ -41,8 +41,9 @@ struct Unsaved {
 
 impl Unsaved {
     fn poll(&mut self, vfs: &Vfs) {
-        let (changes, commits, now) =
-            (vfs.bursts().changes(), vfs.namespace().commits(), Instant::now());
+        let changes = vfs.bursts().changes();
+        let commits = vfs.namespace().commits();
+        let now = Instant::now();
         if changes != self.changes {
             self.latest = Some(now);
         }
@@ -93,8 +94,10 @@ impl RestorePointKeeper {
         }
         let activity = self.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, self.shutdown.clone(), activity);
-        let (vfs, mut swept) = (Arc::downgrade(vfs), None::<Instant>);
-        let (mut unsaved, mut listed) = (Unsaved::default(), self.namespace.restore_points());
+        let vfs = Arc::downgrade(vfs);
+        let mut swept = None::<Instant>;
+        let mut unsaved = Unsaved::default();
+        let mut listed = self.namespace.restore_points();
         Worker::new("cairn-points").every(schedule, move || {
             let Some(vfs) = vfs.upgrade().filter(|_| !self.registry.is_fenced()) else {
                 return Next::Continue;
@@ -189,7 +192,9 @@ impl RestorePointKeeper {
         let point = self.namespace.keep_restore_point(point, MASS_CHANGE_KEPT_S).map_err(failed)?;
         let word = |path: &Path| shell_word(&path.to_string_lossy());
         let place = mountpoint.map_or_else(|| format!("/ --volume {}", word(&self.dir)), word);
-        let (name, lost, all) = (point.name(), grouped(lost_files), grouped(point.files));
+        let name = point.name();
+        let lost = grouped(lost_files);
+        let all = grouped(point.files);
         let detail = format!(
             "at least {lost} of {all} files were overwritten or deleted within minutes. The restore \
              point before that stays for a week; to go back, run: cairn restore {place} --at {name}"
@@ -201,7 +206,8 @@ impl RestorePointKeeper {
 
     pub fn remove_expired(&self) -> Result<(), Failure> {
         let keep_s = self.upkeep.read().replication.collect_grace_s;
-        let (points, is_on) = (self.namespace.restore_points(), self.config.interval().is_some());
+        let points = self.namespace.restore_points();
+        let is_on = self.config.interval().is_some();
         let expired = expiry::expired(&points.all, points.clock.seconds(), keep_s, is_on);
         self.namespace.remove_restore_points(&expired).map(drop).map_err(failed)
     }

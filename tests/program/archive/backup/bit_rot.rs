@@ -24,7 +24,8 @@ fn write_files(site: &Site<'_>, random: &mut Random, count: usize) {
 fn one_flipped_bit_loses_at_most_twenty_named_files() {
     for (compression, is_encrypted) in [("zstd", true), ("gzip", false), ("none", true)] {
         let Some(world) = World::mountable("backup::one_bit") else { return };
-        let (mut site, mut random) = (Site::new(&world), Random::new(crate::support::seed()));
+        let mut site = Site::new(&world);
+        let mut random = Random::new(crate::support::seed());
         if is_encrypted {
             world.run_ok("age-keygen", &["-o", "key"]);
             site.keys = vec!["--identity".into(), world.text("key")];
@@ -35,10 +36,8 @@ fn one_flipped_bit_loses_at_most_twenty_named_files() {
         let folders = ["parts", "backups", "config", "index"];
         let folders = if compression == "zstd" { &folders[..] } else { &folders[..1] };
         for object in folders.iter().flat_map(|folder| site.objects(folder, "")) {
-            let (len, is_data) = (
-                fs::metadata(&object).unwrap().len() as usize,
-                object.to_string_lossy().contains("-data.car"),
-            );
+            let len = fs::metadata(&object).unwrap().len() as usize;
+            let is_data = object.to_string_lossy().contains("-data.car");
             // In an age file, the first two are in the header and in the payload's nonce.
             let edges = [40, 175, len.saturating_sub(300), len - 1].into_iter().filter(|_| is_data);
             let offsets: Vec<usize> =
@@ -47,8 +46,8 @@ fn one_flipped_bit_loses_at_most_twenty_named_files() {
                 let bit = random.below(8);
                 flip(&object, offset, bit);
                 let restored = site.restore("out", &[]);
-                let (report, place) =
-                    (restored.json(), format!("{} at {offset}", object.display()));
+                let report = restored.json();
+                let place = format!("{} at {offset}", object.display());
                 let lost = paths(&report["damaged"]);
                 assert!(lost.len() <= if is_data { 20 } else { 0 }, "{place}: {lost:?}");
                 assert_eq!(restored.code, if lost.is_empty() { 0 } else { 6 }, "{place}");

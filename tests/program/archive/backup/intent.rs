@@ -151,7 +151,8 @@ fn printed_times_select_their_backup_and_local_ones_are_questioned() {
     }
     let east = jiff::tz::TimeZone::fixed(jiff::tz::offset(5));
     let local = jiff::Timestamp::now().to_zoned(east).strftime("%F %T").to_string();
-    let (cairn, tree) = (env!("CARGO_BIN_EXE_cairn"), site.mount.text("tree"));
+    let cairn = env!("CARGO_BIN_EXE_cairn");
+    let tree = site.mount.text("tree");
     for words in
         [["restore", &tree, "--to", "x"].as_slice(), &["backup", "files", "--from", "target"]]
     {

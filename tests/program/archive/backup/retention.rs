@@ -16,7 +16,8 @@ impl Site<'_> {
     /// Adds a schedule that first runs in about twelve hours.
     pub(super) fn add_schedule(&self, name: &str, options: &str) {
         let at = jiff::Zoned::now().checked_add(jiff::SignedDuration::from_hours(12)).unwrap();
-        let (at, to) = (at.strftime("%H:%M"), &self.target);
+        let at = at.strftime("%H:%M");
+        let to = &self.target;
         self.schedule(&format!(
             "add {name} backup --every 1d --at {at} --path tree --to {to} --replace {options}"
         ))
@@ -46,7 +47,9 @@ fn schedule_prunes_only_its_own_backups() {
 #[test]
 fn newest_sound_backup_is_never_pruned() {
     let Some(world) = World::mountable("backup::newest_sound") else { return };
-    let (site, mut random, mut ids) = (Site::new(&world), Random::new(1), Vec::new());
+    let site = Site::new(&world);
+    let mut random = Random::new(1);
+    let mut ids = Vec::new();
     for _ in 0..3 {
         site.write("file", &random.bytes(50_000));
         ids.push(id(&site.create(&[])));
@@ -102,7 +105,8 @@ fn daemon_removes_a_lock_that_it_could_not_release() {
     site.add_schedule("nightly", "--keep-last 1");
     site.run_schedule("nightly");
     let facts = "(cat /etc/machine-id /proc/sys/kernel/hostname; readlink -n /proc/self/ns/pid) | sha256sum";
-    let (machine, pid) = (world.run_ok("sh", &["-c", facts]), site.mount.pid().as_raw_nonzero());
+    let machine = world.run_ok("sh", &["-c", facts]);
+    let pid = site.mount.pid().as_raw_nonzero();
     fs::write(world.path(&format!("target/locks/shared-{}-{pid}-0", &machine[..16])), "").unwrap();
     site.run(&["prune"]).fails(5, &["on this machine"]);
     assert_eq!([site.run_schedule("nightly")], *site.ids());
@@ -114,7 +118,8 @@ fn full_target_is_pruned() {
     if !rustix::process::geteuid().is_root() {
         return skip("backup::full_target", "only root can mount a small disk");
     }
-    let (mut site, mut random) = (Site::new(&world), Random::new(6));
+    let mut site = Site::new(&world);
+    let mut random = Random::new(6);
     let disk = super::Mounted::new(&world, "usb", &["-t", "tmpfs", "-o", "size=3500k", "tmpfs"]);
     site.target = world.text("usb/target");
     site.add_schedule("nightly", "--keep-last 5");

@@ -202,7 +202,8 @@ fn versioned_bucket_is_reported() {
 fn pruned_backups_stay_pruned_in_a_past_view() {
     let Some(world) = World::mountable("minio::pruned") else { return };
     let Some(minio) = Minio::start(&world, "minio::pruned") else { return };
-    let (mount, url) = (world.mount_new_volume(&[]), minio.url("locked", "&lock=1d"));
+    let mount = world.mount_new_volume(&[]);
+    let url = minio.url("locked", "&lock=1d");
     for text in ["first", "second"] {
         fs::write(mount.path("file"), text).unwrap();
         world.cairn_ok(&["backup", "create", &mount.text(""), "--to", &url]);

@@ -180,7 +180,8 @@ impl Payload {
     /// Decrypts the stored chunk that holds `offset`, and returns its bytes from there on. Damage
     /// changes only the bytes that it hit, and the caller must detect it.
     pub fn decrypt_unauthenticated<'c>(&self, offset: u64, chunk: &'c mut [u8]) -> &'c [u8] {
-        let (number, len) = (offset / CHUNK, chunk.len());
+        let number = offset / CHUNK;
+        let len = chunk.len();
         let is_last = self.stored.start + (number + 1) * STORED_CHUNK >= self.stored.end;
         // A truncated file ends with a chunk that is not the last, which then reads as garbage.
         let data = &mut chunk[..len.saturating_sub(TAG_BYTES)];
