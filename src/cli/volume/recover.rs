@@ -219,7 +219,7 @@ fn report(recovery: &Recovery, dir: &Path, readable: u64) {
         for spec in unreachable {
             print_stderr(format_args!(
                 "cairn: if backend \"{0}\" is lost, run `cairn backend remove {0} --force --volume \
-                 {1}`; files that only it had then return in their previous version",
+                 {1}`; files that only it had then return in their previous version, if they have one",
                 spec.id,
                 shell_word(&dir.to_string_lossy())
             ));

@@ -61,7 +61,8 @@ impl Volume {
             return Ok(());
         }
         let text = format!(
-            "the writer is still changing {}\nhint: try again, or run this command on the writer",
+            "the writer has not yet published the latest content of {}\nhint: run this command on \
+             the writer, or try again after its next checkpoint",
             counted(files, "file", "files")
         );
         Err(Failure::new(ErrorCode::Busy, text))

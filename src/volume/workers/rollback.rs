@@ -87,6 +87,7 @@ impl RollbackWorker {
         };
         let Some(lost) = self.find_lost()? else { return Ok(false) };
         let mut unsent = Unsent::default();
+        let mut unreadable = NamedFiles::default();
         let mut restored = HashSet::new();
         let mut is_finished = true;
         for file in names_of_contents(&self.namespace, &lost).map_err(failed)? {
@@ -98,17 +99,26 @@ impl RollbackWorker {
                     restored.insert(file.ino);
                     unsent.earlier.add(&self.namespace, file.parent, &file.name).map_err(failed)?;
                 }
-                Rollback::NoFallback if !pending.was_unrecorded(&file.root) => {}
-                Rollback::NoFallback if names == UnsentNames::Keep => is_finished = false,
                 Rollback::NoFallback => {
-                    self.vfs.unlink(file.parent, &file.name).map_err(failed)?;
-                    unsent.missing.add(&self.namespace, file.parent, &file.name).map_err(failed)?;
+                    let is_unsent = pending.was_unrecorded(&file.root);
+                    let list = if is_unsent && names == UnsentNames::Remove {
+                        self.vfs.unlink(file.parent, &file.name).map_err(failed)?;
+                        &mut unsent.missing
+                    } else {
+                        is_finished &= !is_unsent;
+                        &mut unreadable
+                    };
+                    list.add(&self.namespace, file.parent, &file.name).map_err(failed)?;
                 }
                 Rollback::NotNeeded => {}
             }
         }
         self.report(&unsent.earlier, "rolled back, because no backend has its latest version");
         self.report(&unsent.missing, "removed, because its data is on no backend");
+        self.report(
+            &unreadable,
+            "its data is on no backend; delete it, or restore it from a backup",
+        );
         if is_finished {
             PendingRollback::end(&self.namespace).map_err(failed)?;
         }

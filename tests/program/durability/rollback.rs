@@ -88,7 +88,7 @@ fn rollback_follows_the_removal_of_a_lost_backend() {
     volume.cairn(&["backend", "remove", "c", "--force"]).ok();
     assert!(has_version(&mount, 1));
     let events = volume.cairn(&["events", "--kind", "write_lost"]).ok().stdout;
-    assert!(events.contains("/ledger"), "{events}");
+    assert!(events.contains("/ledger") && events.contains("/fresh"), "{events}");
 }
 
 #[test]
