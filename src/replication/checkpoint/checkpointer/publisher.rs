@@ -253,11 +253,12 @@ impl<'c> Publisher<'c> {
         let diverged = self.compare(source, &Heads { newest: tip.clone(), ..heads.clone() })?;
         let marker = source.backend.id();
         let spec = checkpointer.registry.specs().into_iter().find(|spec| spec.id == *id);
-        let has_moved =
-            note.url.take().zip(spec.as_ref()).is_some_and(|(url, spec)| {
-                !spec.is_same_place(&BackendSpec { id: id.clone(), url })
-            });
-        note.url = spec.map(|spec| spec.without_auth().url);
+        let spec = spec.as_ref().map(BackendSpec::without_auth);
+        // The URL of a program's own backend has no kind that could compare two addresses.
+        let has_moved = note.url.take().zip(spec.as_ref()).is_some_and(|(url, spec)| {
+            url != spec.url && !spec.is_same_place(&BackendSpec { id: id.clone(), url })
+        });
+        note.url = spec.map(|spec| spec.url);
         let reason = if note.marker.is_some() && note.marker != marker {
             Some("its marker has a different id")
         } else if has_moved {
