@@ -1,7 +1,6 @@
 //! Kubo daemons for backend and interoperability tests.
 
 use std::fs;
-use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -73,7 +72,8 @@ impl<'w> KuboDaemon<'w> {
         run(command, Duration::from_mins(1))
     }
 
-    /// Starts the daemon and waits until it accepts connections.
+    /// Starts the daemon and waits until it is ready. Its API port opens earlier, before the gateway
+    /// does and before the file `api` tells the `ipfs` command to use the daemon.
     pub fn up(&mut self) {
         assert!(self.daemon.is_none(), "the daemon is already running");
         let log = fs::File::options().append(true).create(true).open(self.world.path("kubo.log"));
@@ -87,9 +87,13 @@ impl<'w> KuboDaemon<'w> {
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log);
+        let starts = || {
+            let log = fs::read(self.world.path("kubo.log")).unwrap();
+            String::from_utf8_lossy(&log).matches("Daemon is ready").count()
+        };
+        let earlier = starts();
         self.daemon = Some(command.spawn().unwrap());
-        let port = self.port;
-        wait_until("Kubo is up", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+        wait_until("Kubo is ready", || starts() > earlier);
     }
 
     /// Kills the daemon without a clean shutdown.
