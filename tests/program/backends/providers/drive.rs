@@ -167,7 +167,12 @@ fn login_guides_the_user_and_stores_a_private_token() {
     // Play the browser: look at the redirect to Google, and come back with a code.
     let redirect = world.run_ok("curl", &["-si", "--noproxy", "*", &link]);
     assert!(redirect.contains("client_id=mine") && redirect.contains("drive.file"), "{redirect}");
-    world.run_ok("curl", &["-s", "--noproxy", "*", &link.replace("auth?", "?code=c&")]);
+    // rclone closes its server as soon as it has the code, possibly before its "Success" page is
+    // written. The stored token is the evidence that the code arrived.
+    let callback = link.replace("auth?", "?code=c&");
+    let answer = world.run("curl", &["-s", "--noproxy", "*", &callback]);
+    // curl's codes for a partial reply, an empty reply and a reset connection.
+    assert!([0, 18, 52, 56].contains(&answer.code), "{answer:?}");
     let rest: String = lines.collect();
     assert!(login.wait().unwrap().success() && !rest.contains("hidden"), "{rest}");
     let stored = fs::metadata(world.path(".config/cairn/gdrive-work.conf")).unwrap();
