@@ -37,6 +37,7 @@ pub use self::os::descriptors::{descriptor_share, raise_descriptor_limit};
 pub use self::os::disk_space::Room;
 pub(crate) use self::os::medium::Medium;
 pub(crate) use self::os::mounts::Mount;
+pub(crate) use self::os::space_reserve::SpaceReserve;
 pub use self::os::user::User;
 pub(crate) use self::pipeline::{in_parallel, on_threads};
 pub use self::pipeline::{pipeline, side_by_side};

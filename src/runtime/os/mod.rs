@@ -6,4 +6,5 @@ pub(super) mod descriptors;
 pub(super) mod disk_space;
 pub(super) mod medium;
 pub(super) mod mounts;
+pub(super) mod space_reserve;
 pub(super) mod user;

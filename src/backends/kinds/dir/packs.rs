@@ -23,11 +23,12 @@ use super::errno::{errno_of, explain, of_block};
 use super::root::{entries_after, identity, make_dir, open_dir};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
-use crate::runtime::{buffers, failpoint};
+use crate::runtime::{SpaceReserve, buffers, failpoint};
 
 const FOLDER: &str = "packs";
 const HEAD: &str = "head";
 const LOCK: &str = "lock";
+const RESERVE: &str = "reserve";
 
 /// A [`PackStore`] on the `packs` directory of a backend.
 pub(crate) struct Packs {
@@ -101,8 +102,24 @@ impl Folder {
         }
     }
 
-    /// Writes the file `name` atomically and durably.
+    /// Like [`Self::write_durably`]. Packs leave room for the head, which records deletions.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), BackendError> {
+        let path = self.blocks.root_dir.path.join(RESERVE);
+        let reserve = SpaceReserve { path, bytes: 4 << 20, margin_bytes: 32 << 20 };
+        match self.write_durably(name, bytes) {
+            Ok(()) if is_pack(name) => {
+                reserve.claim();
+                Ok(())
+            }
+            Err(error) if error.kind == ErrorKind::Full && !is_pack(name) && reserve.release() => {
+                self.write_durably(name, bytes)
+            }
+            written => written,
+        }
+    }
+
+    /// Writes the file `name` atomically and durably.
+    fn write_durably(&self, name: &str, bytes: &[u8]) -> Result<(), BackendError> {
         self.check()?;
         let root_dir = &self.blocks.root_dir;
         let fail = |errno| root_dir.fail("write a pack in", errno);
