@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::error::ArchiveError;
 use super::import::Archive;
-use super::metadata_db::{MetadataDb, TABLES, file_name};
+use super::metadata_db::{MAX_INODE_XATTRS, MetadataDb, TABLES, file_name};
 use super::parquet_limits::too_large;
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, build_directory, import_file, leaves,
@@ -32,7 +32,16 @@ const TABLE_SLACK: u64 = 64 << 20;
 pub fn encode_metadata(rows: &[Change], spool: &Path) -> Result<(Cid, Vec<Block>), ArchiveError> {
     let dir = TableFiles::create(spool, "tables-out")?;
     let mut writer = BaseWriter::create(&dir.0, 0)?;
+    let mut xattr_bytes = std::collections::HashMap::new();
     for row in rows {
+        if let Change::Xattr(ino, name, Some(value)) = row {
+            let bytes = xattr_bytes.entry(*ino).or_insert(0);
+            *bytes += (size_of::<[Vec<u8>; 2]>() + name.len() + value.len()) as u64;
+            if *bytes > MAX_INODE_XATTRS {
+                let limit = ByteSize(MAX_INODE_XATTRS);
+                return Err(too_large(&format!("over {limit} of xattrs on one file")));
+            }
+        }
         writer.push(row)?;
     }
     writer.finish()?;

@@ -19,7 +19,7 @@ pub(super) const TABLES: [Table; 3] = [Table::Inodes, Table::Dentries, Table::Xa
 /// Prefix of virtual attributes, which are computed and never stored.
 const VIRTUAL_XATTR_PREFIX: &[u8] = b"user.cairn.";
 /// Maximum total size of one inode's extended attributes.
-const MAX_INODE_XATTRS: u64 = 16 << 20;
+pub(super) const MAX_INODE_XATTRS: u64 = 16 << 20;
 /// Limit on all extended attributes: this base, plus one maximum-size value per stored link.
 const BASE_XATTRS: u64 = 1 << 30;
 const XATTRS_PER_LINK: u64 = 64 << 10;

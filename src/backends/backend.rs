@@ -207,6 +207,22 @@ pub trait Backend: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns the name of the pack that holds a block, if it is known. Makes no request.
+    #[doc(hidden)]
+    fn pack_of(&self, _cid: &Cid) -> Option<String> {
+        None
+    }
+
+    /// Makes a newly opened handle index only this pack, or none, instead of every pack.
+    #[doc(hidden)]
+    fn index_only(&self, _pack: Option<String>) {}
+
+    /// Rewrites the pack head if it is damaged.
+    #[doc(hidden)]
+    async fn repair_head(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
+
     /// Gives access to the pack layout, on which compression and encryption are built.
     #[doc(hidden)]
     fn as_any(&self) -> Option<&dyn std::any::Any> {

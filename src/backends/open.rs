@@ -236,6 +236,11 @@ pub fn kind_of(url: &str) -> &'static str {
     parse(url).map_or("dir", |parsed| parsed.kind.name)
 }
 
+/// Returns whether opening a backend without its cached state needs requests for all of its data.
+pub(crate) fn opens_by_listing_everything(url: &str) -> bool {
+    parse(url).is_ok_and(|parsed| parsed.kind.is_on_ipfs || parsed.kind.name == "filecoin")
+}
+
 /// Creates a publisher for a Kubo node. Each tree published under `name` replaces the previous one.
 ///
 /// # Errors

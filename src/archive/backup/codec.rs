@@ -1,7 +1,6 @@
 //! Compresses and encrypts objects. An object's suffix names its layers: `.car.zst.age`.
 
-use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::os::unix::fs::FileExt;
+use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 
 use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
@@ -160,12 +159,12 @@ pub(super) fn encoder(
 
 /// Returns the start of an age file up to its first chunk: the header, and the payload's nonce.
 pub(super) fn age_header(file: &std::fs::File) -> io::Result<Option<Vec<u8>>> {
-    // The header ends with this, 43 characters and a newline.
-    const LAST_LINE: &[u8] = b"\n--- ";
-    let mut start = vec![0; file.metadata()?.len().min(age_stream::MAX_HEADER_BYTES) as usize];
-    file.read_exact_at(&mut start, 0)?;
-    let line = start.windows(LAST_LINE.len()).position(|bytes| bytes == LAST_LINE);
-    Ok(line.and_then(|at| start.get(..at + LAST_LINE.len() + 44 + 16)).map(<[u8]>::to_vec))
+    let mut file = file;
+    let position = file.stream_position()?;
+    file.rewind()?;
+    let header = age_stream::read_header(BufReader::new(file));
+    file.seek(io::SeekFrom::Start(position))?;
+    header
 }
 
 /// Returns a reader of the plain content of the object `name`.

@@ -223,7 +223,16 @@ impl Frame {
 
     fn add(&mut self, entry: &Entry, link: Option<Link>) -> Result<(), BackupError> {
         self.links.extend(link.map(|link| DirectoryEntry { name: entry.name.clone(), link }));
-        write_line(&mut self.listing, entry)
+        let mut line = Vec::new();
+        write_line(&mut line, entry)?;
+        if line.len() as u64 > super::reader::MAX_ENTRY_BYTES {
+            let path = printable_path(&join(&self.path, entry.name.as_bytes()));
+            return Err(BackupError::Failed(format!(
+                "/{path} has too many extended attributes for a backup\nhint: remove some, or \
+                 exclude it"
+            )));
+        }
+        Ok(self.listing.write_all(&line)?)
     }
 
     /// Stores the directory's node and listing. Returns its entry and the links to both.

@@ -17,7 +17,7 @@ use crate::types::{Block, Cid, Name, cid};
 /// Size above which a listing moves to a temporary file.
 const LISTING_IN_MEMORY: usize = 64 << 10;
 /// Maximum length of one line of a listing.
-const MAX_ENTRY_BYTES: u64 = 64 << 20;
+pub(super) const MAX_ENTRY_BYTES: u64 = 64 << 20;
 /// Maximum depth of a file's DAG.
 const MAX_DEPTH: usize = 64;
 

@@ -106,6 +106,9 @@ impl KeyFiles {
         for name in NAMES {
             body.copy += 1;
             let bytes = bytes::Bytes::from(Signed::encode(&keys.newest, PURPOSE, &body)?);
+            if bytes.len() as u64 > MAX_BYTES {
+                return Err(failure("the key file would exceed 4 MiB; remove a slot"));
+            }
             store.put(name, bytes.clone()).await?;
             if store.read(name, None).await? != Some(bytes) {
                 let text = format!("{name} in {} differs after it was written", store.location());

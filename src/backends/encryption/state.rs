@@ -90,11 +90,21 @@ impl StateFile {
         })
     }
 
+    /// Returns whether the backend has been read, and everything on it must be authentic.
+    pub fn rejects_plaintext(&self) -> bool {
+        matches!(self.load(), Ok(Some(state)) if state.oldest_epoch > 0)
+    }
+
     /// Returns how far the backend is encrypted, and whether its key files and head are current.
     /// A backend that has not been read yet is assumed to be both.
     pub fn progress(&self) -> (EncryptionState, bool) {
         let Ok(Some(keyring)) = self.keys.load() else { return (EncryptionState::Locked, true) };
-        let Ok(Some(state)) = self.load() else { return (EncryptionState::Encrypted, true) };
+        let state = match self.load() {
+            Ok(Some(state)) => state,
+            Ok(None) => return (EncryptionState::Encrypted, true),
+            // Nothing shows that it is encrypted, and the next pass reports the error.
+            Err(_) => return (EncryptionState::Converting, false),
+        };
         let progress = match state.oldest_epoch {
             0 => EncryptionState::Converting,
             epoch if epoch < keyring.epoch() => EncryptionState::Rotating,

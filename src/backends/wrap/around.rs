@@ -194,6 +194,18 @@ impl<A: Around> Backend for Wrapped<A> {
         self.inner.confirms_checksums()
     }
 
+    fn pack_of(&self, cid: &Cid) -> Option<String> {
+        self.inner.pack_of(cid)
+    }
+
+    fn index_only(&self, pack: Option<String>) {
+        self.inner.index_only(pack);
+    }
+
+    async fn repair_head(&self) -> Result<(), BackendError> {
+        self.around.around(Operation::Compact, 0, &|| self.inner.repair_head()).await
+    }
+
     fn notices(&self) -> Vec<Notice> {
         self.inner.notices()
     }

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io::{Seek, Write};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,9 +31,14 @@ const CALL_DEADLINE: Duration = Duration::from_mins(5);
 /// Blocks uploaded per call, and downloaded concurrently.
 const BATCH: usize = 16;
 
+/// A backend lists at most 100,000 names. The rest is left for concurrent backups.
+const MAX_PARTS: usize = 99_000;
+
 pub(super) struct BackendStore {
     backend: Arc<dyn Backend>,
     bridge: Bridge,
+    /// The number of parts at the last listing, and of those added since.
+    parts: AtomicUsize,
 }
 
 impl BackendStore {
@@ -57,7 +63,7 @@ impl BackendStore {
             BackupError::NotFound(format!("not a backup target: {}", cause.trim_end_matches(',')))
         })?;
         let backend = wrap::standard(opened, CALL_DEADLINE, &spec.settings());
-        Ok(Box::new(Self { backend, bridge: Bridge::start(2)? }))
+        Ok(Box::new(Self { backend, bridge: Bridge::start(2)?, parts: AtomicUsize::new(0) }))
     }
 
     /// Downloads an object. With `is_lenient`, a damaged leaf becomes zeros.
@@ -84,7 +90,11 @@ impl BackendStore {
     }
 
     fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackupError> {
-        Ok(self.bridge.block_on(self.backend.names(prefix))?)
+        let names = self.bridge.block_on(self.backend.names(prefix))?;
+        if prefix.strip_prefix(PREFIX) == Some("parts/") {
+            self.parts.store(names.len(), Ordering::Relaxed);
+        }
+        Ok(names)
     }
 
     fn root_of(&self, name: &str) -> Result<Option<Cid>, BackupError> {
@@ -130,6 +140,13 @@ impl Store for BackendStore {
     }
 
     fn commit(&self, name: &str, file: NamedTempFile) -> Result<(), BackupError> {
+        if name.starts_with("parts/") && self.parts.fetch_add(1, Ordering::Relaxed) >= MAX_PARTS {
+            let text = format!(
+                "a target on a backend holds at most {MAX_PARTS} parts\nhint: prune it, or use a \
+                 new target and a larger --split"
+            );
+            return Err(backends::BackendError::new(ErrorKind::Full, text).into());
+        }
         let mut file = file.into_file();
         file.rewind()?;
         let upload = |batch: &[Block]| -> Result<(), BackupError> {

@@ -140,6 +140,15 @@ impl PackStore for Packs {
             if tag.is_some() && known.map(|Tag(known)| known) == tag.as_ref() {
                 return Ok(HeadState::Same);
             }
+            if found.content_length() > PART {
+                // Only release 00105881 wrote such heads. They need several requests.
+                let data = self.read("head", None).await?;
+                let now = self.0.store.small.stat(HEAD).await;
+                match data.filter(|_| now.is_ok_and(|now| tags.of(&now) == tag)) {
+                    Some(data) => return Ok(HeadState::Is(data, Tag(tag.unwrap_or_default()))),
+                    None => continue,
+                }
+            }
             let options = tags.read(tag.clone());
             match self.0.store.small.read_options(HEAD, options).await {
                 Ok(data) => {

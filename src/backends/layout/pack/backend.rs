@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -18,16 +18,14 @@ use super::commit::Waiting;
 use super::encoded::decoder::{EncodedPack, Tables};
 use super::encoded::encoding::Encoding;
 use super::format::PackFormat;
-use super::head::{
-    ENCRYPTED, HEAD_MAX, Head, LISTS_MAX, Positions, dead_name, decode_dead, encode_dead,
-};
+use super::head::{ENCRYPTED, Head, LISTS_MAX, Positions, dead_name, encode_dead};
 use super::index::{BlockLocation, Index};
-use super::label::{BLOCK_MAX, BLOCKS_MAX, Label, NEWER, Read, Sealed};
+use super::label::{BLOCK_MAX, Sealed};
 use super::leaf_packs::LeafPacks;
 use super::limits::{Limits, UPLOADS_MAX};
-use super::name::{before, is_encoded, is_pack};
+use super::name::is_encoded;
 use super::readahead::Readahead;
-use super::store::{HeadState, PackReader, PackStore, Tag};
+use super::store::{PackReader, PackStore, Tag};
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -37,7 +35,7 @@ use crate::backends::notice::Notice;
 use crate::types::{Block, Cid, cid};
 
 /// Maximum number of concurrent metadata requests.
-const CONCURRENCY: usize = 16;
+pub(super) const CONCURRENCY: usize = 16;
 
 /// Maximum attempts for an operation that races with other writers.
 pub(super) const ATTEMPTS_MAX: usize = 16;
@@ -71,6 +69,8 @@ pub(crate) struct PackBackend {
     leaf_reads: ReadCoalescer,
     pub(super) known: AsyncMutex<Option<CachedHead>>,
     pub(super) opened: OnceCell<()>,
+    /// See [`Backend::index_only`].
+    pub(super) only: OnceLock<Option<String>>,
     pub(super) waiting: Mutex<Vec<Waiting>>,
     pub(super) turns: Semaphore,
     /// Set for a remote store, where a request costs more than a larger transfer, and for encoded
@@ -79,6 +79,8 @@ pub(crate) struct PackBackend {
     pub(super) encoding: Encoding,
     tables: Tables,
     pub(super) compacting: AsyncMutex<()>,
+    /// The retired packs that this handle has replaced. Any other may still be activated.
+    pub(super) replaced: Mutex<BTreeSet<String>>,
 }
 
 impl PackBackend {
@@ -105,12 +107,14 @@ impl PackBackend {
             leaf_reads: ReadCoalescer::default(),
             known: AsyncMutex::new(None),
             opened: OnceCell::new(),
+            only: OnceLock::new(),
             waiting: Mutex::default(),
             turns: Semaphore::new(UPLOADS_MAX),
             leaf_packs: None,
             encoding: Encoding::default(),
             tables: Tables::default(),
             compacting: AsyncMutex::default(),
+            replaced: Mutex::default(),
         })
     }
 
@@ -161,167 +165,6 @@ impl PackBackend {
             self.pack_store.location()
         );
         BackendError::new(ErrorKind::Other, message)
-    }
-
-    /// Loads the index on first use. A writer also creates the head if it is missing, because
-    /// checking a missing head costs more than revalidating a cached one.
-    pub(super) async fn ready(&self) -> Result<(), BackendError> {
-        let open = || async {
-            self.refresh(true).await?;
-            let known = self.known.lock().await.clone();
-            let new = known.is_some_and(|known| known.tag.is_none());
-            if new && self.limits.block.is_some() && !self.capabilities().read_only {
-                let head = encode(&Head::new())?;
-                // If another writer wins the race, its head is read on the next refresh.
-                self.pack_store.swap(None, head).await?;
-            }
-            Ok(())
-        };
-        self.opened.get_or_try_init(open).await.map(drop)
-    }
-
-    /// Fetches the current head and applies it to the index.
-    pub(super) async fn refresh_head(&self) -> Result<CachedHead, BackendError> {
-        let mut known = self.known.lock().await;
-        for attempt in 1..=ATTEMPTS_MAX {
-            let before = known.as_ref().and_then(|known| known.tag.as_ref());
-            let (mut head, tag) = match self.pack_store.head(before).await? {
-                HeadState::None => (Head::new(), None),
-                HeadState::Same => match known.as_ref() {
-                    Some(known) => return Ok(known.clone()),
-                    None => continue,
-                },
-                HeadState::Is(bytes, _) if bytes.len() > HEAD_MAX => {
-                    return Err(self.damaged(HEAD, "it is too long"));
-                }
-                HeadState::Is(bytes, tag) => {
-                    let head = Head::decode(&bytes);
-                    (head.map_err(|why| self.damaged(HEAD, &why))?, Some(tag))
-                }
-            };
-            let is_last = attempt == ATTEMPTS_MAX;
-            let Some(dead) = self.read_dead(&mut head, is_last).await? else { continue };
-            let retired = head.retired.keys().cloned().collect();
-            let now = known.insert(CachedHead { head, tag, dead });
-            self.index.set_dead(&now.dead, retired);
-            return Ok(now.clone());
-        }
-        Err(self.contended())
-    }
-
-    /// Reads all dead lists that `head` names. Returns `None` if one is missing, which means that
-    /// the head has been replaced.
-    ///
-    /// An encrypted backend must survive tampering, so it drops a list that is damaged, or still
-    /// missing at the last attempt. Garbage collection deletes those blocks again.
-    async fn read_dead(
-        &self,
-        head: &mut Head,
-        is_last_attempt: bool,
-    ) -> Result<Option<Positions>, BackendError> {
-        let (mut dead, may_drop) = (Positions::new(), self.encoding.encryption.is_some());
-        let reads: Vec<_> = head.dead.iter().map(|name| self.pack_store.read(name, None)).collect();
-        let lists: Vec<Option<Bytes>> =
-            stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
-        for (name, list) in std::mem::take(&mut head.dead).into_iter().zip(lists) {
-            let decoded = match list {
-                Some(list) => decode_dead(&name, &list, BLOCKS_MAX as u32, &mut dead),
-                None if may_drop && is_last_attempt => Err("it is missing".into()),
-                None => return Ok(None),
-            };
-            match decoded {
-                Ok(()) => head.dead.push(name),
-                Err(why) if may_drop => tracing::warn!(list = name, why, "dropping a dead list"),
-                Err(why) => return Err(self.damaged(&name, &why)),
-            }
-        }
-        Ok(Some(dead))
-    }
-
-    /// Updates the index from the store's listing: every pack if `all`, otherwise only recent ones.
-    ///
-    /// The head is read first. Replacement packs are written before the head retires the originals,
-    /// so the listing that follows includes them.
-    pub(super) async fn refresh(&self, all: bool) -> Result<(), BackendError> {
-        self.refresh_head().await?;
-        let newest = if all { None } else { self.index.newest() };
-        let mut after = newest.as_deref().map(before).unwrap_or_default();
-        let mut seen = BTreeSet::new();
-        loop {
-            let page = self.pack_store.list(&after, self.pack_store.page()).await?;
-            let Some((last, _)) = page.last() else { break };
-            after.clone_from(last);
-            let ended = page.len() < self.pack_store.page();
-            let new: Vec<_> = page
-                .iter()
-                .filter(|(name, _)| is_pack(name) && !self.index.is_known(name))
-                .map(|(name, len)| self.load_pack(name, *len))
-                .collect();
-            stream::iter(new).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
-            seen.extend(page.into_iter().map(|(name, _)| name));
-            if ended {
-                break;
-            }
-        }
-        if all {
-            // A listing can be stale, or older than an upload, so ask for each pack that it omits.
-            let known = self.index.packs().into_iter().map(|(name, _)| name);
-            self.there(known.filter(|name| !seen.contains(name)).collect()).await?;
-            if let Err(error) = self.index.keep() {
-                tracing::warn!(%error, "cannot save the pack index");
-            }
-        }
-        self.pack_store.hold(self.index.bytes());
-        Ok(())
-    }
-
-    /// Indexes a pack from its label. If the label is damaged, scans the pack and indexes the
-    /// blocks that can be recovered.
-    async fn load_pack(&self, name: &str, len: u64) -> Result<(), BackendError> {
-        if is_encoded(name) {
-            return match self.encoded(name, len).label(self.id).await {
-                Ok(Some(label)) => self.index.add(name, len, &label).map_err(|error| local(&error)),
-                Err(error) if error.kind == ErrorKind::Corrupt => {
-                    tracing::warn!(%error, "ignoring a pack");
-                    Ok(())
-                }
-                other => other.map(drop),
-            };
-        }
-        let form = PackFormat::of(name);
-        let mut wanted = form.label_read_len().min(len);
-        let mut why = "it is truncated".to_owned();
-        for _ in 0..3 {
-            let part = self.pack_store.read(name, Some(form.part(wanted, len))).await?;
-            let Some(part) = part else { return Ok(()) };
-            match form.read_label(&part, len) {
-                Ok(Read::Whole(mut label)) => {
-                    let is_there = |row: &&super::label::Row| form.is_within(row, len);
-                    let there = label.rows.iter().take_while(is_there).count();
-                    if there < label.rows.len() {
-                        tracing::warn!(pack = name, "truncated pack; ignoring missing blocks");
-                        label.rows.truncate(there);
-                    }
-                    return self.index.add(name, len, &label).map_err(|error| local(&error));
-                }
-                Ok(Read::More(more)) if more <= len && more > wanted => wanted = more,
-                Ok(Read::More(_)) => break,
-                Err(wrong) => {
-                    why = wrong;
-                    break;
-                }
-            }
-        }
-        let newer = why.ends_with(NEWER);
-        let whole = if newer { None } else { self.pack_store.read(name, None).await? };
-        let found = whole.map(|bytes| form.scan(self.id, &bytes));
-        let label: Option<Label> = found.filter(|label| !label.rows.is_empty());
-        let found = label.as_ref().map_or(0, |label| label.rows.len());
-        tracing::warn!(pack = name, why, found, "cannot read the pack label");
-        match label {
-            Some(label) => self.index.add(name, len, &label).map_err(|error| local(&error)),
-            None => Ok(()),
-        }
     }
 
     pub(super) fn is_small(&self, block: &Block) -> bool {
@@ -387,19 +230,32 @@ impl PackBackend {
         // Blocks that are not in the index are uploaded without an existence check.
         let there = self.locate(&cids).await?;
         let mut seen = HashSet::new();
-        let due: Vec<Block> = blocks
-            .iter()
-            .zip(there)
-            .filter(|(block, at)| {
-                at.as_ref().is_none_or(|at| at.len as usize != block.data.len())
-                    && seen.insert(block.cid)
-            })
-            .map(|(block, _)| block.clone())
-            .collect();
+        let mut due = Vec::new();
+        let mut stored = Vec::new();
+        for (block, at) in blocks.iter().zip(there).filter(|(block, _)| seen.insert(block.cid)) {
+            if at.is_some_and(|at| at.len as usize == block.data.len()) {
+                stored.push(self.unless_intact(block));
+            } else {
+                due.push(block.clone());
+            }
+        }
+        let damaged: Vec<Option<Block>> =
+            stream::iter(stored).buffered(CONCURRENCY).try_collect().await?;
+        due.extend(damaged.into_iter().flatten());
         for part in self.parts(due) {
             self.commit(part).await?;
         }
         Ok(())
+    }
+
+    /// Returns a packed block if its stored copy is damaged. An upload that succeeds may be taken as a
+    /// verification, and the store's checksum covers only the bytes that it carried.
+    async fn unless_intact(&self, block: &Block) -> Result<Option<Block>, BackendError> {
+        match self.get_small(&block.cid, None).await {
+            Ok(Some(data)) if data == block.data => Ok(None),
+            Err(error) if error.kind != ErrorKind::Corrupt => Err(error),
+            Ok(_) | Err(_) => Ok(Some(block.clone())),
+        }
     }
 
     async fn put_large(&self, blocks: &[Block]) -> Result<(), BackendError> {
@@ -541,7 +397,7 @@ pub(super) fn encode(head: &Head) -> Result<Bytes, BackendError> {
 }
 
 /// Maps an I/O error from the local index.
-fn local(error: &std::io::Error) -> BackendError {
+pub(super) fn local(error: &std::io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("pack index: {error}"))
 }
 
@@ -782,6 +638,19 @@ impl Backend for PackBackend {
 
     fn confirms_checksums(&self) -> bool {
         self.inner.confirms_checksums()
+    }
+
+    fn pack_of(&self, cid: &Cid) -> Option<String> {
+        // An unreadable index makes the check fail that this is a hint for.
+        Some(self.index.find(cid).ok()??.pack)
+    }
+
+    fn index_only(&self, pack: Option<String>) {
+        self.only.get_or_init(|| pack);
+    }
+
+    async fn repair_head(&self) -> Result<(), BackendError> {
+        self.replace_damaged_head().await
     }
 
     fn notices(&self) -> Vec<Notice> {

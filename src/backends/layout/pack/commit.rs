@@ -130,6 +130,15 @@ impl PackBackend {
     }
 
     pub(super) async fn upload(&self, name: &str, sealed: &Sealed) -> Result<(), BackendError> {
+        let limit = super::limits::max_packs(self.kind);
+        if self.index.pack_count() >= limit {
+            let text = format!(
+                "{} has {limit} packs, the most that can be listed there; run `cairn gc --run` to \
+                 merge small ones, and raise pack_size=",
+                self.pack_store.location()
+            );
+            return Err(BackendError::new(ErrorKind::Full, text));
+        }
         self.pack_store.refuse_beyond_capacity(sealed.bytes.len() as u64).await?;
         self.pack_store.put(name, sealed.bytes.clone()).await?;
         self.learn(name, sealed);

@@ -22,6 +22,8 @@ use crate::types::Block;
 
 /// Seconds for which retired packs are kept, for readers with a stale index.
 const READER_GRACE_S: i64 = 3600;
+/// With room for fewer packs than this, replaced packs are deleted at once.
+const LOW_SPACE_PACKS: u64 = 16;
 /// A pack below `1 / SMALL_PACK_DIVISOR` of the target size is small. Small packs are merged in
 /// groups of at least [`FEW`].
 const SMALL_PACK_DIVISOR: u64 = 8;
@@ -70,10 +72,19 @@ impl PackBackend {
         self.ready().await?;
         self.refresh(true).await?;
         let deleted = self.delete_retired().await?;
+        self.delete_replaced_if_low_on_space().await?;
         let groups = self.groups().await?;
         let (start, is_encrypted) = (Instant::now(), self.encoding.encryption.is_some());
         for (n, group) in groups.iter().enumerate() {
-            let (retired, written) = self.repack(group).await?;
+            let (retired, written) = match self.repack(group).await {
+                Err(error)
+                    if error.kind == ErrorKind::Full && self.delete_replaced().await? > 0 =>
+                {
+                    self.repack(group).await?
+                }
+                repacked => repacked?,
+            };
+            self.delete_replaced_if_low_on_space().await?;
             // Skip a group that cannot be read.
             if retired > 0 {
                 let backend = self.location();
@@ -89,10 +100,34 @@ impl PackBackend {
     /// Deletes retired packs whose grace period has expired and removes them from the head. Returns
     /// their number. Plaintext and older keys get no grace period.
     pub(super) async fn delete_retired(&self) -> Result<u64, BackendError> {
-        let CachedHead { head, .. } = self.refresh_head().await?;
         let due = now().seconds - READER_GRACE_S;
         let is_outdated = self.encoding.outdated();
-        let old = head.retired.iter().filter(|(name, at)| **at <= due || is_outdated(name));
+        self.delete_retired_where(|name, at| at <= due || is_outdated(name)).await
+    }
+
+    /// Deletes replaced packs without a grace period. A reader with a stale index has to refresh it.
+    async fn delete_replaced(&self) -> Result<u64, BackendError> {
+        self.delete_retired_where(|name, _| self.replaced.lock().contains(name)).await
+    }
+
+    async fn delete_replaced_if_low_on_space(&self) -> Result<(), BackendError> {
+        if self.replaced.lock().is_empty() {
+            return Ok(());
+        }
+        let available = self.inner.usage().await?.available_bytes;
+        if available.is_some_and(|bytes| bytes < LOW_SPACE_PACKS * self.limits.pack as u64) {
+            self.delete_replaced().await?;
+        }
+        Ok(())
+    }
+
+    async fn delete_retired_where(
+        &self,
+        is_due: impl Fn(&str, i64) -> bool,
+    ) -> Result<u64, BackendError> {
+        let CachedHead { head, .. } = self.refresh_head().await?;
+        self.replaced.lock().retain(|name| head.retired.contains_key(name));
+        let old = head.retired.iter().filter(|(name, at)| is_due(name, **at));
         let old: Vec<String> = old.map(|(name, _)| name.clone()).collect();
         if old.is_empty() {
             return Ok(0);
@@ -113,14 +148,15 @@ impl PackBackend {
         Err(self.contended())
     }
 
-    /// Returns the groups worth repacking: mostly dead and outdated packs first, then small ones.
+    /// Returns the groups worth repacking: dead packs first, which need no free space, then mostly
+    /// dead and outdated ones, then small ones.
     async fn groups(&self) -> Result<Vec<Vec<String>>, BackendError> {
         let CachedHead { head, dead, .. } = self.refresh_head().await?;
         if head.retired.len() >= RETIRED_MAX {
             return Ok(Vec::new());
         }
         let target = self.limits.pack as u64;
-        let (mut worn, mut small) = (Groups::new(target), Groups::new(target));
+        let [mut unused, mut worn, mut small] = [target; 3].map(Groups::new);
         let is_outdated = self.encoding.outdated();
         for (name, bytes) in self.index.sizes() {
             if head.retired.contains_key(&name) {
@@ -128,7 +164,9 @@ impl PackBackend {
             }
             let rows = self.index.rows(&name) as u64;
             let gone = dead.get(&name).map_or(0, BTreeSet::len) as u64;
-            if gone * 2 > rows || is_outdated(&name) {
+            if rows > 0 && gone == rows {
+                unused.add(name, 0);
+            } else if gone * 2 > rows || is_outdated(&name) {
                 worn.add(name, bytes / rows.max(1) * rows.saturating_sub(gone));
             } else if bytes < target / SMALL_PACK_DIVISOR && rows * 2 < BLOCKS_MAX as u64 {
                 small.add(name, bytes);
@@ -136,7 +174,7 @@ impl PackBackend {
         }
         // Merging only a few small packs is not worth the cost.
         let small = small.all.into_iter().filter(|group| group.len() >= FEW);
-        Ok(worn.all.into_iter().chain(small).collect())
+        Ok(unused.all.into_iter().chain(worn.all).chain(small).collect())
     }
 
     /// Returns a pack's content and label, or `None` if it is missing or cannot be decoded.
@@ -260,6 +298,7 @@ impl PackBackend {
                 head.retired.extend(old.iter().map(|name| (name.clone(), now().seconds)));
             };
             if self.change(known, more, replace_packs).await? {
+                self.replaced.lock().extend(old.iter().cloned());
                 return Ok((old.len() as u64, packs.len() as u64));
             }
         }

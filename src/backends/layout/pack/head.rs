@@ -63,6 +63,12 @@ impl Head {
         }
     }
 
+    /// Returns whether `bytes` match their checksum, whatever their format version is.
+    pub fn is_intact(bytes: &[u8]) -> bool {
+        let lines = std::str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n'));
+        lines.is_some_and(|(text, digest)| digest.trim_end() == digest_of(text))
+    }
+
     /// Parses a head and verifies its checksum.
     ///
     /// # Errors

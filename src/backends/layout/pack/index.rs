@@ -366,6 +366,10 @@ impl Index {
         self.state.read().packs.contains_key(name)
     }
 
+    pub fn pack_count(&self) -> usize {
+        self.state.read().packs.len()
+    }
+
     /// Returns the total size of all indexed packs.
     pub fn bytes(&self) -> u64 {
         self.state.read().bytes

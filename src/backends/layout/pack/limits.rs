@@ -48,6 +48,17 @@ impl Limits {
     }
 }
 
+/// Returns the number of packs at which a backend of this kind is full. Such servers list a folder
+/// in one response, whose size is limited. The margin is left for compaction.
+pub(super) fn max_packs(kind: &str) -> usize {
+    match kind {
+        "webdav" => 90_000,
+        "rclone" | "gdrive" => 350_000,
+        "sftp" | "filecoin" => 950_000,
+        _ => usize::MAX,
+    }
+}
+
 /// URL parameter for the target bytes of block data per pack.
 pub(crate) const PACK_SIZE: &str = "pack_size";
 

@@ -18,8 +18,6 @@ pub(crate) mod encoded;
 mod format;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
-#[cfg(test)]
-mod golden_tests;
 mod head;
 pub(crate) mod index;
 pub(crate) mod label;
@@ -29,6 +27,7 @@ mod name;
 mod parquet;
 mod parquet_page;
 mod readahead;
+mod refresh;
 mod runs;
 mod store;
 #[cfg(test)]

@@ -120,6 +120,9 @@ impl NewFile {
         let encryptor = age::Encryptor::with_recipients(recorders.iter().map(|one| one as _));
         let mut start = Vec::new();
         drop(encryptor.map_err(io::Error::other)?.wrap_output(&mut start)?);
+        if start.len() > super::age_stream::MAX_HEADER_BYTES {
+            return Err(io::Error::other("too many recipients: the age header exceeds 8 MiB"));
+        }
         let cipher = recorders.first().and_then(|recorder| recorder.cipher(&start));
         Ok(Self { start, cipher: cipher.ok_or_else(|| io::Error::other("no payload key"))? })
     }

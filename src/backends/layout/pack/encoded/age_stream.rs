@@ -1,11 +1,29 @@
 //! Encrypts and decrypts age files as streams, with the chunk cipher of `age_payload`.
 
-use std::io::{self, BufRead, Chain, Cursor, Read, Write};
+use std::io::{self, BufRead, Cursor, Read, Write};
 
 use super::age_payload::{CHUNK, ChunkCipher, Identity, NewFile, STORED_CHUNK};
 
-/// Enough for more than a hundred post-quantum recipients.
-pub(crate) const MAX_HEADER_BYTES: u64 = 256 << 10;
+/// The limit for readers and writers. It is enough for 5,000 post-quantum recipients.
+pub(super) const MAX_HEADER_BYTES: usize = 8 << 20;
+const NONCE_BYTES: usize = 16;
+
+/// Reads an age file up to its first chunk: the header, and the payload's nonce. Returns `None` if
+/// the header does not end.
+pub(crate) fn read_header(input: impl BufRead) -> io::Result<Option<Vec<u8>>> {
+    let mut input = input.take(MAX_HEADER_BYTES as u64);
+    let mut header = Vec::new();
+    loop {
+        let line = header.len();
+        if input.read_until(b'\n', &mut header)? == 0 {
+            return Ok(None);
+        }
+        if header[line..].starts_with(b"--- ") {
+            let read = input.take(NONCE_BYTES as u64).read_to_end(&mut header)?;
+            return Ok((read == NONCE_BYTES).then_some(header));
+        }
+    }
+}
 
 /// Writes an age file. Without [`Self::finish`], the file is truncated.
 pub(crate) struct Writer<W> {
@@ -54,7 +72,7 @@ impl<W: Write> Write for Writer<W> {
 
 /// Reads an age file. It returns only authenticated bytes, and fails if the file is truncated.
 pub(crate) struct Reader<R> {
-    input: Chain<Cursor<Vec<u8>>, R>,
+    input: R,
     cipher: ChunkCipher,
     chunk: Cursor<Vec<u8>>,
     number: u64,
@@ -63,12 +81,8 @@ pub(crate) struct Reader<R> {
 
 impl<R: BufRead> Reader<R> {
     pub fn new(mut input: R, identities: &[Identity]) -> Result<Self, age::DecryptError> {
-        let mut prefix = Vec::new();
-        input.by_ref().take(MAX_HEADER_BYTES).read_to_end(&mut prefix)?;
-        let (cipher, header_len) = ChunkCipher::of_header(&prefix, identities)?;
-        let mut prefix = Cursor::new(prefix);
-        prefix.set_position(header_len);
-        let input = prefix.chain(input);
+        let header = read_header(&mut input)?.ok_or(age::DecryptError::InvalidHeader)?;
+        let (cipher, _) = ChunkCipher::of_header(&header, identities)?;
         Ok(Self { input, cipher, chunk: Cursor::default(), number: 0, has_ended: false })
     }
 
@@ -126,6 +140,17 @@ mod tests {
                 assert!(decrypt(&theirs, identity).unwrap() == plain, "{len}");
             }
         }
+    }
+
+    #[test]
+    fn long_header_is_read() {
+        let identity = age::pq::Identity::generate();
+        let recipients = vec![Arc::new(identity.to_public()) as Recipient; 200];
+        let mut writer = Writer::new(NewFile::for_all(&recipients).unwrap(), Vec::new()).unwrap();
+        writer.write_all(b"text").unwrap();
+        let file = writer.finish().unwrap();
+        assert!(read_header(&file[..]).unwrap().unwrap().len() > 256 << 10);
+        assert_eq!(decrypt(&file, &identity).unwrap(), b"text");
     }
 
     #[test]

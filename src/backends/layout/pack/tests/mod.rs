@@ -1,5 +1,6 @@
 //! Tests of the pack layout against an in-memory store with injected failures.
 
+mod golden;
 mod memory_store;
 
 use std::collections::{BTreeSet, HashMap};

@@ -6,10 +6,10 @@ use std::path::Path;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::format::PackFormat;
-use super::head::{Head, Positions, dead_name, decode_dead, encode_dead};
-use super::label::Read;
-use super::name::{is_pack, pack_name};
+use crate::backends::layout::pack::format::PackFormat;
+use crate::backends::layout::pack::head::{Head, Positions, dead_name, decode_dead, encode_dead};
+use crate::backends::layout::pack::label::Read;
+use crate::backends::layout::pack::name::{is_pack, pack_name};
 use crate::types::{Block, Timestamp, cid};
 
 /// Returns the contents of a golden file. With `CAIRN_WRITE_GOLDEN` set, a missing file is created;
