@@ -16,13 +16,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rustix::fs::{Advice, CWD, FallocateFlags, RenameFlags, SeekFrom};
+use rustix::fs::{Advice, CWD, FallocateFlags, RenameFlags, SeekFrom, XattrFlags};
 use rustix::io::Errno;
 
 use super::staging::page_map::PAGE;
 use crate::runtime::{Room, Writeback};
 
 /// How a file is opened.
+/// The extended attribute that holds [`DiskFile::tag`].
+const TAG: &str = "user.cairn.tag";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OpenMode {
     /// Opens an existing file read-only.
@@ -79,6 +82,14 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
     /// last successful sync may then be lost.
     fn is_lost(&self) -> bool {
         false
+    }
+    /// Attaches a number to the file, without a sync.
+    fn set_tag(&self, _tag: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+    /// Returns that number, or `None` if it is unknown.
+    fn tag(&self) -> Option<u64> {
+        None
     }
     /// Records the file's new path, for implementations that reopen it.
     fn renamed(&self, _to: &Path) {}
@@ -202,6 +213,16 @@ impl DiskFile for RealFile {
 
     fn uncache(&self, offset: u64, len: u64) -> io::Result<()> {
         Ok(rustix::fs::fadvise(&self.0, offset, NonZeroU64::new(len), Advice::DontNeed)?)
+    }
+
+    fn set_tag(&self, tag: u64) -> io::Result<()> {
+        Ok(rustix::fs::fsetxattr(&self.0, TAG, &tag.to_le_bytes(), XattrFlags::empty())?)
+    }
+
+    fn tag(&self) -> Option<u64> {
+        let mut bytes = [0; 8];
+        let len = rustix::fs::fgetxattr(&self.0, TAG, &mut bytes[..]);
+        (len == Ok(8)).then(|| u64::from_le_bytes(bytes))
     }
 }
 

@@ -269,6 +269,14 @@ impl DiskFile for PooledFile {
         self.file()?.uncache(offset, len)
     }
 
+    fn set_tag(&self, tag: u64) -> io::Result<()> {
+        self.file()?.set_tag(tag)
+    }
+
+    fn tag(&self) -> Option<u64> {
+        self.file().ok()?.tag()
+    }
+
     fn is_lost(&self) -> bool {
         self.slot.state.lock().failed
     }

@@ -20,7 +20,7 @@ use super::segments::open_files::OpenSegments;
 use super::segments::pack::PackWriter;
 use super::staging::overlay::{Staging, StagingOptions};
 use super::staging::retired::RetiredFiles;
-use crate::runtime::{buffers, descriptor_share};
+use crate::runtime::{SpaceReserve, buffers, descriptor_share};
 use crate::telemetry;
 use crate::types::{Block, Cid, Ino, SegmentId, cid};
 
@@ -85,6 +85,17 @@ pub struct LocalStore {
 pub(super) const RESERVE_BYTES: u64 = 80 << 20;
 /// Maximum space credit granted per free-space query.
 const SPACE_CREDIT_BYTES: u64 = 8 << 20;
+
+/// Returns the reserve of the store in the folder `root`. It lies beside that folder.
+pub(crate) fn space_reserve(root: &Path) -> SpaceReserve {
+    // Twice the free space that the metadata engine requires for a deletion.
+    let bytes = 32 << 20;
+    SpaceReserve {
+        path: root.with_extension("reserve"),
+        bytes,
+        margin_bytes: RESERVE_BYTES + bytes,
+    }
+}
 
 impl LocalStore {
     /// Opens or creates the store in `dir` (`segments/`, `packs/`, `staging/`), truncates unindexed

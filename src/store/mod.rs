@@ -34,6 +34,7 @@ pub use self::gc::mark_set::MarkSet;
 pub use self::gc::retired_files::Unlinked;
 pub use self::gc::sweep::{CollectReport, Collection, CommitGuard, Hold};
 pub use self::index::{BlockIndex, IndexChange, IndexMark, Location, MemoryIndex};
+pub(crate) use self::local::space_reserve;
 pub use self::local::{LocalStore, PackTicket, StoreUsage, VerifyProblem};
 pub use self::options::StoreOptions;
 pub(crate) use self::reindex::{copy_index, reindex};

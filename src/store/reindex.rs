@@ -25,7 +25,10 @@ pub(crate) fn reindex(
     index: &dyn BlockIndex,
 ) -> Result<(), StoreError> {
     let layout = Layout::new(dir);
-    for shard in entries(&layout.segments())?.into_iter().filter(|path| path.is_dir()) {
+    for shard in entries(&layout.segments())? {
+        if !std::fs::metadata(&shard).map_err(|error| StoreError::io(&shard, error))?.is_dir() {
+            continue;
+        }
         for (id, path) in segments(&shard, "seg")? {
             index_flat(id, &path, leaf_bytes, index)?;
         }

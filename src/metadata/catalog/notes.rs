@@ -35,6 +35,12 @@ pub(crate) enum Note<'a> {
     StaleLinks,
     /// Exists until every backend has been asked for the contents of a recovered tree.
     PendingRollback,
+    /// One page of the contents for which that tree recorded no replica.
+    UnrecordedContents(usize),
+    /// Exists until all blocks of a recovered tree have been looked for: the last content checked.
+    BlockCheck,
+    /// The result of the last check that a recovery could start from a backend.
+    RecoveryCheck(&'a BackendId),
 }
 
 impl Note<'_> {
@@ -50,6 +56,9 @@ impl Note<'_> {
             Self::Following => b"Ffollowing".to_vec(),
             Self::FollowedManifest => b"Ffollowed".to_vec(),
             Self::PendingRollback => b"Frollback".to_vec(),
+            Self::UnrecordedContents(page) => format!("Frollback:{page}").into_bytes(),
+            Self::BlockCheck => b"Fblockcheck".to_vec(),
+            Self::RecoveryCheck(id) => format!("Frecoverable:{id}").into_bytes(),
             Self::StaleLinks => b"Flinks".to_vec(),
         }
     }

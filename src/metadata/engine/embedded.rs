@@ -191,6 +191,10 @@ impl Engine for EmbeddedEngine {
         self.tree.bytes()
     }
 
+    fn reclaiming(&self) -> Box<dyn Send> {
+        Box::new(Arc::clone(&self.space.reclaimers))
+    }
+
     fn admit(&self) -> Result<(), MetadataError> {
         self.tree.admit()
     }

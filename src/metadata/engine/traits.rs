@@ -65,6 +65,12 @@ pub trait Engine: Send + Sync + 'static {
     fn write_buffer_bytes(&self) -> u64 {
         0
     }
+
+    /// Returns a guard under which any commit may use the disk space that is kept for deletions.
+    #[doc(hidden)]
+    fn reclaiming(&self) -> Box<dyn Send> {
+        Box::new(())
+    }
 }
 
 /// Read access to a snapshot.

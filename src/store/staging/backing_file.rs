@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::base::BaseReader;
+use super::checksums::Checksums;
 use super::frozen::FrozenReaders;
 use super::header::{encode_header, parse_header};
 use super::overlay::{Body, Staging, StagingOptions, create};
@@ -78,7 +79,7 @@ impl Staging {
             }
         }
         let path = dir.join(layout::staging_name(ino, id));
-        staging.adopt_file(id, path)?;
+        staging.adopt_file(id, path, pages)?;
         staging.replay(pages)?;
         staging.truncate_to_record(size)?;
         Ok(staging)
@@ -102,7 +103,12 @@ impl Staging {
     }
 
     /// Adopts the file at `path`, or a copy if the file is sealed or has another link.
-    fn adopt_file(&mut self, id: SegmentId, path: PathBuf) -> Result<(), StoreError> {
+    fn adopt_file(
+        &mut self,
+        id: SegmentId,
+        path: PathBuf,
+        pages: &[(u64, Vec<u8>)],
+    ) -> Result<(), StoreError> {
         let sealed = Layout::new(self.dir.parent().unwrap_or(&self.dir)).file(id);
         let (found, file) = match self.disk.open(&path, OpenMode::ReadWrite) {
             Ok(file) => (path, file),
@@ -113,6 +119,7 @@ impl Staging {
             Err(e) => return Err(StoreError::io(&path, e)),
         };
         let stat = file.stat().map_err(|e| StoreError::io(&found, e))?;
+        (self.record.checksums, self.record.damage) = Checksums::verify(file.as_ref(), pages);
         if found != sealed && stat.links < 2 {
             self.id = id;
             layout::note_id(id);
@@ -129,6 +136,7 @@ impl Staging {
         let file = create(self.disk.as_ref(), &path)?;
         copy_sparse(from, file.as_ref()).map_err(|e| StoreError::io(&path, e))?;
         self.body = Body::File { path, file };
+        self.record.checksums.filled(self.len);
         self.frozen = FrozenReaders::default();
         self.mark_unsynced();
         self.named = false;
@@ -190,6 +198,7 @@ impl Staging {
             Body::Memory(bytes) => bytes.as_slice(),
             Body::Nothing => &[],
         };
+        let spilled_bytes = bytes.len() as u64;
         let path = self.own_path();
         let file = create(self.disk.as_ref(), &path)?;
         let filled = file.set_len(self.len).and_then(|()| file.write_at(0, bytes));
@@ -205,6 +214,7 @@ impl Staging {
             self.valid.set(0, self.base_size.div_ceil(PAGE));
         }
         self.body = Body::File { path, file };
+        self.record.checksums.filled(spilled_bytes);
         Ok(())
     }
 
@@ -386,7 +396,9 @@ impl Staging {
             return Err(StoreError::invalid(&self.dir, "staged bytes are not in a file"));
         };
         self.synced = false;
-        self.frozen.before_write(&(offset..offset + data.len() as u64));
+        let range = offset..offset + data.len() as u64;
+        self.frozen.before_write(&range);
+        self.record.checksums.before_change(file.as_ref(), &range);
         let written = file.write_at(offset, data).or_else(|error| {
             if offset + data.len() as u64 > self.len {
                 file.set_len(self.len)?;

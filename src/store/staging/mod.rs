@@ -3,6 +3,7 @@
 
 mod backing_file;
 pub(super) mod base;
+mod checksums;
 pub(super) mod frozen;
 mod header;
 pub(super) mod leaf_reader;

@@ -347,6 +347,9 @@ impl Staging {
             Body::Memory(bytes) => bytes.resize(len as usize, 0),
             Body::File { path, file } => {
                 self.frozen.before_discard(&(len..self.len));
+                if len < self.len {
+                    self.record.checksums.before_change(file.as_ref(), &(len..self.len));
+                }
                 file.set_len(len).map_err(|e| StoreError::io(path, e))?;
             }
         }
@@ -387,6 +390,7 @@ impl Staging {
             self.mark_unsynced();
             if let Body::File { path, file } = &self.body {
                 self.frozen.before_discard(&range);
+                self.record.checksums.before_change(file.as_ref(), &range);
                 file.punch(range.start, range.end - range.start)
                     .map_err(|e| StoreError::io(path, e))?;
             }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use super::checksums::Checksums;
 use super::overlay::{Body, Staging};
 use crate::store::error::StoreError;
 
@@ -36,6 +37,9 @@ pub(crate) struct Record {
     /// Set while the file has only been appended to since it was synced and recorded.
     tail: Option<Tail>,
     allows_large_row: bool,
+    pub(super) checksums: Checksums,
+    /// A range that did not match its checksum when the file was adopted.
+    pub(super) damage: Option<Range<u64>>,
 }
 
 /// Data appended since the last record update. It is buffered instead of read back, because pages
@@ -52,7 +56,8 @@ impl Record {
     }
 
     pub fn memory_bytes(&self) -> u64 {
-        (self.pages.len() * 96 + self.tail.as_ref().map_or(0, |tail| tail.bytes.capacity())) as u64
+        let tail = self.tail.as_ref().map_or(0, |tail| tail.bytes.capacity());
+        (self.pages.len() * 96 + tail) as u64 + self.checksums.memory_bytes()
     }
 
     /// Tracks a successful write, dropping the tail unless the write is an append that fits.
@@ -72,6 +77,11 @@ impl Staging {
     /// own would cost two more flushes.
     pub(crate) fn allow_large_row(&mut self) {
         self.record.allows_large_row = true;
+    }
+
+    /// Returns a synced range that was found damaged after a crash.
+    pub(crate) fn damage(&self) -> Option<&Range<u64>> {
+        self.record.damage.as_ref()
     }
 
     /// Notes a change that can only be made durable by syncing the file.
@@ -101,7 +111,14 @@ impl Staging {
             self.record.pages.insert(leaf, Vec::new());
             next = leaf + 1;
         } else {
-            let (old, mut new) = (&self.record.pages, BTreeMap::from_iter(self.pages()));
+            let mut new = BTreeMap::from_iter(self.pages());
+            if let Body::File { file, .. } = &self.body
+                && self.synced
+            {
+                self.record.checksums.update(file.as_ref());
+                new.append(&mut self.record.checksums.pages());
+            }
+            let old = &self.record.pages;
             let other = new.iter().filter(|(leaf, page)| old.get(leaf) != Some(page));
             let mut pages: Vec<_> = other.map(|(leaf, page)| (*leaf, page.clone())).collect();
             let gone = old.keys().filter(|leaf| !new.contains_key(leaf));

@@ -73,7 +73,7 @@ fn small_append_needs_one_flush_and_log_is_bounded() {
         assert_eq!(log.sync(), if number % 65 == 0 { 2 } else { 1 }, "append {number}");
     }
     let (_, record) = log.world.namespace().staged().unwrap().remove(0);
-    assert_eq!(record.pages.len(), 20 + 1, "20 pages plus the header");
+    assert_eq!(record.pages.len(), 20 + 3, "20 appends, the header, checksums, their generation");
     let first = [&33_000u64.to_le_bytes()[..], &[131; 100]].concat();
     assert_eq!(record.pages[0], (1 << 63, first), "the layout matches `formats.md`");
 }

@@ -1,5 +1,6 @@
 //! Refuses commits when the disk is nearly full.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::metadata::error::MetadataError;
@@ -12,6 +13,10 @@ pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 /// Free space below which deletions are refused too, because they also write.
 pub(super) const DELETE_RESERVE_BYTES: u64 = 16 << 20;
 
+/// Commits that may add rows from the reserve, if the disk was that full when the engine opened.
+/// A volume cannot be mounted, and so nothing can be deleted, without a few.
+const STARTUP_COMMITS: u64 = 1024;
+
 /// Commits between free-space probes.
 pub(super) const COMMITS_PER_PROBE: u64 = 32;
 
@@ -20,18 +25,29 @@ pub(super) struct FreeSpace {
     pub(super) probe: Box<dyn Fn() -> std::io::Result<u64> + Send + Sync>,
     pub(super) commits: AtomicU64,
     pub(super) free: AtomicU64,
+    startup_commits: u64,
+    /// Each clone stands for a garbage collection, whose commits may add rows from the reserve.
+    pub(super) reclaimers: Arc<()>,
 }
 
 impl FreeSpace {
     pub(super) fn new(probe: impl Fn() -> std::io::Result<u64> + Send + Sync + 'static) -> Self {
-        Self { probe: Box::new(probe), commits: AtomicU64::new(0), free: AtomicU64::new(u64::MAX) }
+        let is_full = probe().is_ok_and(|free| free < RESERVE_BYTES);
+        Self {
+            probe: Box::new(probe),
+            commits: AtomicU64::new(0),
+            free: AtomicU64::new(u64::MAX),
+            startup_commits: if is_full { STARTUP_COMMITS } else { 0 },
+            reclaimers: Arc::default(),
+        }
     }
 
     /// Fails with `NoSpace` if the disk is too full for a commit. Commits that delete rows may use
     /// part of the reserve.
     pub(super) fn admit(&self, removes: bool) -> Result<(), MetadataError> {
         let known = self.free.load(Ordering::Relaxed);
-        let due = self.commits.fetch_add(1, Ordering::Relaxed).is_multiple_of(COMMITS_PER_PROBE);
+        let number = self.commits.fetch_add(1, Ordering::Relaxed);
+        let due = number.is_multiple_of(COMMITS_PER_PROBE);
         let free = if due || known < RESERVE_BYTES {
             // If the probe fails, assume there is space. The log write will report a full disk.
             let free = (self.probe)().unwrap_or(u64::MAX);
@@ -40,7 +56,12 @@ impl FreeSpace {
         } else {
             known
         };
-        let wanted = if removes { DELETE_RESERVE_BYTES } else { RESERVE_BYTES };
+        let is_reclaiming = || Arc::strong_count(&self.reclaimers) > 1;
+        let wanted = if removes || number < self.startup_commits || is_reclaiming() {
+            DELETE_RESERVE_BYTES
+        } else {
+            RESERVE_BYTES
+        };
         if free < wanted { Err(MetadataError::NoSpace) } else { Ok(()) }
     }
 }

@@ -1,0 +1,154 @@
+//! Checksums of a staging file's synced bytes, which are stored in its record.
+//!
+//! A synced file is overwritten in place, so a mismatch after a crash need not be damage. Before
+//! the first such write, the file is tagged with the generation of its checksums. A mismatch
+//! without that tag is damage, or a write whose tag a power cut has lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::Range;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::store::disk::DiskFile;
+
+const CHUNK: u64 = 64 << 10;
+const CHUNKS_PER_PAGE: u64 = 16;
+/// A sync reads back at most this many changed chunks. A larger change is left to the commit.
+const MAX_CHANGED: usize = 512;
+/// Bounds the record, at 4 GiB of data.
+const MAX_CHUNKS: usize = 1 << 16;
+/// The reserved leaf index of the generation, 8 bytes little endian. The following indexes have the
+/// checksums of one MiB each, in entries of [`ENTRY_BYTES`].
+const GENERATION_LEAF: u64 = (1 << 63) + 1024;
+const CHECKSUM_LEAVES: Range<u64> = GENERATION_LEAF + 1..GENERATION_LEAF + (1 << 32);
+/// The chunk's number in its page, then its length and its checksum, both 4 bytes little endian.
+const ENTRY_BYTES: usize = 9;
+
+/// The checksum of the first `len` bytes of a chunk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Checksum {
+    len: u32,
+    hash: u32,
+}
+
+impl Checksum {
+    fn read(file: &dyn DiskFile, chunk: u64, buffer: &mut [u8]) -> io::Result<Self> {
+        let len = file.read_at(chunk * CHUNK, buffer)?;
+        Ok(Self { len: len as u32, hash: xxh3_64(&buffer[..len]) as u32 })
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Checksums {
+    chunks: BTreeMap<u64, Checksum>,
+    changed: BTreeSet<u64>,
+    /// Counts from 1, once the file has been recorded.
+    generation: u64,
+    /// Bytes that the record's checksums cover have been overwritten.
+    is_overwritten: bool,
+}
+
+impl Checksums {
+    /// Must be called before `range` of the file changes.
+    pub(super) fn before_change(&mut self, file: &dyn DiskFile, range: &Range<u64>) {
+        let chunks = range.start / CHUNK..range.end.div_ceil(CHUNK);
+        let stale: Vec<u64> = (self.chunks.range(chunks.clone()))
+            .filter(|(chunk, sum)| range.start < *chunk * CHUNK + u64::from(sum.len))
+            .map(|(chunk, _)| *chunk)
+            .collect();
+        if !stale.is_empty() && !std::mem::replace(&mut self.is_overwritten, true) {
+            set_tag(file, self.generation);
+        }
+        for chunk in &stale {
+            self.chunks.remove(chunk);
+        }
+        self.add_changed(chunks);
+    }
+
+    /// Notes that a new file was filled with `len` bytes.
+    pub(super) fn filled(&mut self, len: u64) {
+        *self = Self::default();
+        self.add_changed(0..len.div_ceil(CHUNK));
+    }
+
+    fn add_changed(&mut self, chunks: Range<u64>) {
+        let room = MAX_CHANGED.saturating_sub(self.changed.len());
+        self.changed.extend(chunks.take(room));
+    }
+
+    /// Computes the checksums of the changed chunks. The file must be synced.
+    pub(super) fn update(&mut self, file: &dyn DiskFile) {
+        if self.generation == 0 {
+            // A filesystem without tags is recognized by the absence of this one.
+            self.generation = file.tag().unwrap_or(0) + 1;
+            set_tag(file, self.generation - 1);
+        }
+        self.generation += u64::from(std::mem::take(&mut self.is_overwritten));
+        let mut buffer = vec![0; CHUNK as usize];
+        for chunk in std::mem::take(&mut self.changed) {
+            match Checksum::read(file, chunk, &mut buffer) {
+                Ok(sum) if sum.len > 0 && self.chunks.len() < MAX_CHUNKS => {
+                    self.chunks.insert(chunk, sum);
+                }
+                Ok(_) => {}
+                Err(error) => tracing::warn!(%error, "cannot read back a synced staging file"),
+            }
+        }
+    }
+
+    /// Returns the pages for the record, by leaf index.
+    pub(super) fn pages(&self) -> BTreeMap<u64, Vec<u8>> {
+        let mut pages: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
+        for (chunk, sum) in &self.chunks {
+            let page = pages.entry(CHECKSUM_LEAVES.start + chunk / CHUNKS_PER_PAGE).or_default();
+            page.push((chunk % CHUNKS_PER_PAGE) as u8);
+            page.extend(sum.len.to_le_bytes());
+            page.extend(sum.hash.to_le_bytes());
+        }
+        if !pages.is_empty() {
+            pages.insert(GENERATION_LEAF, self.generation.to_le_bytes().to_vec());
+        }
+        pages
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        (self.chunks.len() * 32 + self.changed.len() * 16) as u64
+    }
+
+    /// Compares a file that a crash left with the checksums in its record. Returns those that still
+    /// match, and the first damaged range.
+    pub(super) fn verify(
+        file: &dyn DiskFile,
+        pages: &[(u64, Vec<u8>)],
+    ) -> (Self, Option<Range<u64>>) {
+        let generation = pages.iter().find(|(leaf, _)| *leaf == GENERATION_LEAF);
+        let generation = generation.and_then(|(_, page)| page.first_chunk().copied());
+        let generation = generation.map_or(0, u64::from_le_bytes);
+        let is_unchanged = file.tag().is_some_and(|tag| tag < generation);
+        let mut sound = Self::default();
+        let mut damage = None;
+        let mut buffer = vec![0; CHUNK as usize];
+        for (leaf, page) in pages.iter().filter(|(leaf, _)| CHECKSUM_LEAVES.contains(leaf)) {
+            for &[number, a, b, c, d, e, f, g, h] in page.as_chunks::<ENTRY_BYTES>().0 {
+                let chunk = (leaf - CHECKSUM_LEAVES.start) * CHUNKS_PER_PAGE + u64::from(number);
+                let len = u32::from_le_bytes([a, b, c, d]).min(CHUNK as u32);
+                let expected = Checksum { len, hash: u32::from_le_bytes([e, f, g, h]) };
+                match Checksum::read(file, chunk, &mut buffer[..len as usize]) {
+                    Ok(found) if found == expected => drop(sound.chunks.insert(chunk, found)),
+                    Ok(_) if !is_unchanged => {}
+                    Ok(_) | Err(_) => {
+                        damage.get_or_insert(chunk * CHUNK..chunk * CHUNK + u64::from(len));
+                    }
+                }
+            }
+        }
+        (sound, damage)
+    }
+}
+
+fn set_tag(file: &dyn DiskFile, generation: u64) {
+    if let Err(error) = file.set_tag(generation) {
+        tracing::debug!(%error, "cannot tag a staging file");
+    }
+}
