@@ -274,11 +274,9 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
 /// Checks that the newest local checkpoint matches its CIDs and can be loaded.
 fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Result<(), Error> {
     let dir = volume.dir.join("checkpoints");
-    let mut manifests: Vec<_> = std::fs::read_dir(&dir)
-        .map_err(failed)?
-        .filter_map(|entry| Some(entry.ok()?.path()))
-        .filter(|path| path.extension().is_some_and(|ext| ext == "json"))
-        .collect();
+    let paths = std::fs::read_dir(&dir).map_err(failed)?.map(|entry| entry.map(|one| one.path()));
+    let mut manifests: Vec<_> = paths.collect::<Result<_, _>>().map_err(failed)?;
+    manifests.retain(|path| path.extension().is_some_and(|ext| ext == "json"));
     manifests.sort();
     let Some(newest) = manifests.last() else { return Ok(()) };
     let checked = std::fs::read(newest)

@@ -9,12 +9,13 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::gc::{CollectGarbage, GcPass, GcReport, LocalGcPass};
 use crate::replication::{CollectMode, Collected};
-use crate::store::CollectReport;
+use crate::store::{CollectReport, space_reserve};
 use crate::types::BackendId;
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 use crate::volume::workers::backend_gc::report_pass;
 use crate::volume::workers::local_gc::Collector;
+use crate::volume::workers::recovery_check::RecoveryCheck;
 use crate::volume::workers::restore_points::RestorePointKeeper;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CollectGarbage>()];
@@ -45,6 +46,10 @@ pub(crate) fn gc(
             std::iter::once(BackendId::local()).chain(all).collect()
         }
     };
+    if run {
+        space_reserve(volume.store.root()).release_if_full();
+    }
+    let _reclaiming = run.then(|| volume.namespace.engine().reclaiming());
     // A point that is being created suspends the collection.
     volume.vfs.finish_restore_point().map_err(failed)?;
     let keeper = RestorePointKeeper::new(volume);
@@ -61,7 +66,12 @@ pub(crate) fn gc(
         let pass = if id.is_local() {
             collect_local(volume, run)
         } else {
-            collect_backend(volume, id, request, &|counts| report(progress_of(id, counts)))
+            let pass =
+                collect_backend(volume, id, request, &|counts| report(progress_of(id, counts)));
+            if run {
+                RecoveryCheck::new(volume).run(id);
+            }
+            pass
         };
         match pass {
             Ok(pass) => locations.push(pass),

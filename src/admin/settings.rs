@@ -7,15 +7,17 @@ use super::operation::{Context, Operation, Registered, register};
 use super::policy::rules;
 use crate::config::{CapacityConfig, Config, ConfigError, ReplicationConfig, Upkeep};
 use crate::metadata::EventKind;
+use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::settings::{
-    CapacitySettings, ChangedSettings, GetSettings, ReplicationSettings, SetSettings,
-    VolumeSettings,
+    CapacitySettings, ChangedSettings, ConfirmSettings, ConfirmedSettings, GetSettings,
+    ReplicationSettings, SetSettings, VolumeSettings,
 };
+use crate::volume::settings::protections::Protections;
 use crate::volume::settings::{apply_to_machine, offline_grace};
 use crate::volume::{Volume, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] =
-    &[register::<GetSettings>(), register::<SetSettings>()];
+    &[register::<GetSettings>(), register::<SetSettings>(), register::<ConfirmSettings>()];
 
 impl Operation for GetSettings {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<VolumeSettings, Error> {
@@ -44,6 +46,31 @@ impl Operation for SetSettings {
             text => Some(rules::set_volume(volume, text, progress)?.contents),
         };
         Ok(ChangedSettings { settings: current(volume), contents, at_next_mount })
+    }
+}
+
+impl Operation for ConfirmSettings {
+    fn run(self, Context { volume, client, .. }: Context<'_>) -> Result<ConfirmedSettings, Error> {
+        if client == 0 {
+            let text = "settings cannot be confirmed over HTTP\nhint: use `cairn config confirm`";
+            return Err(Error::new(ErrorCode::Denied, text));
+        }
+        let mut all = Protections::disabled(&volume.dir)?;
+        let mut confirmed = ConfirmedSettings::default();
+        if self.discard {
+            confirmed.discarded = all.names();
+        } else {
+            all = all.enable(&volume.dir)?;
+            volume.hooks.add(&all.hooks);
+            confirmed.enabled = all.names();
+        }
+        Protections::default().store_disabled(&volume.dir)?;
+        confirmed.not_restored = all.omitted;
+        for name in &confirmed.enabled {
+            record_event(volume, EventKind::SettingChanged, name, "confirmed after a recovery");
+        }
+        volume.registry.activity().note();
+        Ok(confirmed)
     }
 }
 

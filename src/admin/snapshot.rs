@@ -67,7 +67,9 @@ fn describe_point(point: &RestorePoint) -> Snapshot {
 fn find_point(volume: &Volume, text: &str) -> Option<RestorePoint> {
     let points = volume.namespace.restore_points();
     let point = points.all.iter().find(|point| point.name() == text)?;
-    find(volume, text).is_err().then(|| point.clone())
+    // If the snapshots cannot be listed, the caller's own search reports that.
+    let snapshots = volume.namespace.snapshots().ok()?;
+    snapshots.iter().all(|(name, ..)| name.as_bytes() != text.as_bytes()).then(|| point.clone())
 }
 
 fn refuse_read_only(volume: &Volume) -> Result<(), Error> {

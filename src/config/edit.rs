@@ -6,6 +6,7 @@ use std::path::Path;
 use parking_lot::Mutex;
 
 use super::error::ConfigError;
+use super::hooks::HookConfig;
 use super::local_role::LocalChange;
 use super::sections::Config;
 use super::source::{Source, decode};
@@ -98,6 +99,23 @@ impl Config {
             } else {
                 document["backends"] = toml_edit::Item::ArrayOfTables(tables);
             }
+        })
+    }
+
+    /// Appends a `[[hooks]]` entry.
+    pub(crate) fn add_hook(volume: &Path, hook: &HookConfig) -> Result<(), ConfigError> {
+        let invalid = |reason: String| ConfigError::Invalid { path: Self::path(volume), reason };
+        let text = toml::to_string(hook).map_err(|error| invalid(error.to_string()))?;
+        let new = text.parse::<toml_edit::DocumentMut>().map_err(|e| invalid(e.to_string()))?;
+        let inline = |(key, item): (&str, &toml_edit::Item)| {
+            Some((key.to_owned(), item.clone().into_value().ok()?))
+        };
+        let table: toml_edit::Table = new.iter().filter_map(inline).collect();
+        Self::edit(volume, |document| {
+            let old = document.remove("hooks").and_then(|item| item.into_array_of_tables().ok());
+            let mut tables = old.unwrap_or_default();
+            tables.push(table);
+            document["hooks"] = toml_edit::Item::ArrayOfTables(tables);
         })
     }
 

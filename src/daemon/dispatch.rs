@@ -21,11 +21,24 @@ use crate::protocol::operations::files::EditFiles;
 use crate::protocol::operations::pin_requests::{
     AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, RemovePinRequest,
 };
+use crate::protocol::operations::schedule::{RemoveSchedule, SetSchedule};
+use crate::protocol::operations::settings::{ConfirmSettings, SetSettings};
 use crate::protocol::operations::status::cluster::{
     AwaitLatest, GetCluster, LeaveCluster, PromoteNode,
 };
 use crate::protocol::operations::status::history::GetStats;
 use crate::protocol::request::{Message, Request};
+
+/// The requests whose effect a recovery restores from the owner's record.
+const CHANGE_SETTINGS: [&str; 7] = [
+    SetSettings::NAME,
+    ConfirmSettings::NAME,
+    SetSchedule::NAME,
+    RemoveSchedule::NAME,
+    CreateToken::NAME,
+    DelegateToken::NAME,
+    RevokeToken::NAME,
+];
 
 impl DaemonState {
     fn member(&self) -> Result<&Arc<Node>, Failure> {
@@ -62,7 +75,7 @@ impl DaemonState {
         }
         let (mountpoint, name_editor) = (self.mountpoint.as_deref(), &self.name_editor);
         let requests = &self.requests;
-        match message.name() {
+        let response = match message.name() {
             ListPinRequests::NAME => message.serve(|request| requests.list(&volume, &request)),
             GetPinRequest::NAME => message.serve(|request| requests.get(&volume, &request)),
             AddPinRequest::NAME => {
@@ -95,6 +108,10 @@ impl DaemonState {
                     Context { volume: &volume, mountpoint, sql: &self.sql, client, progress };
                 dispatch(message, context)
             }
+        };
+        if response.is_ok() && CHANGE_SETTINGS.contains(&message.name()) {
+            volume.checkpointer.publish_settings();
         }
+        response
     }
 }

@@ -241,12 +241,15 @@ impl Tree for FileTree {
                 let at = [path, b"/", &entry.name[..]].concat();
                 self.walk(&volume, &at).ok().and_then(|(ino, record)| found(ino, &record))
             } else {
-                // Skip an entry that was removed concurrently.
-                volume.vfs.attributes(entry.ino).ok().and_then(|record| found(entry.ino, &record))
+                match volume.vfs.attributes(entry.ino).map_err(backend_error) {
+                    // The entry was removed concurrently.
+                    Err(error) if error.kind == ErrorKind::NotFound => None,
+                    record => found(entry.ino, &record?),
+                }
             };
-            Listed { name: entry.name, found, cookie: entry.cookie }
+            Ok(Listed { name: entry.name, found, cookie: entry.cookie })
         });
-        Ok(listed.collect())
+        listed.collect()
     }
 
     fn open(&self, found: &Found) -> Result<Arc<dyn Opened>, BackendError> {

@@ -6,17 +6,19 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::state::DaemonState;
+use crate::admin::files::names::NameEditor;
 use crate::admin::schedule::scheduler::Scheduler;
 use crate::protocol::failure::{Failure, failed};
-use crate::replication::Peers;
+use crate::replication::{ContentName, Peers};
 use crate::vfs::ActiveVfs;
 use crate::volume::startup::{Intent, NodeOptions, StartOptions};
 use crate::volume::workers::hooks::Hooks;
 use crate::volume::workers::local_gc::Collector;
 use crate::volume::workers::migration::MigrationWorker;
 use crate::volume::workers::monitor::Monitor;
+use crate::volume::workers::recovery::RecoveryWorker;
+use crate::volume::workers::recovery_check::RecoveryCheck;
 use crate::volume::workers::restore_points::RestorePointKeeper;
-use crate::volume::workers::rollback::RollbackWorker;
 use crate::volume::workers::{backend_gc, encryption, eviction};
 use crate::volume::{Volume, VolumeMode};
 
@@ -35,7 +37,14 @@ pub(super) fn start_workers(
         MigrationWorker::new(volume).start().map_err(no_thread)?;
         backend_gc::start(volume).map_err(no_thread)?;
         encryption::start(volume).map_err(no_thread)?;
-        RollbackWorker::start(volume).map_err(no_thread)?;
+        let editor = NameEditor::new(mountpoint.clone());
+        let weak = Arc::downgrade(volume);
+        let remove = move |file: &ContentName| {
+            let volume = weak.upgrade().ok_or_else(|| failed("the volume is closed"))?;
+            editor.remove_found(&volume, file)
+        };
+        RecoveryWorker::start(volume, remove).map_err(no_thread)?;
+        RecoveryCheck::start(volume).map_err(no_thread)?;
         RestorePointKeeper::new(volume)
             .start(&volume.vfs, mountpoint.clone())
             .map_err(no_thread)?;

@@ -79,14 +79,17 @@ pub use self::policy::{
     WriteResult,
 };
 pub(crate) use self::recovery::availability::{Unreadable, unreadable};
+pub(crate) use self::recovery::block_check::BlockCheck;
 pub use self::recovery::load::{RecoverSource, Recovered, recover};
 pub(crate) use self::recovery::load::{
     choose_volume, load_head, load_newest, newest_local_head, volumes_on_backend,
 };
 pub(crate) use self::recovery::pending::PendingRollback;
+pub(crate) use self::recovery::rollback::{
+    ContentName, names_of_contents, remove_unsent, restore_fallback,
+};
 pub use self::recovery::rollback::{NamedFiles, Unsent};
-pub(crate) use self::recovery::rollback::{names_of_contents, remove_unsent, restore_fallback};
-pub(crate) use self::recovery::survey::{Survey, Surveyed, Takeover};
+pub(crate) use self::recovery::survey::{Survey, Surveyed, Takeover, read_newest_manifest};
 pub use self::replicator::{Progress, Replicator};
 pub use self::report::explain::{ExplainedPlace, ExplainedWait, Explanation};
 pub use self::report::pin_sort::PinSort;

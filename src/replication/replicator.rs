@@ -166,6 +166,13 @@ impl Replicator {
         self.shared.registry.activity().note();
     }
 
+    /// Notes that a file's content `new` was made by changing `old`.
+    pub(crate) fn note_edit(&self, old: Cid, new: Cid) {
+        if new.codec() != crate::types::cid::RAW && old != new {
+            self.shared.evidence.note_edit(old, new);
+        }
+    }
+
     /// Starts a streaming upload of leaves from a file that has `file_bytes` so far. The targets
     /// are the backends that accept such runs and will receive the file whatever its CID. Returns
     /// true if no other backend will receive the file. Never blocks, and is best effort.

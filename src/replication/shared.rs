@@ -14,6 +14,7 @@ use super::options::ReplicatorOptions;
 use super::policy::Policy;
 use super::policy::book::PolicyBook;
 use super::send::complete_nodes::CompleteNodes;
+use super::send::evidence::Evidence;
 use super::send::memory_budget::MemoryBudget;
 use super::send::streaming::StreamingUploads;
 use super::send::waiters::Waiters;
@@ -43,6 +44,7 @@ pub(super) struct Shared {
     pub bytes_sent: AtomicU64,
     /// Nodes whose entire subtree a backend is known to hold.
     pub complete_nodes: CompleteNodes,
+    pub evidence: Arc<Evidence>,
     /// Limits the upload bytes in flight.
     pub memory_budget: MemoryBudget,
     pub streaming_uploads: StreamingUploads,
@@ -81,6 +83,7 @@ impl Shared {
             policies,
             bytes_sent: AtomicU64::new(0),
             complete_nodes: CompleteNodes::default(),
+            evidence: Arc::default(),
             memory_budget,
             streaming_uploads: StreamingUploads::default(),
         }

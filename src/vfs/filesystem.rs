@@ -28,6 +28,7 @@ use super::write::commit_timer::CommitTimer;
 use super::write::committer::Committer;
 use super::write::hash_queue::HashQueue;
 use super::write::retry_schedule::RetrySchedule;
+use super::write::stranded::StrandedFiles;
 use crate::content::{Link, Zeros};
 use crate::metadata::{ContentRecord, InodeRecord, MetadataError, Namespace, SetAttributes};
 use crate::replication::{Checkpointer, Journal, Policy, Replicator, WriteResult};
@@ -80,7 +81,7 @@ pub struct Vfs {
     stripes: Vec<Mutex<()>>,
     pub(super) committer: Committer,
     pub(super) commit_timer: CommitTimer,
-    pub(super) may_have_stranded_bytes: AtomicBool,
+    pub(super) stranded: StrandedFiles,
     /// Incremented whenever a commit ends.
     pub(super) commits_ended: tokio::sync::watch::Sender<u64>,
     pub(super) retries: RetrySchedule,
@@ -136,7 +137,7 @@ impl Vfs {
             stripes: (0..STRIPES).map(|_| Mutex::new(())).collect(),
             committer: Committer::default(),
             commit_timer: CommitTimer::default(),
-            may_have_stranded_bytes: AtomicBool::new(true),
+            stranded: StrandedFiles::default(),
             commits_ended: tokio::sync::watch::Sender::new(0),
             retries: RetrySchedule::default(),
             hash_queue: HashQueue::default(),

@@ -85,6 +85,7 @@ impl Volume {
             events,
             log,
             follower,
+            folder_owner,
             ..
         } = self;
         replicator.stop();
@@ -99,5 +100,6 @@ impl Volume {
             }
         }
         drop(namespace);
+        drop(folder_owner);
     }
 }

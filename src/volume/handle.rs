@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
+use super::folder_owner::FolderOwner;
 use super::identity::{Identity, Lock};
 use super::schedule_log::ScheduleLog;
+use super::settings::active_hooks::ActiveHooks;
 use crate::config::{Config, MemoryPlan, RestorePointsConfig, Upkeep};
 use crate::metadata::{EventKind, EventLog, History, Namespace, PathFinder};
 use crate::replication::{
@@ -24,6 +26,7 @@ pub struct Volume {
     pub(crate) config: Config,
     /// Current values of the settings that can change without a remount.
     pub(crate) upkeep: Arc<RwLock<Upkeep>>,
+    pub(crate) hooks: Arc<ActiveHooks>,
     pub(crate) restore_points: RestorePointsConfig,
     pub(crate) schedule_log: ScheduleLog,
     pub(crate) memory: MemoryPlan,
@@ -63,6 +66,8 @@ pub struct Volume {
     pub(super) reads_shutdown: Shutdown,
     /// The sessions of a cluster's node alternate between two folders of pack indexes.
     pub(super) uses_spare_indexes: bool,
+    /// Dropped after the components, and before the lock.
+    pub(super) folder_owner: Option<FolderOwner>,
     /// Shared with the next session of a cluster's node.
     pub(super) lock: Arc<Lock>,
 }

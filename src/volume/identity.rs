@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, Write};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -231,23 +231,4 @@ impl Lock {
                 == Err(Errno::WOULDBLOCK)
         })
     }
-}
-
-/// Stops root from writing to a volume that so far only its owner has written. The owner could not
-/// use the files that root would leave in the folder and on directory backends.
-pub(super) fn refuse_root_in_users_volume(dir: &Path) -> Result<(), Failure> {
-    if !rustix::process::geteuid().is_root() {
-        return Ok(());
-    }
-    // A folder that cannot be listed is reported when it is opened.
-    let checkpoints = fs::read_dir(dir.join("checkpoints")).into_iter().flatten().flatten();
-    let owners = checkpoints.filter_map(|entry| entry.metadata().ok().map(|found| found.uid()));
-    let Some(owner @ 1..) = owners.min() else { return Ok(()) };
-    let dir = dir.display();
-    let text = format!(
-        "{dir} belongs to user {owner}, who could not use the files that root would leave in it \
-         and on its backends\nhint: run this command as that user; to hand the volume over, run \
-         `chown -R root {dir}`"
-    );
-    Err(Failure::new(ErrorCode::Usage, text))
 }

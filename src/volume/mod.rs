@@ -19,6 +19,7 @@
 //! | `keys/` | the keyring, and what is known about each encrypted backend |
 //! | `meta/` | metadata engine |
 //! | `store/` | local block store |
+//! | `store.reserve` | disk space that is freed for deletions on a full disk |
 //! | `checkpoints/` | metadata checkpoints (Parquet) |
 //! | `events/` | event log (Parquet) |
 //! | `places/` | cached pack indexes of the backends |
@@ -29,6 +30,8 @@
 //! | `follow/` | a follower's journal records |
 //! | `cluster/` | a cluster node's certificate and key |
 //! | `schedules.json` | history of the scheduled runs |
+//! | `tokens.json` | digests of the API tokens |
+//! | `disabled.json` | schedules, hooks and tokens that a recovery has not enabled |
 //! | `daemon.log` | the daemon's log |
 
 pub(crate) mod backend;
@@ -39,6 +42,7 @@ pub(crate) mod create;
 pub(crate) mod file_names;
 mod files;
 pub(crate) mod folder_check;
+mod folder_owner;
 pub(crate) mod follow;
 mod handle;
 pub(crate) mod identity;

@@ -9,16 +9,19 @@ use std::time::Duration;
 use parking_lot::RwLock;
 
 use super::backend::connect::PACK_INDEX_DIR;
+use super::backend::disks::DiskWatcher;
+use super::folder_owner::FolderOwner;
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
 use super::options::VolumeMode;
 use super::rebuild;
 use super::schedule_log::ScheduleLog;
 use super::settings;
+use super::settings::active_hooks::ActiveHooks;
 use super::settings::{mount_rule, policy_fingerprint};
 use super::startup::{Attached, StartOptions, Started, Startup, metadata_failure};
 use super::workers::event_log::EventLogWorker;
-use super::workers::rollback::{RollbackWorker, UnsentNames};
+use super::workers::recovery::RecoveryWorker;
 use crate::config::{Config, LocalRole, MemoryPlan, Settings};
 use crate::content::Profile;
 use crate::metadata::{
@@ -31,7 +34,7 @@ use crate::replication::{
     Replicator, ReplicatorOptions, Session,
 };
 use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
-use crate::store::{LocalStore, StoreOptions};
+use crate::store::{LocalStore, StoreOptions, space_reserve};
 use crate::types::{AccessTimes, BackendId, Ino, Timestamp, WriterId};
 use crate::vfs::{CommitIntervals, EngineIndex, Vfs, VfsOptions, VfsParts};
 
@@ -67,13 +70,13 @@ impl Volume {
         shutdown: Shutdown,
     ) -> Result<Self, Failure> {
         let (identity, handover) = (Identity::load(dir)?, start.handover());
+        let mut folder_owner = None;
         let (lock, bridge) = if let Some(open) = handover {
             open.namespace.forget_strictest();
             (Arc::clone(&open.lock), open.bridge.clone())
         } else {
-            if start.intent.writes() {
-                super::identity::refuse_root_in_users_volume(dir)?;
-            }
+            folder_owner = FolderOwner::of(dir, start.intent.writes())?;
+            space_reserve(&dir.join("store")).release_if_full();
             let lock = Arc::new(Lock::take(dir)?);
             rebuild::finish(dir)?;
             (lock, Bridge::start(2).map_err(failed)?)
@@ -141,6 +144,9 @@ impl Volume {
             Some(open) => Arc::clone(&open.store),
             None => Arc::new(LocalStore::open(&dir.join("store"), index, options).map_err(failed)?),
         };
+        if mode.is_served && !mode.read_only {
+            space_reserve(store.root()).claim();
+        }
         let upkeep = config.upkeep();
         let mut machine = MachineOptions { seed: fastrand::u64(..), ..MachineOptions::default() };
         settings::apply_to_machine(&upkeep, &mut machine).map_err(usage)?;
@@ -153,6 +159,7 @@ impl Volume {
         for Attached { spec, record, opened } in backends {
             registry.add(spec, record, opened);
         }
+        DiskWatcher::new(dir, &registry).update(policy.target.into());
         let definitions = config.policies.clone();
         let level_deadline = Duration::from_secs(config.replication.level_deadline_s);
         super::backend::spending::resume(&namespace, &registry);
@@ -268,6 +275,7 @@ impl Volume {
         let volume = Self {
             dir: dir.to_owned(),
             identity,
+            hooks: Arc::new(ActiveHooks::new(config.hooks.clone())),
             config,
             upkeep: Arc::new(RwLock::new(upkeep)),
             restore_points,
@@ -295,6 +303,7 @@ impl Volume {
             updating: RwLock::default(),
             reads_shutdown,
             uses_spare_indexes: start.uses_spare_indexes(),
+            folder_owner,
             lock,
         };
         volume.start_following(start.intent)?;
@@ -319,7 +328,8 @@ impl Volume {
             ));
         }
         if start.intent.writes() && !mode.read_only && handover.is_none() {
-            RollbackWorker::new(&volume).attempt(UnsentNames::Remove);
+            RecoveryWorker::new(&volume)
+                .attempt(&|file| volume.vfs.unlink(file.parent, &file.name).map_err(failed));
         }
         if !mode.read_only
             && !is_standby

@@ -69,7 +69,7 @@ pub(crate) fn finish(dir: &Path) -> Result<(), Failure> {
         let old = if keep.is_empty() { stage.join("old") } else { dir.join(&keep) };
         fs::create_dir_all(&old)?;
         for name in ["meta", "checkpoints", "events"] {
-            if stage.join(name).exists() {
+            if stage.join(name).try_exists()? {
                 rename_if_present(&dir.join(name), &old.join(name))?;
                 failpoint::reach("rebuild.moved");
                 fs::rename(stage.join(name), dir.join(name))?;

@@ -1,51 +1,70 @@
 //! `cairn recover`: builds a volume folder from the backends without writing to them.
 
+pub(super) mod unfinished;
+
+use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::backend::connect::{PACK_INDEX_DIR, open_backend, open_backend_with};
 use super::backend::keys::{self, Ask};
-use super::create::{prepare_folder, write_settings};
+use super::create::write_settings;
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
 use super::options::{RecoverOptions, VolumeMode, check_local};
-use super::rebuild::{new_namespace, note_backends, remove_all};
+use super::rebuild::{new_namespace, note_backends};
 use super::settings::saved::{RestoredSettings, SavedSettings};
 use super::startup::{Intent, StartOptions};
-use crate::backends::encryption::key_store::{self, KeyStore};
+use crate::backends::encryption::credential::Credential;
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::encryption::state::StateFile;
 use crate::backends::{Backend, BackendSpec};
 use crate::config::{Config, LocalChange, LocalRole};
 use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{
-    RecoverSource, Recovered, Survey, Surveyed, Unreadable, Version, VolumeSummary, choose_volume,
-    load_newest, recover_events, remove_unsent, unreadable, volumes_on_backend,
+    BlockCheck, NamedFiles, RecoverSource, Recovered, Survey, Surveyed, Unreadable, Version,
+    VolumeSummary, choose_volume, load_newest, recover_events, remove_unsent, unreadable,
+    volumes_on_backend,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
-use crate::types::{BackendId, Timestamp};
+use crate::types::{BackendId, FileKind, Ino, Timestamp};
 
 /// Timeout for listing the checkpoints of each backend other than the one the user named.
 pub(crate) const SURVEY_DEADLINE: Duration = Duration::from_secs(30);
 /// Limit on discovery rounds: a newer head may list more backends, which may have a still newer
 /// head.
 const DISCOVERY_ROUNDS: usize = 8;
-/// Marks a folder whose contents an interrupted recovery has left, so that the next one may start
-/// over in it.
-const UNFINISHED: &str = "recovering";
+/// How long a recovery looks for the blocks of large files, before it leaves the rest to the mount.
+const BLOCK_CHECK_TIME: Duration = Duration::from_secs(10);
 
 /// The result of a recovery.
 pub(crate) struct Recovery {
     pub recovered: Recovered,
     pub unreadable: Unreadable,
+    /// The total size of the files, with the changes that only the journal has.
+    pub bytes: u64,
     /// Number of files that were removed, because they never reached a backend.
     pub removed_files: u64,
+    /// Number of files of which only the first block was looked for.
+    pub unchecked_files: u64,
+    /// Present if damage in the journal has lost changes: the files that they are known to concern.
+    pub lost_changes: Option<NamedFiles>,
     /// Backends that could not be reached. They may have a newer checkpoint.
     pub unreachable: Vec<BackendSpec>,
     pub settings: RestoredSettings,
     /// Number of diverged heads that were not loaded.
     pub conflicts: usize,
+}
+
+impl Recovery {
+    /// Returns whether data that a backend had stored is missing, although all of them answered.
+    pub fn has_lost_data(&self) -> bool {
+        self.unreachable.is_empty() && (self.unreadable.files > 0 || self.lost_changes.is_some())
+    }
 }
 
 /// Opens backends read-only, skipping unreachable ones.
@@ -103,47 +122,22 @@ pub(crate) fn recover(
     ask: Ask<'_>,
 ) -> Result<Recovery, Failure> {
     check_local(&options.local, LocalRole::Replica, 1)?;
-    if dir.join(UNFINISHED).exists() && !Identity::exists(dir) {
-        let _lock = Lock::take(dir)?;
-        discard_loaded(dir, None)?;
-    }
-    prepare_folder(dir)?;
-    let lock = Lock::take(dir)?;
-    std::fs::write(dir.join(UNFINISHED), "").map_err(failed)?;
-    let (mut recovery, specs, saved) = empty_on_failure(dir, || load(dir, options, ask))?;
+    let lock = unfinished::begin(dir)?;
+    // Anyone who knows a public key can make a keyring that its private key opens.
+    let used_private_key = Cell::new(false);
+    let ask = || {
+        let credential = ask()?;
+        used_private_key
+            .update(|used| used || matches!(credential, Some(Credential::Identities(_))));
+        Ok(credential)
+    };
+    let (mut recovery, specs, saved) = unfinished::resumable(dir, || load(dir, options, &ask))?;
     let recovered = &recovery.recovered;
     write_settings(dir, &specs, &recovered.policy, &recovered.definitions)?;
-    recovery.settings = SavedSettings::restore(saved.as_ref(), dir);
+    let saved = saved.map(|saved| saved.trusted_if(!used_private_key.get()));
+    recovery.settings = SavedSettings::restore(saved.as_ref(), dir)?;
     recovery.conflicts = complete_folder(dir, lock, recovered, &options.local)?;
     Ok(recovery)
-}
-
-/// Runs `load` on a new folder, and removes what it has written if it fails.
-pub(super) fn empty_on_failure<T>(
-    dir: &Path,
-    load: impl FnOnce() -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    let imported_keys = (!KeyStore::of_volume(dir).exists()).then_some(key_store::FOLDER);
-    let loaded = load();
-    if loaded.is_err() {
-        discard_loaded(dir, imported_keys)?;
-    }
-    loaded
-}
-
-/// Removes what loading a checkpoint writes into a new folder, and the folder `keys` if given.
-fn discard_loaded(dir: &Path, keys: Option<&str>) -> Result<(), Failure> {
-    for folder in ["meta", "checkpoints", "events", PACK_INDEX_DIR].into_iter().chain(keys) {
-        remove_all(&dir.join(folder)).map_err(failed)?;
-    }
-    remove_marker(dir)
-}
-
-fn remove_marker(dir: &Path) -> Result<(), Failure> {
-    match std::fs::remove_file(dir.join(UNFINISHED)) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(failed(error)),
-        _ => Ok(()),
-    }
 }
 
 /// Writes the identity of a loaded folder and plans its replicas. Returns the number of conflicts.
@@ -157,7 +151,7 @@ pub(crate) fn complete_folder(
     failpoint::reach("recover.settled");
     let manifest = &recovered.manifest;
     Identity::new(manifest.volume, manifest.profile.clone(), SystemClock.now()).store(dir)?;
-    remove_marker(dir)?;
+    unfinished::end(dir)?;
     failpoint::reach("recover.identified");
     drop(lock);
     let volume = Volume::start(dir, &VolumeMode::default(), &StartOptions::new(Intent::Inspect))?;
@@ -205,7 +199,17 @@ impl Discovered {
         let first = Surveyed::read(named.id.clone(), Arc::clone(&source.backend), volume, &bridge);
         let mut survey = Survey { volume, bridge, backends: vec![first.map_err(not_found)?] };
         let addresses = discover(&mut survey, &named, dir, ask)?;
-        let saved = SavedSettings::latest(survey.owners());
+        let keys = KeyStore::of_volume(dir);
+        let authenticates = |spec: &BackendSpec| {
+            spec.is_encrypted() && StateFile::new(keys.clone(), &spec.url).rejects_plaintext()
+        };
+        // A backend without encryption could name any other as the source of the settings.
+        let mut authentic = survey.clone();
+        let mut places = addresses.iter();
+        authentic
+            .backends
+            .retain(|_| places.next().is_some_and(authenticates) && authenticates(&named));
+        let saved = SavedSettings::latest(survey.owners(), || authentic.owners());
         Ok(Self { named, source: source.backend, addresses, survey, saved })
     }
 
@@ -248,11 +252,16 @@ fn load(
     let Discovered { named, source, saved, .. } = found;
     let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
     backends.forget_dropped(&namespace).map_err(failed)?;
+    let lost_changes = loaded.lost_changes.clone();
     let recovered = loaded.check(&namespace, &survey).map_err(failed)?;
+    unfinished::remove_other_downloads(&checkpoints, &recovered.manifest)?;
+    let lost_changes = lost_changes.map(|inodes| files_among(&namespace, &inodes));
+    let lost_changes = lost_changes.transpose().map_err(failed)?;
     let removed_files = match recovered.unsent.missing.count {
         0 => 0,
         _ => remove_unsent(&namespace, SystemClock.now()).map_err(failed)?,
     };
+    let unchecked_files = check_blocks(&namespace, &survey).map_err(failed)?;
     backends.distrust_moved(&namespace, SystemClock.now()).map_err(failed)?;
     note_backends(&namespace, &backends.specs, &survey, (&recovered.manifest, &markers))?;
 
@@ -267,9 +276,59 @@ fn load(
     let mut unreachable = backends.specs.clone();
     unreachable.retain(|spec| !reachable.contains(&spec.id));
     let settings = RestoredSettings::default();
-    let recovery =
-        Recovery { recovered, unreadable, removed_files, unreachable, settings, conflicts: 0 };
+    let recovery = Recovery {
+        bytes: size_with_journal(&namespace, recovered.manifest.bytes).map_err(failed)?,
+        recovered,
+        unreadable,
+        removed_files,
+        unchecked_files,
+        lost_changes,
+        unreachable,
+        settings,
+        conflicts: 0,
+    };
     Ok((recovery, backends.specs, saved))
+}
+
+fn size_with_journal(namespace: &Namespace, mut bytes: u64) -> Result<u64, MetadataError> {
+    for (ino, chain) in namespace.chains() {
+        match namespace.inode(ino) {
+            Ok(inode) if chain.version == Some(inode.version) => {
+                bytes = bytes.saturating_sub(inode.size).saturating_add(chain.size);
+            }
+            Ok(_) | Err(MetadataError::NotFound) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(bytes)
+}
+
+/// Begins to look for all blocks. Returns the number of files that are left to the mount.
+fn check_blocks(namespace: &Namespace, survey: &Survey) -> Result<u64, MetadataError> {
+    BlockCheck::begin(namespace)?;
+    let backends = survey.opened();
+    let check = BlockCheck {
+        namespace,
+        backends: &backends,
+        bridge: &survey.bridge,
+        now: SystemClock.now(),
+    };
+    if let Err(error) = check.run_for(BLOCK_CHECK_TIME) {
+        tracing::warn!(%error, "cannot look for the blocks of every file; the mount continues");
+    }
+    BlockCheck::remaining_files(namespace)
+}
+
+/// Returns the paths of those `inodes` that are regular files in the tree.
+fn files_among(namespace: &Namespace, inodes: &BTreeSet<Ino>) -> Result<NamedFiles, MetadataError> {
+    let mut files = NamedFiles::default();
+    namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
+        if entry.kind == FileKind::File && inodes.contains(&entry.ino) {
+            files.add(namespace, parent, name)?;
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(files)
 }
 
 /// Obtains the keys of the backend that the user named, and adds `encrypt=1` if it needs that.

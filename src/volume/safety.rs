@@ -1,6 +1,7 @@
 //! Assesses whether all acknowledged writes would survive the loss of this machine, and raises an
 //! alarm for each condition that prevents it.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -8,8 +9,10 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
+use super::file_names::printable_once;
 use super::handle::Volume;
 use super::schedule_log::ALARM_PREFIX;
+use super::workers::recovery_check::CheckRecord;
 use crate::backends::{Topic, public_warning};
 use crate::config::Upkeep;
 use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
@@ -19,7 +22,8 @@ use crate::protocol::operations::status::safety::{
 };
 use crate::replication::machine::{Candidate, Places};
 use crate::replication::{
-    Alarm, AlarmKind, Checkpointer, Conflict, Events, Follower, OutageContext, Registry, Replicator,
+    Alarm, AlarmKind, BlockCheck, Checkpointer, Conflict, Events, Follower, OutageContext,
+    Registry, Replicator,
 };
 use crate::runtime::Clock;
 use crate::types::{BackendId, counted};
@@ -28,7 +32,7 @@ use crate::vfs::Vfs;
 /// The conditions that raise an alarm, whether they wait for `alarm_after_s`, and the advice.
 ///
 /// They use the existing alarm kinds, so hooks that are already configured receive them.
-const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 4] = [
+const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 5] = [
     (
         ConditionKind::Fenced,
         AlarmKind::BelowMin,
@@ -52,6 +56,12 @@ const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 4] = [
         AlarmKind::BelowMin,
         true,
         "bring a backend back, or add one on another disk (`cairn backend add`)",
+    ),
+    (
+        ConditionKind::RecoveryCheckFailed,
+        AlarmKind::Corrupt,
+        true,
+        "fix the cause, then run `cairn heal`; or replace the backend (`cairn backend replace`)",
     ),
 ];
 
@@ -187,6 +197,9 @@ impl Assessor {
         if unreadable > 0 {
             let detail = format!("{} no reachable copy.", files(unreadable));
             add(ConditionKind::UnreadableFiles, detail);
+        } else if let held @ 1.. = self.vfs.held_files().len() as u64 {
+            let detail = "damaged data that only the journal of a backend can repair.";
+            add(ConditionKind::UnreadableFiles, format!("{} {detail}", files(held)));
         }
         let is_empty = stats.files == 0 && stats.directories <= 1;
         let has_remote = places.all.iter().any(|one| is_remote(one, &places));
@@ -254,6 +267,18 @@ impl Assessor {
             add(ConditionKind::BackendUnchecked, format!("Backend \"{id}\" is being checked."));
         }
 
+        let checks = self.recovery_checks(&places);
+        if let Some((id, problem)) =
+            checks.iter().find_map(|(id, check)| Some((id, check.problem.as_ref()?)))
+        {
+            let detail = format!("A recovery could not start from backend \"{id}\": {problem}.");
+            add(ConditionKind::RecoveryCheckFailed, printable_once(&detail));
+        }
+        if BlockCheck::is_pending(&self.namespace).unwrap_or(true) {
+            let detail = "The blocks of some recovered files have not been looked for yet.";
+            add(ConditionKind::RecoveryUnverified, detail.to_owned());
+        }
+
         let total_files = stats.files.max(coverage.files(|_| true));
         let cover = |backend: &Candidate| {
             let has = |holders: &Holders| {
@@ -261,8 +286,12 @@ impl Assessor {
             };
             let lacks = coverage.files(|holders| !has(holders));
             let checkpoint = is_empty || (!local_syncs && metadata.holders.contains(&backend.id));
+            let check = checks.get(&backend.id).cloned().unwrap_or_default();
+            let checkpoint = checkpoint && check.problem.is_none();
             BackendCoverage {
                 id: backend.id.to_string(),
+                recovery_checked: (check.passed)
+                    .map(|at| humantime::format_rfc3339_seconds(at.to_system()).to_string()),
                 complete: lacks == 0 && checkpoint && !backend.given_up,
                 files: if backend.given_up { 0 } else { total_files - lacks },
                 total_files,
@@ -292,6 +321,14 @@ impl Assessor {
             journal_files: self.namespace.chain_count() as u64,
             following,
         }
+    }
+
+    fn recovery_checks(&self, places: &Places) -> BTreeMap<BackendId, CheckRecord> {
+        let load = |backend: &Candidate| {
+            let record = CheckRecord::load(&self.namespace, &backend.id);
+            (backend.id.clone(), record.unwrap_or_else(|error| CheckRecord::unreadable(&error)))
+        };
+        places.all.iter().filter(|one| !one.id.is_local()).map(load).collect()
     }
 
     fn has_stranded_bytes(&self) -> bool {

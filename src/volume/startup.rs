@@ -168,7 +168,8 @@ impl Startup<'_> {
         if self.options.intent == Intent::Inspect {
             // This session seals the staged files too.
             let survey = || Survey::run(self.identity.id, &reachable, self.bridge, SURVEY_DEADLINE);
-            self.fetch_staged_patches(&namespace, &history, survey)?;
+            session.has_unread_journal =
+                !self.fetch_staged_patches(&namespace, &history, backends.len(), survey)?;
             return Ok(Started { namespace, backends, session, slow: false, follower: None });
         }
         let mut survey = Survey::run(self.identity.id, &reachable, self.bridge, SURVEY_DEADLINE);
@@ -203,7 +204,8 @@ impl Startup<'_> {
         } else {
             self.fetch_patches((&namespace, &history), &mut survey, backends.len())
                 .map_err(failed)?;
-            self.fetch_staged_patches(&namespace, &history, || survey)?;
+            session.has_unread_journal =
+                !self.fetch_staged_patches(&namespace, &history, backends.len(), || survey)?;
         }
         Ok(Started { namespace, backends, session, slow, follower: None })
     }
@@ -311,6 +313,7 @@ impl Startup<'_> {
             previous: namespace.read_note(&Note::LastSession).map_err(failed)?,
             recheck,
             floor: 0,
+            has_unread_journal: false,
             events: Events::default(),
         })
     }
@@ -462,7 +465,7 @@ impl Startup<'_> {
         configured: usize,
     ) -> Result<(), ReplicationError> {
         let checkpoints = self.dir.join("checkpoints");
-        if namespace.unreplayed_chains()?.is_empty() || checkpoints.join(PATCH_FILE).exists() {
+        if namespace.unreplayed_chains()?.is_empty() || checkpoints.join(PATCH_FILE).try_exists()? {
             return Ok(());
         }
         let journal = survey.read_journal();
@@ -478,26 +481,31 @@ impl Startup<'_> {
     }
 
     /// Downloads the patches of the staging files that a crash left, so that a damaged one does not
-    /// replace them. Without the patches, the files are used as they are.
+    /// replace them. Returns false if one of the `configured` backends may have further patches.
     fn fetch_staged_patches(
         &self,
         namespace: &Namespace,
         history: &LocalHistory,
+        configured: usize,
         survey: impl FnOnce() -> Survey,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
         let checkpoints = self.dir.join("checkpoints");
         let staged = namespace.staged_chains().map_err(|e| metadata_failure(self.dir, &e))?;
         if self.options.handover().is_some()
             || staged.iter().all(|(_, _, record)| Staging::has_bytes(&record.pages))
-            || checkpoints.join(PATCH_FILE).exists()
         {
-            return Ok(());
+            return Ok(true);
         }
-        if let Err(error) = survey().read_journal().copy.save_patches(&history.vector, &checkpoints)
-        {
+        if checkpoints.join(PATCH_FILE).try_exists().map_err(failed)? {
+            return Ok(false);
+        }
+        let mut survey = survey();
+        let journal = survey.read_journal();
+        if let Err(error) = journal.copy.save_patches(&history.vector, &checkpoints) {
             tracing::warn!(%error, "cannot save the journal to check the files that were open");
+            return Ok(false);
         }
-        Ok(())
+        Ok(journal.failures.is_empty() && survey.backends.len() == configured)
     }
 
     /// Stages a fast-forward to the best head that is ahead; returns whether there is one.

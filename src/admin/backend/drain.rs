@@ -107,8 +107,11 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
 }
 
 impl Operation for DrainBackend {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<DrainReport, Error> {
-        set_draining(volume, &self, progress)
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<DrainReport, Error> {
+        set_draining(volume, &self, client, progress)
     }
 }
 
@@ -116,6 +119,7 @@ impl Operation for DrainBackend {
 pub(crate) fn set_draining(
     volume: &Volume,
     request: &DrainBackend,
+    client: i32,
     progress: Progress<'_>,
 ) -> Result<DrainReport, Error> {
     let DrainBackend { ref id, stop, wait } = *request;
@@ -130,7 +134,7 @@ pub(crate) fn set_draining(
     let detail = if stop { "drain stopped; the backend is in use again" } else { "" };
     record_event(volume, EventKind::BackendDraining, id.as_str(), detail);
     if wait && !stop {
-        wait_until_empty(volume, &id, progress)?;
+        wait_until_empty(volume, &id, client, progress)?;
         record_event(volume, EventKind::BackendDrained, id.as_str(), "");
     }
     let eta = volume.replicator.pace().filter(|_| !stop).map(|(_, left)| left.as_secs());
@@ -141,7 +145,12 @@ fn replica_count(volume: &Volume, id: &BackendId) -> u64 {
     volume.namespace.stats().backends.get(id).map_or(0, |(copies, _)| *copies)
 }
 
-fn wait_until_empty(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<(), Error> {
+fn wait_until_empty(
+    volume: &Volume,
+    id: &BackendId,
+    client: i32,
+    progress: Progress<'_>,
+) -> Result<(), Error> {
     let total = replica_count(volume, id);
     let (mut last, mut progressed_at) = (total, Instant::now());
     loop {
@@ -154,7 +163,7 @@ fn wait_until_empty(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> 
         if left != last || !volume.replicator.is_idle() {
             (last, progressed_at) = (left, Instant::now());
         }
-        Interruption::new(volume, None).stop("the wait")?;
+        Interruption::of_client(volume, client).stop("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(POLL_INTERVAL) {
             let reason = stall_reason(volume, id)?;
             let text = format!(

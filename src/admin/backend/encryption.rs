@@ -3,6 +3,7 @@
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
+use crate::admin::backup::interruption::Interruption;
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::encryption::key_store::KeyStore;
@@ -14,6 +15,7 @@ use crate::protocol::operations::backend::keys::{EncryptedBackend, SyncKeys};
 use crate::types::BackendId;
 use crate::volume::backend::keys;
 use crate::volume::workers::encryption::{needs_pass, pass};
+use crate::volume::workers::recovery_check::RecoveryCheck;
 use crate::volume::{Volume, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<SyncKeys>()];
@@ -68,7 +70,7 @@ pub(super) fn check_replacement(volume: &Volume, old: &BackendId, url: &str) -> 
 impl Operation for SyncKeys {
     fn run(
         self,
-        Context { volume, progress, .. }: Context<'_>,
+        Context { volume, client, progress, .. }: Context<'_>,
     ) -> Result<Vec<EncryptedBackend>, Error> {
         if let Some(change) = &self.change {
             record_event(volume, EventKind::SettingChanged, "keys", change);
@@ -91,12 +93,14 @@ impl Operation for SyncKeys {
                 if !self.wait
                     || result.is_err()
                     || !needs_pass(&state)
+                    || Interruption::of_client(volume, client).stop("the wait").is_err()
                     || volume.shutdown.wait(Duration::from_secs(round))
                 {
                     break;
                 }
                 result = pass(&volume.collector, (id, &state), &mut on_step);
             }
+            RecoveryCheck::new(volume).run(id);
             let ((encryption, has_keys), error) = (state.progress(), result.err());
             report.push(EncryptedBackend {
                 id: id.to_string(),

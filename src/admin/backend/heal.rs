@@ -22,7 +22,7 @@ use crate::replication::machine::Ailing;
 use crate::types::{BackendId, ByteSize, Cid, Ino, counted, grouped};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::open::RECONCILE_DEADLINE;
-use crate::volume::workers::encryption;
+use crate::volume::workers::recovery_check::RecoveryCheck;
 use crate::volume::{Volume, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
@@ -138,7 +138,7 @@ impl Operation for Heal {
         volume.replicator.look_at_space();
         volume.replicator.ask_those_away();
         volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);
-        encryption::repair_key_files(&volume.collector, &volume.registry).map_err(failed)?;
+        RecoveryCheck::new(volume).run_all();
         let settings = volume.upkeep.read().replication.clone();
         if !settings.automatic {
             // With automatic maintenance off, nothing else writes off the replicas on

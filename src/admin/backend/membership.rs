@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::admin::error::{Error, failed, usage};
+use crate::admin::files::names::NameEditor;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::some_of;
 use crate::archive::Shelf;
@@ -31,7 +32,7 @@ use crate::volume::backend::{aliases, connect};
 use crate::volume::lookup::known_backend;
 use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::startup::StartOptions;
-use crate::volume::workers::rollback::{RollbackWorker, UnsentNames};
+use crate::volume::workers::recovery::RecoveryWorker;
 use crate::volume::{Volume, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
@@ -309,7 +310,7 @@ fn shares_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
 }
 
 impl Operation for RemoveBackend {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedBackend, Error> {
+    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<RemovedBackend, Error> {
         let (id, force) = (known_backend(volume, &self.id)?, self.force);
         if volume.replicator.machine().is_moving(&id) {
             let text = format!(
@@ -365,7 +366,8 @@ impl Operation for RemoveBackend {
             return Err(Error::new(ErrorCode::Busy, text));
         }
         Membership::new(volume).forget(&id)?;
-        RollbackWorker::new(volume).attempt(UnsentNames::Keep);
+        let editor = NameEditor::new(mountpoint.map(std::path::Path::to_owned));
+        RecoveryWorker::new(volume).attempt(&|file| editor.remove_found(volume, file));
         volume.replicator.replan().map_err(failed)?;
         let cids: Vec<String> = lost.keys().map(ToString::to_string).collect();
         Ok(RemovedBackend {

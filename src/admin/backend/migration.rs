@@ -71,7 +71,10 @@ fn describe(record: &MoveRecord, report: &MoveReport) -> Move {
 }
 
 impl Operation for Migrate {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<MigrationReport, Error> {
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<MigrationReport, Error> {
         let options = MigrationOptions { wait: self.wait, dry_run: self.dry_run, stop: self.stop };
         let from = known_backend(volume, &self.from)?;
         let to = known_backend(volume, &self.to)?;
@@ -88,12 +91,15 @@ impl Operation for Migrate {
             contents: 0,
             bytes: 0,
         };
-        execute(volume, job, options, progress)
+        execute(volume, job, options, client, progress)
     }
 }
 
 impl Operation for Rebalance {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<RebalanceReport, Error> {
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<RebalanceReport, Error> {
         let options = MigrationOptions { wait: self.wait, dry_run: self.dry_run, stop: self.stop };
         let job = MoveRecord {
             kind: MoveKind::Rebalance,
@@ -114,7 +120,7 @@ impl Operation for Rebalance {
             })
             .map(|location| location.id.clone())
             .collect();
-        let migration = execute(volume, job, options, progress)?;
+        let migration = execute(volume, job, options, client, progress)?;
         Ok(RebalanceReport { migration, room_not_known: unknown_free_space })
     }
 }
@@ -122,7 +128,7 @@ impl Operation for Rebalance {
 impl Operation for ReplaceBackend {
     fn run(
         self,
-        Context { volume, mountpoint, progress, .. }: Context<'_>,
+        Context { volume, mountpoint, client, progress, .. }: Context<'_>,
     ) -> Result<MigrationReport, Error> {
         let options = MigrationOptions { wait: self.wait, dry_run: false, stop: self.stop };
         let old = known_backend(volume, &self.old)?;
@@ -161,7 +167,7 @@ impl Operation for ReplaceBackend {
                 }
             }
         };
-        execute(volume, job, options, progress)
+        execute(volume, job, options, client, progress)
     }
 }
 
@@ -191,6 +197,7 @@ fn execute(
     volume: &Volume,
     job: MoveRecord,
     options: MigrationOptions,
+    client: i32,
     progress: Progress<'_>,
 ) -> Result<MigrationReport, Error> {
     let machine = volume.replicator.machine();
@@ -221,7 +228,7 @@ fn execute(
         number
     };
     if options.wait {
-        return wait_until_moved(volume, number, &job, progress);
+        return wait_until_moved(volume, number, &job, client, progress);
     }
     let report = match (job.kind, &job.from) {
         (MoveKind::Replace, Some(from)) => {
@@ -238,6 +245,7 @@ fn wait_until_moved(
     volume: &Volume,
     number: u32,
     job: &MoveRecord,
+    client: i32,
     progress: Progress<'_>,
 ) -> Result<MigrationReport, Error> {
     // A daemon has a migration thread. An offline command must run the steps itself.
@@ -266,7 +274,7 @@ fn wait_until_moved(
             (last, progressed_at) = (state, Instant::now());
         }
         known = (record, report);
-        Interruption::new(volume, None).stop("the wait")?;
+        Interruption::of_client(volume, client).stop("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(STEP_INTERVAL) {
             let reasons: Vec<String> = known
                 .1

@@ -249,7 +249,14 @@ impl Operation for ImportBackup {
             }
         }
         if let Some(id) = backend.filter(|id| !id.is_local()) {
-            let placed = replicate_to(volume, &[What::Path(to)], id.as_str(), true, job.progress);
+            let placed = replicate_to(
+                volume,
+                job.client,
+                &[What::Path(to)],
+                id.as_str(),
+                true,
+                job.progress,
+            );
             placed.map_err(|error| error.after(&format!("{} was restored", report.path)))?;
         }
         Ok(report)

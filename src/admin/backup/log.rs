@@ -79,7 +79,10 @@ impl BackupLog {
     /// otherwise go to the disk below the empty mountpoint.
     pub fn refuse_missing_disk(&self, target: &Location) -> Result<(), Error> {
         let Location::Directory(path) = target else { return Ok(()) };
-        let Ok(known) = std::fs::read(self.folder.join(name_of(path))) else { return Ok(()) };
+        let known = match std::fs::read(self.folder.join(name_of(path))) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            known => known.map_err(crate::admin::error::failed)?,
+        };
         let known = PathBuf::from(std::ffi::OsString::from_vec(known));
         if !mount_point_of(path).is_ok_and(|now| now != known && known.starts_with(&now)) {
             return Ok(());

@@ -120,8 +120,13 @@ fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>,
     let (mut entries, mut contents) = (Vec::new(), Vec::new());
     for (path, ino) in rows {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        // Skip an entry that was removed concurrently.
-        let Ok(inode) = volume.vfs.attributes(ino) else { continue };
+        let inode = match volume.vfs.attributes(ino) {
+            // The entry was removed concurrently.
+            Err(crate::vfs::VfsError::Metadata(crate::metadata::MetadataError::NotFound)) => {
+                continue;
+            }
+            inode => inode.map_err(failed)?,
+        };
         if name.starts_with(HIDDEN.as_bytes()) {
             continue;
         }

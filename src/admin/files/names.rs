@@ -18,7 +18,8 @@ use crate::metadata::{InodeRecord, MetadataError, RenameMode};
 use crate::node::Found;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Expected;
-use crate::types::{FileKind, Ino, Name};
+use crate::replication::ContentName;
+use crate::types::{FileKind, Ino, Name, printable_path};
 use crate::vfs::VfsError;
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
@@ -186,6 +187,24 @@ impl NameEditor {
         let path = PathBuf::from(format!("/proc/self/fd/{}", above.as_raw_fd()));
         let removed = std::fs::remove_dir_all(path.join(OsStr::from_bytes(entry.name.as_bytes())));
         removed.map_err(|error| failed(format!("{}: {error}", entry.what)))
+    }
+
+    /// Removes a name that a search of the metadata has found, unless it has changed since.
+    pub fn remove_found(&self, volume: &Volume, file: &ContentName) -> Result<(), Failure> {
+        let path = volume.namespace.path_of(file.parent).map_err(failed)?.unwrap_or_default();
+        let parents = path.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
+        let entry = EntryPath {
+            parents: parents.map(Name::new).collect::<Result<_, _>>().map_err(failed)?,
+            parent: file.parent,
+            name: file.name.clone(),
+            what: printable_path(file.name.as_bytes()),
+        };
+        match entry.check(volume, &Expected::Whatever)? {
+            Some((ino, row)) if ino == file.ino && row.content == Some(file.root) => {
+                self.remove(volume, &entry, file.kind)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Removes a file or an empty directory.

@@ -132,13 +132,13 @@ pub(super) fn must_wait(volume: &Volume, requested: bool) -> bool {
     requested || !volume.is_served()
 }
 
-pub(crate) fn sleep_unless_closing(volume: &Volume) -> Result<(), Error> {
-    if volume.shutdown.wait(POLL_INTERVAL)
-        || Interruption::new(volume, None).cause().map_err(failed)?.is_some()
-    {
+/// Pauses a wait. Fails once the volume is closing, or the process `client` has exited.
+pub(crate) fn sleep_unless_closing(volume: &Volume, client: i32) -> Result<(), Error> {
+    if volume.shutdown.wait(POLL_INTERVAL) {
         return Err(Error::new(ErrorCode::Busy, "the volume is being unmounted"));
     }
-    Ok(())
+    let cause = Interruption::of_client(volume, client).cause().map_err(failed)?;
+    cause.map_or(Ok(()), |cause| Err(Error::new(ErrorCode::Busy, cause)))
 }
 
 #[cfg(test)]

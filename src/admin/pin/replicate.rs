@@ -15,11 +15,14 @@ use crate::volume::Volume;
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ReplicatePins>()];
 
 impl Operation for ReplicatePins {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsReplicated, Error> {
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<PinsReplicated, Error> {
         let wait = must_wait(volume, self.wait);
         match self.to {
-            Some(to) => replicate_to(volume, &self.of, &to, wait, progress),
-            None => replicate(volume, &self.of, wait, progress),
+            Some(to) => replicate_to(volume, client, &self.of, &to, wait, progress),
+            None => replicate(volume, client, &self.of, wait, progress),
         }
     }
 }
@@ -34,6 +37,7 @@ struct Requested {
 /// Retries pins a page at a time, and counts how they end.
 struct Replication<'v> {
     volume: &'v Volume,
+    client: i32,
     wait: bool,
     meter: Meter,
     complete: u64,
@@ -64,7 +68,7 @@ impl Replication<'_> {
             }
             progress(self.meter.report());
             if !page.is_empty() {
-                sleep_unless_closing(self.volume)?;
+                sleep_unless_closing(self.volume, self.client)?;
             }
         }
         Ok(())
@@ -73,12 +77,14 @@ impl Replication<'_> {
 
 fn replicate(
     volume: &Volume,
+    client: i32,
     of: &[What],
     wait: bool,
     progress: Progress<'_>,
 ) -> Result<PinsReplicated, Error> {
     let meter = Meter::start(volume, of, "files replicated".into())?;
-    let mut work = Replication { volume, wait, meter, complete: 0, short: Failures::default() };
+    let mut work =
+        Replication { volume, client, wait, meter, complete: 0, short: Failures::default() };
     let (mut contents, mut page) = (0u64, Vec::new());
     let files = each_pin(volume, of, &mut |label, root, record| {
         contents += 1;

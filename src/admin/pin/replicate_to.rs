@@ -49,6 +49,7 @@ struct Upload {
 /// The uploads to one backend and the results of the finished ones.
 struct Placement<'v> {
     volume: &'v Volume,
+    client: i32,
     id: &'v BackendId,
     meter: Meter,
     window: Vec<Upload>,
@@ -97,7 +98,7 @@ impl Placement<'_> {
 
     /// Waits briefly, then removes finished uploads from the window and counts their results.
     fn poll(&mut self, progress: Progress<'_>) -> Result<(), Error> {
-        sleep_unless_closing(self.volume)?;
+        sleep_unless_closing(self.volume, self.client)?;
         for upload in std::mem::take(&mut self.window) {
             // Read in this order, so that an upload that ends in between does not count as failed.
             let is_busy = self.volume.replicator.machine().is_busy(&upload.root);
@@ -136,6 +137,7 @@ impl Placement<'_> {
 /// Replicates each selected pin to backend `to`, skipping those that it already has.
 pub(crate) fn replicate_to(
     volume: &Volume,
+    client: i32,
     of: &[What],
     to: &str,
     wait: bool,
@@ -144,6 +146,7 @@ pub(crate) fn replicate_to(
     let id = known_backend(volume, to)?;
     let mut placement = Placement {
         volume,
+        client,
         id: &id,
         meter: Meter::start(volume, of, format!("files copied to {id}"))?,
         window: Vec::new(),

@@ -18,8 +18,11 @@ const MAX_DEDUPLICATED: usize = 1 << 18;
 
 /// Returns the pin of a file's last committed content.
 pub(crate) fn content_of(volume: &Volume, ino: Ino) -> Result<Option<(Cid, ContentRecord)>, Error> {
-    // The file was removed concurrently.
-    let Ok(inode) = volume.namespace.inode(ino) else { return Ok(None) };
+    let inode = match volume.namespace.inode(ino) {
+        // The file was removed concurrently.
+        Err(crate::metadata::MetadataError::NotFound) => return Ok(None),
+        inode => inode.map_err(failed)?,
+    };
     let Some(root) = inode.content else { return Ok(None) };
     let record = volume.namespace.content(&root).map_err(failed)?;
     Ok(record.map(|record| (root, record)))

@@ -17,6 +17,7 @@ use crate::replication::{ReplicationError, Replicator};
 use crate::types::{BackendId, Cid, counted, grouped};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
+use crate::volume::workers::recovery_check::RecoveryCheck;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<VerifyPins>()];
 
@@ -79,16 +80,23 @@ impl VerificationTally {
 }
 
 impl Operation for VerifyPins {
-    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinsVerified, Error> {
-        crate::volume::workers::encryption::repair_key_files(&volume.collector, &volume.registry)
-            .map_err(failed)?;
-        verify(volume, &self, progress)
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<PinsVerified, Error> {
+        let verified = verify(volume, &self, client, progress);
+        // After the verification, which would otherwise not report the damage that this repairs.
+        if self.of.iter().any(is_whole_volume) {
+            RecoveryCheck::new(volume).run_all();
+        }
+        verified
     }
 }
 
 fn verify(
     volume: &Volume,
     request: &VerifyPins,
+    client: i32,
     progress: Progress<'_>,
 ) -> Result<PinsVerified, Error> {
     let (of, audit, wait) = (&request.of, request.audit, must_wait(volume, request.wait));
@@ -141,7 +149,7 @@ fn verify(
         while !machine.ask_for_proofs(&readable, job, (&root, &record), wait) {
             // The pin is in flight or a backend's queue is full; earlier requests run first.
             reap_finished(volume, &mut window, &mut tally, &mut meter)?;
-            sleep_unless_closing(volume)?;
+            sleep_unless_closing(volume, client)?;
             progress(meter.report());
             let locations = volume.registry.fleet().read().places();
             let is_available = |id| {
@@ -163,7 +171,7 @@ fn verify(
         }
         while window.len() >= MAX_IN_FLIGHT {
             reap_finished(volume, &mut window, &mut tally, &mut meter)?;
-            sleep_unless_closing(volume)?;
+            sleep_unless_closing(volume, client)?;
         }
         progress(meter.report());
         Ok(())
@@ -171,10 +179,10 @@ fn verify(
     while wait && !window.is_empty() {
         reap_finished(volume, &mut window, &mut tally, &mut meter)?;
         progress(meter.report());
-        sleep_unless_closing(volume)?;
+        sleep_unless_closing(volume, client)?;
     }
     let metadata_repaired = if wait && !audit && of.iter().any(is_whole_volume) {
-        verify_metadata(volume, only.as_ref(), &mut tally.unread, progress)?
+        verify_metadata(volume, client, only.as_ref(), &mut tally.unread, progress)?
     } else {
         0
     };
@@ -201,6 +209,7 @@ fn is_whole_volume(selector: &What) -> bool {
 /// repaired.
 fn verify_metadata(
     volume: &Volume,
+    client: i32,
     only: Option<&BackendId>,
     unread: &mut Failures,
     progress: Progress<'_>,
@@ -215,7 +224,7 @@ fn verify_metadata(
         progress(ProgressReport { what: label.clone(), done: 0, total: Some(1) });
         match checkpointer.prove(&location.id) {
             Ok(blocks) => repaired += blocks,
-            Err(ReplicationError::ShuttingDown) => sleep_unless_closing(volume)?,
+            Err(ReplicationError::ShuttingDown) => sleep_unless_closing(volume, client)?,
             Err(error) => unread.add(&format!("metadata at {}", location.id), &error.to_string()),
         }
         progress(ProgressReport { what: label, done: 1, total: Some(1) });

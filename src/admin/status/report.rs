@@ -25,6 +25,7 @@ use crate::protocol::request::encode;
 use crate::replication::{AlarmKind, BackendState, BackendStatus};
 use crate::types::BackendId;
 use crate::volume::safety::{Assessor, advice, open_folder_warning};
+use crate::volume::settings::protections::Protections;
 use crate::volume::workers::eviction::over_budget_reason;
 use crate::volume::{Volume, file_names};
 
@@ -56,6 +57,7 @@ fn build_report(volume: &Volume) -> VolumeStatus {
     volume.checkpointer.await_reconciled(Duration::from_millis(200));
     let assessor = Assessor::new(volume);
     let mut safety = assessor.assess();
+    safety.warnings.splice(..0, Protections::warning(&volume.dir));
     safety.warnings.extend(open_folder_warning(&volume.dir));
     // Status must still answer when rows are damaged.
     if let Err(error) = crate::volume::safety::add_backlog(volume, &mut safety) {

@@ -1,14 +1,14 @@
 //! Finds files whose copies count as separate, but are on one physical disk or only in memory.
 //!
-//! Placement and acknowledgements count filesystems, so such a volume goes on accepting writes.
+//! That happens on a volume with too few disks; see [`crate::volume::backend::disks`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::metadata::Holders;
 use crate::replication::machine::Places;
-use crate::runtime::Medium;
 use crate::types::BackendId;
 use crate::volume::Volume;
+use crate::volume::backend::disks::disks_of;
 
 /// The files with too few independent copies, and one of the causes as a sentence.
 pub(super) struct SharedDisks {
@@ -44,17 +44,7 @@ fn storages<'p>(volume: &Volume, places: &'p Places) -> BTreeMap<&'p BackendId, 
             Some(spec) => spec.path().filter(|_| place.readable),
             None => Some(volume.dir.clone()),
         };
-        // A domain that the user has named is taken as it is.
-        let device = domain.strip_prefix("device:").zip(path);
-        let disks = match device.map(|(device, path)| Medium::of(device, &path)).transpose() {
-            Ok(Some(Medium::Disks(disks))) => disks,
-            Ok(Some(Medium::Memory)) if !place.id.is_local() => BTreeSet::new(),
-            Ok(_) => [domain.to_owned()].into(),
-            Err(error) => {
-                tracing::warn!(%error, backend = %place.id, "cannot find the physical disk");
-                [domain.to_owned()].into()
-            }
-        };
+        let disks = disks_of(&place.id, domain, path.as_deref());
         storages.insert(&place.id, Storage { domain, disks });
     }
     storages

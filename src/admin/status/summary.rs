@@ -164,6 +164,13 @@ impl<'a> Diagnosis<'a> {
             }
             ConditionKind::Behind => own("Unmount the volume and mount it again."),
             ConditionKind::BackendUnchecked => own("Run `cairn status` again in a few seconds."),
+            ConditionKind::RecoveryCheckFailed => own(
+                "Fix the cause and run `cairn heal`, or move the copies with `cairn backend replace \
+                 ID URL`.",
+            ),
+            ConditionKind::RecoveryUnverified => {
+                own("Keep the volume mounted for writing until the check has finished.")
+            }
             ConditionKind::LocalOnlyFiles if self.has_no_other_disk() => {
                 let finding =
                     self.same_disk().map(|cause| Finding::new(cause, format!("{ADD_BACKEND}.")));

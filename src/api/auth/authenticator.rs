@@ -8,12 +8,12 @@ use parking_lot::Mutex;
 
 use super::caller::{Caller, TOKEN_PREFIX};
 use super::sessions::SessionTable;
-use super::tokens::{Token, TokenFile};
 use crate::node::auth::credentials::token_digest;
 use crate::protocol::auth::Role;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Clock;
 use crate::types::{Secret, Timestamp, hex};
+use crate::volume::settings::tokens::{Token, TokenFile};
 
 /// Lifetime of a browser session.
 pub const SESSION: Duration = Duration::from_hours(12);

@@ -9,11 +9,10 @@ mod caller;
 pub(super) mod middleware;
 pub(super) mod rate_limit;
 mod sessions;
-mod tokens;
 pub(super) mod user_tokens;
 
 pub use self::authenticator::{Auth, SIGN_IN};
 pub use self::caller::Caller;
-pub use self::tokens::Token;
 pub use crate::protocol::auth::{Access, Role};
 pub use crate::protocol::released::tokens::TokenCommand;
+pub use crate::volume::settings::tokens::Token;

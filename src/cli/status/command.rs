@@ -178,11 +178,27 @@ impl Report<'_> {
         }
     }
 
+    /// Prints the oldest of the backends' last successful checks.
+    fn print_recovery_check(&self) {
+        let backends = || self.safety().into_iter().flat_map(|safety| &safety.backends);
+        let oldest = backends().filter_map(|one| one.recovery_checked.as_ref()).min();
+        let unchecked: Vec<&str> =
+            backends().filter(|one| one.recovery_checked.is_none()).map(|one| &*one.id).collect();
+        let text = match (oldest.map(|time| local_time(time)), unchecked.join(", ")) {
+            (Some(time), ids) if ids.is_empty() => format!("last check passed {time}"),
+            (Some(time), ids) => format!("last check passed {time}; none yet for {ids}"),
+            (None, ids) if self.verbose && !ids.is_empty() => "not checked yet".to_owned(),
+            (None, _) => return,
+        };
+        self.field("recovery", &text);
+    }
+
     fn print_counters(&self) {
         let VolumeStatus { files, bytes, policy, pins, queue, moves, .. } = self.status;
         self.field("files", &format!("{} ({})", grouped(*files), ByteSize(*bytes)));
         self.field("policy", policy);
         self.print_backups();
+        self.print_recovery_check();
         if let Some(following) = self.safety().and_then(|safety| safety.following.as_ref()) {
             return self.field("following", &following.to_string());
         }

@@ -2,6 +2,7 @@
 
 pub(super) mod checkpoint;
 pub(super) mod cluster;
+mod confirm;
 pub(super) mod conflict;
 pub(super) mod fsck;
 pub(super) mod gc;

@@ -40,6 +40,11 @@ struct RecoveryReport<'r, S> {
     rolled_back: FileSample<'r>,
     missing: FileSample<'r>,
     readable_files: u64,
+    /// Those of the readable files of which only the first block was looked for.
+    unchecked_files: u64,
+    /// Present if damage in the journal has lost changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lost_changes: Option<FileSample<'r>>,
     unreadable: &'r Unreadable,
     unreachable_backends: Vec<&'r BackendId>,
     settings: &'r S,
@@ -103,11 +108,14 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
             cid: recovered.cid.to_string(),
             rows: recovered.rows,
             files: recovered.manifest.files,
-            bytes: recovered.manifest.bytes,
+            bytes: recovery.bytes,
             skipped: &recovered.skipped,
             rolled_back: FileSample { files: earlier.count, paths: &earlier.paths },
             missing: FileSample { files: missing.count, paths: &missing.paths },
             readable_files: readable,
+            unchecked_files: recovery.unchecked_files.min(readable),
+            lost_changes: (recovery.lost_changes.as_ref())
+                .map(|files| FileSample { files: files.count, paths: &files.paths }),
             unreadable,
             unreachable_backends: recovery.unreachable.iter().map(|spec| &spec.id).collect(),
             settings,
@@ -141,7 +149,13 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
         });
         line(&format!("  {mount}"));
     }
-    restored.as_ref().map_or(Ok(()), restore_outcome)
+    restored.as_ref().map_or(Ok(()), restore_outcome)?;
+    if recovery.has_lost_data() {
+        let text = "the volume was recovered and can be mounted, but the backends have lost or \
+                    damaged some of its data\nhint: restore the files above from a backup";
+        return Err(Failure::new(ErrorCode::Damaged, text));
+    }
+    Ok(())
 }
 
 /// Returns the recovered tree to an earlier state, without writing to a backend.
@@ -179,6 +193,20 @@ fn report(recovery: &Recovery, dir: &Path, readable: u64) {
     }
     for item in &settings.not_restored {
         print_stderr(format_args!("cairn: not restored: {item}"));
+    }
+    if settings.disabled > 0 {
+        print_stderr(format_args!(
+            "cairn: to review and enable them, run `cairn config confirm --volume {}`",
+            shell_word(&dir.to_string_lossy())
+        ));
+    }
+    if let Some(NamedFiles { count, paths }) = &recovery.lost_changes {
+        print_stderr(format_args!(
+            "cairn: the journal is damaged, and the changes after {} are lost; existing files that \
+             they changed: {count}",
+            humantime::format_rfc3339_seconds(recovered.manifest.created.to_system())
+        ));
+        list(paths.iter().map(|path| printable(path)), *count);
     }
     if *conflicts > 0 {
         let count = counted(*conflicts as u64, "conflict", "conflicts");
@@ -224,6 +252,13 @@ fn report(recovery: &Recovery, dir: &Path, readable: u64) {
                 shell_word(&dir.to_string_lossy())
             ));
         }
+    }
+    if recovery.unchecked_files > 0 {
+        print_stderr(format_args!(
+            "cairn: for {}, only the first block was looked for; the mount checks the others, and \
+             `cairn status` shows the result",
+            counted(recovery.unchecked_files.min(readable), "large file", "large files")
+        ));
     }
     let total = grouped(recovered.manifest.files);
     print_stderr(format_args!("cairn: readable files: {} of {total}", grouped(readable)));

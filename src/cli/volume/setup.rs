@@ -77,6 +77,22 @@ pub(crate) enum ConfigVerb {
         #[arg(required = true, value_name = "SECTION.KEY=VALUE")]
         values: Vec<String>,
     },
+    /// Enable the schedules, hooks and tokens that a recovery has disabled.
+    ///
+    /// Anyone who could write to a backend may have changed them. At a terminal, they are shown first.
+    #[command(
+        after_help = "Examples:\n  cairn config confirm --dry-run\n  cairn config confirm ~/data"
+    )]
+    Confirm {
+        /// Mountpoint or directory of the volume.
+        mountpoint: Option<PathBuf>,
+        /// Only show them.
+        #[arg(long)]
+        dry_run: bool,
+        /// Delete them instead.
+        #[arg(long, conflicts_with = "dry_run")]
+        discard: bool,
+    },
 }
 
 /// Returns the directory of a volume that may not exist yet. The working directory is not
@@ -149,6 +165,14 @@ pub(crate) fn config(
         ConfigVerb::Show => config_show(volume, output),
         ConfigVerb::Path => config_path(volume, output),
         ConfigVerb::Set { values } => config_set(&values, volume, output),
+        ConfigVerb::Confirm { mountpoint, dry_run, discard } => {
+            let target = Target::of_volume_or_path(mountpoint, volume)?;
+            if dry_run {
+                super::confirm::show(&target, output)
+            } else {
+                super::confirm::confirm(&target, discard, output)
+            }
+        }
     }
 }
 

@@ -328,7 +328,7 @@ impl Model {
             let backend = draining.or(random.choice(&statuses)).unwrap();
             let stop = backend.draining;
             let request = DrainBackend { id: backend.id.to_string(), stop, wait: false };
-            drain::set_draining(volume, &request, &mut |_| {}).unwrap();
+            drain::set_draining(volume, &request, 0, &mut |_| {}).unwrap();
             volume.replicator.look_at_all();
             settle(volume);
             format!("drain {}, stop: {stop}", backend.id)

@@ -41,6 +41,30 @@ impl Request for SetSettings {
     }
 }
 
+/// Enables or discards the schedules, hooks and tokens that a recovery has disabled.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ConfirmSettings {
+    pub discard: bool,
+}
+
+impl Request for ConfirmSettings {
+    const NAME: &'static str = "confirm_settings";
+    type Response = ConfirmedSettings;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ConfirmedSettings {
+    pub enabled: Vec<String>,
+    pub discarded: Vec<String>,
+    /// Those that must be set up again, with the reason.
+    pub not_restored: Vec<String>,
+}
+
 /// The volume's policy and its runtime settings.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct VolumeSettings {

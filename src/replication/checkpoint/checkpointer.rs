@@ -49,6 +49,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Marker file in the checkpoint directory: the base came from another volume directory.
 pub(crate) const INHERITED: &str = "inherited";
 
+/// Keeps a manifest within one block, whatever the settings are.
+const MAX_DELTAS: usize = 4096;
+
 /// The writer session that a checkpointer works for.
 pub(crate) struct Session {
     pub ownership: Arc<Ownership>,
@@ -58,6 +61,8 @@ pub(crate) struct Session {
     pub recheck: Duration,
     /// Sequence numbers up to and including this one must not be used.
     pub floor: u64,
+    /// A crash left journaled files, and the journal of some backend could not be read.
+    pub has_unread_journal: bool,
     pub events: Events,
 }
 
@@ -185,6 +190,7 @@ impl Checkpointer {
             previous: namespace.read_note(&Note::LastSession)?,
             recheck: Duration::from_mins(5),
             floor: 0,
+            has_unread_journal: false,
             events: Events::default(),
         };
         Self::start_session(
@@ -216,7 +222,7 @@ impl Checkpointer {
             definitions: options.definitions.clone(),
             floor: session.floor.max(history.highest()).max(highest_local(&options.dir)?),
             required: history.last_change.as_ref().map_or(0, |change| change.sequence),
-            inherited: options.dir.join(INHERITED).exists(),
+            inherited: options.dir.join(INHERITED).try_exists()?,
             history,
             suspended: registry.is_following(),
             ..State::default()
@@ -620,7 +626,8 @@ impl Checkpointer {
         let since = manifest.deltas.iter().filter(|d| d.sequence > manifest.base.sequence);
         let (count, bytes) = since.fold((0, 0), |(n, all), delta| (n + 1, all + delta.bytes));
         let old = state.base_written.is_some_and(|at| at.elapsed() >= self.options.base_interval);
-        let grown = bytes >= self.options.base_bytes || count >= self.options.max_deltas;
+        let grown =
+            bytes >= self.options.base_bytes || count >= self.options.max_deltas.min(MAX_DELTAS);
         grown || (old && count > 0)
     }
 

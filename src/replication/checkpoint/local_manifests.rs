@@ -16,8 +16,9 @@ use crate::types::{Cid, cid};
 /// This forces the next write to be a base, so no row recorded only in the damaged checkpoint is
 /// lost.
 pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>, ReplicationError> {
-    let mut names: Vec<PathBuf> =
-        fs::read_dir(dir)?.filter_map(|entry| Some(entry.ok()?.path())).collect();
+    let mut names: Vec<PathBuf> = fs::read_dir(dir)?
+        .map(|entry| entry.map(|entry| entry.path()))
+        .collect::<Result<_, _>>()?;
     names.retain(|path| path.extension().is_some_and(|ext| ext == "json"));
     names.sort();
     let mut damaged: Option<u64> = None;

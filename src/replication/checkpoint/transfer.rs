@@ -60,6 +60,14 @@ pub(crate) fn upload(
     }
 }
 
+/// Returns whether the file at `path` can be read and has the CID `root`.
+pub(crate) fn has_content(path: &Path, root: &Cid) -> bool {
+    File::open(path).is_ok_and(|mut file| {
+        let link = import_file(&Profile::UNIXFS_V1_2025, &mut file, &mut |_, _| Ok(()));
+        link.is_ok_and(|link| link.cid == *root)
+    })
+}
+
 /// Returns true if the error means that stored data is missing or corrupt, as opposed to a failure
 /// that a retry may overcome.
 pub(crate) fn is_damage(error: &ReplicationError) -> bool {

@@ -64,7 +64,10 @@ impl Conflicts {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             entries => entries?.collect::<Result<_, _>>()?,
         };
-        for entry in entries.iter().filter(|entry| entry.path().is_dir()) {
+        for entry in &entries {
+            if !entry.file_type()?.is_dir() {
+                continue;
+            }
             let head = match fs::read(entry.path().join(MANIFEST)) {
                 Err(error) if error.kind() == ErrorKind::NotFound => None,
                 bytes => Head::decode(bytes?.into()).ok(),

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::MetadataError;
 use crate::metadata::checkpoint::Manifest;
-use crate::replication::checkpoint::transfer::{Source, is_damage};
+use crate::replication::checkpoint::transfer::{Source, has_content, is_damage};
 use crate::replication::error::ReplicationError;
-use crate::replication::journal::reader::JournalCopy;
+use crate::replication::journal::reader::{Changed, JournalCopy};
 use crate::runtime::replace_file;
 use crate::types::{Cid, Timestamp, VolumeId, cid};
 
@@ -62,6 +62,8 @@ pub(crate) struct AppliedJournal {
     delta: Option<Bytes>,
     /// Why the replay stopped before the end of the stream.
     pub damage: Option<String>,
+    /// Present if damage makes later records unusable: what those change.
+    pub lost: Option<Changed>,
 }
 
 impl Head {
@@ -89,7 +91,8 @@ impl Head {
             }
             None => (self.clone(), None),
         };
-        let journal = AppliedJournal { copy: Arc::clone(copy), delta, damage: tail.damage };
+        let journal =
+            AppliedJournal { copy: Arc::clone(copy), delta, damage: tail.damage, lost: tail.lost };
         Ok(Self { journal: Some(journal), ..head })
     }
 
@@ -128,6 +131,11 @@ impl Head {
             }
             fs::create_dir_all(path.parent().unwrap_or(dir))?;
             let root = file.cid.parse().map_err(std::io::Error::other)?;
+            if has_content(&path, &root) {
+                // An interrupted recovery has downloaded it.
+                fs::File::open(&path)?.sync_all()?;
+                continue;
+            }
             let mut result =
                 Err(BackendError::new(ErrorKind::NotFound, "no backend has it").into());
             for source in sources {

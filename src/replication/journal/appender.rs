@@ -94,6 +94,9 @@ impl Appender {
             data = cipher.encrypt(&data)?;
         }
         let used = data.len() as u64;
+        if used > super::segments::MAX_SEGMENT_BYTES {
+            return Err(std::io::Error::other("the journal segment would be too long").into());
+        }
         if let Some(open) = open.as_ref().filter(|open| open.used + used <= open.segment.len) {
             let (id, next) = (open.segment.id, open.segment.id.plus(1));
             checkpointer.streams().writing(batch, open.segment);

@@ -3,7 +3,7 @@
 //! The result is an ordinary manifest whose writer is the stream, so recovery, fast-forwards and
 //! conflicts treat it like any other head.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Write;
 use std::ops::Range;
@@ -17,10 +17,11 @@ use super::patches::PATCH_FILE;
 use super::record::Record;
 use super::segments::{self, Segment};
 use crate::metadata::checkpoint::{DeltaWriter, Manifest, decode_rows};
+use crate::metadata::{Change, Namespace};
 use crate::replication::checkpoint::local_manifests::entry;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
-use crate::types::{VolumeId, WriterId};
+use crate::types::{Ino, VolumeId, WriterId};
 
 /// Limits on the segments that are downloaded at once.
 const BATCH_SEGMENTS: usize = 32;
@@ -34,6 +35,8 @@ pub(crate) struct JournalCopy {
     records: BTreeMap<(WriterId, u64), Range<u64>>,
     /// For each stream, the last record that is followed by a damaged one.
     torn_after: BTreeMap<WriterId, u64>,
+    /// The records that were seen after damage in a segment, with what they change.
+    after_damage: BTreeMap<(WriterId, u64), Changed>,
 }
 
 /// The records after a checkpoint.
@@ -43,6 +46,8 @@ pub(crate) struct Tail {
     pub applied: Option<(Manifest, Bytes)>,
     /// Why the replay stopped before the end of the stream.
     pub damage: Option<String>,
+    /// Present if damage makes later records unusable: what those change.
+    pub lost: Option<Changed>,
 }
 
 impl JournalCopy {
@@ -67,6 +72,10 @@ impl JournalCopy {
                 for record in decoded.records.iter().filter(|one| one.header.stream == stream) {
                     *last = record.header.sequence;
                     self.insert(record)?;
+                }
+                for record in decoded.records_after_damage(store.cipher()) {
+                    let key = (record.header.stream, record.header.sequence);
+                    self.after_damage.insert(key, Changed::by(&record));
                 }
                 if decoded.is_torn {
                     let torn = self.torn_after.entry(stream).or_default();
@@ -121,6 +130,7 @@ impl JournalCopy {
         tail.damage = problem.or(is_torn.then_some("is incomplete")).map(|problem| {
             format!("the journal after record {position}: the next record {problem}")
         });
+        tail.lost = self.lost_after(stream, position)?;
         let Some(last) = last else { return Ok(tail) };
         let scratch = tempfile::tempdir()?;
         let mut delta = DeltaWriter::create(scratch.path().join("delta.parquet"), position)?;
@@ -144,6 +154,31 @@ impl JournalCopy {
         Ok(tail)
     }
 
+    /// Returns what the records after `position` change, if damage lies before them. A
+    /// mere gap proves no loss, because uploads can complete out of order.
+    fn lost_after(
+        &self,
+        stream: WriterId,
+        position: u64,
+    ) -> Result<Option<Changed>, ReplicationError> {
+        let later = (stream, position.saturating_add(1))..=(stream, u64::MAX);
+        let mut lost: Option<Changed> = None;
+        for (_, changed) in self.after_damage.range(later.clone()) {
+            lost.get_or_insert_default().add(changed);
+        }
+        if self.torn_after.contains_key(&stream) {
+            for (index, (_, at)) in self.records.range(later).enumerate() {
+                let record = self.read(at)?;
+                if index == 0 && record.header.previous == position {
+                    // This one waits for a checkpoint that was still being uploaded.
+                    return Ok(None);
+                }
+                lost.get_or_insert_default().add(&Changed::by(&record));
+            }
+        }
+        Ok(lost)
+    }
+
     /// Saves the patches of the history `versions` in the checkpoint folder `dir`.
     pub fn save_patches(
         &self,
@@ -165,6 +200,41 @@ impl JournalCopy {
         file.as_file().sync_all()?;
         file.persist(dir.join(PATCH_FILE)).map_err(|failed| failed.error)?;
         Ok(File::open(dir)?.sync_all()?)
+    }
+}
+
+/// The files that some records change, for a report.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Changed {
+    inodes: BTreeSet<Ino>,
+    /// A patch names only its chain.
+    chains: BTreeSet<u64>,
+}
+
+impl Changed {
+    /// Rows that do not decode name no file.
+    fn by(record: &Record) -> Self {
+        let ino = |row| match row {
+            Change::Inode(ino, _) | Change::Xattr(ino, ..) => Some(ino),
+            _ => None,
+        };
+        let rows = decode_rows(&record.rows).unwrap_or_default();
+        Self {
+            inodes: rows.into_iter().filter_map(ino).collect(),
+            chains: record.header.patches.iter().map(|patch| patch.chain).collect(),
+        }
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.inodes.extend(&other.inodes);
+        self.chains.extend(&other.chains);
+    }
+
+    pub fn inodes(mut self, namespace: &Namespace) -> BTreeSet<Ino> {
+        let chains = namespace.chains().into_iter();
+        let patched = chains.filter(|(_, chain)| self.chains.contains(&chain.id));
+        self.inodes.extend(patched.map(|(ino, _)| ino));
+        self.inodes
     }
 }
 

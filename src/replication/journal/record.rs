@@ -128,12 +128,14 @@ impl Record {
     }
 }
 
-/// The records of a segment, up to the first damaged one. Later bytes are not searched, because
-/// file data could imitate a record.
+/// The records of a segment, up to the first damaged one. Later records are never applied, because
+/// file data could imitate one.
 #[derive(Debug, Default)]
 pub(crate) struct Decoded {
     pub records: Vec<Record>,
     pub is_torn: bool,
+    /// The bytes after the last intact record.
+    pub rest: Bytes,
 }
 
 impl Decoded {
@@ -143,7 +145,7 @@ impl Decoded {
             segment.advance(record.encoded.len());
             records.push(record);
         }
-        Ok(Self::ending_with(records, &segment))
+        Ok(Self::ending_with(records, segment))
     }
 
     /// Like [`Self::of`], for the envelopes in a segment of an encrypted backend.
@@ -162,14 +164,33 @@ impl Decoded {
                 segment.advance(record.encoded.len());
                 records.push(record);
             } else {
-                return Ok(Self::ending_with(records, &segment));
+                return Ok(Self::ending_with(records, segment));
             }
         }
     }
 
-    fn ending_with(records: Vec<Record>, rest: &[u8]) -> Self {
+    fn ending_with(records: Vec<Record>, rest: Bytes) -> Self {
         // Preallocated space is zeros.
-        Self { is_torn: records.is_empty() || rest.iter().any(|byte| *byte != 0), records }
+        let is_torn = records.is_empty() || rest.iter().any(|byte| *byte != 0);
+        Self { records, is_torn, rest }
+    }
+
+    /// Searches the bytes after the damage for records, which show that it is not a torn tail.
+    pub fn records_after_damage(&self, cipher: Option<&dyn RecordCipher>) -> Vec<Record> {
+        let mut found = Vec::new();
+        let mut rest = self.rest.clone();
+        while self.is_torn && !rest.is_empty() {
+            let (records, len) = match cipher.and_then(|cipher| cipher.decrypt(&rest)) {
+                Some((plain, len)) => (Self::of(plain.into()).unwrap_or_default().records, len),
+                None => match Record::decode(&rest) {
+                    Ok(Some(record)) => (vec![record.clone()], record.encoded.len()),
+                    Ok(None) | Err(_) => (Vec::new(), 1),
+                },
+            };
+            found.extend(records);
+            rest.advance(len);
+        }
+        found
     }
 }
 

@@ -17,7 +17,7 @@ use crate::types::{VolumeId, WriterId};
 /// The content of a fence. It is shorter than any record, so a listing identifies it.
 const FENCE: &[u8] = b"fenced\n";
 /// Longer objects are not read. A writer's segments stay below a third of this.
-const MAX_SEGMENT_BYTES: u64 = 128 << 20;
+pub(super) const MAX_SEGMENT_BYTES: u64 = 128 << 20;
 /// Fences written at once. A busy writer takes the next numbers while the listing is in transit.
 const FENCE_SPAN: u64 = 8;
 const FENCE_ROUNDS: u64 = 16;
@@ -64,7 +64,8 @@ impl Segment {
         &self,
         store: &dyn JournalStore,
     ) -> Result<Result<Decoded, MetadataError>, BackendError> {
-        let mut best = Decoded { records: Vec::new(), is_torn: true };
+        let mut best = Decoded { is_torn: true, ..Decoded::default() };
+        let mut first_rest = None;
         for _ in (0..READ_ATTEMPTS).filter(|_| self.len <= MAX_SEGMENT_BYTES) {
             let data = store.read_segment(&self.id.name(), self.len).await?;
             let decode = |data| match store.cipher() {
@@ -72,7 +73,11 @@ impl Segment {
                 None => Decoded::of(data),
             };
             match data.map_or_else(|| Ok(Decoded::default()), decode) {
-                Ok(read) if read.is_torn => {
+                Ok(mut read) if read.is_torn => {
+                    // Bytes that change between reads are being written, and are not damage.
+                    if *first_rest.get_or_insert_with(|| read.rest.clone()) != read.rest {
+                        read.rest.clear();
+                    }
                     best = std::cmp::max_by_key(best, read, |one| one.records.len());
                 }
                 intact => return Ok(intact),

@@ -28,6 +28,7 @@ pub use self::backend::health::{BUCKETS, Health, HealthChange, MOST_ANSWERS};
 pub use self::backend::monthly_usage::{Spent, month_of};
 pub use self::backend::read_order::{Holds, Source, order};
 pub use self::backend::read_stats::{Doubt, Misled, Speed, Trust};
+pub(crate) use self::backend::shared_disks::SharedDisks;
 pub(crate) use self::backend::table::BackendAccess;
 pub use self::backend::table::{Facts, Fleet, Member};
 pub use self::deletion::LetGo;

@@ -13,6 +13,7 @@ mod claims;
 mod record;
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
@@ -80,6 +81,8 @@ pub(crate) struct Ownership {
     elected: Option<u64>,
     beacon: Mutex<Option<Beacon>>,
     held: Mutex<HashMap<BackendId, Held>>,
+    /// Orders the writes of each backend's record, so that older settings never replace newer ones.
+    publishing: Mutex<HashMap<BackendId, Arc<Mutex<()>>>>,
     /// Sessions that were found dead or were taken over. They are not pinged again.
     superseded: Mutex<HashSet<String>>,
 }
@@ -96,6 +99,7 @@ impl Ownership {
             elected: None,
             beacon: Mutex::default(),
             held: Mutex::default(),
+            publishing: Mutex::default(),
             superseded: Mutex::default(),
         }
     }
@@ -268,6 +272,19 @@ impl Ownership {
         claims.pings.iter().try_for_each(|ping| source.call(source.backend.delete_name(ping)))
     }
 
+    /// Rewrites the record of a held backend if the settings changed.
+    pub fn publish_settings(
+        &self,
+        id: &BackendId,
+        source: &Source<'_>,
+    ) -> Result<(), ReplicationError> {
+        let published = self.held.lock().get(id).map(|held| held.settings.clone());
+        if published.is_none_or(|published| published == self.settings()) {
+            return Ok(());
+        }
+        self.refresh(id, source, &self.verify(id, source)?)
+    }
+
     /// Marks the claim as released, so that the next owner need not wait for a ping.
     pub fn release(&self, id: &BackendId, source: &Source<'_>) -> Result<(), ReplicationError> {
         let held = self.held.lock().get(id).map(|held| held.epoch);
@@ -286,7 +303,10 @@ impl Ownership {
         epoch: u64,
         released: bool,
     ) -> Result<(), ReplicationError> {
-        let (settings, mut value) = (self.settings(), no_record(&self.session));
+        let lock = Arc::clone(self.publishing.lock().entry(id.clone()).or_default());
+        let _alone = lock.lock();
+        let settings = self.settings();
+        let mut value = no_record(&self.session);
         if let Some(description) = &self.description {
             let record = OwnerRecord {
                 host: description.host.clone(),

@@ -1,6 +1,6 @@
 //! Finds the newest complete checkpoint on the backends and loads it. Writes to no backend.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::replication::history::{Head, LocalHistory, VolumeSummary, manifest_pr
 use crate::replication::journal::patches::SavedPatches;
 use crate::replication::policy::Policy;
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, replace_file, side_by_side};
-use crate::types::{BackendId, Cid, VolumeId};
+use crate::types::{BackendId, Cid, Ino, VolumeId};
 
 /// The backend and volume to recover from.
 pub struct RecoverSource {
@@ -125,6 +125,8 @@ pub(crate) struct Loaded {
     checkpoints: PathBuf,
     /// The journal of every backend was read, so a patch that is missing will not turn up.
     has_whole_journal: bool,
+    /// Present if damage in the journal has lost changes: the inodes that they are known to concern.
+    pub lost_changes: Option<BTreeSet<Ino>>,
 }
 
 impl Loaded {
@@ -201,7 +203,10 @@ pub(crate) fn load_newest(
                 loaded.has_whole_journal =
                     unread.is_empty() && survey.backends.len() >= head.manifest.backends.len();
                 loaded.recovered.skipped.extend(unread);
-                loaded.recovered.skipped.extend(tip.journal.and_then(|journal| journal.damage));
+                if let Some(journal) = tip.journal {
+                    loaded.recovered.skipped.extend(journal.damage);
+                    loaded.lost_changes = journal.lost.map(|lost| lost.inodes(namespace));
+                }
                 return Ok(loaded);
             }
             Err(error) => failures.push((head.manifest.sequence, error)),
@@ -279,5 +284,10 @@ pub(crate) fn load_head(
         manifest,
         unsent: Unsent::default(),
     };
-    Ok(Loaded { recovered, checkpoints: checkpoints.to_owned(), has_whole_journal: false })
+    Ok(Loaded {
+        recovered,
+        checkpoints: checkpoints.to_owned(),
+        has_whole_journal: false,
+        lost_changes: None,
+    })
 }

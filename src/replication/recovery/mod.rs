@@ -1,6 +1,7 @@
 //! Rebuilds a volume's metadata from the checkpoints on its backends.
 
 pub(super) mod availability;
+pub(super) mod block_check;
 pub(super) mod load;
 pub(super) mod pending;
 pub(super) mod rollback;

@@ -6,8 +6,6 @@
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
 
-use serde::{Deserialize, Serialize};
-
 use super::availability::find_unrecorded_copies;
 use super::survey::Survey;
 use crate::content::inline_block;
@@ -15,29 +13,43 @@ use crate::metadata::{MetadataError, Namespace, Note};
 use crate::replication::error::ReplicationError;
 use crate::types::{Cid, Timestamp};
 
-/// Bounds the note. Files with further unrecorded contents keep their names.
-const MAX_UNRECORDED: usize = 10_000;
+/// Number of contents in one note.
+const PAGE: usize = 10_000;
 
 /// A rollback that waits for backends.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub(crate) struct PendingRollback {
+    pages: usize,
     /// The contents for which the loaded tree recorded no replica.
     unrecorded: BTreeSet<String>,
 }
 
 impl PendingRollback {
     pub(super) fn begin(namespace: &Namespace) -> Result<(), MetadataError> {
-        let roots = unplaced_contents(namespace)?;
-        let unrecorded = roots.iter().take(MAX_UNRECORDED).map(Cid::to_string).collect();
-        namespace.write_note(&Note::PendingRollback, &Self { unrecorded })
+        let roots: Vec<_> = unplaced_contents(namespace)?.iter().map(Cid::to_string).collect();
+        for (page, roots) in roots.chunks(PAGE).enumerate() {
+            namespace.write_note(&Note::UnrecordedContents(page), &roots)?;
+        }
+        namespace.write_note(&Note::PendingRollback, &roots.len().div_ceil(PAGE))
+    }
+
+    pub fn exists(namespace: &Namespace) -> Result<bool, MetadataError> {
+        Ok(namespace.read_note::<usize>(&Note::PendingRollback)?.is_some())
     }
 
     pub fn load(namespace: &Namespace) -> Result<Option<Self>, MetadataError> {
-        namespace.read_note(&Note::PendingRollback)
+        let Some(pages) = namespace.read_note(&Note::PendingRollback)? else { return Ok(None) };
+        let mut unrecorded = BTreeSet::new();
+        for page in 0..pages {
+            let roots = namespace.read_note::<Vec<String>>(&Note::UnrecordedContents(page))?;
+            unrecorded.extend(roots.into_iter().flatten());
+        }
+        Ok(Some(Self { pages, unrecorded }))
     }
 
-    pub fn end(namespace: &Namespace) -> Result<(), MetadataError> {
-        namespace.remove_notes(&[Note::PendingRollback])
+    pub fn end(self, namespace: &Namespace) -> Result<(), MetadataError> {
+        let pages = (0..self.pages).map(Note::UnrecordedContents);
+        namespace.remove_notes(&pages.chain([Note::PendingRollback]).collect::<Vec<_>>())
     }
 
     /// Returns whether the previous writer had recorded no upload of `root`.

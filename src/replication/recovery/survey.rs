@@ -7,12 +7,14 @@ use std::time::Duration;
 use crate::backends::Backend;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
-use crate::replication::history::{Head, Heads, LocalHistory, Version};
+use crate::replication::history::{
+    Head, Heads, LocalHistory, Version, manifest_names, manifest_prefix,
+};
 use crate::replication::journal::reader::JournalCopy;
 use crate::replication::journal::segments;
 use crate::replication::ownership::{Claim, Claims, OwnerRecord, Ownership};
 use crate::runtime::{Bridge, Shutdown, in_parallel, within};
-use crate::types::{BackendId, VolumeId};
+use crate::types::{BackendId, Cid, VolumeId};
 
 const JOURNAL_ATTEMPTS: usize = 4;
 
@@ -44,6 +46,21 @@ impl Surveyed {
         }
         Ok(Self { id, backend, claims, heads, last_record })
     }
+}
+
+/// Reads the newest manifest that a backend's names point to. Unlike a recovery, it does not fall
+/// back on an older one. `before_read` receives its CID.
+pub(crate) fn read_newest_manifest(
+    backend: &Arc<dyn Backend>,
+    volume: &VolumeId,
+    bridge: &Bridge,
+    before_read: impl FnOnce(&Cid),
+) -> Result<Option<Head>, ReplicationError> {
+    let source = Source { backend, bridge };
+    let names = source.call(backend.names(&manifest_prefix(volume)))?;
+    let Some((_, id)) = manifest_names(volume, &names).pop() else { return Ok(None) };
+    before_read(&id);
+    Head::read(&source, &id).map(Some)
 }
 
 /// The claims and heads of every backend that responded.

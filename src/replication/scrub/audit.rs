@@ -46,7 +46,7 @@ pub(crate) fn audit(
 }
 
 /// Like [`audit`], with a sample of `leaves` leaves.
-pub(super) fn audit_sample(
+pub(crate) fn audit_sample(
     backend: &Arc<dyn Backend>,
     calls: &BackendCalls,
     root: &Cid,

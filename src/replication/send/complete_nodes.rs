@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::evidence::Evidence;
 use crate::backends::Backend;
 use crate::types::{BackendId, Cid};
 
@@ -40,6 +41,7 @@ pub(crate) struct BackendNodes<'b> {
     pub id: &'b BackendId,
     pub backend: &'b Arc<dyn Backend>,
     pub whole: &'b CompleteNodes,
+    pub evidence: &'b Evidence,
     /// How long a cache entry stays valid.
     pub age: Duration,
 }

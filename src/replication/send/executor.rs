@@ -13,13 +13,14 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::complete_nodes::BackendNodes;
+use super::evidence::Skipped;
 use super::sender::{BATCH_BYTES, Sender};
 use crate::backends::{Backend, BackendError, ErrorKind, Layout, Presence};
 use crate::metadata::{CopyState, VerifyMethod};
 use crate::replication::backend::calls::BackendCalls;
 use crate::replication::error::ReplicationError;
 use crate::replication::fetch::contents::fetch_each;
-use crate::replication::machine::{Content, Job, Outcome, Taken, Task, since};
+use crate::replication::machine::{Content, Job, Outcome, Standing, Taken, Task, since};
 use crate::replication::notifier::Notifier;
 use crate::replication::scrub::audit::audit;
 use crate::replication::scrub::read_back::read_back;
@@ -322,27 +323,55 @@ impl From<ReplicationError> for Failure {
     }
 }
 
+/// Returns whether the blocks that the upload of `root` has skipped are part of the file's latest
+/// earlier content on the backend, and that is verified.
+fn are_skipped_verified(
+    shared: &Shared,
+    id: &BackendId,
+    root: &Cid,
+    skipped: Skipped,
+) -> Result<bool, ReplicationError> {
+    if skipped.is_empty() {
+        return Ok(true);
+    }
+    let locations = shared.registry.places();
+    for ancestor in shared.evidence.ancestors(root) {
+        let copies = shared.namespace.content(&ancestor)?.map(|record| record.copies);
+        if let Some(copy) = copies.into_iter().flatten().find(|copy| copy.backend == *id) {
+            // A download would cost more than the verification that it saves.
+            let load = |node: &Cid| shared.fetcher.here(node).ok().flatten();
+            return Ok(matches!(locations.standing(&copy), Some((_, Standing::Good)))
+                && copy.state == CopyState::Verified
+                && shared.evidence.covers(id, &ancestor, skipped, load));
+        }
+    }
+    Ok(false)
+}
+
 fn send(shared: &Shared, (id, down): (&BackendId, Cancel), tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let Some(backend) = shared.registry.paced(id) else { return Vec::new() };
     let calls = shared.calls.until(down);
     let results = send_batch(shared, (id, &backend, &calls), tasks);
     let trusts_checksums =
         || shared.registry.spec_of(id).is_some_and(|spec| !spec.reads_everything_back());
-    let verifies =
-        backend.capabilities().verifies || (backend.confirms_checksums() && trusts_checksums());
-    let stored = if verifies {
-        Outcome::Stored(CopyState::Verified, VerifyMethod::Service)
-    } else {
-        Outcome::Stored(CopyState::Claimed, VerifyMethod::Written)
+    let is_verified = |root: &Cid, skipped| {
+        let has_checksums = backend.confirms_checksums() && trusts_checksums();
+        backend.capabilities().verifies
+            // Without an answer, the replica is read back.
+            || (has_checksums && are_skipped_verified(shared, id, root, skipped).unwrap_or(false))
     };
     let (mut outcomes, mut sent, mut blamed) = (Vec::new(), Vec::new(), false);
     for (task, result) in tasks.iter().zip(results) {
         let outcome = match result {
-            Ok(()) => {
+            Ok(skipped) => {
                 shared.bytes_sent.fetch_add(task.bytes, Ordering::Relaxed);
                 telemetry::metrics().replication_contents_sent.inc();
                 sent.push(task.root);
-                stored.clone()
+                if is_verified(&task.root, skipped) {
+                    Outcome::Stored(CopyState::Verified, VerifyMethod::Service)
+                } else {
+                    Outcome::Stored(CopyState::Claimed, VerifyMethod::Written)
+                }
             }
             // The outcome is unknown, so the queue row stays unchanged.
             Err(failure) if failure.stopped => continue,
@@ -369,7 +398,7 @@ fn send_batch(
     shared: &Shared,
     (id, backend, calls): (&BackendId, &Arc<dyn Backend>, &BackendCalls),
     tasks: &[Task],
-) -> Vec<Result<(), Failure>> {
+) -> Vec<Result<Skipped, Failure>> {
     let workers = (shared.registry.specs().len().max(1), shared.options.parallel_rounds.max(2));
     let most = backend.capabilities().parallel_puts.clamp(1, 4);
     // Each worker fills one batch while others are in flight. Lazily read leaves need no budget.
@@ -383,16 +412,23 @@ fn send_batch(
     let full = if batches { 4 * BATCH_BYTES } else { BATCH_BYTES };
     let batch_bytes = full.min(share / (in_flight + 1));
     let age = shared.machine.options().dedup_proof;
-    let below = BackendNodes { id, backend, whole: &shared.complete_nodes, age };
+    let below = BackendNodes {
+        id,
+        backend,
+        whole: &shared.complete_nodes,
+        evidence: &shared.evidence,
+        age,
+    };
     let sender = || Sender::new(backend, calls, &shared.fetcher, &below, (in_flight, batch_bytes));
-    let alone = |task: &Task| -> Result<(), Failure> {
+    let alone = |task: &Task| -> Result<Skipped, Failure> {
         let mut sender = sender();
         let result = match task.job {
-            Job::Repair => sender.repair(&task.root).inspect(|()| {
+            Job::Repair => sender.repair(&task.root).map(|()| {
                 telemetry::metrics().replication_repairs.inc();
+                Skipped::default()
             }),
             Job::Send | Job::Verify | Job::Audit | Job::Release => {
-                sender.add(&task.root).and_then(|()| sender.finish())
+                sender.add(&task.root).and_then(|skipped| sender.finish().map(|()| skipped))
             }
         };
         result.map_err(|error| Failure::from(sender.fault().unwrap_or(error)))
@@ -404,7 +440,7 @@ fn send_batch(
     let (mut results, mut failed) = (Vec::new(), None);
     for task in tasks {
         match together.add(&task.root) {
-            Ok(()) => results.push(Ok(())),
+            Ok(skipped) => results.push(Ok(skipped)),
             // A backend call failed, which also fails everything else in flight.
             Err(
                 error @ (ReplicationError::Backend(_)

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::task::{JoinError, JoinSet};
 
 use super::complete_nodes::BackendNodes;
+use super::evidence::Skipped;
 use crate::backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Presence, Source};
 use crate::content::{ContentError, is_self_contained, parse_node, walk_post_order};
 use crate::replication::backend::calls::BackendCalls;
@@ -136,20 +137,20 @@ impl<'s> Sender<'s> {
 
     /// Adds a DAG to the upload. It is durable only once [`Sender::finish`] succeeds. After an
     /// error, no node is uploaded without its children.
-    pub fn add(&mut self, root: &Cid) -> Result<(), ReplicationError> {
+    pub fn add(&mut self, root: &Cid) -> Result<Skipped, ReplicationError> {
         if is_self_contained(root) {
-            return Ok(());
+            return Ok(Skipped::default());
         }
         if root.codec() == cid::RAW {
             let data = self.fetcher.block(root)?;
-            return self.push(Block { cid: *root, data });
+            return self.push(Block { cid: *root, data }).map(|()| Skipped::default());
         }
         self.add_dag(root)
     }
 
     /// Walks a DAG and uploads its missing blocks. Skips leaves that the backend has with the right
     /// length, and subtrees recently found complete. Descends into other present nodes.
-    fn add_dag(&mut self, root: &Cid) -> Result<(), ReplicationError> {
+    fn add_dag(&mut self, root: &Cid) -> Result<Skipped, ReplicationError> {
         let (calls, backend, fetcher) = (self.calls, self.backend, self.fetcher);
         let below = self.below;
         let held_nodes: RefCell<HashSet<Cid>> = RefCell::default();
@@ -212,15 +213,25 @@ impl<'s> Sender<'s> {
             Ok::<bool, ContentError>(there.borrow_mut().remove(id).unwrap_or(false))
         };
         let sender = RefCell::new(self);
+        let mut skipped = Skipped::default();
         let walked = walk_post_order(
             root,
             &mut |id| {
                 let held = holds(id)?;
-                if held && id.codec() != cid::RAW && !below.is_whole(id) {
-                    held_nodes.borrow_mut().insert(*id);
-                    return Ok(true);
+                let is_node = id.codec() != cid::RAW;
+                let descends = held && is_node && !below.is_whole(id);
+                if !held {
+                    below.evidence.note_upload(below.id, id, below.age);
+                } else if descends || !is_node {
+                    below.evidence.note_skip(below.id, id, below.age, &mut skipped);
+                } else {
+                    // This session may have uploaded the node without all of its descendants.
+                    below.evidence.note_skipped_subtree(below.id, id, &mut skipped);
                 }
-                Ok(!held)
+                if descends {
+                    held_nodes.borrow_mut().insert(*id);
+                }
+                Ok(descends || !held)
             },
             &mut |id| {
                 if lazy_leaves.borrow().contains_key(id) {
@@ -248,7 +259,7 @@ impl<'s> Sender<'s> {
                 sender.node(id, (!held).then(|| data.clone())).map_err(fail)
             },
         );
-        outcome(failure.into_inner(), walked)
+        outcome(failure.into_inner(), walked).map(|()| skipped)
     }
 
     /// Queues a node behind its descendants. `data` is `None` if the backend already has the node.

@@ -69,10 +69,12 @@ fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
     let queued = queued.try_acquire_owned().ok()?;
     let (run, stop, id) = (Arc::downgrade(run), shared.calls.stop.clone(), id.clone());
     let registry = Arc::clone(&shared.registry);
+    let evidence = Arc::clone(&shared.evidence);
+    let age = shared.machine.options().dedup_proof;
     shared.calls.bridge.spawn(async move {
         let upload = async {
             let _held = (queued, in_flight.acquire().await);
-            put(&registry, &id, &run).await
+            put(&registry, &id, &run, |leaf| evidence.note_upload(&id, leaf, age)).await
         };
         tokio::select! {
             () = stop.cancelled() => {}
@@ -89,7 +91,12 @@ fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
 
 /// Uploads the missing leaves of a run, unless the file has been committed or the backend no longer
 /// accepts data.
-async fn put(registry: &Registry, id: &BackendId, run: &Weak<Leaves>) -> Result<(), BackendError> {
+async fn put(
+    registry: &Registry,
+    id: &BackendId,
+    run: &Weak<Leaves>,
+    before_upload: impl Fn(&Cid),
+) -> Result<(), BackendError> {
     let (Some(run), Some(backend)) = (run.upgrade(), registry.paced(id)) else { return Ok(()) };
     if !registry.places().get(id).is_some_and(|place| place.takes(run.bytes())) {
         return Ok(());
@@ -97,5 +104,6 @@ async fn put(registry: &Registry, id: &BackendId, run: &Weak<Leaves>) -> Result<
     let cids: Vec<Cid> = run.rows().iter().map(|(id, _)| *id).collect();
     let found = backend.presence_for_upload(&cids).await?;
     let absent = run.only(found.iter().map(|presence| *presence == Presence::Absent));
+    absent.rows().iter().for_each(|(leaf, _)| before_upload(leaf));
     if absent.rows().is_empty() { Ok(()) } else { backend.put_leaves(&absent).await }
 }

@@ -97,6 +97,7 @@ impl Vfs {
 
     /// Like [`Vfs::cut`], after the caller has called [`Vfs::commit_closed_files`].
     pub(super) fn cut_now(&self, top: Ino) -> Result<Cut<'_>, VfsError> {
+        self.stranded.refuse_held(None)?;
         let hold = self.store.hold();
         let capture = Capture::new(&self.cuts.captures);
         let mut time = self.now();

@@ -1,7 +1,7 @@
 //! Turns downloaded patches into staged files, which are then adopted like those of a crash.
 //!
-//! A staging file has no checksums, and journal records do. So after a crash, a staging file is
-//! rebuilt from the journal too, if that has all of its recorded changes.
+//! After a crash, a staging file is rebuilt from the journal too. Its own checksums cannot tell
+//! damage from a later write in place.
 
 use std::ops::Range;
 
@@ -27,8 +27,7 @@ impl Vfs {
             }
         }
         for (ino, chain, staged) in staged_chains {
-            if !Staging::has_bytes(&staged.pages)
-                && patches.of(chain.id).len() as u64 == chain.patches
+            if self.can_rebuild(ino, &chain, &staged, &patches)?
                 && let Err(error) = self.rebuild_staged(ino, &chain, &staged, &patches)
             {
                 tracing::warn!(%error, %ino, "cannot rebuild a synced file from the journal; keeping the local copy");
@@ -39,6 +38,53 @@ impl Vfs {
             failpoint::reach("journal.replay.persisted");
         }
         Ok(patches.remove()?)
+    }
+
+    /// Repairs the held files from the saved patches, and lets them be opened. `is_final` means that
+    /// no further patches will turn up, so the others are adopted as they are.
+    pub(crate) fn repair_held_files(&self, is_final: bool) -> Result<(), VfsError> {
+        let patches = SavedPatches::open(self.checkpointer.dir())?;
+        let staged_chains = self.namespace.staged_chains()?;
+        for ino in self.stranded.held() {
+            let is_rewritten = self.nodes.get(ino).is_some_and(|node| node.state.read().dirty);
+            let found = staged_chains.iter().find(|(one, ..)| *one == ino && !is_rewritten);
+            if let Some((_, chain, staged)) = found {
+                if self.can_rebuild(ino, chain, staged, &patches)? {
+                    self.rebuild_staged(ino, chain, staged, &patches)?;
+                } else if !is_final {
+                    continue;
+                }
+                for (_, staged) in self.namespace.staged()?.iter().filter(|(one, _)| *one == ino) {
+                    self.adopt_record(ino, staged, false)?;
+                }
+                self.namespace.engine().persist()?;
+                self.content_changed(ino)?;
+                self.changed_behind(ino);
+            }
+            self.stranded.release(ino);
+        }
+        Ok(patches.remove()?)
+    }
+
+    /// Returns whether the journal has all recorded changes of a staging file. For a damaged one, it
+    /// may lack the last, whose sync the crash has interrupted.
+    fn can_rebuild(
+        &self,
+        ino: Ino,
+        chain: &Chain,
+        staged: &StagedRecord,
+        patches: &SavedPatches,
+    ) -> Result<bool, VfsError> {
+        let saved = patches.of(chain.id).len() as u64;
+        if Staging::has_bytes(&staged.pages) || saved == 0 || saved + 1 < chain.patches {
+            return Ok(false);
+        }
+        if saved >= chain.patches {
+            return Ok(saved == chain.patches);
+        }
+        let sizes = (staged.size, staged.base_size, self.namespace.inode(ino)?.size);
+        let local = self.store.adopt(ino, sizes, &staged.pages, self.staging_options());
+        Ok(!local.is_ok_and(|staging| staging.damage().is_none()))
     }
 
     /// Replaces a file's staged bytes by those of its whole chain, and reports a difference.
@@ -80,6 +126,9 @@ impl Vfs {
         let inode = self.namespace.inode(ino)?;
         let sizes = (staged.size, staged.base_size, inode.size);
         let local = self.store.adopt(ino, sizes, &staged.pages, self.staging_options())?;
+        if local.damage().is_some() {
+            return Ok(false);
+        }
         let base = self.base_of(&inode, inode.size);
         let read = |staging: &Staging, range: &Range<u64>| {
             let mut bytes = vec![0; (range.end - range.start) as usize];

@@ -2,13 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::metadata::{Created, DentryRecord, InodeRecord, NewNode, RenameMode};
+use crate::metadata::{Created, DentryRecord, InodeRecord, MetadataError, NewNode, RenameMode};
+use crate::store::space_reserve;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 
-/// How long a rename waits for the commit of its file, which may need a slow backend.
-const REPLACEMENT_DEADLINE: std::time::Duration = std::time::Duration::from_mins(1);
 /// Cookies of `.` and `..`; real entries start at 16.
 const DOT: u64 = 1;
 const DOT_DOT: u64 = 2;
@@ -159,7 +158,8 @@ impl Vfs {
             held = Some(self.inodes.lock(ino));
             self.nodes.get(ino).is_none() && !self.references.in_use()
         };
-        let unlinked = self.namespace.unlink_unused(parent, name, self.now(), unused);
+        let unlinked =
+            self.with_reserve(|| self.namespace.unlink_unused(parent, name, self.now(), unused));
         if let (Some(mut guard), Ok((removed, _))) = (held, &unlinked) {
             guard.invalidate(removed.ino);
         }
@@ -172,6 +172,17 @@ impl Vfs {
         self.after_unlink(removed)
     }
 
+    /// Runs a removal. On a full disk, frees the reserved space for it and tries again.
+    fn with_reserve<T>(
+        &self,
+        mut remove: impl FnMut() -> Result<T, MetadataError>,
+    ) -> Result<T, MetadataError> {
+        match remove() {
+            Err(MetadataError::NoSpace) if space_reserve(self.store.root()).release() => remove(),
+            removed => removed,
+        }
+    }
+
     /// Removes an empty directory.
     ///
     /// # Errors
@@ -180,7 +191,7 @@ impl Vfs {
         self.refuse_read_only(&[parent])?;
         self.before_unlink(parent, name);
         let _stripe = self.stripe(parent);
-        let removed = self.namespace.rmdir(parent, name, self.now())?;
+        let removed = self.with_reserve(|| self.namespace.rmdir(parent, name, self.now()))?;
         self.reload(&[parent])?;
         self.invalidate_directory_cids(parent)?;
         self.directory_cids.remove(removed.ino);
@@ -201,7 +212,7 @@ impl Vfs {
         self.refuse_busy_name(from.0, from.1)?;
         self.refuse_busy_name(to.0, to.1)?;
         if matches!(mode, RenameMode::Replace) {
-            self.commit_replacement(from, to);
+            self.commit_replacement(from, to)?;
             self.before_unlink(to.0, to.1);
         }
         let _stripes = self.two_stripes(from.0, to.0);
@@ -209,8 +220,9 @@ impl Vfs {
         let removed = self.namespace.rename_and_walk(from, to, mode, self.now(), walk)?;
         let mut changed = vec![from.0, to.0];
         for (parent, name) in [from, to] {
-            if let Ok(dentry) = self.namespace.lookup(parent, name) {
-                changed.push(dentry.ino);
+            match self.namespace.lookup(parent, name) {
+                Err(MetadataError::NotFound) => {}
+                dentry => changed.push(dentry?.ino),
             }
         }
         self.reload(&changed)?;
@@ -225,19 +237,23 @@ impl Vfs {
 
     /// Commits a file that is about to replace a non-empty one, as `auto_da_alloc` does on ext4.
     /// Otherwise the rename could become durable first, and a crash would leave an empty file.
-    fn commit_replacement(&self, from: (Ino, &Name), to: (Ino, &Name)) {
-        // The request itself reports a name that cannot be read.
-        let ino = |(parent, name)| self.namespace.lookup(parent, name).ok().map(|entry| entry.ino);
-        let Some(node) = ino(from).and_then(|source| self.nodes.get(source)) else { return };
-        if node.pending.get().is_none_or(|changes| changes.journaled)
-            || !ino(to).is_some_and(|target| self.record(target).is_ok_and(|old| old.size > 0))
-        {
-            return;
+    /// If the commit fails, so does the rename, and the target keeps its content.
+    fn commit_replacement(&self, from: (Ino, &Name), to: (Ino, &Name)) -> Result<(), VfsError> {
+        let ino = |(parent, name)| match self.namespace.lookup(parent, name) {
+            Err(MetadataError::NotFound) => Ok(None),
+            entry => entry.map(|entry| Some(entry.ino)),
+        };
+        let Some(node) = ino(from)?.and_then(|source| self.nodes.get(source)) else {
+            return Ok(());
+        };
+        if node.pending.get().is_none_or(|changes| changes.journaled) {
+            return Ok(());
         }
-        let committed = self.bridge().wait(REPLACEMENT_DEADLINE, self.begin_commit(&node));
-        if !matches!(committed, Ok(Ok(()))) {
-            // The file keeps its changes and the failure, and the commit is retried.
-            tracing::warn!(ino = %node.ino, "renaming a file whose data is not committed yet");
+        match ino(to)? {
+            Some(target) if self.record(target)?.size > 0 => {
+                self.replicator.block_on(self.begin_commit(&node))
+            }
+            _ => Ok(()),
         }
     }
 

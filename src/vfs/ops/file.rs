@@ -37,6 +37,7 @@ impl Vfs {
         if options.write || options.truncate {
             self.refuse_read_only(&[ino])?;
         }
+        self.stranded.refuse_held(Some(ino))?;
         let view = self.stable_view();
         let node = self.node(ino)?;
         drop(view);

@@ -339,6 +339,9 @@ impl Vfs {
         state.recorded = false;
         self.inodes.invalidate(commit.ino);
         if kept {
+            if let Some((old, new)) = state.record.content.zip(commit.root) {
+                self.replicator.note_edit(old, new);
+            }
             state.record.content = commit.root;
             state.record.profile.clone_from(&commit.record.profile);
             state.record.size = commit.size;

@@ -12,5 +12,6 @@ pub(super) mod pending;
 mod retry;
 pub(super) mod retry_schedule;
 mod staged;
+pub(super) mod stranded;
 pub(super) mod streaming_upload;
 mod write_behind;

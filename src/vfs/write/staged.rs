@@ -4,11 +4,12 @@
 //! small appends are stored in the record itself (decision 0028).
 
 use std::io::ErrorKind;
-use std::sync::atomic::Ordering;
+use std::ops::Range;
 
 use crate::metadata::{EventKind, InodeRecord, MetadataError, StagedRecord};
 use crate::runtime::failpoint;
 use crate::store::{StagedPages, Staging, StoreError};
+use crate::types::{Ino, SegmentId};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::Handle;
@@ -131,82 +132,25 @@ impl Vfs {
     /// Whether a crash has left staged bytes that this mount could not adopt: it is read-only,
     /// or their row or staging file is damaged.
     pub(crate) fn has_stranded_bytes(&self) -> Result<bool, VfsError> {
-        // The scan is skipped once it has found none, since only a crash makes more.
-        if !self.may_have_stranded_bytes.load(Ordering::Relaxed) {
-            return Ok(false);
-        }
         let is_adopted = |ino| self.nodes.get(ino).is_some_and(|node| node.pending.get().is_some());
-        let found = self.namespace.staged()?.iter().any(|(ino, _)| !is_adopted(*ino));
-        self.may_have_stranded_bytes.store(found, Ordering::Relaxed);
-        Ok(found)
+        self.stranded
+            .exist(|| Ok(self.namespace.staged()?.iter().any(|(ino, _)| !is_adopted(*ino))))
+    }
+
+    /// Returns the files that cannot be opened until a backend's journal repairs them.
+    pub(crate) fn held_files(&self) -> Vec<Ino> {
+        self.stranded.held()
     }
 
     /// Adopts the staged data that a crash left, and queues it for commit.
     pub(crate) fn adopt_staged(&self) -> Result<(), VfsError> {
+        let mut repairable = Vec::new();
+        if self.checkpointer.has_unread_journal() {
+            repairable.extend(self.namespace.staged_chains()?.into_iter().map(|(ino, ..)| ino));
+        }
         let mut kept = Vec::new();
         for (ino, staged) in self.namespace.staged()? {
-            let record: InodeRecord = match self.namespace.inode(ino) {
-                Ok(record) if record.content == staged.base && record.nlink > 0 => record,
-                Ok(_) | Err(MetadataError::NotFound) => {
-                    self.namespace.delete_staged(ino)?;
-                    continue;
-                }
-                Err(error @ MetadataError::Damaged { .. }) => {
-                    // The data itself is intact, so keep it until the record is repaired.
-                    let id = Staging::id_in(&staged.pages);
-                    if id.is_none() && !Staging::has_bytes(&staged.pages) {
-                        return Err(error.into());
-                    }
-                    tracing::error!(%ino, %error, "inode is damaged; keeping its synced data until repair");
-                    kept.extend(id);
-                    continue;
-                }
-                Err(error) => return Err(error.into()),
-            };
-            let sizes = (staged.size, staged.base_size, record.size);
-            let found = self.store.adopt(ino, sizes, &staged.pages, self.staging_options());
-            let mut staging = match found {
-                // A missing staging file must not make other files unreadable. Keep the record, so
-                // that the next mount adopts the file if it is restored.
-                Err(StoreError::Io { path, source }) if source.kind() == ErrorKind::NotFound => {
-                    let (subject, path) = (self.event_subject(ino), path.display());
-                    tracing::error!(file = subject, %path, "staging file missing; synced data is lost");
-                    let detail = format!(
-                        "{path} is missing; restore it and mount again, or rewrite the file"
-                    );
-                    self.replicator.events().emit(EventKind::WriteLost, &subject, &detail);
-                    continue;
-                }
-                found => found?,
-            };
-            if !staging.is_in_memory() {
-                // The adopted file may be a new copy of one that was sealed as a segment.
-                staging.sync()?;
-                kept.push(staging.id());
-            }
-            let node = self.node(ino)?;
-            let mut state = node.state.write();
-            // Preserve a truncation made after the record was written.
-            state.record.size = staging.len();
-            state.record.mtime = staged.mtime;
-            state.record.ctime = state.record.ctime.max(staged.mtime);
-            state.staging = Some(staging);
-            state.unjournaled.invalidate();
-            state.dirty = true;
-            node.pending.changed();
-            node.pending.update(|changes| {
-                (changes.acknowledged, changes.written) = (true, staged.size);
-            });
-            self.count_growth(ino, &state, state.record.size, true)?;
-            // Record the adopted state, so that it survives another crash.
-            match self.record_staged(&node, &mut state) {
-                // The old record can be adopted again, and the file must be readable now.
-                Err(VfsError::Metadata(MetadataError::NoSpace)) => state.recorded = true,
-                recorded => recorded?,
-            }
-            failpoint::reach("vfs.adopt.adopted");
-            drop(state);
-            self.commit_later(&node);
+            kept.extend(self.adopt_record(ino, &staged, repairable.contains(&ino))?);
         }
         if !kept.is_empty() {
             self.namespace.engine().persist()?;
@@ -214,5 +158,96 @@ impl Vfs {
         }
         self.store.discard_staging_except(&kept)?;
         Ok(())
+    }
+
+    /// Adopts one file, and returns the staging file that must be kept. A damaged file is held
+    /// instead if it `is_repairable`.
+    pub(crate) fn adopt_record(
+        &self,
+        ino: Ino,
+        staged: &StagedRecord,
+        is_repairable: bool,
+    ) -> Result<Option<SegmentId>, VfsError> {
+        let id = Staging::id_in(&staged.pages);
+        let record: InodeRecord = match self.namespace.inode(ino) {
+            Ok(record) if record.content == staged.base && record.nlink > 0 => record,
+            Ok(_) | Err(MetadataError::NotFound) => {
+                self.namespace.delete_staged(ino)?;
+                return Ok(None);
+            }
+            Err(error @ MetadataError::Damaged { .. }) => {
+                // The data itself is intact, so keep it until the record is repaired.
+                if id.is_none() && !Staging::has_bytes(&staged.pages) {
+                    return Err(error.into());
+                }
+                tracing::error!(%ino, %error, "inode is damaged; keeping its synced data until repair");
+                return Ok(id);
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let sizes = (staged.size, staged.base_size, record.size);
+        let found = self.store.adopt(ino, sizes, &staged.pages, self.staging_options());
+        if is_repairable && !found.as_ref().is_ok_and(|staging| staging.damage().is_none()) {
+            self.stranded.hold(ino);
+            let detail = "its synced data is damaged on this disk; it cannot be opened until the \
+                          backends are reachable or removed";
+            self.replicator.events().emit(EventKind::CopyLost, &self.event_subject(ino), detail);
+            return Ok(id);
+        }
+        let mut staging = match found {
+            // A missing staging file must not make other files unreadable. Keep the record, so
+            // that the next mount adopts the file if it is restored.
+            Err(StoreError::Io { path, source }) if source.kind() == ErrorKind::NotFound => {
+                let subject = self.event_subject(ino);
+                let path = path.display();
+                tracing::error!(file = subject, %path, "staging file missing; synced data is lost");
+                let detail =
+                    format!("{path} is missing; restore it and mount again, or rewrite the file");
+                self.replicator.events().emit(EventKind::WriteLost, &subject, &detail);
+                return Ok(None);
+            }
+            found => found?,
+        };
+        if let Some(Range { start, end }) = staging.damage() {
+            let detail = format!(
+                "bytes {start} to {end} differ from what was synced, and no journal has them; the \
+                 disk damaged them, or a power cut interrupted a later write"
+            );
+            self.replicator.events().emit(
+                EventKind::CopyCorrupt,
+                &self.event_subject(ino),
+                &detail,
+            );
+        }
+        let mut kept = None;
+        if !staging.is_in_memory() {
+            // The adopted file may be a new copy of one that was sealed as a segment.
+            staging.sync()?;
+            kept = Some(staging.id());
+        }
+        let node = self.node(ino)?;
+        let mut state = node.state.write();
+        // Preserve a truncation made after the record was written.
+        state.record.size = staging.len();
+        state.record.mtime = staged.mtime;
+        state.record.ctime = state.record.ctime.max(staged.mtime);
+        state.staging = Some(staging);
+        state.unjournaled.invalidate();
+        state.dirty = true;
+        node.pending.changed();
+        node.pending.update(|changes| {
+            (changes.acknowledged, changes.written) = (true, staged.size);
+        });
+        self.count_growth(ino, &state, state.record.size, true)?;
+        // Record the adopted state, so that it survives another crash.
+        match self.record_staged(&node, &mut state) {
+            // The old record can be adopted again, and the file must be readable now.
+            Err(VfsError::Metadata(MetadataError::NoSpace)) => state.recorded = true,
+            recorded => recorded?,
+        }
+        failpoint::reach("vfs.adopt.adopted");
+        drop(state);
+        self.commit_later(&node);
+        Ok(kept)
     }
 }

@@ -3,6 +3,7 @@
 
 pub(crate) mod aliases;
 pub(crate) mod connect;
+pub(crate) mod disks;
 pub(crate) mod keys;
 pub(crate) mod membership;
 pub(super) mod spending;

@@ -12,8 +12,8 @@ use crate::volume::create::{prepare_folder, write_settings};
 use crate::volume::identity::{Identity, Lock};
 use crate::volume::options::{RecoverOptions, check_local};
 use crate::volume::rebuild::new_namespace;
-use crate::volume::recovery::{Discovered, empty_on_failure};
-use crate::volume::settings::saved::SavedSettings;
+use crate::volume::recovery::Discovered;
+use crate::volume::recovery::unfinished::empty_on_failure;
 
 /// Creates a follower's folder from the newest checkpoint. Its local store is a cache by default.
 ///
@@ -50,7 +50,9 @@ pub(crate) fn create_follower(
         Follower::begin(&namespace, Some(&head)).map_err(failed)?;
         let (backends, _) = found.identify(&options.from, loaded.backends)?;
         write_settings(dir, &backends.specs, &loaded.policy, &loaded.definitions)?;
-        SavedSettings::restore(found.saved.as_ref(), dir);
+        if let Some(saved) = &found.saved {
+            saved.restore_values(dir);
+        }
         Config::set_local(dir, &local).map_err(failed)?;
         Ok(Identity::new(loaded.manifest.volume, loaded.manifest.profile, SystemClock.now()))
     })?;

@@ -1,6 +1,9 @@
 //! Derives the options of the lower layers from the settings of a volume.
 
+pub(super) mod active_hooks;
+pub(crate) mod protections;
 pub(super) mod saved;
+pub(crate) mod tokens;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,23 +1,25 @@
 //! The settings that a writer session publishes in its ownership record, so that a recovery can
 //! restore them.
 //!
-//! Anyone with write access to a backend can change them, and anyone with read access can see them.
-//! Hooks, schedules, backup folders and HTTP settings run programs, send data, open ports and may
-//! hold secrets, so they are listed but not saved.
+//! On a backend without encryption, anyone with write access can change them, and anyone with read
+//! access can see them. Backup folders and HTTP settings belong to the machine, so they are listed
+//! but not saved.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
+use super::protections::Protections;
+use crate::backends::BackendSpec;
 use crate::config::{Config, ConfigError, LocalRole, Origin, Settings};
+use crate::protocol::failure::{Failure, failed};
 use crate::replication::{OwnerRecord, Registry};
 use crate::types::{BackendId, printable};
-use crate::volume::workers::hooks::hook_name;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -28,6 +30,25 @@ pub(crate) struct SavedSettings {
     omitted: Vec<String>,
     /// Marker ids, which identify a backend at a new address.
     pub markers: BTreeMap<BackendId, Uuid>,
+    #[serde(deserialize_with = "or_omitted")]
+    protections: Protections,
+    /// Those that an earlier recovery has disabled. Publishing them does not authenticate them.
+    #[serde(deserialize_with = "or_omitted")]
+    disabled: Protections,
+    /// Only a holder of the volume's keys can have written these settings.
+    #[serde(skip)]
+    is_authentic: bool,
+}
+
+/// The owner's record is one block, of at most 2 MiB.
+const MAX_PROTECTION_BYTES: usize = 1 << 20;
+
+/// Keeps the other settings readable if a later release has saved something unknown.
+fn or_omitted<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Protections, D::Error> {
+    Ok(serde_json::from_value(Value::deserialize(deserializer)?).unwrap_or_else(|error| {
+        let omitted = vec![format!("schedules, hooks and tokens ({error})")];
+        Protections { omitted, ..Protections::default() }
+    }))
 }
 
 /// The settings that a recovery did and did not restore.
@@ -35,6 +56,8 @@ pub(crate) struct SavedSettings {
 pub(crate) struct RestoredSettings {
     pub restored: Vec<String>,
     pub not_restored: Vec<String>,
+    /// How many of those `cairn config confirm` can enable.
+    pub disabled: usize,
 }
 
 /// Returns whether a recovery restores `key`. The policy is taken from the manifest instead, and
@@ -53,21 +76,43 @@ impl SavedSettings {
         Box::new(move || {
             let mut last = last.lock();
             match Self::of(&dir) {
-                Ok(read) => (last.values, last.omitted) = (read.values, read.omitted),
+                Ok(read) => *last = Self { markers: std::mem::take(&mut last.markers), ..read },
                 Err(error) => tracing::debug!(%error, "cannot read the settings"),
             }
-            if let Some(registry) = Weak::upgrade(&registry).as_ref().map(Arc::as_ref) {
+            let registry = Weak::upgrade(&registry);
+            if let Some(registry) = &registry {
                 last.markers = registry.markers();
+            }
+            if registry
+                .is_none_or(|registry| !registry.specs().iter().all(BackendSpec::is_encrypted))
+            {
+                last.protections.omit_secrets();
+                last.disabled.omit_secrets();
             }
             serde_json::to_value(&*last).unwrap_or_default()
         })
     }
 
-    fn of(dir: &Path) -> Result<Self, ConfigError> {
-        let (settings, origins) = Settings::load(dir)?;
+    fn of(dir: &Path) -> Result<Self, Failure> {
+        let (settings, origins) = Settings::load(dir).map_err(failed)?;
         let [current, defaults] = [&settings, &Settings::default()]
             .map(|all| serde_json::to_value(all).unwrap_or_default());
-        let (config, mut saved) = (settings.config, Self::default());
+        let mut saved = Self {
+            protections: Protections::enabled(dir, &settings),
+            disabled: Protections::disabled(dir)?,
+            ..Self::default()
+        };
+        let config = settings.config;
+        if !config.backends.iter().all(BackendSpec::is_encrypted) {
+            saved.protections.omit_secrets();
+            saved.disabled.omit_secrets();
+        }
+        for all in [&mut saved.protections, &mut saved.disabled] {
+            if serde_json::to_vec(all).map_err(failed)?.len() > MAX_PROTECTION_BYTES / 2 {
+                let omitted = vec!["schedules, hooks and tokens (they are too large)".to_owned()];
+                *all = Protections { omitted, ..Protections::default() };
+            }
+        }
         for (name, _) in origins.iter().filter(|(_, origin)| **origin == Origin::File) {
             let Some((section, key)) = name.split_once('.') else { continue };
             let value = &current[section][key];
@@ -85,29 +130,58 @@ impl SavedSettings {
             let size = config.store.cache_bytes;
             saved.omitted.push(format!("the local store's role (it was a cache of {size})"));
         }
-        for spec in &settings.schedules {
-            saved.omitted.push(format!("schedule {} ({})", spec.name, spec.summary()));
-        }
-        for hook in &config.hooks {
-            let alarms: Vec<&str> = hook.on.iter().map(|kind| kind.as_str()).collect();
-            saved.omitted.push(format!("hook ({}) on {}", hook_name(hook), alarms.join(", ")));
-        }
         Ok(saved)
     }
 
-    /// Returns the settings of the latest owner that published any.
-    pub fn latest(owners: Vec<OwnerRecord>) -> Option<Self> {
-        owners.into_iter().find_map(|owner| serde_json::from_value(owner.settings).ok())
+    /// Returns the settings of the latest owner that published any. They are authentic if they equal
+    /// the latest of `authentic_owners`.
+    pub fn latest(
+        owners: Vec<OwnerRecord>,
+        authentic_owners: impl FnOnce() -> Vec<OwnerRecord>,
+    ) -> Option<Self> {
+        let first = |owners: Vec<OwnerRecord>| -> Option<Self> {
+            owners.into_iter().find_map(|owner| serde_json::from_value(owner.settings).ok())
+        };
+        let mut latest = first(owners)?;
+        latest.is_authentic = !latest.protections.is_empty()
+            && first(authentic_owners()).is_some_and(|one| one.protections == latest.protections);
+        Some(latest)
     }
 
-    /// Writes `saved` into a new volume's `cairn.toml`.
-    pub fn restore(saved: Option<&Self>, dir: &Path) -> RestoredSettings {
+    pub fn trusted_if(self, is_trusted: bool) -> Self {
+        Self { is_authentic: self.is_authentic && is_trusted, ..self }
+    }
+
+    /// Writes `saved` into a new volume's folder.
+    pub fn restore(saved: Option<&Self>, dir: &Path) -> Result<RestoredSettings, Failure> {
         let Some(saved) = saved else {
             let none = "settings and hooks (the backends hold no copy of them)".to_owned();
-            return RestoredSettings { restored: Vec::new(), not_restored: vec![none] };
+            return Ok(RestoredSettings {
+                not_restored: vec![none],
+                ..RestoredSettings::default()
+            });
         };
+        let mut report = saved.restore_values(dir);
+        let mut disabled = saved.disabled.clone();
+        if saved.is_authentic {
+            let enabled = saved.protections.clone().enable(dir)?;
+            report.restored.extend(enabled.names());
+            disabled.omitted.extend(enabled.omitted);
+        } else {
+            disabled.append(saved.protections.clone());
+        }
+        let reason = "(disabled, because nothing authenticates it)";
+        report.not_restored.extend(disabled.names().iter().map(|name| format!("{name} {reason}")));
+        report.not_restored.extend(disabled.omitted.iter().map(|text| printable(text)));
+        report.disabled = disabled.len();
+        disabled.store_disabled(dir)?;
+        Ok(report)
+    }
+
+    /// Writes the values of `cairn.toml` alone, which is all that a follower takes.
+    pub fn restore_values(&self, dir: &Path) -> RestoredSettings {
         let mut report = RestoredSettings::default();
-        let mut values = saved.values.clone();
+        let mut values = self.values.clone();
         values.retain(|key, _| is_restorable(key));
         // Some values are only valid together, such as the parts of the memory budget.
         let all_at_once = Config::set(dir, &values).is_ok();
@@ -118,7 +192,7 @@ impl SavedSettings {
                 Err(error) => report.not_restored.push(format!("setting {line} ({error})")),
             }
         }
-        report.not_restored.extend(saved.omitted.iter().map(|text| printable(text)));
+        report.not_restored.extend(self.omitted.iter().map(|text| printable(text)));
         report
     }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
+use super::recovery_check::RecoveryCheck;
 use crate::config::{ReplicationConfig, Upkeep};
 use crate::metadata::EventKind;
 use crate::replication::{
@@ -34,6 +35,7 @@ pub(crate) fn interval_and_grace(config: &ReplicationConfig) -> Option<(Duration
 
 struct BackendGcWorker {
     collector: Arc<BackendCollector>,
+    check: RecoveryCheck,
     registry: Arc<Registry>,
     events: Events,
     clock: Arc<dyn Clock>,
@@ -45,6 +47,7 @@ struct BackendGcWorker {
 pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
     let worker = BackendGcWorker {
         collector: Arc::clone(&volume.collector),
+        check: RecoveryCheck::new(volume),
         registry: Arc::clone(&volume.registry),
         events: volume.events.clone(),
         clock: Arc::clone(&volume.clock),
@@ -104,6 +107,7 @@ impl BackendGcWorker {
                         RETRY_DELAY.min(interval)
                     }
                 };
+                self.check.run(&id);
                 due.insert(id, Instant::now() + rest);
             }
             Next::Continue

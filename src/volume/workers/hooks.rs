@@ -23,6 +23,7 @@ use crate::runtime::{Bridge, Clock, Shutdown, Worker};
 use crate::telemetry::metrics;
 use crate::types::{Timestamp, VolumeId};
 use crate::volume::handle::Volume;
+use crate::volume::settings::active_hooks::ActiveHooks;
 
 /// Interval between checks for alarm changes and finished deliveries.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -188,8 +189,17 @@ struct Delivery {
     result: HookResult,
 }
 
+fn with_rate_limits(hooks: Vec<HookConfig>) -> Vec<(Arc<HookConfig>, RateLimit)> {
+    let limited = |hook: HookConfig| {
+        let limit = RateLimit::new(Duration::from_secs(hook.interval_s));
+        (Arc::new(hook), limit)
+    };
+    hooks.into_iter().map(limited).collect()
+}
+
 /// Dispatches the alarms of a mounted volume to its hooks.
 pub(crate) struct Hooks {
+    active: Arc<ActiveHooks>,
     all: Vec<(Arc<HookConfig>, RateLimit)>,
     events: Events,
     clock: Arc<dyn Clock>,
@@ -205,10 +215,9 @@ pub(crate) struct Hooks {
 impl Hooks {
     /// Starts the dispatcher thread.
     pub fn start(volume: &Volume) -> std::io::Result<()> {
-        let limit = |hook: &HookConfig| RateLimit::new(Duration::from_secs(hook.interval_s));
-        let hooks = volume.config.hooks.iter();
         let mut this = Self {
-            all: hooks.map(|hook| (Arc::new(hook.clone()), limit(hook))).collect(),
+            active: Arc::clone(&volume.hooks),
+            all: with_rate_limits(volume.hooks.starting_at(0)),
             events: volume.events.clone(),
             clock: Arc::clone(&volume.clock),
             bridge: volume.bridge.clone(),
@@ -239,7 +248,7 @@ impl Hooks {
         }
         let rest: Vec<Fire> =
             rest.into_iter().map(|alarm| Fire { alarm, cleared: false }).collect();
-        self.offer(&rest);
+        self.offer(&rest, 0);
     }
 
     fn poll(&mut self) {
@@ -255,13 +264,21 @@ impl Hooks {
             self.events.emit(EventKind::HookFailed, &hook_name(config), &detail);
         }
         let fires = self.events.take_fires();
-        self.offer(&fires);
+        self.offer(&fires, 0);
+        let known = self.all.len();
+        self.all.extend(with_rate_limits(self.active.starting_at(known)));
+        if self.all.len() > known {
+            let raised =
+                self.events.alarms().into_iter().map(|alarm| Fire { alarm, cleared: false });
+            self.offer(&raised.collect::<Vec<_>>(), known);
+        }
     }
 
-    fn offer(&mut self, fires: &[Fire]) {
+    /// Offers alarm changes to the hooks from the one at `first` on.
+    fn offer(&mut self, fires: &[Fire], first: usize) {
         let now = self.clock.now();
         let mut notices: Vec<(usize, Notice)> = Vec::new();
-        for (index, (hook, limit)) in self.all.iter_mut().enumerate() {
+        for (index, (hook, limit)) in self.all.iter_mut().enumerate().skip(first) {
             notices.extend(limit.due(now).into_iter().map(|notice| (index, notice)));
             for fire in fires.iter().filter(|fire| hook.on.contains(&fire.alarm.kind)) {
                 notices.extend(limit.offer(fire, now).map(|notice| (index, notice)));
@@ -323,5 +340,5 @@ pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
             }
         })
         .collect();
-    Ok(HookTests { hooks, needs_remount: configured != volume.config.hooks })
+    Ok(HookTests { hooks, needs_remount: configured != volume.hooks.starting_at(0) })
 }

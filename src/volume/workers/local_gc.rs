@@ -28,7 +28,7 @@ use crate::metadata::{ContentRecord, EventKind, MetadataError, Namespace};
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Checkpointer, Events, Mark, Replicator, staged_files};
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker, failpoint};
-use crate::store::{CollectReport, LocalStore, MarkSet, StoreError};
+use crate::store::{CollectReport, LocalStore, MarkSet, StoreError, space_reserve};
 use crate::telemetry;
 use crate::types::{BackendId, ByteSize, Cid};
 use crate::volume::handle::Volume;
@@ -121,6 +121,8 @@ impl Collector {
         let activity = self.replicator.registry().activity().clone();
         // The metadata's commit count when the last successful collection began.
         let mut collected_at = None;
+        // The last pass began with enough space, so it may have kept content for restore points.
+        let mut may_have_kept = true;
         let schedule = Schedule::new(
             POLL_INTERVAL.min(self.interval),
             self.shutdown.clone(),
@@ -135,13 +137,14 @@ impl Collector {
             let due = since >= interval
                 || (since >= MIN_INTERVAL && (more || garbage_bytes >= self.bytes))
                 || (since >= MIN_INTERVAL_WHEN_FULL
-                    && (more || garbage_bytes > 0)
+                    && (more || garbage_bytes > 0 || (may_have_kept && !unchanged))
                     && self.is_low_on_space(garbage_bytes))
                 || (since >= MIN_INTERVAL_WHEN_FULL && garbage_bytes > 0 && self.is_cache_full());
             if !due {
                 return Next::Continue;
             }
             more = false;
+            may_have_kept = !self.is_low_on_space(0);
             match self.collect() {
                 Ok(Some(report)) => {
                     tracing::info!(
@@ -194,6 +197,9 @@ impl Collector {
     /// Runs one pass. Returns `None` if a long-running operation blocks collection or shutdown has
     /// begun.
     pub fn collect(&self) -> Result<Option<CollectReport>, Failure> {
+        // The pass writes a checkpoint before it frees anything.
+        space_reserve(self.store.root()).release_if_full();
+        let _reclaiming = self.namespace.engine().reclaiming();
         self.namespace.finish_snapshots().map_err(failed)?;
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };
         failpoint::reach("daemon.collect.begun");
@@ -281,10 +287,13 @@ impl Collector {
                 return Err(Stop::Shutdown);
             }
             // Nothing repairs unreferenced content, so its damage must not block every pass.
-            Ok(self.store.get(id).unwrap_or_else(|error| {
-                tracing::warn!(%error, %root, "an earlier version of a file is damaged");
-                None
-            }))
+            match self.store.get(id) {
+                Err(error @ (StoreError::Corrupt { .. } | StoreError::SegmentMissing { .. })) => {
+                    tracing::warn!(%error, %root, "an earlier version of a file is damaged");
+                    Ok(None)
+                }
+                block => Ok(block.map_err(failed)?),
+            }
         })
     }
 

@@ -2,10 +2,11 @@
 //!
 //! The event log worker starts with every open volume. A daemon starts the monitor, the hooks and
 //! cache eviction, and, unless it is read-only, garbage collection, migration, re-encryption,
-//! restore points and a pending rollback. Each worker holds the components it needs instead of the `Volume`, and ends on
-//! the volume's shutdown signal.
+//! restore points, the rest of a recovery, and the check that one could start. Each worker holds the
+//! components it needs instead of the `Volume`, and ends on the volume's shutdown signal.
 
 pub(crate) mod backend_gc;
+mod backoff;
 mod delivery;
 mod email;
 pub(crate) mod encryption;
@@ -17,6 +18,7 @@ pub(crate) mod local_gc;
 pub(super) mod metrics_history;
 pub(crate) mod migration;
 pub(crate) mod monitor;
+pub(crate) mod recovery;
+pub(crate) mod recovery_check;
 pub(crate) mod restore_points;
-pub(crate) mod rollback;
 mod webhook;

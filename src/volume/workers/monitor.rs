@@ -14,12 +14,13 @@ use crate::backends::Usage;
 use crate::config::{EventsConfig, Upkeep};
 use crate::metadata::{EventKind, Namespace};
 use crate::replication::{
-    Alarm, AlarmKind, BackendState, BackendStatus, Events, Evictor, Registry,
+    Alarm, AlarmKind, BackendState, BackendStatus, Events, Evictor, PolicyBook, Registry,
 };
-use crate::runtime::{Shutdown, Worker};
-use crate::store::LocalStore;
+use crate::runtime::{Shutdown, SpaceReserve, Worker};
+use crate::store::{LocalStore, space_reserve};
 use crate::telemetry::metrics;
 use crate::types::{BackendId, ByteSize, Cid, counted};
+use crate::volume::backend::disks::DiskWatcher;
 use crate::volume::backend::spending;
 use crate::volume::backend::spending::Spending;
 use crate::volume::handle::Volume;
@@ -52,6 +53,10 @@ pub(crate) struct Monitor {
     spending_saved: Instant,
     sampler: MetricsSampler,
     assessor: Assessor,
+    disks: DiskWatcher,
+    policies: Arc<PolicyBook>,
+    /// `None` on a read-only mount.
+    reserve: Option<SpaceReserve>,
 }
 
 /// Returns the event for a backend's state transition. A healthy initial state produces none.
@@ -157,6 +162,9 @@ impl Monitor {
             spending_saved: Instant::now(),
             sampler: MetricsSampler::new(volume),
             assessor: Assessor::new(volume),
+            disks: DiskWatcher::new(&volume.dir, &volume.registry),
+            policies: Arc::clone(volume.replicator.policies()),
+            reserve: (!volume.vfs.is_read_only()).then(|| space_reserve(volume.store.root())),
         };
         let shutdown: Shutdown = volume.shutdown.clone();
         let (mut detector, activity) =
@@ -194,6 +202,8 @@ impl Monitor {
         if self.last_slow_check.is_none_or(|at| at.elapsed() >= SLOW_CHECK_INTERVAL) {
             self.last_slow_check = Some(Instant::now());
             self.check_capacity(&statuses);
+            self.disks.update(self.policies.base().target.into());
+            self.reserve.iter().for_each(SpaceReserve::claim);
             self.clear_repaired_alarms();
         }
         let active = self.events.alarms().len();

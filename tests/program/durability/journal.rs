@@ -199,8 +199,11 @@ fn recovery_stops_before_a_torn_record_unless_another_backend_has_it() {
         let at = bytes.windows(line(6).len()).position(|part| part == line(6).as_bytes()).unwrap();
         bytes[at] ^= 1;
         fs::write(segment, bytes).unwrap();
-        let (recovered, run) = world.recover("b", &format!("after-{backend}"));
+        let recovered = world.folder(&format!("after-{backend}"));
+        let run = recovered.cairn(&["recover", "--from", &world.backend_url("b")]);
+        assert_eq!(run.code, if intact < 10 { 6 } else { 0 }, "{run:?}");
         let output = run.stdout + &run.stderr;
+        assert!(!output.contains("(0 B)"), "{output}");
         assert_eq!(output.contains("the next record is incomplete"), intact < 10, "{output}");
         let mount = recovered.mount_with(&["--read-only"]);
         assert_eq!(fs::read_to_string(mount.path("log")).unwrap(), lines(intact));

@@ -73,11 +73,11 @@ fn rollback_follows_the_last_backends_answer() {
     let (volume, mount) = recover_without_c(&world);
     fs::rename(world.path("away"), world.path("c")).unwrap();
     wait_until("the file is rolled back", || has_version(&mount, 1));
-    mount.kill();
-    let (mount, _) = volume.mount_apart(&[]);
-    assert!(has_version(&mount, 1) && !mount.path("fresh").exists());
-    let events = volume.cairn(&["events", "--kind", "write_lost"]).ok().stdout;
-    assert!(events.contains("/fresh"), "{events}");
+    wait_until("the file that was never sent is removed", || !mount.path("fresh").exists());
+    wait_until("the removal is reported", || {
+        volume.cairn(&["events", "--kind", "write_lost"]).ok().stdout.contains("/fresh")
+    });
+    mount.umount().ok();
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn rollback_follows_the_removal_of_a_lost_backend() {
     write_unsent(&world.volume(&["b", "c"], "min=2,target=3")).kill();
     let (volume, mount) = recover_without_c(&world);
     volume.cairn(&["backend", "remove", "c", "--force"]).ok();
-    assert!(has_version(&mount, 1));
+    assert!(has_version(&mount, 1) && !mount.path("fresh").exists());
     let events = volume.cairn(&["events", "--kind", "write_lost"]).ok().stdout;
     assert!(events.contains("/ledger") && events.contains("/fresh"), "{events}");
 }
@@ -164,6 +164,57 @@ fn journal_repairs_a_damaged_staging_file() {
         let (mount, _) = world.recover("b", "recovered").0.mount_apart(&[]);
         assert!(fs::read(mount.path("ledger")).unwrap() == data, "damage {number}");
     }
+}
+
+#[test]
+fn damaged_staging_file_waits_for_the_journal() {
+    for is_damaged in [false, true] {
+        let Some(world) = World::mountable("rollback::held") else { return };
+        let volume = world.volume(&["b"], "min=2,target=2");
+        volume.set(&["commit.replicate_open_s=3600", "commit.interval_s=3600"]);
+        volume.probe_often();
+        let mount = volume.mount();
+        let mut data = version(1)[..600_000].to_vec();
+        let mut file = File::create(mount.path("ledger")).unwrap();
+        file.write_all(&data).and_then(|()| file.sync_all()).unwrap();
+        if !is_damaged {
+            // A later write in place changes the synced bytes too.
+            data[8192..12_288].fill(0);
+            file.write_all_at(&[0; 4096], 8192).unwrap();
+        }
+        mount.kill();
+        drop(file);
+        let staged = fs::read_dir(volume.dir.join("store/staging")).unwrap().next().unwrap();
+        let staged = File::options().write(true).open(staged.unwrap().path()).unwrap();
+        staged.write_all_at(&[0; 4096], 8192).unwrap();
+        fs::rename(world.path("b"), world.path("away")).unwrap();
+        let mount = volume.mount();
+        assert_eq!(fs::read(mount.path("ledger")).is_err(), is_damaged);
+        assert_eq!(volume.conditions().contains(&"unreadable_files".to_owned()), is_damaged);
+        fs::rename(world.path("away"), world.path("b")).unwrap();
+        wait_until("the file opens", || File::open(mount.path("ledger")).is_ok());
+        assert!(fs::read(mount.path("ledger")).unwrap() == data, "damaged: {is_damaged}");
+        wait_until("the state is ok", || volume.status()["state"] == "ok");
+    }
+}
+
+#[test]
+fn damage_without_a_journal_is_reported() {
+    let Some(world) = World::mountable("rollback::local") else { return };
+    let volume = world.volume(&[], "min=1,target=1,level=LOCAL_DURABILITY");
+    volume.set(&["commit.replicate_open_s=3600"]);
+    let mount = volume.mount();
+    let mut file = File::create(mount.path("ledger")).unwrap();
+    file.write_all(&version(1)).and_then(|()| file.sync_all()).unwrap();
+    mount.kill();
+    let staged = fs::read_dir(volume.dir.join("store/staging")).unwrap().next().unwrap();
+    let staged = File::options().write(true).open(staged.unwrap().path()).unwrap();
+    staged.write_all_at(b"damage", 70_000).unwrap();
+    let _mount = volume.mount();
+    wait_until("the damage is reported", || {
+        let events = volume.cairn(&["events", "--kind", "copy_corrupt"]).ok().stdout;
+        events.contains("ledger") && events.contains("65536")
+    });
 }
 
 #[test]

@@ -65,6 +65,50 @@ fn upload_replaces_a_damaged_object_of_the_right_length() {
 }
 
 #[test]
+fn skipped_leaf_is_not_taken_as_verified() {
+    let Some(world) = World::mountable("evidence::leaf") else { return };
+    let Some(s3) = S3Server::start(&world, "evidence::leaf") else { return };
+    let volume = world.volume_on(&[s3.url("p", "")], "min=2,target=2");
+    let data = Random::new(1).bytes(3 << 20);
+    let leaf = &data[1 << 20..2 << 20];
+    let name = cairnfs::types::cid::of_raw(leaf).to_string();
+    let key = format!("blocks/{}/{name}", &name[name.len() - 3..name.len() - 1]);
+    fs::write(world.path("damaged"), vec![0; leaf.len()]).unwrap();
+    s3.upload(&world.path("damaged"), &format!("p/{key}"));
+    let mount = volume.mount();
+    fs::write(mount.path("file"), &data).unwrap();
+    volume.cairn(&["sync"]).ok();
+    wait_until("the copy is verified", || volume.is_settled() && volume.status()["state"] == "ok");
+    assert!(fs::read(s3.download("p").join(key)).unwrap() == leaf);
+}
+
+#[test]
+fn upload_does_not_rely_on_a_damaged_pack() {
+    let Some(world) = World::mountable("evidence::pack") else { return };
+    let Some(s3) = S3Server::start(&world, "evidence::pack") else { return };
+    let volume = world.volume_on(&[s3.url("p", "&id=s3")], "min=1,target=2");
+    let mount = volume.mount();
+    let data = Random::new(1).bytes(5000);
+    fs::write(mount.path("file"), &data).unwrap();
+    volume.cairn(&["sync"]).ok();
+    volume.cairn(&["backend", "remove", "s3"]).ok();
+    for pack in fs::read_dir(s3.download("p/packs")).unwrap().map(|entry| entry.unwrap().path()) {
+        let mut bytes = fs::read(&pack).unwrap();
+        if let Some(at) = bytes.windows(data.len()).position(|window| window == data) {
+            bytes[at] ^= 1;
+            fs::write(&pack, bytes).unwrap();
+            s3.upload(&pack, &format!("p/packs/{}", pack.file_name().unwrap().display()));
+        }
+    }
+    volume.cairn(&["backend", "add", &s3.url("p", "&id=s3")]).ok();
+    wait_until("the copy is verified", || volume.copies_at("s3") == 1 && volume.is_settled());
+    mount.umount().ok();
+    let recovered = world.folder("recovered");
+    recovered.cairn(&["recover", "--from", &s3.url("p", "&id=s3")]).ok();
+    assert!(fs::read(recovered.mount().path("file")).unwrap() == data);
+}
+
+#[test]
 fn heal_and_verify_rewrite_lost_key_files() {
     let Some(world) = World::mountable("evidence::keys") else { return };
     let volume = world.encrypted_volume(&[world.backend_url("b")], "min=2,target=2");
@@ -108,6 +152,47 @@ fn backend_in_memory_is_degraded_and_accepts_writes() {
 }
 
 #[test]
+fn copies_avoid_memory_if_there_is_a_disk() {
+    let Some(world) = as_root("evidence::placement") else { return };
+    let _memory = Mounted::new(&world, "memory", &["-t", "tmpfs", "tmpfs"]);
+    let urls = [world.text("memory/m"), world.backend_url("b")];
+    let volume = world.volume_on(&urls, "min=2,target=2");
+    let mount = volume.mount();
+    (0..12).for_each(|number| mount.try_write(number).unwrap());
+    wait_until("the state is ok", || volume.status()["state"] == "ok");
+    volume.cairn(&["sync"]).ok();
+    assert_eq!(volume.copies_at("b"), 12);
+    mount.umount().ok();
+}
+
+#[test]
+fn files_can_be_deleted_after_another_program_filled_the_disk() {
+    let Some(world) = as_root("evidence::reserve") else { return };
+    let _disk = Mounted::new(&world, "volume", &["-t", "tmpfs", "-o", "size=200m", "tmpfs"]);
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let free = || {
+        let space = rustix::fs::statvfs(&volume.dir).unwrap();
+        space.f_bavail * space.f_frsize
+    };
+    for after_crash in [false, true] {
+        let mut mount = volume.mount();
+        fs::write(mount.path("large"), Random::new(after_crash.into()).bytes(20 << 20)).unwrap();
+        volume.cairn(&["sync"]).ok();
+        assert!(fs::write(volume.dir.join("filler"), vec![1; 200 << 20]).is_err());
+        if after_crash {
+            mount.kill();
+            mount = volume.mount();
+        }
+        fs::remove_file(mount.path("large")).unwrap();
+        let before = free();
+        volume.cairn(&["gc", "--backend", "local", "--run", "--no-grace"]).ok();
+        assert!(free() > before + (10 << 20), "after a crash: {after_crash}");
+        fs::remove_file(volume.dir.join("filler")).unwrap();
+        mount.umount().ok();
+    }
+}
+
+#[test]
 fn full_disk_mounts_read_only_after_a_crash() {
     let Some(world) = as_root("evidence::full_disk") else { return };
     let _disk = Mounted::new(&world, "volume", &["-t", "tmpfs", "-o", "size=100m", "tmpfs"]);
@@ -125,18 +210,24 @@ fn full_disk_mounts_read_only_after_a_crash() {
 
 #[test]
 fn gc_frees_a_full_backend() {
+    for (kind, settings) in [("file", ""), ("car", ""), ("file", "&compress=zstd")] {
+        assert_gc_frees_a_full_backend(kind, settings);
+    }
+}
+
+fn assert_gc_frees_a_full_backend(kind: &str, settings: &str) {
     let Some(world) = as_root("evidence::full_backend") else { return };
     let _disk = Mounted::new(&world, "disk", &["-t", "tmpfs", "-o", "size=100m", "tmpfs"]);
-    let url = format!("file://{}?domain=c&id=c", world.text("disk/c"));
+    let url = format!("{kind}://{}?domain=c&id=c{settings}", world.text("disk/c"));
     let volume = world.volume_on(&[world.backend_url("b"), url], "min=2,target=3");
     let mount = volume.mount();
-    fs::write(mount.path("large"), Random::new(1).bytes(6 << 20)).unwrap();
+    fs::write(mount.path("large"), Random::new(1).bytes(12 << 20)).unwrap();
     volume.cairn(&["sync"]).ok();
     assert!(fs::write(world.path("disk/filler"), vec![1; 100 << 20]).is_err());
     fs::remove_file(mount.path("large")).unwrap();
     volume.cairn(&["gc", "--backend", "c", "--run", "--no-grace"]).ok();
     let space = rustix::fs::statvfs(world.path("disk")).unwrap();
-    assert!(space.f_bavail * space.f_frsize > 5 << 20);
+    assert!(space.f_bavail * space.f_frsize > 11 << 20, "{kind} {settings}");
     mount.kill();
 }
 
@@ -151,6 +242,7 @@ fn root_does_not_write_to_another_users_volume() {
     volume.cairn(&["gc", "--run"]).fails(2, &["belongs to user 65534"]);
     assert_eq!(world.run_ok("find", &["volume", "b", "-uid", "0"]), "");
     assert_eq!(volume.status()["files"], 1);
+    assert_eq!(world.run_ok("find", &["volume", "b", "-uid", "0"]), "");
 }
 
 #[test]

@@ -10,4 +10,5 @@ mod healing;
 mod pins;
 mod policies;
 mod recoverability;
+mod recovery_check;
 mod settings;

@@ -181,6 +181,10 @@ pub enum ConditionKind {
     Behind,
     /// A backend has just reconnected and has not been compared with the volume yet.
     BackendUnchecked,
+    /// A recovery could not start from a backend, and the repair has failed.
+    RecoveryCheckFailed,
+    /// The blocks of some recovered files have not been looked for yet.
+    RecoveryUnverified,
 }
 
 impl ConditionKind {
@@ -197,6 +201,8 @@ impl ConditionKind {
             Self::OpenFilesOverdue => "open_files_overdue",
             Self::Behind => "behind",
             Self::BackendUnchecked => "backend_unchecked",
+            Self::RecoveryCheckFailed => "recovery_check_failed",
+            Self::RecoveryUnverified => "recovery_unverified",
         }
     }
 
@@ -231,6 +237,9 @@ pub struct BackendCoverage {
     pub total_files: u64,
     /// Whether the backend's newest checkpoint contains every acknowledged change.
     pub checkpoint: bool,
+    /// When a check last found that a recovery could start from the backend (RFC 3339).
+    #[serde(default)]
+    pub recovery_checked: Option<String>,
 }
 
 impl std::fmt::Display for BackendCoverage {

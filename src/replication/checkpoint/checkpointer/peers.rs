@@ -262,6 +262,37 @@ impl Checkpointer {
         within(RELEASE_DEADLINE, move || crate::runtime::in_parallel(&held, release)).map(drop)
     }
 
+    /// Returns whether a backend had one of the volume's checkpoints when it was last read.
+    pub(crate) fn has_checkpoint_at(&self, id: &BackendId) -> bool {
+        self.peer(id).note.head.is_some()
+    }
+
+    pub(crate) fn has_unread_journal(&self) -> bool {
+        self.session.has_unread_journal
+    }
+
+    /// Stores the current settings on the reachable backends. One that is slow or fails gets them
+    /// with the next check of its claim.
+    pub(crate) fn publish_settings(&self) {
+        if self.registry.access() != BackendAccess::Write {
+            return;
+        }
+        let mut backends = self.registry.reachable();
+        backends.retain(|(_, backend)| !backend.capabilities().read_only);
+        let ownership = Arc::clone(&self.session.ownership);
+        let bridge = self.bridge.clone();
+        let publish = move |(id, backend): &(BackendId, Arc<dyn Backend>)| {
+            if let Err(error) = ownership.publish_settings(id, &Source { backend, bridge: &bridge })
+            {
+                tracing::debug!(%error, backend = %id, "cannot store the settings yet");
+            }
+        };
+        let all = move || crate::runtime::in_parallel(&backends, publish);
+        if let Err(error) = within(RELEASE_DEADLINE, all) {
+            tracing::warn!(%error, "cannot store the settings on the backends yet");
+        }
+    }
+
     /// Ends the session for others on this host, and wakes the publishers so that they exit.
     pub(crate) fn retire(&self) {
         self.session.ownership.retire();

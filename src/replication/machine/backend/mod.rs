@@ -4,4 +4,5 @@ pub(super) mod health;
 pub(crate) mod monthly_usage;
 pub(super) mod read_order;
 pub(super) mod read_stats;
+pub(super) mod shared_disks;
 pub(super) mod table;

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::health::{Health, HealthChange};
 use super::monthly_usage::Spent;
+use super::shared_disks::SharedDisks;
 use crate::backends::{BackendError, Micros, PlaceSettings, Usage, has_flag, kind_of};
 use crate::metadata::BackendRecord;
 use crate::replication::backend::status::{BackendState, BackendStatus};
@@ -94,6 +95,7 @@ pub struct Fleet {
     ceiling: Option<Micros>,
     /// Whether the local store is a cache.
     cache: bool,
+    shared_disks: SharedDisks,
     access: BackendAccess,
     cached: CachedLocations,
 }
@@ -183,6 +185,7 @@ impl Fleet {
             moves: Arc::default(),
             ceiling: None,
             cache: false,
+            shared_disks: SharedDisks::default(),
             access: BackendAccess::Write,
             cached: CachedLocations::default(),
         }
@@ -199,6 +202,13 @@ impl Fleet {
     #[must_use]
     pub fn is_local_cache(&self) -> bool {
         self.cache
+    }
+
+    pub(crate) fn set_shared_disks(&mut self, shared: SharedDisks) {
+        if std::mem::replace(&mut self.shared_disks, shared) != self.shared_disks {
+            self.losses += 1;
+            self.changed();
+        }
     }
 
     pub(crate) fn access(&self) -> BackendAccess {
@@ -696,8 +706,8 @@ impl Fleet {
                 settings: member.settings.clone(),
             }
         };
-        let all = std::iter::once(local).chain(self.members.iter().map(candidate)).collect();
-        let mut places = Places::new(all);
+        let all = std::iter::once(local).chain(self.members.iter().map(candidate));
+        let mut places = Places::new(all.map(|one| self.shared_disks.applied_to(one)).collect());
         places.moves = Arc::clone(&self.moves);
         places.thrifty = self.is_thrifty();
         let complete = self.members.iter().filter(|(_, member)| member.complete);

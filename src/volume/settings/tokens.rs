@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
@@ -56,10 +57,10 @@ struct Tokens {
 }
 
 /// The token file and a cache of its contents. Only the process that holds the volume uses it.
-pub(super) struct TokenFile {
+pub(crate) struct TokenFile {
     path: PathBuf,
-    /// `None` until the file is first read.
-    known: Mutex<Option<Vec<Token>>>,
+    /// The tokens, and the inode number and change time of the file that they were read from.
+    known: Mutex<Option<(Option<(u64, i64, i64)>, Vec<Token>)>>,
 }
 
 fn usage(text: String) -> Failure {
@@ -127,10 +128,13 @@ impl TokenFile {
         work: impl FnOnce(&mut Vec<Token>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let mut known = self.known.lock();
-        if known.is_none() {
-            *known = Some(self.read()?);
+        let file = fs::symlink_metadata(&self.path).ok();
+        let stamp = file.map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
+        // Without a stamp, the read finds out whether the file is missing or unreadable.
+        if stamp.is_none() || known.as_ref().is_none_or(|(read_at, _)| *read_at != stamp) {
+            *known = Some((stamp, self.read()?));
         }
-        work(known.get_or_insert_default())
+        work(&mut known.get_or_insert_default().1)
     }
 
     pub fn all(&self) -> Result<Vec<Token>, Failure> {

@@ -1,0 +1,24 @@
+//! Makes the planner treat filesystems on one physical disk as one failure domain.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::replication::machine::planning::locations::Candidate;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct SharedDisks {
+    /// For a device's domain, that of the first device on the same disk.
+    pub merged: BTreeMap<String, String>,
+    /// The domains of filesystems in memory.
+    pub volatile: BTreeSet<String>,
+}
+
+impl SharedDisks {
+    pub(super) fn applied_to(&self, mut location: Candidate) -> Candidate {
+        let device = &mut location.domains[0];
+        location.durable &= location.id.is_local() || !self.volatile.contains(device);
+        if let Some(first) = self.merged.get(device) {
+            device.clone_from(first);
+        }
+        location
+    }
+}

@@ -1,0 +1,142 @@
+//! Looks for every block of the files in a recovered tree.
+//!
+//! A present root does not prove that its leaves are present, for example on an incomplete copy of
+//! a backend. This check needs requests for each file of several blocks, so `cairn recover` begins
+//! it and the mount completes it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::backends::Backend;
+use crate::metadata::{ContentRecord, CopyState, MetadataError, Namespace, Note};
+use crate::replication::backend::calls::BackendCalls;
+use crate::replication::error::ReplicationError;
+use crate::replication::scrub::audit::audit_sample;
+use crate::replication::scrub::read_back::Found;
+use crate::runtime::{Bridge, Cancel, in_parallel};
+use crate::types::{BackendId, Cid, Timestamp, cid};
+
+/// Number of contents that are read at a time.
+const PAGE: usize = 1000;
+/// Number of files that are checked concurrently.
+const CONCURRENCY: usize = 16;
+const CALL_DEADLINE: Duration = Duration::from_secs(30);
+
+/// The check of one tree. Its position is stored with the tree.
+pub(crate) struct BlockCheck<'c> {
+    pub namespace: &'c Namespace,
+    /// The reachable backends. A copy on any other backend keeps its record.
+    pub backends: &'c [(BackendId, Arc<dyn Backend>)],
+    pub bridge: &'c Bridge,
+    pub now: Timestamp,
+}
+
+fn needs_check((root, record): &(Cid, ContentRecord)) -> bool {
+    root.codec() != cid::RAW && record.refs > 0 && !record.is_here()
+}
+
+impl BlockCheck<'_> {
+    pub fn begin(namespace: &Namespace) -> Result<(), MetadataError> {
+        namespace.write_note(&Note::BlockCheck, &"")
+    }
+
+    pub fn is_pending(namespace: &Namespace) -> Result<bool, MetadataError> {
+        Ok(namespace.read_note::<String>(&Note::BlockCheck)?.is_some())
+    }
+
+    fn position(namespace: &Namespace) -> Result<Option<Cid>, MetadataError> {
+        let position = namespace.read_note::<String>(&Note::BlockCheck)?;
+        // Without a position, the check starts at the first content.
+        Ok(position.and_then(|text| text.parse().ok()))
+    }
+
+    /// Counts the files that have not been checked.
+    pub fn remaining_files(namespace: &Namespace) -> Result<u64, MetadataError> {
+        if !Self::is_pending(namespace)? {
+            return Ok(0);
+        }
+        let mut after = Self::position(namespace)?;
+        let mut files = 0;
+        loop {
+            let page = namespace.contents_page(after.as_ref(), PAGE)?;
+            let Some((last, _)) = page.last() else { return Ok(files) };
+            after = Some(*last);
+            let unchecked = page.iter().filter(|content| needs_check(content));
+            files += unchecked.map(|(_, record)| record.refs).sum::<u64>();
+        }
+    }
+
+    /// Continues for about `time`, and at least one step. Returns the contents that lost a copy.
+    pub fn run_for(&self, time: Duration) -> Result<Vec<Cid>, ReplicationError> {
+        let start = Instant::now();
+        let mut after = Self::position(self.namespace)?;
+        let mut changed = Vec::new();
+        loop {
+            let mut page = self.namespace.contents_page(after.as_ref(), PAGE)?;
+            let Some((last, _)) = page.last() else {
+                self.namespace.remove_notes(&[Note::BlockCheck])?;
+                return Ok(changed);
+            };
+            after = Some(*last);
+            page.retain(needs_check);
+            for (number, batch) in page.chunks(CONCURRENCY).enumerate() {
+                if number > 0 && start.elapsed() >= time {
+                    return Ok(changed);
+                }
+                let found = in_parallel(batch, |(root, record)| self.bad_copies(root, record));
+                for ((root, _), bad) in batch.iter().zip(found) {
+                    if self.record(root, &bad?)? {
+                        changed.push(*root);
+                    }
+                }
+                if let Some((root, _)) = batch.last() {
+                    self.namespace.write_note(&Note::BlockCheck, &root.to_string())?;
+                }
+            }
+            if page.len() >= CONCURRENCY && start.elapsed() >= time {
+                return Ok(changed);
+            }
+        }
+    }
+
+    /// Checks the copies of a file until one is complete, and returns those that are not.
+    fn bad_copies(
+        &self,
+        root: &Cid,
+        record: &ContentRecord,
+    ) -> Result<Vec<(BackendId, CopyState)>, ReplicationError> {
+        let calls = BackendCalls {
+            bridge: self.bridge.clone(),
+            stop: Cancel::default(),
+            deadline: CALL_DEADLINE,
+            down: None,
+        };
+        let mut bad = Vec::new();
+        for (id, backend) in self.backends {
+            if record.good_copies().all(|copy| copy.backend != *id) {
+                continue;
+            }
+            match audit_sample(backend, &calls, root, 0, &mut fastrand::Rng::new())?.0 {
+                Found::Good | Found::Sound => break,
+                Found::Wrong => bad.push((id.clone(), CopyState::Corrupt)),
+                Found::Missing => bad.push((id.clone(), CopyState::Lost)),
+            }
+        }
+        Ok(bad)
+    }
+
+    fn record(&self, root: &Cid, bad: &[(BackendId, CopyState)]) -> Result<bool, MetadataError> {
+        if bad.is_empty() {
+            return Ok(false);
+        }
+        self.namespace.update_contents(&[*root], &mut |_, record, _| {
+            for copy in &mut record.copies {
+                if let Some((_, state)) = bad.iter().find(|(id, _)| *id == copy.backend) {
+                    copy.state = *state;
+                    copy.at = self.now;
+                }
+            }
+        })?;
+        Ok(true)
+    }
+}

@@ -1,0 +1,134 @@
+//! Decides whether the checksums of an upload verify a whole replica.
+//!
+//! A store's checksum covers only the request that carried it. A block that an upload skips as
+//! present counts if this session has uploaded it recently, or if it is part of the file's previous
+//! content and that is verified on the same backend. Otherwise the replica has to be read back.
+
+use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::content::{parse_node, walk_post_order};
+use crate::replication::dag_walk::{children, stopped};
+use crate::types::{BackendId, Cid, cid};
+
+/// Number of uploaded blocks in each of two generations, at 8 bytes each.
+const GENERATION_BLOCKS: usize = 1 << 17;
+/// Limit on the skipped blocks of one file that are tracked.
+const MAX_SKIPPED: usize = 1 << 18;
+const MAX_EDITS: usize = 4096;
+/// Number of earlier contents that are searched for a verified one.
+const MAX_ANCESTORS: usize = 64;
+
+#[derive(Default)]
+struct Uploads {
+    began: Option<Instant>,
+    current: HashSet<u64>,
+    previous: HashSet<u64>,
+}
+
+/// The recent uploads to all backends, and the recent edits of files.
+#[derive(Default)]
+pub(crate) struct Evidence {
+    hasher: RandomState,
+    uploads: Mutex<Uploads>,
+    /// The content that each new one has replaced.
+    edits: Mutex<HashMap<Cid, Cid>>,
+}
+
+/// The blocks of one file that its upload has skipped without evidence.
+#[derive(Default)]
+pub(crate) struct Skipped {
+    blocks: HashSet<u64>,
+    has_overflowed: bool,
+}
+
+impl Skipped {
+    pub fn is_empty(&self) -> bool {
+        self.blocks.is_empty() && !self.has_overflowed
+    }
+
+    fn add(&mut self, key: u64) {
+        if self.blocks.len() < MAX_SKIPPED {
+            self.blocks.insert(key);
+        } else {
+            self.has_overflowed = true;
+        }
+    }
+}
+
+impl Evidence {
+    fn key(&self, id: &BackendId, block: &Cid) -> u64 {
+        self.hasher.hash_one((id, block))
+    }
+
+    /// Locks the uploads, after dropping those that are older than twice `age`.
+    fn uploads(&self, age: Duration) -> parking_lot::MutexGuard<'_, Uploads> {
+        let mut uploads = self.uploads.lock();
+        let elapsed = uploads.began.map_or(Duration::MAX, |began| began.elapsed());
+        if elapsed > age || uploads.current.len() >= GENERATION_BLOCKS {
+            let current = std::mem::take(&mut uploads.current);
+            uploads.previous = if elapsed / 2 > age { HashSet::new() } else { current };
+            uploads.began = Some(Instant::now());
+        }
+        uploads
+    }
+
+    /// Notes a block that the backend lacked, so that any later copy there is this session's.
+    pub fn note_upload(&self, id: &BackendId, block: &Cid, age: Duration) {
+        let key = self.key(id, block);
+        self.uploads(age).current.insert(key);
+    }
+
+    pub fn note_skip(&self, id: &BackendId, block: &Cid, age: Duration, skipped: &mut Skipped) {
+        let key = self.key(id, block);
+        let uploads = self.uploads(age);
+        if !uploads.current.contains(&key) && !uploads.previous.contains(&key) {
+            skipped.add(key);
+        }
+    }
+
+    pub fn note_skipped_subtree(&self, id: &BackendId, node: &Cid, skipped: &mut Skipped) {
+        skipped.add(self.key(id, node));
+    }
+
+    pub fn note_edit(&self, old: Cid, new: Cid) {
+        let mut edits = self.edits.lock();
+        if edits.len() >= MAX_EDITS {
+            edits.clear();
+        }
+        edits.insert(new, old);
+    }
+
+    /// Returns the earlier contents of a file, newest first.
+    pub fn ancestors(&self, root: &Cid) -> impl Iterator<Item = Cid> {
+        let older = |content: &Cid| self.edits.lock().get(content).copied();
+        std::iter::successors(older(root), older).take(MAX_ANCESTORS)
+    }
+
+    /// Returns whether every skipped block is part of `ancestor`. `load` supplies its nodes.
+    pub fn covers(
+        &self,
+        id: &BackendId,
+        ancestor: &Cid,
+        mut skipped: Skipped,
+        load: impl Fn(&Cid) -> Option<Bytes>,
+    ) -> bool {
+        skipped.blocks.remove(&self.key(id, ancestor));
+        let walked = walk_post_order(
+            ancestor,
+            &mut |block| Ok(block.codec() != cid::RAW),
+            &mut |node| load(node).ok_or_else(stopped),
+            &mut |node, data| {
+                for (child, _) in children(&parse_node(node, data)?) {
+                    skipped.blocks.remove(&self.key(id, &child));
+                }
+                Ok(())
+            },
+        );
+        walked.is_ok() && skipped.is_empty()
+    }
+}

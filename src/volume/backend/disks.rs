@@ -1,0 +1,119 @@
+//! Finds the physical disks below the local store and the directory backends.
+//!
+//! If the volume has enough independent disks for its target, the planner counts disks, and moves
+//! copies accordingly. Otherwise it counts filesystems, so that writes go on, and only the status
+//! reports the shortage.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::replication::Registry;
+use crate::replication::machine::SharedDisks;
+use crate::runtime::Medium;
+use crate::types::BackendId;
+
+/// Returns the disks that a location depends on. A backend in memory has none. A domain that the
+/// user has named, or whose `path` is unknown, is taken as one disk.
+pub(crate) fn disks_of(id: &BackendId, domain: &str, path: Option<&Path>) -> BTreeSet<String> {
+    let device = domain.strip_prefix("device:").zip(path);
+    match device.map(|(device, path)| Medium::of(device, path)).transpose() {
+        Ok(Some(Medium::Disks(disks))) => disks,
+        Ok(Some(Medium::Memory)) if !id.is_local() => BTreeSet::new(),
+        Ok(_) => [domain.to_owned()].into(),
+        Err(error) => {
+            tracing::warn!(%error, backend = %id, "cannot find the physical disk");
+            [domain.to_owned()].into()
+        }
+    }
+}
+
+/// A location that can take copies.
+#[derive(Debug, PartialEq, Eq)]
+struct Location {
+    id: BackendId,
+    domain: String,
+    path: Option<PathBuf>,
+}
+
+/// Tells the planner which locations share a disk.
+pub(crate) struct DiskWatcher {
+    dir: PathBuf,
+    registry: Arc<Registry>,
+    /// The inputs of the last update.
+    seen: (usize, Vec<Location>),
+}
+
+impl DiskWatcher {
+    pub fn new(dir: &Path, registry: &Arc<Registry>) -> Self {
+        Self { dir: dir.to_owned(), registry: Arc::clone(registry), seen: (0, Vec::new()) }
+    }
+
+    /// Examines the disks if the locations or the number of wanted copies have changed.
+    pub fn update(&mut self, target: usize) {
+        let now = (target, self.locations());
+        if now != self.seen {
+            let disks = |one: &Location| disks_of(&one.id, &one.domain, one.path.as_deref());
+            let all: Vec<_> = now.1.iter().map(|one| (one.domain.as_str(), disks(one))).collect();
+            self.registry.fleet().write().set_shared_disks(merge(&all, target));
+            self.seen = now;
+        }
+    }
+
+    fn locations(&self) -> Vec<Location> {
+        let mut all = Vec::new();
+        let id = BackendId::local();
+        if let Some(domain) =
+            self.registry.domain_of(&id).filter(|_| !self.registry.is_local_cache())
+        {
+            all.push(Location { id, domain, path: Some(self.dir.clone()) });
+        }
+        let specs = self.registry.specs();
+        for status in self.registry.statuses() {
+            let Some(spec) = specs.iter().find(|spec| spec.id == status.id) else { continue };
+            if !status.draining && !status.given_up && !status.read_only && !spec.is_read_only() {
+                // The path of an unreachable backend may hang, or lie on another disk.
+                let path = spec.path().filter(|_| self.registry.get(&status.id).is_some());
+                all.push(Location { id: status.id, domain: status.domain, path });
+            }
+        }
+        all
+    }
+}
+
+/// Merges the domains that share a disk, unless fewer than `target` would remain.
+fn merge(locations: &[(&str, BTreeSet<String>)], target: usize) -> SharedDisks {
+    let mut shared = SharedDisks::default();
+    let mut groups: Vec<(&str, BTreeSet<String>)> = Vec::new();
+    for (domain, disks) in locations {
+        if disks.is_empty() {
+            shared.volatile.insert((*domain).to_owned());
+            continue;
+        }
+        match groups.iter_mut().find(|(first, all)| first == domain || !all.is_disjoint(disks)) {
+            Some((first, all)) => {
+                all.extend(disks.iter().cloned());
+                if first != domain {
+                    shared.merged.insert((*domain).to_owned(), (*first).to_owned());
+                }
+            }
+            None => groups.push((domain, disks.clone())),
+        }
+    }
+    if groups.len() >= target { shared } else { SharedDisks::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn domains_merge_only_if_the_target_can_be_met() {
+        let on = |domain, disks: &[&str]| (domain, disks.iter().map(ToString::to_string).collect());
+        let all = [on("home", &["a"]), on("data", &["a"]), on("tmp", &[]), on("usb", &["b"])];
+        let shared = merge(&all, 2);
+        assert_eq!(Vec::from_iter(shared.merged), [("data".to_owned(), "home".to_owned())]);
+        assert_eq!(Vec::from_iter(shared.volatile), ["tmp"]);
+        assert_eq!(merge(&all, 3), SharedDisks::default());
+    }
+}

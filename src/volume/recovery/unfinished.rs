@@ -1,0 +1,124 @@
+//! The folder of a recovery that has not finished.
+//!
+//! A marker file shows that the folder's contents are a recovery's own. The next recovery keeps the
+//! downloads, which are the checkpoint's files and the pack indexes, and discards the rest.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use crate::backends::encryption::key_store::{self, KeyStore};
+use crate::metadata::checkpoint::Manifest;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::volume::backend::connect::PACK_INDEX_DIR;
+use crate::volume::create::prepare_folder;
+use crate::volume::identity::{Identity, Lock};
+use crate::volume::rebuild::remove_all;
+
+const MARKER: &str = "recovering";
+
+/// Locks an empty folder, or one that an earlier recovery has left, and marks it.
+pub(super) fn begin(dir: &Path) -> Result<Lock, Failure> {
+    let is_no_volume = || Identity::load(dir).is_err_and(|error| error.code == ErrorCode::NotFound);
+    if dir.join(MARKER).exists() && is_no_volume() {
+        let lock = Lock::take(dir)?;
+        keep_only_downloads(dir).map_err(failed)?;
+        return Ok(lock);
+    }
+    prepare_folder(dir)?;
+    let lock = Lock::take(dir)?;
+    fs::write(dir.join(MARKER), "").map_err(failed)?;
+    Ok(lock)
+}
+
+pub(super) fn end(dir: &Path) -> Result<(), Failure> {
+    match fs::remove_file(dir.join(MARKER)) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(error)),
+        _ => Ok(()),
+    }
+}
+
+/// Like [`empty_on_failure`], but keeps the folder if a part of a checkpoint was downloaded.
+pub(super) fn resumable<T>(
+    dir: &Path,
+    load: impl FnOnce() -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let had_keys = KeyStore::of_volume(dir).load().map_err(failed)?.is_some();
+    let Failure { code, message } = match load() {
+        Err(failure) => failure,
+        loaded => return loaded,
+    };
+    let downloads = downloads(&dir.join("checkpoints")).map_err(failed)?;
+    let has_data = |path: &PathBuf| fs::metadata(path).is_ok_and(|file| file.len() >= 1 << 20);
+    if code == ErrorCode::Usage || !downloads.iter().any(has_data) {
+        discard(dir, had_keys)?;
+        return Err(Failure::new(code, message));
+    }
+    let hint = "hint: run the same command again to continue, or empty the folder to start over";
+    Err(Failure::new(code, format!("{message}\n{hint}")))
+}
+
+/// Runs `load` on a new folder, and removes what it has written if it fails.
+pub(in crate::volume) fn empty_on_failure<T>(
+    dir: &Path,
+    load: impl FnOnce() -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let had_keys = KeyStore::of_volume(dir).load().map_err(failed)?.is_some();
+    let loaded = load();
+    if loaded.is_err() {
+        discard(dir, had_keys)?;
+    }
+    loaded
+}
+
+fn discard(dir: &Path, keep_keys: bool) -> Result<(), Failure> {
+    let keys = (!keep_keys).then_some(key_store::FOLDER);
+    for folder in ["meta", "checkpoints", "events", PACK_INDEX_DIR].into_iter().chain(keys) {
+        remove_all(&dir.join(folder)).map_err(failed)?;
+    }
+    end(dir)
+}
+
+/// Returns the files in `dir` and below it.
+fn files_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut files = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            files.extend(files_below(&entry.path())?);
+        } else {
+            files.push(entry.path());
+        }
+    }
+    Ok(files)
+}
+
+fn is_download(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "parquet")
+}
+
+fn downloads(checkpoints: &Path) -> io::Result<Vec<PathBuf>> {
+    Ok(files_below(checkpoints)?.into_iter().filter(|path| is_download(path)).collect())
+}
+
+fn keep_only_downloads(dir: &Path) -> io::Result<()> {
+    remove_all(&dir.join("meta"))?;
+    remove_all(&dir.join("events"))?;
+    let files = files_below(&dir.join("checkpoints"))?;
+    files.iter().filter(|path| !is_download(path)).try_for_each(fs::remove_file)
+}
+
+/// Removes the downloads that belong to another checkpoint than `manifest`.
+pub(super) fn remove_other_downloads(
+    checkpoints: &Path,
+    manifest: &Manifest,
+) -> Result<(), Failure> {
+    let own: Vec<PathBuf> =
+        manifest.files().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
+    let all = downloads(checkpoints).map_err(failed)?;
+    all.iter().filter(|path| !own.contains(path)).try_for_each(fs::remove_file).map_err(failed)
+}

@@ -1,0 +1,195 @@
+//! The schedules, hooks and API tokens of a volume, as they travel through its backends.
+//!
+//! They run programs, send data and grant access. So a recovery enables them only if they were
+//! authenticated. It keeps the others in `disabled.json`, until the owner confirms them.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use url::Url;
+
+use super::tokens::{Token, TokenFile};
+use crate::archive::backup::schedule::ScheduleSpec;
+use crate::config::{Config, HookConfig, MAX_SCHEDULES, Settings};
+use crate::protocol::failure::{Failure, failed};
+use crate::runtime::replace_file;
+use crate::types::{counted, printable};
+use crate::volume::workers::hooks::hook_name;
+
+const DISABLED_FILE: &str = "disabled.json";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Protections {
+    pub schedules: Vec<ScheduleSpec>,
+    pub hooks: Vec<HookConfig>,
+    pub tokens: Vec<Token>,
+    /// Descriptions of those that must be set up again.
+    pub omitted: Vec<String>,
+}
+
+fn describe_hook(hook: &HookConfig) -> String {
+    let alarms: Vec<&str> = hook.on.iter().map(|kind| kind.as_str()).collect();
+    format!("hook ({}) on {}", hook_name(hook), alarms.join(", "))
+}
+
+/// Returns whether a hook has text that may be a secret, and not only a reference to one.
+fn may_hold_secret(hook: &HookConfig) -> bool {
+    let is_literal = |text: &String| !text.starts_with("env:") && !text.starts_with("file:/");
+    let is_bare = |url: Url| url.as_str() == format!("{}/", url.origin().ascii_serialization());
+    if hook.email().is_some() {
+        return hook.headers.get("password").is_some_and(is_literal);
+    }
+    let has_secret_url = is_literal(&hook.webhook) && !Url::parse(&hook.webhook).is_ok_and(is_bare);
+    hook.command.len() > 1
+        || (hook.command.is_empty() && has_secret_url)
+        || hook.headers.values().any(is_literal)
+}
+
+impl Protections {
+    /// Returns those that are in effect.
+    pub(super) fn enabled(dir: &Path, settings: &Settings) -> Self {
+        let mut omitted = Vec::new();
+        let tokens = TokenFile::new(dir).all().unwrap_or_else(|_| {
+            omitted.push("API tokens (their file could not be read)".to_owned());
+            Vec::new()
+        });
+        let hooks = settings.config.hooks.clone();
+        Self { schedules: settings.schedules.clone(), hooks, tokens, omitted }
+    }
+
+    /// Returns those that await confirmation.
+    pub fn disabled(dir: &Path) -> Result<Self, Failure> {
+        let path = dir.join(DISABLED_FILE);
+        let fail = |error: &dyn std::fmt::Display| failed(format!("{}: {error}", path.display()));
+        match std::fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) => Err(fail(&error)),
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| fail(&error)),
+        }
+    }
+
+    /// Replaces those that await confirmation.
+    pub fn store_disabled(&self, dir: &Path) -> Result<(), Failure> {
+        let path = dir.join(DISABLED_FILE);
+        let stored = if self.is_empty() {
+            std::fs::remove_file(&path).or_else(|error| {
+                if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) }
+            })
+        } else {
+            replace_file(&path, &serde_json::to_vec_pretty(self).map_err(failed)?, 0o600)
+        };
+        stored.map_err(|error| failed(format!("{}: {error}", path.display())))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0 && self.omitted.is_empty()
+    }
+
+    pub fn len(&self) -> usize {
+        self.schedules.len() + self.hooks.len() + self.tokens.len()
+    }
+
+    pub(super) fn append(&mut self, mut other: Self) {
+        self.schedules.append(&mut other.schedules);
+        self.hooks.append(&mut other.hooks);
+        self.tokens.append(&mut other.tokens);
+        self.omitted.append(&mut other.omitted);
+    }
+
+    /// Leaves out the hooks that must not be stored in plaintext.
+    pub(super) fn omit_secrets(&mut self) {
+        for hook in self.hooks.extract_if(.., |hook| may_hold_secret(hook)) {
+            let reason =
+                "its arguments, URL or headers may be secret, and a backend is not encrypted";
+            self.omitted.push(format!("{} ({reason})", describe_hook(&hook)));
+        }
+    }
+
+    /// Returns a description of each, without secrets.
+    pub fn names(&self) -> Vec<String> {
+        let schedules = self
+            .schedules
+            .iter()
+            .map(|spec| format!("schedule {} ({})", spec.name, spec.summary()));
+        let tokens = self.tokens.iter().map(|token| format!("token {}", token.name));
+        let all = schedules.chain(self.hooks.iter().map(describe_hook)).chain(tokens);
+        all.map(|text| printable(&text)).collect()
+    }
+
+    /// Returns every setting of each, for the owner's review.
+    pub fn details(&self) -> Vec<String> {
+        fn line(kind: &str, item: &impl Serialize) -> String {
+            let text = serde_json::to_string(item).unwrap_or_else(|error| error.to_string());
+            format!("{kind} {}", printable(&text))
+        }
+        let schedules = self.schedules.iter().map(|spec| line("schedule", spec));
+        let hooks = self.hooks.iter().map(|hook| line("hook", hook));
+        schedules.chain(hooks).chain(self.tokens.iter().map(|token| line("token", token))).collect()
+    }
+
+    /// Returns the status's warning about disabled ones, if there are any.
+    pub fn warning(dir: &Path) -> Option<String> {
+        let disabled = match Self::disabled(dir) {
+            Ok(disabled) => disabled,
+            Err(failure) => return Some(failure.message),
+        };
+        let counts = [
+            (disabled.schedules.len(), "schedule", "schedules"),
+            (disabled.hooks.len(), "hook", "hooks"),
+            (disabled.tokens.len(), "token", "tokens"),
+        ];
+        let counts = counts.iter().filter(|(count, ..)| *count > 0);
+        let counts: Vec<_> = counts.map(|(n, one, many)| counted(*n as u64, one, many)).collect();
+        let mut parts = Vec::new();
+        if !counts.is_empty() {
+            parts.push(format!("disabled since the recovery: {}", counts.join(", ")));
+        }
+        if !disabled.omitted.is_empty() {
+            let count = counted(disabled.omitted.len() as u64, "hook or token", "hooks or tokens");
+            parts.push(format!("not restored by the recovery: {count}"));
+        }
+        (!parts.is_empty()).then(|| format!("{}; run `cairn config confirm`", parts.join("; ")))
+    }
+
+    /// Adds them to the volume's settings, and keeps existing ones of the same name. Returns those
+    /// that were added. Its `omitted` has the others, with the reason.
+    pub fn enable(self, dir: &Path) -> Result<Self, Failure> {
+        let (mut settings, _) = Settings::load(dir).map_err(failed)?;
+        let mut added = Self { omitted: self.omitted, ..Self::default() };
+        for spec in self.schedules {
+            let checked = if settings.schedules.iter().any(|known| known.name == spec.name) {
+                Err("the name is in use".to_owned())
+            } else if settings.schedules.len() >= MAX_SCHEDULES {
+                Err("there are too many schedules".to_owned())
+            } else {
+                spec.check()
+            };
+            if let Err(reason) = checked {
+                added.omitted.push(format!("schedule {} ({reason})", spec.name));
+                continue;
+            }
+            Config::set_schedule(dir, &spec.name, Some(&spec)).map_err(failed)?;
+            settings.schedules.push(spec.clone());
+            added.schedules.push(spec);
+        }
+        for hook in self.hooks {
+            if let Err(reason) = hook.check() {
+                added.omitted.push(format!("{} ({reason})", describe_hook(&hook)));
+            } else if !settings.config.hooks.contains(&hook) {
+                Config::add_hook(dir, &hook).map_err(failed)?;
+                settings.config.hooks.push(hook.clone());
+                added.hooks.push(hook);
+            }
+        }
+        let file = TokenFile::new(dir);
+        for token in self.tokens {
+            match file.add(token.clone()) {
+                Ok(()) => added.tokens.push(token),
+                Err(failure) => added.omitted.push(format!("token {} ({failure})", token.name)),
+            }
+        }
+        Ok(added)
+    }
+}

@@ -1,0 +1,242 @@
+//! Completes the work that a recovery or a crash has left to the mount:
+//!
+//! - the repair of damaged staging files from the journal of a backend that was unreachable;
+//! - the rollback, once every backend has answered or has been removed;
+//! - the search for the blocks of large files.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::backoff::Backoff;
+use crate::metadata::{CopyRecord, CopyState, EventKind, Namespace, VerifyMethod};
+use crate::protocol::failure::{Failure, failed};
+use crate::replication::{
+    BlockCheck, Checkpointer, ContentName, Events, NamedFiles, PendingRollback, Registry,
+    Replicator, Survey, Unsent, names_of_contents,
+};
+use crate::runtime::{Clock, Next, Schedule, Worker};
+use crate::types::{BackendId, Cid, VolumeId};
+use crate::vfs::{Rollback, Vfs};
+use crate::volume::handle::Volume;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a mount or a command waits for the backends. The background thread has no such limit.
+const FOREGROUND_DEADLINE: Duration = Duration::from_secs(30);
+/// The search for blocks alternates this much work with the pause between polls.
+const BLOCK_CHECK_SLICE: Duration = Duration::from_secs(2);
+
+/// Removes a file that never reached a backend. Under a mount, that must go through the kernel.
+pub(crate) type RemoveFile<'r> = &'r dyn Fn(&ContentName) -> Result<(), Failure>;
+
+pub(crate) struct RecoveryWorker {
+    volume: VolumeId,
+    namespace: Arc<Namespace>,
+    registry: Arc<Registry>,
+    replicator: Arc<Replicator>,
+    checkpointer: Arc<Checkpointer>,
+    vfs: Arc<Vfs>,
+    events: Events,
+    clock: Arc<dyn Clock>,
+    survey_deadline: Duration,
+}
+
+impl RecoveryWorker {
+    pub fn new(volume: &Volume) -> Self {
+        Self {
+            volume: volume.identity.id,
+            namespace: Arc::clone(&volume.namespace),
+            registry: Arc::clone(&volume.registry),
+            replicator: Arc::clone(&volume.replicator),
+            checkpointer: Arc::clone(&volume.checkpointer),
+            vfs: Arc::clone(&volume.vfs),
+            events: volume.events.clone(),
+            clock: Arc::clone(&volume.clock),
+            survey_deadline: FOREGROUND_DEADLINE,
+        }
+    }
+
+    /// Starts a thread that ends once nothing is pending.
+    pub fn start(
+        volume: &Volume,
+        remove: impl Fn(&ContentName) -> Result<(), Failure> + Send + 'static,
+    ) -> std::io::Result<()> {
+        let worker = Self { survey_deadline: Duration::MAX, ..Self::new(volume) };
+        if !worker.awaits_backends() && !worker.awaits_block_check() {
+            return Ok(());
+        }
+        let activity = volume.registry.activity().clone();
+        let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
+        let mut attempts = Backoff::default();
+        let mut block_checks = Backoff::default();
+        let mut reachable = Vec::new();
+        Worker::new("cairn-recover").every(schedule, move || {
+            let now: Vec<_> = worker.registry.reachable().into_iter().map(|(id, _)| id).collect();
+            if std::mem::replace(&mut reachable, now) != reachable {
+                attempts = Backoff::default();
+            }
+            if worker.awaits_backends() {
+                attempts.run(|| worker.attempt(&remove));
+            }
+            if worker.awaits_block_check() {
+                block_checks.run(|| worker.check_blocks());
+            } else if !worker.awaits_backends() {
+                return Next::Stop;
+            }
+            Next::Continue
+        })
+    }
+
+    /// A note that cannot be read counts as present, so that the attempt reports the error.
+    fn awaits_backends(&self) -> bool {
+        !self.vfs.held_files().is_empty()
+            || PendingRollback::exists(&self.namespace).unwrap_or(true)
+    }
+
+    fn awaits_block_check(&self) -> bool {
+        BlockCheck::is_pending(&self.namespace).unwrap_or(true)
+    }
+
+    fn survey(&self) -> Survey {
+        let backends = self.registry.reachable();
+        Survey::run(self.volume, &backends, self.replicator.bridge(), self.survey_deadline)
+    }
+
+    /// Repairs and rolls back what it can. Returns false if it has to be tried again.
+    pub fn attempt(&self, remove: RemoveFile<'_>) -> bool {
+        let repaired = self.repair_held_files();
+        let rolled_back = self.try_complete(remove);
+        repaired.and_then(|repaired| Ok(rolled_back? && repaired)).unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot complete the recovery; retrying later");
+            false
+        })
+    }
+
+    fn repair_held_files(&self) -> Result<bool, Failure> {
+        if self.vfs.held_files().is_empty() {
+            return Ok(true);
+        }
+        let mut survey = self.survey();
+        let journal = survey.read_journal();
+        let history = self.checkpointer.history();
+        journal.copy.save_patches(&history.vector, self.checkpointer.dir()).map_err(failed)?;
+        let is_final =
+            journal.failures.is_empty() && survey.backends.len() == self.registry.specs().len();
+        self.vfs.repair_held_files(is_final).map_err(failed)?;
+        Ok(self.vfs.held_files().is_empty())
+    }
+
+    /// Looks for the blocks of some more files. Returns false after an error.
+    fn check_blocks(&self) -> bool {
+        let backends = self.registry.reachable();
+        if backends.is_empty() {
+            return false;
+        }
+        self.registry.activity().note();
+        let bridge = self.replicator.bridge();
+        let now = self.clock.now();
+        let check = BlockCheck { namespace: &self.namespace, backends: &backends, bridge, now };
+        let checked = check.run_for(BLOCK_CHECK_SLICE).and_then(|changed| {
+            for root in &changed {
+                let detail = "a copy of this recovered file lacks some of its blocks";
+                self.events.emit(EventKind::CopyLost, &root.to_string(), detail);
+            }
+            self.replicator.retry(&changed).map(drop)
+        });
+        if let Err(error) = &checked {
+            tracing::warn!(%error, "cannot look for the blocks of the recovered files; retrying later");
+        }
+        checked.is_ok()
+    }
+
+    fn try_complete(&self, remove: RemoveFile<'_>) -> Result<bool, Failure> {
+        let Some(pending) = PendingRollback::load(&self.namespace).map_err(failed)? else {
+            return Ok(true);
+        };
+        let Some(lost) = self.find_lost()? else { return Ok(false) };
+        let mut unsent = Unsent::default();
+        let mut unreadable = NamedFiles::default();
+        let mut restored = HashSet::new();
+        for file in names_of_contents(&self.namespace, &lost).map_err(failed)? {
+            if restored.contains(&file.ino) {
+                continue;
+            }
+            match self.vfs.roll_back(file.ino, &file.root).map_err(failed)? {
+                Rollback::Restored => {
+                    restored.insert(file.ino);
+                    unsent.earlier.add(&self.namespace, file.parent, &file.name).map_err(failed)?;
+                }
+                Rollback::NoFallback => {
+                    let list = if pending.was_unrecorded(&file.root) {
+                        remove(&file)?;
+                        &mut unsent.missing
+                    } else {
+                        self.record_as_lost(&file.root)?;
+                        &mut unreadable
+                    };
+                    list.add(&self.namespace, file.parent, &file.name).map_err(failed)?;
+                }
+                Rollback::NotNeeded => {}
+            }
+        }
+        self.report(&unsent.earlier, "rolled back, because no backend has its latest version");
+        self.report(&unsent.missing, "removed, because its data is on no backend");
+        self.report(
+            &unreadable,
+            "its data is on no backend; delete it, or restore it from a backup",
+        );
+        pending.end(&self.namespace).map_err(failed)?;
+        self.namespace.engine().persist().map_err(failed)?;
+        Ok(true)
+    }
+
+    /// Returns the contents that are stored nowhere, or `None` if a backend has not answered.
+    fn find_lost(&self) -> Result<Option<HashSet<Cid>>, Failure> {
+        let reaches_all = self.registry.reachable().len() == self.registry.specs().len();
+        if !reaches_all || self.registry.write_refusal().is_some() {
+            return Ok(None);
+        }
+        let survey = self.survey();
+        if survey.backends.len() < self.registry.specs().len() {
+            return Ok(None);
+        }
+        let found = PendingRollback::find_lost(&self.namespace, &survey, self.clock.now());
+        let Some(absent) = found.map_err(failed)? else { return Ok(None) };
+        let mut lost = HashSet::new();
+        for root in absent {
+            // A cache has no replica records of its own, and evicts a file only after its upload.
+            let is_here = self.replicator.is_here(&root).map_err(failed)?;
+            let record = self.namespace.content(&root).map_err(failed)?;
+            if !is_here && record.is_some_and(|record| !record.is_elsewhere()) {
+                lost.insert(root);
+            }
+        }
+        Ok(Some(lost))
+    }
+
+    /// Without a replica record, a content would pass for a new one that only a cache holds.
+    fn record_as_lost(&self, root: &Cid) -> Result<(), Failure> {
+        let lost = CopyRecord {
+            backend: BackendId::local(),
+            state: CopyState::Lost,
+            at: self.clock.now(),
+            method: VerifyMethod::None,
+        };
+        let updated = self.namespace.update_contents(&[*root], &mut |_, record, _| {
+            if record.copies.is_empty() {
+                record.copies.push(lost.clone());
+            }
+        });
+        updated.map(drop).map_err(failed)
+    }
+
+    fn report(&self, files: &NamedFiles, detail: &str) {
+        for path in &files.paths {
+            self.events.emit(EventKind::WriteLost, path, detail);
+        }
+        if let more @ 1.. = files.count - files.paths.len() as u64 {
+            self.events.emit(EventKind::WriteLost, "volume", &format!("{more} more: {detail}"));
+        }
+        self.events.flush();
+    }
+}

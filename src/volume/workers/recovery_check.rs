@@ -1,0 +1,239 @@
+//! Checks that a recovery could start from each backend without this machine, and repairs what it
+//! can (decision 0047).
+//!
+//! The check opens a second handle as `cairn recover` does, without the volume's pack index. That
+//! reads the marker, the key files and the pack head. Then it reads the newest manifest. Only the
+//! manifest's own pack is indexed, so the cost does not grow with the data.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::backoff::Backoff;
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::open::opens_by_listing_everything;
+use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind};
+use crate::metadata::{MetadataError, Namespace, Note};
+use crate::replication::machine::apart;
+use crate::replication::{
+    BackendCollector, Checkpointer, Registry, ReplicationError, read_newest_manifest,
+};
+use crate::runtime::{Bridge, Clock, Next, Schedule, Worker, in_parallel};
+use crate::types::{BackendId, Timestamp, VolumeId};
+use crate::volume::backend::connect::open_backend_with;
+use crate::volume::backend::keys;
+use crate::volume::handle::Volume;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_hours(24);
+/// A routine check leaves the line to the first work of a mount.
+const STARTUP_DELAY: Duration = Duration::from_mins(1);
+/// A checkpoint or a compaction can move the manifest between two requests.
+const ATTEMPTS: usize = 3;
+const CALL_DEADLINE: Duration = Duration::from_mins(2);
+
+/// The outcome of the checks of one backend.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CheckRecord {
+    /// The URL that was checked, without `auth=`.
+    url: String,
+    pub passed: Option<Timestamp>,
+    /// Why the last check failed.
+    pub problem: Option<String>,
+}
+
+impl CheckRecord {
+    pub fn load(namespace: &Namespace, id: &BackendId) -> Result<Self, MetadataError> {
+        Ok(namespace.read_note(&Note::RecoveryCheck(id))?.unwrap_or_default())
+    }
+
+    /// Stands for a record that could not be loaded.
+    pub fn unreadable(error: &MetadataError) -> Self {
+        Self { problem: Some(format!("its last check is unknown ({error})")), ..Self::default() }
+    }
+}
+
+pub(crate) struct RecoveryCheck {
+    dir: PathBuf,
+    volume: VolumeId,
+    namespace: Arc<Namespace>,
+    registry: Arc<Registry>,
+    checkpointer: Arc<Checkpointer>,
+    collector: Arc<BackendCollector>,
+    bridge: Bridge,
+    clock: Arc<dyn Clock>,
+}
+
+fn damaged(text: &str) -> ReplicationError {
+    BackendError::new(ErrorKind::Corrupt, text).into()
+}
+
+impl RecoveryCheck {
+    pub fn new(volume: &Volume) -> Self {
+        Self {
+            dir: volume.dir.clone(),
+            volume: volume.identity.id,
+            namespace: Arc::clone(&volume.namespace),
+            registry: Arc::clone(&volume.registry),
+            checkpointer: Arc::clone(&volume.checkpointer),
+            collector: Arc::clone(&volume.collector),
+            bridge: volume.bridge.clone(),
+            clock: Arc::clone(&volume.clock),
+        }
+    }
+
+    /// Starts the thread for the daily check, for that of a changed URL, and for retries.
+    pub fn start(volume: &Volume) -> std::io::Result<()> {
+        let check = Self::new(volume);
+        let activity = volume.registry.activity().clone();
+        let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
+        let started = Instant::now();
+        let mut retries: HashMap<BackendId, Backoff> = HashMap::new();
+        Worker::new("cairn-readiness").every(schedule, move || {
+            let specs = check.registry.specs();
+            retries.retain(|id, _| specs.iter().any(|spec| spec.id == *id));
+            for spec in specs.iter().filter(|spec| check.can_check(spec).is_some()) {
+                if check.is_due(spec, started.elapsed() >= STARTUP_DELAY) {
+                    retries.entry(spec.id.clone()).or_default().run(|| check.run(&spec.id));
+                }
+            }
+            Next::Continue
+        })
+    }
+
+    fn is_due(&self, spec: &BackendSpec, includes_routine: bool) -> bool {
+        // The check replaces a record that cannot be read.
+        let Ok(record) = CheckRecord::load(&self.namespace, &spec.id) else { return true };
+        let is_old = record.passed.is_none_or(|at| apart(at, self.clock.now()) >= INTERVAL);
+        record.problem.is_some()
+            || (record.passed.is_some() && record.url != spec.without_auth().url)
+            || (is_old && includes_routine)
+    }
+
+    /// Returns the volume's own handle, if this session has stored a checkpoint there. The status
+    /// reports the other backends already.
+    fn can_check(&self, spec: &BackendSpec) -> Option<Arc<dyn Backend>> {
+        let backend = self.registry.get(&spec.id)?;
+        let writes = self.registry.write_refusal().is_none() && !backend.capabilities().read_only;
+        (writes && self.checkpointer.has_checkpoint_at(&spec.id)).then_some(backend)
+    }
+
+    pub fn run_all(&self) {
+        in_parallel(&self.registry.specs(), |spec| self.run(&spec.id));
+    }
+
+    /// Checks one backend, repairs it if need be, and records the outcome. Returns whether it passed.
+    pub fn run(&self, id: &BackendId) -> bool {
+        let specs = self.registry.specs();
+        let Some(spec) = specs.iter().find(|spec| spec.id == *id) else { return false };
+        let Some(own) = self.can_check(spec) else { return false };
+        let mut outcome = self.read_patiently(spec, &own);
+        if let Err(error) = &outcome
+            && self.is_evidence(id, &own, error)
+        {
+            tracing::warn!(backend = %id, %error, "a recovery could not start; repairing the backend");
+            if let Err(error) = self.repair(spec, &own) {
+                tracing::warn!(backend = %id, %error, "cannot repair the backend");
+            }
+            outcome = self.read_patiently(spec, &own);
+        }
+        let url = spec.without_auth().url;
+        let record = match &outcome {
+            Ok(()) => CheckRecord { url, passed: Some(self.clock.now()), problem: None },
+            Err(error) if self.is_evidence(id, &own, error) => {
+                let passed = CheckRecord::load(&self.namespace, id).ok().and_then(|old| old.passed);
+                CheckRecord { url, passed, problem: Some(error.to_string()) }
+            }
+            Err(error) => {
+                tracing::debug!(backend = %id, %error, "cannot check whether a recovery could start");
+                return false;
+            }
+        };
+        if let Err(error) = self.namespace.write_note(&Note::RecoveryCheck(id), &record) {
+            tracing::error!(backend = %id, %error, "cannot record the recovery check");
+            return false;
+        }
+        outcome.is_ok()
+    }
+
+    /// Returns whether an error is a fault of the stored data. An outage or a slow line is none, and
+    /// is reported as the backend's state.
+    fn is_evidence(
+        &self,
+        id: &BackendId,
+        own: &Arc<dyn Backend>,
+        error: &ReplicationError,
+    ) -> bool {
+        let is_transient = match error {
+            ReplicationError::Backend(error) => {
+                matches!(error.kind, ErrorKind::Timeout | ErrorKind::Throttled)
+            }
+            other => matches!(other, ReplicationError::Io(_) | ReplicationError::ShuttingDown),
+        };
+        if is_transient {
+            return false;
+        }
+        match self.bridge.wait(CALL_DEADLINE, own.probe()) {
+            Ok(Err(error)) if error.kind != ErrorKind::Full => {
+                self.registry.failed(id, &error);
+                false
+            }
+            answered => answered.is_ok(),
+        }
+    }
+
+    fn read_patiently(
+        &self,
+        spec: &BackendSpec,
+        own: &Arc<dyn Backend>,
+    ) -> Result<(), ReplicationError> {
+        (1..ATTEMPTS).fold(self.read(spec, own), |read, _| match read {
+            Err(ReplicationError::Backend(error)) if error.kind != ErrorKind::Timeout => {
+                self.read(spec, own)
+            }
+            read => read,
+        })
+    }
+
+    fn read(&self, spec: &BackendSpec, own: &Arc<dyn Backend>) -> Result<(), ReplicationError> {
+        if spec.is_encrypted() && !keys::key_files(spec)?.is_complete() {
+            return Err(damaged("a key file is missing or damaged"));
+        }
+        let scratch = tempfile::tempdir()?;
+        let fresh = if opens_by_listing_everything(&spec.url) {
+            Arc::clone(own)
+        } else {
+            let folder = (scratch.path(), KeyStore::of_volume(&self.dir));
+            let opened = open_backend_with(&spec.read_only(), folder, None, false);
+            opened.map_err(|failure| std::io::Error::other(failure.message))??
+        };
+        let index_its_pack = |manifest: &_| {
+            if !Arc::ptr_eq(&fresh, own) {
+                fresh.index_only(own.pack_of(manifest));
+            }
+        };
+        let head = read_newest_manifest(&fresh, &self.volume, &self.bridge, index_its_pack)?;
+        let head = head.ok_or_else(|| damaged("it has no checkpoint"))?;
+        // A manifest outside the packs is read without the pack head.
+        let found = self.bridge.wait(CALL_DEADLINE, fresh.presence(&[head.cid]));
+        found.map_err(std::io::Error::other)??;
+        Ok(())
+    }
+
+    fn repair(&self, spec: &BackendSpec, own: &Arc<dyn Backend>) -> Result<(), ReplicationError> {
+        if spec.is_encrypted() {
+            self.collector.reencrypt_step(&spec.id)?;
+        } else {
+            self.bridge.wait(CALL_DEADLINE, own.repair_head()).map_err(std::io::Error::other)??;
+        }
+        if self.read(spec, own).is_ok() {
+            return Ok(());
+        }
+        self.checkpointer.doubt(&spec.id);
+        self.checkpointer.reconcile_all(CALL_DEADLINE);
+        self.checkpointer.prove(&spec.id).map(drop)
+    }
+}

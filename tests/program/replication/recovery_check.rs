@@ -1,0 +1,72 @@
+//! Tests the check that a recovery could start from each backend.
+
+use std::fs;
+
+use crate::support::{Proxy, S3Server, Volume, World, wait_until, write_files};
+
+fn passed(volume: &Volume<'_>) -> bool {
+    volume.status()["safety"]["backends"][0]["recovery_checked"].is_string()
+}
+
+#[test]
+fn damaged_pack_head_is_rewritten() {
+    let Some(world) = World::mountable("recovery_check::head") else { return };
+    let volume = world.volume_on(&[world.archives_url("car", "b")], "min=2,target=2");
+    let mount = volume.mount();
+    mount.try_write(1).unwrap();
+    volume.cairn(&["sync"]).ok();
+    volume.cairn(&["gc", "--run"]).ok();
+    assert!(passed(&volume));
+    assert!(volume.cairn(&["status"]).ok().stdout.contains("last check passed"));
+    fs::write(world.path("b/packs/head"), "damaged\n").unwrap();
+    volume.cairn(&["heal"]).ok();
+    mount.kill();
+    world.recover("b", "recovered").0.mount_apart(&["--read-only"]).0.assert_files(&[1]);
+}
+
+#[test]
+fn fault_that_cannot_be_repaired_is_not_ok() {
+    let Some(world) = World::mountable("recovery_check::newer") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    mount.try_write(1).unwrap();
+    volume.cairn(&["sync"]).ok();
+    let line = r#"{"format":99}"#;
+    let digest = world.run_ok("sh", &["-c", &format!("printf %s '{line}' | sha256sum")]);
+    let head = world.path("b/packs/head");
+    let intact = fs::read(&head).unwrap();
+    let newer = format!("{line}\n{}\n", &digest[..64]);
+    fs::write(&head, &newer).unwrap();
+    volume.cairn(&["heal"]);
+    assert!(volume.conditions().contains(&"recovery_check_failed".to_owned()));
+    assert_eq!(fs::read_to_string(&head).unwrap(), newer);
+    fs::write(&head, intact).unwrap();
+    wait_until("the check passes again", || {
+        passed(&volume) && !volume.conditions().contains(&"recovery_check_failed".to_owned())
+    });
+}
+
+#[test]
+fn cost_does_not_grow_with_the_packs() {
+    let Some(world) = World::mountable("recovery_check::cost") else { return };
+    let Some(s3) = S3Server::start(&world, "recovery_check::cost") else { return };
+    let proxy = Proxy::counting(s3.port());
+    let volume = world.volume_on(&[s3.url_by(proxy.port(), "p", "")], "min=2,target=2");
+    let mount = volume.mount();
+    for number in 0..40 {
+        write_files(&mount.at, number..number + 1);
+        volume.cairn(&["sync"]).ok();
+    }
+    mount.umount().ok();
+    let packs = s3.objects("p/packs").len() as u64;
+    let reads = || proxy.methods().get("GET").copied().unwrap_or(0);
+    // The first command saves the volume's own index of the packs.
+    volume.cairn(&["heal"]).ok();
+    let before = reads();
+    volume.cairn(&["checkpoint", "--now"]).ok();
+    let plain = reads() - before;
+    volume.cairn(&["heal"]).ok();
+    let with_check = reads() - before - plain;
+    assert!(passed(&volume) && packs >= 40);
+    assert!(with_check < plain + 30, "{with_check} reads against {plain}, for {packs} packs");
+}
