@@ -1,0 +1,108 @@
+"""A machine with a volume, which is used through the command line alone."""
+
+import fcntl
+import json
+import os
+import signal
+import struct
+import time
+
+from system import attempt, require, run, wait_until
+
+EXT4_IOC_SHUTDOWN = 0x8004587D
+EXT4_GOING_FLAGS_NOLOGFLUSH = 2
+# Minutes of operation in seconds.
+SETTINGS = ["replication.level_deadline_s=3", "replication.probe_interval_s=1", "replication.retry_interval_s=1",
+            "checkpoint.delta_interval_s=2", "commit.replicate_open_s=5"]
+
+
+class Machine:
+    def __init__(self, cairn, home, config):
+        self.binary = cairn
+        self.config = config
+        self.image = home / "disk.img"
+        self.disk = home / "disk"
+        self.volume = self.disk / "volume"
+        self.mountpoint = home / "mnt"
+        self.data = self.mountpoint / "data"
+        for directory in (self.disk, self.mountpoint):
+            directory.mkdir(parents=True)
+
+    def try_cairn(self, *words):
+        done = attempt(self.binary, *words, "--volume", self.volume)
+        require("panicked" not in done.stderr, done.stderr)
+        return done
+
+    def cairn(self, *words):
+        return run(self.binary, *words, "--volume", self.volume)
+
+    def status(self):
+        return json.loads(self.cairn("--json", "status"))
+
+    def new_disk(self):
+        self.image.unlink(missing_ok=True)
+        run("mkfs.ext4", "-q", "-m", "0", "-O", "^resize_inode", "-E", "lazy_journal_init=1", self.image, "700M")
+        self.attach_disk()
+
+    def attach_disk(self):
+        run("mount", "-o", "loop,noinit_itable", self.image, self.disk)
+
+    def detach_disk(self):
+        wait_until(lambda: attempt("umount", self.disk).returncode == 0, lambda: "the volume's disk stays busy")
+
+    def cut_power(self):
+        """Drops every write that the disk has not made durable."""
+        os.kill(self.pid(), signal.SIGSTOP)
+        descriptor = os.open(self.disk, os.O_RDONLY)
+        fcntl.ioctl(descriptor, EXT4_IOC_SHUTDOWN, struct.pack("I", EXT4_GOING_FLAGS_NOLOGFLUSH))
+        os.close(descriptor)
+
+    def role(self):
+        return ["--local-role", "cache", "--cache-size", "16MiB"] if self.config["cache"] else []
+
+    def create(self, stores):
+        if self.config["encrypt"]:
+            # An identity opens faster than a passphrase.
+            run("age-keygen", "-o", self.config["identity"])
+            keys = self.image.with_name("keys")
+            run(self.binary, "init", "--volume", keys)
+            recipient = run("age-keygen", "-y", self.config["identity"]).strip()
+            run(self.binary, "key", "add", "--recipient", recipient, "--volume", keys)
+            self.volume.mkdir()
+            run("cp", "-a", keys / "keys", self.volume)
+            run("sync", "--file-system", self.volume)
+        self.cairn("init", "--policy", self.config["policy"], *self.role(), *(f"--backend={one.url()}" for one in stores))
+        self.cairn("config", "set", *SETTINGS, f"restore_points.interval_s={self.config['restore_points']}")
+
+    def recover(self, store, stores, connect=lambda _store: None):
+        """A backend that was just added may have no checkpoint yet. Then the one added before it is supplied."""
+        identity = ["--identity", self.config["identity"]] if self.config["encrypt"] else []
+        done = self.try_cairn("recover", "--from", store.url(), *identity, *self.role())
+        if "no volume has written its metadata" in done.stderr and store.number >= self.config["backends"]:
+            connect(stores[store.number - 1])
+            self.recover(stores[store.number - 1], stores, connect)
+        else:
+            require(done.returncode == 0, f"`cairn recover` from {store.name} exited with {done.returncode}: {done.stderr}")
+
+    def mount(self):
+        self.cairn("mount", self.mountpoint, "--take-over")
+
+    def pid(self):
+        return int((self.volume / "lock").read_text().split()[0])
+
+    def kill(self, pid=None):
+        pid = pid or self.pid()
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: not os.path.exists(f"/proc/{pid}"), lambda: "the killed daemon does not exit")
+        run("umount", "-l", self.mountpoint)
+
+    def await_ok(self):
+        def describe():
+            status = self.status()
+            return f"the state stays {status['state']}: {status['summary']} {status['next_step']}"
+
+        def is_ok():
+            time.sleep(0.1)
+            return self.status()["state"] == "ok"
+
+        wait_until(is_ok, describe)

@@ -1,0 +1,91 @@
+#!/usr/bin/env python3
+"""A seeded test of the whole program, through the mount and the command line. Needs root.
+
+Each seed draws a configuration, and then events, while git, SQLite and a model writer keep running.
+Whenever the state is `ok`, a recovery from a copy of the backends must have every acknowledged
+byte and pass the programs' own checks. Every listed backup must restore.
+
+The seed fixes the configuration, but the timing of the programs and of Cairn varies."""
+
+import argparse
+import concurrent.futures
+import os
+import shutil
+import subprocess
+import tempfile
+import traceback
+from pathlib import Path
+
+import events
+import oracle
+from stores import CREDENTIALS
+from system import Violation, isolated
+
+
+def run_here(options, work):
+    site = events.Site(options.cairn, work, options.seed)
+    try:
+        site.begin()
+        for _ in range(options.events):
+            site.step()
+        site.end()
+    finally:
+        log = site.machine.volume / "daemon.log"
+        if os.path.exists(log):
+            shutil.copy(log, work)
+        if options.keep:
+            subprocess.run(["rsync", "-a", "--exclude=filler", site.disks, site.machine.volume, work / "kept"],
+                           stderr=subprocess.DEVNULL, check=False)
+
+
+def run_seed(options, seed):
+    work = Path(tempfile.mkdtemp(prefix=f"cairn-operator-{seed}.", dir=os.environ.get("TMPDIR", "/var/tmp")))
+    inherited = {name: value for name, value in os.environ.items()
+                 if not name.startswith(("CAIRN_", "AWS_", "XDG_")) and not name.lower().endswith("_proxy")}
+    command = isolated(options.cairn, "--seed", seed, "--events", options.events, "--inside", work, *["--keep"] * options.keep)
+    done = subprocess.run(command, env={**inherited, **CREDENTIALS, "HOME": str(work)}, stdin=subprocess.DEVNULL,
+                          stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False)
+    if done.returncode == 0:
+        print(f"seed {seed}: {done.stdout.splitlines()[-1].strip()}", flush=True)
+    else:
+        log = work / "daemon.log"
+        tail = log.read_text(errors="replace").splitlines()[-15:] if log.exists() else []
+        print(f"seed {seed} FAILED in {work}\n{done.stdout}", *tail, sep="\n", flush=True)
+    if done.returncode == 0 or not options.keep:
+        shutil.rmtree(work)
+    return done.returncode == 0
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("cairn", type=os.path.abspath)
+    parser.add_argument("--seed", type=int, default=1, help="the first seed")
+    parser.add_argument("--seeds", type=int, default=1, help="the number of seeds")
+    parser.add_argument("--events", type=int, default=6, help="events in each seed")
+    parser.add_argument("--workers", type=int, default=3, help="seeds that run at once")
+    parser.add_argument("--keep", action="store_true", help="keep the files of a seed that fails")
+    parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
+    parser.add_argument("--drill", type=Path, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.inside or options.drill:
+        try:
+            if options.drill:
+                oracle.recover_copy(options.cairn, options.drill)
+            else:
+                run_here(options, options.inside)
+        except Violation as violation:
+            print(f"VIOLATION: {violation}", flush=True)
+            # The writers may be blocked on a dead mount. They end with the namespace.
+            os._exit(1)
+        except BaseException:  # noqa: BLE001
+            traceback.print_exc()
+            os._exit(2)
+        os._exit(0)
+    with concurrent.futures.ThreadPoolExecutor(options.workers) as pool:
+        passed = list(pool.map(lambda seed: run_seed(options, seed), range(options.seed, options.seed + options.seeds)))
+    print(f"{sum(passed)} of {len(passed)} seeds passed")
+    raise SystemExit(0 if all(passed) else 1)
+
+
+if __name__ == "__main__":
+    main()

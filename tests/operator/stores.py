@@ -1,0 +1,89 @@
+"""The backends of a run: directories, and real servers on loopback."""
+
+import dataclasses
+import signal
+import socket
+import subprocess
+from pathlib import Path
+
+from system import attempt, run, wait_until
+
+# Only these kinds can encrypt and compress.
+ENCODING_KINDS = ["file", "file", "file", "s3", "webdav"]
+KINDS = [*ENCODING_KINDS, "car", "parquet"]
+CREDENTIALS = {
+    "AWS_ACCESS_KEY_ID": "operator", "AWS_SECRET_ACCESS_KEY": "operator-secret", "AWS_EC2_METADATA_DISABLED": "true",
+    "MINIO_ROOT_USER": "operator", "MINIO_ROOT_PASSWORD": "operator-secret", "MINIO_UPDATE": "off",
+    "MINIO_BROWSER": "off", "MINIO_CI_CD": "1",
+}
+
+
+@dataclasses.dataclass
+class Store:
+    """One backend, on a small filesystem of its own."""
+
+    number: int
+    kind: str
+    settings: str
+    disks: str
+
+    def __post_init__(self):
+        self.name = f"b{self.number}"
+        self.disk = Path(self.disks, self.name)
+        self.data = self.disk / "data"
+        self.port = 9000 + self.number
+        self.has_server = self.kind in ("s3", "webdav")
+        self.server = None
+
+    def url(self):
+        address = {
+            "s3": f"s3://bucket/cairn?endpoint=http://127.0.0.1:{self.port}&region=us-east-1&",
+            "webdav": f"webdav://127.0.0.1:{self.port}/cairn?durable=1&",
+        }.get(self.kind, f"{self.kind}://{self.data}/cairn?")
+        return f"{address}id={self.name}&domain={self.name}{self.settings}"
+
+    def create(self):
+        self.disk.mkdir(parents=True)
+        run("mount", "-t", "tmpfs", "-o", "size=1g", "none", self.disk)
+        (self.data / "bucket" if self.kind == "s3" else self.data).mkdir(parents=True)
+        self.connect()
+
+    def connect(self):
+        if not self.has_server:
+            if not self.data.exists():
+                (self.disk / "unplugged").rename(self.data)
+            return
+        if self.server:
+            return
+        address = f"127.0.0.1:{self.port}"
+        command = {
+            "s3": ["minio", "server", "--quiet", "--address", address, self.data],
+            "webdav": ["rclone", "serve", "webdav", "--dir-cache-time=0", "--addr", address, self.data],
+        }[self.kind]
+        self.server = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        wait_until(self.is_ready, lambda: f"the server of {self.name} does not start")
+
+    def is_ready(self):
+        with socket.socket() as probe:
+            if probe.connect_ex(("127.0.0.1", self.port)) != 0:
+                return False
+        health = f"http://127.0.0.1:{self.port}/minio/health/cluster"
+        return self.kind != "s3" or attempt("curl", "-sf", "--noproxy", "*", health).returncode == 0
+
+    def disconnect(self):
+        if self.server:
+            self.server.kill()
+            self.server.wait()
+            self.server = None
+        elif not self.has_server:
+            self.data.rename(self.disk / "unplugged")
+
+    def freeze(self, frozen):
+        if self.server:
+            self.server.send_signal(signal.SIGSTOP if frozen else signal.SIGCONT)
+
+    def scrubbed_files(self):
+        """Returns the files that a verification covers. MinIO has a format and checksums of its own."""
+        folders = [] if self.kind == "s3" else ["blocks", "packs", "names"]
+        files = [path for folder in folders for path in (self.data / "cairn" / folder).rglob("*")]
+        return sorted(path for path in files if path.is_file() and not path.name.startswith("."))
