@@ -121,8 +121,9 @@ impl Collector {
         let activity = self.replicator.registry().activity().clone();
         // The metadata's commit count when the last successful collection began.
         let mut collected_at = None;
-        // The last pass began with enough space, so it may have kept content for restore points.
-        let mut may_have_kept = true;
+        // A pass leaves content for restore points while there is room, and blocks that were used
+        // recently. So on a full disk it is repeated without new garbage, at growing intervals.
+        let mut repeat_when_full = MIN_INTERVAL_WHEN_FULL;
         let schedule = Schedule::new(
             POLL_INTERVAL.min(self.interval),
             self.shutdown.clone(),
@@ -137,14 +138,18 @@ impl Collector {
             let due = since >= interval
                 || (since >= MIN_INTERVAL && (more || garbage_bytes >= self.bytes))
                 || (since >= MIN_INTERVAL_WHEN_FULL
-                    && (more || garbage_bytes > 0 || (may_have_kept && !unchanged))
+                    && (more || garbage_bytes > 0 || (since >= repeat_when_full && !unchanged))
                     && self.is_low_on_space(garbage_bytes))
                 || (since >= MIN_INTERVAL_WHEN_FULL && garbage_bytes > 0 && self.is_cache_full());
             if !due {
                 return Next::Continue;
             }
             more = false;
-            may_have_kept = !self.is_low_on_space(0);
+            repeat_when_full = if garbage_bytes == 0 && self.is_low_on_space(0) {
+                (repeat_when_full * 2).min(IDLE_INTERVAL)
+            } else {
+                MIN_INTERVAL_WHEN_FULL
+            };
             match self.collect() {
                 Ok(Some(report)) => {
                     tracing::info!(
