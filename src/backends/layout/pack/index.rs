@@ -1,8 +1,8 @@
 //! The local index that maps each block to its pack and offset.
 //!
 //! The index is a cache of the backend's pack labels, organised like an LSM tree. Rows of new packs
-//! are held in memory and flushed to sorted runs in a directory of the volume. An unreadable index
-//! is discarded and rebuilt from the labels.
+//! are held in memory and flushed to sorted runs in a directory of the volume. An index that is
+//! unreadable or incomplete is discarded and rebuilt from the labels.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -49,6 +49,9 @@ struct IndexedPack {
     #[serde(default)]
     blocks: u64,
     rows: u32,
+    /// Rows that are in no run, because the index does not support their CID or position.
+    #[serde(default)]
+    skipped: u32,
 }
 
 /// Location of a live block.
@@ -202,7 +205,9 @@ impl Index {
         }
         let blocks = label.rows.iter().map(|row| u64::from(row.len)).sum();
         let count = label.rows.len() as u32;
-        let known = IndexedPack { name: name.to_owned(), number, bytes, blocks, rows: count };
+        let skipped = count - rows.len() as u32;
+        let known =
+            IndexedPack { name: name.to_owned(), number, bytes, blocks, rows: count, skipped };
         state.packs.insert(name.to_owned(), known);
         state.bytes += bytes;
         state.by_number.insert(number, name.to_owned());
@@ -446,9 +451,18 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
         state.packs.insert(known.name.clone(), known);
     }
     // Never reuse a pack number that still appears in a run, even if the manifest omits it.
+    let mut found: HashMap<u32, u64> = HashMap::new();
     for run in &state.runs {
         for row in run.from(Key::FIRST) {
-            state.next = state.next.max(row?.pack.saturating_add(1));
+            let pack = row?.pack;
+            state.next = state.next.max(pack.saturating_add(1));
+            *found.entry(pack).or_default() += 1;
+        }
+    }
+    // A run that has lost whole pages passes its checksums, and would report stored blocks as absent.
+    for pack in state.packs.values() {
+        if found.get(&pack.number).unwrap_or(&0) + u64::from(pack.skipped) != u64::from(pack.rows) {
+            return Err(bad(format!("it lacks blocks of {}", pack.name)));
         }
     }
     for entry in std::fs::read_dir(dir)? {
@@ -487,6 +501,21 @@ mod tests {
         let blocks: Vec<Block> = numbers.map(block).collect();
         let sealed = PackFormat::Car.seal(Uuid::nil(), Timestamp::default(), &blocks).unwrap();
         index.add(name, sealed.bytes.len() as u64, &sealed.label).unwrap();
+    }
+
+    #[test]
+    fn index_with_a_truncated_run_is_rebuilt() {
+        for len in [0, 4096] {
+            let dir = tempfile::tempdir().unwrap();
+            let index = Index::open(Some(dir.path()), Uuid::nil()).unwrap();
+            pack(&index, "000.car", 0..200);
+            index.keep().unwrap();
+            let run = index.state.read().runs[0].path().to_owned();
+            drop(index);
+            assert!(Index::open(Some(dir.path()), Uuid::nil()).unwrap().is_known("000.car"));
+            File::options().write(true).open(run).unwrap().set_len(len).unwrap();
+            assert!(!Index::open(Some(dir.path()), Uuid::nil()).unwrap().is_known("000.car"));
+        }
     }
 
     #[test]

@@ -162,6 +162,8 @@ impl Run {
         }
         out.flush()?;
         drop(out);
+        // A run that a power cut truncates would cost a download of every label.
+        temporary.as_file().sync_data()?;
         let file = temporary.persist(path).map_err(|error| error.error)?;
         // The temporary file was opened read-write, so its handle can be reused.
         Ok(Self { path: path.to_owned(), file, fence, rows: count })
