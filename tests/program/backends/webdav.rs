@@ -12,8 +12,8 @@ use cairnfs::runtime::Bridge;
 use cairnfs::types::{Block, Cid};
 
 use crate::support::{
-    DAV_SECRET, DavKind, DavServer, Proxy, Volume, World, all_read, http_client, open_with_retries,
-    wait_until, write_files,
+    DAV_SECRET, DavKind, DavServer, Mounted, Proxy, Volume, World, all_read, http_client,
+    open_with_retries, skip, wait_until, write_files,
 };
 
 fn opened(url: &str, create: bool) -> Arc<dyn Backend> {
@@ -73,6 +73,34 @@ fn webdav_passes_conformance_on_bad_network() {
         panic!("{violation}");
     }
     assert!(proxy.harmed() > 20, "too few faults injected: {}", proxy.harmed());
+}
+
+#[test]
+fn refused_upload_hides_nothing_from_a_listing() {
+    let test = "webdav::aborted_listing";
+    if !rustix::process::geteuid().is_root() {
+        return skip(test, "it needs root");
+    }
+    let world = World::new();
+    let _disk = Mounted::new(&world, "dav", &["-t", "tmpfs", "-o", "size=1m", "tmpfs"]);
+    let Some(server) = DavServer::start(&world, DavKind::Rclone, test) else { return };
+    let bridge = Bridge::start(2).unwrap();
+    let backend = opened(&server.url("p", ""), true);
+    let cid = block(1, 50).cid;
+    let stored = [("folder/stored".to_owned(), cid)];
+    wait(&bridge, backend.put_name("folder/stored", &cid)).unwrap();
+    fs::write(server.dir().join("filler"), vec![0; 2 << 20]).unwrap_err();
+    wait(&bridge, backend.put_name("folder/refused", &cid)).unwrap_err();
+    assert_eq!(wait(&bridge, backend.names("folder/")).unwrap(), stored);
+    // A client that was killed leaves the remains there. Whether they abort a listing depends on
+    // rclone's version.
+    let remains = format!("http://127.0.0.1:{}/p/names/folder/NEW-0", server.port());
+    let upload = http_client().put(remains).basic_auth("cairn", Some(DAV_SECRET)).body("data");
+    wait(&bridge, upload.send()).unwrap().error_for_status().unwrap_err();
+    match wait(&bridge, backend.names("folder/")) {
+        Ok(names) => assert_eq!(names, stored),
+        Err(error) => assert!(error.to_string().contains("aborted its listing"), "{error}"),
+    }
 }
 
 #[test]

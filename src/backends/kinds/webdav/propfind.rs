@@ -79,6 +79,12 @@ pub(super) fn resources(xml: &str) -> Option<Vec<Resource>> {
     }
 }
 
+/// Returns whether an error message follows the document. Servers built on Go's `x/net/webdav`,
+/// such as rclone's, close the list early and add one if they fail on a file.
+pub(super) fn ends_with_error(xml: &str) -> bool {
+    !xml.trim_end().ends_with('>')
+}
+
 /// Returns the children of `folder` by name, or `None` if the response describes another directory.
 ///
 /// A proxy may rewrite the path prefix. The shortest path is therefore taken as the directory

@@ -29,8 +29,8 @@ use parking_lot::Mutex;
 use tokio::sync::Mutex as Turn;
 use uuid::Uuid;
 
-use super::propfind::{Resource, inside, resources};
-use crate::backends::kinds::object::error::status_of;
+use super::propfind::{Resource, ends_with_error, inside, resources};
+use crate::backends::kinds::object::error::{Cause, Failure, status_of};
 
 /// Objects in this directory are written in place, without a temporary name.
 const TMP: &str = "tmp/";
@@ -42,6 +42,8 @@ const NEW: &str = "NEW-";
 const STALE_AGE: Duration = Duration::from_hours(24);
 /// Number of directory listings prefetched concurrently.
 const LIST_PREFETCH: usize = 4;
+/// A file that is renamed during a listing can make the server abort it.
+const LIST_ATTEMPTS: usize = 4;
 /// Number of retries, with increasing backoff, when the target is locked (HTTP 423).
 const LOCKED_RETRIES: u32 = 8;
 const LOCKED_BACKOFF: Duration = Duration::from_millis(20);
@@ -137,13 +139,20 @@ impl Dav {
             "<?xml version=\"1.0\" encoding=\"utf-8\"?><D:propfind xmlns:D=\"DAV:\"><D:prop>{what}\
              </D:prop></D:propfind>"
         );
-        let request = self.request("PROPFIND", at).header("Depth", depth);
-        let request = request.header(CONTENT_TYPE, "application/xml");
-        let response = self.send(ctx, request, Buffer::from(body)).await?.into_body().to_bytes();
-        let found = std::str::from_utf8(&response).ok().and_then(resources);
-        found
-            .filter(|found| !found.is_empty())
-            .ok_or_else(|| unexpected("invalid PROPFIND response"))
+        for _ in 0..LIST_ATTEMPTS {
+            let request = self.request("PROPFIND", at).header("Depth", depth);
+            let request = request.header(CONTENT_TYPE, "application/xml");
+            let response = self.send(ctx, request, Buffer::from(body.clone())).await?;
+            let response = response.into_body().to_bytes();
+            let invalid = || unexpected("invalid PROPFIND response");
+            let xml = std::str::from_utf8(&response).map_err(|_| invalid())?;
+            let found = resources(xml).filter(|found| !found.is_empty()).ok_or_else(invalid)?;
+            if depth == "0" || !ends_with_error(xml) {
+                return Ok(found);
+            }
+        }
+        let text = format!("the server aborted its listing of {at}");
+        Err(Failure::new(Cause::Status(500, String::new()), &text).into_library())
     }
 
     /// Creates a directory in the backend, along with any missing parents.
@@ -217,10 +226,13 @@ impl Dav {
             return self.send(ctx, self.request("PUT", &self.at(path)), data).await.map(drop);
         }
         let aside = self.at(&format!("{folder}{NEW}{}", Uuid::new_v4().simple()));
-        self.send(ctx, self.request("PUT", &aside), data).await?;
-        let moved = self.name(ctx, &aside, path, is_new).await;
+        let moved = match self.send(ctx, self.request("PUT", &aside), data).await {
+            Ok(_) => self.name(ctx, &aside, path, is_new).await,
+            Err(error) => Err(error),
+        };
         // Clean up only after an error response. Without a response the outcome of the `MOVE` is
-        // unknown, and any leftover is removed after a day.
+        // unknown, and any leftover is removed after a day. rclone 1.60 cannot list a folder that
+        // has the remains of a refused upload.
         if moved.as_ref().err().and_then(status_of).is_some()
             && let Err(error) = self.send(ctx, self.request("DELETE", &aside), Buffer::new()).await
         {
