@@ -265,6 +265,11 @@ impl Assessor {
         };
         if let Some(id) = metadata.unchecked.first() {
             add(ConditionKind::BackendUnchecked, format!("Backend \"{id}\" is being checked."));
+        } else if let Some(new) = (places.all.iter())
+            .find(|one| !is_empty && self.checkpointer.lacks_first_checkpoint(&one.id))
+        {
+            let detail = format!("Backend \"{}\" has no checkpoint to recover from yet.", new.id);
+            add(ConditionKind::BackendUnchecked, detail);
         }
 
         let checks = self.recovery_checks(&places);

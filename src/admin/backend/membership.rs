@@ -159,6 +159,7 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
     volume.replicator.look_at_space();
     volume.checkpointer.serve_backends();
     volume.checkpointer.await_reconciled(RECONCILE_DEADLINE);
+    volume.checkpointer.await_first_checkpoint(&spec.id, RECONCILE_DEADLINE);
     record_event(volume, EventKind::BackendAdded, spec.id.as_str(), &spec.url);
     let contents = volume.replicator.replan().map_err(failed)?;
     let twin = shares_domain(volume, &spec.id);

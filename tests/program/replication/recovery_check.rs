@@ -47,6 +47,21 @@ fn fault_that_cannot_be_repaired_is_not_ok() {
 }
 
 #[test]
+fn ok_means_that_a_new_backend_has_a_checkpoint() {
+    let Some(world) = World::mountable("recovery_check::new") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    mount.try_write(1).unwrap();
+    volume.cairn(&["sync"]).ok();
+    // The policy is met without this backend, whose checkpoint takes several seconds.
+    let slow = format!("{}&requests=2", world.backend_url("new"));
+    volume.cairn(&["backend", "add", &slow]).ok();
+    wait_until("the state is ok", || volume.status()["state"] == "ok");
+    mount.kill();
+    world.recover("new", "recovered").0.mount_apart(&["--read-only"]).0.assert_files(&[1]);
+}
+
+#[test]
 fn cost_does_not_grow_with_the_packs() {
     let Some(world) = World::mountable("recovery_check::cost") else { return };
     let Some(s3) = S3Server::start(&world, "recovery_check::cost") else { return };

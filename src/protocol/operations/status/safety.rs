@@ -179,7 +179,8 @@ pub enum ConditionKind {
     /// A backend has newer changes, which the next mount fast-forwards to. Or a follower or a
     /// cluster's node is not receiving the writer's changes.
     Behind,
-    /// A backend has just reconnected and has not been compared with the volume yet.
+    /// A backend has just reconnected and has not been compared with the volume yet, or a new one
+    /// has no checkpoint yet.
     BackendUnchecked,
     /// A recovery could not start from a backend, and the repair has failed.
     RecoveryCheckFailed,

@@ -174,6 +174,26 @@ impl Checkpointer {
         }
     }
 
+    /// Returns whether this session can store a checkpoint on a backend that has none yet.
+    pub(crate) fn lacks_first_checkpoint(&self, id: &BackendId) -> bool {
+        self.registry.access() == BackendAccess::Write
+            && self.registry.get(id).is_some_and(|backend| !backend.capabilities().read_only)
+            && self.newest().is_some_and(|(manifest, _)| !manifest.base.files.is_empty())
+            && !self.has_checkpoint_at(id)
+    }
+
+    /// Waits at most `deadline` until a new backend has a checkpoint or has failed.
+    pub(crate) fn await_first_checkpoint(&self, id: &BackendId, deadline: Duration) {
+        let start = Instant::now();
+        while !self.shutdown.is_triggered() && start.elapsed() < deadline {
+            let seen = *self.events.borrow();
+            if !self.lacks_first_checkpoint(id) || self.peer(id).failed {
+                return;
+            }
+            self.wait_for_change(seen, POLL_INTERVAL);
+        }
+    }
+
     /// Returns the state of the metadata on the backends, without contacting them.
     pub(crate) fn metadata_state(&self) -> MetadataState {
         if self.registry.is_following() {
