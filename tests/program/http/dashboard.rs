@@ -160,6 +160,8 @@ fn pages_render_without_scripts_and_respect_roles() {
     assert_marked(&admin.get("/pins?find=/none"), "find", "/none");
     assert!(!admin.page("/file?path=d").contains("block"));
     assert_has(&viewer.page("/"), "<dt>Replication efficiency</dt><dd>100%");
+    volume.cairn(&["heal"]).ok();
+    assert_has(&viewer.page("/"), "Recovery check passed <time");
     // Pins are found by name and size, and link to their files.
     let link = format!("href=\"{file}\"");
     for path in ["/pins", "/pins?find=FILE", "/pins?find=more&min_size=9&max_size=1KB", &pin] {

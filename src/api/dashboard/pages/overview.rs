@@ -182,7 +182,10 @@ fn backends(all: &[Backend], recovery: Option<&Safety>) -> Markup {
                         th scope="row" { a href={ "/backends/" (backend.id) } { (backend.id) } }
                         (cell("State", backend_state(backend)))
                         (cell("Can restore alone", html! {
-                            @for coverage in recovery.iter().flat_map(|safety| &safety.backends).filter(|one| one.id == backend.id) { (coverage) }
+                            @for coverage in recovery.iter().flat_map(|safety| &safety.backends).filter(|one| one.id == backend.id) {
+                                (coverage)
+                                @if let Some(at) = &coverage.recovery_checked { div.help { "Recovery check passed " (ago(at)) } }
+                            }
                         }))
                         (number("Copies", grouped(backend.copies)))
                         (number("Used", used(backend)))
