@@ -73,6 +73,23 @@ impl Allowance {
     }
 }
 
+/// Returns a warning if an import with `memory` bytes would refuse an archive of `blocks` blocks.
+pub(crate) fn import_warning(blocks: u64, memory: u64) -> Option<String> {
+    let needed = blocks.saturating_mul(BUDGET_PER_BLOCK);
+    if blocks > MAX_BLOCKS {
+        Some(format!(
+            "`cairn import` cannot read this archive, which has more than {} blocks; export its \
+             folders separately, or use `cairn backup`",
+            grouped(MAX_BLOCKS)
+        ))
+    } else if needed > memory {
+        let mebibytes = needed.div_ceil(1 << 20);
+        Some(format!("to import this archive, a volume needs mount.memory_bytes={mebibytes}MiB"))
+    } else {
+        None
+    }
+}
+
 pub(super) fn too_many_pending() -> ArchiveError {
     ArchiveError::Unusable(format!(
         "it is too deep and wide: the nodes on one path have more than {} links (path limit); \

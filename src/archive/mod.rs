@@ -29,7 +29,7 @@ pub(crate) use self::export::export_measured;
 pub use self::export::{ExportReport, Soon, export, export_telling};
 pub use self::folder::Shelf;
 pub use self::import::{Archive, verify};
-pub(crate) use self::limits::Allowance;
+pub(crate) use self::limits::{Allowance, import_warning};
 pub use self::metadata::encode_metadata;
 pub use self::node::{ImportContent, ImportNode};
 pub use self::plan::{ImportEntry, ImportPlan};

@@ -13,7 +13,7 @@ use parquet::schema::parser::parse_message_type;
 use super::build::*;
 use crate::archive::limits::{DagStats, Edge, Totals};
 use crate::archive::parquet_limits::rows_per_batch;
-use crate::archive::{Allowance, Archive, ArchiveError};
+use crate::archive::{Allowance, Archive, ArchiveError, import_warning};
 use crate::content::car::{CarReader, encode_header};
 use crate::content::{Link, Profile, read_directory};
 use crate::types::{Cid, cid};
@@ -164,4 +164,15 @@ fn parquet_pages_are_measured_before_they_are_decoded() {
     assert_eq!(batch(40 << 20, 1, 100).unwrap(), 2);
     names_limit(batch(100 << 20, 1, 100), "metadata");
     names_limit(batch(10, 101, 100), "metadata");
+}
+
+#[test]
+fn export_warns_exactly_when_an_import_would_refuse_its_blocks() {
+    let allowed = |memory| Allowance::new(memory, || Ok(())).blocks;
+    let memory = 512 << 20;
+    assert_eq!(import_warning(allowed(memory), memory), None);
+    assert!(import_warning(allowed(memory) + 1, memory).unwrap().ends_with("=513MiB"));
+    assert!(allowed(513 << 20) > allowed(memory));
+    assert_eq!(import_warning(allowed(u64::MAX), u64::MAX), None);
+    assert!(import_warning(allowed(u64::MAX) + 1, u64::MAX).unwrap().contains("cannot read"));
 }

@@ -12,7 +12,7 @@ use super::table::{detail_lines, print_table};
 use super::text;
 use crate::backends::BackendSpec;
 use crate::cli::args::target::MountOrVolume;
-use crate::cli::car::export::{describe_backend_export, export_to};
+use crate::cli::car::export::{describe_backend_export, export_to, warn_of_import_limit};
 use crate::cli::client::Target;
 use crate::cli::key::setup::ensure_keys;
 use crate::cli::output::Output;
@@ -266,7 +266,11 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
         }
         BackendVerb::Export { id, output: file, car_version: version, volume } => {
             let target = Target::of_volume(volume)?;
-            let export = |fd| target.call(&ExportBackend { id, fd, version }, output);
+            let export = |fd| {
+                let exported = target.call(&ExportBackend { id, fd, version }, output)?;
+                warn_of_import_limit(exported.blocks, output);
+                Ok(exported)
+            };
             if let Some(exported) = export_to(&file, export)? {
                 output.lines(&exported, &describe_backend_export(&exported, &file));
             }

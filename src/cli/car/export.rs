@@ -10,9 +10,11 @@ use clap::Args;
 
 use super::files::cid_line;
 use super::files::failure;
+use crate::archive::import_warning;
 use crate::archive::pieces::write::{MANIFEST_NAME, check_piece_size};
 use crate::cli::client::Target;
 use crate::cli::output::{Output, shown};
+use crate::config::MountConfig;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::archive::{Export, ExportPieces, ExportedBackend};
 use crate::runtime::Worker;
@@ -102,7 +104,11 @@ fn export_car(
     output: &Output,
 ) -> Result<(), Failure> {
     let (target, inner) = Target::of_path_in(path, volume)?;
-    let export = |fd| target.call(&Export { path: inner, fd, version, metadata }, output);
+    let export = |fd| {
+        let exported = target.call(&Export { path: inner, fd, version, metadata }, output)?;
+        warn_of_import_limit(exported.blocks, output);
+        Ok(exported)
+    };
     if let Some(exported) = export_to(file, export)? {
         let (size, blocks) =
             (ByteSize(exported.bytes), counted(exported.blocks, "block", "blocks"));
@@ -119,6 +125,14 @@ fn export_car(
         }
     }
     Ok(())
+}
+
+/// Warns if a volume with default settings could not import an archive. Other programs can still
+/// read it, so the export succeeds.
+pub(in crate::cli) fn warn_of_import_limit(blocks: u64, output: &Output) {
+    if let Some(warning) = import_warning(blocks, MountConfig::default().memory_bytes.0) {
+        output.note(&format!("warning: {warning}"));
+    }
 }
 
 /// Describes the archive that `cairn backend export` wrote to `file`.
