@@ -1,6 +1,6 @@
 //! Adds file paths next to the CIDs in events and alarms.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use crate::metadata::{EventRecord, PathFinder};
 use crate::replication::{Alarm, AlarmKind};
@@ -29,16 +29,23 @@ fn find(finder: &PathFinder, roots: impl IntoIterator<Item = Cid>) -> HashMap<Ci
     })
 }
 
+/// Adds the path to the first mention of each CID in `text`.
+fn with_paths(text: &str, paths: &HashMap<Cid, String>) -> String {
+    let mut seen = HashSet::new();
+    let known = cids_in(text).filter(|cid| seen.insert(*cid));
+    let known = known.filter_map(|cid| Some((cid.to_string(), paths.get(&cid)?)));
+    known.fold(text.to_owned(), |text, (cid, path)| {
+        text.replacen(&cid, &format!("{path} ({cid})"), 1)
+    })
+}
+
 /// Rewrites each event's detail to name the files that it is about.
 pub(crate) fn name_in_events(finder: &PathFinder, events: &mut [&mut EventRecord]) {
     let mentioned = events.iter().flat_map(|e| cids_in(&e.subject).chain(cids_in(&e.detail)));
     let paths = find(finder, mentioned);
     for event in events {
         let listed: Vec<Cid> = cids_in(&event.detail).collect();
-        let named = |cid: &Cid| paths.get(cid).map(|path| (cid.to_string(), path));
-        for (cid, path) in listed.iter().filter_map(named) {
-            event.detail = event.detail.replacen(&cid, &format!("{path} ({cid})"), 1);
-        }
+        event.detail = with_paths(&event.detail, &paths);
         let subject = cids_in(&event.subject).next().filter(|cid| !listed.contains(cid));
         if let Some(path) = subject.and_then(|cid| paths.get(&cid)) {
             let colon = if event.detail.is_empty() { "" } else { ": " };
@@ -79,4 +86,16 @@ pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<V
         named
     };
     alarms.iter_mut().zip(roots).map(name).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_cid_is_named_once() {
+        let cid = crate::types::Block::raw("data".into()).cid;
+        let named = with_paths(&format!("{cid}: b has no {cid}"), &[(cid, "/a".into())].into());
+        assert_eq!(named, format!("/a ({cid}): b has no {cid}"));
+    }
 }
