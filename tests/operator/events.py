@@ -84,15 +84,22 @@ class Site:
             return False
         return self.machine.try_cairn("sync").returncode == 0
 
-    def step(self):
-        time.sleep(self.random.uniform(0.2, 1.2))
-        weights, events = zip(*EVENTS, strict=True)
+    def step(self, is_last):
+        self.writers.advance(self.random.uniform(4, 24))
+        weights, events = zip(*(pair for pair in EVENTS if self.is_possible(pair[1])), strict=True)
         event = self.random.choices(events, weights)[0]
         self.note(event.__name__)
+        drills = self.drills
         event(self)
         floors = self.writers.floors()
-        if self.machine.status()["state"] == "ok":
+        # `end` follows the last event with a recovery of its own.
+        if not is_last and self.drills == drills and self.machine.status()["state"] == "ok":
             self.drill(floors)
+
+    def is_possible(self, event):
+        needs = {Site.prune: self.backups, Site.rotate: self.config["encrypt"], Site.end_faults: self.faults,
+                 Site.replace: not self.faults, Site.drain: not self.faults}
+        return needs.get(event, True)
 
     def end(self):
         self.settle()
@@ -168,22 +175,20 @@ class Site:
             self.backups[json.loads(done.stdout)["id"]] = self.writers.promises(floors)
 
     def prune(self):
-        if self.backups:
-            run(self.machine.binary, "backup", "prune", "--from", self.work / "backups", "--keep-last", "1")
+        run(self.machine.binary, "backup", "prune", "--from", self.work / "backups", "--keep-last", "1")
 
     def gc(self):
         self.command("gc", "--run", "--no-grace")
 
     def rotate(self):
-        if self.config["encrypt"]:
-            self.command("key", "rotate")
+        self.command("key", "rotate")
 
     def replace(self):
-        if not self.faults and not self.machine.status()["moves"]:
+        if not self.machine.status()["moves"]:
             self.command("backend", "replace", self.random.choice(self.members()).name, self.new_store().url())
 
     def drain(self):
-        if not self.faults and not self.machine.status()["moves"]:
+        if not self.machine.status()["moves"]:
             old = self.random.choice(self.members())
             if self.command("backend", "add", self.new_store().url()).returncode == 0:
                 self.command("backend", "drain", old.name)
@@ -258,7 +263,7 @@ class Site:
         # With on_degraded=queue, only the state `ok` promises that the backends have a write.
         floors = self.settle() if "on_degraded=queue" in self.config["policy"] else None
         self.writers.is_paused.value = False
-        time.sleep(self.random.uniform(0, 1))
+        self.writers.advance(self.random.uniform(0, 12))
         members = self.members()
         self.crash()
         self.end_faults()
@@ -266,12 +271,12 @@ class Site:
         self.machine.new_disk()
         first = self.random.choice(members or self.stores[-1:])
         self.note(f"  recover from {first.name}")
-        self.machine.recover(first, self.stores)
+        self.machine.recover(first, self.stores[:first.number])
         self.restart(floors or self.writers.floors())
 
 
 EVENTS = [
-    (3, Site.backup), (1, Site.prune), (3, Site.gc), (1, Site.rotate), (1, Site.replace), (1, Site.drain),
+    (3, Site.backup), (3, Site.prune), (3, Site.gc), (2, Site.rotate), (1, Site.replace), (1, Site.drain),
     (2, Site.outage), (1, Site.full_disk), (1, Site.end_faults), (2, Site.flipped_bit), (2, Site.kill),
     (2, Site.power_cut), (1, Site.damaged_staging), (3, Site.lost_machine),
 ]

@@ -74,13 +74,12 @@ class Machine:
         self.cairn("init", "--policy", self.config["policy"], *self.role(), *(f"--backend={one.url()}" for one in stores))
         self.cairn("config", "set", *SETTINGS, f"restore_points.interval_s={self.config['restore_points']}")
 
-    def recover(self, store, stores, connect=lambda _store: None):
-        """A backend that was just added may have no checkpoint yet. Then the one added before it is supplied."""
+    def recover(self, store, earlier=()):
+        """Unless the state was ok, a new backend may have no checkpoint yet. Then the last of `earlier` is supplied."""
         identity = ["--identity", self.config["identity"]] if self.config["encrypt"] else []
         done = self.try_cairn("recover", "--from", store.url(), *identity, *self.role())
-        if "no volume has written its metadata" in done.stderr and store.number >= self.config["backends"]:
-            connect(stores[store.number - 1])
-            self.recover(stores[store.number - 1], stores, connect)
+        if "no volume has written its metadata" in done.stderr and len(earlier) >= self.config["backends"]:
+            self.recover(earlier[-1], earlier[:-1])
         else:
             require(done.returncode == 0, f"`cairn recover` from {store.name} exited with {done.returncode}: {done.stderr}")
 

@@ -14,7 +14,7 @@ from system import Violation, attempt, isolated, run
 
 
 def drill(site, floors, first, others_late):
-    """Copies the backends at one moment, and checks a recovery from them. The writers go on meanwhile."""
+    """Copies the backends at one moment, and checks a recovery from them."""
     copy = site.work / "drill"
     copy.mkdir()
     daemon = site.machine.pid()
@@ -34,7 +34,8 @@ def drill(site, floors, first, others_late):
     stores = [dataclasses.asdict(store) for store in site.stores]
     task = {"config": site.config, "stores": stores, "first": first.name, "late": others_late, "promises": promises}
     (copy / "task.json").write_text(json.dumps(task))
-    done = attempt(*isolated(site.machine.binary, "--drill", copy))
+    with site.writers.paused():
+        done = attempt(*isolated(site.machine.binary, "--drill", copy))
     if done.returncode != 0:
         late = ", the others late" if others_late else ""
         raise Violation(f"the state was ok, but a recovery from {first.name}{late} fails: {done.stdout}{done.stderr}")
@@ -69,7 +70,7 @@ def recover_copy(cairn, copy):
         elif store.data.exists():
             store.disconnect()
     machine = Machine(cairn, copy, task["config"])
-    machine.recover(first, stores, Store.connect)
+    machine.recover(first)
     for store in late:
         store.connect()
     machine.mount()

@@ -270,6 +270,21 @@ class Writers:
         for process in self.processes:
             process.start()
 
+    @contextlib.contextmanager
+    def paused(self):
+        """Keeps the programs from piling up history while something else is checked."""
+        before = self.is_paused.value
+        self.is_paused.value = True
+        yield
+        self.is_paused.value = before
+
+    def advance(self, steps):
+        """Lets the programs make some more steps, unless a fault holds them up."""
+        goal = sum(self.steps) + steps
+        deadline = time.monotonic() + 3
+        while sum(self.steps) < goal and time.monotonic() < deadline:
+            time.sleep(0.05)
+
     def stop(self):
         """Stops the programs where they are. Their files stay open."""
         for process in self.processes:

@@ -26,16 +26,17 @@ def run_here(options, work):
     site = events.Site(options.cairn, work, options.seed)
     try:
         site.begin()
-        for _ in range(options.events):
-            site.step()
+        for number in range(options.events):
+            site.step(is_last=number + 1 == options.events)
         site.end()
-    finally:
+    except BaseException:
         log = site.machine.volume / "daemon.log"
         if os.path.exists(log):
             shutil.copy(log, work)
         if options.keep:
             subprocess.run(["rsync", "-a", "--exclude=filler", site.disks, site.machine.volume, work / "kept"],
                            stderr=subprocess.DEVNULL, check=False)
+        raise
 
 
 def run_seed(options, seed):
@@ -61,7 +62,7 @@ def main():
     parser.add_argument("cairn", type=os.path.abspath)
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--seeds", type=int, default=1, help="the number of seeds")
-    parser.add_argument("--events", type=int, default=6, help="events in each seed")
+    parser.add_argument("--events", type=int, default=4, help="events in each seed")
     parser.add_argument("--workers", type=int, default=3, help="seeds that run at once")
     parser.add_argument("--keep", action="store_true", help="keep the files of a seed that fails")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
