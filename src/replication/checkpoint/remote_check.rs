@@ -109,14 +109,23 @@ fn has(
     manifest: &Manifest,
     manifest_cid: &Cid,
 ) -> Result<bool, ReplicationError> {
-    let there = source.call(source.backend.presence(&roots(manifest, manifest_cid)?))?;
-    if !there.iter().all(|presence| matches!(presence, Presence::Present(_))) {
+    if !has_files(source, manifest, manifest_cid)? {
         return Ok(false);
     }
     let names = source.call(
         source.backend.names(&crate::replication::history::manifest_prefix(&manifest.volume)),
     )?;
     Ok(names.iter().any(|(_, id)| id == manifest_cid))
+}
+
+/// Returns whether a backend has a manifest and the roots of its files.
+pub(crate) fn has_files(
+    source: &Source<'_>,
+    manifest: &Manifest,
+    manifest_cid: &Cid,
+) -> Result<bool, ReplicationError> {
+    let there = source.call(source.backend.presence(&roots(manifest, manifest_cid)?))?;
+    Ok(there.iter().all(|presence| matches!(presence, Presence::Present(_))))
 }
 
 fn roots(manifest: &Manifest, manifest_cid: &Cid) -> Result<Vec<Cid>, ReplicationError> {

@@ -2,8 +2,9 @@
 //! can (decision 0047).
 //!
 //! The check opens a second handle as `cairn recover` does, without the volume's pack index. That
-//! reads the marker, the key files and the pack head. Then it reads the newest manifest. Only the
-//! manifest's own pack is indexed, so the cost does not grow with the data.
+//! reads the marker, the key files and the pack head. Then it reads the newest manifest, and looks
+//! for its files. Only the manifest's own pack is indexed, so the cost does not grow with the
+//! data.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -220,6 +221,10 @@ impl RecoveryCheck {
         // A manifest outside the packs is read without the pack head.
         let found = self.bridge.wait(CALL_DEADLINE, fresh.presence(&[head.cid]));
         found.map_err(std::io::Error::other)??;
+        // Only the volume's own index knows the packs of these files.
+        if !self.checkpointer.has_files_of(&head, own)? {
+            return Err(damaged("a file of its newest checkpoint is missing"));
+        }
         Ok(())
     }
 

@@ -25,6 +25,21 @@ fn damaged_pack_head_is_rewritten() {
 }
 
 #[test]
+fn lost_checkpoint_files_are_uploaded_again() {
+    let Some(world) = World::mountable("recovery_check::files") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    mount.try_write(1).unwrap();
+    volume.cairn(&["sync"]).ok();
+    volume.cairn(&["checkpoint", "--now"]).ok();
+    let delete = "grep -rla ^PAR1 b/blocks | xargs rm -v";
+    assert_ne!(world.run_ok("sh", &["-c", delete]), "");
+    volume.cairn(&["heal"]).ok();
+    mount.kill();
+    world.recover("b", "recovered").0.mount_apart(&["--read-only"]).0.assert_files(&[1]);
+}
+
+#[test]
 fn fault_that_cannot_be_repaired_is_not_ok() {
     let Some(world) = World::mountable("recovery_check::newer") else { return };
     let volume = world.volume(&["b"], "min=2,target=2");

@@ -1,12 +1,14 @@
 //! Verifies a backend's checkpoint and triggers the re-upload of damaged blocks.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Checkpointer;
-use crate::backends::{BackendError, ErrorKind};
-use crate::replication::checkpoint::remote_check::read_back;
+use crate::backends::{Backend, BackendError, ErrorKind};
+use crate::replication::checkpoint::remote_check::{has_files, read_back};
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
+use crate::replication::history::Head;
 use crate::types::BackendId;
 
 /// Maximum repair rounds. Each repairs at least one DAG level, and the largest files have three
@@ -42,6 +44,15 @@ impl Checkpointer {
         }
         let text = "metadata blocks are still corrupt after being uploaded again";
         Err(BackendError::new(ErrorKind::Corrupt, text).into())
+    }
+
+    /// Returns whether a backend has the files of `head`, without reading them.
+    pub(crate) fn has_files_of(
+        &self,
+        head: &Head,
+        backend: &Arc<dyn Backend>,
+    ) -> Result<bool, ReplicationError> {
+        has_files(&Source { backend, bridge: &self.bridge }, &head.manifest, &head.cid)
     }
 
     fn wait_until_complete(&self, id: &BackendId) -> Result<(), ReplicationError> {
