@@ -74,7 +74,7 @@ fn reasons(backends: &[String], why: &[String]) -> String {
     if backends.is_empty() && !why.is_empty() {
         why.join("; ")
     } else if backends.is_empty() {
-        "too few failure domains (`cairn backend add`)".to_owned()
+        "a backend is slow, or there are too few failure domains (`cairn status`)".to_owned()
     } else {
         backends.join("; ")
     }

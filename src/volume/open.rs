@@ -60,7 +60,17 @@ impl Volume {
         start: &StartOptions,
     ) -> Result<Self, Failure> {
         let shutdown = Shutdown::default();
-        Self::build(dir, mode, start, shutdown.clone()).inspect_err(|_| shutdown.trigger())
+        Self::build(dir, mode, start, shutdown.clone()).map_err(|mut failure| {
+            shutdown.trigger();
+            let is_full = space_reserve(&dir.join("store")).is_disk_full();
+            if failure.code == ErrorCode::Failed && is_full && !mode.read_only {
+                failure.message.push_str(
+                    "\nhint: the volume's disk is full and its reserve is used up; free 64 MiB \
+                     there, or mount with --read-only to read the files",
+                );
+            }
+            failure
+        })
     }
 
     fn build(

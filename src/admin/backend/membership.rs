@@ -67,6 +67,11 @@ pub(crate) fn add(
 ) -> Result<AddedBackend, Error> {
     match try_add(volume, url, mountpoint)? {
         Addition::Done(added) => Ok(added),
+        Addition::Known(id) if volume.registry.get(&id).is_none() => Err(usage(format!(
+            "{} is already a backend of this volume, as \"{id}\", and is unreachable; if its data \
+             is there but its marker is lost, run `cairn backend remove {id}` and add it again",
+            readable_url(url)
+        ))),
         Addition::Known(id) => Err(Error::new(
             ErrorCode::Usage,
             format!(

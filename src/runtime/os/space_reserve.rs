@@ -47,8 +47,13 @@ impl SpaceReserve {
     }
 
     pub fn release_if_full(&self) {
-        if self.available().is_some_and(|bytes| bytes < self.bytes) {
+        if self.is_disk_full() {
             self.release();
         }
+    }
+
+    /// Returns whether the disk has less free space than the reserve's size.
+    pub fn is_disk_full(&self) -> bool {
+        self.available().is_some_and(|bytes| bytes < self.bytes)
     }
 }
