@@ -7,8 +7,8 @@ use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::maintenance::{FetchAll, Fetched, WriteCheckpoint};
-use crate::replication::CheckpointStatus;
-use crate::types::Cid;
+use crate::replication::{CheckpointStatus, ReplicationError};
+use crate::types::{Cid, counted};
 use crate::volume::Volume;
 
 pub(crate) const OPERATIONS: &[Registered] =
@@ -26,6 +26,49 @@ fn referenced_bytes(volume: &Volume) -> Result<u64, Error> {
     }
 }
 
+/// The pins that could not be downloaded.
+#[derive(Default)]
+struct FetchFailures {
+    count: u64,
+    examples: Vec<Cid>,
+    first_error: Option<ReplicationError>,
+}
+
+impl FetchFailures {
+    const MAX_EXAMPLES: usize = 10;
+
+    /// Adds those of `roots` that the local store still lacks.
+    fn add(
+        &mut self,
+        volume: &Volume,
+        roots: &[Cid],
+        error: ReplicationError,
+    ) -> Result<(), Error> {
+        self.first_error.get_or_insert(error);
+        for root in roots {
+            if volume.namespace.content(root).map_err(failed)?.is_some_and(|pin| !pin.is_here()) {
+                self.count += 1;
+                if self.examples.len() < Self::MAX_EXAMPLES {
+                    self.examples.push(*root);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn into_result(self, volume: &Volume) -> Result<(), Error> {
+        let Some(error) = self.first_error else { return Ok(()) };
+        let mut paths: Vec<_> =
+            volume.paths.paths(self.examples).map_err(failed)?.into_values().collect();
+        paths.sort();
+        if self.count > paths.len() as u64 {
+            paths.push("...".to_owned());
+        }
+        let files = counted(self.count, "file has", "files have");
+        Err(failed(format!("{files} no reachable intact copy ({}): {error}", paths.join(", "))))
+    }
+}
+
 impl Operation for FetchAll {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<Fetched, Error> {
         if volume.registry.is_local_cache() {
@@ -36,6 +79,7 @@ impl Operation for FetchAll {
         let _hold = volume.store.hold();
         let total = Some(referenced_bytes(volume)?);
         let (mut after, mut contents, mut blocks, mut done) = (None, 0u64, 0u64, 0);
+        let mut failures = FetchFailures::default();
         loop {
             let page = volume.namespace.contents_page(after.as_ref(), 256).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
@@ -44,13 +88,19 @@ impl Operation for FetchAll {
             // Fetch in chunks to report progress.
             for chunk in used.chunks(32) {
                 let roots: Vec<Cid> = chunk.iter().map(|(root, _)| *root).collect();
-                blocks += volume.replicator.fetch_all(&roots).map_err(failed)?;
+                match volume.replicator.fetch_all(&roots) {
+                    Ok(count) => blocks += count,
+                    Err(error @ ReplicationError::NoGoodCopy { .. }) => {
+                        failures.add(volume, &roots, error)?;
+                    }
+                    Err(error) => return Err(failed(error)),
+                }
                 contents += roots.len() as u64;
                 done = chunk.iter().map(|(_, record)| record.size).fold(done, u64::saturating_add);
                 progress(ProgressReport { what: "bytes downloaded".into(), done, total });
             }
         }
-        Ok(Fetched { contents, blocks })
+        failures.into_result(volume).map(|()| Fetched { contents, blocks })
     }
 }
 

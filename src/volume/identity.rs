@@ -15,6 +15,9 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Shutdown;
 use crate::types::{Timestamp, VolumeId, WriterId};
 
+/// Marks the folder of a recovery that has not finished.
+pub(super) const RECOVERY_MARKER: &str = "recovering";
+
 /// Number of retries when the lock is held, `LOCK_PAUSE` apart.
 const LOCK_TRIES: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
@@ -71,13 +74,15 @@ impl Identity {
         }
         let path = Self::path(volume);
         let bytes = fs::read(&path).map_err(|error| match error.kind() {
-            std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => Failure::new(
-                ErrorCode::NotFound,
-                format!(
-                    "{} is not a cairn volume; `cairn init --volume DIR` creates one",
-                    volume.display()
-                ),
-            ),
+            std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => {
+                let next = if volume.join(RECOVERY_MARKER).exists() {
+                    "its recovery has not finished, so run the same `cairn recover` again"
+                } else {
+                    "`cairn init --volume DIR` creates one"
+                };
+                let text = format!("{} is not a cairn volume; {next}", volume.display());
+                Failure::new(ErrorCode::NotFound, text)
+            }
             _ => Failure::new(ErrorCode::Failed, format!("{}: {error}", path.display())),
         })?;
         let damaged = |e: serde_json::Error| {

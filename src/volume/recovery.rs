@@ -53,6 +53,8 @@ pub(crate) struct Recovery {
     pub unchecked_files: u64,
     /// Present if damage in the journal has lost changes: the files that they are known to concern.
     pub lost_changes: Option<NamedFiles>,
+    /// A newer checkpoint is damaged, so its changes are lost.
+    pub has_lost_checkpoint: bool,
     /// Backends that could not be reached. They may have a newer checkpoint.
     pub unreachable: Vec<BackendSpec>,
     pub settings: RestoredSettings,
@@ -63,7 +65,8 @@ pub(crate) struct Recovery {
 impl Recovery {
     /// Returns whether data that a backend had stored is missing, although all of them answered.
     pub fn has_lost_data(&self) -> bool {
-        self.unreachable.is_empty() && (self.unreadable.files > 0 || self.lost_changes.is_some())
+        let has_lost_changes = self.lost_changes.is_some() || self.has_lost_checkpoint;
+        self.unreachable.is_empty() && (self.unreadable.files > 0 || has_lost_changes)
     }
 }
 
@@ -136,7 +139,10 @@ pub(crate) fn recover(
     write_settings(dir, &specs, &recovered.policy, &recovered.definitions)?;
     let saved = saved.map(|saved| saved.trusted_if(!used_private_key.get()));
     recovery.settings = SavedSettings::restore(saved.as_ref(), dir)?;
-    recovery.conflicts = complete_folder(dir, lock, recovered, &options.local)?;
+    let local = saved.map_or(options.local, |saved| {
+        saved.local_store(options.local, &recovered.policy, &mut recovery.settings)
+    });
+    recovery.conflicts = complete_folder(dir, lock, recovered, &local)?;
     Ok(recovery)
 }
 
@@ -253,6 +259,7 @@ fn load(
     let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
     backends.forget_dropped(&namespace).map_err(failed)?;
     let lost_changes = loaded.lost_changes.clone();
+    let has_lost_checkpoint = loaded.has_lost_checkpoint;
     let recovered = loaded.check(&namespace, &survey).map_err(failed)?;
     unfinished::remove_other_downloads(&checkpoints, &recovered.manifest)?;
     let lost_changes = lost_changes.map(|inodes| files_among(&namespace, &inodes));
@@ -283,6 +290,7 @@ fn load(
         removed_files,
         unchecked_files,
         lost_changes,
+        has_lost_checkpoint,
         unreachable,
         settings,
         conflicts: 0,

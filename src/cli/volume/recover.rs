@@ -69,11 +69,14 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
     let volume_id = request.volume_id.as_deref().map(str::parse).transpose();
     crate::cli::args::time::check_time_zone(request.at.as_deref())?;
     let volume_id = volume_id.map_err(|error| usage(&format!("--volume-id: {error}")))?;
-    let local = request.local.change();
+    let mut local = request.local.change();
     if request.full && local.role == Some(LocalRole::Cache) {
         return Err(usage(
             "--full downloads all data, which a cache does not keep; omit --full or the cache role",
         ));
+    }
+    if request.full {
+        local.role = Some(LocalRole::Replica);
     }
     let options = RecoverOptions { from: request.from.clone(), volume_id, local };
     let progress = output.progress();
@@ -152,7 +155,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
     restored.as_ref().map_or(Ok(()), restore_outcome)?;
     if recovery.has_lost_data() {
         let text = "the volume was recovered and can be mounted, but the backends have lost or \
-                    damaged some of its data\nhint: restore the files above from a backup";
+                    damaged some of its data\nhint: restore what is missing from a backup";
         return Err(Failure::new(ErrorCode::Damaged, text));
     }
     Ok(())
@@ -207,6 +210,12 @@ fn report(recovery: &Recovery, dir: &Path, readable: u64) {
             humantime::format_rfc3339_seconds(recovered.manifest.created.to_system())
         ));
         list(paths.iter().map(|path| printable(path)), *count);
+    }
+    if recovery.has_lost_checkpoint {
+        print_stderr(format_args!(
+            "cairn: a newer checkpoint is damaged, so the changes after {} are missing",
+            humantime::format_rfc3339_seconds(recovered.manifest.created.to_system())
+        ));
     }
     if *conflicts > 0 {
         let count = counted(*conflicts as u64, "conflict", "conflicts");

@@ -14,13 +14,13 @@ use crate::metadata::checkpoint::{Manifest, Table, load_tables};
 use crate::metadata::{Change, Namespace};
 use crate::replication::checkpoint::checkpointer::INHERITED;
 use crate::replication::checkpoint::local_manifests::newest_local;
-use crate::replication::checkpoint::transfer::Source;
+use crate::replication::checkpoint::transfer::{Source, is_damage};
 use crate::replication::error::ReplicationError;
 use crate::replication::history::{Head, LocalHistory, VolumeSummary, manifest_prefix, volumes_on};
 use crate::replication::journal::patches::SavedPatches;
 use crate::replication::policy::Policy;
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, replace_file, side_by_side};
-use crate::types::{BackendId, Cid, Ino, VolumeId};
+use crate::types::{BackendId, Cid, Ino, VolumeId, cid};
 
 /// The backend and volume to recover from.
 pub struct RecoverSource {
@@ -127,6 +127,8 @@ pub(crate) struct Loaded {
     has_whole_journal: bool,
     /// Present if damage in the journal has lost changes: the inodes that they are known to concern.
     pub lost_changes: Option<BTreeSet<Ino>>,
+    /// A checkpoint that is newer than the loaded state is damaged on every backend.
+    pub has_lost_checkpoint: bool,
 }
 
 impl Loaded {
@@ -179,12 +181,19 @@ pub(crate) fn load_newest(
     }
     let name = |sequence: u64| format!("{}{sequence:020}", manifest_prefix(&survey.volume));
     let (mut heads, mut failures) = (Vec::<Head>::new(), Vec::new());
+    let mut newest_damaged = 0;
     for one in &survey.backends {
         for (sequence, id) in &one.heads.names {
             if heads.iter().all(|head| head.cid != *id) {
                 match Head::read(&survey.source(one), id) {
                     Ok(head) => heads.push(head),
-                    Err(error) => failures.push((*sequence, error)),
+                    Err(error) => {
+                        // A name without a valid CID may be a stranger's file.
+                        if is_damage(&error) && *id != cid::of_nothing() {
+                            newest_damaged = newest_damaged.max(*sequence);
+                        }
+                        failures.push((*sequence, error));
+                    }
                 }
             }
         }
@@ -200,6 +209,7 @@ pub(crate) fn load_newest(
                 failpoint::reach("recover.fetched");
                 let mut loaded = load_head(&tip, (namespace, checkpoints), false)?;
                 loaded.recovered.skipped = describe(&failures, head.manifest.sequence);
+                loaded.has_lost_checkpoint = newest_damaged > tip.manifest.sequence;
                 loaded.has_whole_journal =
                     unread.is_empty() && survey.backends.len() >= head.manifest.backends.len();
                 loaded.recovered.skipped.extend(unread);
@@ -209,7 +219,12 @@ pub(crate) fn load_newest(
                 }
                 return Ok(loaded);
             }
-            Err(error) => failures.push((head.manifest.sequence, error)),
+            Err(error) => {
+                if is_damage(&error) {
+                    newest_damaged = newest_damaged.max(head.manifest.sequence);
+                }
+                failures.push((head.manifest.sequence, error));
+            }
         }
     }
     let reason = match describe(&failures, 0) {
@@ -289,5 +304,6 @@ pub(crate) fn load_head(
         checkpoints: checkpoints.to_owned(),
         has_whole_journal: false,
         lost_changes: None,
+        has_lost_checkpoint: false,
     })
 }

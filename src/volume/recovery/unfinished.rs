@@ -12,27 +12,33 @@ use crate::metadata::checkpoint::Manifest;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::volume::backend::connect::PACK_INDEX_DIR;
 use crate::volume::create::prepare_folder;
-use crate::volume::identity::{Identity, Lock};
+use crate::volume::identity::{Identity, Lock, RECOVERY_MARKER};
 use crate::volume::rebuild::remove_all;
-
-const MARKER: &str = "recovering";
 
 /// Locks an empty folder, or one that an earlier recovery has left, and marks it.
 pub(super) fn begin(dir: &Path) -> Result<Lock, Failure> {
     let is_no_volume = || Identity::load(dir).is_err_and(|error| error.code == ErrorCode::NotFound);
-    if dir.join(MARKER).exists() && is_no_volume() {
+    if dir.join(RECOVERY_MARKER).exists() && is_no_volume() {
         let lock = Lock::take(dir)?;
         keep_only_downloads(dir).map_err(failed)?;
         return Ok(lock);
     }
+    if Identity::exists(dir) {
+        let text = format!(
+            "{} is already a cairn volume\nhint: if an earlier recovery has created it, mount it, \
+             which downloads any remaining data; otherwise choose an empty folder",
+            dir.display()
+        );
+        return Err(Failure::new(ErrorCode::Usage, text));
+    }
     prepare_folder(dir)?;
     let lock = Lock::take(dir)?;
-    fs::write(dir.join(MARKER), "").map_err(failed)?;
+    fs::write(dir.join(RECOVERY_MARKER), "").map_err(failed)?;
     Ok(lock)
 }
 
 pub(super) fn end(dir: &Path) -> Result<(), Failure> {
-    match fs::remove_file(dir.join(MARKER)) {
+    match fs::remove_file(dir.join(RECOVERY_MARKER)) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(error)),
         _ => Ok(()),
     }

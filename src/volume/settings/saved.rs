@@ -16,10 +16,10 @@ use uuid::Uuid;
 
 use super::protections::Protections;
 use crate::backends::BackendSpec;
-use crate::config::{Config, ConfigError, LocalRole, Origin, Settings};
+use crate::config::{Config, ConfigError, LEAST_CACHE, LocalChange, LocalRole, Origin, Settings};
 use crate::protocol::failure::{Failure, failed};
-use crate::replication::{OwnerRecord, Registry};
-use crate::types::{BackendId, printable};
+use crate::replication::{OwnerRecord, Policy, Registry};
+use crate::types::{BackendId, ByteSize, printable};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -28,6 +28,8 @@ pub(crate) struct SavedSettings {
     values: BTreeMap<String, String>,
     /// Descriptions of the settings that are not saved.
     omitted: Vec<String>,
+    /// The size of the local store, if it is a cache.
+    cache_bytes: Option<u64>,
     /// Marker ids, which identify a backend at a new address.
     pub markers: BTreeMap<BackendId, Uuid>,
     #[serde(deserialize_with = "or_omitted")]
@@ -61,11 +63,15 @@ pub(crate) struct RestoredSettings {
 }
 
 /// Returns whether a recovery restores `key`. The policy is taken from the manifest instead, and
-/// the local store's role from the flags of `recover`.
+/// the local store's role from [`SavedSettings::local_store`].
 fn is_restorable(key: &str) -> bool {
     !key.starts_with("http.")
         && !key.starts_with("backup.")
         && !matches!(key, "volume.policy" | "store.role" | "store.cache_bytes")
+}
+
+fn describe_cache(size: ByteSize) -> String {
+    format!("the local store's role (it was a cache of {size})")
 }
 
 impl SavedSettings {
@@ -128,7 +134,8 @@ impl SavedSettings {
         }
         if config.store.role == LocalRole::Cache {
             let size = config.store.cache_bytes;
-            saved.omitted.push(format!("the local store's role (it was a cache of {size})"));
+            saved.cache_bytes = Some(size.0);
+            saved.omitted.push(describe_cache(size));
         }
         Ok(saved)
     }
@@ -176,6 +183,28 @@ impl SavedSettings {
         report.disabled = disabled.len();
         disabled.store_disabled(dir)?;
         Ok(report)
+    }
+
+    /// Returns the settings for the local store of a recovered volume, and notes them in `report`.
+    ///
+    /// Without a `requested` role it becomes a replica, unless that alone would meet the policy's
+    /// minimum. Writes would then be acknowledged without a backend.
+    pub fn local_store(
+        &self,
+        requested: LocalChange,
+        policy: &Policy,
+        report: &mut RestoredSettings,
+    ) -> LocalChange {
+        let Some(size) = self.cache_bytes.map(ByteSize) else { return requested };
+        let mut local = requested;
+        if requested.role.is_none() && policy.min < 2 && size.0 >= LEAST_CACHE {
+            local = LocalChange { role: Some(LocalRole::Cache), cache_bytes: Some(size) };
+            report.restored.push(format!("store.role = cache, store.cache_bytes = {size}"));
+        }
+        if local.role == Some(LocalRole::Cache) {
+            report.not_restored.retain(|item| *item != describe_cache(size));
+        }
+        local
     }
 
     /// Writes the values of `cairn.toml` alone, which is all that a follower takes.

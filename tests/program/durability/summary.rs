@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use crate::support::{Random, World, run};
+use crate::support::{Random, World, all_read, run, write_files};
 
 #[test]
 fn file_with_a_missing_leaf_is_not_readable() {
@@ -23,6 +23,57 @@ fn file_with_a_missing_leaf_is_not_readable() {
     let words = ["/large", "readable files: 1 of 2", "can be mounted"];
     recovered.cairn(&["recover", "--from", &from]).fails(6, &words);
     assert!(recovered.conditions().contains(&"unreadable_files".to_owned()));
+}
+
+#[test]
+fn full_download_names_a_corrupt_file_and_fetches_the_others() {
+    let Some(world) = World::mountable("summary::full") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    let data = Random::new(1).bytes(3 << 20);
+    fs::write(mount.path("large"), &data).unwrap();
+    write_files(&mount.at, 0..100);
+    mount.umount().ok();
+    let leaf = cairnfs::types::cid::of_raw(&data[..1 << 20]).to_string();
+    let path = world.run_ok("find", &["b", "-name", &leaf]);
+    fs::write(world.path(path.trim()), vec![0; 1 << 20]).unwrap();
+    let recovered = world.folder("recovered");
+    let words = ["1 file has no reachable intact copy (/large)"];
+    recovered.cairn(&["recover", "--from", &world.backend_url("b"), "--full"]).fails(1, &words);
+    fs::remove_dir_all(world.path("b")).unwrap();
+    all_read(&recovered.mount_apart(&["--read-only"]).0.at, 100);
+}
+
+#[test]
+fn damaged_newest_checkpoint_is_no_success() {
+    let Some(world) = World::mountable("summary::checkpoint") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    for number in [1, 2] {
+        world.run_ok("sh", &["-c", "grep -rla ^PAR1 b/blocks >earlier || true"]);
+        let mount = volume.mount();
+        mount.try_write(number).unwrap();
+        mount.umount().ok();
+    }
+    let delete = "grep -rla ^PAR1 b/blocks | grep -vFf earlier | xargs rm -v";
+    assert_ne!(world.run_ok("sh", &["-c", delete]), "");
+    let recovered = world.folder("recovered");
+    let words = ["a newer checkpoint is damaged", "can be mounted"];
+    recovered.cairn(&["recover", "--from", &world.backend_url("b")]).fails(6, &words);
+    recovered.mount_apart(&["--read-only"]).0.assert_files(&[1]);
+}
+
+#[test]
+fn file_of_a_cache_with_one_copy_survives_two_recoveries() {
+    let Some(world) = World::mountable("summary::cache") else { return };
+    let volume = world.volume(&["b"], "min=1,target=1");
+    let mount = volume.mount_with(&["--local-role", "cache"]);
+    mount.try_write(1).unwrap();
+    mount.kill();
+    let second = world.recover("b", "second").0;
+    let mount = second.mount_apart(&["--take-over"]).0;
+    mount.try_write(2).unwrap();
+    mount.umount().ok();
+    world.recover("b", "third").0.mount_apart(&["--read-only"]).0.assert_files(&[1, 2]);
 }
 
 #[test]
