@@ -77,7 +77,13 @@ class Machine:
     def recover(self, store, earlier=()):
         """Unless the state was ok, a new backend may have no checkpoint yet. Then the last of `earlier` is supplied."""
         identity = ["--identity", self.config["identity"]] if self.config["encrypt"] else []
-        done = self.try_cairn("recover", "--from", store.url(), *identity, *self.role())
+        words = ["recover", "--from", store.url(), *identity, *self.role()]
+        done = self.try_cairn(*words)
+        if done.returncode != 0 and "the server aborted its listing" in done.stderr:
+            # The refusal is right, and a restart repairs the server.
+            store.disconnect()
+            store.connect()
+            done = self.try_cairn(*words)
         if "no volume has written its metadata" in done.stderr and len(earlier) >= self.config["backends"]:
             self.recover(earlier[-1], earlier[:-1])
         else:

@@ -58,7 +58,8 @@ class Store:
         address = f"127.0.0.1:{self.port}"
         command = {
             "s3": ["minio", "server", "--quiet", "--address", address, self.data],
-            "webdav": ["rclone", "serve", "webdav", "--addr", address, self.data],
+            # After a refused upload, rclone 1.60 can fail to list the folder until this cache expires.
+            "webdav": ["rclone", "serve", "webdav", "--dir-cache-time=20s", "--addr", address, self.data],
         }[self.kind]
         self.server = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         wait_until(self.is_ready, lambda: f"the server of {self.name} does not start")
