@@ -1,6 +1,7 @@
 //! Tests of [`LocalStore`] on a real filesystem.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
@@ -285,4 +286,49 @@ fn usage_tracks_writes() {
     let after = store.usage().unwrap();
     assert!(after.used_bytes >= before.used_bytes + 100 * 400);
     assert!(after.available_bytes > 0 && after.capacity_bytes >= after.available_bytes);
+}
+
+/// An index that refuses changes while its disk is full.
+#[derive(Default)]
+struct FillableIndex {
+    memory: Arc<MemoryIndex>,
+    is_full: AtomicBool,
+}
+
+impl BlockIndex for FillableIndex {
+    fn get(&self, cid: &Cid) -> Result<Option<Location>, StoreError> {
+        self.memory.get(cid)
+    }
+
+    fn apply(&self, changes: &[IndexChange]) -> Result<(), StoreError> {
+        if self.is_full.load(Ordering::Acquire) {
+            return Err(StoreError::NoSpace);
+        }
+        self.memory.apply(changes)
+    }
+
+    fn page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, Location)>, StoreError> {
+        self.memory.page(after, limit)
+    }
+
+    fn marks(&self) -> Result<Vec<IndexMark>, StoreError> {
+        self.memory.marks()
+    }
+}
+
+#[test]
+fn blocks_synced_after_a_failed_index_update_survive_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let index = Arc::new(FillableIndex::default());
+    let shared = Arc::clone(&index) as Arc<dyn BlockIndex>;
+    let store = LocalStore::open(dir.path(), shared, StoreOptions::default()).unwrap();
+    index.is_full.store(true, Ordering::Release);
+    store.sync(store.append(&[block(1)]).unwrap()).unwrap_err();
+    index.is_full.store(false, Ordering::Release);
+    store.sync(store.append(&[block(2)]).unwrap()).unwrap();
+    drop(store);
+    let store = open(dir.path(), &index.memory);
+    for kept in [block(1), block(2)] {
+        assert_eq!(store.get(&kept.cid).unwrap(), Some(kept.data));
+    }
 }

@@ -341,8 +341,11 @@ impl PackWriter {
             }
         } else {
             // The index update failed or the store is poisoned. Requeue the changes for the next
-            // group.
-            let later = std::mem::replace(&mut state.order, group.changes);
+            // group. That writes its own marks: an old one would undo them, and the next open would
+            // truncate the pack there.
+            let mut changes = group.changes;
+            changes.retain(|change| !matches!(change, IndexChange::Mark(..)));
+            let later = std::mem::replace(&mut state.order, changes);
             state.order.extend(later);
             state.full.extend(group.full);
             self.group_done.notify_all();
