@@ -241,7 +241,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
             let response = Target::of_volume(volume)?.call(&RemoveBackend { id, force }, output)?;
             output.lines(&response, &text::removed(&response));
             for path in &response.given_up_paths {
-                output.note(&format!("last verified copy given up: {}", printable(path)));
+                output.note(&format!("no verified copy remains of {}", printable(path)));
             }
         }
         BackendVerb::Drain { id, dry_run: true, volume, .. } => {

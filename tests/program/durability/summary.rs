@@ -91,7 +91,8 @@ fn damage_inside_the_journal_is_no_success() {
     let mut damaged = 0;
     for segment in fs::read_dir(world.path("b/journal")).unwrap() {
         let path = segment.unwrap().path();
-        let (bytes, wanted) = (fs::read(&path).unwrap(), entry(9));
+        let bytes = fs::read(&path).unwrap();
+        let wanted = entry(9);
         if let Some(at) = bytes.windows(wanted.len()).position(|window| window == wanted) {
             let file = File::options().write(true).open(&path).unwrap();
             file.write_all_at(&[!bytes[at]], at as u64).unwrap();

@@ -71,7 +71,8 @@ impl PackBackend {
         head: &mut Head,
         is_last_attempt: bool,
     ) -> Result<Option<Positions>, BackendError> {
-        let (mut dead, may_drop) = (Positions::new(), self.encoding.encryption.is_some());
+        let mut dead = Positions::new();
+        let may_drop = self.encoding.encryption.is_some();
         let reads: Vec<_> = head.dead.iter().map(|name| self.pack_store.read(name, None)).collect();
         let lists: Vec<Option<Bytes>> =
             stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
