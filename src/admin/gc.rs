@@ -47,6 +47,7 @@ pub(crate) fn gc(
         }
     };
     if run {
+        // A pass writes a checkpoint before it frees anything.
         space_reserve(volume.store.root()).release_if_full();
     }
     let _reclaiming = run.then(|| volume.namespace.engine().reclaiming());

@@ -28,7 +28,7 @@ use crate::metadata::{ContentRecord, EventKind, MetadataError, Namespace};
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Checkpointer, Events, Mark, Replicator, staged_files};
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker, failpoint};
-use crate::store::{CollectReport, LocalStore, MarkSet, StoreError, space_reserve};
+use crate::store::{CollectReport, LocalStore, MarkSet, StoreError};
 use crate::telemetry;
 use crate::types::{BackendId, ByteSize, Cid};
 use crate::volume::handle::Volume;
@@ -202,8 +202,8 @@ impl Collector {
     /// Runs one pass. Returns `None` if a long-running operation blocks collection or shutdown has
     /// begun.
     pub fn collect(&self) -> Result<Option<CollectReport>, Failure> {
-        // The pass writes a checkpoint before it frees anything.
-        space_reserve(self.store.root()).release_if_full();
+        // The space reserve is left for the user's deletions. A pass starts by itself when space runs
+        // low, so the program that is filling the disk would take whatever was released here.
         let _reclaiming = self.namespace.engine().reclaiming();
         self.namespace.finish_snapshots().map_err(failed)?;
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };

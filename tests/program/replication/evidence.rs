@@ -174,19 +174,29 @@ fn files_can_be_deleted_after_another_program_filled_the_disk() {
         let space = rustix::fs::statvfs(&volume.dir).unwrap();
         space.f_bavail * space.f_frsize
     };
+    let passes = || {
+        let log = fs::read_to_string(volume.dir.join("daemon.log")).unwrap();
+        log.lines().filter(|line| line.contains("garbage")).count()
+    };
     for after_crash in [false, true] {
         let mut mount = volume.mount();
         fs::write(mount.path("large"), Random::new(after_crash.into()).bytes(20 << 20)).unwrap();
         volume.cairn(&["sync"]).ok();
-        assert!(fs::write(volume.dir.join("filler"), vec![1; 200 << 20]).is_err());
+        // The daemon collects garbage when space runs low, while the other program still writes.
+        let mut filler = File::create(volume.dir.join("filler")).unwrap();
+        let earlier_passes = passes();
+        filler.write_all(&vec![1; free() as usize - (10 << 20)]).unwrap();
+        wait_until("the daemon has tried to make room", || passes() > earlier_passes);
+        assert!(filler.write_all(&vec![1; 100 << 20]).is_err());
+        drop(filler);
         if after_crash {
             mount.kill();
             mount = volume.mount();
         }
         fs::remove_file(mount.path("large")).unwrap();
-        let before = free();
         volume.cairn(&["gc", "--backend", "local", "--run", "--no-grace"]).ok();
-        assert!(free() > before + (10 << 20), "after a crash: {after_crash}");
+        let reserve_bytes = 32 << 20;
+        assert!(free() > reserve_bytes + (10 << 20), "after a crash: {after_crash}");
         fs::remove_file(volume.dir.join("filler")).unwrap();
         mount.umount().ok();
     }
