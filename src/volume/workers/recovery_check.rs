@@ -34,6 +34,7 @@ const INTERVAL: Duration = Duration::from_hours(24);
 const STARTUP_DELAY: Duration = Duration::from_mins(1);
 /// A checkpoint or a compaction can move the manifest between two requests.
 const ATTEMPTS: usize = 3;
+const MAX_MISSES: u32 = 3;
 const CALL_DEADLINE: Duration = Duration::from_mins(2);
 
 /// The outcome of the checks of one backend.
@@ -44,6 +45,9 @@ pub(crate) struct CheckRecord {
     pub passed: Option<Timestamp>,
     /// Why the last check failed.
     pub problem: Option<String>,
+    /// The checks since the last result that ended without one, although the backend was up.
+    #[serde(default)]
+    misses: u32,
 }
 
 impl CheckRecord {
@@ -54,6 +58,16 @@ impl CheckRecord {
     /// Stands for a record that could not be loaded.
     pub fn unreadable(error: &MetadataError) -> Self {
         Self { problem: Some(format!("its last check is unknown ({error})")), ..Self::default() }
+    }
+
+    /// Counts a check that ended without a result. A recovery would end in the same way, so a series
+    /// of them is a failure.
+    fn missed(mut self, error: &ReplicationError) -> Self {
+        self.misses = self.misses.saturating_add(1);
+        if self.misses >= MAX_MISSES && self.problem.is_none() {
+            self.problem = Some(format!("{MAX_MISSES} checks in a row did not finish ({error})"));
+        }
+        self
     }
 }
 
@@ -70,6 +84,15 @@ pub(crate) struct RecoveryCheck {
 
 fn damaged(text: &str) -> ReplicationError {
     BackendError::new(ErrorKind::Corrupt, text).into()
+}
+
+fn is_transient(error: &ReplicationError) -> bool {
+    match error {
+        ReplicationError::Backend(error) => {
+            matches!(error.kind, ErrorKind::Timeout | ErrorKind::Throttled)
+        }
+        other => matches!(other, ReplicationError::Io(_) | ReplicationError::ShuttingDown),
+    }
 }
 
 impl RecoveryCheck {
@@ -110,6 +133,7 @@ impl RecoveryCheck {
         let Ok(record) = CheckRecord::load(&self.namespace, &spec.id) else { return true };
         let is_old = record.passed.is_none_or(|at| apart(at, self.clock.now()) >= INTERVAL);
         record.problem.is_some()
+            || record.misses > 0
             || (record.passed.is_some() && record.url != spec.without_auth().url)
             || (is_old && includes_routine)
     }
@@ -142,12 +166,16 @@ impl RecoveryCheck {
             outcome = self.read_patiently(spec, &own);
         }
         let url = spec.without_auth().url;
+        let previous = CheckRecord::load(&self.namespace, id)
+            .unwrap_or_else(|error| CheckRecord::unreadable(&error));
+        let is_up = || self.registry.reachable().iter().any(|(reachable, _)| reachable == id);
         let record = match &outcome {
-            Ok(()) => CheckRecord { url, passed: Some(self.clock.now()), problem: None },
+            Ok(()) => CheckRecord { url, passed: Some(self.clock.now()), ..CheckRecord::default() },
+            Err(ReplicationError::ShuttingDown) => return false,
             Err(error) if self.is_evidence(id, &own, error) => {
-                let passed = CheckRecord::load(&self.namespace, id).ok().and_then(|old| old.passed);
-                CheckRecord { url, passed, problem: Some(error.to_string()) }
+                CheckRecord { url, problem: Some(error.to_string()), misses: 0, ..previous }
             }
+            Err(error) if is_transient(error) && is_up() => previous.missed(error),
             Err(error) => {
                 tracing::debug!(backend = %id, %error, "cannot check whether a recovery could start");
                 return false;
@@ -168,13 +196,7 @@ impl RecoveryCheck {
         own: &Arc<dyn Backend>,
         error: &ReplicationError,
     ) -> bool {
-        let is_transient = match error {
-            ReplicationError::Backend(error) => {
-                matches!(error.kind, ErrorKind::Timeout | ErrorKind::Throttled)
-            }
-            other => matches!(other, ReplicationError::Io(_) | ReplicationError::ShuttingDown),
-        };
-        if is_transient {
+        if is_transient(error) {
             return false;
         }
         match self.bridge.wait(CALL_DEADLINE, own.probe()) {

@@ -100,3 +100,22 @@ fn cost_does_not_grow_with_the_packs() {
     assert!(passed(&volume) && packs >= 40);
     assert!(with_check < plain + 30, "{with_check} reads against {plain}, for {packs} packs");
 }
+
+#[test]
+fn check_that_never_finishes_is_not_ok() {
+    let Some(world) = World::mountable("recovery_check::unfinished") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    mount.try_write(1).unwrap();
+    mount.umount().ok();
+    let has_failed = || volume.conditions().contains(&"recovery_check_failed".to_owned());
+    // The check needs a temporary folder.
+    let heal = ["TMPDIR=missing", env!("CARGO_BIN_EXE_cairn"), "heal", "--volume", "volume"];
+    for _ in 0..3 {
+        assert!(!has_failed());
+        world.run_ok("env", &heal);
+    }
+    assert!(has_failed());
+    volume.cairn(&["heal"]).ok();
+    assert!(passed(&volume) && !has_failed());
+}
