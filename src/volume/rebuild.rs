@@ -23,12 +23,13 @@ use crate::metadata::{
 };
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{
-    BackendNote, Conflict, Head, LocalHistory, Recovered, ReplicationError, Survey, Version,
-    is_damage, load_checkpoint_events, load_head, newest_local_head, recover_events,
+    BackendNote, BlockCheck, Conflict, Head, LocalHistory, Recovered, ReplicationError, Survey,
+    Version, is_damage, load_checkpoint_events, load_head, newest_local_head, recover_events,
+    remove_unsent,
 };
 use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
 use crate::store::{BlockIndex, copy_index, reindex};
-use crate::types::BackendId;
+use crate::types::{BackendId, Cid};
 use crate::vfs::EngineIndex;
 
 const STAGE: &str = "rebuild";
@@ -148,13 +149,26 @@ impl Stage {
             Err(error) => failure = Some(error),
         })?;
         failure.map_or(Ok(()), Err)?;
-        let recovered = loaded.check(new, survey)?;
+        let mut recovered = loaded.check(new, survey)?;
+        if recovered.unsent.missing.count > 0 {
+            let index = index_of(new);
+            let is_cached = |root: &Cid| Ok(index.get(root)?.is_some());
+            recovered.unsent.missing = remove_unsent(new, is_cached, SystemClock.now())?;
+        }
+        // The new tree has the same unchecked replica records as a recovered one.
+        if BlockCheck::is_pending(old)? {
+            BlockCheck::begin(new)?;
+        }
         match survey.backends.first() {
             Some(one) => {
                 let dirs = (checkpoints.as_path(), &*self.dir.join("events"));
                 recover_events(&one.backend, &head.manifest, dirs, new, &survey.bridge)?;
             }
             None => fs::create_dir(self.dir.join("events"))?,
+        }
+        for (subject, detail) in recovered.unsent.events() {
+            let event = EventRecord::new(SystemClock.now(), EventKind::WriteLost, subject);
+            new.append_event(&event.detail(detail))?;
         }
         let mut merged = LocalHistory::of(&head.manifest);
         merged.merge(&history.vector);

@@ -266,7 +266,7 @@ fn load(
     let lost_changes = lost_changes.transpose().map_err(failed)?;
     let removed_files = match recovered.unsent.missing.count {
         0 => 0,
-        _ => remove_unsent(&namespace, SystemClock.now()).map_err(failed)?,
+        _ => remove_unsent(&namespace, |_| Ok(false), SystemClock.now()).map_err(failed)?.count,
     };
     let unchecked_files = check_blocks(&namespace, &survey).map_err(failed)?;
     backends.distrust_moved(&namespace, SystemClock.now()).map_err(failed)?;

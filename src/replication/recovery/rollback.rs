@@ -13,6 +13,7 @@ use crate::content::is_self_contained;
 use crate::metadata::{Chain, ContentCommit, ContentRecord, InodeRecord, MetadataError, Namespace};
 use crate::replication::error::ReplicationError;
 use crate::replication::journal::patches::SavedPatches;
+use crate::store::StoreError;
 use crate::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp, cid};
 
 /// Maximum number of files listed by path.
@@ -32,9 +33,17 @@ pub struct NamedFiles {
 pub struct Unsent {
     /// Files that were rolled back to their previous content.
     pub earlier: NamedFiles,
-    /// Files with no previous content available. [`crate::volume::Volume::recover`] removes their
-    /// names.
+    /// Files with no previous content available. [`crate::volume::Volume::recover`] and a
+    /// fast-forward remove their names.
     pub missing: NamedFiles,
+}
+
+impl Unsent {
+    /// Returns the subject and the detail of the events that report these files.
+    pub(crate) fn events(&self) -> impl Iterator<Item = (&str, String)> {
+        let earlier = self.earlier.events("rolled back, because no backend has its latest version");
+        earlier.chain(self.missing.events("removed, because its data is on no backend"))
+    }
 }
 
 /// Gives each file whose sealed content is on no surveyed backend the base of its chain, so that
@@ -142,18 +151,24 @@ pub(crate) fn names_of_contents(
 }
 
 /// Removes the files of a loaded tree that never reached a backend, as a power cut before their
-/// creation would have. Returns their number. Every backend must have been asked.
-pub(crate) fn remove_unsent(namespace: &Namespace, now: Timestamp) -> Result<u64, MetadataError> {
-    let mut removed_files = 0;
+/// creation would have, and returns them. Every backend must have been asked. `is_cached` tells
+/// whether the local store has a content, for which a cache keeps no replica record.
+pub(crate) fn remove_unsent(
+    namespace: &Namespace,
+    is_cached: impl Fn(&Cid) -> Result<bool, StoreError>,
+    now: Timestamp,
+) -> Result<NamedFiles, ReplicationError> {
+    let mut removed = NamedFiles::default();
     for file in names_of_contents(namespace, &unplaced_contents(namespace)?)? {
         if file.kind == FileKind::File
+            && !is_cached(&file.root)?
             && namespace.unlink(file.parent, &file.name, now)?.inode.nlink == 0
         {
             namespace.reap(file.ino)?;
-            removed_files += 1;
+            removed.add(namespace, file.parent, &file.name)?;
         }
     }
-    Ok(removed_files)
+    Ok(removed)
 }
 
 /// Restores a file's previous content. Returns whether that succeeded.
@@ -193,6 +208,13 @@ pub(crate) fn restore_fallback(
 }
 
 impl NamedFiles {
+    /// Returns the subject and the detail of an event for each path, and of one for the other files.
+    pub(crate) fn events(&self, detail: &'static str) -> impl Iterator<Item = (&str, String)> {
+        let more = self.count - self.paths.len() as u64;
+        let others = (more > 0).then(|| ("volume", format!("{more} more: {detail}")));
+        self.paths.iter().map(|path| (path.as_str(), detail.to_owned())).chain(others)
+    }
+
     pub(crate) fn add(
         &mut self,
         namespace: &Namespace,

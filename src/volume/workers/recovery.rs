@@ -179,12 +179,11 @@ impl RecoveryWorker {
                 Rollback::NotNeeded => {}
             }
         }
-        self.report(&unsent.earlier, "rolled back, because no backend has its latest version");
-        self.report(&unsent.missing, "removed, because its data is on no backend");
-        self.report(
-            &unreadable,
-            "its data is on no backend; delete it, or restore it from a backup",
-        );
+        let advice = "its data is on no backend; delete it, or restore it from a backup";
+        for (subject, detail) in unsent.events().chain(unreadable.events(advice)) {
+            self.events.emit(EventKind::WriteLost, subject, &detail);
+        }
+        self.events.flush();
         pending.end(&self.namespace).map_err(failed)?;
         self.namespace.engine().persist().map_err(failed)?;
         Ok(true)
@@ -228,15 +227,5 @@ impl RecoveryWorker {
             }
         });
         updated.map(drop).map_err(failed)
-    }
-
-    fn report(&self, files: &NamedFiles, detail: &str) {
-        for path in &files.paths {
-            self.events.emit(EventKind::WriteLost, path, detail);
-        }
-        if let more @ 1.. = files.count - files.paths.len() as u64 {
-            self.events.emit(EventKind::WriteLost, "volume", &format!("{more} more: {detail}"));
-        }
-        self.events.flush();
     }
 }

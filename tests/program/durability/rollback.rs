@@ -108,6 +108,26 @@ fn gc_keeps_the_fallback_and_unsent_files_leave_no_name() {
 }
 
 #[test]
+fn fast_forward_leaves_no_name_for_an_unsent_file() {
+    let Some(world) = World::mountable("rollback::fast_forward") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    volume.mount().umount().ok();
+    world.copy("volume", "backup");
+    write_unsent(&volume).kill();
+    world.restore("volume", "backup");
+    let (mount, run) = volume.mount_apart(&[]);
+    assert!(run.stderr.contains("was behind"), "{run:?}");
+    assert!(has_version(&mount, 1) && !mount.path("fresh").exists());
+    let events = volume.cairn(&["events", "--kind", "write_lost"]).ok().stdout;
+    assert!(events.contains("/ledger") && events.contains("/fresh"), "{events}");
+    volume.cairn(&["sync"]).ok();
+    volume.cairn(&["fsck", "--deep"]).ok();
+    mount.umount().ok();
+    let (_, run) = world.recover("b", "recovered");
+    assert!(run.stderr.contains("files: 1 of 1"), "{run:?}");
+}
+
+#[test]
 fn file_replaced_by_rename_is_never_empty() {
     let Some(world) = World::mountable("rollback::rename") else { return };
     let volume = world.volume(&["b"], "min=2,target=2,wait_on=fsync");
