@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 
 use crate::metadata::{Created, DentryRecord, InodeRecord, MetadataError, NewNode, RenameMode};
-use crate::store::space_reserve;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
@@ -149,6 +148,7 @@ impl Vfs {
     pub fn unlink(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
         self.refuse_read_only(&[parent])?;
         self.refuse_busy_name(parent, name)?;
+        self.make_room_for_removal();
         self.before_unlink(parent, name);
         let _stripe = self.stripe(parent);
         // Hold the version lock, so that a concurrent open sees the change and reloads the record.
@@ -158,8 +158,7 @@ impl Vfs {
             held = Some(self.inodes.lock(ino));
             self.nodes.get(ino).is_none() && !self.references.in_use()
         };
-        let unlinked =
-            self.with_reserve(|| self.namespace.unlink_unused(parent, name, self.now(), unused));
+        let unlinked = self.namespace.unlink_unused(parent, name, self.now(), unused);
         if let (Some(mut guard), Ok((removed, _))) = (held, &unlinked) {
             guard.invalidate(removed.ino);
         }
@@ -172,26 +171,16 @@ impl Vfs {
         self.after_unlink(removed)
     }
 
-    /// Runs a removal. On a full disk, frees the reserved space for it and tries again.
-    fn with_reserve<T>(
-        &self,
-        mut remove: impl FnMut() -> Result<T, MetadataError>,
-    ) -> Result<T, MetadataError> {
-        match remove() {
-            Err(MetadataError::NoSpace) if space_reserve(self.store.root()).release() => remove(),
-            removed => removed,
-        }
-    }
-
     /// Removes an empty directory.
     ///
     /// # Errors
     /// `NotFound`, `NotADirectory`, `NotEmpty`.
     pub fn remove_directory(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
         self.refuse_read_only(&[parent])?;
+        self.make_room_for_removal();
         self.before_unlink(parent, name);
         let _stripe = self.stripe(parent);
-        let removed = self.with_reserve(|| self.namespace.rmdir(parent, name, self.now()))?;
+        let removed = self.namespace.rmdir(parent, name, self.now())?;
         self.reload(&[parent])?;
         self.invalidate_directory_cids(parent)?;
         self.directory_cids.remove(removed.ino);

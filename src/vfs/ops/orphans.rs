@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use crate::metadata::{InodeRecord, MetadataError, NewNode, Removed};
 use crate::runtime::failpoint;
+use crate::store::space_reserve;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
@@ -109,6 +110,12 @@ impl Vfs {
         self.release_orphan(removed.ino)
     }
 
+    /// Frees the reserved space if the disk is full. The removal's own commit may succeed without
+    /// it, but not the garbage collection that returns the space.
+    pub(super) fn make_room_for_removal(&self) {
+        space_reserve(self.store.root()).release_if_full();
+    }
+
     /// Deletes an inode if it has no name, no open handle and no kernel reference.
     pub(crate) fn release_orphan(&self, ino: Ino) -> Result<(), VfsError> {
         let node = self.nodes.get(ino);
@@ -133,6 +140,7 @@ impl Vfs {
             state.dirty = false;
             node.pending.clear();
         }
+        self.make_room_for_removal();
         self.namespace.reap(ino)?;
         self.inodes.invalidate(ino);
         if node.is_some() {
