@@ -11,7 +11,7 @@ struct Site<'w> {
     volume: Volume<'w>,
     proxy: Proxy,
     url: String,
-    _server: S3Server,
+    server: S3Server,
 }
 
 impl<'w> Site<'w> {
@@ -23,7 +23,7 @@ impl<'w> Site<'w> {
         volume.cairn(&["init", "--backend", &url]).ok();
         // The number of periodic checkpoints would depend on the machine's speed.
         volume.set(&["checkpoint.delta_interval_s=3600"]);
-        Some(Self { volume, proxy, url, _server: server })
+        Some(Self { volume, proxy, url, server })
     }
 
     /// Mounts, and gets the session's first checkpoint out of the way.
@@ -119,6 +119,25 @@ fn stream_is_uploaded_once_in_packs_and_not_read_back() {
         }
     });
     assert!(read.down < 530 * MIB);
+}
+
+#[test]
+fn dead_packs_are_deleted_unread() {
+    let Some(world) = World::mountable("traffic::dead_packs") else { return };
+    let Some(site) = Site::start(&world, "") else { return };
+    let mount = site.mount();
+    fs::write(mount.path("large"), Random::new(1).bytes(32 * MIB)).unwrap();
+    site.sync();
+    fs::remove_file(mount.path("large")).unwrap();
+    let traffic = site.proxy.measure(|| {
+        site.volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+    });
+    let head = fs::read_to_string(site.server.download("p/packs").join("head")).unwrap();
+    let head: serde_json::Value = serde_json::from_str(head.lines().next().unwrap()).unwrap();
+    let is_retired = |key: &str| head["retired"].get(key.rsplit('/').next().unwrap()).is_some();
+    let packs = site.server.objects("p/packs");
+    assert!(packs.iter().all(|(key, len)| *len < MIB as u64 || is_retired(key)), "{packs:?}");
+    assert!(traffic.down < MIB);
 }
 
 #[test]

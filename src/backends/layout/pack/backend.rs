@@ -79,6 +79,9 @@ pub(crate) struct PackBackend {
     pub(super) encoding: Encoding,
     tables: Tables,
     pub(super) compacting: AsyncMutex<()>,
+    /// The packs that an unfinished compaction run may merge: those that existed at its start, and
+    /// its own. A busy volume writes small packs faster than they are merged.
+    pub(super) mergeable: Mutex<Option<BTreeSet<String>>>,
     /// The retired packs that this handle has replaced. Any other may still be activated.
     pub(super) replaced: Mutex<BTreeSet<String>>,
 }
@@ -114,6 +117,7 @@ impl PackBackend {
             encoding: Encoding::default(),
             tables: Tables::default(),
             compacting: AsyncMutex::default(),
+            mergeable: Mutex::default(),
             replaced: Mutex::default(),
         })
     }

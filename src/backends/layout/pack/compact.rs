@@ -67,13 +67,16 @@ impl Groups {
 
 impl PackBackend {
     /// Deletes packs whose grace period has expired, then repacks one group. Returns whether more
-    /// groups remain.
+    /// groups remain. The steps up to the one that returns false are a run.
     pub(super) async fn compact_some(&self) -> Result<bool, BackendError> {
+        let unfinished = self.mergeable.lock().take();
         self.ready().await?;
         self.refresh(true).await?;
+        let mut mergeable = unfinished
+            .unwrap_or_else(|| self.index.packs().into_iter().map(|(name, _)| name).collect());
         let deleted = self.delete_retired().await?;
         self.delete_replaced_if_low_on_space().await?;
-        let groups = self.groups().await?;
+        let groups = self.groups(&mergeable).await?;
         let (start, is_encrypted) = (Instant::now(), self.encoding.encryption.is_some());
         for (n, group) in groups.iter().enumerate() {
             let (retired, written) = match self.repack(group).await {
@@ -88,9 +91,18 @@ impl PackBackend {
             // Skip a group that cannot be read.
             if retired > 0 {
                 let backend = self.location();
-                tracing::info!(backend, deleted, retired, written, "compacted packs");
+                tracing::info!(
+                    backend,
+                    deleted,
+                    retired,
+                    written = written.len(),
+                    "compacted packs"
+                );
+                mergeable.extend(written);
                 if !is_encrypted || start.elapsed() >= STEP_TIME {
-                    return Ok(n + 1 < groups.len());
+                    let has_more = n + 1 < groups.len();
+                    *self.mergeable.lock() = has_more.then_some(mergeable);
+                    return Ok(has_more);
                 }
             }
         }
@@ -149,8 +161,8 @@ impl PackBackend {
     }
 
     /// Returns the groups worth repacking: dead packs first, which need no free space, then mostly
-    /// dead and outdated ones, then small ones.
-    async fn groups(&self) -> Result<Vec<Vec<String>>, BackendError> {
+    /// dead and outdated ones, then the small ones among `mergeable`.
+    async fn groups(&self, mergeable: &BTreeSet<String>) -> Result<Vec<Vec<String>>, BackendError> {
         let CachedHead { head, dead, .. } = self.refresh_head().await?;
         if head.retired.len() >= RETIRED_MAX {
             return Ok(Vec::new());
@@ -168,7 +180,10 @@ impl PackBackend {
                 unused.add(name, 0);
             } else if gone * 2 > rows || is_outdated(&name) {
                 worn.add(name, bytes / rows.max(1) * rows.saturating_sub(gone));
-            } else if bytes < target / SMALL_PACK_DIVISOR && rows * 2 < BLOCKS_MAX as u64 {
+            } else if bytes < target / SMALL_PACK_DIVISOR
+                && rows * 2 < BLOCKS_MAX as u64
+                && mergeable.contains(&name)
+            {
                 small.add(name, bytes);
             }
         }
@@ -207,8 +222,8 @@ impl PackBackend {
     ) -> Result<Option<Vec<Moved>>, BackendError> {
         let is_dead = |position| dead.is_some_and(|dead| dead.contains(&position));
         let rows = self.index.rows(name) as u32;
-        if is_encoded(name) && rows > 0 && (0..rows).all(is_dead) {
-            // Its header may be damaged, and then nothing in it can be read.
+        if rows > 0 && (0..rows).all(is_dead) {
+            // Reading it would cost egress, and fail if its header is damaged.
             return Ok(Some(Vec::new()));
         }
         let Some((bytes, label)) = self.download(name).await? else { return Ok(None) };
@@ -237,12 +252,12 @@ impl PackBackend {
         Ok(Some(moved))
     }
 
-    /// Replaces these packs with new ones that hold their live blocks. Returns the numbers of packs
-    /// retired and written.
-    async fn repack(&self, group: &[String]) -> Result<(u64, u64), BackendError> {
+    /// Replaces these packs with new ones that hold their live blocks. Returns the number of packs
+    /// retired, and the new ones.
+    async fn repack(&self, group: &[String]) -> Result<(u64, Vec<String>), BackendError> {
         let CachedHead { head, dead, .. } = self.refresh_head().await?;
         if head.retired.len() >= RETIRED_MAX {
-            return Ok((0, 0));
+            return Ok((0, Vec::new()));
         }
         let (mut old, mut moved): (Vec<String>, Vec<Moved>) = (Vec::new(), Vec::new());
         for name in group {
@@ -252,7 +267,7 @@ impl PackBackend {
             }
         }
         if old.is_empty() {
-            return Ok((0, 0));
+            return Ok((0, Vec::new()));
         }
         // With packing disabled, keep the existing format.
         let form = match self.limits.block {
@@ -262,7 +277,7 @@ impl PackBackend {
         let (packs, places) = self.seal_all(form, moved).await?;
         let names: Vec<&String> = packs.iter().map(|(name, _)| name).collect();
         if names.iter().any(|name| old.contains(name)) {
-            return Ok((0, 0));
+            return Ok((0, Vec::new()));
         }
         // Mark the new packs retired before uploading, so that readers ignore them until the
         // switch.
@@ -279,7 +294,7 @@ impl PackBackend {
             let known = self.refresh_head().await?;
             if !names.iter().all(|name| known.head.retired.contains_key(*name)) {
                 // Another writer has cleaned them up as leftovers of a crash.
-                return Ok((0, 0));
+                return Ok((0, Vec::new()));
             }
             let mut more = Positions::new();
             for (from, (name, position)) in &places {
@@ -299,7 +314,7 @@ impl PackBackend {
             };
             if self.change(known, more, replace_packs).await? {
                 self.replaced.lock().extend(old.iter().cloned());
-                return Ok((old.len() as u64, packs.len() as u64));
+                return Ok((old.len() as u64, names.into_iter().cloned().collect()));
             }
         }
         Err(self.contended())

@@ -104,6 +104,28 @@ async fn pack_that_a_listing_omits_stays_readable() {
     assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
 }
 
+#[tokio::test]
+async fn compaction_ends_while_small_packs_keep_arriving() {
+    let (_, backend) = Fixture::new().open();
+    let blocks: Vec<Block> = (0..1500).map(|n| block(n, 10)).collect();
+    let mut steps = 0;
+    for arrivals in blocks.chunks(150) {
+        for block in arrivals {
+            backend.put(block).await.unwrap();
+        }
+        steps += 1;
+        if !backend.compact().await.unwrap() {
+            break;
+        }
+    }
+    assert!((2..10).contains(&steps), "{steps}");
+    // The next run merges those that arrived meanwhile.
+    assert!(backend.compact().await.unwrap());
+    for block in &blocks[..steps * 150] {
+        assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn adjacent_leaves_share_requests() {
     const LEAF: u64 = 1 << 20;
