@@ -1,50 +1,19 @@
-//! The request rate and the deadline of a backend call.
+//! The request rate of a backend call.
 //!
 //! The middleware in `wrap` sees calls, but a call makes any number of HTTP requests. It therefore
-//! passes the rate limit and the deadline to the HTTP clients as task-local state.
+//! passes the rate limit to the HTTP clients as task-local state.
 
-use std::cell::Cell;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::runtime::TokenBucket;
+use crate::runtime::progress::restart_deadline;
 
 tokio::task_local! {
-    static DEADLINE_START: Cell<Instant>;
     static REQUEST_RATE: Option<Arc<RequestRate>>;
-}
-
-/// Runs `call`. Returns `None` if it takes longer than `deadline` since its start, or since the last
-/// [`restart_deadline`].
-pub(super) async fn with_deadline<T>(
-    deadline: Duration,
-    call: impl Future<Output = T>,
-) -> Option<T> {
-    let watch = async {
-        let mut call = pin!(call);
-        loop {
-            let (start, now) = (DEADLINE_START.with(Cell::get), Instant::now());
-            let left = deadline.saturating_add(start - now).saturating_sub(now - start);
-            match tokio::time::timeout(left, &mut call).await {
-                Ok(result) => return Some(result),
-                Err(_) if DEADLINE_START.with(Cell::get) == start => return None,
-                Err(_) => {}
-            }
-        }
-    };
-    DEADLINE_START.scope(Cell::new(Instant::now()), watch).await
-}
-
-/// Counts the current call's deadline from `start`. For a call that waits although the backend is
-/// healthy; the caller must bound that wait itself.
-pub(super) fn restart_deadline(start: Instant) {
-    // A call outside the middleware has no deadline.
-    DEADLINE_START.try_with(|current| current.set(current.get().max(start))).unwrap_or_default();
 }
 
 /// The limit that `requests=` sets.
@@ -139,7 +108,10 @@ impl Rate {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::runtime::progress::unless_stalled;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -147,19 +119,8 @@ mod tests {
     async fn waiting_for_the_rate_does_not_use_up_the_deadline() {
         let (start, rate) = (Instant::now(), Arc::new(RequestRate::new(2)));
         let requests = futures_util::future::join_all((0..21).map(|_| admit_request()));
-        let call = with_request_rate(Some(rate), with_deadline(SECOND, requests));
+        let call = with_request_rate(Some(rate), unless_stalled(SECOND, None, requests));
         assert!(call.await.is_some());
         assert_eq!(start.elapsed().as_secs(), 10);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn stalled_call_times_out_after_its_last_restart() {
-        let start = Instant::now();
-        let stalled = async {
-            restart_deadline(start + 5 * SECOND);
-            std::future::pending::<()>().await;
-        };
-        assert_eq!(with_deadline(SECOND, stalled).await, None);
-        assert_eq!(start.elapsed().as_secs(), 6);
     }
 }

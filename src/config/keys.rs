@@ -211,7 +211,12 @@ pub(super) const KEYS: &[Key] = &[
          garbage on backends by itself. If false, run `cairn heal`, `cairn pin verify` and \
          `cairn gc`.",
     ),
-    Key::new("replication", "call_deadline_s", SECONDS, "Timeout for one call to a backend."),
+    Key::new(
+        "replication",
+        "call_deadline_s",
+        SECONDS,
+        "How long a call to a backend may make no progress.",
+    ),
     Key::new(
         "replication",
         "level_deadline_s",

@@ -10,6 +10,7 @@ use super::replicator::Replicator;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, wrap};
 use crate::metadata::BackendRecord;
 use crate::runtime::in_parallel;
+use crate::runtime::progress;
 use crate::types::{BackendId, Cid};
 
 /// Timeout for opening a backend.
@@ -22,12 +23,12 @@ impl Replicator {
         let (wanted, dir) = (spec.clone(), self.shared.options.places_dir.clone());
         let opening = async {
             let open = move || open_in(&wanted, false, dir.as_deref());
-            let opened = calls.bridge.spawn_blocking(open).await;
+            let opened = calls.bridge.spawn_blocking(progress::inherit(open)).await;
             opened.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?
         };
         let opened = calls
             .bridge
-            .wait(spec.open_deadline(OPEN_DEADLINE, false), opening)
+            .wait_unless_stalled(spec.open_deadline(OPEN_DEADLINE, false), opening)
             .unwrap_or_else(|late| {
                 Err(BackendError::new(
                     ErrorKind::Timeout,

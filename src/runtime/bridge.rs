@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 
+use super::progress::unless_stalled;
 use super::worker::Worker;
 
 /// Owns the tokio runtime and is the only entry point to it from synchronous code.
@@ -68,6 +69,15 @@ impl Bridge {
                 .await
                 .map_err(|_| BridgeError::Deadline(deadline))
         })
+    }
+
+    /// Like [`Self::wait`], but `timeout` counts from the future's last progress.
+    pub(crate) fn wait_unless_stalled<F: Future>(
+        &self,
+        timeout: Duration,
+        future: F,
+    ) -> Result<F::Output, BridgeError> {
+        self.block_on(unless_stalled(timeout, None, future)).ok_or(BridgeError::Deadline(timeout))
     }
 
     /// Blocks until `future` completes, relying on its own timeouts. Must not be called from a

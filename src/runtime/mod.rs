@@ -18,6 +18,7 @@ pub mod failpoint;
 pub(crate) mod key_file;
 mod os;
 mod pipeline;
+pub(crate) mod progress;
 mod secret;
 mod shutdown;
 mod spool;

@@ -31,7 +31,7 @@ const PASSES: u64 = 5;
 pub(super) fn start_conversion(volume: &Volume, spec: &BackendSpec) -> Result<(), Error> {
     let id = &spec.id;
     if let Some(backend) = volume.registry.get(id) {
-        let names = volume.bridge.wait(LISTING_DEADLINE, backend.names("volumes/"));
+        let names = volume.bridge.wait_unless_stalled(LISTING_DEADLINE, backend.names("volumes/"));
         let own = format!("volumes/{}/", volume.identity.id);
         if names.map_err(failed)?.map_err(failed)?.iter().any(|(name, _)| !name.starts_with(&own)) {
             return Err(usage(format!(

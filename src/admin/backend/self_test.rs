@@ -39,7 +39,7 @@ impl Steps {
         future: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, Error> {
         let start = Instant::now();
-        let result = match self.bridge.wait(self.deadline, future) {
+        let result = match self.bridge.wait_unless_stalled(self.deadline, future) {
             Ok(result) => result.map_err(|e| {
                 Error::new(ErrorCode::Failed, format!("{name} failed: {e}")).caused_by(e)
             }),

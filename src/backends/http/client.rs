@@ -13,8 +13,10 @@ use reqwest::header::{HeaderMap, HeaderValue, RETRY_AFTER};
 use reqwest::{Certificate, Client, ClientBuilder};
 use url::Host;
 
+use super::send_queues::SendQueues;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::runtime::{Bridge, SecretSource, within};
+use crate::runtime::progress::unless_stalled_blocking;
+use crate::runtime::{Bridge, SecretSource};
 use crate::types::{Secret, printable};
 
 /// Timeout for establishing a connection.
@@ -29,8 +31,12 @@ const EXCERPT_MAX: usize = 300;
 ///
 /// # Errors
 /// Fails if the certificates cannot be read or parsed.
-pub(crate) fn client(ca: Option<&Path>, is_loopback: bool) -> Result<Client, String> {
-    builder(ca, is_loopback)?.build().map_err(|error| {
+pub(crate) fn client(
+    ca: Option<&Path>,
+    is_loopback: bool,
+    queues: &SendQueues,
+) -> Result<Client, String> {
+    queues.attach(builder(ca, is_loopback)?).build().map_err(|error| {
         format!("cannot create the HTTP client: {}", TransportFailure::of(error).1)
     })
 }
@@ -271,7 +277,7 @@ pub(crate) fn secret_in_url_error(auth_help: &str) -> String {
     )
 }
 
-/// Runs the requests needed to open a backend, blocking for at most slightly longer than
+/// Runs the requests needed to open a backend. Blocks until they end, or make no progress for
 /// `deadline`.
 ///
 /// Uses a dedicated thread and runtime, because the caller may already be in a runtime. Connections
@@ -298,9 +304,10 @@ where
             format!("cannot start a thread to open the backend: {error}"),
         )
     };
-    let work = move || Ok(Bridge::start(1)?.wait(deadline, probe()));
+    let work = move || Ok(Bridge::start(1)?.wait_unless_stalled(deadline, probe()));
     // Allow an extra second so that the bridge's own timeout fires first.
-    let response = within(deadline + Duration::from_secs(1), work).map_err(no_thread)?;
+    let response =
+        unless_stalled_blocking(deadline + Duration::from_secs(1), work).map_err(no_thread)?;
     response.ok_or_else(late)?.map_err(no_thread)?.map_err(|_| late())?
 }
 
@@ -312,7 +319,7 @@ mod tests {
     fn invalid_ca_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("ca.pem");
-        let open = || client(Some(&file), true).err();
+        let open = || client(Some(&file), true, &SendQueues::default()).err();
         assert!(open().unwrap().contains("ca.pem: "));
         std::fs::write(&file, "nothing").unwrap();
         assert!(open().unwrap().contains("no certificate"));

@@ -6,3 +6,4 @@ pub(crate) mod client;
 pub(super) mod error;
 pub(super) mod multipart;
 pub(super) mod rpc;
+pub(super) mod send_queues;

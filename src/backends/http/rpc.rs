@@ -23,9 +23,11 @@ use super::error;
 use super::error::ErrorHints;
 use super::multipart;
 use super::multipart::ChunkedBody;
+use super::send_queues::SendQueues;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::pacing::admit_request;
 use crate::runtime::SecretSource;
+use crate::runtime::progress::Transfer;
 use crate::types::Secret;
 
 /// Maximum size in bytes of a response line, and of any response other than a block.
@@ -37,6 +39,7 @@ const MIN_BYTES_PER_SECOND: u64 = 32 << 10;
 pub(crate) struct Rpc {
     words: &'static ErrorHints,
     client: Client,
+    queues: SendQueues,
     base: Url,
     at: String,
     source: Option<SecretSource>,
@@ -105,12 +108,24 @@ impl Rpc {
         let at = address.shown();
         let base = Url::parse(&address.base())
             .map_err(|error| invalid(format!("{at} is not a valid address: {error}")))?;
-        let client = client::client(address.ca.as_deref(), address.is_loopback())
+        let queues = SendQueues::default();
+        let client = client::client(address.ca.as_deref(), address.is_loopback(), &queues)
             .map_err(|why| invalid(format!("{at}: {why}")))?;
         let (source, secret) = (address.auth.clone(), RwLock::new(secret));
         let key_header = address.key_header().map(HeaderName::from_static);
         let (words, refused) = (address.words(), AtomicBool::new(false));
-        Ok(Self { words, client, base, at, source, key_header, secret, refused, timeout: None })
+        Ok(Self {
+            words,
+            client,
+            queues,
+            base,
+            at,
+            source,
+            key_header,
+            secret,
+            refused,
+            timeout: None,
+        })
     }
 
     /// Limits each request, for a service whose calls have a much longer deadline than that needs.
@@ -220,8 +235,11 @@ impl Rpc {
             request = request.timeout(timeout + for_data);
         }
         admit_request().await;
-        let response =
-            request.send().await.map_err(|cut| error::of_transport(self.words, &self.at, cut))?;
+        let response = self
+            .queues
+            .send(request)
+            .await
+            .map_err(|cut| error::of_transport(self.words, &self.at, cut))?;
         let status = response.status();
         let wait = client::retry_after_ms(response.headers());
         let (words, at) = (self.words, self.at.clone());
@@ -308,7 +326,12 @@ impl Answer {
     /// `Corrupt` if it exceeds `max` bytes.
     pub async fn whole(mut self, max: usize) -> Result<Bytes, BackendError> {
         let mut all = BytesMut::new();
+        let mut transfer = Transfer::begin();
         while let Some(piece) = self.piece().await? {
+            // A response that arrives at once may be one of an endless series of polls.
+            if !all.is_empty() {
+                transfer.received(piece.len());
+            }
             if all.len() + piece.len() > max {
                 let message = format!("{} sent a response of more than {max} bytes", self.at);
                 return Err(BackendError::new(ErrorKind::Corrupt, message));

@@ -10,6 +10,7 @@ use super::around::{Around, Attempt};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 use crate::backends::pacing::{Rate, RequestRate, with_request_rate};
+use crate::runtime::progress;
 
 /// Limits concurrent calls, requests per second and bytes per second. Excess calls wait in FIFO
 /// order.
@@ -63,7 +64,8 @@ impl Around for Limit {
             let sends = if operation == Operation::Get { 0 } else { bytes };
             rate.turn(sends).await;
         }
-        let _place = self.places.acquire().await.map_err(|error| {
+        // The calls that hold the permits have timeouts of their own.
+        let _place = progress::paused(self.places.acquire()).await.map_err(|error| {
             BackendError::new(ErrorKind::Unavailable, "the backend was closed").caused_by(error)
         })?;
         with_request_rate(self.requests.clone(), attempt()).await

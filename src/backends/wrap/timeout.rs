@@ -1,5 +1,6 @@
-//! Deadlines for backend calls.
+//! Ends backend calls that make no progress (decision 0048).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -7,9 +8,9 @@ use async_trait::async_trait;
 use super::around::{Around, Attempt};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
-use crate::backends::pacing::with_deadline;
+use crate::runtime::progress::{SharedProgress, unless_stalled};
 
-/// Slowest transfer rate that does not time out.
+/// The slowest rate for the part of a transfer that reports no progress, such as a disk write.
 const BYTES_PER_SECOND: u64 = 256 * 1024;
 
 /// Maximum deadline for `probe` and `usage`.
@@ -18,17 +19,18 @@ const PROBE: Duration = Duration::from_secs(10);
 /// Extra time for one compaction step, which reads and writes 64 MiB.
 const COMPACT: Duration = Duration::from_mins(10);
 
-/// Applies a deadline to each call, scaled by the number of bytes transferred.
+/// Applies a deadline to each call, scaled by its size. It counts from the last progress.
 pub struct Timeout {
     base: Duration,
     confirmation_time: Duration,
+    progress: Arc<SharedProgress>,
 }
 
 impl Timeout {
     /// Creates the middleware. `base` is the deadline for a call that transfers no block data.
     #[must_use]
     pub fn new(base: Duration) -> Self {
-        Self { base, confirmation_time: Duration::ZERO }
+        Self { base, confirmation_time: Duration::ZERO, progress: Arc::default() }
     }
 
     /// Extends the deadline of writes, which may queue behind one that awaits its confirmation.
@@ -52,7 +54,7 @@ impl Around for Timeout {
         };
         let deadline =
             if operation.writes() { deadline + self.confirmation_time } else { deadline };
-        let ended = with_deadline(deadline, attempt()).await;
+        let ended = unless_stalled(deadline, Some(Arc::clone(&self.progress)), attempt()).await;
         ended.unwrap_or_else(|| {
             let message = format!("{} timed out after {deadline:?}", operation.as_str());
             Err(BackendError::new(ErrorKind::Timeout, message))

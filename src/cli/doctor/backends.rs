@@ -11,7 +11,8 @@ use crate::backends::open::open_with_keys;
 use crate::backends::{BackendError, BackendSpec, ErrorKind, Usage, public_warning};
 use crate::protocol::operations::status::volume::{Location, LocationDetails};
 use crate::replication::BackendState;
-use crate::runtime::{Bridge, in_parallel, within};
+use crate::runtime::progress::unless_stalled_blocking;
+use crate::runtime::{Bridge, in_parallel};
 use crate::types::ByteSize;
 
 /// Deadline for opening and probing one backend.
@@ -36,10 +37,10 @@ fn probe(spec: BackendSpec, keys: KeyStore) -> Result<Probed, BackendError> {
             backend.usage().await
         };
         let bridge = Bridge::start(1).map_err(other)?;
-        let usage = bridge.wait(PROBE_TIMEOUT, calls).map_err(|_| timeout())??;
+        let usage = bridge.wait_unless_stalled(PROBE_TIMEOUT, calls).map_err(|_| timeout())??;
         Ok(Probed { usage, is_writable: !backend.capabilities().read_only })
     };
-    within(PROBE_TIMEOUT, work).map_err(other)?.unwrap_or_else(|| Err(timeout()))
+    unless_stalled_blocking(PROBE_TIMEOUT, work).map_err(other)?.unwrap_or_else(|| Err(timeout()))
 }
 
 fn fix_for(spec: &BackendSpec, error: &BackendError) -> String {

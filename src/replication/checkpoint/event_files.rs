@@ -103,7 +103,7 @@ impl EventFiles {
         &self,
         future: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, ReplicationError> {
-        match self.bridge.wait(CALL_DEADLINE, future) {
+        match self.bridge.wait_unless_stalled(CALL_DEADLINE, future) {
             Ok(result) => Ok(result?),
             Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string()).into()),
         }

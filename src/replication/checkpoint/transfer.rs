@@ -15,9 +15,9 @@ use crate::types::{Block, Cid, cid};
 
 /// Target size of one upload batch, in bytes.
 const BATCH_BYTES: usize = 4 << 20;
-/// Timeout for uploading one batch.
+/// How long the upload of one batch may make no progress.
 const PUT_DEADLINE: Duration = Duration::from_mins(10);
-/// Timeout of any other backend call.
+/// The same for any other backend call.
 const CALL_DEADLINE: Duration = Duration::from_mins(2);
 
 /// Uploads a file and returns its root CID. Leaves are durable before their parents are uploaded.
@@ -29,7 +29,7 @@ pub(crate) fn upload(
     let mut batch: Vec<Block> = Vec::new();
     let mut failure = None;
     let mut send = |batch: &mut Vec<Block>| {
-        let sent = match bridge.wait(PUT_DEADLINE, backend.put_many(batch)) {
+        let sent = match bridge.wait_unless_stalled(PUT_DEADLINE, backend.put_many(batch)) {
             Ok(sent) => sent,
             Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string())),
         };
@@ -96,7 +96,7 @@ impl Source<'_> {
         &self,
         future: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, ReplicationError> {
-        match self.bridge.wait(CALL_DEADLINE, future) {
+        match self.bridge.wait_unless_stalled(CALL_DEADLINE, future) {
             Ok(result) => Ok(result?),
             Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string()).into()),
         }

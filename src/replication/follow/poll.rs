@@ -55,7 +55,9 @@ impl BackendCursor {
                 None => Ok(Vec::new()),
             }
         };
-        let listed = source.bridge.wait(LIST_DEADLINE, try_join(journal, backend.names(&prefix)));
+        let listed = source
+            .bridge
+            .wait_unless_stalled(LIST_DEADLINE, try_join(journal, backend.names(&prefix)));
         let (segments, names) =
             listed.map_err(|late| BackendError::new(ErrorKind::Timeout, late.to_string()))??;
         self.read_segments(source, parse_listing(segments, volume), spool)?;

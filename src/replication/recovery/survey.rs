@@ -13,7 +13,8 @@ use crate::replication::history::{
 use crate::replication::journal::reader::JournalCopy;
 use crate::replication::journal::segments;
 use crate::replication::ownership::{Claim, Claims, OwnerRecord, Ownership};
-use crate::runtime::{Bridge, Shutdown, in_parallel, within};
+use crate::runtime::progress::unless_stalled_blocking;
+use crate::runtime::{Bridge, Shutdown, in_parallel};
 use crate::types::{BackendId, Cid, VolumeId};
 
 const JOURNAL_ATTEMPTS: usize = 4;
@@ -83,7 +84,7 @@ impl Survey {
             let (id, backend, bridge) = (id.clone(), Arc::clone(backend), bridge.clone());
             let name = id.clone();
             let read = move || Surveyed::read(id, backend, volume, &bridge);
-            let error = match within(deadline, read) {
+            let error = match unless_stalled_blocking(deadline, read) {
                 Ok(Some(Ok(surveyed))) => return Some(surveyed),
                 Ok(Some(Err(error))) => error.to_string(),
                 Ok(None) => format!("no response within {deadline:?}"),

@@ -37,7 +37,7 @@ pub(crate) fn is_alias(a: Opened<'_>, b: Opened<'_>, bridge: &Bridge) -> Option<
     }
     let (writer, reader) =
         [(a.1, b.1), (b.1, a.1)].into_iter().find(|(one, _)| !one.capabilities().read_only)?;
-    match bridge.wait(PROBE_DEADLINE, shows_writes_of(writer, reader)) {
+    match bridge.wait_unless_stalled(PROBE_DEADLINE, shows_writes_of(writer, reader)) {
         Ok(Ok(same)) => Some(same),
         outcome => {
             tracing::warn!(?outcome, first = %a.0.id, second = %b.0.id, "cannot compare two backends");

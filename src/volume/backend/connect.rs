@@ -8,7 +8,7 @@ use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::open_with_keys;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, refuse_overlap};
 use crate::protocol::failure::{Failure, failed, usage};
-use crate::runtime::within;
+use crate::runtime::progress::unless_stalled_blocking;
 
 /// Timeout for opening a backend. After a timeout, a later health probe opens it.
 const OPEN_DEADLINE: Duration = Duration::from_secs(5);
@@ -78,7 +78,7 @@ pub(crate) fn open_backend_with(
         }
         Ok(open_with_keys(&wanted, create, Some(&volume.join(PACK_INDEX_DIR)), Some(keys)))
     };
-    within(deadline, work).map_err(failed)?.unwrap_or_else(|| {
+    unless_stalled_blocking(deadline, work).map_err(failed)?.unwrap_or_else(|| {
         let text = format!("no response within {deadline:?}; check whether its disk is hung");
         Ok(Err(BackendError::new(ErrorKind::Timeout, text)))
     })

@@ -10,7 +10,8 @@ use crate::backends::encryption::state::StateFile;
 use crate::backends::open::open_plain;
 use crate::backends::{BackendError, BackendSpec, ErrorKind};
 use crate::protocol::failure::{ErrorCode, Failure, usage};
-use crate::runtime::{Bridge, within};
+use crate::runtime::Bridge;
+use crate::runtime::progress::unless_stalled_blocking;
 
 /// Timeout for opening a backend and reading or writing its key files.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -46,9 +47,9 @@ fn with_storage<T: Send + 'static>(
         move || BackendError::new(ErrorKind::Timeout, format!("no response within {deadline:?}"));
     let run = move || {
         let (bridge, plain) = (Bridge::start(1).map_err(other)?, open_plain(&spec, create)?);
-        bridge.wait(deadline, work(&plain)).map_err(|_| late())?
+        bridge.wait_unless_stalled(deadline, work(&plain)).map_err(|_| late())?
     };
-    within(deadline, run).map_err(other)?.unwrap_or_else(|| Err(late()))
+    unless_stalled_blocking(deadline, run).map_err(other)?.unwrap_or_else(|| Err(late()))
 }
 
 /// Reads the key files at a URL, which need not say `encrypt=1`. Writes nothing.

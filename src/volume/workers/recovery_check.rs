@@ -199,7 +199,7 @@ impl RecoveryCheck {
         if is_transient(error) {
             return false;
         }
-        match self.bridge.wait(CALL_DEADLINE, own.probe()) {
+        match self.bridge.wait_unless_stalled(CALL_DEADLINE, own.probe()) {
             Ok(Err(error)) if error.kind != ErrorKind::Full => {
                 self.registry.failed(id, &error);
                 false
@@ -241,7 +241,7 @@ impl RecoveryCheck {
         let head = read_newest_manifest(&fresh, &self.volume, &self.bridge, index_its_pack)?;
         let head = head.ok_or_else(|| damaged("it has no checkpoint"))?;
         // A manifest outside the packs is read without the pack head.
-        let found = self.bridge.wait(CALL_DEADLINE, fresh.presence(&[head.cid]));
+        let found = self.bridge.wait_unless_stalled(CALL_DEADLINE, fresh.presence(&[head.cid]));
         found.map_err(std::io::Error::other)??;
         // Only the volume's own index knows the packs of these files.
         if !self.checkpointer.has_files_of(&head, own)? {
@@ -254,7 +254,9 @@ impl RecoveryCheck {
         if spec.is_encrypted() {
             self.collector.reencrypt_step(&spec.id)?;
         } else {
-            self.bridge.wait(CALL_DEADLINE, own.repair_head()).map_err(std::io::Error::other)??;
+            self.bridge
+                .wait_unless_stalled(CALL_DEADLINE, own.repair_head())
+                .map_err(std::io::Error::other)??;
         }
         if self.read(spec, own).is_ok() {
             return Ok(());

@@ -13,6 +13,7 @@ mod pinning_service;
 mod providers;
 pub mod s3;
 mod sftp;
+mod slow_lines;
 pub mod storage_nodes;
 mod tls;
 mod traffic;

@@ -17,7 +17,7 @@ use crate::runtime::Bridge;
 const READ_BYTES: u64 = 4 << 20;
 /// A file is uploaded in one request, from memory.
 const MAX_FILE_BYTES: u64 = 256 << 20;
-/// A request may take this long, plus the time for its bytes at [`MIN_BYTES_PER_SECOND`].
+/// A request may be silent for this long, plus the time for its bytes at [`MIN_BYTES_PER_SECOND`].
 const CALL_DEADLINE: Duration = Duration::from_mins(5);
 const MIN_BYTES_PER_SECOND: u64 = 8 << 10;
 
@@ -41,8 +41,7 @@ impl CopiedStore {
         request: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, BackupError> {
         let deadline = CALL_DEADLINE + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
-        let response =
-            self.bridge.block_on(async { tokio::time::timeout(deadline, request).await });
+        let response = self.bridge.wait_unless_stalled(deadline, request);
         Ok(response
             .map_err(|_| BackupError::Failed("the backup target does not respond".into()))??)
     }

@@ -13,7 +13,7 @@ use crate::backends::http::address::{Address, Scheme};
 use crate::backends::http::client::said;
 use crate::backends::http::error::{self, ErrorHints};
 use crate::backends::http::rpc::Rpc;
-use crate::backends::pacing::restart_deadline;
+use crate::runtime::progress::restart_deadline;
 use crate::types::Cid;
 
 /// The service contract on the main network and on the Calibration test network, by chain ID.

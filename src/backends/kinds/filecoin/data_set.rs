@@ -24,8 +24,8 @@ use crate::backends::kinds::object::adapter::Objects;
 use crate::backends::layout::pack::is_pack;
 use crate::backends::marker::MARKER;
 use crate::backends::notice::{Notices, Topic};
-use crate::backends::pacing::restart_deadline;
 use crate::content::piece::data_size;
+use crate::runtime::progress::restart_deadline;
 use crate::types::Cid;
 
 /// How old the catalog may be for a read. An epoch of the chain takes 30 s.

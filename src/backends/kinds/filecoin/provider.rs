@@ -14,7 +14,7 @@ use crate::backends::http::address::{Address, Scheme};
 use crate::backends::http::client::said;
 use crate::backends::http::error::{self, ErrorHints, is_absent};
 use crate::backends::http::rpc::{Answer, Rpc};
-use crate::backends::pacing::restart_deadline;
+use crate::runtime::progress::restart_deadline;
 use crate::types::Cid;
 
 /// How long the provider and the chain may take to complete one step.

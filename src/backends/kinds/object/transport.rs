@@ -19,8 +19,10 @@ use super::checksums::Checksums;
 use super::error::{ARCHIVED, Cause, Failure};
 use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
+use crate::backends::http::send_queues::SendQueues;
 use crate::backends::notice::{Notices, Topic};
 use crate::backends::pacing::admit_request;
+use crate::runtime::progress::{self, Transfer};
 
 /// Maximum number of in-flight requests per backend.
 const REQUESTS: usize = 32;
@@ -40,6 +42,7 @@ pub(crate) struct Transport {
     client: Client,
     /// Opens a connection for each request.
     unpooled: Arc<LazyClient>,
+    queues: SendQueues,
     turns: Arc<Semaphore>,
     pub checksums: Arc<Checksums>,
     pub notices: Arc<Notices>,
@@ -51,11 +54,19 @@ impl Transport {
     /// # Errors
     /// Returns a message if the certificates cannot be loaded.
     pub fn open(ca: Option<&Path>, is_loopback: bool) -> Result<Self, String> {
-        let client = client::client(ca, is_loopback)?;
-        let builder = client::builder(ca, is_loopback)?.pool_max_idle_per_host(0);
+        let queues = SendQueues::default();
+        let client = client::client(ca, is_loopback, &queues)?;
+        let builder = queues.attach(client::builder(ca, is_loopback)?).pool_max_idle_per_host(0);
         let unpooled = Arc::new(LazyClient::new(Box::new(move || builder.build().ok())));
         let turns = Arc::new(Semaphore::new(REQUESTS));
-        Ok(Self { client, unpooled, turns, checksums: Arc::default(), notices: Arc::default() })
+        Ok(Self {
+            client,
+            unpooled,
+            queues,
+            turns,
+            checksums: Arc::default(),
+            notices: Arc::default(),
+        })
     }
 
     /// Returns `operator` configured to send its requests through this transport.
@@ -76,7 +87,7 @@ impl Transport {
         let send = |client: &Client| {
             let sent = client.request(parts.method.clone(), url.clone());
             let sent = sent.headers(parts.headers.clone());
-            if body.is_empty() { sent.send() } else { sent.body(body.clone()).send() }
+            self.queues.send(if body.is_empty() { sent } else { sent.body(body.clone()) })
         };
         admit_request().await;
         let _turn = self.turns.acquire().await.map_err(|error| unsent(error.to_string()))?;
@@ -95,6 +106,9 @@ impl Transport {
         }
         let answer = answer?;
         let (status, headers) = (answer.status(), answer.headers().clone());
+        if !status.is_server_error() && status != http::StatusCode::TOO_MANY_REQUESTS {
+            progress::report();
+        }
         let refused = status.is_client_error()
             || status.is_server_error()
             || (status.is_redirection() && status != http::StatusCode::NOT_MODIFIED);
@@ -153,9 +167,11 @@ pub(crate) async fn read_body(mut answer: reqwest::Response, max: usize) -> Resu
         return Err(too_long());
     }
     let mut data = BytesMut::new();
+    let mut transfer = Transfer::begin();
     loop {
         let chunk = answer.chunk().await.map_err(Failure::of_reading)?;
         let Some(chunk) = chunk else { return Ok(data.freeze()) };
+        transfer.received(chunk.len());
         if data.is_empty() && message == Some(chunk.len() as u64) {
             return Ok(chunk);
         }

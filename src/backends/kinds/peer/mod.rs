@@ -26,9 +26,11 @@ use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
+use crate::backends::http::send_queues::SendQueues;
 use crate::backends::pacing::admit_request;
 use crate::backends::settings::PlaceOptions;
 use crate::content::car::{encode_header, put_section, section_len};
+use crate::runtime::progress::Transfer;
 use crate::types::{Block, Cid};
 
 /// A node that does not respond within this time is considered unreachable.
@@ -44,6 +46,7 @@ const BYTES_PER_REQUEST: usize = BODY_MAX / 2;
 #[derive(Clone)]
 struct NodeClient {
     client: Client,
+    queues: SendQueues,
     base: Url,
     at: String,
     token: Option<HeaderValue>,
@@ -77,9 +80,10 @@ impl NodeClient {
             }
         }
         let base = Url::parse(&address.base()).map_err(|error| invalid(error.to_string()))?;
-        let client =
-            client::client(address.ca.as_deref(), address.is_loopback()).map_err(invalid)?;
-        Ok(Self { client, base, at, token, store: None })
+        let queues = SendQueues::default();
+        let client = client::client(address.ca.as_deref(), address.is_loopback(), &queues)
+            .map_err(invalid)?;
+        Ok(Self { client, queues, base, at, token, store: None })
     }
 
     /// Sends a request and converts unsuccessful responses to errors. `path` includes the query
@@ -105,7 +109,7 @@ impl NodeClient {
             request = request.header(CONTENT_TYPE, kind).body(body);
         }
         admit_request().await;
-        let answer = request.send().await.map_err(|error| self.cut(error))?;
+        let answer = self.queues.send(request).await.map_err(|error| self.cut(error))?;
         let says = answer.headers().get(STORE).and_then(|store| store.to_str().ok());
         let says: Option<Uuid> = says.and_then(|store| store.parse().ok());
         let is_ok = answer.status().is_success();
@@ -158,7 +162,9 @@ impl NodeClient {
     /// Reads the whole response body. Fails if it exceeds `most` bytes.
     async fn read(&self, mut answer: Response, most: usize) -> Result<Bytes, BackendError> {
         let mut data = BytesMut::new();
+        let mut transfer = Transfer::begin();
         while let Some(piece) = answer.chunk().await.map_err(|error| self.cut(error))? {
+            transfer.received(piece.len());
             if data.len() + piece.len() > most {
                 let message = format!("{} sent a response of more than {most} bytes", self.at);
                 return Err(BackendError::new(ErrorKind::Corrupt, message));
@@ -203,8 +209,7 @@ pub(crate) struct PeerBackend {
 }
 
 impl PeerBackend {
-    /// Connects to the node and fetches its identity and capabilities. Blocks the calling thread
-    /// for at most ten seconds.
+    /// Connects to the node and fetches its identity and capabilities. Blocks the calling thread.
     ///
     /// # Errors
     /// `Unavailable` if the node does not respond, `Denied` without a valid token, `Unsupported` if
@@ -214,7 +219,8 @@ impl PeerBackend {
         let (known, address) = (way.clone(), address.clone());
         // Connections die with the runtime that created them, so the handshake uses its own client.
         let ask = move || async move {
-            let client = client::client(address.ca.as_deref(), address.is_loopback());
+            let client =
+                client::client(address.ca.as_deref(), address.is_loopback(), &known.queues);
             let client = client.map_err(|why| BackendError::new(ErrorKind::Invalid, why))?;
             NodeClient { client, ..known }.about().await.map(|about| (about, address.machine()))
         };

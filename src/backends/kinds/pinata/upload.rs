@@ -17,7 +17,7 @@ use super::account::PinataAccount;
 use super::api::{Data, File, FileKind};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::multipart::{CONTENT_TYPE, ChunkedBody, in_form};
-use crate::backends::pacing::restart_deadline;
+use crate::runtime::progress::restart_deadline;
 use crate::types::Cid;
 
 /// Archives above this size in bytes are uploaded in chunks. This is the limit in Pinata's own

@@ -22,7 +22,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::error::is_absent;
 use crate::backends::ipfs::car::generations;
 use crate::backends::kinds::peer::wire::RAW;
-use crate::backends::pacing::restart_deadline;
+use crate::runtime::progress::restart_deadline;
 use crate::types::{Block, Cid, cid};
 
 /// Maximum number of concurrent requests. Kept low because services meter requests.

@@ -26,7 +26,8 @@ use crate::backends::kinds::object::Extension;
 use crate::backends::kinds::object::adapter::Objects;
 use crate::backends::kinds::object::transport::read_body;
 use crate::backends::marker::MARKER;
-use crate::backends::pacing::{admit_request, restart_deadline};
+use crate::backends::pacing::admit_request;
+use crate::runtime::progress::restart_deadline;
 
 /// Maximum number of concurrent calls.
 const CALLS: usize = 16;

@@ -32,6 +32,7 @@ use crate::backends::kinds::object::error::{element, explain, status_of};
 use crate::backends::kinds::object::transport::Transport;
 use crate::backends::notice::{Notices, Topic};
 use crate::backends::pacing::{request_rate, with_request_rate};
+use crate::runtime::progress::unless_stalled;
 use crate::types::Timestamp;
 
 /// The object that records the last complete renewal. Like all of `tmp`, it is not locked.
@@ -148,8 +149,8 @@ impl HttpTransport for LockingTransport {
 }
 
 async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
-    let late = |_| Err(Error::new(ErrorKind::Unexpected, "the request timed out"));
-    tokio::time::timeout(REQUEST_DEADLINE, request).await.unwrap_or_else(late)
+    let late = || Err(Error::new(ErrorKind::Unexpected, "the request timed out"));
+    unless_stalled(REQUEST_DEADLINE, None, request).await.unwrap_or_else(late)
 }
 
 /// The contents of [`LAST_RENEWAL`], in seconds.

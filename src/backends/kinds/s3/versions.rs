@@ -20,7 +20,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::kinds::object::adapter::Objects;
 use crate::backends::kinds::object::error::explain;
 use crate::backends::marker::MARKER;
-use crate::backends::pacing::restart_deadline;
+use crate::runtime::progress::restart_deadline;
 
 /// A name or segment reappears if it was deleted no earlier than this before the last one was
 /// written.

@@ -12,7 +12,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStderr, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
@@ -26,12 +26,17 @@ use uuid::Uuid;
 
 use super::error::Failure;
 use super::settings::SftpSettings;
+use crate::runtime::progress;
 
 /// Connections per backend. The server handles the requests of one connection serially, including
 /// the time that it waits for its disk.
 const POOL_SIZE: usize = 4;
-/// Response timeout in seconds. Callers apply shorter deadlines of their own.
-const RESPONSE_TIMEOUT_S: u64 = 60;
+/// How long a login may take, and how long a busy connection may be silent. Callers apply shorter
+/// timeouts of their own.
+const SILENCE_TIMEOUT: Duration = Duration::from_mins(1);
+/// The timeout of one request, which on a slow line waits behind megabytes of others. It only ends
+/// the clean-up tasks that nothing else watches.
+const REQUEST_TIMEOUT_S: u64 = 3600;
 /// Bytes per read or write request if the server reports no limit. Section 3 of the SFTP draft
 /// allows packets of 34,000 bytes, including headers.
 const CHUNK: u64 = 32 << 10;
@@ -65,6 +70,7 @@ pub(super) struct Connection {
     chunk: u64,
     pub can: Extensions,
     is_broken: AtomicBool,
+    responses: AtomicUsize,
 }
 
 impl Drop for Connection {
@@ -123,9 +129,12 @@ impl Connection {
             chunk: CHUNK,
             can: Extensions { fsync: false, posix_rename: false, hard_link: false, statvfs: false },
             is_broken: AtomicBool::new(false),
+            responses: AtomicUsize::new(0),
         };
-        link.session.set_timeout(RESPONSE_TIMEOUT_S);
-        let version = link.session.init().await.map_err(|error| link.failed(error))?;
+        link.session.set_timeout(SILENCE_TIMEOUT.as_secs());
+        // The first response comes after the login, which may be slower than the caller's timeout.
+        let version = progress::paused(link.session.init()).await;
+        let version = version.map_err(|error| link.failed(error))?;
         let knows = |name: &str, version_: &str| {
             version.extensions.get(name).is_some_and(|known| known == version_)
         };
@@ -140,7 +149,25 @@ impl Connection {
             let both = limits.max_read_len.min(limits.max_write_len);
             link.chunk = if both == 0 { CHUNK } else { both.min(CHUNK_MAX) };
         }
+        link.session.set_timeout(REQUEST_TIMEOUT_S);
         Ok(link)
+    }
+
+    /// Runs `work`, and breaks the connection if the server stops answering meanwhile.
+    async fn unless_silent<T>(
+        &self,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            let responses = self.responses.load(Ordering::Relaxed);
+            if let Ok(result) = tokio::time::timeout(SILENCE_TIMEOUT, &mut work).await {
+                return result;
+            }
+            if self.responses.load(Ordering::Relaxed) == responses {
+                return Err(self.failed(Error::Timeout));
+            }
+        }
     }
 
     fn is_up(&self) -> bool {
@@ -174,6 +201,10 @@ impl Connection {
     }
 
     fn done<T>(&self, result: SftpResult<T>) -> Result<T, Failure> {
+        if result.is_ok() {
+            self.responses.fetch_add(1, Ordering::Relaxed);
+            progress::report();
+        }
         result.map_err(|error| self.failed(error))
     }
 
@@ -492,18 +523,19 @@ impl ConnectionPool {
     {
         for _ in 0..POOL_SIZE {
             let (link, is_new) = self.link().await?;
-            match work(link).await {
+            match link.unless_silent(work(Arc::clone(&link))).await {
                 Err(Failure::Broken(_)) if !is_new => {}
                 other => return other,
             }
         }
-        work(self.link().await?.0).await
+        let (link, _) = self.link().await?;
+        link.unless_silent(work(Arc::clone(&link))).await
     }
 
     async fn link(&self) -> Result<(Arc<Connection>, bool), Failure> {
         let (requested, at) =
             (Instant::now(), self.next.fetch_add(1, Ordering::Relaxed) % POOL_SIZE);
-        let mut line = self.lines[at].lock().await;
+        let mut line = progress::paused(self.lines[at].lock()).await;
         if let Some(link) = line.link.as_ref().filter(|link| link.is_up()) {
             return Ok((Arc::clone(link), false));
         }

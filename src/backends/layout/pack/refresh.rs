@@ -13,6 +13,7 @@ use super::name::{before, is_encoded, is_pack};
 use super::store::HeadState;
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::runtime::progress;
 
 impl PackBackend {
     /// Loads the index on first use. A writer also creates the head if it is missing, because
@@ -118,7 +119,8 @@ impl PackBackend {
                 .filter(|(name, _)| is_pack(name) && !self.index.is_known(name))
                 .map(|(name, len)| self.load_pack(name, *len))
                 .collect();
-            stream::iter(new).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+            let loaded = stream::iter(new).buffer_unordered(CONCURRENCY);
+            loaded.map_ok(|()| progress::report()).try_collect::<()>().await?;
             seen.extend(page.into_iter().map(|(name, _)| name));
             if ended {
                 break;

@@ -1,0 +1,160 @@
+//! Reports the progress of uploads from the kernel's TCP send queues.
+//!
+//! The HTTP client cannot tell how far an upload is. It hands megabytes to the kernel at once, and a
+//! slow line then takes minutes to carry them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body::Body as _;
+use hyper_util::client::legacy::connect::{Connection, HttpInfo};
+use parking_lot::Mutex;
+use reqwest::{ClientBuilder, RequestBuilder, Response};
+use tokio::time::Instant;
+use tower::util::MapResponseLayer;
+
+use crate::runtime::progress::{self, Transfer};
+
+/// A request that is answered sooner is never sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// A smaller request is on its own: it must not stay alive because others are moving.
+const MIN_BODY_BYTES: u64 = 64 << 10;
+const SOCKET_TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
+
+/// The local and the remote port of a connection.
+type Ports = (u16, u16);
+
+#[derive(Default)]
+struct Samples {
+    /// The unacknowledged bytes of each connection. Closed ones are dropped at the next sample, and
+    /// until then the range of ports bounds their number.
+    queued: HashMap<Ports, u64>,
+    sampled: Option<Instant>,
+    /// When a sample last found that a queue had moved.
+    moved: Option<Instant>,
+}
+
+/// The connections of the clients of one backend.
+#[derive(Clone, Default)]
+pub(crate) struct SendQueues(Arc<Mutex<Samples>>);
+
+impl SendQueues {
+    /// Makes a client register its connections here.
+    pub fn attach(&self, builder: ClientBuilder) -> ClientBuilder {
+        let queues = self.clone();
+        let register = move |connection| queues.register(connection);
+        builder.connector_layer(MapResponseLayer::new(register))
+    }
+
+    fn register<C: Connection>(&self, connection: C) -> C {
+        let mut extensions = http::Extensions::new();
+        connection.connected().get_extras(&mut extensions);
+        if let Some(info) = extensions.get::<HttpInfo>() {
+            self.0.lock().queued.insert((info.local_addr().port(), info.remote_addr().port()), 0);
+        }
+        connection
+    }
+
+    /// Sends a request of an attached client. Which connection it uses is unknown, so an upload
+    /// counts as progressing while any of the queues moves.
+    pub async fn send(&self, request: RequestBuilder) -> reqwest::Result<Response> {
+        let (client, request) = request.build_split();
+        let request = request?;
+        let is_upload = request.body().is_some_and(|body| {
+            body.size_hint().exact().is_none_or(|bytes| bytes >= MIN_BODY_BYTES)
+        });
+        let _transfer = Transfer::begin();
+        tokio::select! {
+            biased;
+            response = client.execute(request) => response,
+            never = self.report_progress(), if is_upload => match never {},
+        }
+    }
+
+    async fn report_progress(&self) -> std::convert::Infallible {
+        let mut seen = Some(Instant::now());
+        loop {
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            self.sample_if_due().await;
+            let moved = self.0.lock().moved;
+            if moved > seen {
+                seen = moved;
+                progress::report();
+            }
+        }
+    }
+
+    async fn sample_if_due(&self) {
+        let known: Vec<Ports> = {
+            let mut samples = self.0.lock();
+            if samples.sampled.is_some_and(|at| at.elapsed() < SAMPLE_INTERVAL / 2) {
+                return;
+            }
+            samples.sampled = Some(Instant::now());
+            samples.queued.keys().copied().collect()
+        };
+        let mut found = HashMap::new();
+        for path in SOCKET_TABLES {
+            match tokio::fs::read_to_string(path).await {
+                Ok(table) => found.extend(table.lines().filter_map(parse_row)),
+                // A kernel without IPv6 lacks the second table.
+                Err(error) => tracing::debug!(path, %error, "cannot read the send queues"),
+            }
+        }
+        self.0.lock().update(&known, &found);
+    }
+}
+
+impl Samples {
+    fn update(&mut self, known: &[Ports], found: &HashMap<Ports, u64>) {
+        for ports in known {
+            let Some(&bytes) = found.get(ports) else {
+                // The table is not read atomically, and can skip a connection that is still busy.
+                if self.queued.remove(ports).is_some_and(|before| before > 0) {
+                    self.queued.insert(*ports, 0);
+                }
+                continue;
+            };
+            if self.queued.insert(*ports, bytes).is_some_and(|before| before != bytes) {
+                self.moved = Some(Instant::now());
+            }
+        }
+    }
+}
+
+/// Parses a row such as `0: 0100007F:A1B2 0100007F:2328 01 00001000:00000000 …` (`proc_net(5)`).
+fn parse_row(row: &str) -> Option<(Ports, u64)> {
+    let mut fields = row.split_whitespace().skip(1);
+    let mut port = || u16::from_str_radix(fields.next()?.rsplit_once(':')?.1, 16).ok();
+    let ports = (port()?, port()?);
+    let (queued, _received) = fields.nth(1)?.split_once(':')?;
+    Some((ports, u64::from_str_radix(queued, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::backends::http::client;
+
+    #[tokio::test]
+    async fn upload_that_the_server_stops_reading_times_out() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap());
+        let queues = SendQueues::default();
+        let client = queues.attach(client::builder(None, true).unwrap()).build().unwrap();
+        let upload = queues.send(client.put(url).body(vec![0; 32 << 20]));
+        let server = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.read_exact(&mut [0; 1000]).await.unwrap();
+            stream
+        };
+        let watched = progress::unless_stalled(3 * SAMPLE_INTERVAL, None, upload);
+        let (response, _stream) = tokio::join!(watched, server);
+        assert!(response.is_none());
+        assert!(queues.0.lock().queued.values().any(|bytes| *bytes > 0));
+    }
+}

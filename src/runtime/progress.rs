@@ -1,0 +1,267 @@
+//! Timeouts on silence rather than on duration (decision 0048).
+//!
+//! A caller watches its work with [`unless_stalled`]. The code that moves bytes or completes steps
+//! calls [`report`], which restarts the timers of all the watches around it.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::worker::Worker;
+
+/// A transfer that moves fewer bytes within a timeout is stalled.
+const MIN_STEP_BYTES: usize = 4 << 10;
+/// How often a call looks at the progress of the calls that it may be waiting for.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+tokio::task_local! {
+    static CURRENT: Option<Arc<Watch>>;
+}
+
+/// The time of the latest progress among calls that wait for each other, such as those of a backend.
+#[derive(Default)]
+pub(crate) struct SharedProgress(Mutex<Option<Instant>>);
+
+struct Timer {
+    start: Instant,
+    transfers: usize,
+    pauses: usize,
+}
+
+struct Watch {
+    timer: Mutex<Timer>,
+    shared: Option<Arc<SharedProgress>>,
+    outer: Option<Arc<Watch>>,
+}
+
+fn current() -> Option<Arc<Watch>> {
+    CURRENT.try_with(Clone::clone).ok().flatten()
+}
+
+/// Returns a watch and those around it.
+fn chain(watch: Option<&Watch>) -> impl Iterator<Item = &Watch> {
+    std::iter::successors(watch, |watch| watch.outer.as_deref())
+}
+
+impl Watch {
+    fn new(shared: Option<Arc<SharedProgress>>) -> Arc<Self> {
+        let timer = Mutex::new(Timer { start: Instant::now(), transfers: 0, pauses: 0 });
+        Arc::new(Self { timer, shared, outer: current() })
+    }
+
+    fn restart(&self, start: Instant) {
+        for watch in chain(Some(self)) {
+            let mut timer = watch.timer.lock();
+            timer.start = timer.start.max(start);
+        }
+    }
+
+    /// Returns how long to wait before asking again, or `None` once the work has stalled.
+    fn next_wait(&self, timeout: Duration) -> Option<Duration> {
+        // Work that has no transfer of its own may be queued behind another call's.
+        let has_no_transfer = self.timer.lock().transfers == 0;
+        if has_no_transfer && let Some(at) = self.shared.as_ref().and_then(|all| *all.0.lock()) {
+            self.restart(at);
+        }
+        let timer = self.timer.lock();
+        let now = Instant::now();
+        let start = if timer.pauses > 0 { now } else { timer.start };
+        let left = timeout.saturating_add(start - now).saturating_sub(now - start);
+        let wait = if self.shared.is_some() { left.min(POLL_INTERVAL) } else { left };
+        (!left.is_zero()).then_some(wait)
+    }
+}
+
+/// Runs `work`. Drops it and returns `None` once it has made no progress for `timeout`.
+pub(crate) async fn unless_stalled<T>(
+    timeout: Duration,
+    shared: Option<Arc<SharedProgress>>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let watch = Watch::new(shared);
+    let mut work = pin!(CURRENT.scope(Some(Arc::clone(&watch)), work));
+    let mut wait = timeout.min(POLL_INTERVAL);
+    loop {
+        if let Ok(result) = tokio::time::timeout(wait, &mut work).await {
+            return Some(result);
+        }
+        wait = watch.next_wait(timeout)?;
+    }
+}
+
+/// Like [`unless_stalled`], for blocking work. It runs on a new thread, which is abandoned if it
+/// stalls.
+///
+/// # Errors
+/// Fails if the thread cannot be started.
+pub(crate) fn unless_stalled_blocking<T: Send + 'static>(
+    timeout: Duration,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> std::io::Result<Option<T>> {
+    let watch = Watch::new(None);
+    let inherited = Some(Arc::clone(&watch));
+    let (sender, receiver) = channel();
+    Worker::new("cairn-late").run(move || {
+        // The receiver is gone after a timeout.
+        sender.send(CURRENT.sync_scope(inherited, work)).unwrap_or_default();
+    })?;
+    let mut wait = Some(timeout);
+    while let Some(time) = wait {
+        match receiver.recv_timeout(time) {
+            Err(RecvTimeoutError::Timeout) => wait = watch.next_wait(timeout),
+            received => return Ok(received.ok()),
+        }
+    }
+    Ok(None)
+}
+
+/// Returns `work` such that it reports to the current watches from any thread.
+pub(crate) fn inherit<T, F: FnOnce() -> T>(work: F) -> impl FnOnce() -> T {
+    let watch = current();
+    move || CURRENT.sync_scope(watch, work)
+}
+
+/// Records that the current work has completed a step.
+pub(crate) fn report() {
+    let Some(watch) = current() else { return };
+    let now = Instant::now();
+    watch.restart(now);
+    for shared in chain(Some(&watch)).filter_map(|watch| watch.shared.as_ref()) {
+        *shared.0.lock() = Some(now);
+    }
+}
+
+/// Counts the current timeouts from `start`. For work that waits although nothing is wrong; the
+/// caller must bound that wait itself.
+pub(crate) fn restart_deadline(start: Instant) {
+    if let Some(watch) = current() {
+        watch.restart(start);
+    }
+}
+
+/// Stops the current timers until `wait` ends. The caller must bound it.
+pub(crate) async fn paused<T>(wait: impl Future<Output = T>) -> T {
+    let pause = Pause(current());
+    chain(pause.0.as_deref()).for_each(|watch| watch.timer.lock().pauses += 1);
+    wait.await
+}
+
+struct Pause(Option<Arc<Watch>>);
+
+impl Drop for Pause {
+    fn drop(&mut self) {
+        for watch in chain(self.0.as_deref()) {
+            let mut timer = watch.timer.lock();
+            timer.pauses -= 1;
+            timer.start = timer.start.max(Instant::now());
+        }
+    }
+}
+
+/// A request in flight. While a call has one, only its own progress keeps it alive.
+pub(crate) struct Transfer {
+    watch: Option<Arc<Watch>>,
+    unreported_bytes: usize,
+}
+
+impl Transfer {
+    pub fn begin() -> Self {
+        let watch = current();
+        if let Some(watch) = &watch {
+            watch.timer.lock().transfers += 1;
+        }
+        Self { watch, unreported_bytes: 0 }
+    }
+
+    pub fn received(&mut self, bytes: usize) {
+        self.unreported_bytes += bytes;
+        if self.unreported_bytes >= MIN_STEP_BYTES {
+            self.unreported_bytes = 0;
+            report();
+        }
+    }
+}
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        if let Some(watch) = &self.watch {
+            watch.timer.lock().transfers -= 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    /// Receives `bytes` every second, for 100 seconds.
+    async fn download(bytes: usize) {
+        let mut transfer = Transfer::begin();
+        for _ in 0..100 {
+            sleep(SECOND).await;
+            transfer.received(bytes);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_transfer_outlasts_every_timeout_around_it() {
+        let inner = unless_stalled(TIMEOUT, None, download(1000));
+        assert_eq!(unless_stalled(TIMEOUT, None, inner).await, Some(Some(())));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn trickle_counts_as_silence() {
+        let start = Instant::now();
+        assert_eq!(unless_stalled(TIMEOUT, None, download(2)).await, None);
+        assert_eq!(start.elapsed(), TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queued_call_lives_on_the_progress_of_others_but_a_request_does_not() {
+        let shared = Arc::<SharedProgress>::default();
+        let seconds_until_stalled = async |has_request: bool| {
+            let start = Instant::now();
+            let wait = async {
+                let _request = has_request.then(Transfer::begin);
+                pending::<()>().await;
+            };
+            assert_eq!(unless_stalled(TIMEOUT, Some(Arc::clone(&shared)), wait).await, None);
+            start.elapsed().as_secs()
+        };
+        let busy = unless_stalled(TIMEOUT, Some(Arc::clone(&shared)), download(MIN_STEP_BYTES));
+        let ended = tokio::join!(busy, seconds_until_stalled(false), seconds_until_stalled(true));
+        assert_eq!(ended, (Some(()), 110, 10));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_counts_from_a_restart_or_the_end_of_a_pause() {
+        let start = Instant::now();
+        let stalled = async {
+            restart_deadline(start + 5 * TIMEOUT);
+            sleep(5 * TIMEOUT).await;
+            paused(sleep(5 * TIMEOUT)).await;
+            pending::<()>().await;
+        };
+        assert_eq!(unless_stalled(TIMEOUT, None, stalled).await, None);
+        assert_eq!(start.elapsed(), 11 * TIMEOUT);
+    }
+
+    #[test]
+    fn blocking_work_is_abandoned_when_it_stalls() {
+        assert_eq!(unless_stalled_blocking(Duration::MAX, || 7).unwrap(), Some(7));
+        let (_keep, never) = channel::<()>();
+        let stuck = move || never.recv().unwrap_err();
+        assert!(unless_stalled_blocking(Duration::from_millis(10), stuck).unwrap().is_none());
+    }
+}
