@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use cairnfs::backends::wrap::{Timeout, Wrapped};
 use cairnfs::backends::{Backend, BackendSpec, open};
-use cairnfs::runtime::Bridge;
+use cairnfs::runtime::{self, Bridge};
 use cairnfs::types::Block;
 
 use crate::support::{Random, S3Server, Sshd, World};
@@ -56,12 +56,13 @@ impl SlowLine {
 
 fn carry(mut from: &TcpStream, mut to: &TcpStream, carried_bytes: &AtomicUsize) -> io::Result<()> {
     let mut buffer = [0; STEP_BYTES];
+    let pause = runtime::Shutdown::default();
     loop {
         let len = from.read(&mut buffer)?;
         if len == 0 {
             return Ok(());
         }
-        thread::sleep(Duration::from_millis(100).mul_f64(len as f64 / STEP_BYTES as f64));
+        assert!(!pause.wait(Duration::from_micros(100_000 * len as u64 / STEP_BYTES as u64)));
         carried_bytes.fetch_add(len, Ordering::Relaxed);
         to.write_all(&buffer[..len])?;
     }
