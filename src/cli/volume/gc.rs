@@ -9,7 +9,7 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::restore_points::destination;
 use crate::cli::table::Table;
-use crate::protocol::failure::{Failure, usage};
+use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::operations::gc::{
     CollectGarbage, GcPass, ListTrash, RestoreTrash, RestoreTrashPath, TrashPage,
 };
@@ -155,6 +155,9 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<(), Failure>
         output.note(
             "this was a dry run; `cairn gc --run` starts the grace period, and deletes what is due",
         );
+    }
+    if report.locations.iter().all(|pass| matches!(pass, GcPass::Failed { .. })) {
+        return Err(failed("no location could be scanned"));
     }
     Ok(())
 }
