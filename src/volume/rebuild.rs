@@ -24,8 +24,8 @@ use crate::metadata::{
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{
     BackendNote, BlockCheck, Conflict, Head, LocalHistory, Recovered, ReplicationError, Survey,
-    Version, is_damage, load_checkpoint_events, load_head, newest_local_head, recover_events,
-    remove_unsent,
+    Unsent, Version, is_damage, load_checkpoint_events, load_head, newest_local_head,
+    recover_events, remove_unsent,
 };
 use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
 use crate::store::{BlockIndex, copy_index, reindex};
@@ -40,7 +40,7 @@ const READY: &str = "ready";
 /// The result of an attempt to fast-forward.
 pub(crate) enum Outcome {
     /// The new metadata is staged; [`finish`] moves it into place.
-    Staged,
+    Staged(Unsent),
     /// The head must be treated as a conflict, for this reason.
     Refused(String),
 }
@@ -284,7 +284,7 @@ pub(crate) fn fast_forward(
     }
     stage.adopt_settings((dir, old.0), &recovered, survey)?;
     stage.commit(&format!("fast-forwarded to {recovered}"), "")?;
-    Ok(Outcome::Staged)
+    Ok(Outcome::Staged(recovered.unsent))
 }
 
 /// Stages the other side of a conflict as the new metadata. This side becomes its ancestor.
@@ -293,12 +293,13 @@ pub(crate) fn switch(
     old: Old<'_>,
     conflict: &Conflict,
     survey: &Survey,
-) -> Result<(), Failure> {
+) -> Result<Unsent, Failure> {
     let stage = Stage::create(dir)?;
     super::conflicts::copy_checkpoint(conflict, &stage.dir.join("checkpoints"))?;
     let recovered = stage.adopt(old, &conflict.head, survey).map_err(failed)?;
     stage.adopt_settings((dir, old.0), &recovered, survey)?;
-    stage.commit(&format!("conflict {} resolved; switched to {recovered}", conflict.id), "")
+    stage.commit(&format!("conflict {} resolved; switched to {recovered}", conflict.id), "")?;
+    Ok(recovered.unsent)
 }
 
 /// Rebuilds damaged metadata from the folder's own newest checkpoint and block store, without a

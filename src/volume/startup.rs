@@ -22,11 +22,11 @@ use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{
     BackendNote, Conflicts, Description, Events, Follower, Host, LocalHistory, OwnerRecord,
     Ownership, PATCH_FILE, Poll, Registry, Relation, ReplicationError, SavedPatches, Session,
-    Survey, Takeover, TreeReader, alias_error, standing,
+    Survey, Takeover, TreeReader, Unsent, alias_error, standing,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
 use crate::store::{LocalStore, Staging};
-use crate::types::{BackendId, counted};
+use crate::types::{BackendId, counted, printable};
 use crate::vfs::Vfs;
 
 /// Timeout of the startup survey. Slower backends are compared in the background.
@@ -182,7 +182,8 @@ impl Startup<'_> {
         let rebuilt = match &self.options.switch_to {
             Some(id) => {
                 let conflict = conflicts::find(&conflicts.list(), Some(id))?;
-                rebuild::switch(self.dir, (&namespace, &history), &conflict, &survey)?;
+                let old = (&*namespace, &history);
+                self.report_unsent(&rebuild::switch(self.dir, old, &conflict, &survey)?);
                 true
             }
             // The tree of a cluster's node is in use, so only a follower's updates may replace it.
@@ -508,6 +509,13 @@ impl Startup<'_> {
         Ok(journal.failures.is_empty() && survey.backends.len() == configured)
     }
 
+    /// Names the files whose latest changes the other writer had not uploaded.
+    fn report_unsent(&self, unsent: &Unsent) {
+        for (subject, detail) in unsent.events() {
+            (self.options.notify)(&format!("{}: {detail}", printable(subject)));
+        }
+    }
+
     /// Stages a fast-forward to the best head that is ahead; returns whether there is one.
     fn fast_forward(
         &self,
@@ -526,12 +534,13 @@ impl Startup<'_> {
                 continue;
             }
             match rebuild::fast_forward(self.dir, (namespace, history), &head, survey)? {
-                Outcome::Staged => {
+                Outcome::Staged(unsent) => {
                     let (sequence, written) = (head.manifest.sequence, head.manifest.created);
                     (self.options.notify)(&format!(
                         "this folder was behind its backends; loaded checkpoint {sequence} of {}",
                         humantime::format_rfc3339_seconds(written.to_system())
                     ));
+                    self.report_unsent(&unsent);
                     return Ok(true);
                 }
                 Outcome::Refused(reason) => {

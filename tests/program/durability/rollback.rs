@@ -116,7 +116,9 @@ fn fast_forward_leaves_no_name_for_an_unsent_file() {
     write_unsent(&volume).kill();
     world.restore("volume", "backup");
     let (mount, run) = volume.mount_apart(&[]);
-    assert!(run.stderr.contains("was behind"), "{run:?}");
+    for text in ["was behind", "/ledger", "/fresh"] {
+        assert!(run.stderr.contains(text), "{run:?}");
+    }
     assert!(has_version(&mount, 1) && !mount.path("fresh").exists());
     let events = volume.cairn(&["events", "--kind", "write_lost"]).ok().stdout;
     assert!(events.contains("/ledger") && events.contains("/fresh"), "{events}");
