@@ -82,7 +82,7 @@ pub struct LocalStore {
 /// The metadata store refuses additions below 64 MiB and removals below 16 MiB, so if file data
 /// could fill the disk, no file could be deleted. On top of the 64 MiB, 8 MiB cover pack
 /// preallocation and 8 MiB the overhead of a commit.
-pub(super) const RESERVE_BYTES: u64 = 80 << 20;
+pub(crate) const RESERVE_BYTES: u64 = 80 << 20;
 /// Maximum space credit granted per free-space query.
 const SPACE_CREDIT_BYTES: u64 = 8 << 20;
 
@@ -225,18 +225,29 @@ impl LocalStore {
     /// # Errors
     /// `NoSpace` if the write would use the disk's reserve; `Io`.
     pub fn admit(&self, bytes: u64, owed: u64) -> Result<(), StoreError> {
-        let take = |space_credit: u64| space_credit.checked_sub(bytes);
-        if self.space_credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
-            return Ok(());
+        let fits = self.take_credit(&self.space_credit, bytes, |_| owed)?;
+        fits.then_some(()).ok_or(StoreError::NoSpace)
+    }
+
+    /// Returns whether `bytes` fit on the disk, beside the reserve and what is `owed` on a disk of the
+    /// given capacity. `credit` saves most queries of the free space.
+    pub(super) fn take_credit(
+        &self,
+        credit: &AtomicU64,
+        bytes: u64,
+        owed: impl FnOnce(u64) -> u64,
+    ) -> Result<bool, StoreError> {
+        let take = |credit: u64| credit.checked_sub(bytes);
+        if credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
+            return Ok(true);
         }
         let root = self.layout.root();
         let space = self.disk.space(root).map_err(|e| StoreError::io(root, e))?;
-        let free = space.available.saturating_sub(RESERVE_BYTES).saturating_sub(owed);
-        let left = free.checked_sub(bytes);
+        let free = space.available.saturating_sub(RESERVE_BYTES);
+        let left = free.saturating_sub(owed(space.capacity)).checked_sub(bytes);
         // Take only part of the free space as credit, because the disk has other writers.
-        self.space_credit
-            .store(left.map_or(0, |left| (left / 4).min(SPACE_CREDIT_BYTES)), Ordering::Relaxed);
-        left.map(drop).ok_or(StoreError::NoSpace)
+        credit.store(left.map_or(0, |left| (left / 4).min(SPACE_CREDIT_BYTES)), Ordering::Relaxed);
+        Ok(left.is_some())
     }
 
     /// Returns the bytes in the block cache and the number of verified locations.

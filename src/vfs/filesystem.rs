@@ -23,6 +23,7 @@ use super::handle::Handle;
 use super::node::{Node, NodeTable};
 use super::options::{VfsOptions, VfsParts};
 use super::policy_walker::PolicyWalker;
+use super::write::backpressure::Backpressure;
 use super::write::blocked_commits::BlockedCommits;
 use super::write::commit_timer::CommitTimer;
 use super::write::committer::Committer;
@@ -98,6 +99,7 @@ pub struct Vfs {
     pub(super) keep_blocks_permit: Arc<Semaphore>,
     pub(super) spool: Arc<Spool>,
     pub(super) blocked_commits: BlockedCommits,
+    pub(super) backpressure: Backpressure,
     pub(super) cuts: Cuts,
     pub(super) following: Option<Following>,
     /// Changes are refused, as in a fenced session, but pending ones are still replicated.
@@ -151,6 +153,7 @@ impl Vfs {
             keep_blocks_permit: Arc::new(Semaphore::new(1)),
             spool,
             blocked_commits: BlockedCommits::default(),
+            backpressure: Backpressure::default(),
             cuts: Cuts::default(),
         });
         if vfs.is_following() {

@@ -12,7 +12,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::budget::Budget;
+use super::budget::{Budget, free_share};
 use crate::store::error::StoreError;
 use crate::store::local::{LocalStore, PackTicket};
 use crate::telemetry;
@@ -33,19 +33,24 @@ impl LocalStore {
     /// Returns the cache's size limit in bytes, or `None` if the store is a full replica.
     #[must_use]
     pub fn budget(&self) -> Option<u64> {
-        self.budget.as_ref().map(Budget::bytes)
+        self.budget.as_ref().map(Budget::configured)
     }
 
     /// Stores a block that was fetched because the local copy is missing or corrupt. The caller
     /// must have verified its hash.
     ///
-    /// Repairs are always stored. A cache admits a new block only if it fits, and may lose it in a
-    /// crash.
+    /// A corrupt block is always replaced. A missing one is stored only if it fits, and a cache may
+    /// lose it in a crash.
     ///
     /// # Errors
     /// Same as [`LocalStore::append`] and [`LocalStore::sync`].
     pub fn keep(&self, block: &Block) -> Result<Kept, StoreError> {
         let Some(budget) = &self.budget else {
+            let is_full =
+                matches!(self.admit(block.data.len() as u64, 0), Err(StoreError::NoSpace));
+            if is_full && self.find(&block.cid)?.is_none() {
+                return Ok(Kept::PassedBy);
+            }
             return self.put_replacement(block).map(Kept::Repaired);
         };
         if self.find(&block.cid)?.is_some() {
@@ -104,7 +109,33 @@ impl LocalStore {
     /// `Io`.
     pub fn excess(&self) -> Result<u64, StoreError> {
         let Some(budget) = &self.budget else { return Ok(0) };
-        Ok(budget.excess(self.used()?))
+        let usage = self.usage()?;
+        budget.fit_to_disk(&usage);
+        Ok(budget.excess(usage.used_bytes))
+    }
+
+    /// Returns how much a cache can hold without evicting, or `None` for a full replica.
+    pub(crate) fn lasting_bytes(&self) -> Result<Option<u64>, StoreError> {
+        let Some(budget) = &self.budget else { return Ok(None) };
+        budget.fit_to_disk(&self.usage()?);
+        Ok(Some(budget.low_watermark()))
+    }
+
+    /// Returns whether a write of `bytes` would use the share of the disk that a cache keeps free.
+    /// See [`LocalStore::admit`] for `owed`.
+    pub(crate) fn is_short_of_disk(&self, bytes: u64, owed: u64) -> Result<bool, StoreError> {
+        let Some(budget) = &self.budget else { return Ok(false) };
+        let owed = |capacity| owed.saturating_add(free_share(capacity));
+        Ok(!self.take_credit(&budget.write_credit, bytes, owed)?)
+    }
+
+    /// Asks for an eviction pass on behalf of a waiting writer. Returns the number of passes so far.
+    pub(crate) fn request_eviction(&self) -> u64 {
+        self.budget.as_ref().map_or(0, Budget::request_for_writer)
+    }
+
+    pub(crate) fn has_waiting_writer(&self) -> bool {
+        self.budget.as_ref().is_some_and(Budget::has_waiting_writer)
     }
 
     /// Blocks until eviction is needed, for at most `timeout`.

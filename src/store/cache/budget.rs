@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::store::local::StoreUsage;
 use crate::types::Cid;
 
 /// Fetched blocks are synced once this many bytes are pending. Unsynced blocks cannot be evicted.
@@ -18,12 +19,19 @@ const SPACE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Entries in each generation of [`ReadTimes`], at about 40 bytes each.
 const READ_TIMES_MAX: usize = 32_768;
 
+/// Returns the bytes that a cache leaves free on a disk, beyond the store's reserve.
+pub(super) fn free_share(capacity: u64) -> u64 {
+    (capacity / 20).min(2 << 30)
+}
+
 #[derive(Default)]
 struct Eviction {
     /// The last pass found nothing to evict.
     stuck: bool,
-    /// A writer is waiting for space.
+    /// A download or a write is waiting for space.
     requested: bool,
+    has_waiting_writer: bool,
+    passes: u64,
 }
 
 /// Last read times by root CID, in two generations. The older one is dropped when the newer one
@@ -36,7 +44,11 @@ struct ReadTimes {
 
 /// The disk budget. Its locks are taken last.
 pub(crate) struct Budget {
-    bytes: u64,
+    configured: u64,
+    /// The configured size, or less if the disk had no room for it at the last pass.
+    bytes: AtomicU64,
+    /// Bytes that may be written before the free share of the disk is checked again.
+    pub write_credit: AtomicU64,
     eviction: Mutex<Eviction>,
     /// Wakes the evictor.
     eviction_needed: Condvar,
@@ -49,7 +61,9 @@ pub(crate) struct Budget {
 impl Budget {
     pub fn new(bytes: u64) -> Self {
         Self {
-            bytes,
+            configured: bytes,
+            bytes: AtomicU64::new(bytes),
+            write_credit: AtomicU64::new(0),
             eviction: Mutex::default(),
             eviction_needed: Condvar::new(),
             eviction_done: Condvar::new(),
@@ -58,24 +72,47 @@ impl Budget {
         }
     }
 
+    pub fn configured(&self) -> u64 {
+        self.configured
+    }
+
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn fit_to_disk(&self, usage: &StoreUsage) {
+        let room = usage.used_bytes.saturating_add(usage.available_bytes);
+        let room = room.saturating_sub(free_share(usage.capacity_bytes));
+        self.bytes.store(self.configured.min(room), Ordering::Relaxed);
+    }
+
+    /// Wakes the evictor, and returns the number of passes that it has finished.
+    pub fn request_for_writer(&self) -> u64 {
+        let mut eviction = self.eviction.lock();
+        eviction.requested = true;
+        eviction.has_waiting_writer = true;
+        self.eviction_needed.notify_all();
+        eviction.passes
+    }
+
+    pub fn has_waiting_writer(&self) -> bool {
+        self.eviction.lock().has_waiting_writer
     }
 
     /// Limits the pack size to a small part of the budget, because nothing can be evicted from
     /// the open pack.
     pub fn pack_bytes(&self, wanted: u64) -> u64 {
-        wanted.min((self.bytes / 16).max(1 << 20))
+        wanted.min((self.configured / 16).max(1 << 20))
     }
 
     /// Eviction starts above this usage.
     fn high_watermark(&self) -> u64 {
-        self.bytes - self.bytes / 16
+        self.bytes() / 16 * 15
     }
 
     /// Eviction stops at this usage.
-    fn low_watermark(&self) -> u64 {
-        self.bytes - self.bytes / 8
+    pub fn low_watermark(&self) -> u64 {
+        self.bytes() / 8 * 7
     }
 
     /// Wakes the evictor if `used` is above the high watermark.
@@ -117,7 +154,7 @@ impl Budget {
     /// Ends an eviction pass and wakes the writers. `stuck` means that it found nothing to evict.
     pub fn finish_eviction(&self, stuck: bool) {
         let mut eviction = self.eviction.lock();
-        (eviction.stuck, eviction.requested) = (stuck, false);
+        *eviction = Eviction { stuck, passes: eviction.passes + 1, ..Eviction::default() };
         self.eviction_done.notify_all();
     }
 

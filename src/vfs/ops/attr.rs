@@ -225,8 +225,14 @@ impl Vfs {
         // Dirty data in memory will need disk space too.
         let owed = self.owed_bytes.load(std::sync::atomic::Ordering::Relaxed);
         let available = usage.available_bytes.saturating_sub(owed);
+        let places = self.replicator.registry().places();
+        let on_backends = places.storable_bytes(self.replicator.policies().base().min);
+        let (capacity, available) = match on_backends.filter(|_| places.is_local_cache()) {
+            Some(free) => (stats.bytes.saturating_add(free), free),
+            None => (usage.capacity_bytes, available),
+        };
         let mut stat = StatFs {
-            capacity: usage.capacity_bytes,
+            capacity,
             free: available,
             available,
             inodes: stats.files + stats.directories,

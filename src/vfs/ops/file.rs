@@ -162,7 +162,9 @@ impl Vfs {
     ) -> Result<u64, VfsError> {
         let mut state = self.write_node(&handle.node)?;
         let at = if appends { state.record.size } else { offset };
-        self.admit(&state, at, data.len() as u64)?;
+        let cost = self.cost_of(&state, at, data.len() as u64);
+        self.refuse_until_evicted(cost)?;
+        self.admit(cost)?;
         let end = at.saturating_add(data.len() as u64);
         let len = end.max(state.record.size);
         if at < state.record.size && !state.dirty {
@@ -189,12 +191,15 @@ impl Vfs {
         self.changes.fetch_add(1, Ordering::Release);
     }
 
-    /// Checks that the disk has space for a write and for the overhead of its commit.
-    fn admit(&self, state: &NodeState, offset: u64, len: u64) -> Result<(), VfsError> {
-        let cost = match &state.staging {
+    /// Returns the disk space that a write and its commit need.
+    fn cost_of(&self, state: &NodeState, offset: u64, len: u64) -> u64 {
+        match &state.staging {
             Some(staging) => staging.cost_of(offset, len),
             None => Staging::first_cost(state.record.size, &self.staging_options(), offset, len),
-        };
+        }
+    }
+
+    fn admit(&self, cost: u64) -> Result<(), VfsError> {
         Ok(self.store.admit(cost, self.owed_bytes.load(Ordering::Relaxed))?)
     }
 
@@ -330,7 +335,7 @@ impl Vfs {
         let mut state = self.write_node(&handle.node)?;
         if (flags - F::KEEP_SIZE).is_empty() {
             let len = range.end.saturating_sub(range.start);
-            self.admit(&state, range.start, len)?;
+            self.admit(self.cost_of(&state, range.start, len))?;
         }
         let size = state.record.size;
         let len = if keep || range.is_empty() { size } else { size.max(range.end) };

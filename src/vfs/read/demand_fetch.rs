@@ -35,11 +35,15 @@ struct Scope {
 const MAX_MISSING_BLOCKS: usize = 64;
 const COMMIT_POLL: std::time::Duration = std::time::Duration::from_secs(1);
 
+const SPACE_POLL: std::time::Duration = std::time::Duration::from_millis(25);
+
 /// The reason why the work in a scope was aborted.
 enum Missing {
     Blocks(Vec<Wanted>),
     /// The file is being committed. The receiver fires when a commit ends.
     Commit(watch::Receiver<u64>),
+    /// A write waits for the cache to free disk space.
+    Space,
 }
 
 thread_local! {
@@ -76,6 +80,12 @@ impl Vfs {
             (Ok(value), _) => return Ok(Step::Done(value)),
             (Err(error), None) => return Err(error),
             (Err(_), Some(Missing::Blocks(missing_blocks))) => missing_blocks,
+            (Err(_), Some(Missing::Space)) => {
+                return Ok(Step::wait(async {
+                    tokio::time::sleep(SPACE_POLL).await;
+                    Ok(())
+                }));
+            }
             (Err(_), Some(Missing::Commit(mut ended))) => {
                 return Ok(Step::wait(async move {
                     // An error means that the volume is closed, which the retry reports.
@@ -161,6 +171,19 @@ impl Vfs {
         let mut state = node.state.write();
         self.cuts.captures.before_change(node.ino, &mut state);
         Ok(state)
+    }
+
+    /// Inside [`Vfs::near`], aborts the work while a write of `bytes` should wait for eviction.
+    pub(in crate::vfs) fn refuse_until_evicted(&self, bytes: u64) -> Result<(), VfsError> {
+        if SCOPE.with_borrow(Option::is_none) || !self.awaits_eviction(bytes)? {
+            return Ok(());
+        }
+        SCOPE.with_borrow_mut(|scope| {
+            if let Some(scope) = scope {
+                scope.missing = Some(Missing::Space);
+            }
+        });
+        Err(StoreError::NoSpace.into())
     }
 
     /// Checks that `ino` is not being committed or synced. Call it before changing a record that

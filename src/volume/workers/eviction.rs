@@ -19,6 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PASS_PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
 /// Bounds of the exponential backoff after a pass that found nothing to evict.
 const STALL_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
+const WRITER_POLL: Duration = Duration::from_millis(200);
 /// Minimum interval between refreshes of the cache statistics. It grows so that refreshing takes at
 /// most a fifth of the time.
 const STATE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -99,7 +100,15 @@ impl EvictionWorker {
                     stuck
                 }
             };
-            if self.shutdown.wait(rest) {
+            self.pause(rest);
+        }
+    }
+
+    /// Sleeps for `time`, or only briefly if a writer is waiting for space.
+    fn pause(&self, time: Duration) {
+        let start = Instant::now();
+        while let Some(left) = time.checked_sub(start.elapsed()) {
+            if self.shutdown.wait(left.min(WRITER_POLL)) || self.store.has_waiting_writer() {
                 return;
             }
         }
@@ -122,7 +131,7 @@ pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> 
         }
     }
     if why.is_empty() {
-        why.push("the rest is in use".to_owned());
+        why.push("the rest is in use or kept (`cairn cache ls`)".to_owned());
     }
     let (used, budget) = (ByteSize(used), ByteSize(budget));
     Some(format!("the cache uses {used}, over its budget of {budget}: {}", why.join(", ")))

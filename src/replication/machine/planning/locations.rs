@@ -165,6 +165,31 @@ impl DomainSet {
 }
 
 impl Places {
+    /// Returns how many more bytes the backends can take if each byte needs `copies` copies, or
+    /// `None` if too few accept writes. A backend that reports no limit counts as 1 PiB.
+    pub(crate) fn storable_bytes(&self, copies: u8) -> Option<u64> {
+        const UNLIMITED: u64 = 1 << 50;
+        let copies = usize::from(copies).max(1);
+        let is_writable = |place: &&Candidate| {
+            let is_in_use = place.available || place.state == BackendState::Full;
+            !place.id.is_local() && place.holds_copies() && is_in_use && !place.draining
+        };
+        let free_at = |place: &Candidate| match place.space {
+            _ if place.stopped || !place.available => 0,
+            space => space.map_or(UNLIMITED, |(_, free)| free.min(UNLIMITED)),
+        };
+        let mut free: Vec<u64> = self.all.iter().filter(is_writable).map(free_at).collect();
+        if free.len() < copies {
+            return None;
+        }
+        free.sort_unstable();
+        // Each of the largest backends can hold only one copy, and the others share the rest.
+        let shared_by_rest = |largest: usize| {
+            free[..free.len() - largest].iter().sum::<u64>() / (copies - largest) as u64
+        };
+        (0..copies).map(shared_by_rest).min()
+    }
+
     /// Builds a snapshot of `all` and numbers its failure domains.
     #[must_use]
     pub fn new(all: Vec<Candidate>) -> Self {

@@ -1,0 +1,98 @@
+//! Slows writers down to the speed of the uploads when a cache is about to fill its disk.
+//!
+//! Only committed, uploaded and verified data can be evicted, and that includes the beginning of the
+//! file being written. A wait therefore runs in *rounds*: each commits the dirty files, and ends
+//! once the work that was queued at its start is done and the evictor has looked again. After several
+//! rounds that freed nothing, writes go on until the disk is full.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::types::Cid;
+use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
+
+/// Enough to commit, upload, request a verification, verify and evict.
+const MAX_ROUNDS: u32 = 6;
+/// Ends a round if the evictor does not respond.
+const EVICTOR_DEADLINE: Duration = Duration::from_mins(2);
+/// How long writes do not wait again after a wait that freed nothing.
+const STALL_PAUSE: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(crate) struct Backpressure {
+    is_waiting: AtomicBool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    round: Option<Round>,
+    stalled_at: Option<Instant>,
+}
+
+struct Round {
+    /// Counts the rounds since the store last shrank.
+    number: u32,
+    /// The smallest size of the store during them.
+    least_used: u64,
+    /// The contents of the replication queue at its start that are still there.
+    queued: Vec<Cid>,
+    /// When they were last worked on, and the evictor's passes until then.
+    busy_at: Instant,
+    passes: u64,
+}
+
+impl Vfs {
+    /// Returns whether a write of `bytes` should wait for eviction, and advances that wait.
+    pub(in crate::vfs) fn awaits_eviction(&self, bytes: u64) -> Result<bool, VfsError> {
+        let backpressure = &self.backpressure;
+        if !self.store.is_short_of_disk(bytes, self.owed_bytes.load(Ordering::Relaxed))? {
+            if bytes > 0 && backpressure.is_waiting.swap(false, Ordering::Relaxed) {
+                backpressure.state.lock().round = None;
+            }
+            return Ok(false);
+        }
+        backpressure.is_waiting.store(true, Ordering::Relaxed);
+        let mut state = backpressure.state.lock();
+        if state.stalled_at.is_some_and(|at| at.elapsed() < STALL_PAUSE) {
+            return Ok(false);
+        }
+        let passes = self.store.request_eviction();
+        let used = self.store.usage()?.used_bytes;
+        let queues = self.replicator.machine().lanes();
+        let mut next = (1, used);
+        if let Some(round) = &mut state.round {
+            let queues = queues.lock();
+            while round.queued.pop_if(|root| !queues.is_busy(root)).is_some() {}
+            drop(queues);
+            if !round.queued.is_empty() || self.busy_nodes.load(Ordering::Acquire) > 0 {
+                round.busy_at = Instant::now();
+                round.passes = passes;
+            }
+            // The first of two passes may have begun while the work was running.
+            if passes < round.passes + 2 && round.busy_at.elapsed() < EVICTOR_DEADLINE {
+                return Ok(true);
+            }
+            if used >= round.least_used {
+                next = (round.number + 1, round.least_used);
+            }
+        }
+        let (number, least_used) = next;
+        if number > MAX_ROUNDS {
+            tracing::warn!("the cache's disk is nearly full, and nothing can be evicted");
+            *state = State { round: None, stalled_at: Some(Instant::now()) };
+            return Ok(false);
+        }
+        let queued = queues.lock().all_in_hand();
+        state.round = Some(Round { number, least_used, queued, busy_at: Instant::now(), passes });
+        drop(state);
+        for node in self.nodes.all().iter().filter(|node| node.pending.get().is_some()) {
+            self.commit_later(node);
+        }
+        self.committer.expedite();
+        Ok(true)
+    }
+}
