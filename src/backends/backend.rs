@@ -217,6 +217,34 @@ pub trait Backend: Send + Sync + 'static {
     #[doc(hidden)]
     fn index_only(&self, _pack: Option<String>) {}
 
+    /// Makes `presence` answer from the first listing of the packs, for a short-lived reader.
+    #[doc(hidden)]
+    fn trust_listing(&self) {}
+
+    /// Returns intact blocks that `is_wanted` selects, from the part of a pack that holds `cid`. It
+    /// may return none, and need not include `cid`.
+    #[doc(hidden)]
+    async fn get_neighbours(
+        &self,
+        _cid: &Cid,
+        _is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
+    ) -> Result<Vec<Block>, BackendError> {
+        Ok(Vec::new())
+    }
+
+    /// Returns whether [`Backend::maintain`] has work to do. Makes no request.
+    #[doc(hidden)]
+    fn needs_maintenance(&self) -> bool {
+        false
+    }
+
+    /// Deletes the packs that were replaced long enough ago, and takes one step to update the stored
+    /// index.
+    #[doc(hidden)]
+    async fn maintain(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
+
     /// Rewrites the pack head if it is damaged.
     #[doc(hidden)]
     async fn repair_head(&self) -> Result<(), BackendError> {

@@ -19,7 +19,7 @@ use crate::volume::workers::monitor::Monitor;
 use crate::volume::workers::recovery::RecoveryWorker;
 use crate::volume::workers::recovery_check::RecoveryCheck;
 use crate::volume::workers::restore_points::RestorePointKeeper;
-use crate::volume::workers::{backend_gc, encryption, eviction};
+use crate::volume::workers::{backend_gc, encryption, eviction, pack_maintenance};
 use crate::volume::{Volume, VolumeMode};
 
 /// Starts the workers, which end on the volume's shutdown signal.
@@ -36,6 +36,7 @@ pub(super) fn start_workers(
         Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
         MigrationWorker::new(volume).start().map_err(no_thread)?;
         backend_gc::start(volume).map_err(no_thread)?;
+        pack_maintenance::start(volume).map_err(no_thread)?;
         encryption::start(volume).map_err(no_thread)?;
         let editor = NameEditor::new(mountpoint.clone());
         let weak = Arc::downgrade(volume);

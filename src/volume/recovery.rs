@@ -1,5 +1,6 @@
 //! `cairn recover`: builds a volume folder from the backends without writing to them.
 
+mod fit;
 pub(super) mod unfinished;
 
 use std::cell::Cell;
@@ -40,6 +41,8 @@ pub(crate) const SURVEY_DEADLINE: Duration = Duration::from_secs(30);
 const DISCOVERY_ROUNDS: usize = 8;
 /// How long a recovery looks for the blocks of large files, before it leaves the rest to the mount.
 const BLOCK_CHECK_TIME: Duration = Duration::from_secs(10);
+/// With more large files than this, it leaves all of them to the mount.
+const BLOCK_CHECK_FILES: u64 = 10_000;
 
 /// The result of a recovery.
 pub(crate) struct Recovery {
@@ -47,6 +50,10 @@ pub(crate) struct Recovery {
     pub unreadable: Unreadable,
     /// The total size of the files, with the changes that only the journal has.
     pub bytes: u64,
+    /// The disk space that a local replica needs.
+    stored_bytes: u64,
+    /// Present if this disk is too small for that: what the user must know.
+    pub space_notice: Option<String>,
     /// Number of files that were removed, because they never reached a backend.
     pub removed_files: u64,
     /// Number of files of which only the first block was looked for.
@@ -139,9 +146,10 @@ pub(crate) fn recover(
     write_settings(dir, &specs, &recovered.policy, &recovered.definitions)?;
     let saved = saved.map(|saved| saved.trusted_if(!used_private_key.get()));
     recovery.settings = SavedSettings::restore(saved.as_ref(), dir)?;
-    let local = saved.map_or(options.local, |saved| {
+    let mut local = saved.map_or(options.local, |saved| {
         saved.local_store(options.local, &recovered.policy, &mut recovery.settings)
     });
+    recovery.space_notice = fit::fit_to_disk(dir, recovery.stored_bytes, &mut local)?;
     recovery.conflicts = complete_folder(dir, lock, recovered, &local)?;
     Ok(recovery)
 }
@@ -251,6 +259,7 @@ fn load(
     ask: Ask<'_>,
 ) -> Result<(Recovery, Vec<BackendSpec>, Option<SavedSettings>), Failure> {
     let mut found = Discovered::from(dir, options, ask)?;
+    found.survey.backends.iter().for_each(|one| one.backend.trust_listing());
     let (namespace, checkpoints) = (new_namespace(dir)?, dir.join("checkpoints"));
     let loaded = load_newest(&mut found.survey, &namespace, &checkpoints, &found.source.location());
     let loaded = loaded.map_err(not_found)?;
@@ -285,6 +294,8 @@ fn load(
     let settings = RestoredSettings::default();
     let recovery = Recovery {
         bytes: size_with_journal(&namespace, recovered.manifest.bytes).map_err(failed)?,
+        stored_bytes: fit::stored_bytes(&namespace).map_err(failed)?,
+        space_notice: None,
         recovered,
         unreadable,
         removed_files,
@@ -314,6 +325,10 @@ fn size_with_journal(namespace: &Namespace, mut bytes: u64) -> Result<u64, Metad
 /// Begins to look for all blocks. Returns the number of files that are left to the mount.
 fn check_blocks(namespace: &Namespace, survey: &Survey) -> Result<u64, MetadataError> {
     BlockCheck::begin(namespace)?;
+    let files = BlockCheck::remaining_files(namespace)?;
+    if files > BLOCK_CHECK_FILES {
+        return Ok(files);
+    }
     let backends = survey.opened();
     let check = BlockCheck {
         namespace,

@@ -324,6 +324,30 @@ async fn rotation_leaves_nothing_for_the_old_key() {
 }
 
 #[tokio::test]
+async fn rotation_replaces_the_stored_index() {
+    let site = Site::new();
+    let all = blocks(0..260, 100);
+    let backend = site.create().await;
+    for block in &all {
+        backend.put(block).await.unwrap();
+    }
+    backend.maintain().await.unwrap();
+    let old = site.keys.load().unwrap().unwrap().epochs[0].id.clone();
+    let index = || {
+        let mut paths = site.packs();
+        paths.retain(|path| path.file_name().unwrap().to_string_lossy().starts_with("index-"));
+        paths
+    };
+    let stored = fs::read(&index()[0]).unwrap();
+    assert!(!stored.windows(32).any(|part| part == all[0].cid.hash().digest()));
+    assert_has(&*site.open_elsewhere().await, &all).await;
+    site.rotate();
+    compact(&*backend).await;
+    assert!(site.packs().iter().all(|pack| !pack.to_string_lossy().contains(&old)));
+    assert_has(&*site.open_elsewhere().await, &all).await;
+}
+
+#[tokio::test]
 async fn conversion_keeps_every_block_readable_and_resumes() {
     let (site, all) = (Site::new(), [blocks(0..20, 1000), blocks(20..32, 1 << 20)].concat());
     let plain = site.open_as("b", "");

@@ -202,6 +202,29 @@ impl<A: Around> Backend for Wrapped<A> {
         self.inner.index_only(pack);
     }
 
+    fn trust_listing(&self) {
+        self.inner.trust_listing();
+    }
+
+    async fn get_neighbours(
+        &self,
+        cid: &Cid,
+        is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
+    ) -> Result<Vec<Block>, BackendError> {
+        let attempt = || self.inner.get_neighbours(cid, is_wanted);
+        let got = self.around.around(Operation::Get, 2 * Block::MAX_LEN as u64, &attempt).await?;
+        let received = |Block { cid, data }| Block { cid, data: self.around.received(data) };
+        Ok(got.into_iter().map(received).collect())
+    }
+
+    fn needs_maintenance(&self) -> bool {
+        !self.around.is_closed() && self.inner.needs_maintenance()
+    }
+
+    async fn maintain(&self) -> Result<(), BackendError> {
+        self.around.around(Operation::Compact, 0, &|| self.inner.maintain()).await
+    }
+
     async fn repair_head(&self) -> Result<(), BackendError> {
         self.around.around(Operation::Compact, 0, &|| self.inner.repair_head()).await
     }

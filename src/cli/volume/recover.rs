@@ -191,6 +191,9 @@ fn report(recovery: &Recovery, dir: &Path, readable: u64) {
             printable(&readable_url(&spec.url))
         ));
     }
+    if let Some(notice) = &recovery.space_notice {
+        print_stderr(format_args!("cairn: {notice}"));
+    }
     if !settings.restored.is_empty() {
         print_stderr(format_args!("cairn: restored settings: {}", settings.restored.join(", ")));
     }

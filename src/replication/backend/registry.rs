@@ -484,6 +484,13 @@ impl Registry {
         }
     }
 
+    /// Records verified bytes of a bulk download, whose duration says nothing about a read's.
+    pub(crate) fn count_read(&self, id: &BackendId, bytes: u64) {
+        if let Some(health) = self.fleet.write().health_mut(id) {
+            health.read_bytes = health.read_bytes.saturating_add(bytes);
+        }
+    }
+
     /// Records the latency of a successful probe.
     pub(crate) fn probed(&self, id: &BackendId, took: Duration) {
         if let Some(health) = self.fleet.write().health_mut(id) {

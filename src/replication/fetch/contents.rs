@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
+use super::neighbours::fetch_neighbours;
 use super::prefetch::DagPrefetcher;
 use crate::content::{ContentError, parse_node, walk_post_order};
 use crate::replication::error::ReplicationError;
@@ -14,6 +15,9 @@ use crate::types::Cid;
 /// Number of files that one worker downloads concurrently, since each small file costs a round
 /// trip.
 const MAX_CONCURRENT_CONTENTS: usize = 8;
+
+/// From this many queued files on, whole packs are likely to be wanted.
+const MIN_FILES_FOR_PACKS: u64 = 16;
 
 /// Downloads files concurrently. Returns the block count of each, in the order of `roots`.
 pub(crate) fn fetch_each(
@@ -51,10 +55,15 @@ struct Batch {
 impl Batch {
     /// Downloads roots until none is left. Returns each result with the index of its root.
     fn fetch_remaining(&self, shared: &Shared) -> Vec<(usize, Result<u64, ReplicationError>)> {
+        let files = shared.namespace.stats().queued.max(self.roots.len() as u64);
+        let by_pack = files >= MIN_FILES_FOR_PACKS && !shared.registry.is_local_cache();
         let mut results = Vec::new();
         loop {
             let index = self.next.fetch_add(1, Ordering::Relaxed);
             let Some(root) = self.roots.get(index) else { return results };
+            if by_pack && let Err(error) = fetch_neighbours(shared, root) {
+                tracing::debug!(%error, cid = %root, "cannot download a pack; downloading single blocks");
+            }
             results.push((index, fetch_all(shared, root)));
         }
     }
@@ -69,7 +78,7 @@ pub(crate) fn fetch_all(shared: &Shared, root: &Cid) -> Result<u64, ReplicationE
         root,
         &mut |_| Ok(!shared.is_stopped()),
         &mut |id| {
-            let loaded = shared.fetcher.wanted(&prefetcher.wanted(id)).and_then(|data| {
+            let loaded = shared.fetcher.refill(&prefetcher.wanted(id)).and_then(|data| {
                 let node = parse_node(id, &data);
                 prefetcher.loaded(id, &node.map_err(ReplicationError::Content)?)?;
                 Ok(data)

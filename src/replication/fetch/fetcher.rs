@@ -15,6 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use super::hedge_budget::HedgeBudget;
 use super::hedged_read::{HedgedRead, ReadOutcome};
 use super::local_writer::LocalWriter;
+use super::pack_locks::PackLocks;
 use super::replica_locations::Whereabouts;
 use crate::backends::{Backend, ErrorKind};
 use crate::content::{ContentError, inline_block, walk_post_order};
@@ -75,6 +76,7 @@ pub(crate) struct Fetcher {
     pub hedges: HedgeBudget,
     pub local_writer: Arc<LocalWriter>,
     pub suspects: SuspectReplicas,
+    pub pack_locks: PackLocks,
     policies: Arc<PolicyBook>,
     events: Events,
     calls: BackendCalls,
@@ -136,6 +138,7 @@ impl Fetcher {
             registry,
             hedges: HedgeBudget::default(),
             suspects: SuspectReplicas::default(),
+            pack_locks: PackLocks::default(),
             policies,
             events,
             calls,
@@ -156,6 +159,21 @@ impl Fetcher {
             Some(data) => Ok(data),
             None => self.calls.bridge.block_on(Arc::clone(self).bring(wanted.clone())),
         }
+    }
+
+    /// Like [`Fetcher::wanted`], for a local replica. Fails unless the block is stored, and downloads
+    /// nothing onto a full disk.
+    pub fn refill(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes, ReplicationError> {
+        if self.store.budget().is_some() || self.is_here(&wanted.cid)? {
+            return self.wanted(wanted);
+        }
+        self.store.admit(wanted.bytes, 0)?;
+        let data = self.wanted(wanted)?;
+        if self.is_here(&wanted.cid)? { Ok(data) } else { Err(StoreError::NoSpace.into()) }
+    }
+
+    pub fn has_room(&self, bytes: u64) -> bool {
+        self.store.has_room(bytes)
     }
 
     /// Returns the block if it is inline or intact in the local store.
@@ -274,6 +292,7 @@ impl Fetcher {
                 };
                 let data = match read {
                     Ok(Some(data)) => Ok(data),
+                    Ok(None) if !self.is_here(id).unwrap_or(true) => self.refill(&Wanted::new(*id)),
                     Ok(None) => {
                         self.calls.bridge.block_on(Arc::clone(self).bring(Wanted::new(*id)))
                     }

@@ -38,27 +38,30 @@ impl LocalWriter {
     pub async fn check(self: &Arc<Self>, id: &Cid, data: &Bytes) -> bool {
         let (writer, block) = (Arc::clone(self), Block { cid: *id, data: data.clone() });
         // Hashing takes about 1 ms per MiB, so keep it off the async workers.
-        let checked = self.bridge.spawn_blocking(move || {
-            if cid::verify(&block.cid, &block.data) != cid::Verdict::Match {
-                return false;
-            }
-            match writer.store.keep(&block) {
-                Ok(Kept::Repaired(ticket)) => {
-                    telemetry::metrics().replication_repairs.inc();
-                    writer.sync_later(ticket);
-                }
-                Ok(Kept::Cached | Kept::PassedBy) => {}
-                // The read still succeeds, and the next one retries the store.
-                Err(error) => {
-                    tracing::warn!(%error, cid = %block.cid, "cannot store a downloaded block locally");
-                }
-            }
-            true
-        });
+        let checked = self.bridge.spawn_blocking(move || writer.store_if_intact(&block));
         checked.await.unwrap_or_else(|error| {
             tracing::warn!(%error, cid = %id, "cannot verify a downloaded block; discarding it");
             false
         })
+    }
+
+    /// The blocking form of [`Self::check`].
+    pub fn store_if_intact(self: &Arc<Self>, block: &Block) -> bool {
+        if cid::verify(&block.cid, &block.data) != cid::Verdict::Match {
+            return false;
+        }
+        match self.store.keep(block) {
+            Ok(Kept::Repaired(ticket)) => {
+                telemetry::metrics().replication_repairs.inc();
+                self.sync_later(ticket);
+            }
+            Ok(Kept::Cached | Kept::PassedBy) => {}
+            // The read still succeeds, and the next one retries the store.
+            Err(error) => {
+                tracing::warn!(%error, cid = %block.cid, "cannot store a downloaded block locally");
+            }
+        }
+        true
     }
 
     fn sync_later(self: &Arc<Self>, ticket: PackTicket) {

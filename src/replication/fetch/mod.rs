@@ -5,5 +5,7 @@ pub(super) mod fetcher;
 mod hedge_budget;
 mod hedged_read;
 mod local_writer;
+mod neighbours;
+mod pack_locks;
 pub(super) mod prefetch;
 pub(super) mod replica_locations;

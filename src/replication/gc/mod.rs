@@ -20,6 +20,7 @@
 
 mod collector;
 mod condemned;
+mod maintain;
 mod mark;
 mod reencrypt;
 mod sweep;

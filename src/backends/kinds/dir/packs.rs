@@ -22,7 +22,7 @@ use super::blocks::Blocks;
 use super::errno::{errno_of, explain, of_block};
 use super::root::{entries_after, identity, make_dir, open_dir};
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
+use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_index, is_pack};
 use crate::runtime::{SpaceReserve, buffers, failpoint};
 
 const FOLDER: &str = "packs";
@@ -106,12 +106,13 @@ impl Folder {
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), BackendError> {
         let path = self.blocks.root_dir.path.join(RESERVE);
         let reserve = SpaceReserve { path, bytes: 4 << 20, margin_bytes: 32 << 20 };
+        let is_data = is_pack(name) || is_index(name);
         match self.write_durably(name, bytes) {
-            Ok(()) if is_pack(name) => {
+            Ok(()) if is_data => {
                 reserve.claim();
                 Ok(())
             }
-            Err(error) if error.kind == ErrorKind::Full && !is_pack(name) && reserve.release() => {
+            Err(error) if error.kind == ErrorKind::Full && !is_data && reserve.release() => {
                 self.write_durably(name, bytes)
             }
             written => written,

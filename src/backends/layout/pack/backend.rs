@@ -1,9 +1,10 @@
 //! [`PackBackend`]: implements [`Backend`] over a pack store and its local index.
 
 use std::any::Any;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::ops::Range;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
@@ -67,10 +68,12 @@ pub(crate) struct PackBackend {
     /// Readahead cache of recently read pack ranges.
     pub(super) pieces: Readahead,
     leaf_reads: ReadCoalescer,
-    pub(super) known: AsyncMutex<Option<CachedHead>>,
+    pub(super) known: AsyncMutex<Option<Arc<CachedHead>>>,
     pub(super) opened: OnceCell<()>,
     /// See [`Backend::index_only`].
     pub(super) only: OnceLock<Option<String>>,
+    /// See [`Backend::trust_listing`].
+    trusts_listing: AtomicBool,
     pub(super) waiting: Mutex<Vec<Waiting>>,
     pub(super) turns: Semaphore,
     /// Set for a remote store, where a request costs more than a larger transfer, and for encoded
@@ -79,9 +82,8 @@ pub(crate) struct PackBackend {
     pub(super) encoding: Encoding,
     tables: Tables,
     pub(super) compacting: AsyncMutex<()>,
-    /// The packs that an unfinished compaction run may merge: those that existed at its start, and
-    /// its own. A busy volume writes small packs faster than they are merged.
-    pub(super) mergeable: Mutex<Option<BTreeSet<String>>>,
+    /// The groups that an unfinished compaction run has left to repack.
+    pub(super) planned: Mutex<VecDeque<Vec<String>>>,
     /// The retired packs that this handle has replaced. Any other may still be activated.
     pub(super) replaced: Mutex<BTreeSet<String>>,
 }
@@ -111,13 +113,14 @@ impl PackBackend {
             known: AsyncMutex::new(None),
             opened: OnceCell::new(),
             only: OnceLock::new(),
+            trusts_listing: AtomicBool::new(false),
             waiting: Mutex::default(),
             turns: Semaphore::new(UPLOADS_MAX),
             leaf_packs: None,
             encoding: Encoding::default(),
             tables: Tables::default(),
             compacting: AsyncMutex::default(),
-            mergeable: Mutex::default(),
+            planned: Mutex::default(),
             replaced: Mutex::default(),
         })
     }
@@ -172,8 +175,7 @@ impl PackBackend {
     }
 
     pub(super) fn is_small(&self, block: &Block) -> bool {
-        self.limits.block.is_some_and(|max| block.data.len() <= max)
-            && super::runs::Key::of(&block.cid).is_some()
+        self.limits.block.is_some_and(|max| block.data.len() <= max) && Index::takes(&block.cid)
     }
 
     /// Returns the packs that still exist with their indexed length, and removes the others from
@@ -203,6 +205,9 @@ impl PackBackend {
         &self,
         cids: &[Cid],
     ) -> Result<Vec<Option<BlockLocation>>, BackendError> {
+        if self.trusts_listing.load(Ordering::Relaxed) {
+            return self.found(cids);
+        }
         for _ in 0..ATTEMPTS_MAX {
             if self.found(cids)?.iter().any(Option::is_some) {
                 // Another volume may have deleted these blocks since the last refresh.
@@ -332,6 +337,7 @@ impl PackBackend {
 
     /// Marks every live packed copy of these blocks as dead.
     async fn mark_dead(&self, cids: &[Cid]) -> Result<(), BackendError> {
+        self.planned.lock().clear();
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_head().await?;
             let mut more = Positions::new();
@@ -351,10 +357,11 @@ impl PackBackend {
     /// applied. Returns `false` if another writer changed the head first.
     pub(super) async fn change(
         &self,
-        CachedHead { mut head, tag, mut dead }: CachedHead,
+        before: Arc<CachedHead>,
         more: Positions,
         also: impl FnOnce(&mut Head),
     ) -> Result<bool, BackendError> {
+        let CachedHead { mut head, tag, mut dead } = Arc::unwrap_or_clone(before);
         let mut replaced = Vec::new();
         let merged = head.dead.len() >= LISTS_MAX;
         let alone = more.clone();
@@ -385,7 +392,7 @@ impl PackBackend {
         self.index.set_dead(&dead, head.retired.keys().cloned().collect());
         replaced.retain(|name| !head.dead.contains(name));
         // The new head's tag is unknown until it is read back.
-        *known = None;
+        *known = Some(Arc::new(CachedHead { head, tag: None, dead }));
         drop(known);
         // A reader of the old head that finds a list missing reloads the head.
         if let Err(error) = self.pack_store.delete(&replaced).await {
@@ -496,6 +503,13 @@ impl Backend for PackBackend {
             && let Ok(data) = self.inner.get(cid, range.clone()).await
         {
             return Ok(data);
+        }
+        // A block that the saved index has need not wait for the listing of all packs.
+        if !self.opened.initialized() && self.pack_of(cid).is_some() {
+            self.refresh_head().await?;
+            if let Some(data) = self.get_small(cid, range.as_ref()).await? {
+                return Ok(data);
+            }
         }
         self.ready().await?;
         if let Some(data) = self.get_small(cid, range.as_ref()).await? {
@@ -612,10 +626,38 @@ impl Backend for PackBackend {
         if self.capabilities().read_only {
             return Ok(false);
         }
+        let _alone = self.compacting.lock().await;
         match &self.encoding.encryption {
             Some(encryption) => self.compact_encrypted(encryption.as_ref()).await,
             None => self.compact_some().await,
         }
+    }
+
+    fn needs_maintenance(&self) -> bool {
+        let known = self.known.try_lock().ok().and_then(|known| known.clone());
+        let is_due = |known: Arc<CachedHead>| {
+            known.head.has_expired_packs() || self.is_stored_index_due(&known.head)
+        };
+        self.opened.initialized() && !self.capabilities().read_only && known.is_some_and(is_due)
+    }
+
+    async fn maintain(&self) -> Result<(), BackendError> {
+        let _alone = self.compacting.lock().await;
+        self.ready().await?;
+        self.delete_retired().await?;
+        self.store_index().await.map(drop)
+    }
+
+    async fn get_neighbours(
+        &self,
+        cid: &Cid,
+        is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
+    ) -> Result<Vec<Block>, BackendError> {
+        self.read_neighbours(cid, is_wanted).await
+    }
+
+    fn trust_listing(&self) {
+        self.trusts_listing.store(true, Ordering::Relaxed);
     }
 
     async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
@@ -627,7 +669,9 @@ impl Backend for PackBackend {
 
     async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes, BackendError> {
         if self.leaf_packs.is_some() {
-            self.ready().await?;
+            if self.pack_of(cid).is_none() {
+                self.ready().await?;
+            }
             let found = self.index.find(cid).map_err(|error| local(&error))?;
             if let Some(at) = found.filter(|at| at.len as usize <= BLOCK_MAX)
                 && let Some(len) = self.index.length(&at.pack)

@@ -5,7 +5,7 @@
 //! dead in the new packs. A crash at any point leaves only retired packs, which are ignored and
 //! deleted later.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,15 +13,13 @@ use tokio::time::Instant;
 
 use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend};
 use super::format::PackFormat;
-use super::head::{Positions, RETIRED_MAX};
+use super::head::{Head, Positions, READER_GRACE_S, RETIRED_MAX};
 use super::label::{BLOCKS_MAX, Label, Read, Sealed};
 use super::name::{is_encoded, now};
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::Block;
 
-/// Seconds for which retired packs are kept, for readers with a stale index.
-const READER_GRACE_S: i64 = 3600;
 /// With room for fewer packs than this, replaced packs are deleted at once.
 const LOW_SPACE_PACKS: u64 = 16;
 /// A pack below `1 / SMALL_PACK_DIVISOR` of the target size is small. Small packs are merged in
@@ -30,7 +28,7 @@ const SMALL_PACK_DIVISOR: u64 = 8;
 const FEW: usize = 16;
 /// Maximum number of packs merged at once.
 const MERGE_MAX: usize = 64;
-/// How long one step of a re-encryption continues. Each step starts with a full listing.
+/// How long one step of a re-encryption continues.
 pub(super) const STEP_TIME: Duration = Duration::from_secs(3);
 
 /// A live block being repacked, with its source pack and position.
@@ -69,16 +67,19 @@ impl PackBackend {
     /// Deletes packs whose grace period has expired, then repacks one group. Returns whether more
     /// groups remain. The steps up to the one that returns false are a run.
     pub(super) async fn compact_some(&self) -> Result<bool, BackendError> {
-        let unfinished = self.mergeable.lock().take();
+        let mut groups = std::mem::take(&mut *self.planned.lock());
         self.ready().await?;
-        self.refresh(true).await?;
-        let mut mergeable = unfinished
-            .unwrap_or_else(|| self.index.packs().into_iter().map(|(name, _)| name).collect());
+        if groups.is_empty() {
+            self.refresh(true).await?;
+        }
         let deleted = self.delete_retired().await?;
         self.delete_replaced_if_low_on_space().await?;
-        let groups = self.groups(&mergeable).await?;
-        let (start, is_encrypted) = (Instant::now(), self.encoding.encryption.is_some());
-        for (n, group) in groups.iter().enumerate() {
+        if groups.is_empty() {
+            groups = self.groups(true).await?;
+        }
+        let start = Instant::now();
+        let is_encrypted = self.encoding.encryption.is_some();
+        while let Some(group) = &groups.pop_front() {
             let (retired, written) = match self.repack(group).await {
                 Err(error)
                     if error.kind == ErrorKind::Full && self.delete_replaced().await? > 0 =>
@@ -91,17 +92,15 @@ impl PackBackend {
             // Skip a group that cannot be read.
             if retired > 0 {
                 let backend = self.location();
-                tracing::info!(
-                    backend,
-                    deleted,
-                    retired,
-                    written = written.len(),
-                    "compacted packs"
-                );
-                mergeable.extend(written);
+                tracing::info!(backend, deleted, retired, written, "compacted packs");
+                if groups.is_empty() {
+                    // Small packs are left to the next run: a busy volume writes them faster than
+                    // they are merged.
+                    groups = self.groups(false).await?;
+                }
                 if !is_encrypted || start.elapsed() >= STEP_TIME {
-                    let has_more = n + 1 < groups.len();
-                    *self.mergeable.lock() = has_more.then_some(mergeable);
+                    let has_more = !groups.is_empty();
+                    *self.planned.lock() = groups;
                     return Ok(has_more);
                 }
             }
@@ -137,7 +136,7 @@ impl PackBackend {
         &self,
         is_due: impl Fn(&str, i64) -> bool,
     ) -> Result<u64, BackendError> {
-        let CachedHead { head, .. } = self.refresh_head().await?;
+        let head = &self.refresh_head().await?.head;
         self.replaced.lock().retain(|name| head.retired.contains_key(name));
         let old = head.retired.iter().filter(|(name, at)| is_due(name, **at));
         let old: Vec<String> = old.map(|(name, _)| name.clone()).collect();
@@ -148,7 +147,7 @@ impl PackBackend {
         self.forget(old.iter().map(String::as_str));
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_head().await?;
-            let leave = |head: &mut super::head::Head| {
+            let leave = |head: &mut Head| {
                 old.iter().for_each(|name| {
                     head.retired.remove(name);
                 });
@@ -161,11 +160,11 @@ impl PackBackend {
     }
 
     /// Returns the groups worth repacking: dead packs first, which need no free space, then mostly
-    /// dead and outdated ones, then the small ones among `mergeable`.
-    async fn groups(&self, mergeable: &BTreeSet<String>) -> Result<Vec<Vec<String>>, BackendError> {
-        let CachedHead { head, dead, .. } = self.refresh_head().await?;
+    /// dead and outdated ones, then small ones.
+    async fn groups(&self, merges_small: bool) -> Result<VecDeque<Vec<String>>, BackendError> {
+        let CachedHead { head, dead, .. } = &*self.refresh_head().await?;
         if head.retired.len() >= RETIRED_MAX {
-            return Ok(Vec::new());
+            return Ok(VecDeque::new());
         }
         let target = self.limits.pack as u64;
         let [mut unused, mut worn, mut small] = [target; 3].map(Groups::new);
@@ -182,7 +181,7 @@ impl PackBackend {
                 worn.add(name, bytes / rows.max(1) * rows.saturating_sub(gone));
             } else if bytes < target / SMALL_PACK_DIVISOR
                 && rows * 2 < BLOCKS_MAX as u64
-                && mergeable.contains(&name)
+                && merges_small
             {
                 small.add(name, bytes);
             }
@@ -193,18 +192,21 @@ impl PackBackend {
     }
 
     /// Returns a pack's content and label, or `None` if it is missing or cannot be decoded.
-    async fn download(&self, name: &str) -> Result<Option<(Bytes, Label)>, BackendError> {
+    pub(super) async fn download(
+        &self,
+        name: &str,
+        len: u64,
+    ) -> Result<Option<(Bytes, Label)>, BackendError> {
         if is_encoded(name) {
-            let Some(len) = self.index.length(name) else { return Ok(None) };
             return match self.encoded(name, len).read_whole(self.id).await {
                 Err(error) if error.kind == ErrorKind::Corrupt => {
-                    tracing::warn!(%error, "pack not compacted");
+                    tracing::warn!(%error, "ignoring a pack");
                     Ok(None)
                 }
                 read => read,
             };
         }
-        let Some(bytes) = self.pack_store.read(name, None).await? else { return Ok(None) };
+        let Some(bytes) = self.pack_store.read(name, Some(0..len)).await? else { return Ok(None) };
         let form = PackFormat::of(name);
         let label = match form.read_label(&bytes, bytes.len() as u64) {
             Ok(Read::Whole(label)) => label,
@@ -226,22 +228,19 @@ impl PackBackend {
             // Reading it would cost egress, and fail if its header is damaged.
             return Ok(Some(Vec::new()));
         }
-        let Some((bytes, label)) = self.download(name).await? else { return Ok(None) };
+        let Some(len) = self.index.length(name) else { return Ok(None) };
+        let Some((bytes, label)) = self.download(name, len).await? else { return Ok(None) };
+        if label.rows.len() < rows as usize {
+            tracing::warn!(pack = name, "a pack has lost blocks; not compacted");
+            return Ok(None);
+        }
         let form = PackFormat::of(name);
         let mut moved = Vec::new();
         for (position, row) in (0u32..).zip(&label.rows) {
             if is_dead(position) {
                 continue;
             }
-            let whole = 0..u64::from(row.len);
-            let at = form.range((row.offset, row.len), &whole);
-            let (start, end) = (at.start.min(bytes.len() as u64), at.end.min(bytes.len() as u64));
-            let read = bytes.slice(start as usize..end as usize);
-            let data = form.data(read, (&row.cid, row.len), &whole);
-            // Copy the data, because a slice would keep the whole pack in memory.
-            let data = data.map(|data| Bytes::copy_from_slice(&data));
-            let block = data.map(|data| Block { cid: row.cid, data });
-            let Some(block) = block.ok().filter(Block::is_intact) else {
+            let Some(block) = form.block(&bytes, 0, row) else {
                 // A later read detects the corruption, and repair uploads the block to another
                 // pack.
                 tracing::warn!(pack = name, cid = %row.cid, "corrupt block; pack not compacted");
@@ -252,22 +251,22 @@ impl PackBackend {
         Ok(Some(moved))
     }
 
-    /// Replaces these packs with new ones that hold their live blocks. Returns the number of packs
-    /// retired, and the new ones.
-    async fn repack(&self, group: &[String]) -> Result<(u64, Vec<String>), BackendError> {
-        let CachedHead { head, dead, .. } = self.refresh_head().await?;
+    /// Replaces these packs with new ones that hold their live blocks. Returns the numbers of packs
+    /// that were retired and written.
+    async fn repack(&self, group: &[String]) -> Result<(usize, usize), BackendError> {
+        let CachedHead { head, dead, .. } = &*self.refresh_head().await?;
         if head.retired.len() >= RETIRED_MAX {
-            return Ok((0, Vec::new()));
+            return Ok((0, 0));
         }
         let (mut old, mut moved): (Vec<String>, Vec<Moved>) = (Vec::new(), Vec::new());
-        for name in group {
+        for name in group.iter().filter(|name| !head.retired.contains_key(*name)) {
             if let Some(blocks) = self.read_pack(name, dead.get(name)).await? {
                 old.push(name.clone());
                 moved.extend(blocks);
             }
         }
         if old.is_empty() {
-            return Ok((0, Vec::new()));
+            return Ok((0, 0));
         }
         // With packing disabled, keep the existing format.
         let form = match self.limits.block {
@@ -277,7 +276,7 @@ impl PackBackend {
         let (packs, places) = self.seal_all(form, moved).await?;
         let names: Vec<&String> = packs.iter().map(|(name, _)| name).collect();
         if names.iter().any(|name| old.contains(name)) {
-            return Ok((0, Vec::new()));
+            return Ok((0, 0));
         }
         // Mark the new packs retired before uploading, so that readers ignore them until the
         // switch.
@@ -294,7 +293,7 @@ impl PackBackend {
             let known = self.refresh_head().await?;
             if !names.iter().all(|name| known.head.retired.contains_key(*name)) {
                 // Another writer has cleaned them up as leftovers of a crash.
-                return Ok((0, Vec::new()));
+                return Ok((0, 0));
             }
             let mut more = Positions::new();
             for (from, (name, position)) in &places {
@@ -306,7 +305,7 @@ impl PackBackend {
             for (name, sealed) in &packs {
                 self.learn(name, sealed);
             }
-            let replace_packs = |head: &mut super::head::Head| {
+            let replace_packs = |head: &mut Head| {
                 for name in &names {
                     head.retired.remove(*name);
                 }
@@ -314,7 +313,7 @@ impl PackBackend {
             };
             if self.change(known, more, replace_packs).await? {
                 self.replaced.lock().extend(old.iter().cloned());
-                return Ok((old.len() as u64, names.into_iter().cloned().collect()));
+                return Ok((old.len(), names.len()));
             }
         }
         Err(self.contended())
@@ -359,7 +358,7 @@ impl PackBackend {
     }
 
     /// Applies `edit` to the head, retrying on conflicts.
-    async fn edit(&self, edit: impl Fn(&mut super::head::Head)) -> Result<(), BackendError> {
+    pub(super) async fn edit(&self, edit: impl Fn(&mut Head)) -> Result<(), BackendError> {
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_head().await?;
             if self.change(known, Positions::new(), &edit).await? {

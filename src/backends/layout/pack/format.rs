@@ -122,6 +122,17 @@ impl PackFormat {
         }
     }
 
+    /// Returns the block of `row` if it is intact in `bytes`, which begin at offset `start` of the
+    /// pack. It is a copy, because a slice would keep all of `bytes` in memory.
+    pub(super) fn block(self, bytes: &Bytes, start: u64, row: &Row) -> Option<Block> {
+        let whole = 0..u64::from(row.len);
+        let range = self.range((row.offset, row.len), &whole);
+        let index = |offset: u64| offset.saturating_sub(start).min(bytes.len() as u64) as usize;
+        let stored = bytes.slice(index(range.start)..index(range.end));
+        let data = self.data(stored, (&row.cid, row.len), &whole).ok()?;
+        Some(Block { cid: row.cid, data: Bytes::copy_from_slice(&data) }).filter(Block::is_intact)
+    }
+
     /// Extracts `part` of a block from the bytes read for [`Self::range`].
     ///
     /// A partial read is verified here if the whole block is available, as in Parquet. The caller

@@ -1,4 +1,4 @@
-//! `packs/head`, the object that records dead (deleted) blocks and retired packs.
+//! `packs/head`, the object that records dead (deleted) blocks, retired packs and index objects.
 //!
 //! The head is small and is updated by compare-and-swap, so when two writers race, one fails and
 //! retries. Dead blocks are identified by pack and position, not by CID, so a block that is
@@ -9,7 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use ::cid::multibase::Base;
 use serde::{Deserialize, Serialize};
 
+use super::name::{is_index, now};
 use crate::types::cid;
+
+/// Seconds for which retired packs are kept, for readers with a stale index.
+pub(super) const READER_GRACE_S: i64 = 3600;
 
 /// Format version of the head.
 const FORMAT: u32 = 1;
@@ -41,12 +45,44 @@ pub(super) struct Head {
     /// retired pack has either been replaced by compaction or is still being written by it.
     #[serde(default)]
     pub retired: BTreeMap<String, i64>,
+    /// The stored index, oldest object first. Replaced objects are retired like packs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub index: Vec<IndexObject>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct IndexObject {
+    pub name: String,
+    /// The stored length.
+    pub bytes: u64,
+    /// The CID of its only block.
+    pub cid: String,
+    /// Number of packs that it describes.
+    pub packs: u64,
+}
+
+impl IndexObject {
+    /// Returns a short form of the name, which is never 0.
+    pub fn id(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(self.name.as_bytes()) | 1
+    }
 }
 
 impl Head {
     /// Creates a head with no dead blocks.
     pub fn new() -> Self {
         Self { format: FORMAT, ..Self::default() }
+    }
+
+    /// Returns whether the grace period of a retired pack has expired.
+    pub fn has_expired_packs(&self) -> bool {
+        let due = now().seconds - READER_GRACE_S;
+        self.retired.values().any(|at| *at <= due)
+    }
+
+    pub fn retire_index_objects(&mut self, names: &[String], at: i64) {
+        let retired = self.index.extract_if(.., |object| names.contains(&object.name));
+        self.retired.extend(retired.map(|object| (object.name, at)));
     }
 
     /// Serialises the head with its checksum.
@@ -91,7 +127,9 @@ impl Head {
                 "it has format {format}, but this version supports {FORMAT}: use a newer cairn"
             ));
         }
-        serde_json::from_value(value).map_err(|error| error.to_string())
+        let mut head: Self = serde_json::from_value(value).map_err(|error| error.to_string())?;
+        head.index.retain(|object| is_index(&object.name));
+        Ok(head)
     }
 }
 

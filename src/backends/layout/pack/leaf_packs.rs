@@ -9,9 +9,8 @@ use tokio::sync::{Mutex as AsyncMutex, Notify, Semaphore};
 use tokio::time::Instant;
 
 use super::backend::PackBackend;
-use super::index::BlockLocation;
+use super::index::{BlockLocation, Index};
 use super::limits::SIZES;
-use super::runs::Key;
 use crate::backends::backend::Presence;
 use crate::backends::error::BackendError;
 use crate::backends::leaves::{Leaves, join_read};
@@ -149,7 +148,7 @@ impl LeafPacks {
         let due = leaves.only(
             leaves.rows().iter().zip(found).map(|((_, len), one)| one != Presence::Present(*len)),
         );
-        if due.bytes() < MIN_PACK_BYTES || cids.iter().any(|cid| Key::of(cid).is_none()) {
+        if due.bytes() < MIN_PACK_BYTES || !cids.iter().all(Index::takes) {
             return due.put_by_parts(backend).await;
         }
         let per_pack = due.rows().len().div_ceil(due.bytes().div_ceil(self.pack_bytes) as usize);

@@ -2,8 +2,8 @@
 //!
 //! A pack is an immutable CAR or Parquet file (`format`) with its own table of contents (`label`).
 //! The backend's contents are the packs in its listing, minus the blocks that the *head* (`head`)
-//! marks as dead. A local index (`index`) caches the location of each block, and `compact` reclaims
-//! the space of dead blocks.
+//! marks as dead. A local index (`index`) caches the location of each block and has a copy on the
+//! backend. `compact` reclaims the space of dead blocks.
 //!
 //! A CAR pack may be compressed or encrypted (`encoded`).
 //!
@@ -24,11 +24,11 @@ pub(crate) mod label;
 mod leaf_packs;
 mod limits;
 mod name;
+mod neighbours;
 mod parquet;
 mod parquet_page;
 mod readahead;
 mod refresh;
-mod runs;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -39,5 +39,5 @@ pub(crate) use self::format::PackFormat;
 pub(crate) use self::head::empty_head;
 pub(crate) use self::index::{BlockLocation, Index};
 pub(crate) use self::limits::{BYTES, Limits, PACK_SIZE, size};
-pub(crate) use self::name::is_pack;
+pub(crate) use self::name::{is_index, is_pack};
 pub(crate) use self::store::{HeadState, PackStore, Tag};

@@ -60,6 +60,17 @@ pub(crate) fn is_pack(name: &str) -> bool {
     })
 }
 
+const INDEX_PREFIX: &str = "index-";
+
+/// Returns the name of an index object that is encoded as `pack`. Listings of packs omit it.
+pub(super) fn index_name(pack: &str) -> String {
+    format!("{INDEX_PREFIX}{pack}")
+}
+
+pub(crate) fn is_index(name: &str) -> bool {
+    name.strip_prefix(INDEX_PREFIX).is_some_and(is_pack)
+}
+
 /// Returns a listing cursor [`CLOCK_SKEW_S`] before `name`, to include packs from writers with
 /// slower clocks.
 pub(super) fn before(name: &str) -> String {

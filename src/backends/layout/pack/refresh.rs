@@ -1,9 +1,12 @@
 //! Brings the local index of a [`PackBackend`] up to date with the head and the packs' labels.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::time::Instant;
 
 use super::backend::{ATTEMPTS_MAX, CONCURRENCY, CachedHead, HEAD, PackBackend, encode, local};
 use super::format::PackFormat;
@@ -14,6 +17,9 @@ use super::store::HeadState;
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::runtime::progress;
+
+/// The interval between reports while many labels are read.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 impl PackBackend {
     /// Loads the index on first use. A writer also creates the head if it is missing, because
@@ -34,14 +40,14 @@ impl PackBackend {
     }
 
     /// Fetches the current head and applies it to the index.
-    pub(super) async fn refresh_head(&self) -> Result<CachedHead, BackendError> {
+    pub(super) async fn refresh_head(&self) -> Result<Arc<CachedHead>, BackendError> {
         let mut known = self.known.lock().await;
         for attempt in 1..=ATTEMPTS_MAX {
             let before = known.as_ref().and_then(|known| known.tag.as_ref());
             let (mut head, tag) = match self.pack_store.head(before).await? {
                 HeadState::None => (Head::new(), None),
                 HeadState::Same => match known.as_ref() {
-                    Some(known) => return Ok(known.clone()),
+                    Some(known) => return Ok(Arc::clone(known)),
                     None => continue,
                 },
                 HeadState::Is(bytes, _) if bytes.len() > HEAD_MAX => {
@@ -53,31 +59,36 @@ impl PackBackend {
                 }
             };
             let is_last = attempt == ATTEMPTS_MAX;
-            let Some(dead) = self.read_dead(&mut head, is_last).await? else { continue };
+            let Some(dead) = self.read_dead(&mut head, known.as_deref(), is_last).await? else {
+                continue;
+            };
             let retired = head.retired.keys().cloned().collect();
-            let now = known.insert(CachedHead { head, tag, dead });
+            let now = known.insert(Arc::new(CachedHead { head, tag, dead }));
             self.index.set_dead(&now.dead, retired);
-            return Ok(now.clone());
+            return Ok(Arc::clone(now));
         }
         Err(self.contended())
     }
 
-    /// Reads all dead lists that `head` names. Returns `None` if one is missing, which means that
-    /// the head has been replaced.
+    /// Reads the dead lists that `head` adds to the one `before`, or else all. Returns `None` if one
+    /// is missing, which means that the head has been replaced.
     ///
     /// An encrypted backend must survive tampering, so it drops a list that is damaged, or still
     /// missing at the last attempt. Garbage collection deletes those blocks again.
     async fn read_dead(
         &self,
         head: &mut Head,
+        before: Option<&CachedHead>,
         is_last_attempt: bool,
     ) -> Result<Option<Positions>, BackendError> {
-        let mut dead = Positions::new();
+        let before = before.filter(|before| head.dead.starts_with(&before.head.dead));
+        let mut dead = before.map(|before| before.dead.clone()).unwrap_or_default();
+        let names = head.dead.split_off(before.map_or(0, |before| before.head.dead.len()));
         let may_drop = self.encoding.encryption.is_some();
-        let reads: Vec<_> = head.dead.iter().map(|name| self.pack_store.read(name, None)).collect();
+        let reads: Vec<_> = names.iter().map(|name| self.pack_store.read(name, None)).collect();
         let lists: Vec<Option<Bytes>> =
             stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
-        for (name, list) in std::mem::take(&mut head.dead).into_iter().zip(lists) {
+        for (name, list) in names.into_iter().zip(lists) {
             let decoded = match list {
                 Some(list) => decode_dead(&name, &list, BLOCKS_MAX as u32, &mut dead),
                 None if may_drop && is_last_attempt => Err("it is missing".into()),
@@ -97,7 +108,7 @@ impl PackBackend {
     /// The head is read first. Replacement packs are written before the head retires the originals,
     /// so the listing that follows includes them.
     pub(super) async fn refresh(&self, all: bool) -> Result<(), BackendError> {
-        self.refresh_head().await?;
+        let known = self.refresh_head().await?;
         if let Some(only) = self.only.get() {
             if let Some(name) = only
                 && let Some(len) = self.pack_store.length(name).await?
@@ -108,28 +119,28 @@ impl PackBackend {
         }
         let newest = if all { None } else { self.index.newest() };
         let mut after = newest.as_deref().map(before).unwrap_or_default();
-        let mut seen = BTreeSet::new();
+        let mut unknown = BTreeMap::new();
+        let mut unconfirmed = BTreeSet::new();
         loop {
             let page = self.pack_store.list(&after, self.pack_store.page()).await?;
-            let Some((last, _)) = page.last() else { break };
-            after.clone_from(last);
-            let ended = page.len() < self.pack_store.page();
-            let new: Vec<_> = page
-                .iter()
-                .filter(|(name, _)| is_pack(name) && !self.index.is_known(name))
-                .map(|(name, len)| self.load_pack(name, *len))
-                .collect();
-            let loaded = stream::iter(new).buffer_unordered(CONCURRENCY);
-            loaded.map_ok(|()| progress::report()).try_collect::<()>().await?;
-            seen.extend(page.into_iter().map(|(name, _)| name));
-            if ended {
-                break;
+            progress::report();
+            let is_last = page.len() < self.pack_store.page();
+            if all {
+                unconfirmed.extend(self.index.unconfirmed(&after, &page, is_last));
+            }
+            let last = page.last().map(|(name, _)| name.clone());
+            let is_new = |(name, _): &(String, u64)| is_pack(name) && !self.index.is_known(name);
+            unknown.extend(page.into_iter().filter(is_new));
+            match last {
+                Some(last) if !is_last => after = last,
+                _ => break,
             }
         }
+        self.load_stored_index(&known.head, &mut unknown).await?;
+        self.load_labels(unknown).await?;
         if all {
             // A listing can be stale, or older than an upload, so ask for each pack that it omits.
-            let known = self.index.packs().into_iter().map(|(name, _)| name);
-            self.there(known.filter(|name| !seen.contains(name)).collect()).await?;
+            self.there(unconfirmed).await?;
             if let Err(error) = self.index.keep() {
                 tracing::warn!(%error, "cannot save the pack index");
             }
@@ -138,17 +149,45 @@ impl PackBackend {
         Ok(())
     }
 
-    /// Indexes a pack from its label. If the label is damaged, scans the pack and indexes the
-    /// blocks that can be recovered.
+    async fn load_labels(&self, packs: BTreeMap<String, u64>) -> Result<(), BackendError> {
+        let total = packs.len();
+        let load = |(name, len): (String, u64)| async move { self.load_pack(&name, len).await };
+        let mut loads = stream::iter(packs).map(load).buffer_unordered(CONCURRENCY);
+        let mut reported_at = Instant::now();
+        let mut done = 0;
+        while loads.try_next().await?.is_some() {
+            progress::report();
+            done += 1;
+            if reported_at.elapsed() >= REPORT_INTERVAL {
+                reported_at = Instant::now();
+                let location = self.location();
+                tracing::warn!("{location} has packs without an index; read {done} of {total}");
+            }
+        }
+        Ok(())
+    }
+
     async fn load_pack(&self, name: &str, len: u64) -> Result<(), BackendError> {
+        match self.read_label(name, len).await? {
+            Some(label) => self.index.add(name, len, &label).map_err(|error| local(&error)),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads a pack's label. If that is damaged, scans the pack for the blocks that can be
+    /// recovered. Returns `None` if the pack is missing or has none.
+    pub(super) async fn read_label(
+        &self,
+        name: &str,
+        len: u64,
+    ) -> Result<Option<Label>, BackendError> {
         if is_encoded(name) {
             return match self.encoded(name, len).label(self.id).await {
-                Ok(Some(label)) => self.index.add(name, len, &label).map_err(|error| local(&error)),
                 Err(error) if error.kind == ErrorKind::Corrupt => {
                     tracing::warn!(%error, "ignoring a pack");
-                    Ok(())
+                    Ok(None)
                 }
-                other => other.map(drop),
+                read => read,
             };
         }
         let form = PackFormat::of(name);
@@ -156,7 +195,7 @@ impl PackBackend {
         let mut why = "it is truncated".to_owned();
         for _ in 0..3 {
             let part = self.pack_store.read(name, Some(form.part(wanted, len))).await?;
-            let Some(part) = part else { return Ok(()) };
+            let Some(part) = part else { return Ok(None) };
             match form.read_label(&part, len) {
                 Ok(Read::Whole(mut label)) => {
                     let is_there = |row: &&super::label::Row| form.is_within(row, len);
@@ -165,7 +204,7 @@ impl PackBackend {
                         tracing::warn!(pack = name, "truncated pack; ignoring missing blocks");
                         label.rows.truncate(there);
                     }
-                    return self.index.add(name, len, &label).map_err(|error| local(&error));
+                    return Ok(Some(label));
                 }
                 Ok(Read::More(more)) if more <= len && more > wanted => wanted = more,
                 Ok(Read::More(_)) => break,
@@ -181,10 +220,7 @@ impl PackBackend {
         let label: Option<Label> = found.filter(|label| !label.rows.is_empty());
         let found = label.as_ref().map_or(0, |label| label.rows.len());
         tracing::warn!(pack = name, why, found, "cannot read the pack label");
-        match label {
-            Some(label) => self.index.add(name, len, &label).map_err(|error| local(&error)),
-            None => Ok(()),
-        }
+        Ok(label)
     }
 
     /// Replaces a head that fails its checksum in two reads by the last one that was read, or else
@@ -197,7 +233,7 @@ impl PackBackend {
             return Ok(());
         }
         tracing::warn!(backend = self.location(), "the pack head is damaged; rewriting it");
-        let head = known.take().map_or_else(Head::new, |known| known.head);
+        let head = known.take().map_or_else(Head::new, |known| known.head.clone());
         self.pack_store.swap(Some(tag), encode(&head)?).await.map(drop)
     }
 }

@@ -11,6 +11,7 @@ use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::backend::PackBackend;
 use crate::backends::layout::pack::compact::STEP_TIME;
+use crate::backends::layout::pack::name::now;
 use crate::types::{Block, Cid};
 
 const LISTING_PAGE: usize = 512;
@@ -30,7 +31,6 @@ impl PackBackend {
         &self,
         encryption: &dyn PackEncryption,
     ) -> Result<bool, BackendError> {
-        let _alone = self.compacting.lock().await;
         if self.inner.compact().await? {
             return Ok(true);
         }
@@ -42,6 +42,16 @@ impl PackBackend {
         };
         if matches!(unpacked, Unpacked::More) || self.compact_some().await? {
             return Ok(true);
+        }
+        // Index objects name every block, so they must not keep an older key either.
+        let objects = self.refresh_head().await?.head.index.clone();
+        let outdated: Vec<String> = objects
+            .into_iter()
+            .map(|object| object.name)
+            .filter(|name| is_outdated(name))
+            .collect();
+        if !outdated.is_empty() {
+            self.edit(|head| head.retire_index_objects(&outdated, now().seconds)).await?;
         }
         self.delete_retired().await?;
         let has_outdated = self.index.packs().iter().any(|(name, _)| is_outdated(name));

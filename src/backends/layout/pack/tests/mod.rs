@@ -2,6 +2,7 @@
 
 mod golden;
 mod memory_store;
+mod stored_index;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -699,7 +700,7 @@ async fn mixed_pack_formats_coexist_and_converge() {
     let (_, backend) = fixture.open();
     while backend.compact().await.unwrap() {}
     assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
-    let retired = backend.refresh_head().await.unwrap().head.retired;
+    let retired = backend.refresh_head().await.unwrap().head.retired.clone();
     let left = |form: PackFormat| {
         let objects = fixture.objects.lock();
         let packs = objects.all.keys().filter(|name| is_pack(name) && PackFormat::of(name) == form);

@@ -24,7 +24,7 @@ const ROWS: usize = (PAGE - TAIL) / ROW;
 
 /// A block's lookup key: its digest, followed by one byte for the kind of CID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Key([u8; 33]);
+pub(super) struct Key(pub [u8; 33]);
 
 impl Ord for Key {
     /// Compares bytewise. The first eight bytes almost always decide, which avoids a `memcmp` call.
@@ -41,6 +41,7 @@ impl PartialOrd for Key {
 }
 
 impl Key {
+    pub const LEN: usize = 33;
     pub const FIRST: Self = Self([0; 33]);
 
     /// Returns the key for a CID, or `None` unless it is a 256-bit hash of a raw block or dag-pb
@@ -120,6 +121,8 @@ pub(super) struct Run {
     /// The first key of each page.
     fence: Vec<Key>,
     pub rows: u64,
+    /// The highest pack number in its rows.
+    pub newest_pack: u32,
 }
 
 impl Run {
@@ -134,6 +137,7 @@ impl Run {
         let (mut fence, mut count, mut page, mut in_page) =
             (Vec::new(), 0u64, Vec::with_capacity(PAGE), 0u16);
         let mut last = None;
+        let mut newest_pack = 0;
         let mut end_page = |page: &mut Vec<u8>, in_page: &mut u16| -> std::io::Result<()> {
             page.resize(PAGE - TAIL, 0);
             page.extend_from_slice(&in_page.to_le_bytes());
@@ -148,6 +152,7 @@ impl Run {
             let row = row?;
             debug_assert!(last < Some(row), "rows come in order");
             last = Some(row);
+            newest_pack = newest_pack.max(row.pack);
             if in_page == 0 {
                 fence.push(row.key);
             }
@@ -166,7 +171,7 @@ impl Run {
         temporary.as_file().sync_data()?;
         let file = temporary.persist(path).map_err(|error| error.error)?;
         // The temporary file was opened read-write, so its handle can be reused.
-        Ok(Self { path: path.to_owned(), file, fence, rows: count })
+        Ok(Self { path: path.to_owned(), file, fence, rows: count, newest_pack })
     }
 
     /// Opens a run, verifying every page and collecting its first key.
@@ -176,12 +181,14 @@ impl Run {
         if !len.is_multiple_of(PAGE as u64) {
             return Err(damaged(path));
         }
-        let mut run = Self { path: path.to_owned(), file, fence: Vec::new(), rows: 0 };
+        let mut run =
+            Self { path: path.to_owned(), file, fence: Vec::new(), rows: 0, newest_pack: 0 };
         for number in 0..(len / PAGE as u64) as usize {
             let page = run.page(number)?;
             let first = page.first().ok_or_else(|| damaged(path))?;
             run.fence.push(first.key);
             run.rows += page.len() as u64;
+            run.newest_pack = page.iter().map(|row| row.pack).fold(run.newest_pack, u32::max);
         }
         Ok(run)
     }

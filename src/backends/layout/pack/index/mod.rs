@@ -2,12 +2,20 @@
 //!
 //! The index is a cache of the backend's pack labels, organised like an LSM tree. Rows of new packs
 //! are held in memory and flushed to sorted runs in a directory of the volume. An index that is
-//! unreadable or incomplete is discarded and rebuilt from the labels.
+//! unreadable or incomplete is discarded, and rebuilt from its copy on the backend (`stored`) and
+//! from the labels.
+
+mod export;
+mod object;
+mod runs;
+mod stored;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
-use std::io;
+use std::io::{self, BufReader, BufWriter};
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use parking_lot::RwLock;
 use rustix::fs::FlockOperation;
@@ -15,9 +23,10 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use self::object::{KeyedRow, PackRows};
+use self::runs::{Entry, Key, Merged, Run};
 use super::head::Positions;
 use super::label::Label;
-use super::runs::{Entry, Key, Merged, Run};
 use crate::types::Cid;
 
 /// Format version of the index directory.
@@ -26,6 +35,8 @@ const FORMAT: u32 = 1;
 const FRESH_ROWS: usize = 1 << 16;
 /// A new run is merged with the previous one unless that is at least this many times larger.
 const RATIO: u64 = 2;
+/// A flush rewrites the manifest once this many rows per pack are new, so that loading is linear.
+const UNSAVED_ROWS_PER_PACK: u64 = 4;
 const MANIFEST: &str = "packs.json";
 const LOCK: &str = "lock";
 
@@ -41,7 +52,8 @@ struct Manifest {
 /// Summary of an indexed pack.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct IndexedPack {
-    name: String,
+    #[serde(serialize_with = "serialize_name", deserialize_with = "deserialize_name")]
+    name: Arc<str>,
     number: u32,
     bytes: u64,
     /// Total uncompressed block bytes, which may exceed `bytes`. Zero for packs indexed by older
@@ -52,6 +64,17 @@ struct IndexedPack {
     /// Rows that are in no run, because the index does not support their CID or position.
     #[serde(default)]
     skipped: u32,
+    /// The ID of the index object on the backend that has its rows, or 0.
+    #[serde(default)]
+    stored_in: u64,
+}
+
+fn serialize_name<S: serde::Serializer>(name: &Arc<str>, out: S) -> Result<S::Ok, S::Error> {
+    out.serialize_str(name)
+}
+
+fn deserialize_name<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Arc<str>, D::Error> {
+    String::deserialize(input).map(Arc::from)
 }
 
 /// Location of a live block.
@@ -84,15 +107,19 @@ impl Bits {
 
 #[derive(Debug, Default)]
 struct State {
-    packs: BTreeMap<String, IndexedPack>,
-    by_number: HashMap<u32, String>,
+    packs: BTreeMap<Arc<str>, IndexedPack>,
+    by_number: HashMap<u32, Arc<str>>,
     next: u32,
     /// Total size of all packs.
     bytes: u64,
     /// Rows not yet flushed to a run.
     fresh: BTreeSet<Entry>,
     /// On-disk runs, largest first.
-    runs: Vec<Run>,
+    runs: Vec<Arc<Run>>,
+    /// The runs that the saved manifest lists. They stay on disk until it is replaced.
+    saved_runs: Vec<PathBuf>,
+    /// Rows that were flushed since then.
+    unsaved_rows: u64,
     /// Dead positions by pack, including packs that are not indexed yet.
     dead: HashMap<String, Bits>,
     /// Packs that lookups ignore.
@@ -113,9 +140,9 @@ pub(crate) struct Index {
 
 impl State {
     fn is_live(&self, entry: &Entry) -> Option<&str> {
-        let name = self.by_number.get(&entry.pack)?;
+        let name: &str = self.by_number.get(&entry.pack)?;
         let dead = self.dead.get(name).is_some_and(|dead| dead.has(entry.position));
-        (!dead && !self.retired.contains(name)).then_some(name.as_str())
+        (!dead && !self.retired.contains(name)).then_some(name)
     }
 
     fn rows(&self, key: &Key) -> io::Result<Vec<Entry>> {
@@ -189,32 +216,56 @@ impl Index {
     /// Fails if an offset exceeds 4 GiB, in which case the pack is not added, or if the flush that
     /// follows the addition fails.
     pub fn add(&self, name: &str, bytes: u64, label: &Label) -> io::Result<()> {
+        let too_far = || io::Error::other("a block's offset in its pack exceeds 4 GiB");
+        let mut rows = Vec::with_capacity(label.rows.len());
+        for row in &label.rows {
+            let offset = u32::try_from(row.offset).map_err(|_| too_far())?;
+            rows.push(Key::of(&row.cid).map(|key| KeyedRow { key, offset, len: row.len }));
+        }
+        self.add_rows(name, bytes, &rows)
+    }
+
+    fn add_stored(&self, pack: &PackRows) -> io::Result<()> {
+        let rows: Vec<_> = pack.rows.iter().copied().map(Some).collect();
+        self.add_rows(&pack.name, pack.bytes, &rows)
+    }
+
+    /// `None` stands for a row whose CID the index does not support.
+    fn add_rows(&self, name: &str, bytes: u64, rows: &[Option<KeyedRow>]) -> io::Result<()> {
         let mut state = self.state.write();
         if state.packs.contains_key(name) {
             return Ok(());
         }
         let number = state.next;
-        let too_far = || io::Error::other("a block's offset in its pack exceeds 4 GiB");
-        let mut rows = Vec::with_capacity(label.rows.len());
-        for (position, row) in label.rows.iter().enumerate() {
-            let (Some(key), Ok(position)) = (Key::of(&row.cid), u16::try_from(position)) else {
-                continue;
-            };
-            let offset = u32::try_from(row.offset).map_err(|_| too_far())?;
-            rows.push(Entry { key, pack: number, position, offset, len: row.len });
-        }
-        let blocks = label.rows.iter().map(|row| u64::from(row.len)).sum();
-        let count = label.rows.len() as u32;
-        let skipped = count - rows.len() as u32;
-        let known =
-            IndexedPack { name: name.to_owned(), number, bytes, blocks, rows: count, skipped };
-        state.packs.insert(name.to_owned(), known);
+        let entry = |(position, row): (u16, &Option<KeyedRow>)| {
+            row.map(|KeyedRow { key, offset, len }| Entry {
+                key,
+                pack: number,
+                position,
+                offset,
+                len,
+            })
+        };
+        let entries: Vec<Entry> = (0..=u16::MAX).zip(rows).filter_map(entry).collect();
+        let known = IndexedPack {
+            name: name.into(),
+            number,
+            bytes,
+            blocks: entries.iter().map(|entry| u64::from(entry.len)).sum(),
+            rows: rows.len() as u32,
+            skipped: (rows.len() - entries.len()) as u32,
+            stored_in: 0,
+        };
+        state.by_number.insert(number, Arc::clone(&known.name));
+        state.packs.insert(Arc::clone(&known.name), known);
         state.bytes += bytes;
-        state.by_number.insert(number, name.to_owned());
         state.next += 1;
-        state.fresh.extend(rows);
+        state.fresh.extend(entries);
         if state.fresh.len() >= FRESH_ROWS {
             self.flush(&mut state)?;
+            if state.unsaved_rows >= UNSAVED_ROWS_PER_PACK * state.packs.len() as u64 {
+                self.save(&mut state)?;
+            }
         }
         Ok(())
     }
@@ -240,31 +291,35 @@ impl Index {
             Run::write(&self.dir.join(&name), &mut merged)?
         };
         let old: Vec<PathBuf> = state.runs.drain(keep..).map(|run| run.path().to_owned()).collect();
-        state.runs.push(run);
+        state.runs.push(Arc::new(run));
+        state.unsaved_rows += state.fresh.len() as u64;
         state.fresh.clear();
-        self.save(state)?;
-        for path in old {
-            // A leftover run is not in the manifest, so the next open removes it.
-            if let Err(error) = std::fs::remove_file(&path) {
-                tracing::debug!(path = %path.display(), %error, "cannot remove an old index run");
-            }
+        for path in old.iter().filter(|path| !state.saved_runs.contains(path)) {
+            remove_run(path);
         }
         Ok(())
     }
 
-    fn save(&self, state: &State) -> io::Result<()> {
-        let name = |run: &Run| run.path().file_name().map(|n| n.to_string_lossy().into_owned());
-        let fresh: BTreeSet<u32> = state.fresh.iter().map(|row| row.pack).collect();
+    /// Writes the manifest. All rows must have been flushed.
+    fn save(&self, state: &mut State) -> io::Result<()> {
+        let runs: Vec<PathBuf> = state.runs.iter().map(|run| run.path().to_owned()).collect();
+        let name = |run: &PathBuf| run.file_name().map(|n| n.to_string_lossy().into_owned());
         let manifest = Manifest {
             format: FORMAT,
             backend: self.backend,
-            runs: state.runs.iter().filter_map(name).collect(),
-            packs: state.packs.values().filter(|p| !fresh.contains(&p.number)).cloned().collect(),
+            runs: runs.iter().filter_map(name).collect(),
+            packs: state.packs.values().cloned().collect(),
         };
-        let text = serde_json::to_vec(&manifest).map_err(io::Error::other)?;
-        let mut temporary = tempfile::NamedTempFile::new_in(&self.dir)?;
-        io::Write::write_all(&mut temporary, &text)?;
-        temporary.persist(self.dir.join(MANIFEST)).map(drop).map_err(|error| error.error)
+        let mut out = BufWriter::new(tempfile::NamedTempFile::new_in(&self.dir)?);
+        serde_json::to_writer(&mut out, &manifest)?;
+        let temporary = out.into_inner().map_err(io::IntoInnerError::into_error)?;
+        temporary.persist(self.dir.join(MANIFEST)).map_err(|error| error.error)?;
+        for path in state.saved_runs.iter().filter(|path| !runs.contains(path)) {
+            remove_run(path);
+        }
+        state.saved_runs = runs;
+        state.unsaved_rows = 0;
+        Ok(())
     }
 
     /// Persists the index, so that the next open downloads fewer labels.
@@ -273,7 +328,10 @@ impl Index {
     /// Fails on a disk error. The index remains usable in memory.
     pub fn keep(&self) -> io::Result<()> {
         let mut state = self.state.write();
-        if state.fresh.is_empty() { self.save(&state) } else { self.flush(&mut state) }
+        if !state.fresh.is_empty() {
+            self.flush(&mut state)?;
+        }
+        self.save(&mut state)
     }
 
     /// Removes packs that no longer exist on the backend.
@@ -364,11 +422,29 @@ impl Index {
 
     /// Returns the name of the newest indexed pack.
     pub fn newest(&self) -> Option<String> {
-        self.state.read().packs.keys().next_back().cloned()
+        self.state.read().packs.keys().next_back().map(ToString::to_string)
     }
 
     pub fn is_known(&self, name: &str) -> bool {
         self.state.read().packs.contains_key(name)
+    }
+
+    pub fn is_dead(&self, pack: &str, position: u16) -> bool {
+        self.state.read().dead.get(pack).is_some_and(|dead| dead.has(position))
+    }
+
+    /// Returns the packs that a `page` of a listing omits, or shows with another length. It lists the
+    /// names after `after`, up to its last one unless it `is_last`.
+    pub fn unconfirmed(&self, after: &str, page: &[(String, u64)], is_last: bool) -> Vec<String> {
+        let listed: HashMap<&str, u64> = page.iter().map(|(name, len)| (&**name, *len)).collect();
+        let end = page.last().map_or("", |(name, _)| name.as_str());
+        let state = self.state.read();
+        (state.packs.range::<str, _>((Bound::Excluded(after), Bound::Unbounded)))
+            .map(|(_, pack)| pack)
+            .take_while(|pack| is_last || *pack.name <= *end)
+            .filter(|pack| listed.get(&*pack.name) != Some(&pack.bytes))
+            .map(|pack| pack.name.to_string())
+            .collect()
     }
 
     pub fn pack_count(&self) -> usize {
@@ -384,12 +460,16 @@ impl Index {
     /// whichever is larger.
     pub fn sizes(&self) -> Vec<(String, u64)> {
         let state = self.state.read();
-        state.packs.values().map(|pack| (pack.name.clone(), pack.bytes.max(pack.blocks))).collect()
+        state
+            .packs
+            .values()
+            .map(|pack| (pack.name.to_string(), pack.bytes.max(pack.blocks)))
+            .collect()
     }
 
     /// Returns each indexed pack with its size.
     pub fn packs(&self) -> Vec<(String, u64)> {
-        self.state.read().packs.values().map(|pack| (pack.name.clone(), pack.bytes)).collect()
+        self.state.read().packs.values().map(|pack| (pack.name.to_string(), pack.bytes)).collect()
     }
 }
 
@@ -416,6 +496,13 @@ pub(crate) fn copy_indexes(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
+fn remove_run(path: &Path) {
+    // A leftover run is not in the manifest, so the next open removes it.
+    if let Err(error) = std::fs::remove_file(path) {
+        tracing::debug!(path = %path.display(), %error, "cannot remove an old index run");
+    }
+}
+
 /// Locks the index directory. Returns `None` if it is already locked.
 fn hold(dir: &Path) -> io::Result<Option<File>> {
     std::fs::create_dir_all(dir)?;
@@ -429,26 +516,28 @@ fn hold(dir: &Path) -> io::Result<Option<File>> {
 
 fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
     let bad = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
-    let text = match std::fs::read(dir.join(MANIFEST)) {
+    let file = match File::open(dir.join(MANIFEST)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             empty(dir)?;
             return Ok(State::default());
         }
         other => other?,
     };
-    let manifest: Manifest = serde_json::from_slice(&text).map_err(|e| bad(e.to_string()))?;
+    let manifest: Manifest =
+        serde_json::from_reader(BufReader::new(file)).map_err(|e| bad(e.to_string()))?;
     if manifest.format != FORMAT || manifest.backend != backend {
         return Err(bad("it belongs to another backend or version".into()));
     }
     let mut state = State::default();
     for name in &manifest.runs {
-        state.runs.push(Run::open(&dir.join(name))?);
+        state.runs.push(Arc::new(Run::open(&dir.join(name))?));
+        state.saved_runs.push(dir.join(name));
     }
     for known in manifest.packs {
         state.next = state.next.max(known.number + 1);
-        state.by_number.insert(known.number, known.name.clone());
+        state.by_number.insert(known.number, Arc::clone(&known.name));
         state.bytes += known.bytes;
-        state.packs.insert(known.name.clone(), known);
+        state.packs.insert(Arc::clone(&known.name), known);
     }
     // Never reuse a pack number that still appears in a run, even if the manifest omits it.
     let mut found: HashMap<u32, u64> = HashMap::new();

@@ -1,0 +1,109 @@
+//! Tracks which index object on the backend has each pack, and collects the rows for new ones.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::sync::Arc;
+
+use super::object::{KeyedRow, PackRows};
+use super::runs::{Entry, Key, Run};
+use super::{Index, IndexedPack, State};
+
+/// An amount of packs.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct PackCount {
+    pub packs: u64,
+    pub rows: u64,
+}
+
+/// The packs that are not retired, by the ID of their index object. An object whose packs are all
+/// retired has an empty entry.
+pub(super) type Membership = HashMap<u64, PackCount>;
+
+/// The packs to export, with the parts of the index that hold their rows.
+pub(super) struct Export {
+    packs: Vec<IndexedPack>,
+    fresh: Vec<Entry>,
+    runs: Vec<Arc<Run>>,
+}
+
+impl State {
+    /// Returns whether a pack belongs in an index object. One with skipped rows needs its label.
+    fn is_exportable(&self, pack: &IndexedPack) -> bool {
+        pack.skipped == 0 && !self.retired.contains(&*pack.name)
+    }
+}
+
+impl Index {
+    pub(super) fn membership(&self) -> Membership {
+        let state = self.state.read();
+        let mut membership = Membership::new();
+        for pack in state.packs.values() {
+            let count = membership.entry(pack.stored_in).or_default();
+            if state.is_exportable(pack) {
+                count.packs += 1;
+                count.rows += u64::from(pack.rows);
+            }
+        }
+        membership
+    }
+
+    /// Notes that an object has these packs, unless they differ from the indexed ones.
+    pub(super) fn set_stored(&self, object: u64, packs: &[PackRows]) {
+        let mut state = self.state.write();
+        for stored in packs {
+            if let Some(pack) = state.packs.get_mut(stored.name.as_str())
+                && pack.bytes == stored.bytes
+            {
+                pack.stored_in = object;
+            }
+        }
+    }
+
+    /// Selects the oldest packs that are in none of the objects `kept`, with about `max_rows` rows.
+    pub(super) fn export(&self, kept: &HashSet<u64>, max_rows: u64) -> Export {
+        let state = self.state.read();
+        let mut rows = 0;
+        let packs: Vec<IndexedPack> = (state.packs.values())
+            .filter(|pack| state.is_exportable(pack) && !kept.contains(&pack.stored_in))
+            .take_while(|pack| {
+                let fits = rows < max_rows;
+                // A pack's name and its bookkeeping take as much memory as a few rows.
+                rows += u64::from(pack.rows) + 4;
+                fits
+            })
+            .cloned()
+            .collect();
+        let oldest = packs.iter().map(|pack| pack.number).min().unwrap_or(u32::MAX);
+        Export {
+            fresh: state.fresh.iter().filter(|row| row.pack >= oldest).copied().collect(),
+            runs: state.runs.iter().filter(|run| run.newest_pack >= oldest).cloned().collect(),
+            packs,
+        }
+    }
+}
+
+impl Export {
+    /// Reads the rows. It scans whole runs, so it holds no lock of the index.
+    pub fn read(self) -> io::Result<Vec<PackRows>> {
+        let mut entries: HashMap<u32, Vec<Entry>> =
+            self.packs.iter().map(|pack| (pack.number, Vec::new())).collect();
+        let on_disk = self.runs.iter().flat_map(|run| run.from(Key::FIRST));
+        for entry in self.fresh.iter().copied().map(Ok).chain(on_disk) {
+            let entry = entry?;
+            if let Some(rows) = entries.get_mut(&entry.pack) {
+                rows.push(entry);
+            }
+        }
+        let rows_of = |pack: &IndexedPack| {
+            let mut entries = entries.remove(&pack.number).unwrap_or_default();
+            if entries.len() != pack.rows as usize {
+                return Err(io::Error::other(format!("it lacks blocks of {}", pack.name)));
+            }
+            entries.sort_unstable_by_key(|entry| entry.position);
+            let row = |&Entry { key, offset, len, .. }: &Entry| KeyedRow { key, offset, len };
+            let rows = entries.iter().map(row).collect();
+            Ok(PackRows { name: pack.name.to_string(), bytes: pack.bytes, rows })
+        };
+        self.packs.iter().map(rows_of).collect()
+    }
+}

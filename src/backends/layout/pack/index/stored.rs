@@ -1,0 +1,193 @@
+//! Keeps a copy of the index on the backend, so that a new machine need not read every label
+//! (decision 0049).
+//!
+//! The copy consists of immutable *index objects*, which the head lists. Each is encoded like a pack
+//! of one block, so it is compressed and encrypted as the packs are. It is only a cache: an entry
+//! counts if the listing has a pack of that name and length, and any other pack's label is read.
+
+use std::collections::{BTreeMap, HashSet};
+
+use futures_util::{StreamExt, stream};
+
+use super::export::{Membership, PackCount};
+use super::object::{self, PackRows};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::layout::pack::backend::{PackBackend, local};
+use crate::backends::layout::pack::format::PackFormat;
+use crate::backends::layout::pack::head::{Head, IndexObject};
+use crate::backends::layout::pack::name::{index_name, now};
+use crate::runtime::progress;
+
+/// Number of packs outside the stored index at which they are added to it.
+const MIN_NEW_PACKS: u64 = 256;
+/// For fewer unknown packs, their labels are read instead of the stored index.
+const MIN_UNKNOWN_PACKS: usize = 32;
+/// The rows that one step exports, at about 100 bytes of memory each.
+const STEP_ROWS: u64 = 300_000;
+/// Objects are not merged beyond this, which about fills one.
+const MERGED_ROWS: u64 = 40_000;
+const CONCURRENT_READS: usize = 4;
+
+/// The next change to the stored index.
+struct Plan {
+    kept: HashSet<u64>,
+    dropped: Vec<String>,
+    has_new_packs: bool,
+}
+
+impl Plan {
+    /// Drops the objects that are outdated or mostly describe deleted packs. New packs are merged
+    /// with the last objects while those are of a similar size.
+    fn new(head: &Head, membership: &Membership, is_outdated: impl Fn(&str) -> bool) -> Self {
+        let members = |one: &IndexObject| membership.get(&one.id()).copied().unwrap_or_default();
+        let (mut kept, mut dropped): (Vec<_>, Vec<_>) = (head.index.iter())
+            .partition(|one| members(one).packs * 2 > one.packs && !is_outdated(&one.name));
+        let ids: HashSet<u64> = kept.iter().map(|one| one.id()).collect();
+        let mut new = PackCount::default();
+        for (_, count) in membership.iter().filter(|(id, _)| !ids.contains(id)) {
+            new.packs += count.packs;
+            new.rows += count.rows;
+        }
+        let has_new_packs = new.packs >= MIN_NEW_PACKS;
+        while has_new_packs
+            && let Some(last) = kept.pop_if(|last| {
+                let rows = members(last).rows;
+                rows <= 2 * new.rows && rows + new.rows <= MERGED_ROWS
+            })
+        {
+            new.rows += members(last).rows;
+            dropped.push(last);
+        }
+        Self {
+            kept: kept.iter().map(|one| one.id()).collect(),
+            dropped: dropped.iter().map(|one| one.name.clone()).collect(),
+            has_new_packs,
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        !self.has_new_packs && self.dropped.is_empty()
+    }
+}
+
+impl PackBackend {
+    /// Returns an object's packs, or `None` if it is missing or damaged.
+    async fn read_index_object(
+        &self,
+        stored: &IndexObject,
+    ) -> Result<Option<Vec<PackRows>>, BackendError> {
+        let decoded = match self.download(&stored.name, stored.bytes).await {
+            Ok(Some((bytes, label))) => (label.rows.first())
+                .and_then(|row| PackFormat::Car.block(&bytes, 0, row))
+                .filter(|block| block.cid.to_string() == stored.cid)
+                .ok_or_else(|| "it does not match its CID".to_owned())
+                .and_then(|block| object::decode(&block.data)),
+            Ok(None) => Err("it is missing or damaged".to_owned()),
+            Err(error) => match error.kind {
+                ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Throttled => {
+                    return Err(error);
+                }
+                _ => Err(error.to_string()),
+            },
+        };
+        progress::report();
+        if let Err(why) = &decoded {
+            tracing::warn!(object = stored.name, why, "ignoring a part of the stored pack index");
+        }
+        Ok(decoded.ok())
+    }
+
+    /// Indexes those of the `unknown` packs that the stored index has, and removes them from it.
+    pub(in crate::backends::layout::pack) async fn load_stored_index(
+        &self,
+        head: &Head,
+        unknown: &mut BTreeMap<String, u64>,
+    ) -> Result<(), BackendError> {
+        if unknown.len() < MIN_UNKNOWN_PACKS {
+            return Ok(());
+        }
+        let membership = self.index.membership();
+        let reads: Vec<_> = (head.index.iter())
+            .filter(|one| !membership.contains_key(&one.id()))
+            .map(|one| async move { (one.id(), self.read_index_object(one).await) })
+            .collect();
+        let mut reads = stream::iter(reads).buffered(CONCURRENT_READS);
+        while let Some((id, packs)) = reads.next().await {
+            let packs = packs?.unwrap_or_default();
+            for pack in &packs {
+                if unknown.get(&pack.name) == Some(&pack.bytes) {
+                    self.index.add_stored(pack).map_err(|error| local(&error))?;
+                    unknown.remove(&pack.name);
+                }
+            }
+            self.index.set_stored(id, &packs);
+        }
+        Ok(())
+    }
+
+    pub(in crate::backends::layout::pack) fn is_stored_index_due(&self, head: &Head) -> bool {
+        !Plan::new(head, &self.index.membership(), self.encoding.outdated()).is_empty()
+    }
+
+    /// Takes one step towards a stored index that has every pack. Returns false if none was needed.
+    pub(in crate::backends::layout::pack) async fn store_index(
+        &self,
+    ) -> Result<bool, BackendError> {
+        let known = self.refresh_head().await?;
+        let membership = self.index.membership();
+        // Another machine may have written an object for packs that were indexed from their labels.
+        for one in known.head.index.iter().filter(|one| !membership.contains_key(&one.id())) {
+            let packs = self.read_index_object(one).await?.unwrap_or_default();
+            self.index.set_stored(one.id(), &packs);
+        }
+        let plan = Plan::new(&known.head, &self.index.membership(), self.encoding.outdated());
+        if plan.is_empty() {
+            return Ok(false);
+        }
+        let mut packs = Vec::new();
+        if plan.has_new_packs {
+            let export = self.index.export(&plan.kept, STEP_ROWS);
+            let read = tokio::task::spawn_blocking(move || export.read()).await;
+            packs = read.map_err(std::io::Error::other).flatten().map_err(|error| local(&error))?;
+        }
+        let groups = object::groups(&packs);
+        for (number, group) in groups.iter().enumerate() {
+            let is_last = number + 1 == groups.len();
+            self.add_index_object(group, if is_last { &plan.dropped } else { &[] }).await?;
+        }
+        if groups.is_empty() {
+            self.edit(|head| head.retire_index_objects(&plan.dropped, now().seconds)).await?;
+        }
+        self.index.keep().map_err(|error| local(&error))?;
+        Ok(true)
+    }
+
+    async fn add_index_object(
+        &self,
+        packs: &[PackRows],
+        replaced: &[String],
+    ) -> Result<(), BackendError> {
+        let block = object::encode(packs);
+        let cid = block.cid.to_string();
+        let (name, sealed) = self.seal(PackFormat::Car, vec![block]).await?;
+        let bytes = sealed.bytes.len() as u64;
+        let new = IndexObject { name: index_name(&name), bytes, cid, packs: packs.len() as u64 };
+        self.pack_store.refuse_beyond_capacity(bytes).await?;
+        // As for a compaction's packs, this lets a later pass delete what a crash leaves.
+        self.edit(|head| {
+            head.retired.insert(new.name.clone(), now().seconds);
+        })
+        .await?;
+        self.pack_store.put(&new.name, sealed.bytes).await?;
+        self.edit(|head| {
+            if head.retired.remove(&new.name).is_some() {
+                head.index.push(new.clone());
+                head.retire_index_objects(replaced, now().seconds);
+            }
+        })
+        .await?;
+        self.index.set_stored(new.id(), packs);
+        progress::report();
+        Ok(())
+    }
+}

@@ -1,0 +1,79 @@
+//! Reads many blocks of one pack in few requests, for a caller that wants most of a backend.
+
+use std::ops::Range;
+
+use super::backend::{PackBackend, local};
+use super::format::PackFormat;
+use super::label::Row;
+use super::name::is_encoded;
+use super::store::PackReader;
+use crate::backends::error::BackendError;
+use crate::types::{Block, Cid};
+
+/// A pack up to this size is read whole, because its label would be a large part of it.
+const WHOLE_PACK_BYTES: u64 = 1 << 20;
+/// The block data that one call reads from a larger pack.
+const WINDOW_BYTES: u64 = 4 << 20;
+/// Unwanted bytes between two blocks that cost less than another request.
+const MAX_GAP: u64 = 16 << 10;
+
+impl PackBackend {
+    /// See [`crate::backends::Backend::get_neighbours`].
+    pub(super) async fn read_neighbours(
+        &self,
+        cid: &Cid,
+        is_wanted: &(dyn Fn(&Cid) -> bool + Sync),
+    ) -> Result<Vec<Block>, BackendError> {
+        self.refresh_head().await?;
+        let Some(at) = self.index.find(cid).map_err(|error| local(&error))? else {
+            return Ok(Vec::new());
+        };
+        let pack = at.pack.as_str();
+        let Some(len) = self.index.length(pack) else { return Ok(Vec::new()) };
+        let form = PackFormat::of(pack);
+        let wanted = |rows: &[Row]| -> Vec<Row> {
+            let live = (0..).zip(rows).filter(|(position, _)| !self.index.is_dead(pack, *position));
+            live.map(|(_, row)| *row).filter(|row| is_wanted(&row.cid)).collect()
+        };
+        if len <= WHOLE_PACK_BYTES {
+            let Some((bytes, label)) = self.download(pack, len).await? else {
+                return Ok(Vec::new());
+            };
+            let rows = wanted(&label.rows);
+            return Ok(rows.iter().filter_map(|row| form.block(&bytes, 0, row)).collect());
+        }
+        let Some(label) = self.read_label(pack, len).await? else { return Ok(Vec::new()) };
+        let rows = wanted(&label.rows);
+        let range_of = |row: &Row| form.range((row.offset, row.len), &(0..row.len.into()));
+        let is_adjacent = |one: &Row, next: &Row| next.offset <= range_of(one).end + MAX_GAP;
+        let mut blocks = Vec::new();
+        for run in window(&rows, at.offset).chunk_by(is_adjacent) {
+            let start = run[0].offset;
+            let end = run.iter().map(|row| range_of(row).end).max().unwrap_or(start);
+            let end = if is_encoded(pack) { end } else { end.min(len) };
+            let Some(bytes) = self.read_content(pack, start..end).await? else { break };
+            blocks.extend(run.iter().filter_map(|row| form.block(&bytes, start, row)));
+        }
+        Ok(blocks)
+    }
+}
+
+/// Divides rows into equal parts of at most about [`WINDOW_BYTES`], and returns the one at `offset`.
+fn window(rows: &[Row], offset: u64) -> &[Row] {
+    let total: u64 = rows.iter().map(|row| u64::from(row.len)).sum();
+    let target = total.div_ceil(total.div_ceil(WINDOW_BYTES).max(1));
+    let mut part: Range<usize> = 0..0;
+    let mut bytes = 0;
+    for row in rows {
+        if bytes >= target {
+            if row.offset > offset {
+                break;
+            }
+            part.start = part.end;
+            bytes = 0;
+        }
+        part.end += 1;
+        bytes += u64::from(row.len);
+    }
+    &rows[part]
+}

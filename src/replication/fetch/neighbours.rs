@@ -1,0 +1,39 @@
+//! Downloads packed blocks by pack. A refill asks for files in an order that is unrelated to their
+//! packs, so readahead would download the same ranges many times.
+
+use crate::replication::error::ReplicationError;
+use crate::replication::policy::Strategy;
+use crate::replication::shared::Shared;
+use crate::telemetry;
+use crate::types::Cid;
+
+const TYPICAL_BYTES: u64 = 4 << 20;
+
+/// Stores `root` and the missing blocks beside it locally, if the best backend has it in a pack.
+pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), ReplicationError> {
+    let fetcher = &shared.fetcher;
+    if fetcher.is_here(root)? {
+        return Ok(());
+    }
+    let whereabouts = shared.whereabouts(root)?;
+    let by_cost = whereabouts.strategy() == Some(Strategy::Cost);
+    let sources = shared.registry.sources(TYPICAL_BYTES, &whereabouts, by_cost);
+    let Some(id) = sources.first().map(|source| &source.id) else { return Ok(()) };
+    let Some((backend, down)) = shared.registry.get_with_cancel(id) else { return Ok(()) };
+    let Some(pack) = backend.pack_of(root) else { return Ok(()) };
+    let _lock = fetcher.pack_locks.lock(pack);
+    if fetcher.is_here(root)? || !fetcher.has_room(TYPICAL_BYTES) {
+        return Ok(());
+    }
+    // The download of each file reports an index that cannot be read.
+    let is_missing = |block: &Cid| fetcher.is_here(block).is_ok_and(|is_here| !is_here);
+    let blocks = shared.calls.until(down).wait(backend.get_neighbours(root, &is_missing));
+    if let Err(ReplicationError::Backend(error)) = &blocks {
+        shared.registry.failed(id, error);
+    }
+    for block in blocks?.iter().filter(|block| fetcher.local_writer.store_if_intact(block)) {
+        telemetry::metrics().replication_blocks_fetched.inc();
+        shared.registry.count_read(id, block.data.len() as u64);
+    }
+    Ok(())
+}

@@ -1,0 +1,35 @@
+//! Keeps the pack index on each backend up to date, and deletes replaced packs after their grace
+//! period.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::backoff::Backoff;
+use crate::runtime::{Next, Schedule, Worker};
+use crate::types::BackendId;
+use crate::volume::handle::Volume;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
+    let collector = Arc::clone(&volume.collector);
+    let registry = Arc::clone(&volume.registry);
+    let schedule =
+        Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), registry.activity().clone());
+    let shutdown = volume.shutdown.clone();
+    let mut backoffs: HashMap<BackendId, Backoff> = HashMap::new();
+    Worker::new("cairn-packs").every(schedule, move || {
+        backoffs.retain(|id, _| registry.contains(id));
+        for (id, _) in registry.reachable() {
+            backoffs.entry(id.clone()).or_default().run(|| match collector.maintain(&id) {
+                Err(error) if !shutdown.is_triggered() => {
+                    tracing::warn!(backend = %id, %error, "cannot update the pack index; retrying later");
+                    false
+                }
+                _ => true,
+            });
+        }
+        Next::Continue
+    })
+}
