@@ -14,7 +14,7 @@ use super::error::ReplicationError;
 use super::fetch::contents;
 use super::fetch::fetcher::{Fetcher, Wanted};
 use super::fetch::replica_locations::Whereabouts;
-use super::machine::{Machine, MachineOptions, Outcome};
+use super::machine::{LevelProgress, Machine, MachineOptions, Outcome};
 use super::options::ReplicatorOptions;
 use super::policy::book::PolicyBook;
 use super::policy::{Policy, WriteResult};
@@ -211,7 +211,21 @@ impl Replicator {
         root: &Cid,
         policy: &Policy,
     ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
-        acknowledge::wait(Arc::clone(&self.shared), *root, policy.clone())
+        acknowledge::wait(
+            Arc::clone(&self.shared),
+            *root,
+            policy.clone(),
+            |record, policy, places| LevelProgress::of(Some(record), policy, places),
+        )
+    }
+
+    /// Like [`Replicator::level`], for a content that a program has just written or edited.
+    pub(crate) fn level_of_write(
+        &self,
+        root: &Cid,
+        policy: &Policy,
+    ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
+        acknowledge::wait(Arc::clone(&self.shared), *root, policy.clone(), LevelProgress::of_write)
     }
 
     /// Returns the bridge to the async runtime.

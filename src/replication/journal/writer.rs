@@ -239,7 +239,7 @@ impl Journal {
         let (age, now) = (shared.machine.options().dedup_proof, shared.clock.now());
         Ok(shared.namespace.content(root)?.map(|mut record| {
             record.copies.retain(|copy| !is_aged(copy, age, now));
-            LevelProgress::of(Some(&record), policy, &shared.registry.places())
+            LevelProgress::of_write(&record, policy, &shared.registry.places())
         }))
     }
 

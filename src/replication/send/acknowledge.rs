@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::metadata::ContentRecord;
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::{Decision, LevelProgress, Places, Requirement, is_aged};
 use crate::replication::policy::{Policy, WriteResult};
@@ -17,6 +18,7 @@ pub(crate) async fn wait(
     shared: Arc<Shared>,
     root: Cid,
     policy: Policy,
+    measure: fn(&ContentRecord, &Policy, &Places) -> LevelProgress,
 ) -> Result<WriteResult, ReplicationError> {
     let start = Instant::now();
     // Subscribe before checking, so that no change is missed.
@@ -36,7 +38,7 @@ pub(crate) async fn wait(
         let aged = record.copies.len() < all;
         {
             let places = shared.registry.places();
-            let progress = LevelProgress::of(Some(&record), &policy, &places);
+            let progress = measure(&record, &policy, &places);
             let level = Requirement::from(&progress);
             let is_on_backend = level.have > usize::from(!places.is_local_cache());
             let is_late = !level.is_met() && is_late(&shared, &root, start)?;

@@ -155,7 +155,7 @@ impl Vfs {
                 let inode =
                     self.namespace.linked_inode(*ino)?.filter(|inode| chain.is_sealed(inode));
                 if let Some((root, inode)) = inode.and_then(|inode| Some((inode.content?, inode))) {
-                    self.replicator.level(&root, &self.policy_of_locked(&inode)?).await?;
+                    self.replicator.level_of_write(&root, &self.policy_of_locked(&inode)?).await?;
                 }
             }
             self.release_chains(chains, false)

@@ -263,7 +263,7 @@ impl SyncRequest {
             }
             return Err(ReplicationError::Io(std::io::Error::other(text)).into());
         }
-        let level = self.vfs.replicator.level(&root, &self.quorum.policy);
+        let level = self.vfs.replicator.level_of_write(&root, &self.quorum.policy);
         Ok(Some(Step::wait(async move {
             level.await?;
             failpoint::reach("vfs.fsync.replicated");

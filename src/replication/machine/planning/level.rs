@@ -1,8 +1,9 @@
 //! Measures a content's progress towards its policy's acknowledgement level. Performs no I/O.
 
 use super::locations::{DomainSet, Places, Standing};
-use crate::metadata::ContentRecord;
+use crate::metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
 use crate::replication::policy::{Level, Policy};
+use crate::types::{BackendId, Timestamp};
 
 /// A content's progress towards its acknowledgement level, counted in failure domains.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +21,24 @@ pub struct LevelProgress {
 }
 
 impl LevelProgress {
+    /// Like [`LevelProgress::of`], for the acknowledgement of a write. The written bytes are on the
+    /// local disk, so the write does not wait for the rest of a recovered file to be downloaded.
+    pub(crate) fn of_write(record: &ContentRecord, policy: &Policy, places: &Places) -> Self {
+        let progress = Self::of(Some(record), policy, places);
+        let has_local = record.copies.iter().any(|copy| copy.backend.is_local());
+        if has_local || progress.have == 0 || places.local_replica().is_none() {
+            return progress;
+        }
+        let mut refilled = record.clone();
+        refilled.copies.push(CopyRecord {
+            backend: BackendId::local(),
+            state: CopyState::Verified,
+            at: Timestamp::default(),
+            method: VerifyMethod::Written,
+        });
+        Self { have: Self::of(Some(&refilled), policy, places).have, ..progress }
+    }
+
     /// Computes the progress of `record`. `None` stands for a content that exists only locally.
     #[must_use]
     pub fn of(record: Option<&ContentRecord>, policy: &Policy, places: &Places) -> Self {
