@@ -189,7 +189,7 @@ pub(super) const KEYS: &[Key] = &[
         "checkpoint",
         "base_interval_s",
         SECONDS,
-        "Time after which a full (base) checkpoint is written, if there are changes.",
+        "Time after which a full (base) checkpoint is written, once the deltas have half of its size.",
     ),
     Key::new(
         "checkpoint",

@@ -59,7 +59,7 @@ collect_bytes = \"256MiB\"
 # A checkpoint is a copy of the metadata: a full base, followed by deltas with the changes.
 # Write a delta at least this often while there are changes.
 delta_interval_s = 30
-# Write a new base after this long, if there are changes.
+# Write a new base after this long, once the deltas have half of its size.
 base_interval_s = 300
 # Write a new base when the deltas reach this total size.
 base_bytes = \"64MiB\"

@@ -90,7 +90,7 @@ impl PreparedUpdate<'_> {
     }
 }
 
-fn key_of(change: &Change) -> Option<Vec<u8>> {
+pub(super) fn key_of(change: &Change) -> Option<Vec<u8>> {
     Some(match change {
         Change::Inode(ino, _) => keys::inode(*ino),
         Change::Dentry(parent, name, _) => keys::under(keys::DENTRY, *parent, name.as_bytes()),

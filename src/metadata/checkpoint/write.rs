@@ -14,7 +14,7 @@ use arrow_array::{ArrayRef, RecordBatch, StructArray};
 use arrow_schema::{DataType, Field, Fields, Schema};
 use parquet::arrow::ArrowWriter;
 use parquet::basic::{Compression, Encoding, ZstdLevel};
-use parquet::file::properties::{WriterProperties, WriterPropertiesBuilder};
+use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPropertiesBuilder};
 use parquet::schema::types::ColumnPath;
 
 use super::change::Change;
@@ -203,13 +203,13 @@ fn properties(table: Option<Table>, sequence: u64) -> WriterProperties {
             pair("cairn.table", name.to_owned()),
             pair("cairn.sequence", sequence.to_string()),
         ]));
-    let properties = match table {
-        Some(table) => tuned(properties, table, ""),
-        None => {
-            Table::ALL.into_iter().fold(properties, |all, table| tuned(all, table, table.name()))
-        }
-    };
-    properties.build()
+    if let Some(table) = table {
+        return tuned(properties, table, "").build();
+    }
+    // In a small delta, the statistics of 60 columns would be larger than the rows.
+    let properties =
+        properties.set_statistics_enabled(EnabledStatistics::None).set_offset_index_disabled(true);
+    Table::ALL.into_iter().fold(properties, |all, table| tuned(all, table, table.name())).build()
 }
 
 /// A Parquet file that keeps a temporary name until it is complete and durable.

@@ -12,10 +12,9 @@ mod peer_state;
 mod peers;
 mod publisher;
 mod verify;
+mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,11 +26,11 @@ use tokio::sync::watch;
 
 use self::peer_state::Peer;
 use self::publisher::Publisher;
-use super::local_manifests::{entry, highest_local, newest_local, remove_before};
+use super::local_manifests::{highest_local, newest_local};
 use super::remote_check::RemoteChecks;
 use super::transfer::Source;
-use crate::metadata::checkpoint::{BaseEntry, BaseWriter, DeltaWriter, FileEntry, Manifest};
-use crate::metadata::{JournalCover, MarkToken, Namespace, Note};
+use crate::metadata::checkpoint::Manifest;
+use crate::metadata::{JournalCover, Namespace, Note};
 use crate::replication::alerts::events::Events;
 use crate::replication::backend::registry::Registry;
 use crate::replication::error::ReplicationError;
@@ -40,17 +39,13 @@ use crate::replication::journal::streams::Streams;
 use crate::replication::machine::BackendAccess;
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Policy;
-use crate::runtime::{Bridge, Clock, Shutdown, Worker, failpoint};
-use crate::telemetry;
-use crate::types::{BackendId, Cid, VolumeId, WriterId, cid};
+use crate::runtime::{Bridge, Clock, Shutdown, Worker};
+use crate::types::{BackendId, Cid, VolumeId, WriterId};
 
 /// Interval at which waiters recheck the state of the backends.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Marker file in the checkpoint directory: the base came from another volume directory.
 pub(crate) const INHERITED: &str = "inherited";
-
-/// Keeps a manifest within one block, whatever the settings are.
-const MAX_DELTAS: usize = 4096;
 
 /// The writer session that a checkpointer works for.
 pub(crate) struct Session {
@@ -81,7 +76,7 @@ pub struct CheckpointerOptions {
     pub profile: String,
     /// Maximum interval between deltas while there are changes.
     pub delta_interval: Duration,
-    /// Age at which a base is rewritten if there have been changes.
+    /// Age at which a base is rewritten, if its deltas have half its size.
     pub base_interval: Duration,
     /// Total delta size, in bytes, that triggers a new base.
     pub base_bytes: u64,
@@ -166,10 +161,6 @@ pub struct Checkpointer {
     events: watch::Sender<u64>,
 }
 
-fn sync_dir(dir: &Path) -> std::io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
 impl Checkpointer {
     /// Reads the newest local manifest and starts the periodic checkpoint thread.
     ///
@@ -224,6 +215,7 @@ impl Checkpointer {
             required: history.last_change.as_ref().map_or(0, |change| change.sequence),
             inherited: options.dir.join(INHERITED).try_exists()?,
             history,
+            base_written: Some(Instant::now()),
             suspended: registry.is_following(),
             ..State::default()
         };
@@ -609,171 +601,5 @@ impl Checkpointer {
                 }
             }
         }
-    }
-
-    /// Returns whether rows have changed, or journal records were written, since the last checkpoint.
-    fn has_changes(&self) -> Result<bool, ReplicationError> {
-        let newest = self.newest().map_or(0, |(manifest, _)| manifest.sequence);
-        Ok(self.namespace.journal_position() > newest || self.namespace.has_marks()?)
-    }
-
-    fn needs_base(&self, state: &State) -> bool {
-        let Some(manifest) = &state.manifest else { return true };
-        if manifest.base.files.is_empty() {
-            return true;
-        }
-        // The delta written together with the base counts as part of it.
-        let since = manifest.deltas.iter().filter(|d| d.sequence > manifest.base.sequence);
-        let (count, bytes) = since.fold((0, 0), |(n, all), delta| (n + 1, all + delta.bytes));
-        let old = state.base_written.is_some_and(|at| at.elapsed() >= self.options.base_interval);
-        let grown =
-            bytes >= self.options.base_bytes || count >= self.options.max_deltas.min(MAX_DELTAS);
-        grown || (old && count > 0)
-    }
-
-    /// Writes the changes since the last checkpoint, or since the base snapshot `since`.
-    fn write_delta(
-        &self,
-        sequence: u64,
-        since: Option<&MarkToken>,
-    ) -> Result<(MarkToken, FileEntry), ReplicationError> {
-        let path = self.options.dir.join(format!("delta-{sequence:012}.parquet"));
-        let mut writer = DeltaWriter::create(path, sequence)?;
-        let mut push = |change| writer.push(&change);
-        let token = match since {
-            Some(base) => self.namespace.rows_since(base, &mut push)?,
-            None => self.namespace.snapshot_rows(true, &mut push)?,
-        };
-        let delta = entry(&writer.finish()?, sequence)?;
-        failpoint::reach("checkpoint.delta.written");
-        Ok((token, delta))
-    }
-
-    /// Adds the next manifest to the stored history, and returns its version vector.
-    fn advance_history(&self, sequence: u64) -> Result<BTreeMap<String, u64>, ReplicationError> {
-        let vector = {
-            let mut state = self.state.lock();
-            let heads = state.peers.values().filter_map(|peer| peer.note.head.as_ref());
-            let on_backends: Vec<String> = heads.map(|head| head.writer.clone()).collect();
-            state.history.vector.insert(self.options.writer.to_string(), sequence);
-            state.history.prune(&on_backends);
-            state.history.vector.clone()
-        };
-        self.namespace.write_note(&Note::Lineage, &vector)?;
-        Ok(vector)
-    }
-
-    /// Writes one base or delta and its manifest durably to the local disk. Returns `None` if there
-    /// was nothing to write.
-    fn write(
-        &self,
-        previous: Option<&Manifest>,
-        base: bool,
-        sequence: u64,
-        (policy, policies): (Policy, BTreeMap<String, String>),
-    ) -> Result<Option<(Manifest, Cid)>, ReplicationError> {
-        if !base && !self.has_changes()? {
-            return Ok(None);
-        }
-        let sequence = self.namespace.reserve_checkpoint(sequence);
-        let start = Instant::now();
-        let dir = &self.options.dir;
-        let mut versions = self.advance_history(sequence)?;
-        self.namespace.note_checkpoint(sequence)?;
-        failpoint::reach("checkpoint.write.noted");
-        let (token, base_entry, deltas) = match previous {
-            Some(previous) if !base => {
-                let (token, delta) = self.write_delta(sequence, None)?;
-                let mut deltas = previous.deltas.clone();
-                deltas.push(delta);
-                (token, previous.base.clone(), deltas)
-            }
-            _ => {
-                let folder = dir.join(format!("base-{sequence:012}"));
-                fs::create_dir_all(&folder)?;
-                sync_dir(dir)?;
-                failpoint::reach("checkpoint.base.begun");
-                let mut writer = BaseWriter::create(&folder, sequence)?;
-                let mut token =
-                    self.namespace.snapshot_rows(false, &mut |change| writer.push(&change))?;
-                let files = writer
-                    .finish()?
-                    .iter()
-                    .map(|file| entry(file, sequence))
-                    .collect::<Result<_, _>>()?;
-                failpoint::reach("checkpoint.base.written");
-                let mut deltas = Vec::new();
-                // Capture the changes made while the base was being written.
-                if self.namespace.has_changed_since(&token)? {
-                    let (end, delta) = self.write_delta(sequence, Some(&token))?;
-                    token = end;
-                    deltas.push(delta);
-                }
-                (token, BaseEntry { sequence, files }, deltas)
-            }
-        };
-        if token.journal.position > 0 {
-            versions.insert(self.options.writer.stream().to_string(), token.journal.position);
-            self.state.lock().history.merge(&versions);
-        }
-        let stats = self.namespace.stats();
-        let manifest = Manifest {
-            format: match self.namespace.restore_points().last_number {
-                0 => Manifest::format_for(&policies, self.namespace.has_snapshots()?),
-                _ => Manifest::FORMAT_WITH_RESTORE_POINTS,
-            },
-            volume: self.options.volume,
-            sequence,
-            previous: self.state.lock().manifest_cid.map(|id| id.to_string()),
-            base: base_entry,
-            deltas,
-            policy: policy.to_string(),
-            policies,
-            profile: self.options.profile.clone(),
-            backends: self
-                .registry
-                .specs()
-                .into_iter()
-                .map(|s| (s.id.to_string(), s.without_auth().url))
-                .collect(),
-            writer: self.options.writer,
-            versions,
-            created: self.clock.now(),
-            files: stats.files,
-            bytes: stats.bytes,
-        };
-        let bytes = manifest.encode()?;
-        let path = dir.join(format!("manifest-{sequence:012}.json"));
-        let temporary = path.with_extension("tmp");
-        let mut file = File::create(&temporary)?;
-        file.write_all(&bytes)?;
-        file.sync_all()?;
-        failpoint::reach("checkpoint.manifest.written");
-        fs::rename(&temporary, &path)?;
-        sync_dir(dir)?;
-        failpoint::reach("checkpoint.manifest.named");
-        if self.history().has_marked_changes(&self.namespace, Some(&token))? {
-            // Stored before the marks are cleared: one of the two always shows the change.
-            let change = Some(Version::of(&manifest));
-            self.namespace.write_note(&Note::LastChange, &change)?;
-            self.state.lock().history.last_change = change;
-        }
-        self.namespace.clear_marks(&token)?;
-        failpoint::reach("checkpoint.marks.cleared");
-        let metrics = telemetry::metrics();
-        metrics.checkpoint_deltas_written.inc();
-        let new = manifest.files().filter(|file| file.sequence == sequence);
-        let new: u64 = new.map(|file| file.bytes).sum();
-        metrics.checkpoint_bytes_written.inc_by(new + bytes.len() as u64);
-        metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());
-        if base {
-            if self.state.lock().inherited {
-                fs::remove_file(dir.join(INHERITED))?;
-            }
-            remove_before(dir, previous.map_or(0, |manifest| manifest.base.sequence));
-            failpoint::reach("checkpoint.old.removed");
-        }
-        self.state.lock().cover = Some((sequence, token.journal));
-        Ok(Some((manifest, cid::of_raw(&bytes))))
     }
 }

@@ -10,6 +10,9 @@ use crate::replication::error::ReplicationError;
 use crate::runtime::failpoint;
 use crate::types::{Cid, cid};
 
+/// Number of manifests and deltas that stay after a merge. The trash finds paths in them.
+const KEPT_FILES: usize = 256;
+
 /// Returns the newest local manifest and its CID.
 ///
 /// If that manifest is damaged or lacks a file, the result keeps its sequence but lists no files.
@@ -98,6 +101,24 @@ pub(crate) fn remove_before(dir: &Path, sequence: u64) {
             tracing::warn!(%error, path = %path.display(), "cannot remove an old checkpoint");
         }
         failpoint::reach("checkpoint.old.removing");
+    }
+}
+
+/// Removes the oldest manifests and deltas, unless `newest` lists them.
+pub(super) fn remove_merged(dir: &Path, newest: &Manifest) {
+    let Ok(entries) = fs::read_dir(dir) else { return };
+    let is_listed =
+        |path: &Path| newest.deltas.iter().any(|delta| path.ends_with(Manifest::local_name(delta)));
+    let paths = entries.filter_map(Result::ok).map(|entry| entry.path());
+    let mut files: Vec<(u64, PathBuf)> = paths
+        .filter(|path| path.extension().is_some() && !is_listed(path))
+        .filter_map(|path| Some((number_of(&path)?, path)))
+        .collect();
+    files.sort_unstable();
+    for (_, path) in files.iter().rev().skip(KEPT_FILES) {
+        if let Err(error) = fs::remove_file(path) {
+            tracing::warn!(%error, path = %path.display(), "cannot remove an old checkpoint");
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Replicates the metadata: checkpoints, their manifests and sealed event files.
 
 pub(super) mod checkpointer;
+mod delta_merge;
 pub(super) mod event_files;
 pub(super) mod local_manifests;
 mod remote_check;

@@ -455,6 +455,9 @@ fn known_deltas(now: &FollowProgress, new: &Manifest) -> Option<usize> {
     let old = &now.head.as_ref()?.manifest;
     let last = Version { writer: old.writer.stream().to_string(), sequence: now.record };
     let has_records = old.writer == new.writer || now.record == 0 || last.is_in(&new.versions);
-    (has_records && old.base == new.base && new.deltas.starts_with(&old.deltas))
-        .then_some(old.deltas.len())
+    let shared = old.deltas.iter().zip(&new.deltas).take_while(|(old, new)| old == new).count();
+    // Within one session, the deltas that are gone were merged into later ones.
+    let is_successor = old.writer == new.writer && old.sequence < new.sequence;
+    (has_records && old.base == new.base && (shared == old.deltas.len() || is_successor))
+        .then_some(shared)
 }

@@ -139,6 +139,45 @@ fn damaged_manifest_forces_new_base() {
 }
 
 #[test]
+fn merged_deltas_keep_changes_and_deletions() {
+    let (mut world, places) = World::with(&["a"]);
+    world.stop();
+    let session = start(&world, VolumeId::random());
+    let mut expected = Vec::new();
+    for n in 1..=40u32 {
+        world.commit(n.to_string().as_bytes(), &policy(""));
+        expected.push(n.to_string());
+        if n % 3 == 0 {
+            let name = Name::new(format!("file-{}", expected.remove(expected.len() / 2))).unwrap();
+            world.namespace.unlink(Ino::ROOT, &name, world.clock.now()).unwrap();
+        }
+        session.checkpointer.checkpoint(false).unwrap();
+        let (manifest, _) = session.checkpointer.newest().unwrap();
+        assert!(manifest.base.sequence == 1 && manifest.deltas.len() <= 10, "{manifest:?}");
+        assert_eq!(recovered(&world, &places[0]), expected);
+    }
+    session.end(&world);
+}
+
+#[test]
+fn damaged_delta_is_not_merged() {
+    let (mut world, places) = World::with(&["a"]);
+    world.stop();
+    let session = start(&world, VolumeId::random());
+    for n in 1..=12 {
+        world.commit(n.to_string().as_bytes(), &policy(""));
+        session.checkpointer.checkpoint(false).unwrap();
+        if n == 4 {
+            // A valid file with other rows.
+            let delta = |n: u32| folder(&world).join(format!("delta-{n:012}.parquet"));
+            fs::copy(delta(2), delta(3)).unwrap();
+        }
+    }
+    assert_eq!(recovered(&world, &places[0]).len(), 12);
+    session.end(&world);
+}
+
+#[test]
 fn damaged_delta_is_never_treated_as_complete() {
     let (mut world, _) = World::with(&["a"]);
     world.stop();

@@ -12,7 +12,7 @@ use super::Checkpointer;
 use super::peer_state::Opening;
 use crate::backends::{Backend, BackendSpec};
 use crate::metadata::EventKind;
-use crate::metadata::checkpoint::Manifest;
+use crate::metadata::checkpoint::{FileEntry, Manifest};
 use crate::replication::checkpoint::transfer::{Source, relist, upload};
 use crate::replication::error::ReplicationError;
 use crate::replication::history::{
@@ -427,11 +427,14 @@ impl<'c> Publisher<'c> {
         }
         let (start, tracker) = (Instant::now(), checkpointer.registry.tracker(id));
         let _upload = tracker.as_ref().map(|tracker| tracker.upload());
-        for file in manifest.files().filter(|file| file.sequence > have) {
+        // The newest deltas go first, because they are merged and removed during a long upload.
+        let files = manifest.deltas.iter().rev().chain(&manifest.base.files);
+        for file in files.filter(|file| file.sequence > have) {
             let path = checkpointer.options.dir.join(Manifest::local_name(file));
             match upload(source.bridge, backend, &path) {
                 Ok(id) if id.to_string() == file.cid => {}
                 Err(error) if !is_missing(&error) => return Err(error),
+                _ if is_replaced(checkpointer, file) => return Ok(()),
                 _ => return checkpointer.replace_damaged(path, &manifest),
             }
         }
@@ -481,6 +484,10 @@ impl<'c> Publisher<'c> {
     fn name(&self, sequence: u64) -> String {
         format!("{}{sequence:020}", manifest_prefix(&self.checkpointer.options.volume))
     }
+}
+
+fn is_replaced(checkpointer: &Checkpointer, file: &FileEntry) -> bool {
+    checkpointer.newest().is_some_and(|(newest, _)| newest.files().all(|one| one != file))
 }
 
 /// Returns whether the error means that a local file does not exist.

@@ -1,0 +1,203 @@
+//! Writes one checkpoint to the local disk: a base or a delta, and then its manifest.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::time::Instant;
+
+use super::{Checkpointer, INHERITED, State};
+use crate::metadata::checkpoint::{
+    BaseEntry, BaseWriter, DeltaWriter, FileEntry, Manifest, MergedDeltas,
+};
+use crate::metadata::{MarkToken, Note};
+use crate::replication::checkpoint::delta_merge::EarlierDeltas;
+use crate::replication::checkpoint::local_manifests::{entry, remove_before, remove_merged};
+use crate::replication::error::ReplicationError;
+use crate::replication::history::Version;
+use crate::replication::policy::Policy;
+use crate::runtime::failpoint;
+use crate::telemetry;
+use crate::types::{Cid, cid};
+
+/// Keeps a manifest within one block, whatever the settings are.
+const MAX_DELTAS: usize = 4096;
+
+fn sync_dir(dir: &Path) -> std::io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+impl Checkpointer {
+    /// Returns whether rows have changed, or journal records were written, since the last checkpoint.
+    pub(super) fn has_changes(&self) -> Result<bool, ReplicationError> {
+        let newest = self.newest().map_or(0, |(manifest, _)| manifest.sequence);
+        Ok(self.namespace.journal_position() > newest || self.namespace.has_marks()?)
+    }
+
+    pub(super) fn needs_base(&self, state: &State) -> bool {
+        let Some(manifest) = &state.manifest else { return true };
+        if manifest.base.files.is_empty() {
+            return true;
+        }
+        // The delta written together with the base counts as part of it.
+        let since = manifest.deltas.iter().filter(|d| d.sequence > manifest.base.sequence);
+        let (count, bytes) = since.fold((0, 0), |(n, all), delta| (n + 1, all + delta.bytes));
+        let old = state.base_written.is_some_and(|at| at.elapsed() >= self.options.base_interval);
+        let grown =
+            bytes >= self.options.base_bytes || count >= self.options.max_deltas.min(MAX_DELTAS);
+        let base_bytes: u64 = manifest.base.files.iter().map(|file| file.bytes).sum();
+        grown || (old && bytes * 2 >= base_bytes)
+    }
+
+    /// Writes the changes since the last checkpoint, or since the base snapshot `since`.
+    fn write_delta(
+        &self,
+        sequence: u64,
+        since: Option<&MarkToken>,
+        earlier: MergedDeltas,
+    ) -> Result<(MarkToken, FileEntry), ReplicationError> {
+        let path = self.options.dir.join(format!("delta-{sequence:012}.parquet"));
+        let mut writer = DeltaWriter::create(path, sequence)?;
+        let token = earlier.write_with(&mut writer, |push| match since {
+            Some(base) => self.namespace.rows_since(base, push),
+            None => self.namespace.snapshot_rows(true, push),
+        })?;
+        let delta = entry(&writer.finish()?, sequence)?;
+        failpoint::reach("checkpoint.delta.written");
+        Ok((token, delta))
+    }
+
+    /// Writes a base, and a delta with the changes that were made meanwhile.
+    fn write_base(
+        &self,
+        sequence: u64,
+    ) -> Result<(MarkToken, BaseEntry, Vec<FileEntry>), ReplicationError> {
+        let folder = self.options.dir.join(format!("base-{sequence:012}"));
+        fs::create_dir_all(&folder)?;
+        sync_dir(&self.options.dir)?;
+        failpoint::reach("checkpoint.base.begun");
+        let mut writer = BaseWriter::create(&folder, sequence)?;
+        let token = self.namespace.snapshot_rows(false, &mut |change| writer.push(&change))?;
+        let written = writer.finish()?;
+        let files = written.iter().map(|file| entry(file, sequence)).collect::<Result<_, _>>()?;
+        failpoint::reach("checkpoint.base.written");
+        let base = BaseEntry { sequence, files };
+        if !self.namespace.has_changed_since(&token)? {
+            return Ok((token, base, Vec::new()));
+        }
+        let (token, delta) = self.write_delta(sequence, Some(&token), MergedDeltas::default())?;
+        Ok((token, base, vec![delta]))
+    }
+
+    /// Adds the next manifest to the stored history, and returns its version vector.
+    fn advance_history(&self, sequence: u64) -> Result<BTreeMap<String, u64>, ReplicationError> {
+        let vector = {
+            let mut state = self.state.lock();
+            let heads = state.peers.values().filter_map(|peer| peer.note.head.as_ref());
+            let on_backends: Vec<String> = heads.map(|head| head.writer.clone()).collect();
+            state.history.vector.insert(self.options.writer.to_string(), sequence);
+            state.history.prune(&on_backends);
+            state.history.vector.clone()
+        };
+        self.namespace.write_note(&Note::Lineage, &vector)?;
+        Ok(vector)
+    }
+
+    /// Writes one base or delta and its manifest durably to the local disk. Returns `None` if there
+    /// was nothing to write.
+    pub(super) fn write(
+        &self,
+        previous: Option<&Manifest>,
+        base: bool,
+        sequence: u64,
+        (policy, policies): (Policy, BTreeMap<String, String>),
+    ) -> Result<Option<(Manifest, Cid)>, ReplicationError> {
+        if !base && !self.has_changes()? {
+            return Ok(None);
+        }
+        let sequence = self.namespace.reserve_checkpoint(sequence);
+        let start = Instant::now();
+        let dir = &self.options.dir;
+        let mut versions = self.advance_history(sequence)?;
+        self.namespace.note_checkpoint(sequence)?;
+        failpoint::reach("checkpoint.write.noted");
+        let extended = previous.filter(|_| !base).and_then(|previous| {
+            let damaged = |error: &ReplicationError| tracing::error!(%error, "writing a new base");
+            Some((previous, EarlierDeltas::of(previous, dir).inspect_err(damaged).ok()?))
+        });
+        let base = extended.is_none();
+        let (token, base_entry, deltas) = match extended {
+            Some((previous, EarlierDeltas { mut kept, merged })) => {
+                let (token, delta) = self.write_delta(sequence, None, merged)?;
+                kept.push(delta);
+                (token, previous.base.clone(), kept)
+            }
+            None => self.write_base(sequence)?,
+        };
+        if token.journal.position > 0 {
+            versions.insert(self.options.writer.stream().to_string(), token.journal.position);
+            self.state.lock().history.merge(&versions);
+        }
+        let stats = self.namespace.stats();
+        let manifest = Manifest {
+            format: match self.namespace.restore_points().last_number {
+                0 => Manifest::format_for(&policies, self.namespace.has_snapshots()?),
+                _ => Manifest::FORMAT_WITH_RESTORE_POINTS,
+            },
+            volume: self.options.volume,
+            sequence,
+            previous: self.state.lock().manifest_cid.map(|id| id.to_string()),
+            base: base_entry,
+            deltas,
+            policy: policy.to_string(),
+            policies,
+            profile: self.options.profile.clone(),
+            backends: self
+                .registry
+                .specs()
+                .into_iter()
+                .map(|s| (s.id.to_string(), s.without_auth().url))
+                .collect(),
+            writer: self.options.writer,
+            versions,
+            created: self.clock.now(),
+            files: stats.files,
+            bytes: stats.bytes,
+        };
+        let bytes = manifest.encode()?;
+        let path = dir.join(format!("manifest-{sequence:012}.json"));
+        let temporary = path.with_extension("tmp");
+        let mut file = File::create(&temporary)?;
+        file.write_all(&bytes)?;
+        file.sync_all()?;
+        failpoint::reach("checkpoint.manifest.written");
+        fs::rename(&temporary, &path)?;
+        sync_dir(dir)?;
+        failpoint::reach("checkpoint.manifest.named");
+        if self.history().has_marked_changes(&self.namespace, Some(&token))? {
+            // Stored before the marks are cleared: one of the two always shows the change.
+            let change = Some(Version::of(&manifest));
+            self.namespace.write_note(&Note::LastChange, &change)?;
+            self.state.lock().history.last_change = change;
+        }
+        self.namespace.clear_marks(&token)?;
+        failpoint::reach("checkpoint.marks.cleared");
+        let metrics = telemetry::metrics();
+        metrics.checkpoint_deltas_written.inc();
+        let new = manifest.files().filter(|file| file.sequence == sequence);
+        let new: u64 = new.map(|file| file.bytes).sum();
+        metrics.checkpoint_bytes_written.inc_by(new + bytes.len() as u64);
+        metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());
+        if base {
+            if self.state.lock().inherited {
+                fs::remove_file(dir.join(INHERITED))?;
+            }
+            remove_before(dir, previous.map_or(0, |manifest| manifest.base.sequence));
+            failpoint::reach("checkpoint.old.removed");
+        } else if previous.is_some_and(|old| manifest.deltas.len() <= old.deltas.len()) {
+            remove_merged(dir, &manifest);
+        }
+        self.state.lock().cover = Some((sequence, token.journal));
+        Ok(Some((manifest, cid::of_raw(&bytes))))
+    }
+}
