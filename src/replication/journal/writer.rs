@@ -411,6 +411,18 @@ impl Journal {
                 .is_stored(run, self.checkpointer.held_by(id))
     }
 
+    /// Returns whether every writable backend has received, or is receiving, all of a chain.
+    pub fn reaches_every_backend(&self, chain: &Chain) -> bool {
+        let targets = self.targets();
+        let has_chain = |place: &Candidate| {
+            let target = targets.iter().find(|target| target.id == place.id);
+            let run = target.and_then(|target| self.checkpointer.streams().run_at(target));
+            run.is_some_and(|run| run.after <= chain.after)
+        };
+        let is_writable = |place: &&Candidate| !place.id.is_local() && place.available;
+        self.shared.registry.places().all.iter().filter(is_writable).all(has_chain)
+    }
+
     /// Returns the age of the oldest change to the tree that no backend has.
     pub fn lag(&self) -> Duration {
         let held = |id: &BackendId| self.checkpointer.held_by(id);

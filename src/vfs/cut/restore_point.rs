@@ -146,6 +146,9 @@ impl Vfs {
         state.writes = writes;
         self.restore_points_changed();
         self.namespace.engine().persist()?;
+        if let Err(error) = self.commit_sealed_files() {
+            tracing::warn!(%error, "cannot commit the open files of a restore point");
+        }
         Ok(point)
     }
 

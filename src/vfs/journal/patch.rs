@@ -8,6 +8,7 @@ use crate::store::Staging;
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::Handle;
+use crate::vfs::node::{Node, NodeState};
 
 /// Journaled bytes are uploaded twice, so a larger change is committed instead.
 const SMALL_PATCH_BYTES: u64 = 1 << 20;
@@ -26,7 +27,16 @@ pub(crate) enum Patched {
 impl Vfs {
     /// Records the file's changes on the local disk, and adds them to the next journal record.
     pub(crate) fn patch(&self, handle: &Handle, quorum: &Quorum) -> Result<Patched, VfsError> {
-        let node = &handle.node;
+        self.patch_node(&handle.node, quorum, |state| self.sync_bytes_of(handle, state))
+    }
+
+    /// `sync` makes the staging file durable.
+    pub(super) fn patch_node(
+        &self,
+        node: &Node,
+        quorum: &Quorum,
+        sync: impl FnOnce(&mut NodeState) -> Result<(), VfsError>,
+    ) -> Result<Patched, VfsError> {
         if node.is_busy() {
             return Ok(Patched::Unsuitable);
         }
@@ -60,7 +70,7 @@ impl Vfs {
         }
         staging.allow_large_row();
         if !state.staging.as_ref().is_some_and(Staging::fits_record) {
-            self.sync_bytes_of(handle, state)?;
+            sync(state)?;
         }
         self.record_staged(node, state)?;
         self.account_dirty_bytes(state);

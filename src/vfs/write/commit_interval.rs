@@ -5,7 +5,7 @@
 //! 1. flushes the staging of every file that has been dirty for most of the interval, as `fsync`
 //!    does at `LOCAL_DURABILITY`. Nothing is hashed;
 //! 2. queues a commit of every file that has been dirty for the longer replication interval. A
-//!    commit hashes the changed leaves only;
+//!    commit hashes the changed leaves only. Scattered changes go into the journal instead;
 //! 3. flushes the metadata's write-ahead log.
 //!
 //! A tick of an idle volume does no I/O.
@@ -73,6 +73,7 @@ impl Vfs {
             if changes.age(now) >= intervals.replication
                 && !changes.commit_queued
                 && self.needs_copies(&node)
+                && !self.is_left_in_journal(&node, &changes, now)
             {
                 node.pending.update(|changes| changes.commit_queued = true);
                 self.commit_later(&node);
@@ -87,7 +88,9 @@ impl Vfs {
     }
 
     /// The dirty files that have a name; a crash deletes the others anyway.
-    fn changed_files(&self) -> impl Iterator<Item = (Arc<Node>, Changes)> + use<> {
+    pub(in crate::vfs) fn changed_files(
+        &self,
+    ) -> impl Iterator<Item = (Arc<Node>, Changes)> + use<> {
         self.nodes.all().into_iter().filter_map(|node| {
             let (changes, row) = (node.pending.get()?, node.row());
             let changes = Changes { written: changes.written.min(row.size), ..changes };
@@ -95,9 +98,16 @@ impl Vfs {
         })
     }
 
-    fn needs_copies(&self, node: &Node) -> bool {
+    pub(in crate::vfs) fn needs_copies(&self, node: &Node) -> bool {
         // The commit reports a policy that cannot be read.
         self.policy_of(node.ino).map_or(true, |policy| self.replicator.wants_copies(&policy))
+    }
+
+    fn is_left_in_journal(&self, node: &Node, changes: &Changes, now: Instant) -> bool {
+        !node.is_busy() && self.defer_seal(node, changes, now).unwrap_or_else(|error| {
+            tracing::warn!(ino = %node.ino, %error, "cannot journal an open file; committing it");
+            false
+        })
     }
 
     fn flush_timed(&self, node: &Node, changes: &Changes) {

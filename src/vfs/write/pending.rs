@@ -15,6 +15,8 @@ pub(crate) struct Pending(Mutex<Option<Changes>>);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Changes {
     /// The first change since the last commit.
+    pub dirty_since: Instant,
+    /// The same, or when the commit timer last put the changes into the journal instead.
     pub uncommitted_since: Instant,
     /// The first change that is not durable on the local disk.
     pub unflushed_since: Option<Instant>,
@@ -47,6 +49,7 @@ impl Pending {
     pub fn changed(&self) {
         let mut pending = self.0.lock();
         let changes = pending.get_or_insert_with(|| Changes {
+            dirty_since: Instant::now(),
             uncommitted_since: Instant::now(),
             unflushed_since: None,
             written: 0,

@@ -156,7 +156,9 @@ impl RestorePointKeeper {
             .zip(unsaved.latest)
             .is_some_and(|(quiet, at)| at.elapsed() >= quiet);
         if vfs.unchanged_state().map_err(failed)?.is_none() {
-            let kind = if is_quiet && vfs.bursts().take_permit(BurstSign::Strong) {
+            // A disk image pauses all the time, so it waits for the periodic point.
+            let is_at_rest = is_quiet && vfs.files_costly_to_seal().map_err(failed)?.is_empty();
+            let kind = if is_at_rest && vfs.bursts().take_permit(BurstSign::Strong) {
                 PointKind::BeforeBurst
             } else if self.is_overdue(interval) && since.elapsed() >= interval.min(BURST_GRACE) {
                 PointKind::Periodic

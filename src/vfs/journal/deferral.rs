@@ -1,0 +1,76 @@
+//! Leaves the changes of an open file in the journal until sealing them is worth its bytes
+//! (decision 0050). Sealing uploads every leaf that a write has touched.
+
+use std::time::{Duration, Instant};
+
+use super::patch::Patched;
+use crate::replication::Quorum;
+use crate::types::Ino;
+use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
+use crate::vfs::node::Node;
+use crate::vfs::write::pending::Changes;
+
+/// A file is sealed if that uploads at most this many times the bytes written, or `CHEAP_BYTES`.
+const MAX_AMPLIFICATION: u64 = 2;
+const CHEAP_BYTES: u64 = 4 << 20;
+/// The scrub does not read the journal, so no change stays there for longer.
+const MAX_AGE: Duration = Duration::from_hours(6);
+
+impl Vfs {
+    /// Puts all changes of a file that is due for replication into the journal, if that is much
+    /// cheaper than a commit. Returns false if the file must be committed.
+    pub(in crate::vfs) fn defer_seal(
+        &self,
+        node: &Node,
+        changes: &Changes,
+        now: Instant,
+    ) -> Result<bool, VfsError> {
+        let is_old = now.saturating_duration_since(changes.dirty_since) >= MAX_AGE;
+        if is_old || changes.closed.is_some() {
+            return Ok(false);
+        }
+        let quorum = Quorum { policy: self.policy_of(node.ino)?, with_metadata: false };
+        if !self.journal.serves(&quorum) || !self.is_costly_to_seal(node, changes)? {
+            return Ok(false);
+        }
+        let patched = self.patch_node(node, &quorum, |state| self.sync_staging(node, state))?;
+        let Patched::Added(chain) = patched else { return Ok(false) };
+        self.persisting(|| Ok(self.journal.flush(Some(&chain))?))?;
+        if !self.journal.reaches_every_backend(&chain) {
+            return Ok(false);
+        }
+        node.pending.update(|changes| changes.uncommitted_since = now);
+        Ok(true)
+    }
+
+    fn is_costly_to_seal(&self, node: &Node, changes: &Changes) -> Result<bool, VfsError> {
+        let affordable = changes.written.saturating_mul(MAX_AMPLIFICATION).max(CHEAP_BYTES);
+        let state = node.state.read();
+        let Some(staging) = &state.staging else { return Ok(false) };
+        let leaves = staging.leaves_to_commit(!state.record.profile.is_empty())?;
+        Ok(leaves.data.len() as u64 * u64::from(self.options.profile.chunk_size) > affordable)
+    }
+
+    /// Returns the open files for which a restore point would upload far more than was written.
+    pub(crate) fn files_costly_to_seal(&self) -> Result<Vec<Ino>, VfsError> {
+        let mut costly = Vec::new();
+        for (node, changes) in self.changed_files() {
+            let is_open = changes.closed.is_none() && !changes.commit_queued && !node.is_busy();
+            if is_open && self.needs_copies(&node) && self.is_costly_to_seal(&node, &changes)? {
+                costly.push(node.ino);
+            }
+        }
+        Ok(costly)
+    }
+
+    /// Commits those files after a restore point. It has uploaded their leaves, and the next one would
+    /// hash them again.
+    pub(in crate::vfs) fn commit_sealed_files(&self) -> Result<(), VfsError> {
+        for node in self.files_costly_to_seal()?.into_iter().filter_map(|ino| self.nodes.get(ino)) {
+            node.pending.update(|changes| changes.commit_queued = true);
+            self.commit_later(&node);
+        }
+        Ok(())
+    }
+}
