@@ -164,6 +164,9 @@ impl Volume {
         registry.fleet().write().set_paused(None, paused);
         registry.fleet().write().set_local_cache(cache);
         registry.fleet().write().set_newest_proofs(namespace.stats().newest);
+        if !registry.is_passive() {
+            registry.fleet().write().enable_return_checks();
+        }
         let new_role = sets_role && apply_store_role(&namespace, cache, &events)?;
         let call_deadline = Duration::from_secs(config.replication.call_deadline_s);
         for Attached { spec, record, opened } in backends {

@@ -263,7 +263,8 @@ impl Assessor {
         } else {
             Duration::ZERO
         };
-        if let Some(id) = metadata.unchecked.first() {
+        let returned = self.registry.fleet().read().returned();
+        if let Some(id) = metadata.unchecked.first().or(returned.first()) {
             add(ConditionKind::BackendUnchecked, format!("Backend \"{id}\" is being checked."));
         } else if let Some(new) = (places.all.iter())
             .find(|one| !is_empty && self.checkpointer.lacks_first_checkpoint(&one.id))
@@ -297,7 +298,10 @@ impl Assessor {
                 id: backend.id.to_string(),
                 recovery_checked: (check.passed)
                     .map(|at| humantime::format_rfc3339_seconds(at.to_system()).to_string()),
-                complete: lacks == 0 && checkpoint && !backend.given_up,
+                complete: lacks == 0
+                    && checkpoint
+                    && !backend.given_up
+                    && !returned.contains(&backend.id),
                 files: if backend.given_up { 0 } else { total_files - lacks },
                 total_files,
                 checkpoint,

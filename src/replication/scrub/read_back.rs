@@ -1,6 +1,7 @@
 //! Verifies a replica by downloading and hashing every block.
 
 use std::cell::RefCell;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use crate::backends::{Backend, ErrorKind};
@@ -23,17 +24,19 @@ pub(crate) enum Found {
     Missing,
 }
 
-/// Downloads a replica and hashes every block. Returns the result and the number of bytes read.
+/// Downloads a replica and hashes every block, except the `verified` ones and their descendants.
+/// Returns the result and the number of bytes read.
 pub(crate) fn read_back(
     backend: &Arc<dyn Backend>,
     calls: &BackendCalls,
     root: &Cid,
+    verified: &HashSet<Cid>,
 ) -> Result<(Found, u64), ReplicationError> {
     let failure = RefCell::new(None);
     let (mut bytes, mut met) = (0, VisitedBlocks::default());
     let walked = walk_post_order(
         root,
-        &mut |id| Ok(met.first(id)),
+        &mut |id| Ok((id == root || !verified.contains(id)) && met.first(id)),
         &mut |id| match calls.wait(backend.get(id, None)) {
             Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => {
                 bytes += data.len() as u64;

@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 
 use super::audit::audit_sample;
 use super::budget::{Depth, depth};
+use super::edits::verified_blocks;
 use super::read_back::{Found, read_back};
+use super::return_check::check_returned;
 use super::summary::ScrubSummary;
 use crate::backends::Backend;
 use crate::metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
@@ -69,7 +71,8 @@ fn run(shared: &Shared) {
     while pause(shared, rest, read) {
         read = 0;
         let start = Instant::now();
-        let looked = verify_slice(shared, &mut summary, &mut pacing);
+        let looked =
+            check_returned(shared).and_then(|()| verify_slice(shared, &mut summary, &mut pacing));
         for (id, text) in summary.due(Instant::now()) {
             shared.options.events.emit(EventKind::ScrubFinished, id.as_str(), &text);
         }
@@ -182,7 +185,9 @@ fn verify_remote(
 ) -> Result<Option<Verification>, ReplicationError> {
     let Some(before) = current_copy(shared, id, root)? else { return Ok(Some((Vec::new(), 0))) };
     let looked = match depth(shared, id, root)? {
-        Depth::Full => read_back(backend, &shared.calls, root),
+        Depth::Full => {
+            read_back(backend, &shared.calls, root, &verified_blocks(shared, root, &before))
+        }
         Depth::Sample(leaves) => {
             audit_sample(backend, &shared.calls, root, leaves, &mut fastrand::Rng::new())
         }

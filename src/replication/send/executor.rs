@@ -23,6 +23,7 @@ use crate::replication::fetch::contents::fetch_each;
 use crate::replication::machine::{Content, Job, Outcome, Standing, Taken, Task, since};
 use crate::replication::notifier::Notifier;
 use crate::replication::scrub::audit::audit;
+use crate::replication::scrub::edits::verified_blocks;
 use crate::replication::scrub::read_back::read_back;
 use crate::replication::scrub::verifier;
 use crate::replication::shared::Shared;
@@ -171,7 +172,7 @@ fn verify(
         let looked = if task.job == Job::Audit {
             audit(backend, &calls, &task.root, &mut fastrand::Rng::new())
         } else {
-            read_back(backend, &calls, &task.root)
+            read_back(backend, &calls, &task.root, &verified_blocks(shared, &task.root, &before))
         };
         let outcome = match looked {
             Ok((found, _)) => match verifier::current_copy(shared, id, &task.root) {

@@ -4,7 +4,8 @@
 //! several in a row. A successful probe restores it. A flapping backend must pass more probes
 //! before it is used again. A backend that is unreachable for longer than the grace period is
 //! presumed lost (`given_up`): its replicas stop counting, and after it returns each one counts
-//! again only once it has been verified.
+//! again only once it has been verified. A volume checks the backend as a whole instead
+//! (`scrub::return_check`), and falls back on that rule if it finds damage.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,6 +24,8 @@ const FAILURES_TO_DOWN: u32 = 5;
 /// Number of failures that one timeout counts as. A timeout has already cost a long wait, so two in
 /// a row mark the backend down; one of them may be a probe.
 const FAILURES_OF_A_TIMEOUT: u32 = 3;
+/// A backend that throttles requests is up, unless none has succeeded for this long.
+const THROTTLE_PATIENCE: Duration = Duration::from_mins(1);
 /// A backend that fails again within this window needs more successful probes to return.
 const FLAP_WINDOW: Duration = Duration::from_mins(15);
 /// Verification failures at least this far apart are treated as separate outages.
@@ -64,6 +67,8 @@ pub struct Health {
     /// Error counts by kind since startup.
     pub errors: BTreeMap<ErrorKind, u64>,
     failures: u32,
+    /// The time of the first of these failures.
+    failing_since: Timestamp,
     /// Successful responses minus failures since the backend was marked down.
     answers: u32,
     /// Number of repeated outages; reset after a `FLAP_WINDOW` without one.
@@ -71,6 +76,16 @@ pub struct Health {
     last_down: Timestamp,
     /// Times of the first and last verification failure since the last successful read.
     unproven: Option<(Timestamp, Timestamp)>,
+    pub(super) return_check: ReturnCheck,
+}
+
+/// The check of a backend that has returned after the grace period.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReturnCheck {
+    /// Nothing runs such checks, so each replica is verified.
+    Disabled,
+    NotNeeded,
+    Pending,
 }
 
 /// A health transition that affects planning.
@@ -109,10 +124,12 @@ impl Health {
             send_mib: Duration::ZERO,
             errors: BTreeMap::new(),
             failures: 0,
+            failing_since: now,
             answers: 0,
             flaps: 0,
             last_down: Timestamp::default(),
             unproven: None,
+            return_check: ReturnCheck::Disabled,
         }
     }
 
@@ -205,8 +222,7 @@ impl Health {
             ErrorKind::ReadOnly | ErrorKind::Denied => BackendState::ReadOnly,
             ErrorKind::Full => BackendState::Full,
             ErrorKind::Timeout | ErrorKind::Throttled | ErrorKind::Other => {
-                self.failures +=
-                    if error.kind == ErrorKind::Timeout { FAILURES_OF_A_TIMEOUT } else { 1 };
+                self.count_failure(error.kind, now);
                 match before {
                     _ if self.failures >= FAILURES_TO_DOWN => BackendState::Down,
                     BackendState::ReadOnly | BackendState::Full => before,
@@ -227,6 +243,16 @@ impl Health {
             self.away_since = Some(now);
         }
         (takes_writes(before) && !takes_writes(after)).then_some(HealthChange::Lost)
+    }
+
+    fn count_failure(&mut self, kind: ErrorKind, now: Timestamp) {
+        if self.failures == 0 {
+            self.failing_since = now;
+        }
+        self.failures += if kind == ErrorKind::Timeout { FAILURES_OF_A_TIMEOUT } else { 1 };
+        if kind == ErrorKind::Throttled && since(self.failing_since, now) < THROTTLE_PATIENCE {
+            self.failures = self.failures.min(FAILURES_TO_DOWN - 1);
+        }
     }
 
     /// Records that a backend fault prevented reading a replica.
@@ -263,7 +289,10 @@ impl Health {
             }
             self.away_since = None;
             if std::mem::take(&mut self.given_up) {
-                self.distrust(now);
+                match self.return_check {
+                    ReturnCheck::Disabled => self.distrust(now),
+                    _ => self.return_check = ReturnCheck::Pending,
+                }
             }
         }
         self.answers = 0;
@@ -292,6 +321,13 @@ impl Health {
     /// Invalidates every earlier verification, even if the clock has since been set back.
     pub(crate) fn distrust(&mut self, now: Timestamp) {
         self.trusted_since = now.max(plus(self.newest_proof, Duration::from_nanos(1)));
+        self.end_return_check();
+    }
+
+    pub(super) fn end_return_check(&mut self) {
+        if self.return_check == ReturnCheck::Pending {
+            self.return_check = ReturnCheck::NotNeeded;
+        }
     }
 
     /// Returns the number of successful probes needed to leave the `down` state.
@@ -476,6 +512,21 @@ mod tests {
         assert!(!health.given_up && health.away_since.is_none());
         fail(&mut health, ErrorKind::Unavailable, 6001);
         assert_eq!(health.answers_to_return(), 1, "recovery resets the threshold");
+    }
+
+    #[test]
+    fn throttling_is_an_outage_only_if_nothing_succeeds() {
+        let mut health = up();
+        for second in 0..200 {
+            assert_eq!(fail(&mut health, ErrorKind::Throttled, second), None);
+            if second % 50 == 49 {
+                health.reached(BackendState::Up, at(second));
+            }
+        }
+        assert_eq!(fail(&mut health, ErrorKind::Throttled, 200), None);
+        let lost =
+            (201..300).find(|second| fail(&mut health, ErrorKind::Throttled, *second).is_some());
+        assert_eq!(lost, Some(260));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::health::{Health, HealthChange};
+use super::health::{Health, HealthChange, ReturnCheck};
 use super::monthly_usage::Spent;
 use super::shared_disks::SharedDisks;
 use crate::backends::{BackendError, Micros, PlaceSettings, Usage, has_flag, kind_of};
@@ -97,6 +97,8 @@ pub struct Fleet {
     cache: bool,
     shared_disks: SharedDisks,
     access: BackendAccess,
+    /// The state in which a new backend starts.
+    return_check: ReturnCheck,
     cached: CachedLocations,
 }
 
@@ -187,6 +189,7 @@ impl Fleet {
             cache: false,
             shared_disks: SharedDisks::default(),
             access: BackendAccess::Write,
+            return_check: ReturnCheck::Disabled,
             cached: CachedLocations::default(),
         }
     }
@@ -230,6 +233,24 @@ impl Fleet {
         }
     }
 
+    /// Must be called before backends are added, and only if the verifier will run.
+    pub(crate) fn enable_return_checks(&mut self) {
+        self.return_check = ReturnCheck::NotNeeded;
+    }
+
+    /// Returns the backends that have returned after the grace period, and are not checked yet.
+    pub(crate) fn returned(&self) -> Vec<BackendId> {
+        let is_pending = |member: &Member| member.health.return_check == ReturnCheck::Pending;
+        self.members().filter(|(_, member)| is_pending(member)).map(|(id, _)| id.clone()).collect()
+    }
+
+    pub(crate) fn pass_return_check(&mut self, id: &BackendId) {
+        if let Some(member) = self.members.get_mut(id) {
+            member.health.end_return_check();
+            self.note(id);
+        }
+    }
+
     /// Invalidates the cached planner snapshot.
     pub(crate) fn changed(&mut self) {
         *self.cached.0.get_mut() = None;
@@ -258,6 +279,7 @@ impl Fleet {
         };
         let kind = kind_of(&url).to_owned();
         let mut health = Health::unknown(&record, now);
+        health.return_check = self.return_check;
         health.proven(self.newest_proofs.get(&id).copied().unwrap_or_default());
         let member = Member {
             complete: has_flag(&url, "complete"),
@@ -635,7 +657,8 @@ impl Fleet {
         let health = &member.health;
         let record = BackendRecord {
             away_since: health.away_since,
-            given_up: health.given_up,
+            // The next session repeats a check that this one does not finish.
+            given_up: health.given_up || health.return_check == ReturnCheck::Pending,
             trusted_since: health.trusted_since,
             ..member.record.clone()
         };

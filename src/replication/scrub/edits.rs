@@ -1,0 +1,87 @@
+//! Finds the blocks that the verification of an edited file need not read back: those that it shares
+//! with its previous content, if that was verified on the same backend.
+
+use std::collections::HashSet;
+
+use crate::content::parse_node;
+use crate::metadata::{CopyRecord, CopyState, VerifyMethod};
+use crate::replication::dag_walk::children;
+use crate::replication::error::ReplicationError;
+use crate::replication::machine::{Standing, apart};
+use crate::replication::shared::Shared;
+use crate::types::{Cid, cid};
+
+/// Beyond this many blocks of the previous content, the others are read back.
+const MAX_BLOCKS: usize = 1 << 17;
+
+/// Returns blocks of `copy` that are verified, each with all its descendants.
+pub(crate) fn verified_blocks(shared: &Shared, root: &Cid, copy: &CopyRecord) -> HashSet<Cid> {
+    let found = verified_ancestor(shared, root, copy).and_then(|ancestor| match ancestor {
+        Some(ancestor) => blocks_along_changes(shared, ancestor, *root),
+        None => Ok(HashSet::new()),
+    });
+    found.unwrap_or_else(|error| {
+        tracing::debug!(%error, cid = %root, "cannot compare a file with its previous content; reading all of it");
+        HashSet::new()
+    })
+}
+
+fn verified_ancestor(
+    shared: &Shared,
+    root: &Cid,
+    copy: &CopyRecord,
+) -> Result<Option<Cid>, ReplicationError> {
+    let places = shared.registry.places();
+    let counts = |copy: &CopyRecord| matches!(places.standing(copy), Some((_, Standing::Good)));
+    let is_new = copy.state == CopyState::Claimed && copy.method == VerifyMethod::Written;
+    let spec = shared.registry.spec_of(&copy.backend);
+    if !is_new || !counts(copy) || spec.is_none_or(|spec| spec.reads_everything_back()) {
+        return Ok(None);
+    }
+    let options = shared.machine.options();
+    for ancestor in shared.evidence.ancestors(root) {
+        let copies = shared.namespace.content(&ancestor)?.map(|record| record.copies);
+        let Some(old) = copies.into_iter().flatten().find(|old| old.backend == copy.backend) else {
+            continue;
+        };
+        if old.state != CopyState::Verified {
+            continue;
+        }
+        // Each edit renews the time of verification. So that a busy file is still read whole about
+        // once per scrub period, that is left to a chance that grows with the time in between.
+        let age = apart(old.at, shared.clock.now());
+        let is_scrub_due = options.scrub_period.mul_f64(fastrand::f64()) <= age;
+        return Ok((counts(&old) && age <= options.proof_age && !is_scrub_due).then_some(ancestor));
+    }
+    Ok(None)
+}
+
+/// Returns blocks of `old`. It descends both DAGs level by level, but only where they differ.
+fn blocks_along_changes(
+    shared: &Shared,
+    old: Cid,
+    new: Cid,
+) -> Result<HashSet<Cid>, ReplicationError> {
+    let below = |level: &HashSet<Cid>, unchanged: &HashSet<Cid>| {
+        let mut next = HashSet::new();
+        for node in level.difference(unchanged).filter(|block| block.codec() == cid::DAG_PB) {
+            if next.len() >= MAX_BLOCKS {
+                break;
+            }
+            let links = children(&parse_node(node, &shared.fetcher.block(node)?)?);
+            next.extend(links.into_iter().map(|(child, _)| child));
+        }
+        Ok::<_, ReplicationError>(next)
+    };
+    let mut found = HashSet::new();
+    let mut old = HashSet::from([old]);
+    let mut new = HashSet::from([new]);
+    while !old.is_empty() && found.len() < MAX_BLOCKS {
+        found.extend(old.iter().copied());
+        old = below(&old, &new)?;
+        if old.iter().any(|block| block.codec() == cid::DAG_PB) {
+            new = below(&new, &found)?;
+        }
+    }
+    Ok(found)
+}

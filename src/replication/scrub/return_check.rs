@@ -1,0 +1,230 @@
+//! Checks a backend that has returned after its grace period, without reading its data back.
+//!
+//! The checkpoint publisher compares its marker and its newest checkpoint. This check looks for every
+//! recorded block in a listing, and reads a sample. If it finds damage, every replica there is
+//! suspect until it has been verified.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::audit::audit_sample;
+use super::read_back::Found;
+use super::verifier::current_copy;
+use crate::backends::{Backend, ErrorKind};
+use crate::content::{is_self_contained, parse_node};
+use crate::metadata::{ContentRecord, EventKind};
+use crate::replication::backend::calls::BackendCalls;
+use crate::replication::dag_walk::{VisitedBlocks, children};
+use crate::replication::error::ReplicationError;
+use crate::replication::shared::Shared;
+use crate::store::MarkSet;
+use crate::types::{BackendId, Cid, cid};
+
+const PAGE: usize = 1000;
+/// The filter of listed blocks is this many times larger than a GC's, because a false positive hides
+/// a missing block.
+const FILTER_FACTOR: u64 = 4;
+const FILTER_BYTES: u64 = 64 << 20;
+const FILTER_MIN_BLOCKS: u64 = 1 << 18;
+/// The sample ends after this share of the bytes, but not before `SAMPLE_MIN_BYTES`.
+const SAMPLE_DIVISOR: u64 = 2000;
+const SAMPLE_MIN_BYTES: u64 = 1 << 20;
+const SAMPLE_BLOCKS: usize = 256;
+
+/// Runs the checks that are pending on reachable backends. One that fails stays pending.
+pub(super) fn check_returned(shared: &Shared) -> Result<(), ReplicationError> {
+    let pending = shared.registry.fleet().read().returned();
+    for id in pending {
+        let Some((backend, down)) = shared.registry.get_with_cancel(&id) else { continue };
+        shared.registry.activity().note();
+        let calls = shared.calls.until(down);
+        let mut check = ReturnCheck { shared, id: &id, backend, calls, sample: Sample::default() };
+        match check.find_problem() {
+            Ok(None) => shared.registry.fleet().write().pass_return_check(&id),
+            Ok(Some(problem)) => {
+                shared.registry.distrust(&id);
+                let detail = format!("{problem}; its copies do not count until they are verified");
+                tracing::warn!(backend = %id, "{detail}");
+                shared.options.events.emit_at(
+                    EventKind::BackendDegraded,
+                    &id,
+                    id.as_str(),
+                    &detail,
+                );
+            }
+            Err(ReplicationError::Backend(error))
+                if matches!(
+                    error.kind,
+                    ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Throttled
+                ) =>
+            {
+                shared.registry.unread(&id, &error);
+                continue;
+            }
+            Err(ReplicationError::WentDown) => continue,
+            Err(ReplicationError::ShuttingDown) => return Err(ReplicationError::ShuttingDown),
+            Err(error) => {
+                tracing::warn!(backend = %id, %error, "cannot check the backend; verifying each copy");
+                shared.registry.distrust(&id);
+            }
+        }
+        shared.scheduler.notify();
+    }
+    Ok(())
+}
+
+/// A uniform sample of blocks, each with the root of its content.
+#[derive(Default)]
+struct Sample {
+    blocks: Vec<(Cid, Cid)>,
+    met: usize,
+    met_bytes: u64,
+}
+
+impl Sample {
+    fn offer(&mut self, root: &Cid, block: Cid, len: u64) {
+        self.met += 1;
+        self.met_bytes += len;
+        if self.blocks.len() < SAMPLE_BLOCKS {
+            self.blocks.push((*root, block));
+        } else if let Some(slot) = self.blocks.get_mut(fastrand::usize(..self.met)) {
+            *slot = (*root, block);
+        }
+    }
+}
+
+struct ReturnCheck<'c> {
+    shared: &'c Shared,
+    id: &'c BackendId,
+    backend: Arc<dyn Backend>,
+    calls: BackendCalls,
+    sample: Sample,
+}
+
+/// Returns the key of a block in the filter. It includes the length, to notice a truncated block.
+fn filter_key(block: &Cid, len: u64) -> Cid {
+    cid::of_raw(&[block.to_bytes().as_slice(), &len.to_le_bytes()].concat())
+}
+
+impl ReturnCheck<'_> {
+    fn find_problem(&mut self) -> Result<Option<&'static str>, ReplicationError> {
+        if !self.backend.capabilities().list {
+            return Ok(Some("it was unreachable for a long time, and cannot be listed"));
+        }
+        let listed = self.list()?;
+        if self.has_incomplete_content(&listed)? {
+            return Ok(Some("it has lost blocks while it was unreachable"));
+        }
+        Ok(self
+            .has_corrupt_sample()?
+            .then_some("some of its blocks were damaged while it was unreachable"))
+    }
+
+    fn list(&self) -> Result<MarkSet, ReplicationError> {
+        let blocks = self.shared.namespace.stats().blocks_estimate().max(FILTER_MIN_BLOCKS);
+        let listed = MarkSet::new(blocks.saturating_mul(FILTER_FACTOR), FILTER_BYTES);
+        let mut from: Option<String> = None;
+        loop {
+            let page = self.calls.wait(self.backend.list(from.as_deref(), PAGE))?;
+            for (block, len) in &page.blocks {
+                listed.insert(&filter_key(block, *len));
+            }
+            from = page.next;
+            if from.is_none() {
+                return Ok(listed);
+            }
+        }
+    }
+
+    fn has_incomplete_content(&mut self, listed: &MarkSet) -> Result<bool, ReplicationError> {
+        let mut after = None;
+        loop {
+            let page = self.shared.namespace.contents_page(after.as_ref(), PAGE)?;
+            let Some((last, _)) = page.last() else { return Ok(false) };
+            after = Some(*last);
+            for (root, record) in &page {
+                let is_here = record.good_copies().any(|copy| copy.backend == *self.id);
+                // The listing may be stale, or older than the upload.
+                if record.refs > 0
+                    && is_here
+                    && !is_self_contained(root)
+                    && self.walk(root, record, listed)?.is_break()
+                    && self.is_damaged(root)?
+                {
+                    return Ok(true);
+                }
+            }
+        }
+    }
+
+    /// Offers a content's blocks to the sample, and breaks at one that is not listed.
+    fn walk(
+        &mut self,
+        root: &Cid,
+        record: &ContentRecord,
+        listed: &MarkSet,
+    ) -> Result<ControlFlow<()>, ReplicationError> {
+        let mut stack = vec![(*root, (root.codec() == cid::RAW).then_some(record.size))];
+        let mut visited = VisitedBlocks::default();
+        while let Some((block, len)) = stack.pop() {
+            if self.shared.is_stopped() {
+                return Err(ReplicationError::ShuttingDown);
+            }
+            if !visited.first(&block) {
+                continue;
+            }
+            let len = if let Some(len) = len {
+                len
+            } else {
+                let data = match self.shared.fetcher.block(&block) {
+                    Err(ReplicationError::NoGoodCopy { .. }) => return Ok(ControlFlow::Break(())),
+                    loaded => loaded?,
+                };
+                stack.extend(children(&parse_node(&block, &data)?));
+                data.len() as u64
+            };
+            if !listed.contains(&filter_key(&block, len)) {
+                return Ok(ControlFlow::Break(()));
+            }
+            self.sample.offer(root, block, len);
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn is_damaged(&self, root: &Cid) -> Result<bool, ReplicationError> {
+        let (found, _) =
+            audit_sample(&self.backend, &self.calls, root, 1, &mut fastrand::Rng::new())?;
+        Ok(matches!(found, Found::Missing | Found::Wrong) && self.is_recorded(root)?)
+    }
+
+    /// The blocks of a file that was deleted meanwhile may have been collected.
+    fn is_recorded(&self, root: &Cid) -> Result<bool, ReplicationError> {
+        Ok(current_copy(self.shared, self.id, root)?.is_some())
+    }
+
+    fn has_corrupt_sample(&mut self) -> Result<bool, ReplicationError> {
+        let mut left = (self.sample.met_bytes / SAMPLE_DIVISOR).max(SAMPLE_MIN_BYTES);
+        fastrand::shuffle(&mut self.sample.blocks);
+        for (root, block) in &self.sample.blocks {
+            match self.calls.wait(self.backend.get(block, None)) {
+                Ok(data) if cid::verify(block, &data) == cid::Verdict::Match => {
+                    left = left.saturating_sub(data.len() as u64);
+                }
+                Err(ReplicationError::Backend(error))
+                    if !matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) =>
+                {
+                    return Err(error.into());
+                }
+                Ok(_) | Err(ReplicationError::Backend(_)) if self.is_recorded(root)? => {
+                    return Ok(true);
+                }
+                Ok(_) | Err(ReplicationError::Backend(_)) => {}
+                Err(error) => return Err(error),
+            }
+            if left == 0 {
+                break;
+            }
+        }
+        Ok(false)
+    }
+}
