@@ -106,6 +106,22 @@ impl Rate {
     }
 }
 
+/// A rate limiter whose limit follows a timetable. A change forgives what was overdrawn.
+#[derive(Default)]
+pub(crate) struct VariableRate(Mutex<Option<(u64, Arc<Rate>)>>);
+
+impl VariableRate {
+    /// Returns the limiter for the limit that is in effect, if there is one.
+    pub(crate) fn at(&self, per_second: Option<u64>) -> Option<Arc<Rate>> {
+        let per_second = per_second?;
+        let mut current = self.0.lock();
+        current.take_if(|(limit, _)| *limit != per_second);
+        let (_, rate) =
+            current.get_or_insert_with(|| (per_second, Arc::new(Rate::new(per_second))));
+        Some(Arc::clone(rate))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

@@ -10,7 +10,7 @@ use super::error::{BackendError, ErrorKind};
 use crate::types::ByteSize;
 use crate::types::input::duration::parse_duration;
 use crate::types::input::number::parse_amount;
-use crate::types::input::size::parse_rate;
+use crate::types::input::timetable::Timetable;
 
 /// The error for a URL or path that contains a control character.
 pub(super) const CONTROL_CHARACTER: &str =
@@ -59,7 +59,7 @@ pub struct PlaceSettings {
     pub alarm_bytes: u64,
     /// `stop=`: usage in bytes at which the backend stops accepting new replicas.
     pub stop_bytes: Option<u64>,
-    /// `bandwidth=`: upload limit in bytes per second. Reads are not throttled.
+    /// `bandwidth=`: upload limit in bytes per second; of a timetable, the one in effect now.
     pub bandwidth: Option<u64>,
     /// `requests=`: maximum requests per second.
     pub requests: Option<u32>,
@@ -216,12 +216,7 @@ impl PlaceSettings {
             Ok(())
         };
         let bytes = || {
-            let size = if key == "bandwidth" {
-                parse_rate(value)
-            } else {
-                value.parse::<ByteSize>().map(u64::from).map_err(|error| error.to_string())
-            };
-            let size = size.map_err(|error| format!("{key}: {error}"))?;
+            let size = value.parse::<ByteSize>().map_err(|error| format!("{key}: {error}"))?.0;
             if size == 0 { Err(format!("{key}=0 would block all requests")) } else { Ok(size) }
         };
         Some(match key {
@@ -242,7 +237,9 @@ impl PlaceSettings {
             "price_request" => money(&mut self.price.request),
             "alarm" => bytes().map(|size| self.alarm_bytes = size),
             "stop" => bytes().map(|size| self.stop_bytes = Some(size)),
-            "bandwidth" => bytes().map(|size| self.bandwidth = Some(size)),
+            "bandwidth" => (value.parse::<Timetable>())
+                .map(|timetable| self.bandwidth = timetable.now().upload)
+                .map_err(|error| format!("{key}: {error}")),
             "priority" => number(key, value).map(|n| self.priority = n),
             "gather" => match parse_duration(value) {
                 Ok(time) if time <= GATHER_MAX => {

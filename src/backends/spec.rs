@@ -14,6 +14,7 @@ use super::registry::setting::{Setting, SettingRole};
 use super::registry::table::kind_for_scheme;
 use super::settings::{PlaceSettings, Scrub};
 use super::url_input::{self, parse_input};
+use crate::types::input::timetable::Timetable;
 use crate::types::{BackendId, ByteSize};
 
 /// Keys that are treated as credential settings in any URL, even if this process does not know its
@@ -202,6 +203,11 @@ impl BackendSpec {
     fn value_of(&self, key: &str) -> Option<String> {
         let url = Url::parse(&self.url).ok()?;
         url.query_pairs().filter(|(name, _)| name == key).last().map(|(_, value)| value.into())
+    }
+
+    /// Returns the limits of `bandwidth=`, which was validated when it was set.
+    pub(crate) fn timetable(&self) -> Timetable {
+        self.value_of("bandwidth").and_then(|text| text.parse().ok()).unwrap_or_default()
     }
 
     /// Returns whether the URL asks for every byte to be read back, whatever that costs.

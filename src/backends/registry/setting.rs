@@ -142,7 +142,8 @@ pub(crate) const POLICY: &[Setting] = &[
     Setting::new("alarm", "Usage alarm", "1500GB").with_help("Usage that raises an alert."),
     Setting::new("stop", "Usage limit", "1900GB")
         .with_help("Usage at which the backend accepts no new copies."),
-    Setting::new("bandwidth", "Upload limit", "10MiB").with_help("Maximum bytes per second."),
+    Setting::new("bandwidth", "Upload limit", "10MiB")
+        .with_help("Maximum bytes per second. Write UP:DOWN to limit downloads too."),
     Setting::new("requests", "Request limit", "50").with_help("Maximum requests per second."),
     Setting::new("parallel", "Concurrent uploads", "4")
         .with_help("Number of batches uploaded at once."),

@@ -5,6 +5,7 @@
 
 mod around;
 mod credentials;
+mod download_limit;
 mod fault;
 mod journal;
 mod limit;
@@ -16,6 +17,7 @@ mod standard;
 mod timeout;
 
 pub use self::around::{Around, Attempt, Wrapped};
+pub(crate) use self::download_limit::DownloadLimit;
 pub use self::fault::{Fault, FaultPlan};
 pub use self::limit::Limit;
 pub use self::metered::{Metered, OperationStats};
@@ -25,4 +27,4 @@ pub use self::spending::{Meter, Spending};
 pub use self::standard::standard;
 pub use self::timeout::Timeout;
 pub use super::operation::Operation;
-pub(crate) use super::pacing::Rate;
+pub(crate) use super::pacing::VariableRate;

@@ -29,6 +29,9 @@ pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), Repl
         let mut last_probe: Option<Instant> = None;
         let mut fully_probed = shared.clock.now();
         loop {
+            if shared.registry.follow_timetables() {
+                shared.scheduler.notify();
+            }
             let all =
                 last_probe.is_none_or(|at| at.elapsed() >= shared.machine.options().probe_interval);
             let resting = shared.registry.activity().is_idle()

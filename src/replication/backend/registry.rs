@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::status::{BackendState, BackendStatus};
 use super::write_gate::{GateState, WriteGate};
-use crate::backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
+use crate::backends::wrap::{DownloadLimit, Meter, ReadOnly, Spending, Wrapped};
 use crate::backends::{
     Backend, BackendError, BackendSpec, ErrorKind, Micros, Notice, PlaceSettings, Usage, kind_named,
 };
@@ -134,6 +134,12 @@ impl Entry {
             kind_named(backend.kind()).is_some_and(|kind| !kind.confirmation_time.is_zero());
         self.prefetch_permits =
             Arc::new(Semaphore::new(backend.capabilities().parallel_puts.max(1)));
+        let timetable = self.spec.timetable();
+        let backend = if timetable.ever_limits_downloads() {
+            Arc::new(Wrapped::new(backend, DownloadLimit::new(timetable)))
+        } else {
+            backend
+        };
         let metered = Arc::new(Wrapped::new(backend, Spending::new(Arc::clone(&self.meter))));
         let switched = Arc::new(Wrapped::new(metered, ReadOnly::new(closed)));
         let gated = Arc::new(Wrapped::new(switched, WriteGate(Arc::clone(&self.gate))));
@@ -410,6 +416,16 @@ impl Registry {
         entry.spec = spec;
         self.activity.note();
         entry.take(backend, (&self.fleet, &mut *fleet), now);
+    }
+
+    /// Applies the upload limits that the timetables set now. Returns whether one has changed.
+    pub(crate) fn follow_timetables(&self) -> bool {
+        let mut has_changed = false;
+        for spec in self.specs() {
+            let limit = spec.timetable().now().upload;
+            has_changed |= self.fleet.write().set_bandwidth(&spec.id, limit);
+        }
+        has_changed
     }
 
     /// Returns whether the volume has a backend named `id`.

@@ -7,10 +7,11 @@ use async_trait::async_trait;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 
-use crate::backends::wrap::{Around, Attempt, Operation, Rate};
+use crate::backends::wrap::{Around, Attempt, Operation, VariableRate};
 use crate::backends::{Backend, BackendError, BackendSpec};
 use crate::replication::machine::Fleet;
 use crate::types::BackendId;
+use crate::types::input::timetable::Timetable;
 
 /// The rate is reported after this many bytes, even while other puts are in flight.
 const REPORT_BYTES: u64 = 16 << 20;
@@ -28,7 +29,8 @@ struct Window {
 pub(crate) struct Throttle {
     id: BackendId,
     fleet: Arc<RwLock<Fleet>>,
-    rate: Option<Rate>,
+    timetable: Timetable,
+    rate: VariableRate,
     /// Limits long-running puts, to leave some of the backend's calls for reads. Two backends that
     /// repair each other must both stay readable.
     puts: Option<Semaphore>,
@@ -43,7 +45,8 @@ impl Throttle {
         Self {
             id: spec.id.clone(),
             fleet,
-            rate: spec.settings().bandwidth.map(Rate::new),
+            timetable: spec.timetable(),
+            rate: VariableRate::default(),
             puts: backend.leaves_from().map(|_| Semaphore::new(most)),
             window: Mutex::new(window),
         }
@@ -96,7 +99,7 @@ impl Around for Throttle {
         if !matches!(operation, Operation::Put | Operation::PutMany) {
             return attempt().await;
         }
-        if let Some(rate) = &self.rate {
+        if let Some(rate) = self.rate.at(self.timetable.now().upload) {
             rate.turn(bytes).await;
         }
         let _turn = match &self.puts {
@@ -113,7 +116,7 @@ impl Around for Throttle {
 
     /// Under a rate limit, a long call would burst at full speed and then leave a long gap.
     fn takes_long_calls(&self) -> bool {
-        self.rate.is_none()
+        !self.timetable.ever_limits_uploads()
     }
 }
 

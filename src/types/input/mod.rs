@@ -11,4 +11,5 @@ pub(crate) mod size;
 #[cfg(test)]
 mod tests;
 pub(crate) mod time;
+pub(crate) mod timetable;
 pub(crate) mod word;

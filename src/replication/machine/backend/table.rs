@@ -317,6 +317,16 @@ impl Fleet {
         self.losses += 1;
     }
 
+    /// Returns whether the backend had another upload limit.
+    pub(crate) fn set_bandwidth(&mut self, id: &BackendId, limit: Option<u64>) -> bool {
+        let member = self.members.get_mut(id).filter(|member| member.settings.bandwidth != limit);
+        let Some(member) = member else { return false };
+        member.settings.bandwidth = limit;
+        self.epoch += 1;
+        self.changed();
+        true
+    }
+
     /// Removes a backend. Returns whether it was in the table.
     pub fn remove(&mut self, id: &BackendId) -> bool {
         self.changed();

@@ -1,0 +1,165 @@
+//! Bandwidth limits that depend on the time of day, written as for rclone's `--bwlimit`:
+//! `10MiB`, `1MiB:20MiB` or `08:00,512KiB:10MiB Sat-00:00,off 23:00,off`.
+
+use std::str::FromStr;
+
+use super::size::parse_rate;
+
+const DAYS: [&str; 7] =
+    ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+const MINUTES_PER_DAY: u32 = 24 * 60;
+const EXAMPLE: &str = "such as \"08:00,512KiB:10MiB 23:00,off\"";
+
+/// Bytes per second in each direction. `None` is unlimited.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Bandwidth {
+    pub upload: Option<u64>,
+    pub download: Option<u64>,
+}
+
+/// The limits through a week. The default has none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Timetable {
+    /// The minutes after Monday's midnight at which the limits change, in order.
+    changes: Vec<(u32, Bandwidth)>,
+}
+
+impl Timetable {
+    /// Returns the limits now, in the machine's time zone.
+    pub fn now(&self) -> Bandwidth {
+        if self.changes.len() <= 1 {
+            return self.at(0);
+        }
+        let now = jiff::Zoned::now();
+        let day = u32::from(now.weekday().to_monday_zero_offset().unsigned_abs());
+        let hour = u32::from(now.hour().unsigned_abs());
+        self.at(day * MINUTES_PER_DAY + hour * 60 + u32::from(now.minute().unsigned_abs()))
+    }
+
+    fn at(&self, minute: u32) -> Bandwidth {
+        let started = self.changes.iter().rfind(|(start, _)| *start <= minute);
+        started.or(self.changes.last()).map(|(_, limits)| *limits).unwrap_or_default()
+    }
+
+    pub fn ever_limits_uploads(&self) -> bool {
+        self.changes.iter().any(|(_, limits)| limits.upload.is_some())
+    }
+
+    pub fn ever_limits_downloads(&self) -> bool {
+        self.changes.iter().any(|(_, limits)| limits.download.is_some())
+    }
+}
+
+fn rate(text: &str, needs_unit: bool) -> Result<Option<u64>, String> {
+    let text = text.trim();
+    if text.eq_ignore_ascii_case("off") {
+        return Ok(None);
+    }
+    // rclone reads a bare number as KiB per second, and Cairn as bytes.
+    if needs_unit && !text.contains(char::is_alphabetic) {
+        return Err(format!(
+            "`{text}` needs a unit; write a rate, UP:DOWN or a timetable {EXAMPLE}"
+        ));
+    }
+    match parse_rate(text)? {
+        0 => Err("a rate of 0 would block all requests; `off` removes the limit".into()),
+        rate => Ok(Some(rate)),
+    }
+}
+
+fn bandwidth(text: &str) -> Result<Bandwidth, String> {
+    let (upload, download) = text.split_once(':').unwrap_or((text, "off"));
+    Ok(Bandwidth { upload: rate(upload, true)?, download: rate(download, true)? })
+}
+
+/// Parses `HH:MM` or `DAY-HH:MM` into the day, if any, and the minute of the day.
+fn start(text: &str) -> Option<(Option<u32>, u32)> {
+    let (day, time) = match text.split_once('-') {
+        Some((name, time)) => {
+            let name = name.to_ascii_lowercase();
+            let day = DAYS.iter().position(|day| name.len() >= 3 && day.starts_with(&name))?;
+            (Some(day as u32), time)
+        }
+        None => (None, text),
+    };
+    let (hour, minute) = time.split_once(':')?;
+    let hour = hour.parse::<u32>().ok().filter(|hour| *hour < 24)?;
+    let minute = minute.parse::<u32>().ok().filter(|minute| *minute < 60)?;
+    Some((day, hour * 60 + minute))
+}
+
+impl FromStr for Timetable {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let constant = |limits| Self { changes: vec![(0, limits)] };
+        let Some((before_colon, _)) = text.split_once(':') else {
+            return Ok(constant(Bandwidth { upload: rate(text, false)?, download: None }));
+        };
+        let hour = before_colon.rsplit('-').next().unwrap_or_default().trim();
+        if !text.contains(',') || !hour.bytes().all(|byte| byte.is_ascii_digit()) {
+            return bandwidth(text).map(constant);
+        }
+        let mut changes = Vec::new();
+        for entry in text.split_whitespace() {
+            let invalid = || format!("`{entry}` is not TIME,RATE; write a timetable {EXAMPLE}");
+            let (time, limits) = entry.split_once(',').ok_or_else(invalid)?;
+            let (day, minute) = start(time).ok_or_else(invalid)?;
+            let limits = bandwidth(limits)?;
+            let days = day.map_or(0..=6, |day| day..=day);
+            changes.extend(days.map(|one| (one * MINUTES_PER_DAY + minute, day.is_some(), limits)));
+        }
+        // At the same time, an entry that names the day wins.
+        changes.sort_by_key(|(start, names_day, _)| (*start, *names_day));
+        Ok(Self {
+            changes: changes.into_iter().map(|(start, _, limits)| (start, limits)).collect(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: Option<u64> = Some(1 << 20);
+
+    fn limits(text: &str, day: u32, hour: u32) -> (Option<u64>, Option<u64>) {
+        let limits = text.parse::<Timetable>().unwrap().at(day * MINUTES_PER_DAY + hour * 60);
+        (limits.upload, limits.download)
+    }
+
+    #[test]
+    fn single_rate_limits_only_uploads() {
+        assert_eq!(limits("1 MiB/s", 3, 4), (MIB, None));
+        assert_eq!(limits("512", 3, 4), (Some(512), None));
+        assert_eq!(limits("off:1MiB", 0, 0), (None, MIB));
+        assert_eq!(limits("1MiB : 1MiB", 0, 0), (MIB, MIB));
+    }
+
+    #[test]
+    fn entry_holds_until_the_next_one_and_across_the_week() {
+        let daily = "23:00,off 08:00,1MiB:1MiB sat-08:00,off";
+        assert_eq!(limits(daily, 0, 7), (None, None));
+        assert_eq!(limits(daily, 0, 8), (MIB, MIB));
+        assert_eq!(limits(daily, 4, 22), (MIB, MIB));
+        assert_eq!(limits(daily, 5, 12), (None, None));
+        assert_eq!(limits("Mon-09:00,off Friday-18:00,1MiB", 0, 8), (MIB, None));
+    }
+
+    #[test]
+    fn doubtful_input_is_refused_with_its_cause() {
+        for (text, cause) in [
+            ("08:30", "needs a unit"),
+            ("08:00,512", "needs a unit"),
+            ("24:00,off", "TIME,RATE"),
+            ("08:00,1 MiB", "needs a unit"),
+            ("Xyz-08:00,off", "TIME,RATE"),
+            ("08:00,off 09:00", "TIME,RATE"),
+            ("1MiB:0MiB", "block all"),
+            ("0", "block all"),
+        ] {
+            let error = text.parse::<Timetable>().unwrap_err();
+            assert!(error.contains(cause), "{text}: {error}");
+        }
+    }
+}
