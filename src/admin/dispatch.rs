@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use super::operation::{Context, Registered};
 use super::{
-    backend, backup, checkpoint, conflict, files, fsck, gc, pin, policy, quota, restore_points,
-    schedule, settings, snapshot, sql, status, trash,
+    backend, backup, cache, checkpoint, conflict, files, fsck, gc, pin, policy, quota,
+    restore_points, schedule, settings, snapshot, sql, status, trash,
 };
 use crate::protocol::failure::Failure;
 use crate::protocol::request::Message;
@@ -23,6 +23,7 @@ const GROUPS: &[&[Registered]] = &[
     backup::import::OPERATIONS,
     backup::remote::OPERATIONS,
     backup::transfer::OPERATIONS,
+    cache::OPERATIONS,
     checkpoint::OPERATIONS,
     conflict::OPERATIONS,
     files::info::OPERATIONS,

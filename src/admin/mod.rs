@@ -7,6 +7,7 @@
 pub(crate) mod as_user;
 pub(crate) mod backend;
 pub(crate) mod backup;
+pub(crate) mod cache;
 pub(crate) mod checkpoint;
 pub(crate) mod conflict;
 pub(crate) mod dispatch;

@@ -7,6 +7,7 @@
 mod args;
 mod backend;
 mod backup;
+mod cache;
 mod car;
 mod cid;
 mod client;

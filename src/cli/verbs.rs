@@ -13,6 +13,7 @@ use super::backend::heal::Heal;
 use super::backend::loss::SimulateLoss;
 use super::backend::migrate::Migrate;
 use super::backup::args::BackupVerb;
+use super::cache::CacheVerb;
 use super::car::inspect::CarVerb;
 use super::http::TokenVerb;
 use super::key::command::KeyVerb;
@@ -189,6 +190,11 @@ pub(super) enum Verb {
     Queue {
         #[command(subcommand)]
         verb: QueueVerb,
+    },
+    /// Download files ahead of use, keep them offline, or evict them.
+    Cache {
+        #[command(subcommand)]
+        verb: CacheVerb,
     },
     /// Manage size and inode limits.
     Quota {
@@ -388,6 +394,7 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
         Verb::Pin { verb } => super::pins::pin(verb, &output),
         Verb::Queue { verb } => super::queue::queue(verb, &output),
         Verb::Snapshot { verb } => super::snapshot::snapshot(verb, &output),
+        Verb::Cache { verb } => super::cache::cache(verb, &output),
         Verb::Quota { verb } => super::quota::quota(verb, &output),
         Verb::Backup { verb } => super::backup::command::backup(verb, &output),
         Verb::Schedule { verb } => super::schedule::schedule(verb, &output),

@@ -46,6 +46,7 @@ pub use self::backend::registry::Registry;
 pub(crate) use self::backend::registry::alias_error;
 pub use self::backend::status::{BackendState, BackendStatus};
 pub use self::cache::evictor::{CacheState, Evicted, Evictor, staged_files};
+pub(crate) use self::cache::kept::KeptPaths;
 pub(crate) use self::checkpoint::checkpointer::Session;
 pub use self::checkpoint::checkpointer::{CheckpointStatus, Checkpointer, CheckpointerOptions};
 pub(crate) use self::checkpoint::event_files::load_checkpoint_events;

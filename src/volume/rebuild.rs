@@ -23,8 +23,8 @@ use crate::metadata::{
 };
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{
-    BackendNote, BlockCheck, Conflict, Head, LocalHistory, Recovered, ReplicationError, Survey,
-    Unsent, Version, is_damage, load_checkpoint_events, load_head, newest_local_head,
+    BackendNote, BlockCheck, Conflict, Head, KeptPaths, LocalHistory, Recovered, ReplicationError,
+    Survey, Unsent, Version, is_damage, load_checkpoint_events, load_head, newest_local_head,
     recover_events, remove_unsent,
 };
 use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
@@ -176,6 +176,7 @@ impl Stage {
         new.note_covered(&Version::of(&head.manifest))?;
         new.note_checkpoint(merged.highest())?;
         new.set_queue_paused(old.is_queue_paused()?)?;
+        KeptPaths::load(old)?.store(new)?;
         new.note_cache(old.is_cache_noted()?)?;
         if let Some(spending) = old.stored_spending()? {
             new.store_spending(&spending)?;

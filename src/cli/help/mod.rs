@@ -40,6 +40,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
         "Maintenance",
         &[
             "config",
+            "cache",
             "quota",
             "fsck",
             "gc",

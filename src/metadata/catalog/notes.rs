@@ -41,6 +41,8 @@ pub(crate) enum Note<'a> {
     BlockCheck,
     /// The result of the last check that a recovery could start from a backend.
     RecoveryCheck(&'a BackendId),
+    /// The inodes whose files this machine's cache never evicts.
+    KeptPaths,
 }
 
 impl Note<'_> {
@@ -59,6 +61,7 @@ impl Note<'_> {
             Self::UnrecordedContents(page) => format!("Frollback:{page}").into_bytes(),
             Self::BlockCheck => b"Fblockcheck".to_vec(),
             Self::RecoveryCheck(id) => format!("Frecoverable:{id}").into_bytes(),
+            Self::KeptPaths => b"Fkept".to_vec(),
             Self::StaleLinks => b"Flinks".to_vec(),
         }
     }

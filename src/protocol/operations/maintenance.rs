@@ -1,4 +1,4 @@
-//! Requests of `cairn checkpoint` and `cairn fsck`, and the download of all files.
+//! Requests of `cairn checkpoint`, `cairn fsck` and `cairn cache`, and the download of all files.
 
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +53,54 @@ impl Request for FetchAll {
     }
 }
 
+/// Downloads the files at or below a path into the local store.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct WarmCache {
+    pub path: Vec<u8>,
+    /// Never evicts them.
+    pub keep: bool,
+}
+
+impl Request for WarmCache {
+    const NAME: &'static str = "cache_warm";
+    type Response = CachedPath;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Stops keeping the files at or below a path, and evicts them.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DropFromCache {
+    pub path: Vec<u8>,
+}
+
+impl Request for DropFromCache {
+    const NAME: &'static str = "cache_drop";
+    type Response = DroppedPath;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Lists the paths that the cache keeps.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListKept {}
+
+impl Request for ListKept {
+    const NAME: &'static str = "cache_list";
+    type Response = KeptInCache;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
 /// The response to [`Fsck`]. If problems remain, the request fails instead.
 #[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub(crate) struct FsckReport {
@@ -77,4 +125,27 @@ pub(crate) struct Fetched {
     pub contents: u64,
     /// Number of blocks downloaded.
     pub blocks: u64,
+}
+
+/// The files at or below a path that have data outside the metadata.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct CachedPath {
+    pub path: String,
+    pub files: u64,
+    pub bytes: u64,
+}
+
+/// The response to [`DropFromCache`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct DroppedPath {
+    pub path: String,
+    pub evicted_bytes: u64,
+    /// Number of files that still have data in the cache.
+    pub remaining_files: u64,
+}
+
+/// The response to [`ListKept`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct KeptInCache {
+    pub kept: Vec<CachedPath>,
 }

@@ -3,7 +3,7 @@
 //! A pass proceeds as follows:
 //!
 //! 1. Select the least recently used pins among those recently verified on enough distinct,
-//!    readable backends.
+//!    readable backends. Kept files (`kept`) are never selected.
 //! 2. Mark every block reachable from the other pins, so that shared blocks stay.
 //! 3. Confirm the replicas with their backends and recheck the records in one transaction, as for a
 //!    release. Pins that fail this check are marked too.
@@ -20,10 +20,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::Serialize;
 
+use super::kept::KeptPaths;
 use crate::backends::Presence;
 use crate::content::{inline_block, parse_node};
 use crate::metadata::{ContentRecord, Namespace};
 use crate::replication::error::ReplicationError;
+use crate::replication::fetch::contents::fetch_each;
 use crate::replication::gc::Mark;
 use crate::replication::machine::{Content, Dirty};
 use crate::replication::replicator::Replicator;
@@ -53,6 +55,9 @@ const VERIFICATIONS_MAX: usize = 256;
 const SMALL_CONTENT_BYTES: u64 = 4 << 20;
 /// Number of roots per presence query.
 const PRESENCE_BATCH: usize = 512;
+
+/// A download that stores nothing new this many times in a row has no room.
+const WARM_ATTEMPTS: u32 = 3;
 
 /// The state of the cache at its last scan.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -147,6 +152,8 @@ struct Selection {
 struct LocalBlocks {
     leaves: Vec<(Location, Cid)>,
     nodes: Vec<(Location, Cid)>,
+    /// The blocks that they link to and that are not stored.
+    missing: usize,
 }
 
 impl LocalBlocks {
@@ -180,7 +187,7 @@ impl Evictor {
     /// # Errors
     /// Fails if the metadata or the store cannot be read.
     pub fn look(&self) -> Result<CacheState, ReplicationError> {
-        let found = self.survey()?.state;
+        let found = self.survey(None)?.state;
         let mut state = self.state.lock();
         *state = CacheState { stuck: state.stuck, ..found };
         Ok(*state)
@@ -201,14 +208,75 @@ impl Evictor {
             self.settle(CacheState { stuck: false, ..self.state() });
             return Ok(Some(Evicted::default()));
         }
+        let done = self.evict_among(None, wanted)?;
+        self.settle(done.map_or(CacheState { stuck: true, ..self.state() }, |(_, state)| state));
+        Ok(done.map(|(evicted, _)| evicted))
+    }
+
+    /// Evicts as much of these contents as is safe, and requests verification for the rest. Returns
+    /// the bytes evicted.
+    pub(crate) fn evict(&self, roots: &HashSet<Cid>) -> Result<u64, ReplicationError> {
+        let suspended = self.suspended.lock();
+        let mut bytes = 0;
+        loop {
+            let done = if *suspended { None } else { self.evict_among(Some(roots), u64::MAX)? };
+            let Some((evicted, _)) = done else {
+                let text = "a backup, an export or an import is using the cache; try again later";
+                return Err(std::io::Error::other(text).into());
+            };
+            bytes += evicted.bytes;
+            if !evicted.more {
+                return Ok(bytes);
+            }
+        }
+    }
+
+    /// Returns whether any leaf of a content is cached. Eviction leaves its inner nodes.
+    pub(crate) fn has_data(&self, root: &Cid) -> Result<bool, ReplicationError> {
+        Ok(!self.held(root)?.leaves.is_empty())
+    }
+
+    /// Downloads these contents into the cache, and evicts others for them.
+    ///
+    /// # Errors
+    /// Fails with `NoSpace` if nothing more can be evicted.
+    pub(crate) fn warm(&self, roots: &[Cid]) -> Result<(), ReplicationError> {
+        let mut left = roots.to_vec();
+        let mut least_missing = usize::MAX;
+        let mut attempts = 0;
+        while attempts < WARM_ATTEMPTS {
+            left.iter().for_each(|root| self.store.note_read(root));
+            fetch_each(&self.shared, &left).into_iter().try_for_each(|result| result.map(drop))?;
+            self.store.sync_kept()?;
+            let mut missing = 0;
+            for root in std::mem::take(&mut left) {
+                let held = self.held(&root)?;
+                missing += held.missing;
+                left.extend((held.missing > 0).then_some(root));
+            }
+            if left.is_empty() {
+                return Ok(());
+            }
+            attempts = if missing < least_missing { 0 } else { attempts + 1 };
+            least_missing = least_missing.min(missing);
+            // A volume that is not mounted has no eviction thread.
+            self.pass()?;
+        }
+        Err(StoreError::NoSpace.into())
+    }
+
+    /// Evicts about `wanted` bytes of `only`, or of any pins. Returns `None` if the store is held
+    /// against collection.
+    fn evict_among(
+        &self,
+        only: Option<&HashSet<Cid>>,
+        wanted: u64,
+    ) -> Result<Option<(Evicted, CacheState)>, ReplicationError> {
         self.store.sync_kept()?;
         // The collection's guard protects everything written from here on.
-        let Some(collection) = self.store.begin_collection() else {
-            self.settle(CacheState { stuck: true, ..self.state() });
-            return Ok(None);
-        };
+        let Some(collection) = self.store.begin_collection() else { return Ok(None) };
         failpoint::reach("replication.evict.begun");
-        let survey = self.survey()?;
+        let survey = self.survey(only)?;
         let mut chosen = self.choose(&survey.clean, wanted)?;
         let mut report = CollectReport::default();
         // A follower has no data of its own, and no other collector for the blocks of deleted files.
@@ -242,13 +310,13 @@ impl Evictor {
             self.ask_for_proofs(&survey.unproven, left)?;
         }
         let gone = report.blocks_removed > 0 || report.segments_removed > 0;
-        self.settle(CacheState { stuck: !gone && !report.more, ..survey.state });
-        Ok(Some(Evicted {
+        let evicted = Evicted {
             wanted,
             blocks: report.blocks_removed,
             bytes: report.bytes_removed,
             more: report.more || (gone && left > 0),
-        }))
+        };
+        Ok(Some((evicted, CacheState { stuck: !gone && !report.more, ..survey.state })))
     }
 
     fn settle(&self, state: CacheState) {
@@ -257,7 +325,7 @@ impl Evictor {
     }
 
     /// Classifies the pins that have local blocks.
-    fn survey(&self) -> Result<Survey, ReplicationError> {
+    fn survey(&self, only: Option<&HashSet<Cid>>) -> Result<Survey, ReplicationError> {
         let machine = &self.shared.machine;
         let places = machine.places();
         let moment = machine.moment(&places);
@@ -266,9 +334,14 @@ impl Evictor {
         busy.extend(staged.into_iter().filter_map(|(_, staged)| staged.base));
         let (mut clean, mut unproven) = (LruHeap::new(ROOTS_MAX), LruHeap::new(VERIFICATIONS_MAX));
         let mut state = CacheState { at_s: moment.now.seconds, ..CacheState::default() };
+        let kept = KeptPaths::load(&self.shared.namespace)?.roots(&self.shared.namespace)?;
+        let is_spared = |root: &Cid| {
+            only.is_some_and(|only| !only.contains(root))
+                || kept.as_ref().is_some_and(|kept| kept.contains(root))
+        };
         let mut outcome = Ok(());
         self.shared.namespace.each_content(&mut |root, record| {
-            if record.refs == 0 || inline_block(root).is_some() {
+            if record.refs == 0 || inline_block(root).is_some() || is_spared(root) {
                 return ControlFlow::Continue(());
             }
             let last_used_us = match self.store.last_used(root) {
@@ -345,7 +418,10 @@ impl Evictor {
             if inline_block(&id).is_some() || !seen.insert(id) {
                 continue;
             }
-            let Some(place) = self.store.locate(&id)? else { continue };
+            let Some(place) = self.store.locate(&id)? else {
+                held.missing += 1;
+                continue;
+            };
             if id.codec() != cid::DAG_PB {
                 if held.leaves.len() <= BLOCKS_MAX {
                     held.leaves.push((place, id));

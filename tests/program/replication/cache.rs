@@ -14,7 +14,7 @@ const MIB: u64 = 1 << 20;
 /// Allowed excess over the budget during reads, for a pack's reservation and in-flight downloads.
 const SLACK: u64 = 16 * MIB;
 
-fn bytes(seed: u64, len: usize) -> Vec<u8> {
+pub(super) fn bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut data = vec![0; len];
     random.fill(&mut data);
@@ -34,13 +34,18 @@ fn taken(dir: &Path) -> u64 {
     sum
 }
 
-fn blocks_taken(volume: &Volume<'_>) -> u64 {
+pub(super) fn blocks_taken(volume: &Volume<'_>) -> u64 {
     let store = volume.dir.join("store");
     taken(&store.join("packs")) + taken(&store.join("segments"))
 }
 
 /// Creates a volume in cache mode with `cairn init`.
-fn cache<'w>(world: &'w World, backends: &[&str], policy: &str, size: &str) -> Volume<'w> {
+pub(super) fn cache<'w>(
+    world: &'w World,
+    backends: &[&str],
+    policy: &str,
+    size: &str,
+) -> Volume<'w> {
     let volume = Volume { world, dir: world.path("volume") };
     let mut words = vec!["init", "--policy", policy, "--local-role", "cache", "--cache-size", size];
     let urls: Vec<String> = backends.iter().map(|name| world.backend_url(name)).collect();
@@ -74,7 +79,7 @@ fn same(world: &World, source: &Path, mount: &Mount<'_>) {
     assert_eq!(found.stdout, "", "{found:?}");
 }
 
-fn until_settled(volume: &Volume<'_>) {
+pub(super) fn until_settled(volume: &Volume<'_>) {
     wait_until("all replicas are verified", || {
         let status = volume.status();
         status["queue"]["pending"] == 0 && status["pins"]["unverified"] == 0

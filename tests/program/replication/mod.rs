@@ -2,11 +2,13 @@
 
 mod backend_admin;
 mod cache;
+mod cache_verbs;
 mod cold_reads;
 mod degraded;
 mod evidence;
 mod gc;
 mod healing;
+mod outages;
 mod pins;
 mod policies;
 mod recoverability;

@@ -1,0 +1,236 @@
+//! `cairn cache`: downloads files ahead of their use, keeps them for offline use, and evicts them.
+
+use std::collections::HashSet;
+use std::ops::ControlFlow;
+
+use super::backup::interruption::Interruption;
+use super::error::{Error, failed, usage};
+use super::operation::{Context, Operation, Registered, register};
+use crate::content::is_self_contained;
+use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::operations::maintenance::{
+    CachedPath, DropFromCache, DroppedPath, KeptInCache, ListKept, WarmCache,
+};
+use crate::replication::KeptPaths;
+use crate::types::{ByteSize, Cid, Ino, printable_path};
+use crate::volume::Volume;
+use crate::volume::lookup::resolve;
+
+pub(super) const OPERATIONS: &[Registered] =
+    &[register::<WarmCache>(), register::<DropFromCache>(), register::<ListKept>()];
+
+/// The files that are downloaded between two progress reports.
+const DOWNLOAD_BATCH: Amount = Amount { files: 64, bytes: 16 << 20 };
+/// The files of one eviction, which scans the whole tree.
+const EVICTION_BATCH: Amount = Amount { files: 16_384, bytes: u64::MAX };
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Amount {
+    files: u64,
+    bytes: u64,
+}
+
+/// Passes the contents of the files at or below `top` to `work`, in batches of about `size`.
+/// `work` also receives the amount so far, including the batch. Returns the total.
+fn in_batches(
+    volume: &Volume,
+    top: Ino,
+    size: Amount,
+    work: &mut dyn FnMut(&[Cid], Amount) -> Result<(), Error>,
+) -> Result<Amount, Error> {
+    let mut total = Amount::default();
+    let mut roots = Vec::new();
+    let mut bytes = 0;
+    let mut add = |root: &Cid| {
+        let record = volume.namespace.content(root).map_err(failed)?;
+        let Some(record) = record.filter(|_| !is_self_contained(root)) else { return Ok(()) };
+        roots.push(*root);
+        bytes += record.stored_bytes();
+        total = Amount { files: total.files + 1, bytes: total.bytes + record.stored_bytes() };
+        if roots.len() as u64 >= size.files || bytes >= size.bytes {
+            bytes = 0;
+            work(&std::mem::take(&mut roots), total)?;
+        }
+        Ok::<(), Error>(())
+    };
+    let mut outcome = Ok(());
+    let walked = volume.namespace.each_file(top, &mut |_, root| {
+        outcome = add(root);
+        if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    walked.map_err(failed).and(outcome)?;
+    if !roots.is_empty() {
+        work(&roots, total)?;
+    }
+    Ok(total)
+}
+
+fn measure(volume: &Volume, top: Ino) -> Result<Amount, Error> {
+    in_batches(volume, top, EVICTION_BATCH, &mut |_, _| Ok(()))
+}
+
+fn require_cache(volume: &Volume) -> Result<(), Error> {
+    if volume.store.budget().is_some() {
+        return Ok(());
+    }
+    Err(usage(
+        "the local store is a replica, which keeps every file\nhint: make it a cache with `cairn \
+         mount --local-role cache`",
+    ))
+}
+
+fn is_at_or_below(volume: &Volume, ino: Ino, top: Ino) -> Result<bool, Error> {
+    /// Ends the walk in a damaged tree.
+    const MAX_DEPTH: usize = 4096;
+    let mut at = ino;
+    for _ in 0..MAX_DEPTH {
+        if at == top || at == Ino::ROOT {
+            break;
+        }
+        at = volume.namespace.inode(at).map_err(failed)?.parent;
+    }
+    Ok(at == top)
+}
+
+fn path_of(volume: &Volume, ino: Ino) -> Result<String, Error> {
+    Ok(printable_path(&volume.namespace.path_of(ino).map_err(failed)?.unwrap_or_default()))
+}
+
+/// The kept paths, by their relation to one inode.
+#[derive(Default)]
+struct KeptAround {
+    /// A kept folder that contains it.
+    above: Option<Ino>,
+    /// The kept paths that are neither it nor below it.
+    others: KeptPaths,
+    is_kept_below: bool,
+}
+
+impl KeptAround {
+    fn of(volume: &Volume, ino: Ino) -> Result<Self, Error> {
+        let mut around = Self::default();
+        for kept in KeptPaths::load(&volume.namespace).map_err(failed)?.0 {
+            if is_at_or_below(volume, kept, ino)? {
+                around.is_kept_below = true;
+                continue;
+            }
+            if is_at_or_below(volume, ino, kept)? {
+                around.above = Some(kept);
+            }
+            around.others.0.insert(kept);
+        }
+        Ok(around)
+    }
+}
+
+/// Fails unless `bytes` fit in the cache beside the kept files.
+fn refuse_beyond_cache(
+    volume: &Volume,
+    path: &str,
+    bytes: u64,
+    kept: &KeptAround,
+) -> Result<(), Error> {
+    let Some(capacity) = volume.store.lasting_bytes().map_err(failed)? else { return Ok(()) };
+    let mut others = 0;
+    for ino in &kept.others.0 {
+        others += measure(volume, *ino)?.bytes;
+    }
+    if kept.above.is_some() || bytes + others <= capacity {
+        return Ok(());
+    }
+    Err(failed(format!(
+        "{path} has {}, and the cache has room for {}\nhint: mount with a larger --cache-size, free \
+         disk space, or drop what `cairn cache ls` lists",
+        ByteSize(bytes),
+        ByteSize(capacity.saturating_sub(others))
+    )))
+}
+
+fn report(progress: Progress<'_>, what: &str, done: Amount, total: Amount) {
+    progress(ProgressReport { what: what.into(), done: done.bytes, total: Some(total.bytes) });
+}
+
+impl Operation for WarmCache {
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<CachedPath, Error> {
+        let (ino, path) = resolve(volume, &self.path)?;
+        let total = measure(volume, ino)?;
+        let mut kept = KeptAround::of(volume, ino)?;
+        refuse_beyond_cache(volume, &path, total.bytes, &kept)?;
+        if self.keep {
+            require_cache(volume)?;
+            if ino.is_in_restore_points() {
+                return Err(usage(format!(
+                    "{path} is in a restore point, which expires; restore it first"
+                )));
+            }
+            if kept.above.is_none() {
+                kept.others.0.insert(ino);
+                kept.others.store(&volume.namespace).map_err(failed)?;
+            }
+        }
+        let interruption = Interruption::of_client(volume, client);
+        report(progress, "bytes downloaded", Amount::default(), total);
+        let Amount { files, bytes } =
+            in_batches(volume, ino, DOWNLOAD_BATCH, &mut |roots, done| {
+                interruption.stop("the download")?;
+                let downloaded = match volume.store.budget() {
+                    Some(_) => volume.evictor.warm(roots),
+                    None => volume.replicator.fetch_all(roots).map(drop),
+                };
+                downloaded
+                    .map_err(|error| failed(format!("cannot download all of {path}: {error}")))?;
+                report(progress, "bytes downloaded", done, total);
+                Ok(())
+            })?;
+        volume.namespace.engine().persist().map_err(failed)?;
+        Ok(CachedPath { path, files, bytes })
+    }
+}
+
+impl Operation for DropFromCache {
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<DroppedPath, Error> {
+        require_cache(volume)?;
+        let (ino, path) = resolve(volume, &self.path)?;
+        let kept = KeptAround::of(volume, ino)?;
+        if let Some(above) = kept.above {
+            let above = path_of(volume, above)?;
+            return Err(usage(format!("{path} is kept as a part of {above}; drop that folder")));
+        }
+        if kept.is_kept_below {
+            kept.others.store(&volume.namespace).map_err(failed)?;
+        }
+        let total = measure(volume, ino)?;
+        let interruption = Interruption::of_client(volume, client);
+        let mut dropped = DroppedPath { path, evicted_bytes: 0, remaining_files: 0 };
+        in_batches(volume, ino, EVICTION_BATCH, &mut |roots, done| {
+            interruption.stop("the eviction")?;
+            let distinct: HashSet<Cid> = roots.iter().copied().collect();
+            dropped.evicted_bytes += volume.evictor.evict(&distinct).map_err(failed)?;
+            for root in roots {
+                dropped.remaining_files +=
+                    u64::from(volume.evictor.has_data(root).map_err(failed)?);
+            }
+            report(progress, "bytes checked", done, total);
+            Ok(())
+        })?;
+        Ok(dropped)
+    }
+}
+
+impl Operation for ListKept {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<KeptInCache, Error> {
+        let mut kept = Vec::new();
+        for ino in KeptPaths::load(&volume.namespace).map_err(failed)?.0 {
+            let Amount { files, bytes } = measure(volume, ino)?;
+            kept.push(CachedPath { path: path_of(volume, ino)?, files, bytes });
+        }
+        kept.sort_by(|one, other| one.path.cmp(&other.path));
+        Ok(KeptInCache { kept })
+    }
+}

@@ -1,0 +1,91 @@
+//! `cairn cache`: chooses which files are on the local disk.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+
+use super::args::target::MountOrVolume;
+use super::client::Target;
+use super::output::Output;
+use super::table::Table;
+use crate::protocol::failure::Failure;
+use crate::protocol::operations::maintenance::{DropFromCache, ListKept, WarmCache};
+use crate::types::{ByteSize, counted, grouped};
+
+#[derive(Debug, Args)]
+pub(super) struct CachePath {
+    /// File or directory in a mount (with --volume, relative to the volume root).
+    path: PathBuf,
+    #[arg(from_global)]
+    volume: Option<PathBuf>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum CacheVerb {
+    /// Download files now, so that reading them is fast. They may be evicted later.
+    #[command(after_help = "Example:\n  cairn cache warm ~/data/photos/2024")]
+    Warm(CachePath),
+    /// Download files and never evict them, for offline use.
+    #[command(
+        after_help = "Example:\n  cairn cache keep ~/data/thesis\n\nFiles that are written into a kept folder are kept too. Run it again after files were moved there, or were written on another machine."
+    )]
+    Keep(CachePath),
+    /// Stop keeping files, and evict those that are verified on backends. Nothing is deleted.
+    #[command(after_help = "Example:\n  cairn cache drop ~/data/thesis")]
+    Drop(CachePath),
+    /// List what is kept.
+    Ls {
+        #[command(flatten)]
+        target: MountOrVolume,
+    },
+}
+
+pub(super) fn cache(verb: CacheVerb, output: &Output) -> Result<(), Failure> {
+    match verb {
+        CacheVerb::Warm(of) => warm(of, false, output),
+        CacheVerb::Keep(of) => warm(of, true, output),
+        CacheVerb::Drop(of) => evict(of, output),
+        CacheVerb::Ls { target } => list(target, output),
+    }
+}
+
+fn warm(of: CachePath, keep: bool, output: &Output) -> Result<(), Failure> {
+    let (target, path) = Target::of_path_in(&of.path, of.volume)?;
+    let cached = target.call(&WarmCache { path, keep }, output)?;
+    let state = if keep { "is kept on this disk" } else { "is on this disk" };
+    let files = counted(cached.files, "file", "files");
+    let text = format!("{} {state}: {files}, {}.", cached.path, ByteSize(cached.bytes));
+    output.sentence(&cached, &text);
+    Ok(())
+}
+
+fn evict(of: CachePath, output: &Output) -> Result<(), Failure> {
+    let (target, path) = Target::of_path_in(&of.path, of.volume)?;
+    let dropped = target.call(&DropFromCache { path }, output)?;
+    let text = format!("Evicted {} of {}.", ByteSize(dropped.evicted_bytes), dropped.path);
+    output.sentence(&dropped, &text);
+    if dropped.remaining_files > 0 {
+        output.note(&format!(
+            "{} data here that is still being uploaded or verified, was stored just now, or belongs \
+             to other files too",
+            counted(dropped.remaining_files, "file has", "files have")
+        ));
+    }
+    Ok(())
+}
+
+fn list(target: MountOrVolume, output: &Output) -> Result<(), Failure> {
+    let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
+    let found = target.call(&ListKept {}, output)?;
+    if found.kept.is_empty() {
+        output.lines(&found, &[]);
+        output.note("nothing is kept; keep a folder for offline use with `cairn cache keep PATH`");
+        return Ok(());
+    }
+    let mut table = Table::new(&["PATH", "FILES", "SIZE"]).right_align(&[1, 2]);
+    for kept in &found.kept {
+        table.row(vec![kept.path.clone(), grouped(kept.files), ByteSize(kept.bytes).to_string()]);
+    }
+    output.lines(&found, &table.lines());
+    Ok(())
+}

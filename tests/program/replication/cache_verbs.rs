@@ -1,0 +1,86 @@
+//! `cairn cache warm`, `keep`, `drop` and `ls`.
+
+use std::fs;
+
+use super::cache::{blocks_taken, bytes, cache, until_settled};
+use crate::support::{Mount, World, wait_until};
+
+const MIB: u64 = 1 << 20;
+
+fn write_folder(mount: &Mount<'_>, name: &str, seeds: std::ops::Range<u64>) {
+    fs::create_dir_all(mount.path(name)).unwrap();
+    for seed in seeds {
+        fs::write(mount.path(&format!("{name}/{seed}")), bytes(seed, 4 << 20)).unwrap();
+    }
+}
+
+fn assert_reads(mount: &Mount<'_>, name: &str, seeds: std::ops::Range<u64>) {
+    for seed in seeds {
+        assert!(fs::read(mount.path(&format!("{name}/{seed}"))).unwrap() == bytes(seed, 4 << 20));
+    }
+}
+
+#[test]
+fn kept_folder_is_readable_offline_until_it_is_dropped() {
+    let Some(world) = World::mountable("cache_verbs::keep") else { return };
+    let volume = cache(&world, &["b"], "min=1,target=1", "64MiB");
+    let mount = volume.mount();
+    write_folder(&mount, "thesis", 0..4);
+    write_folder(&mount, "films", 10..40);
+    mount.umount().ok();
+    fs::remove_dir_all(&volume.dir).unwrap();
+    world.recover("b", "volume");
+    let mount = volume.mount_with(&["--local-role", "cache", "--cache-size", "64MiB"]);
+    let cache =
+        |verb: &str, name: &str| world.cairn(&["cache", verb, &world.text(&format!("mnt/{name}"))]);
+    cache("keep", "films").fails(1, &["films has 120", "the cache has room for"]);
+    assert!(cache("keep", "thesis").ok().stdout.contains("thesis is kept on this disk: 4 files"));
+    cache("drop", "thesis/0").fails(2, &["is kept as a part of /thesis"]);
+    fs::rename(mount.path("thesis"), mount.path("book")).unwrap();
+    write_folder(&mount, "book", 4..5);
+    until_settled(&volume);
+    assert_reads(&mount, "films", 10..40);
+    assert_eq!(cache("ls", "").ok().stdout.matches("/book").count(), 1);
+    mount.umount().ok();
+
+    fs::rename(world.path("b"), world.path("away")).unwrap();
+    let mount = volume.mount_with(&["--read-only"]);
+    assert_reads(&mount, "book", 0..5);
+    mount.umount().ok();
+    fs::rename(world.path("away"), world.path("b")).unwrap();
+
+    let mount = volume.mount();
+    wait_until("everything is evicted", || {
+        let has_left_data = cache("drop", "").ok().stderr.contains("data here");
+        !has_left_data && blocks_taken(&volume) < 12 * MIB
+    });
+    assert!(cache("ls", "").ok().stderr.contains("nothing is kept"));
+    mount.umount().ok();
+    volume.cairn(&["cache", "warm", "/book"]).ok();
+    assert!(blocks_taken(&volume) >= 20 * MIB);
+    assert_reads(&volume.mount(), "book", 0..5);
+}
+
+#[test]
+fn drop_leaves_data_that_no_backend_has() {
+    let Some(world) = World::mountable("cache_verbs::drop") else { return };
+    let volume = cache(&world, &["b"], "min=1,target=1,wait_on=fsync", "64MiB");
+    let mount = volume.mount();
+    volume.cairn(&["queue", "pause"]).ok();
+    write_folder(&mount, "new", 0..1);
+    world.cairn_ok(&["cid", &mount.text("new/0")]);
+    let run = world.cairn(&["cache", "drop", &mount.text("new")]).ok();
+    assert!(run.stderr.contains("1 file has data here"), "{run:?}");
+    assert!(blocks_taken(&volume) >= 4 * MIB);
+    volume.cairn(&["queue", "resume"]).ok();
+}
+
+#[test]
+fn replica_has_nothing_to_keep_or_drop() {
+    let Some(world) = World::mountable("cache_verbs::replica") else { return };
+    let mount = world.mount_new_volume(&[]);
+    for verb in ["keep", "drop"] {
+        world.cairn(&["cache", verb, &mount.text("")]).fails(2, &["the local store is a replica"]);
+    }
+    world.cairn(&["cache", "warm", &mount.text("missing")]).fails(3, &["missing"]);
+}
