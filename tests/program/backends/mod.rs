@@ -11,6 +11,7 @@ mod packs;
 mod pinata;
 mod pinning_service;
 mod providers;
+mod recovery_traffic;
 pub mod s3;
 mod sftp;
 mod slow_lines;

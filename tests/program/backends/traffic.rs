@@ -2,47 +2,62 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
+
+use cairnfs::runtime::Shutdown;
 
 use crate::support::{Mount, Proxy, Random, S3Server, Volume, World, wait_until};
 
-const MIB: usize = 1 << 20;
+pub(super) const MIB: usize = 1 << 20;
 
-struct Site<'w> {
-    volume: Volume<'w>,
-    proxy: Proxy,
-    url: String,
+pub(super) struct Site<'w> {
+    pub volume: Volume<'w>,
+    pub proxy: Proxy,
+    pub url: String,
     server: S3Server,
 }
 
 impl<'w> Site<'w> {
-    fn start(world: &'w World, settings: &str) -> Option<Self> {
+    pub fn start(world: &'w World, settings: &str) -> Option<Self> {
         let server = S3Server::start(world, "traffic")?;
         let proxy = Proxy::counting(server.port());
         let url = server.url_by(proxy.port(), "p", settings);
         let volume = world.folder("volume");
-        volume.cairn(&["init", "--backend", &url]).ok();
+        match url.strip_suffix("&encrypt=1") {
+            Some(plain) => drop(world.encrypted_volume(&[plain.to_owned()], "min=2,target=2")),
+            None => drop(volume.cairn(&["init", "--backend", &url]).ok()),
+        }
         // The number of periodic checkpoints would depend on the machine's speed.
         volume.set(&["checkpoint.delta_interval_s=3600"]);
         Some(Self { volume, proxy, url, server })
     }
 
     /// Mounts, and gets the session's first checkpoint out of the way.
-    fn mount(&self) -> Mount<'w> {
+    pub fn mount(&self) -> Mount<'w> {
         let mount = self.volume.mount();
         fs::write(mount.path("first"), "first").unwrap();
         self.sync();
         mount
     }
 
-    fn sync(&self) {
+    pub fn sync(&self) {
         self.volume.cairn(&["sync"]).ok();
         wait_until("every copy is verified", || self.volume.status()["pins"]["unverified"] == 0);
     }
 
+    pub fn pack_head(&self) -> serde_json::Value {
+        let parse = |text: &str| -> serde_json::Value {
+            serde_json::from_str(text.lines().next().unwrap()).unwrap()
+        };
+        let head = parse(&self.server.read("p/packs/head"));
+        let Some(signed) = head["body"].as_str() else { return head };
+        parse(parse(signed)["head"].as_str().unwrap())
+    }
+
     fn remount_empty(&self, mount: Mount<'_>) -> Mount<'w> {
         mount.umount().ok();
-        fs::remove_dir_all(&self.volume.dir).unwrap();
-        self.volume.cairn(&["recover", "--from", &self.url]).ok();
+        self.recover();
         let mount = self.volume.mount_with(&["--local-role", "cache", "--cache-size", "4GiB"]);
         self.volume.cairn(&["checkpoint", "--now"]).ok();
         mount
@@ -132,12 +147,86 @@ fn dead_packs_are_deleted_unread() {
     let traffic = site.proxy.measure(|| {
         site.volume.cairn(&["gc", "--run", "--no-grace"]).ok();
     });
-    let head = fs::read_to_string(site.server.download("p/packs").join("head")).unwrap();
-    let head: serde_json::Value = serde_json::from_str(head.lines().next().unwrap()).unwrap();
+    let head = site.pack_head();
     let is_retired = |key: &str| head["retired"].get(key.rsplit('/').next().unwrap()).is_some();
     let packs = site.server.objects("p/packs");
     assert!(packs.iter().all(|(key, len)| *len < MIB as u64 || is_retired(key)), "{packs:?}");
     assert!(traffic.down < MIB);
+}
+
+#[test]
+fn small_changes_upload_no_base_checkpoint() {
+    let Some(world) = World::mountable("traffic::trickle") else { return };
+    let Some(site) = Site::start(&world, "") else { return };
+    site.volume.set(&["checkpoint.base_interval_s=1"]);
+    site.volume.cairn(&["policy", "set", "min=2,target=2,wait_on=fsync"]).ok();
+    let mount = site.mount();
+    let mut files: Vec<Vec<u8>> = (1..=5000).map(|n| Random::new(n).bytes(200)).collect();
+    for (n, data) in files.iter().enumerate() {
+        fs::write(mount.path(&n.to_string()), data).unwrap();
+    }
+    site.sync();
+    site.volume.cairn(&["checkpoint", "--now", "--base"]).ok();
+    let traffic = site.proxy.measure(|| {
+        for n in (0..5000).step_by(200) {
+            files[n].reverse();
+            fs::write(mount.path(&n.to_string()), &files[n]).unwrap();
+            site.sync();
+            assert!(!Shutdown::default().wait(Duration::from_millis(100)));
+        }
+    });
+    assert!(traffic.up < MIB);
+    let mount = site.remount_empty(mount);
+    for (n, data) in files.iter().enumerate() {
+        assert!(fs::read(mount.path(&n.to_string())).unwrap() == *data, "{n}");
+    }
+}
+
+#[test]
+fn scattered_writes_stay_in_the_journal() {
+    const PAGE: usize = 4096;
+    let Some(world) = World::mountable("traffic::image") else { return };
+    let Some(site) = Site::start(&world, "") else { return };
+    site.volume.set(&["commit.interval_s=1", "commit.replicate_open_s=1"]);
+    let mount = site.mount();
+    let mut random = Random::new(1);
+    let mut image = random.bytes(48 * MIB);
+    fs::write(mount.path("image"), &image).unwrap();
+    site.sync();
+    let follow = ["--follow", &site.server.url("p", ""), "--poll", "100ms"];
+    let (copy, _) = world.folder("follower").mount_apart(&follow);
+    let file = File::options().write(true).open(mount.path("image")).unwrap();
+    let mut written = 0;
+    let traffic = site.proxy.measure(|| {
+        for round in 0..6 {
+            let mut last = 0..0;
+            for leaf in round * 8..round * 8 + 8 {
+                let start = leaf * MIB + random.below(MIB / PAGE) * PAGE;
+                last = start..start + PAGE;
+                image[last.clone()].copy_from_slice(&random.bytes(PAGE));
+                file.write_all_at(&image[last.clone()], start as u64).unwrap();
+                written += PAGE;
+            }
+            if round == 0 {
+                file.sync_all().unwrap();
+            }
+            // Without an fsync, the changes are sent after `replicate_open_s`.
+            wait_until("the follower has the write", || {
+                let mut page = [0; PAGE];
+                let found = File::open(copy.path("image")).unwrap();
+                found.read_exact_at(&mut page, last.start as u64).unwrap();
+                page == image[last.clone()]
+            });
+        }
+        // A pause that would otherwise make a restore point.
+        assert!(!Shutdown::default().wait(Duration::from_secs(5)));
+    });
+    assert!(traffic.up <= 10 * written);
+    drop(copy);
+    mount.kill();
+    drop(file);
+    site.recover();
+    assert!(fs::read(site.volume.mount().path("image")).unwrap() == image);
 }
 
 #[test]

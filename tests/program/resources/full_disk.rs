@@ -7,16 +7,16 @@ use std::process::Command;
 
 use crate::support::{Volume, World, detach, skip, wait_until};
 
-const MIB: usize = 1 << 20;
+pub(super) const MIB: usize = 1 << 20;
 
 /// A dedicated ext4 filesystem, unmounted on drop.
-struct Disk {
-    at: PathBuf,
+pub(super) struct Disk {
+    pub at: PathBuf,
 }
 
 impl Disk {
     /// Reports a skip and returns `None` if loop mounts are unavailable.
-    fn new(test: &str, world: &World, name: &str, mib: u64) -> Option<Self> {
+    pub fn new(test: &str, world: &World, name: &str, mib: u64) -> Option<Self> {
         let (image, at) = (world.path(&format!("{name}.img")), world.make_dir(name));
         File::create(&image).unwrap().set_len(mib * MIB as u64).unwrap();
         let run = |program: &str, words: &[&str], paths: &[&Path]| {
@@ -38,7 +38,7 @@ impl Disk {
         }
     }
 
-    fn free(&self) -> u64 {
+    pub fn free(&self) -> u64 {
         let stat = rustix::fs::statvfs(&self.at).unwrap();
         stat.f_bavail * stat.f_frsize
     }
@@ -64,7 +64,7 @@ fn copy_in(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     file.sync_all()
 }
 
-fn volume_at<'w>(world: &'w World, dir: PathBuf, words: &[&str]) -> Volume<'w> {
+pub(super) fn volume_at<'w>(world: &'w World, dir: PathBuf, words: &[&str]) -> Volume<'w> {
     let text = dir.to_str().unwrap().to_owned();
     let mut all = vec!["init", "--volume", &text];
     all.extend_from_slice(words);

@@ -5,3 +5,4 @@ mod full_disk;
 mod idle;
 mod memory;
 mod quota;
+mod small_disk;

@@ -252,6 +252,11 @@ impl S3Server {
         found
     }
 
+    /// Returns the text of an object.
+    pub fn read(&self, key: &str) -> String {
+        self.rclone(&["cat", &format!("s3:{BUCKET}/{key}")])
+    }
+
     /// Copies the objects under `prefix` into a new directory, and returns it.
     pub fn download(&self, prefix: &str) -> PathBuf {
         let folder = tempfile::tempdir_in(&self.dir).unwrap().keep();

@@ -1,0 +1,67 @@
+//! Volumes that are larger than their local disk.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::path::Path;
+
+use super::full_disk::{Disk, MIB, volume_at};
+use crate::support::{Random, Volume, World};
+
+/// Returns distinct leaves, without generating each.
+fn leaves(count: u32) -> impl Iterator<Item = Vec<u8>> {
+    let filler = Random::new(1).bytes(MIB - 4);
+    (0..count).map(move |n| [&n.to_le_bytes()[..], &filler].concat())
+}
+
+fn write_leaves(path: &Path, count: u32) {
+    let mut file = File::create(path).unwrap();
+    leaves(count).for_each(|leaf| file.write_all(&leaf).unwrap());
+    file.sync_all().unwrap();
+}
+
+fn assert_has_leaves(path: &Path, count: u32) {
+    let mut file = File::open(path).unwrap();
+    let mut found = vec![0; MIB];
+    for leaf in leaves(count) {
+        file.read_exact(&mut found).unwrap();
+        assert!(found == leaf);
+    }
+}
+
+#[test]
+fn cache_takes_a_file_larger_than_its_disk() {
+    for cache_size in ["32MiB", "20GiB"] {
+        let test = "small_disk::large_file";
+        let Some(world) = World::mountable(test) else { return };
+        let Some(disk) = Disk::new(test, &world, "disk", 256) else { return };
+        let backends = ["b", "c"].map(|name| format!("--backend={}", world.backend_url(name)));
+        let words = [&backends[0], &backends[1], "--local-role=cache", "--cache-size", cache_size];
+        let volume = volume_at(&world, disk.at.join("volume"), &words);
+        let mount = volume.mount();
+        let room = rustix::fs::statvfs(&mount.at).unwrap();
+        assert!(room.f_bavail * room.f_frsize > 320 * MIB as u64, "df shows the backends' room");
+        write_leaves(&mount.path("large"), 320);
+        mount.umount().ok();
+        let mount = volume.mount();
+        assert_has_leaves(&mount.path("large"), 320);
+        assert!(disk.free() > 256 * MIB as u64 / 20, "{cache_size}: {}", disk.free());
+        mount.umount().ok();
+    }
+}
+
+#[test]
+fn recovery_onto_a_small_disk_makes_a_cache() {
+    let test = "small_disk::recovery";
+    let Some(world) = World::mountable(test) else { return };
+    let Some(disk) = Disk::new(test, &world, "disk", 160) else { return };
+    let mount = world.mount_new_volume(&[]);
+    write_leaves(&mount.path("large"), 180);
+    mount.umount().ok();
+    let volume = Volume { world: &world, dir: disk.at.join("volume") };
+    let run = volume.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
+    assert!(run.stderr.contains("so the local store is a cache of"), "{run:?}");
+    let mount = volume.mount();
+    assert_has_leaves(&mount.path("large"), 180);
+    fs::write(mount.path("new"), "new").unwrap();
+    mount.umount().ok();
+}
