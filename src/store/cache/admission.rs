@@ -157,11 +157,10 @@ impl LocalStore {
     /// Same as [`LocalStore::sync`].
     pub fn sync_kept(&self) -> Result<(), StoreError> {
         let Some(budget) = &self.budget else { return Ok(()) };
-        if budget.take_unsynced() > 0 {
-            let ticket = PackTicket(self.packs.appended());
-            self.sync(ticket)?;
-        }
-        Ok(())
+        // The count may be zero although blocks are pending: the thread that resets it syncs only up
+        // to its own block.
+        budget.reset_unsynced();
+        self.sync_appended()
     }
 
     /// Records a read of the content at `root`, for eviction order.
@@ -282,6 +281,16 @@ mod tests {
         assert!(store.get(&block(1, 4096).cid).is_err());
         assert!(matches!(store.keep(&block(1, 4096)).unwrap(), Kept::Repaired(_)));
         assert_eq!(store.get(&block(1, 4096).cid).unwrap(), Some(block(1, 4096).data));
+    }
+
+    #[test]
+    fn sync_covers_a_block_whose_count_another_thread_has_reset() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path(), &Arc::default(), 16 << 20);
+        assert_eq!(store.keep(&block(1, 4096)).unwrap(), Kept::Cached);
+        assert!(store.budget.as_ref().unwrap().add_unsynced(16 << 20));
+        store.sync_kept().unwrap();
+        assert!(store.locate(&block(1, 4096).cid).unwrap().is_some());
     }
 
     #[test]

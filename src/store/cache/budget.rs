@@ -167,9 +167,8 @@ impl Budget {
         due
     }
 
-    /// Resets the count of unsynced bytes and returns it.
-    pub fn take_unsynced(&self) -> u64 {
-        self.unsynced.swap(0, Ordering::Relaxed)
+    pub fn reset_unsynced(&self) {
+        self.unsynced.store(0, Ordering::Relaxed);
     }
 
     pub fn note_read(&self, root: &Cid) {
