@@ -369,3 +369,18 @@ fn fsck_restores_damaged_event_file_from_backend() {
     assert_eq!(std::fs::read(&path).unwrap(), whole);
     check(false).unwrap();
 }
+
+#[test]
+fn status_shows_damage_before_it_is_recorded() {
+    let world = World::new(&["b"], "min=2,target=2");
+    let volume = world.open();
+    write(&volume, "file", 0, &random(1, 4096), true);
+    assert!(volume.drain(None, &mut |_| {}).unwrap());
+    let assessor = crate::volume::safety::Assessor::new(&volume);
+    let id = "b".parse().unwrap();
+    // Nothing is verified again while the queue is paused.
+    volume.registry.fleet().write().set_paused(None, true);
+    assert!(assessor.assess().backends[0].complete);
+    volume.registry.distrust(&id).unwrap();
+    assert!(!assessor.assess().backends[0].complete);
+}

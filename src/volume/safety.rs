@@ -171,8 +171,9 @@ impl Assessor {
     }
 
     pub fn assess(&self) -> Safety {
+        // Before the coverage, so that a check that ends meanwhile shows in one of the two.
+        let (places, being_checked) = self.backends_being_checked();
         let (stats, coverage) = (self.namespace.stats(), self.namespace.coverage());
-        let places = self.registry.fleet().read().places();
         let mut metadata = self.checkpointer.metadata_state();
         metadata.holders.retain(|id| self.vfs.journal().is_complete_at(id));
         let protects = |id: &BackendId| places.get(id).is_some_and(|one| protects(one, &places));
@@ -263,8 +264,7 @@ impl Assessor {
         } else {
             Duration::ZERO
         };
-        let returned = self.registry.fleet().read().returned();
-        if let Some(id) = metadata.unchecked.first().or(returned.first()) {
+        if let Some(id) = metadata.unchecked.first().or(being_checked.first()) {
             add(ConditionKind::BackendUnchecked, format!("Backend \"{id}\" is being checked."));
         } else if let Some(new) = (places.all.iter())
             .find(|one| !is_empty && self.checkpointer.lacks_first_checkpoint(&one.id))
@@ -301,7 +301,7 @@ impl Assessor {
                 complete: lacks == 0
                     && checkpoint
                     && !backend.given_up
-                    && !returned.contains(&backend.id),
+                    && !being_checked.contains(&backend.id),
                 files: if backend.given_up { 0 } else { total_files - lacks },
                 total_files,
                 checkpoint,
@@ -330,6 +330,27 @@ impl Assessor {
             journal_files: self.namespace.chain_count() as u64,
             following,
         }
+    }
+
+    /// Returns the locations, and the backends whose copies the coverage may count wrongly: their
+    /// check has not ended, or it has found damage that is not recorded yet.
+    fn backends_being_checked(&self) -> (Arc<Places>, Vec<BackendId>) {
+        let backends = self.registry.fleet().read();
+        let places = backends.places();
+        let mut unchecked = backends.returned();
+        drop(backends);
+        let records = self.namespace.backend_records().unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot read the records of the backends");
+            Vec::new()
+        });
+        for backend in &places.all {
+            let record = records.iter().find(|(id, _)| *id == backend.id);
+            let recorded = record.map(|(_, record)| record.trusted_since).unwrap_or_default();
+            if backend.trusted_since > recorded {
+                unchecked.push(backend.id.clone());
+            }
+        }
+        (places, unchecked)
     }
 
     fn recovery_checks(&self, places: &Places) -> BTreeMap<BackendId, CheckRecord> {

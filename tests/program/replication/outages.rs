@@ -26,7 +26,7 @@ fn downloaded_bytes(volume: &Volume<'_>) -> usize {
     lines.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum()
 }
 
-/// Lets `damage` change the only backend's leaves while it is away. Returns the bytes downloaded
+/// Lets `damage` change the only backend's leaves while it is unreachable. Returns the bytes downloaded
 /// until the state is `ok` again, and checks that a recovery would then succeed.
 fn return_after(damage: fn(&[PathBuf])) -> Option<usize> {
     let world = World::mountable("outages::return")?;
@@ -38,13 +38,13 @@ fn return_after(damage: fn(&[PathBuf])) -> Option<usize> {
     volume.cairn(&["sync"]).ok();
     wait_until("every copy is verified", || volume.is_settled());
     mount.umount().ok();
-    fs::rename(world.path("b"), world.path("away")).unwrap();
+    fs::rename(world.path("b"), world.path("offline")).unwrap();
     let mount = volume.mount();
-    wait_until("the backend is given up", || {
+    wait_until("the grace period has ended", || {
         volume.cairn(&["backend", "list"]).ok().stdout.contains("do not count toward the policy")
     });
-    damage(&leaves(&world.path("away")));
-    fs::rename(world.path("away"), world.path("b")).unwrap();
+    damage(&leaves(&world.path("offline")));
+    fs::rename(world.path("offline"), world.path("b")).unwrap();
     wait_until("the state is ok", || volume.status()["state"] == "ok");
     let downloaded = downloaded_bytes(&volume);
     mount.kill();
