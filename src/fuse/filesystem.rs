@@ -23,7 +23,7 @@ use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::reply::{
     GENERATION, NEGATIVE_ENTRY, attributes, file_type, is_cacheable, kind_of_mode, send_empty,
-    send_entry, send_xattr, set_time,
+    send_entry, send_opened, send_xattr, set_time,
 };
 use super::requests::{Job, Requests, timed};
 use crate::metadata::{Created, InodeRecord};
@@ -367,6 +367,12 @@ impl Filesystem for CairnFs {
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let _guard = self.busy_poll.enter(request.pid());
+        if self.vfs().opens_by_rebuilding(Ino(ino.0)) {
+            let steps = self.vfs().open_rebuilt_steps(Ino(ino.0), open_options(flags));
+            return self
+                .requests
+                .run(Job::new("open", request, steps, |id| send_opened(reply, id)));
+        }
         match timed("open", || self.vfs().open_file(Ino(ino.0), open_options(flags))) {
             Ok(id) => match &self.passthrough {
                 Some(files) => {

@@ -3,12 +3,13 @@
 use std::time::SystemTime;
 
 use fuser::{
-    Errno, FileAttr, FileType, Generation, INodeNo, ReplyEmpty, ReplyEntry, ReplyXattr, TimeOrNow,
+    Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyEmpty, ReplyEntry,
+    ReplyOpen, ReplyXattr, TimeOrNow,
 };
 
 use crate::metadata::InodeRecord;
 use crate::types::{FileKind, Ino, Timestamp};
-use crate::vfs::{CacheTimes, HIDDEN, VfsError};
+use crate::vfs::{CacheTimes, HIDDEN, HandleId, VfsError};
 
 /// Inode numbers are never reused, so one generation is enough.
 pub(super) const GENERATION: Generation = Generation(0);
@@ -123,6 +124,14 @@ pub(super) fn send_entry(
 pub(super) fn send_empty(reply: ReplyEmpty, result: Result<(), Errno>) {
     match result {
         Ok(()) => reply.ok(),
+        Err(error) => reply.error(error),
+    }
+}
+
+/// Replies to the open of a file that cannot be written.
+pub(super) fn send_opened(reply: ReplyOpen, result: Result<HandleId, Errno>) {
+    match result {
+        Ok(id) => reply.opened(FileHandle(id.0), FopenFlags::FOPEN_NOFLUSH),
         Err(error) => reply.error(error),
     }
 }

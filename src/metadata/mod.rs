@@ -77,4 +77,5 @@ pub use self::records::{
     MoveRecord, PinState, PolicyRecord, QueueRecord, StagedRecord, TryRecord, VerifyMethod,
 };
 pub(crate) use self::restore_points::browsing::RESTORE_POINTS_FOLDER;
+pub(crate) use self::restore_points::deltas::{MAX_DELTA_CHAIN, VersionDelta};
 pub(crate) use self::restore_points::records::{AUTOMATIC, PointKind, RestorePoint};

@@ -13,6 +13,7 @@ use super::disk::{Disk, DiskFile};
 use super::error::StoreError;
 use super::file_pool::system_disk;
 use super::gc::recent::RecentBlocks;
+use super::gc::retained::RetainCounts;
 use super::index::{BlockIndex, IndexChange, Location};
 use super::layout::Layout;
 use super::options::StoreOptions;
@@ -66,6 +67,7 @@ pub struct LocalStore {
     /// Serializes GC passes.
     pub(super) collecting: Mutex<()>,
     pub(super) holds: Arc<AtomicUsize>,
+    pub(super) retained: Arc<RetainCounts>,
     /// Running commits, counted by the [`RecentBlocks`] generation in which they started.
     pub(super) commits: [AtomicUsize; 2],
     /// Segments whose staging file may still be sealed, each with a weak handle to that file.
@@ -148,6 +150,7 @@ impl LocalStore {
             gate: RwLock::new(RecentBlocks::new()),
             collecting: Mutex::new(()),
             holds: Arc::default(),
+            retained: Arc::default(),
             commits: Default::default(),
             sealing: Mutex::default(),
             retired: Arc::default(),

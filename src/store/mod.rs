@@ -31,6 +31,7 @@ mod verify;
 pub use self::cache::admission::Kept;
 pub use self::error::StoreError;
 pub use self::gc::mark_set::MarkSet;
+pub(crate) use self::gc::retained::RetainedBlocks;
 pub use self::gc::retired_files::Unlinked;
 pub use self::gc::sweep::{CollectReport, Collection, CommitGuard, Hold};
 pub use self::index::{BlockIndex, IndexChange, IndexMark, Location, MemoryIndex};

@@ -7,6 +7,7 @@ use super::cache::pending_reads::ReadThrottle;
 use super::error::VfsError;
 use super::node::Node;
 use super::read::readahead::Readahead;
+use crate::store::RetainedBlocks;
 
 /// Identifies an open file handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -42,6 +43,8 @@ pub(crate) struct Handle {
     pub failures_seen: AtomicU64,
     pub readahead: Readahead,
     pub read_throttle: ReadThrottle,
+    /// The blocks that were rebuilt for a version in a restore point.
+    pub rebuilt: Option<RetainedBlocks>,
 }
 
 impl Handle {
@@ -58,6 +61,7 @@ impl Handle {
             failures_seen,
             readahead,
             read_throttle,
+            rebuilt: None,
         }
     }
 

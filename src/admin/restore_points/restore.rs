@@ -186,6 +186,9 @@ impl Operation for RestorePath {
             return Err(Error::new(ErrorCode::NotFound, text));
         }
         let interruption = Interruption::of_client(volume, client);
+        let is_cancelled = || interruption.stop("the restore").is_err();
+        let rebuilt = volume.vfs.rebuild_for_restore(&view, top, &is_cancelled);
+        rebuilt.map_err(|error| vfs_failure(error, &path_of(&names)))?;
         let mut report_files = |done: u64| {
             progress(ProgressReport { what: "files restored".into(), done, total: None });
             interruption.stop("the restore")

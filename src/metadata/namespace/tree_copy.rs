@@ -73,6 +73,11 @@ impl Restoration {
 impl Namespace {
     /// Returns whether a file that gets `root` as its content can be expected to be readable.
     pub(crate) fn is_stored(&self, root: &Cid) -> Result<bool, MetadataError> {
+        Ok(self.is_stored_in_blocks(root)? || self.deltas_to_rebuild(root)?.is_some())
+    }
+
+    /// Like [`Namespace::is_stored`], without the versions that must be rebuilt first.
+    pub(crate) fn is_stored_in_blocks(&self, root: &Cid) -> Result<bool, MetadataError> {
         let Some(record) = self.content(root)? else { return Ok(false) };
         if record.good_copies().next().is_some() || root.hash().code() == cid::IDENTITY {
             return Ok(true);

@@ -7,13 +7,14 @@
 //!
 //! A version that a *pinned* point sees holds a reference to its content, which is therefore
 //! replicated and repaired like a file. Other points only keep garbage collection from deleting
-//! their content. See decision 0039.
+//! their content. See decision 0039. An open file may be stored as a delta instead (`deltas`).
 
 pub(super) mod browse;
 pub(super) mod browsing;
 mod capture;
 mod clock;
 mod create;
+pub(super) mod deltas;
 mod manage;
 pub(super) mod reader;
 pub(super) mod records;

@@ -15,14 +15,14 @@ const PAGE: usize = 512;
 
 /// Follows a scan of versions, to know the number of each one's predecessor.
 #[derive(Default)]
-struct Predecessor {
+pub(super) struct Predecessor {
     row: Vec<u8>,
     number: u64,
 }
 
 impl Predecessor {
     /// Returns the number of the version before `key` of the same row, or 0.
-    fn advance(&mut self, key: VersionKey<'_>) -> u64 {
+    pub fn advance(&mut self, key: VersionKey<'_>) -> u64 {
         let previous = if self.row == key.row { self.number } else { 0 };
         key.row.clone_into(&mut self.row);
         self.number = key.number;

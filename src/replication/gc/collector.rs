@@ -393,14 +393,18 @@ impl Pass<'_> {
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         outcome?;
-        namespace.each_file_version(&mut |version| {
+        let mut keep_version = |root: &Cid| {
             self.check_running()?;
-            let record = namespace.content(&version.root)?;
+            let record = namespace.content(root)?;
             match record.filter(|record| record.refs == 0 && self.has_replica_record(record)) {
-                Some(_) => self.keep_part(&mut mark, &version.root),
+                Some(_) => self.keep_part(&mut mark, root),
                 None => Ok(()),
             }
-        })?;
+        };
+        namespace.each_file_version(&mut |version| keep_version(&version.root))?;
+        for delta in namespace.version_deltas()?.values().filter(|one| one.previous.is_none()) {
+            delta.base.iter().try_for_each(&mut keep_version)?;
+        }
         Ok((mark, spared, released))
     }
 

@@ -4,6 +4,7 @@
 mod compact;
 pub(super) mod mark_set;
 pub(super) mod recent;
+pub(super) mod retained;
 pub(super) mod retired_files;
 pub(super) mod sweep;
 #[cfg(test)]

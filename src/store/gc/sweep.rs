@@ -165,6 +165,7 @@ impl Collection<'_> {
         persist: &mut dyn FnMut() -> Result<(), StoreError>,
     ) -> Result<CollectReport, StoreError> {
         let store = self.store;
+        let live = &|cid: &Cid| live(cid) || store.retained.contains(cid);
         let mut report = CollectReport::default();
         // Read the file list, then the unfinished segments, then the index. A segment finished in
         // between is then in the index, and one started in between is not in the list.
@@ -252,7 +253,8 @@ impl Collection<'_> {
         }
         let mut changes = Vec::new();
         for (cid, location) in candidates {
-            if recent.contains(cid) || store.index.get(cid)? != Some(*location) {
+            let is_needed = recent.contains(cid) || store.retained.contains(cid);
+            if is_needed || store.index.get(cid)? != Some(*location) {
                 kept.push(*location);
             } else {
                 changes.push(IndexChange::Remove(*cid));

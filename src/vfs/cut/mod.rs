@@ -11,6 +11,7 @@
 
 pub(super) mod bursts;
 mod capture;
+mod delta;
 mod restore_point;
 mod seal;
 pub(super) mod state;
@@ -108,11 +109,15 @@ impl Vfs {
         let mut sealed = Vec::new();
         for (ino, file) in self.end_capture(capture) {
             if let Some(record) = record_below(&view, ino, top)? {
-                sealed.push(self.seal(&view, ino, &record, file).map_err(|error| {
+                let file = self.seal(&view, ino, &record, file).map_err(|error| {
                     let text = format!("cannot read {}: {error}", self.event_subject(ino));
                     VfsError::Latched(error.errno(), text)
-                })?);
+                })?;
+                sealed.push(file.commit);
             }
+        }
+        if top.is_in_restore_points() {
+            sealed.extend(self.rebuild_below(&view, top, &|| false)?);
         }
         Ok(Cut { view: view.with_contents(&sealed)?, time, sealed, hold })
     }

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use super::capture::{Capture, CapturedFile};
-use super::state::{BegunPoint, PointState};
+use super::capture::Capture;
+use super::delta::DeltaWriter;
+use super::seal::SealedFile;
+use super::state::{BegunPoint, ChainTips, PointState};
 use super::{BurstSign, record_below, roots_of};
 use crate::content::Link;
 use crate::metadata::{ContentCommit, InodeRecord, PointKind, RestorePoint, TreeView};
@@ -16,6 +18,12 @@ const QUICK_FILES: u32 = 64;
 const QUICK_BYTES: u64 = 4 << 20;
 /// Ends that wait if the disk stalls.
 const QUICK_DEADLINE: Duration = Duration::from_secs(5);
+
+/// Returns the commit of content whose blocks are neither uploaded nor kept.
+fn without_replicas(mut commit: ContentCommit) -> ContentCommit {
+    commit.record.copies.clear();
+    ContentCommit { enqueue: false, ..commit }
+}
 
 impl Vfs {
     /// Creates a restore point that has every change that ended before the call, and makes it
@@ -132,7 +140,7 @@ impl Vfs {
         state: &mut PointState,
         BegunPoint { point, capture, writes, hold }: BegunPoint,
     ) -> Result<RestorePoint, VfsError> {
-        let finished = self.seal_point(&point, capture).and_then(|sealed| {
+        let finished = self.seal_point(&point, capture, &mut state.deltas).and_then(|sealed| {
             self.sync_sealed(&sealed)?;
             let point = self.namespace.finish_restore_point(point, &sealed)?;
             self.replicator.submit(&roots_of(&sealed));
@@ -146,9 +154,6 @@ impl Vfs {
         state.writes = writes;
         self.restore_points_changed();
         self.namespace.engine().persist()?;
-        if let Err(error) = self.commit_sealed_files() {
-            tracing::warn!(%error, "cannot commit the open files of a restore point");
-        }
         Ok(point)
     }
 
@@ -156,19 +161,30 @@ impl Vfs {
         &self,
         point: &RestorePoint,
         capture: Capture,
+        tips: &mut ChainTips,
     ) -> Result<Vec<ContentCommit>, VfsError> {
         let files = self.end_capture(capture);
         let view = TreeView::at(&self.namespace, point.number)?;
         let mut sealed = Vec::new();
+        let earlier = if point.is_pinned() { ChainTips::new() } else { std::mem::take(tips) };
+        let mut deltas = DeltaWriter::new(self, earlier);
         for (ino, file) in files {
             let Some(row) = record_below(&view, ino, Ino::ROOT)? else { continue };
-            let is_committed = matches!(file, CapturedFile::Committed(_));
             sealed.push(match self.seal(&view, ino, &row, file) {
+                Ok(SealedFile { commit, .. }) if point.is_pinned() => commit,
                 // The file's own commit has queued its content.
-                Ok(commit) if is_committed && !point.is_pinned() => {
-                    ContentCommit { enqueue: false, ..commit }
+                Ok(SealedFile { commit, edit: None }) => ContentCommit { enqueue: false, ..commit },
+                Ok(SealedFile { commit, edit: Some(edit) }) => {
+                    match deltas.add(&commit, &edit) {
+                        Ok(true) => without_replicas(commit),
+                        Ok(false) => commit,
+                        Err(error) => {
+                            let file = self.event_subject(ino);
+                            tracing::warn!(file, %error, "cannot store a delta; uploading whole blocks");
+                            commit
+                        }
+                    }
                 }
-                Ok(commit) => commit,
                 // One such file must not leave all others without restore points.
                 Err(error) if !point.is_pinned() => {
                     let file = self.event_subject(ino);
@@ -178,6 +194,7 @@ impl Vfs {
                 Err(error) => return Err(error),
             });
         }
+        tips.extend(deltas.into_tips());
         Ok(sealed)
     }
 

@@ -16,6 +16,19 @@ use crate::vfs::write::commit::Rebuild;
 /// Minimum number of leaves that are worth a thread.
 const LEAVES_PER_THREAD: usize = 4;
 
+/// How the sealed data of a file differs from its committed content.
+pub(super) struct SealedEdit {
+    pub base: InodeRecord,
+    pub base_size: u64,
+    pub changes: Changed,
+}
+
+pub(super) struct SealedFile {
+    pub commit: ContentCommit,
+    /// `None` if the file's own commit has made the content.
+    pub edit: Option<SealedEdit>,
+}
+
 impl Vfs {
     /// Returns the content that a file had at a cut. `row` is its record in `view`. The blocks are
     /// readable, and become durable with [`Vfs::sync_sealed`].
@@ -25,11 +38,13 @@ impl Vfs {
         ino: Ino,
         row: &InodeRecord,
         file: CapturedFile,
-    ) -> Result<ContentCommit, VfsError> {
+    ) -> Result<SealedFile, VfsError> {
         // The file may have been moved or deleted since.
         let numbers = self.policy_numbers_in(view, ino, row)?;
         match file {
-            CapturedFile::Committed(commit) => Ok(self.with_policy(*commit, numbers)),
+            CapturedFile::Committed(commit) => {
+                Ok(SealedFile { commit: self.with_policy(*commit, numbers), edit: None })
+            }
             CapturedFile::Frozen(data) => self.seal_frozen(ino, numbers, *data),
         }
     }
@@ -46,7 +61,7 @@ impl Vfs {
         ino: Ino,
         numbers: Vec<u32>,
         data: FrozenData,
-    ) -> Result<ContentCommit, VfsError> {
+    ) -> Result<SealedFile, VfsError> {
         let is_foreign = !data.record.profile.is_empty();
         let StagedLeaves { data: dirty, zeros } = data.staging.leaves_to_commit(is_foreign)?;
         let threads = self.options.hash_threads.min(dirty.len() / LEAVES_PER_THREAD).max(1);
@@ -86,9 +101,29 @@ impl Vfs {
             }
         }
         let rebuild = Rebuild { ino, record: &record, original_size, size, changes: &changes };
-        let (commit, mut nodes) = self.rebuild_content(&rebuild, numbers)?;
-        let zero_leaf = self.zeros.full(0).filter(|_| !changes.zeros.is_empty());
+        let commit = self.store_nodes(&rebuild, numbers)?;
+        let edit = SealedEdit { base: record, base_size: original_size, changes };
+        Ok(SealedFile { commit, edit: Some(edit) })
+    }
+
+    /// Returns the commit of a changed file, and its new blocks apart from the changed leaves.
+    pub(super) fn changed_nodes(
+        &self,
+        rebuild: &Rebuild<'_>,
+        numbers: Vec<u32>,
+    ) -> Result<(ContentCommit, Vec<Block>), VfsError> {
+        let (commit, mut nodes) = self.rebuild_content(rebuild, numbers)?;
+        let zero_leaf = self.zeros.full(0).filter(|_| !rebuild.changes.zeros.is_empty());
         nodes.extend(zero_leaf.map(|link| Block { cid: link.cid, data: self.zeros.leaf_block() }));
+        Ok((commit, nodes))
+    }
+
+    pub(super) fn store_nodes(
+        &self,
+        rebuild: &Rebuild<'_>,
+        numbers: Vec<u32>,
+    ) -> Result<ContentCommit, VfsError> {
+        let (commit, nodes) = self.changed_nodes(rebuild, numbers)?;
         self.store.append(&nodes)?;
         Ok(commit)
     }
@@ -100,7 +135,10 @@ impl Vfs {
             return Ok(*link);
         }
         let base = self.base_of(&data.record, data.staging.original_size());
-        let bytes = data.staging.read_leaf(index, &base)?;
+        self.store_leaf(data.staging.read_leaf(index, &base)?)
+    }
+
+    pub(super) fn store_leaf(&self, bytes: Vec<u8>) -> Result<Link, VfsError> {
         self.store.admit(bytes.len() as u64, self.owed_bytes())?;
         self.count_hashed(bytes.len() as u64);
         let (link, block) = leaf(&self.options.profile, &bytes);

@@ -1,13 +1,16 @@
 //! The state that the cuts of one volume share.
 
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use super::bursts::Bursts;
 use super::capture::{Capture, Captures};
+use crate::content::Link;
 use crate::metadata::RestorePoint;
-use crate::store::Hold;
+use crate::store::{Hold, RetainedBlocks};
+use crate::types::{Cid, Ino};
 
 /// The cuts in progress, and what decides on automatic ones.
 #[derive(Default)]
@@ -34,4 +37,19 @@ pub(super) struct PointState {
     pub is_quick: bool,
     /// [`Bursts::writes`] before the newest point.
     pub writes: u64,
+    /// The deltas of the newest automatic point.
+    pub deltas: ChainTips,
+}
+
+pub(super) type ChainTips = HashMap<Ino, ChainTip>;
+
+/// The newest delta of a file.
+pub(super) struct ChainTip {
+    pub root: Cid,
+    pub base: Option<Cid>,
+    pub length: usize,
+    /// The leaves that differ from the base, with which the next state is compared.
+    pub leaves: BTreeMap<u64, Link>,
+    #[expect(dead_code, reason = "it keeps the leaves in the store until it is dropped")]
+    pub retained: RetainedBlocks,
 }

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use super::patch::Patched;
 use crate::replication::Quorum;
-use crate::types::Ino;
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::Node;
@@ -16,6 +15,11 @@ const MAX_AMPLIFICATION: u64 = 2;
 const CHEAP_BYTES: u64 = 4 << 20;
 /// The scrub does not read the journal, so no change stays there for longer.
 const MAX_AGE: Duration = Duration::from_hours(6);
+
+/// Returns whether the leaves that writes have touched are far larger than those writes.
+pub(in crate::vfs) fn is_costly_to_upload(leaf_bytes: u64, written: u64) -> bool {
+    leaf_bytes > written.saturating_mul(MAX_AMPLIFICATION).max(CHEAP_BYTES)
+}
 
 impl Vfs {
     /// Puts all changes of a file that is due for replication into the journal, if that is much
@@ -45,32 +49,10 @@ impl Vfs {
     }
 
     fn is_costly_to_seal(&self, node: &Node, changes: &Changes) -> Result<bool, VfsError> {
-        let affordable = changes.written.saturating_mul(MAX_AMPLIFICATION).max(CHEAP_BYTES);
         let state = node.state.read();
         let Some(staging) = &state.staging else { return Ok(false) };
         let leaves = staging.leaves_to_commit(!state.record.profile.is_empty())?;
-        Ok(leaves.data.len() as u64 * u64::from(self.options.profile.chunk_size) > affordable)
-    }
-
-    /// Returns the open files for which a restore point would upload far more than was written.
-    pub(crate) fn files_costly_to_seal(&self) -> Result<Vec<Ino>, VfsError> {
-        let mut costly = Vec::new();
-        for (node, changes) in self.changed_files() {
-            let is_open = changes.closed.is_none() && !changes.commit_queued && !node.is_busy();
-            if is_open && self.needs_copies(&node) && self.is_costly_to_seal(&node, &changes)? {
-                costly.push(node.ino);
-            }
-        }
-        Ok(costly)
-    }
-
-    /// Commits those files after a restore point. It has uploaded their leaves, and the next one would
-    /// hash them again.
-    pub(in crate::vfs) fn commit_sealed_files(&self) -> Result<(), VfsError> {
-        for node in self.files_costly_to_seal()?.into_iter().filter_map(|ino| self.nodes.get(ino)) {
-            node.pending.update(|changes| changes.commit_queued = true);
-            self.commit_later(&node);
-        }
-        Ok(())
+        let leaf_bytes = leaves.data.len() as u64 * u64::from(self.options.profile.chunk_size);
+        Ok(is_costly_to_upload(leaf_bytes, changes.written))
     }
 }

@@ -1,7 +1,7 @@
 //! The filesystem's side of the replicated journal: it turns writes into patches, seals the
 //! journaled files in the background, and replays patches after a recovery.
 
-mod deferral;
+pub(super) mod deferral;
 pub(super) mod dirty_ranges;
 pub(super) mod patch;
 mod replay;

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use crate::content::Link;
 use crate::metadata::{ContentCommit, ContentRecord};
 use crate::replication::{Policy, WaitOn};
-use crate::store::{Staging, StagingOptions};
+use crate::store::{RetainedBlocks, Staging, StagingOptions};
 use crate::types::{FileKind, Ino};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
@@ -37,6 +37,15 @@ impl Vfs {
         if options.write || options.truncate {
             self.refuse_read_only(&[ino])?;
         }
+        self.open_retaining(ino, options, self.rebuild_browsed(ino, &|| false)?)
+    }
+
+    pub(in crate::vfs) fn open_retaining(
+        &self,
+        ino: Ino,
+        options: OpenOptions,
+        rebuilt: Option<RetainedBlocks>,
+    ) -> Result<HandleId, VfsError> {
         self.stranded.refuse_held(Some(ino))?;
         let view = self.stable_view();
         let node = self.node(ino)?;
@@ -51,7 +60,9 @@ impl Vfs {
         }
         node.opens.fetch_add(1, Ordering::AcqRel);
         let id = HandleId(self.next_handle.fetch_add(1, Ordering::Relaxed));
-        let handle = Arc::new(Handle::new(node, options));
+        let mut handle = Handle::new(node, options);
+        handle.rebuilt = rebuilt;
+        let handle = Arc::new(handle);
         self.handles.write().insert(id.0, Arc::clone(&handle));
         if options.truncate {
             let cut = self.truncate_node(&handle.node, 0, Some(&handle.failures_seen));

@@ -9,6 +9,7 @@ mod imported_cids;
 mod ipfs_car;
 mod kubo_interop;
 mod limits;
+mod open_images;
 mod restore_points;
 mod round_trip;
 mod schedules;

@@ -17,6 +17,6 @@ mod sftp;
 mod slow_lines;
 pub mod storage_nodes;
 mod tls;
-mod traffic;
+pub(crate) mod traffic;
 mod unresponsive;
 mod webdav;

@@ -12,7 +12,7 @@ fn small_file(n: usize) -> Vec<u8> {
 
 impl Site<'_> {
     /// Loses the local disk, and recovers the volume.
-    pub(super) fn recover(&self) {
+    pub(crate) fn recover(&self) {
         fs::remove_dir_all(&self.volume.dir).unwrap();
         let mut words = vec!["recover", "--from", &self.url];
         if self.url.contains("encrypt=1") {

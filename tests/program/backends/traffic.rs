@@ -9,9 +9,9 @@ use cairnfs::runtime::Shutdown;
 
 use crate::support::{Mount, Proxy, Random, S3Server, Volume, World, wait_until};
 
-pub(super) const MIB: usize = 1 << 20;
+pub(crate) const MIB: usize = 1 << 20;
 
-pub(super) struct Site<'w> {
+pub(crate) struct Site<'w> {
     pub volume: Volume<'w>,
     pub proxy: Proxy,
     pub url: String,
@@ -218,8 +218,6 @@ fn scattered_writes_stay_in_the_journal() {
                 page == image[last.clone()]
             });
         }
-        // A pause that would otherwise make a restore point.
-        assert!(!Shutdown::default().wait(Duration::from_secs(5)));
     });
     assert!(traffic.up <= 10 * written);
     drop(copy);

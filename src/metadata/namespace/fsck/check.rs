@@ -21,6 +21,7 @@ use crate::metadata::records::{
     ContentRecord, CopyState, DentryRecord, InodeRecord, OrderRecord, QueueRecord, Stored, decode,
     encode,
 };
+use crate::metadata::restore_points::deltas::load_deltas;
 use crate::metadata::restore_points::records::{OWNER, each_inode_version};
 use crate::types::{BackendId, Cid, FileKind, Ino, Name};
 
@@ -232,6 +233,13 @@ impl Checker<'_> {
                 _ => {}
             }
             Ok(())
+        });
+        let counted = counted.and_then(|()| load_deltas(self.reader)).map(|deltas| {
+            for delta in deltas.values() {
+                for root in delta.references().filter(|root| self.is_content_in_pass(root)) {
+                    refs.entry(root).or_insert((0, delta.ino)).0 += 1;
+                }
+            }
         });
         if let Err(error @ MetadataError::Damaged { .. }) = &counted {
             self.report_problem(Problem::Damaged(error.to_string()));

@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 use parking_lot::RwLock;
 
 use crate::config::{RestorePointsConfig, Upkeep};
-use crate::metadata::{Namespace, PointKind};
+use crate::metadata::{MetadataError, Namespace, PointKind};
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Events, Registry};
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
-use crate::types::{Timestamp, grouped, shell_word};
+use crate::store::LocalStore;
+use crate::types::{Cid, Timestamp, grouped, shell_word};
 use crate::vfs::{BurstSign, MassChange, Vfs};
 use crate::volume::handle::Volume;
 
@@ -57,6 +58,7 @@ impl Unsaved {
 /// Maintains the automatic restore points of a volume.
 pub(crate) struct RestorePointKeeper {
     namespace: Arc<Namespace>,
+    store: Arc<LocalStore>,
     registry: Arc<Registry>,
     events: Events,
     clock: Arc<dyn Clock>,
@@ -72,6 +74,7 @@ impl RestorePointKeeper {
     pub fn new(volume: &Volume) -> Self {
         Self {
             namespace: Arc::clone(&volume.namespace),
+            store: Arc::clone(&volume.store),
             registry: Arc::clone(&volume.registry),
             events: volume.events.clone(),
             clock: Arc::clone(&volume.clock),
@@ -156,9 +159,7 @@ impl RestorePointKeeper {
             .zip(unsaved.latest)
             .is_some_and(|(quiet, at)| at.elapsed() >= quiet);
         if vfs.unchanged_state().map_err(failed)?.is_none() {
-            // A disk image pauses all the time, so it waits for the periodic point.
-            let is_at_rest = is_quiet && vfs.files_costly_to_seal().map_err(failed)?.is_empty();
-            let kind = if is_at_rest && vfs.bursts().take_permit(BurstSign::Strong) {
+            let kind = if is_quiet && vfs.bursts().take_permit(BurstSign::Strong) {
                 PointKind::BeforeBurst
             } else if self.is_overdue(interval) && since.elapsed() >= interval.min(BURST_GRACE) {
                 PointKind::Periodic
@@ -222,9 +223,13 @@ impl RestorePointKeeper {
         self.namespace.remove_restore_points(&numbers).map_err(failed)
     }
 
-    /// Deletes the versions of removed points, and updates the references of held ones.
+    /// Deletes the versions and deltas of removed points, and updates the references of held ones.
     pub fn sweep(&self) -> Result<(), Failure> {
         let is_cancelled = || self.shutdown.is_triggered();
-        self.namespace.sweep_versions(self.clock.now(), &is_cancelled).map_err(failed)
+        self.namespace.sweep_versions(self.clock.now(), &is_cancelled).map_err(failed)?;
+        let is_local = |block: &Cid| {
+            self.store.contains(block).map_err(|error| MetadataError::Storage(error.to_string()))
+        };
+        self.namespace.sweep_deltas(self.clock.now(), &is_local).map_err(failed)
     }
 }

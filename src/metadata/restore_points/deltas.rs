@@ -1,0 +1,231 @@
+//! The rows of versions whose content is stored as a delta (decision 0051).
+//!
+//! A delta holds the bytes in which an open file differs from its state at the previous restore
+//! point, or from its committed content, the *base*. Its row is keyed by the root that it rebuilds,
+//! and holds a reference to the delta's own content. The first row of a chain also holds one to the
+//! base, until a backend has that, and again while a pinned point depends on it.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::ControlFlow;
+
+use serde::{Deserialize, Serialize};
+
+use super::records::{RestorePoint, each_inode_version};
+use super::sweep::Predecessor;
+use crate::metadata::catalog::contents::ContentCommit;
+use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::engine::traits::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{Stored, damaged, decode};
+use crate::types::{Cid, Ino, Timestamp};
+
+/// Followed by the root that the delta rebuilds.
+const DELTAS: &[u8] = b"X\0\0\0\0\0\0\0\0d";
+/// The most deltas on one base. Rebuilding a version reads the index of each.
+pub(crate) const MAX_DELTA_CHAIN: usize = 256;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VersionDelta {
+    pub ino: Ino,
+    pub base: Option<Cid>,
+    pub base_size: u64,
+    /// The root that the previous delta of the chain rebuilds.
+    pub previous: Option<Cid>,
+    /// The content that holds the delta.
+    pub data: Cid,
+    pub data_size: u64,
+    pub has_base_reference: bool,
+}
+
+impl Stored for VersionDelta {}
+
+impl VersionDelta {
+    /// Returns the contents to which the row holds a reference.
+    pub fn references(&self) -> impl Iterator<Item = Cid> {
+        std::iter::once(self.data).chain(self.base.filter(|_| self.has_base_reference))
+    }
+}
+
+fn key_of(root: &Cid) -> Vec<u8> {
+    [DELTAS, &root.to_bytes()].concat()
+}
+
+/// Returns all deltas, by the root that each rebuilds.
+pub(crate) fn load_deltas(
+    reader: &dyn Reader,
+) -> Result<HashMap<Cid, VersionDelta>, MetadataError> {
+    let mut rows = Vec::new();
+    reader.scan(DELTAS, &keys::end_of(DELTAS), &mut |key, value| {
+        let root = Cid::try_from(&key[DELTAS.len()..]).map_err(|e| damaged(key, e.to_string()));
+        rows.push(root.and_then(|root| Ok((root, decode(key, value)?))));
+        ControlFlow::Continue(())
+    })?;
+    rows.into_iter().collect()
+}
+
+/// The deltas that restore points depend on.
+#[derive(Default)]
+struct Needed {
+    by_any: HashSet<Cid>,
+    by_pinned: HashSet<Cid>,
+}
+
+impl Tx<'_> {
+    fn remove_delta(
+        &mut self,
+        root: &Cid,
+        delta: &VersionDelta,
+        now: Timestamp,
+    ) -> Result<(), MetadataError> {
+        for content in delta.references() {
+            self.release_content(&content, now.seconds)?;
+        }
+        self.remove(key_of(root));
+        Ok(())
+    }
+
+    fn toggle_base_reference(
+        &mut self,
+        root: &Cid,
+        delta: &VersionDelta,
+        now: Timestamp,
+    ) -> Result<(), MetadataError> {
+        let Some(base) = &delta.base else { return Ok(()) };
+        let has_base_reference = if delta.has_base_reference {
+            self.release_content(base, now.seconds)?;
+            false
+        } else {
+            self.retain_content(base, Some(now))?
+        };
+        self.put(key_of(root), &VersionDelta { has_base_reference, ..delta.clone() });
+        Ok(())
+    }
+}
+
+impl Namespace {
+    pub(crate) fn version_delta(&self, root: &Cid) -> Result<Option<VersionDelta>, MetadataError> {
+        let key = key_of(root);
+        self.engine.get(&key)?.map(|value| decode(&key, &value)).transpose()
+    }
+
+    pub(crate) fn version_deltas(&self) -> Result<HashMap<Cid, VersionDelta>, MetadataError> {
+        load_deltas(self.engine.snapshot()?.as_ref())
+    }
+
+    /// Returns the deltas that rebuild `root`, oldest first. Returns `None` if it needs no rebuilding,
+    /// or if one of them or their base is no longer stored.
+    pub(crate) fn deltas_to_rebuild(
+        &self,
+        root: &Cid,
+    ) -> Result<Option<Vec<VersionDelta>>, MetadataError> {
+        let Some(newest) = self.version_delta(root)? else { return Ok(None) };
+        let has_base = newest.base.map_or(Ok(true), |base| self.is_stored_in_blocks(&base))?;
+        if !has_base || self.is_stored_in_blocks(root)? {
+            return Ok(None);
+        }
+        let mut chain = Vec::new();
+        let mut next = Some(newest);
+        while let Some(delta) = next.filter(|_| chain.len() < MAX_DELTA_CHAIN) {
+            if !self.is_stored_in_blocks(&delta.data)? {
+                break;
+            }
+            let previous = delta.previous;
+            chain.push(delta);
+            let Some(previous) = previous else {
+                chain.reverse();
+                return Ok(Some(chain));
+            };
+            next = self.version_delta(&previous)?;
+        }
+        Ok(None)
+    }
+
+    /// Records a delta for the unfinished point. The blocks of `data` must be durable. Returns false
+    /// and records nothing if the base is no longer stored.
+    pub(crate) fn add_version_delta(
+        &self,
+        root: &Cid,
+        delta: &VersionDelta,
+        data: &ContentCommit,
+        now: Timestamp,
+    ) -> Result<bool, MetadataError> {
+        self.run(|tx| {
+            let base = delta.base.filter(|_| delta.previous.is_none());
+            if let Some(base) = &base
+                && !tx.retain_content(base, Some(now))?
+            {
+                return Ok(false);
+            }
+            tx.take_content(&delta.data, data, true)?;
+            tx.put(
+                key_of(root),
+                &VersionDelta { has_base_reference: base.is_some(), ..delta.clone() },
+            );
+            Ok(true)
+        })
+    }
+
+    /// Deletes the deltas that no point needs, and those that were lost with the local disk before
+    /// their upload. `is_local` tells whether the local store has a block.
+    ///
+    /// It changes nothing while a point is unfinished, which may thus rely on the rows that it finds.
+    pub(crate) fn sweep_deltas(
+        &self,
+        now: Timestamp,
+        is_local: &dyn Fn(&Cid) -> Result<bool, MetadataError>,
+    ) -> Result<(), MetadataError> {
+        let _one = self.version_sweep.lock();
+        let before = self.restore_points();
+        let deltas = self.version_deltas()?;
+        if deltas.is_empty() || before.unfinished.is_some() {
+            return Ok(());
+        }
+        let needed = self.needed_deltas(&deltas)?;
+        let is_elsewhere = |root: &Cid| {
+            Ok::<_, MetadataError>(self.content(root)?.is_some_and(|record| record.is_elsewhere()))
+        };
+        for (root, delta) in &deltas {
+            let mut is_kept = needed.by_any.contains(root);
+            for content in delta.references() {
+                is_kept &= is_elsewhere(&content)? || is_local(&content)?;
+            }
+            let wants_base = match delta.base.filter(|_| delta.previous.is_none()) {
+                Some(base) => needed.by_pinned.contains(root) || !is_elsewhere(&base)?,
+                None => false,
+            };
+            if is_kept && wants_base == delta.has_base_reference {
+                continue;
+            }
+            self.run(|tx| match is_kept {
+                _ if self.restore_points().last_number != before.last_number => Ok(()),
+                true => tx.toggle_base_reference(root, delta, now),
+                false => tx.remove_delta(root, delta, now),
+            })?;
+        }
+        Ok(())
+    }
+
+    fn needed_deltas(&self, deltas: &HashMap<Cid, VersionDelta>) -> Result<Needed, MetadataError> {
+        let points = self.restore_points();
+        let mut predecessor = Predecessor::default();
+        let mut needed = Needed::default();
+        let add_chain = |roots: &mut HashSet<Cid>, mut next: Option<Cid>| {
+            while let Some((root, delta)) = next.and_then(|root| deltas.get_key_value(&root)) {
+                let is_new = roots.insert(*root);
+                next = delta.previous.filter(|_| is_new);
+            }
+        };
+        let rows = self.engine.snapshot()?;
+        each_inode_version::<MetadataError>(rows.as_ref(), &mut |key, version| {
+            let seeing = points.seeing(key, predecessor.advance(key));
+            if let Some(is_pinned) = seeing.map(RestorePoint::is_pinned).max() {
+                let root = version.content(key.row);
+                add_chain(&mut needed.by_any, root);
+                add_chain(&mut needed.by_pinned, root.filter(|_| is_pinned));
+            }
+            Ok(())
+        })?;
+        Ok(needed)
+    }
+}

@@ -1,0 +1,51 @@
+//! Blocks that no content refers to, and that every collection keeps while their user needs them.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::store::local::LocalStore;
+use crate::types::Cid;
+
+/// The number of guards for each block. Its lock is taken last.
+#[derive(Default)]
+pub(crate) struct RetainCounts(Mutex<HashMap<Cid, u32>>);
+
+impl RetainCounts {
+    pub(super) fn contains(&self, block: &Cid) -> bool {
+        self.0.lock().contains_key(block)
+    }
+}
+
+/// Keeps blocks in the store until it is dropped. Unlike a hold, it lets the rest be collected.
+pub(crate) struct RetainedBlocks {
+    counts: Arc<RetainCounts>,
+    blocks: Vec<Cid>,
+}
+
+impl Drop for RetainedBlocks {
+    fn drop(&mut self) {
+        let mut counts = self.counts.0.lock();
+        for block in &self.blocks {
+            if let Entry::Occupied(mut count) = counts.entry(*block) {
+                *count.get_mut() -= 1;
+                if *count.get() == 0 {
+                    count.remove();
+                }
+            }
+        }
+    }
+}
+
+impl LocalStore {
+    /// Keeps those of `blocks` that are found or stored after this call.
+    pub(crate) fn retain(&self, blocks: Vec<Cid>) -> RetainedBlocks {
+        let mut counts = self.retained.0.lock();
+        for block in &blocks {
+            *counts.entry(*block).or_default() += 1;
+        }
+        RetainedBlocks { counts: Arc::clone(&self.retained), blocks }
+    }
+}
