@@ -1,19 +1,105 @@
-//! The request rate of a backend call.
+//! The rate limits, the priority and the counters of a backend call.
 //!
 //! The middleware in `wrap` sees calls, but a call makes any number of HTTP requests. It therefore
-//! passes the rate limit to the HTTP clients as task-local state.
+//! passes these to the HTTP clients as task-local state.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::operation::Operation;
 use crate::runtime::TokenBucket;
 use crate::runtime::progress::restart_deadline;
+use crate::types::input::timetable::Timetable;
 
 tokio::task_local! {
     static REQUEST_RATE: Option<Arc<RequestRate>>;
+    static DOWNLOAD_RATE: Arc<DownloadRate>;
+    static USAGE: Arc<BillableUsage>;
+    static PRIORITY: Priority;
+}
+
+/// The order in which calls get a share of the line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Priority {
+    /// Journal records and names, for which programs wait.
+    Urgent,
+    Normal,
+    /// Uploads of blocks.
+    Bulk,
+}
+
+impl Priority {
+    pub fn of(operation: Operation) -> Self {
+        match operation {
+            Operation::PutName => Self::Urgent,
+            Operation::Put | Operation::PutMany | Operation::Compact => Self::Bulk,
+            _ => Self::Normal,
+        }
+    }
+
+    pub fn current() -> Self {
+        PRIORITY.try_with(|priority| *priority).unwrap_or(Self::Normal)
+    }
+
+    pub fn apply<F: Future>(self, call: F) -> impl Future<Output = F::Output> {
+        PRIORITY.scope(self, call)
+    }
+}
+
+/// Requests and downloaded bytes. They are measured for a backend that uses HTTP, and otherwise
+/// estimated from its calls.
+#[derive(Debug, Default)]
+pub(super) struct BillableUsage {
+    pub requests: AtomicU64,
+    pub bytes_out: AtomicU64,
+    /// Set at the first HTTP request.
+    pub is_measured: AtomicBool,
+}
+
+/// Adds the HTTP traffic of `call` to `usage`.
+pub(super) fn with_usage<F: Future>(
+    usage: Arc<BillableUsage>,
+    call: F,
+) -> impl Future<Output = F::Output> {
+    USAGE.scope(usage, call)
+}
+
+/// The download limit of `bandwidth=`.
+#[derive(Default)]
+pub(super) struct DownloadRate {
+    pub timetable: Timetable,
+    pub rate: VariableRate,
+    /// Set at the first HTTP response. Until then, each call is charged for the blocks it returns.
+    pub paces_http: AtomicBool,
+}
+
+impl DownloadRate {
+    pub fn now(&self) -> Option<Arc<Rate>> {
+        self.rate.at(self.timetable.now().download)
+    }
+}
+
+/// Applies `rate` to the HTTP responses of `call`.
+pub(super) fn with_download_rate<F: Future>(
+    rate: Arc<DownloadRate>,
+    call: F,
+) -> impl Future<Output = F::Output> {
+    DOWNLOAD_RATE.scope(rate, call)
+}
+
+/// Counts a part of an HTTP response, and waits until the current call may read on.
+pub(super) async fn admit_download(bytes: usize) {
+    if let Ok(usage) = USAGE.try_with(Arc::clone) {
+        usage.bytes_out.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+    let Ok(limit) = DOWNLOAD_RATE.try_with(Arc::clone) else { return };
+    limit.paces_http.store(true, Ordering::Relaxed);
+    if let Some(rate) = limit.now() {
+        rate.turn(bytes as u64).await;
+    }
 }
 
 /// The limit that `requests=` sets.
@@ -49,8 +135,12 @@ pub(super) fn request_rate() -> Option<Arc<RequestRate>> {
     REQUEST_RATE.try_with(Clone::clone).ok().flatten()
 }
 
-/// Waits until the current call may send an HTTP request.
+/// Counts an HTTP request, and waits until the current call may send it.
 pub(super) async fn admit_request() {
+    if let Ok(usage) = USAGE.try_with(Arc::clone) {
+        usage.is_measured.store(true, Ordering::Relaxed);
+        usage.requests.fetch_add(1, Ordering::Relaxed);
+    }
     if let Some(limit) = request_rate() {
         limit.counts_http.store(true, Ordering::Relaxed);
         limit.rate.turn(1).await;
@@ -95,7 +185,7 @@ impl Rate {
     }
 
     /// Reserves `amount` and returns the time at which it may be consumed.
-    pub(super) fn reserve(&self, amount: u64) -> Instant {
+    pub(crate) fn reserve(&self, amount: u64) -> Instant {
         let (bucket, refilled) = &mut *self.state.lock();
         let now = Instant::now();
         bucket.refill(now.saturating_duration_since(*refilled));

@@ -36,7 +36,7 @@ impl Replicator {
                 ))
             });
         let opened = self.shared.registry.admit(&spec.id, opened)?;
-        let backend = wrap::standard(opened, calls.deadline, &spec.settings());
+        let backend = wrap::for_spec(opened, calls.deadline, spec);
         calls.wait(backend.probe())?;
         if let Ok(usage) = calls.wait(backend.usage()) {
             self.shared.registry.set_usage(&spec.id, usage);

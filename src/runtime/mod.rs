@@ -25,6 +25,7 @@ mod spool;
 mod step;
 mod timeout;
 mod token_bucket;
+mod transfer_window;
 mod worker;
 mod writeback;
 
@@ -48,6 +49,7 @@ pub use self::spool::{Held, Spool};
 pub use self::step::Step;
 pub use self::timeout::within;
 pub(crate) use self::token_bucket::TokenBucket;
+pub(crate) use self::transfer_window::{TransferWindow, WindowSlot};
 pub(crate) use self::worker::{Next, Schedule, Worker};
 pub use self::writeback::{Streamed, Writeback};
 

@@ -354,7 +354,7 @@ impl Startup<'_> {
                 self.mode.mountpoint.as_deref(),
                 false,
             )?;
-            let opened = opened.map(|backend| wrap::standard(backend, deadline, &spec.settings()));
+            let opened = opened.map(|backend| wrap::for_spec(backend, deadline, spec));
             let expected = BackendNote::load(namespace, &spec.id).map_err(failed)?.marker;
             let marker = opened.as_ref().ok().and_then(|backend| backend.id());
             let as_expected = expected.map(|expected| Some(expected) == marker);

@@ -220,7 +220,7 @@ fn relocate(
 
 fn wrap_backend(volume: &Volume, opened: Arc<dyn Backend>, spec: &BackendSpec) -> Arc<dyn Backend> {
     let deadline = Duration::from_secs(volume.config.replication.call_deadline_s);
-    wrap::standard(opened, deadline, &spec.settings())
+    wrap::for_spec(opened, deadline, spec)
 }
 
 impl Operation for SetBackend {

@@ -25,7 +25,7 @@ use super::multipart;
 use super::multipart::ChunkedBody;
 use super::send_queues::SendQueues;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::pacing::admit_request;
+use crate::backends::pacing::{admit_download, admit_request};
 use crate::runtime::SecretSource;
 use crate::runtime::progress::Transfer;
 use crate::types::Secret;
@@ -306,7 +306,10 @@ impl Answer {
                 }
             };
             match frame.into_data() {
-                Ok(data) => return Ok(Some(data)),
+                Ok(data) => {
+                    admit_download(data.len()).await;
+                    return Ok(Some(data));
+                }
                 Err(frame) => {
                     let trailers = frame.into_trailers().unwrap_or_default();
                     // IPFS Cluster sends an empty trailer value before the actual error.

@@ -1,4 +1,7 @@
-//! Limits the rate at which blocks are downloaded.
+//! Limits the rate at which a backend is read.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -7,23 +10,27 @@ use tokio::sync::Semaphore;
 use super::around::{Around, Attempt};
 use crate::backends::error::BackendError;
 use crate::backends::operation::Operation;
-use crate::backends::pacing::VariableRate;
+use crate::backends::pacing::{DownloadRate, Rate, with_download_rate};
 use crate::runtime::progress;
 use crate::types::input::timetable::Timetable;
 
-/// A read is charged when its size is known, so this many can overdraw the rate together.
+/// Without HTTP, a read is charged when its size is known, so this many can overdraw the rate together.
 const CONCURRENT_READS: usize = 4;
 
 /// Applies the download limits of `bandwidth=`.
-pub(crate) struct DownloadLimit {
-    timetable: Timetable,
-    rate: VariableRate,
+pub(super) struct DownloadLimit {
+    rate: Arc<DownloadRate>,
     reads: Semaphore,
 }
 
 impl DownloadLimit {
     pub fn new(timetable: Timetable) -> Self {
-        Self { timetable, rate: VariableRate::default(), reads: Semaphore::new(CONCURRENT_READS) }
+        let rate = Arc::new(DownloadRate { timetable, ..DownloadRate::default() });
+        Self { rate, reads: Semaphore::new(CONCURRENT_READS) }
+    }
+
+    fn rate_of_calls(&self) -> Option<Arc<Rate>> {
+        self.rate.now().filter(|_| !self.rate.paces_http.load(Ordering::Relaxed))
     }
 }
 
@@ -35,18 +42,18 @@ impl Around for DownloadLimit {
         _: u64,
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
-        let rate = self.rate.at(self.timetable.now().download);
-        let Some(rate) = rate.filter(|_| operation == Operation::Get) else {
-            return attempt().await;
+        let call = || with_download_rate(Arc::clone(&self.rate), attempt());
+        let Some(rate) = self.rate_of_calls().filter(|_| operation == Operation::Get) else {
+            return call().await;
         };
         // The reads that hold the permits have timeouts of their own.
         let _permit = progress::paused(self.reads.acquire()).await.ok();
         rate.turn(0).await;
-        attempt().await
+        call().await
     }
 
     fn received(&self, bytes: Bytes) -> Bytes {
-        if let Some(rate) = self.rate.at(self.timetable.now().download) {
+        if let Some(rate) = self.rate_of_calls() {
             rate.reserve(bytes.len() as u64);
         }
         bytes
@@ -55,14 +62,31 @@ impl Around for DownloadLimit {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use tokio::time::Instant;
 
     use super::*;
     use crate::backends::wrap::Wrapped;
     use crate::backends::{Backend, MemoryBackend};
     use crate::types::Block;
+
+    #[tokio::test(start_paused = true)]
+    async fn http_responses_of_any_call_wait_for_the_limit_once() {
+        let limit = DownloadLimit::new("off:1MiB".parse().unwrap());
+        let download = || -> futures_util::future::BoxFuture<'_, Result<(), BackendError>> {
+            Box::pin(async {
+                for _ in 0..=10 {
+                    crate::backends::pacing::admit_download(1 << 20).await;
+                }
+                Ok(())
+            })
+        };
+        let start = Instant::now();
+        limit.around(Operation::Compact, 0, &download).await.unwrap();
+        assert_eq!(start.elapsed().as_secs(), 10);
+        limit.received(vec![0; 11 << 20].into());
+        limit.around(Operation::Get, 0, &download).await.unwrap();
+        assert_eq!(start.elapsed().as_secs(), 21);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_downloads_wait_for_the_limit() {

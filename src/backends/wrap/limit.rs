@@ -9,13 +9,15 @@ use tokio::sync::Semaphore;
 use super::around::{Around, Attempt};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
-use crate::backends::pacing::{Rate, RequestRate, with_request_rate};
+use crate::backends::pacing::{Priority, Rate, RequestRate, with_request_rate};
 use crate::runtime::progress;
 
 /// Limits concurrent calls, requests per second and bytes per second. Excess calls wait in FIFO
 /// order.
 pub struct Limit {
     places: Semaphore,
+    /// Further permits, so that a journal record does not queue behind transfers.
+    urgent_places: Semaphore,
     requests: Option<Arc<RequestRate>>,
     bytes: Option<Rate>,
 }
@@ -27,7 +29,12 @@ impl Limit {
     /// Allows `calls` concurrent calls (at least one).
     #[must_use]
     pub fn new(calls: usize) -> Self {
-        Self { places: Semaphore::new(calls.max(1)), requests: None, bytes: None }
+        let places = Semaphore::new(calls.max(1));
+        Self { places, urgent_places: Semaphore::new(0), requests: None, bytes: None }
+    }
+
+    pub(super) fn with_urgent_calls(self, calls: usize) -> Self {
+        Self { urgent_places: Semaphore::new(calls), ..self }
     }
 
     /// Sets the request rate limit. It counts the HTTP requests of the built-in kinds, and the calls
@@ -64,11 +71,19 @@ impl Around for Limit {
             let sends = if operation == Operation::Get { 0 } else { bytes };
             rate.turn(sends).await;
         }
+        let priority = Priority::of(operation);
+        let place = async {
+            tokio::select! {
+                biased;
+                place = self.places.acquire() => place,
+                place = self.urgent_places.acquire(), if priority == Priority::Urgent => place,
+            }
+        };
         // The calls that hold the permits have timeouts of their own.
-        let _place = progress::paused(self.places.acquire()).await.map_err(|error| {
+        let _place = progress::paused(place).await.map_err(|error| {
             BackendError::new(ErrorKind::Unavailable, "the backend was closed").caused_by(error)
         })?;
-        with_request_rate(self.requests.clone(), attempt()).await
+        priority.apply(with_request_rate(self.requests.clone(), attempt())).await
     }
 
     /// A long call would run at full speed and then stall later calls, defeating the bandwidth
@@ -82,5 +97,31 @@ impl Around for Limit {
             rate.reserve(bytes.len() as u64);
         }
         bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::future::BoxFuture;
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn journal_record_passes_the_calls_that_wait() {
+        let limit = Limit::new(2).with_urgent_calls(1);
+        let start = Instant::now();
+        let call = || -> BoxFuture<'_, Result<u64, BackendError>> {
+            Box::pin(async move {
+                let began = start.elapsed().as_secs();
+                sleep(Duration::from_secs(10)).await;
+                Ok(began)
+            })
+        };
+        let operations = [Operation::Put, Operation::Put, Operation::Put, Operation::PutName];
+        let calls = operations.map(|operation| limit.around(operation, 0, &call));
+        assert_eq!(futures_util::future::try_join_all(calls).await.unwrap(), [0, 0, 10, 0]);
     }
 }

@@ -17,13 +17,13 @@ mod standard;
 mod timeout;
 
 pub use self::around::{Around, Attempt, Wrapped};
-pub(crate) use self::download_limit::DownloadLimit;
 pub use self::fault::{Fault, FaultPlan};
 pub use self::limit::Limit;
 pub use self::metered::{Metered, OperationStats};
 pub use self::read_only::ReadOnly;
 pub use self::retry::Retry;
 pub use self::spending::{Meter, Spending};
+pub(crate) use self::standard::for_spec;
 pub use self::standard::standard;
 pub use self::timeout::Timeout;
 pub use super::operation::Operation;

@@ -9,25 +9,32 @@ use bytes::Bytes;
 use super::around::{Around, Attempt};
 use crate::backends::error::BackendError;
 use crate::backends::operation::Operation;
+use crate::backends::pacing::{BillableUsage, with_usage};
 use crate::types::Cid;
 
 /// Billable usage accumulated since the last [`Meter::take`].
 #[derive(Debug, Default)]
 pub struct Meter {
-    requests: AtomicU64,
-    bytes_out: AtomicU64,
+    usage: Arc<BillableUsage>,
 }
 
 impl Meter {
     /// Returns `(requests, bytes downloaded)` and resets both counters.
     #[must_use]
     pub fn take(&self) -> (u64, u64) {
-        (self.requests.swap(0, Ordering::Relaxed), self.bytes_out.swap(0, Ordering::Relaxed))
+        let BillableUsage { requests, bytes_out, .. } = self.usage.as_ref();
+        (requests.swap(0, Ordering::Relaxed), bytes_out.swap(0, Ordering::Relaxed))
+    }
+
+    fn estimate(&self, counter: &AtomicU64, amount: usize) {
+        if !self.usage.is_measured.load(Ordering::Relaxed) {
+            counter.fetch_add(amount as u64, Ordering::Relaxed);
+        }
     }
 }
 
-/// Counts downloaded bytes and requests: one per block stored or checked, and one for any other
-/// call. Retries in inner layers are not counted.
+/// Counts the HTTP requests and downloaded bytes of all calls. Without HTTP, it counts one request
+/// per block stored or checked and one for any other call, and the bytes of the blocks read.
 pub struct Spending(Arc<Meter>);
 
 impl Spending {
@@ -48,18 +55,18 @@ impl Around for Spending {
     ) -> Result<T, BackendError> {
         // `before` counts these operations per block.
         if !matches!(operation, Operation::Put | Operation::PutMany | Operation::Presence) {
-            self.0.requests.fetch_add(1, Ordering::Relaxed);
+            self.0.estimate(&self.0.usage.requests, 1);
         }
-        attempt().await
+        with_usage(Arc::clone(&self.0.usage), attempt()).await
     }
 
     async fn before(&self, cids: &[Cid]) -> Result<(), BackendError> {
-        self.0.requests.fetch_add(cids.len() as u64, Ordering::Relaxed);
+        self.0.estimate(&self.0.usage.requests, cids.len());
         Ok(())
     }
 
     fn received(&self, bytes: Bytes) -> Bytes {
-        self.0.bytes_out.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        self.0.estimate(&self.0.usage.bytes_out, bytes.len());
         bytes
     }
 }

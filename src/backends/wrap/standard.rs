@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::around::Wrapped;
+use super::download_limit::DownloadLimit;
 use super::limit::Limit;
 use super::metered::Metered;
 use super::retry::Retry;
@@ -10,12 +11,31 @@ use super::timeout::Timeout;
 use crate::backends::backend::Backend;
 use crate::backends::registry::table::kind_named;
 use crate::backends::settings::PlaceSettings;
+use crate::backends::spec::BackendSpec;
+
+/// Journal records and names that may be in flight beyond the other calls.
+const URGENT_CALLS: usize = 2;
+
+/// Like [`standard`], with the download limit of the URL.
+pub(crate) fn for_spec(
+    inner: Arc<dyn Backend>,
+    call_deadline: std::time::Duration,
+    spec: &BackendSpec,
+) -> Arc<dyn Backend> {
+    let backend = standard(inner, call_deadline, &spec.settings());
+    let timetable = spec.timetable();
+    if timetable.ever_limits_downloads() {
+        Arc::new(Wrapped::new(backend, DownloadLimit::new(timetable)))
+    } else {
+        backend
+    }
+}
 
 /// Wraps a newly opened backend in the standard middleware.
 ///
 /// The timeout is inside the limiter, so that time spent queueing is not mistaken for a slow
-/// backend. `bandwidth=` is not applied here: `replication` applies it to file content only, so
-/// volume metadata is never throttled.
+/// backend. `bandwidth=` is not applied here: `replication` limits the uploads of file content and
+/// of the journal, so checkpoints are never throttled.
 pub fn standard(
     inner: Arc<dyn Backend>,
     call_deadline: std::time::Duration,
@@ -28,7 +48,7 @@ pub fn standard(
     let timed = Arc::new(Wrapped::new(inner, timeout));
     let check = super::credentials::CredentialCheck(Arc::clone(&timed) as Arc<dyn Backend>);
     let checked = Arc::new(Wrapped::new(timed, check));
-    let mut limit = Limit::new(parallel);
+    let mut limit = Limit::new(parallel).with_urgent_calls(URGENT_CALLS);
     if let Some(requests) = settings.requests {
         limit = limit.requests_per_second(requests);
     }

@@ -136,7 +136,7 @@ async fn reopen(shared: &Shared, spec: &BackendSpec) {
     let opened = shared.calls.bridge.spawn_blocking(open).await;
     match opened.map(|opened| shared.registry.admit(&spec.id, opened)) {
         Ok(Ok(backend)) => {
-            let wrapped = wrap::standard(backend, shared.calls.deadline, &spec.settings());
+            let wrapped = wrap::for_spec(backend, shared.calls.deadline, spec);
             shared.registry.succeeded(&spec.id, Some(wrapped));
         }
         Ok(Err(error)) => shared.registry.failed(&spec.id, &error),

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::status::{BackendState, BackendStatus};
 use super::write_gate::{GateState, WriteGate};
-use crate::backends::wrap::{DownloadLimit, Meter, ReadOnly, Spending, Wrapped};
+use crate::backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
 use crate::backends::{
     Backend, BackendError, BackendSpec, ErrorKind, Micros, Notice, PlaceSettings, Usage, kind_named,
 };
@@ -25,8 +25,11 @@ use crate::replication::machine::{
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Policy;
 use crate::replication::send::throttle::Throttle;
-use crate::runtime::{Activity, Cancel, Clock};
+use crate::runtime::{Activity, Cancel, Clock, TransferWindow};
 use crate::types::{BackendId, Timestamp};
+
+/// The reads in flight from one backend should end within this time.
+const DOWNLOAD_TIME: Duration = Duration::from_secs(5);
 
 struct Entry {
     spec: BackendSpec,
@@ -34,6 +37,7 @@ struct Entry {
     backend: Option<Arc<dyn Backend>>,
     /// `backend` with the upload rate limit applied.
     paced: Option<Arc<dyn Backend>>,
+    limits_uploads: bool,
     tracker: Arc<Tracker>,
     /// Counts billable usage.
     meter: Arc<Meter>,
@@ -46,6 +50,7 @@ struct Entry {
     /// Limits prefetches to half of the backend's concurrent calls (`wrap::standard`), so that
     /// other calls need not queue behind them.
     prefetch_permits: Arc<Semaphore>,
+    downloads: Arc<TransferWindow>,
     gate: Arc<GateState>,
     /// The id in the backend's marker when it was last open.
     marker: Option<Uuid>,
@@ -66,6 +71,8 @@ pub(crate) struct ReadSource {
     pub should_have: bool,
     /// Limits concurrent prefetches from this backend.
     pub prefetch_permits: Arc<Semaphore>,
+    /// Holds prefetches back while the line is busy.
+    pub downloads: Arc<TransferWindow>,
     busy: Arc<AtomicU32>,
 }
 
@@ -134,12 +141,6 @@ impl Entry {
             kind_named(backend.kind()).is_some_and(|kind| !kind.confirmation_time.is_zero());
         self.prefetch_permits =
             Arc::new(Semaphore::new(backend.capabilities().parallel_puts.max(1)));
-        let timetable = self.spec.timetable();
-        let backend = if timetable.ever_limits_downloads() {
-            Arc::new(Wrapped::new(backend, DownloadLimit::new(timetable)))
-        } else {
-            backend
-        };
         let metered = Arc::new(Wrapped::new(backend, Spending::new(Arc::clone(&self.meter))));
         let switched = Arc::new(Wrapped::new(metered, ReadOnly::new(closed)));
         let gated = Arc::new(Wrapped::new(switched, WriteGate(Arc::clone(&self.gate))));
@@ -150,6 +151,7 @@ impl Entry {
 
     /// Senders cache which subtrees a backend has per handle, so a new handle clears that cache.
     fn renew_paced(&mut self, fleet: &Arc<RwLock<Fleet>>) {
+        self.limits_uploads = self.spec.timetable().ever_limits_uploads();
         self.paced = self.backend.as_ref().map(|backend| {
             let pace = Throttle::new(&self.spec, backend.as_ref(), Arc::clone(fleet));
             Arc::new(Wrapped::new(Arc::clone(backend), pace)) as Arc<dyn Backend>
@@ -383,12 +385,14 @@ impl Registry {
             spec,
             backend: None,
             paced: None,
+            limits_uploads: false,
             tracker,
             meter: Arc::default(),
             down: Cancel::default(),
             closed,
             busy: Arc::default(),
             prefetch_permits: Arc::new(Semaphore::new(1)),
+            downloads: TransferWindow::new(DOWNLOAD_TIME),
             gate: Arc::clone(&self.gate),
             marker: None,
             confirms_slowly: false,
@@ -458,6 +462,7 @@ impl Registry {
                 patience: health.speed.patience(bytes),
                 should_have: holds.is_some_and(|holds| holds != Holds::No),
                 prefetch_permits: Arc::clone(&entry.prefetch_permits),
+                downloads: Arc::clone(&entry.downloads),
                 busy: Arc::clone(&entry.busy),
             };
             let facts = (
@@ -574,6 +579,11 @@ impl Registry {
     pub(crate) fn paced(&self, id: &BackendId) -> Option<Arc<dyn Backend>> {
         self.get(id)?;
         self.entries.read().get(id)?.paced.clone()
+    }
+
+    /// Like [`Self::paced`], for a backend that has an upload limit at any time.
+    pub(crate) fn paced_if_limited(&self, id: &BackendId) -> Option<Arc<dyn Backend>> {
+        self.entries.read().get(id).filter(|entry| entry.limits_uploads)?.paced.clone()
     }
 
     /// Returns the tracker that coordinates the backend's uploads with garbage collection.

@@ -6,9 +6,10 @@
 //! A response is *late* once it takes four deviations longer than the backend's usual latency; a
 //! hedged request then follows if the budget allows. It *hangs* after twice that time, and at least
 //! one second; the next backend is then tried regardless of the budget. Prefetches are not hedged,
-//! and use only a share of a backend's concurrent calls.
+//! and use only a share of a backend's concurrent calls and what the line has left.
 
 use std::fmt::Write as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +22,7 @@ use super::fetcher::{Fetcher, Wanted};
 use crate::backends::{BackendError, ErrorKind};
 use crate::replication::backend::registry::ReadSource;
 use crate::replication::machine::Misled;
+use crate::runtime::WindowSlot;
 use crate::telemetry;
 
 /// The block or each backend's failure, and the backends whose corrupt copy needs direct repair.
@@ -50,11 +52,16 @@ pub(crate) struct HedgedRead<'r> {
 async fn request(
     source: ReadSource,
     wanted: &Wanted,
+    slot: Option<WindowSlot>,
 ) -> (ReadSource, Result<Bytes, BackendError>, Duration) {
+    let slot = slot.unwrap_or_else(|| source.downloads.admit_now(wanted.bytes));
     let (start, busy) = (Instant::now(), source.enter());
     let answer = source.backend.get_with_neighbours(&wanted.cid).await;
     let took = start.elapsed();
     drop(busy);
+    if answer.is_ok() {
+        slot.complete();
+    }
     (source, answer, took)
 }
 
@@ -82,12 +89,13 @@ impl<'r> HedgedRead<'r> {
         loop {
             if outstanding.is_empty() {
                 let Some(source) = waiting.next() else { break };
+                let mut slot = None;
                 if self.tried.is_empty() {
-                    permit = self.permit(&source).await;
+                    (permit, slot) = self.permit(&source).await.unzip();
                 } else {
                     metrics.replication_read_failovers.inc();
                 }
-                outstanding.push(request(self.note_request(source), self.wanted));
+                outstanding.push(request(self.note_request(source), self.wanted, slot));
             }
             let Some(last) = self.pending.last() else { break };
             let (late_at, hangs_at) =
@@ -106,14 +114,14 @@ impl<'r> HedgedRead<'r> {
                     if may_hedge && let Some(source) = waiting.next() {
                         metrics.replication_hedges_sent.inc();
                         hedges += 1;
-                        outstanding.push(request(self.note_request(source), self.wanted));
+                        outstanding.push(request(self.note_request(source), self.wanted, None));
                     }
                     continue;
                 }
                 () = sleep_until(hangs_at), if more => {
                     if let Some(source) = waiting.next() {
                         metrics.replication_read_failovers.inc();
-                        outstanding.push(request(self.note_request(source), self.wanted));
+                        outstanding.push(request(self.note_request(source), self.wanted, None));
                     }
                     continue;
                 }
@@ -138,13 +146,17 @@ impl<'r> HedgedRead<'r> {
         ReadOutcome { answer: Err(tried), wrong: self.wrong }
     }
 
-    /// Acquires a prefetch permit. Returns `None` as soon as the read becomes a demand fetch.
-    async fn permit(&self, source: &ReadSource) -> Option<OwnedSemaphorePermit> {
+    /// Waits until a prefetch may start. Returns `None` as soon as the read becomes a demand fetch.
+    async fn permit(&self, source: &ReadSource) -> Option<(OwnedSemaphorePermit, WindowSlot)> {
         let mut urgent = self.urgent.clone();
+        let admitted = async {
+            let permit = Arc::clone(&source.prefetch_permits).acquire_owned().await.ok()?;
+            Some((permit, source.downloads.admit(self.wanted.bytes).await))
+        };
         tokio::select! {
             biased;
             () = wait_until_urgent(&mut urgent) => None,
-            permit = source.prefetch_permits.clone().acquire_owned() => permit.ok(),
+            admitted = admitted => admitted,
         }
     }
 

@@ -92,7 +92,7 @@ impl Volume {
     fn open_for_writing(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>, Failure> {
         let backend = open_backend(spec, &self.dir, None, false)?.map_err(failed)?;
         let deadline = Duration::from_secs(self.config.replication.call_deadline_s);
-        Ok(wrap::standard(backend, deadline, &spec.settings()))
+        Ok(wrap::for_spec(backend, deadline, spec))
     }
 
     /// Polls `is_done` until it holds or `deadline` has passed, and returns whether it holds.

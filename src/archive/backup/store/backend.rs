@@ -62,7 +62,7 @@ impl BackendStore {
             };
             BackupError::NotFound(format!("not a backup target: {}", cause.trim_end_matches(',')))
         })?;
-        let backend = wrap::standard(opened, CALL_DEADLINE, &spec.settings());
+        let backend = wrap::for_spec(opened, CALL_DEADLINE, &spec);
         Ok(Box::new(Self { backend, bridge: Bridge::start(2)?, parts: AtomicUsize::new(0) }))
     }
 

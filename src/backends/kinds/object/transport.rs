@@ -7,6 +7,7 @@
 
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
@@ -21,11 +22,15 @@ use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
 use crate::backends::http::send_queues::SendQueues;
 use crate::backends::notice::{Notices, Topic};
-use crate::backends::pacing::admit_request;
+use crate::backends::pacing::{Priority, admit_download, admit_request};
+use crate::runtime::TransferWindow;
 use crate::runtime::progress::{self, Transfer};
 
 /// Maximum number of in-flight requests per backend.
 const REQUESTS: usize = 32;
+/// The uploads in flight should end within this time. Smaller ones than `BULK_BYTES` never wait.
+const UPLOAD_TIME: Duration = Duration::from_secs(10);
+const BULK_BYTES: u64 = 256 << 10;
 /// Maximum response size: that of the largest range of a pack. Blocks and listing pages are smaller.
 const RESPONSE_MAX: usize = super::packs::PART as usize;
 /// Maximum size of a `PROPFIND` response, which lists a whole directory. Enough for 100,000 files.
@@ -44,6 +49,7 @@ pub(crate) struct Transport {
     unpooled: Arc<LazyClient>,
     queues: SendQueues,
     turns: Arc<Semaphore>,
+    uploads: Arc<TransferWindow>,
     pub checksums: Arc<Checksums>,
     pub notices: Arc<Notices>,
 }
@@ -64,6 +70,7 @@ impl Transport {
             unpooled,
             queues,
             turns,
+            uploads: TransferWindow::new(UPLOAD_TIME),
             checksums: Arc::default(),
             notices: Arc::default(),
         })
@@ -89,8 +96,19 @@ impl Transport {
             let sent = sent.headers(parts.headers.clone());
             self.queues.send(if body.is_empty() { sent } else { sent.body(body.clone()) })
         };
+        let priority = Priority::current();
+        let bytes = body.len() as u64;
+        let slot = if priority == Priority::Bulk && bytes >= BULK_BYTES {
+            // The uploads in flight have timeouts of their own.
+            progress::paused(self.uploads.admit(bytes)).await
+        } else {
+            self.uploads.admit_now(bytes)
+        };
         admit_request().await;
-        let _turn = self.turns.acquire().await.map_err(|error| unsent(error.to_string()))?;
+        let _turn = match priority {
+            Priority::Urgent => None,
+            _ => Some(self.turns.acquire().await.map_err(|error| unsent(error.to_string()))?),
+        };
         let mut answer = send(&self.client).await.map_err(Failure::of_sending);
         if answer
             .as_ref()
@@ -108,6 +126,7 @@ impl Transport {
         let (status, headers) = (answer.status(), answer.headers().clone());
         if !status.is_server_error() && status != http::StatusCode::TOO_MANY_REQUESTS {
             progress::report();
+            slot.complete();
         }
         let refused = status.is_client_error()
             || status.is_server_error()
@@ -172,6 +191,7 @@ pub(crate) async fn read_body(mut answer: reqwest::Response, max: usize) -> Resu
         let chunk = answer.chunk().await.map_err(Failure::of_reading)?;
         let Some(chunk) = chunk else { return Ok(data.freeze()) };
         transfer.received(chunk.len());
+        admit_download(chunk.len()).await;
         if data.is_empty() && message == Some(chunk.len() as u64) {
             return Ok(chunk);
         }

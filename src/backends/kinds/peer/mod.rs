@@ -27,7 +27,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
 use crate::backends::http::send_queues::SendQueues;
-use crate::backends::pacing::admit_request;
+use crate::backends::pacing::{admit_download, admit_request};
 use crate::backends::settings::PlaceOptions;
 use crate::content::car::{encode_header, put_section, section_len};
 use crate::runtime::progress::Transfer;
@@ -165,6 +165,7 @@ impl NodeClient {
         let mut transfer = Transfer::begin();
         while let Some(piece) = answer.chunk().await.map_err(|error| self.cut(error))? {
             transfer.received(piece.len());
+            admit_download(piece.len()).await;
             if data.len() + piece.len() > most {
                 let message = format!("{} sent a response of more than {most} bytes", self.at);
                 return Err(BackendError::new(ErrorKind::Corrupt, message));
