@@ -5,6 +5,7 @@
 //! of a run is followed by a check of the claim. On other stores, every write is.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 
@@ -119,8 +120,12 @@ impl Appender {
         let id = open.as_ref().map_or(first, |open| open.segment.id.plus(1));
         let (segment, data) = (Segment { id, len: data.len() as u64 }, Bytes::from(data));
         checkpointer.streams().writing(batch, segment);
+        let start = Instant::now();
         if !create(&calls, store, &id.name(), &data)? {
             return refused(id);
+        }
+        if store.mode() != JournalMode::Append {
+            checkpointer.streams().write_times.note(&self.id, used, start.elapsed(), start);
         }
         let is_exclusive = store.mode() == JournalMode::Exclusive
             && match &open {

@@ -15,4 +15,5 @@ pub(super) mod reader;
 pub(super) mod record;
 pub(super) mod segments;
 pub(super) mod streams;
+mod write_times;
 pub(super) mod writer;

@@ -25,7 +25,6 @@ impl Quorum {
         policy.tiers.is_empty()
             && !policy.exclude.contains(&place.id)
             && !weightless
-            && (!place.available
-                || (!place.draining && place.settings.bandwidth.is_none() && place.takes(bytes)))
+            && (!place.available || (!place.draining && place.takes(bytes)))
     }
 }

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use super::record::Header;
 use super::segments::{Segment, SegmentId};
+use super::write_times::WriteTimes;
 use crate::backends::Backend;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
@@ -103,6 +104,7 @@ pub(crate) struct Streams {
     progress: watch::Sender<()>,
     /// A run has ended, so chains may have fewer copies than were acknowledged.
     interrupted: AtomicBool,
+    pub(super) write_times: WriteTimes,
 }
 
 impl Streams {

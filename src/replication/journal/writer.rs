@@ -132,6 +132,7 @@ impl Journal {
         }
         let target = |place: &Candidate| {
             let (backend, down) = registry.get_with_cancel(&place.id)?;
+            let backend = registry.paced_if_limited(&place.id).unwrap_or(backend);
             backend.journal().is_some().then(|| Target { id: place.id.clone(), backend, down })
         };
         let places = registry.places();
@@ -219,13 +220,22 @@ impl Journal {
 
     /// Returns whether the journal takes `bytes` of file data. Every backend gets the same records,
     /// so the policy must allow the data on all of them.
-    pub fn takes_data(&self, quorum: &Quorum, bytes: u64) -> bool {
+    ///
+    /// Journaled bytes are uploaded twice. Under an upload limit or on a slow line, they must
+    /// therefore be much fewer than the `leaf_bytes` that a commit would upload.
+    pub fn takes_data(&self, quorum: &Quorum, bytes: u64, leaf_bytes: u64) -> bool {
+        let is_affordable = |place: &Candidate| {
+            let times = &self.checkpointer.streams().write_times;
+            let is_slow = place.settings.bandwidth.is_some()
+                || times.is_slow_for(&place.id, bytes, Instant::now());
+            !place.available || !is_slow || bytes * 2 < leaf_bytes
+        };
         let (places, total) = (self.shared.registry.places(), self.bytes() + bytes);
         let mut backends = places.all.iter().filter(|place| !place.id.is_local());
         total < MAX_BYTES
             && self.shared.namespace.chain_count() < MAX_CHAINS
             && self.pending.lock().data.len() < MAX_PENDING_BYTES
-            && backends.all(|place| quorum.allows_data(place, total))
+            && backends.all(|place| quorum.allows_data(place, total) && is_affordable(place))
             && self.suffice(&self.ready_targets(), quorum)
     }
 

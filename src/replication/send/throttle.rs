@@ -24,13 +24,15 @@ struct Window {
     bytes: u64,
 }
 
-/// Middleware for uploads of file data. Checkpoints bypass it, because they are small and must not
-/// queue behind a long backlog.
+/// Middleware for uploads of file data and journal records. Checkpoints bypass it, because they are
+/// small and must not queue behind a long backlog.
 pub(crate) struct Throttle {
     id: BackendId,
     fleet: Arc<RwLock<Fleet>>,
     timetable: Timetable,
     rate: VariableRate,
+    /// Records wait only for each other, and the blocks after them wait longer.
+    journal_rate: VariableRate,
     /// Limits long-running puts, to leave some of the backend's calls for reads. Two backends that
     /// repair each other must both stay readable.
     puts: Option<Semaphore>,
@@ -47,6 +49,7 @@ impl Throttle {
             fleet,
             timetable: spec.timetable(),
             rate: VariableRate::default(),
+            journal_rate: VariableRate::default(),
             puts: backend.leaves_from().map(|_| Semaphore::new(most)),
             window: Mutex::new(window),
         }
@@ -96,10 +99,17 @@ impl Around for Throttle {
         bytes: u64,
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
+        let limit = self.timetable.now().upload;
         if !matches!(operation, Operation::Put | Operation::PutMany) {
+            if operation == Operation::PutName
+                && let Some((own, shared)) = self.journal_rate.at(limit).zip(self.rate.at(limit))
+            {
+                own.turn(bytes).await;
+                shared.reserve(bytes);
+            }
             return attempt().await;
         }
-        if let Some(rate) = self.rate.at(self.timetable.now().upload) {
+        if let Some(rate) = self.rate.at(limit) {
             rate.turn(bytes).await;
         }
         let _turn = match &self.puts {
@@ -168,6 +178,20 @@ mod tests {
         let fleet = fleet.read();
         let told = fleet.statuses().into_iter().find(|status| status.id == id).unwrap();
         assert!(told.send_mebibyte.is_some(), "the upload is measured");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn journal_records_go_first_and_count_against_the_limit() {
+        let (place, ..) = paced("file:///b?bandwidth=1MiB");
+        let start = Instant::now();
+        let now = || -> futures_util::future::BoxFuture<'_, Result<u64, BackendError>> {
+            Box::pin(async move { Ok(start.elapsed().as_secs()) })
+        };
+        let send = |operation, mib: u64| place.around().around(operation, mib << 20, &now);
+        assert_eq!(send(Operation::Put, 10).await.unwrap(), 0);
+        assert_eq!(send(Operation::PutName, 2).await.unwrap(), 0);
+        assert_eq!(send(Operation::PutName, 1).await.unwrap(), 2);
+        assert_eq!(send(Operation::Put, 1).await.unwrap(), 13);
     }
 
     #[test]

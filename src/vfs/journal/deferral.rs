@@ -15,6 +15,7 @@ const MAX_AMPLIFICATION: u64 = 2;
 const CHEAP_BYTES: u64 = 4 << 20;
 /// The scrub does not read the journal, so no change stays there for longer.
 const MAX_AGE: Duration = Duration::from_hours(6);
+const LOCK_WAIT: Duration = Duration::from_millis(100);
 
 /// Returns whether the leaves that writes have touched are far larger than those writes.
 pub(in crate::vfs) fn is_costly_to_upload(leaf_bytes: u64, written: u64) -> bool {
@@ -23,7 +24,8 @@ pub(in crate::vfs) fn is_costly_to_upload(leaf_bytes: u64, written: u64) -> bool
 
 impl Vfs {
     /// Puts all changes of a file that is due for replication into the journal, if that is much
-    /// cheaper than a commit. Returns false if the file must be committed.
+    /// cheaper than a commit. Returns false if the file must be committed. One that is being synced
+    /// stays due, and is looked at again in the next tick.
     pub(in crate::vfs) fn defer_seal(
         &self,
         node: &Node,
@@ -35,24 +37,26 @@ impl Vfs {
             return Ok(false);
         }
         let quorum = Quorum { policy: self.policy_of(node.ino)?, with_metadata: false };
-        if !self.journal.serves(&quorum) || !self.is_costly_to_seal(node, changes)? {
+        if !self.journal.serves(&quorum) {
+            return Ok(false);
+        }
+        let Some(state) = node.state.try_read_for(LOCK_WAIT) else { return Ok(true) };
+        let Some(staging) = &state.staging else { return Ok(false) };
+        let leaves = staging.leaves_to_commit(!state.record.profile.is_empty())?.data.len() as u64;
+        drop(state);
+        if !is_costly_to_upload(
+            leaves * u64::from(self.options.profile.chunk_size),
+            changes.written,
+        ) {
             return Ok(false);
         }
         let patched = self.patch_node(node, &quorum, |state| self.sync_staging(node, state))?;
-        let Patched::Added(chain) = patched else { return Ok(false) };
+        let Patched::Added(chain) = patched else { return Ok(matches!(patched, Patched::Busy)) };
         self.persisting(|| Ok(self.journal.flush(Some(&chain))?))?;
         if !self.journal.reaches_every_backend(&chain) {
             return Ok(false);
         }
         node.pending.update(|changes| changes.uncommitted_since = now);
         Ok(true)
-    }
-
-    fn is_costly_to_seal(&self, node: &Node, changes: &Changes) -> Result<bool, VfsError> {
-        let state = node.state.read();
-        let Some(staging) = &state.staging else { return Ok(false) };
-        let leaves = staging.leaves_to_commit(!state.record.profile.is_empty())?;
-        let leaf_bytes = leaves.data.len() as u64 * u64::from(self.options.profile.chunk_size);
-        Ok(is_costly_to_upload(leaf_bytes, changes.written))
     }
 }

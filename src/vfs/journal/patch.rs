@@ -20,6 +20,8 @@ pub(crate) enum Patched {
     Added(Chain),
     /// The committed content must be replicated first.
     NeedsBase,
+    /// A commit or another sync has the file.
+    Busy,
     /// The file must be committed instead.
     Unsuitable,
 }
@@ -38,7 +40,7 @@ impl Vfs {
         sync: impl FnOnce(&mut NodeState) -> Result<(), VfsError>,
     ) -> Result<Patched, VfsError> {
         if node.is_busy() {
-            return Ok(Patched::Unsuitable);
+            return Ok(Patched::Busy);
         }
         let state = &mut *node.state.write();
         let staging = state.staging.as_mut().filter(|staging| !staging.is_empty());
@@ -47,8 +49,7 @@ impl Vfs {
             return Ok(Patched::Unsuitable);
         };
         let edit = state.unjournaled.edit(staging.len(), staging.base_size());
-        let Some(edit) = edit
-            .filter(|edit| self.is_small(edit) && self.journal.takes_data(quorum, edit.bytes()))
+        let Some(edit) = edit.filter(|edit| self.is_suitable(edit, quorum, state.chain.is_some()))
         else {
             return Ok(Patched::Unsuitable);
         };
@@ -82,14 +83,19 @@ impl Vfs {
         Ok(Patched::Added(chain))
     }
 
-    fn is_small(&self, edit: &Edit) -> bool {
-        let (leaf, bytes) = (u64::from(self.options.profile.chunk_size), edit.bytes());
-        if !(SMALL_PATCH_BYTES..=SCATTERED_PATCH_BYTES).contains(&bytes) {
-            return bytes < SMALL_PATCH_BYTES;
+    fn is_suitable(&self, edit: &Edit, quorum: &Quorum, has_chain: bool) -> bool {
+        let bytes = edit.bytes();
+        let leaf = u64::from(self.options.profile.chunk_size);
+        if bytes > SCATTERED_PATCH_BYTES {
+            return false;
         }
         let mut leaves: Vec<u64> =
             edit.ranges.iter().flat_map(|at| at.start / leaf..at.end.div_ceil(leaf)).collect();
         leaves.dedup();
-        bytes * 2 < leaves.len() as u64 * leaf
+        let is_small = bytes < SMALL_PATCH_BYTES || bytes * 2 < leaves.len() as u64 * leaf;
+        let touched = leaves.iter().map(|index| edit.size.saturating_sub(index * leaf).min(leaf));
+        // A commit would also upload the leaves of the earlier patches.
+        let leaf_bytes = touched.sum::<u64>().max(if has_chain { leaf } else { 0 });
+        is_small && self.journal.takes_data(quorum, bytes, leaf_bytes)
     }
 }

@@ -23,7 +23,8 @@ use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::{Handle, HandleId};
 use crate::vfs::journal::patch::Patched;
 
-/// Maximum number of times that a sync waits for content that other writers keep replacing.
+/// Maximum number of times that a sync waits for content that other writers keep replacing, or for
+/// a file that they keep busy.
 const MAX_ROUNDS: u32 = 64;
 
 /// The progress of a sync.
@@ -46,6 +47,7 @@ struct SyncRequest {
     /// The root whose replicas were last waited for.
     copied: Option<Cid>,
     rounds: u32,
+    busy_waits: u32,
 }
 
 impl Vfs {
@@ -102,7 +104,15 @@ impl SyncRequest {
     fn new(vfs: &Arc<Vfs>, handle: Arc<Handle>) -> Result<Self, VfsError> {
         let quorum = Quorum { policy: vfs.policy_of(handle.node.ino)?, with_metadata: false };
         let vfs = Arc::clone(vfs);
-        Ok(Self { vfs, handle, quorum, stage: Stage::Begin, copied: None, rounds: 0 })
+        Ok(Self {
+            vfs,
+            handle,
+            quorum,
+            stage: Stage::Begin,
+            copied: None,
+            rounds: 0,
+            busy_waits: 0,
+        })
     }
 
     fn flush(&mut self) -> Next {
@@ -194,6 +204,7 @@ impl SyncRequest {
         if self.is_local() || !self.vfs.journal.serves(&self.quorum) {
             return Ok(self.commit());
         }
+        let mut ended = self.vfs.commits_ended.subscribe();
         match self.vfs.patch(&self.handle, &self.quorum)? {
             Patched::Added(chain) => {
                 let wait = RecordWait::default();
@@ -201,7 +212,17 @@ impl SyncRequest {
                 wait.begin(&self.vfs, &self.quorum, Some(&chain))
             }
             Patched::NeedsBase => Ok(self.copies()?.unwrap_or_else(|| self.commit())),
-            Patched::Unsuitable => Ok(self.commit()),
+            // A commit would upload every leaf that the journal has changes of.
+            Patched::Busy if self.busy_waits < MAX_ROUNDS => {
+                self.busy_waits += 1;
+                let node = Arc::clone(&self.handle.node);
+                Ok(Step::wait(async move {
+                    // An error means that the volume is closed, which the retry reports.
+                    drop(ended.wait_for(|_| !node.is_busy()).await);
+                    Ok(())
+                }))
+            }
+            Patched::Busy | Patched::Unsuitable => Ok(self.commit()),
         }
     }
 

@@ -104,7 +104,7 @@ impl Vfs {
     }
 
     fn is_left_in_journal(&self, node: &Node, changes: &Changes, now: Instant) -> bool {
-        !node.is_busy() && self.defer_seal(node, changes, now).unwrap_or_else(|error| {
+        self.defer_seal(node, changes, now).unwrap_or_else(|error| {
             tracing::warn!(ino = %node.ino, %error, "cannot journal an open file; committing it");
             false
         })

@@ -25,7 +25,7 @@ impl Site<'_> {
 #[test]
 fn recovery_reads_no_label_of_an_indexed_pack() {
     const FILES: usize = 600;
-    // With a bandwidth limit the journal takes no data, so each close writes a pack.
+    // With a bandwidth limit the journal takes no new file, so each close writes a pack.
     for settings in ["&bandwidth=1GiB", "&bandwidth=1GiB&encrypt=1"] {
         let Some(world) = World::mountable("recovery_traffic::index") else { return };
         let Some(site) = Site::start(&world, settings) else { return };
