@@ -13,6 +13,25 @@ use crate::types::{BackendId, Cid};
 /// Polling interval, needed because a backend going down does not wake waiters.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Lets a content pass the backlog until it is dropped.
+struct BlockedCaller<'s> {
+    shared: &'s Shared,
+    root: Cid,
+}
+
+impl<'s> BlockedCaller<'s> {
+    fn new(shared: &'s Shared, root: Cid) -> Self {
+        shared.machine.lanes().lock().blocking().add_caller(root);
+        Self { shared, root }
+    }
+}
+
+impl Drop for BlockedCaller<'_> {
+    fn drop(&mut self) {
+        self.shared.machine.lanes().lock().blocking().remove_caller(self.root);
+    }
+}
+
 /// See [`crate::replication::Replicator::level`].
 pub(crate) async fn wait(
     shared: Arc<Shared>,
@@ -24,6 +43,7 @@ pub(crate) async fn wait(
     // Subscribe before checking, so that no change is missed.
     let mut changes = shared.waiters.of(&root).watch();
     let mut polls = 1u32;
+    let mut blocked = None;
     loop {
         shared.registry.refuse_if_fenced()?;
         let record = shared.namespace.content(&root)?;
@@ -57,6 +77,7 @@ pub(crate) async fn wait(
                 Decision::Fail(level) => return Err(failure(&shared, level, &places)),
             }
         }
+        blocked.get_or_insert_with(|| BlockedCaller::new(&shared, root));
         if polls.is_power_of_two() && (aged || polls == 1) {
             // Skip the backoff, because a caller is waiting. This also retries a failed audit.
             shared.machine.lanes().lock().hurry(&root);

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use super::batching::{AwaitedContents, Batcher, MAX_BATCH_CONTENTS, take_batch};
+use super::blocking::BlockingContents;
 use super::pace::Pace;
 use super::rate_limit::Bucket;
 use super::scans::Scans;
@@ -99,6 +100,7 @@ pub struct Lanes {
     /// Contents whose last result calls for more work, to be planned when their last task ends.
     follow: HashSet<Cid>,
     waited_for: AwaitedContents,
+    blocking: BlockingContents,
     /// Whether the scheduler is currently planning roots or rows.
     planning: bool,
     scans: Scans,
@@ -127,6 +129,10 @@ impl Lanes {
     /// Exempts a content from the batching delay, because a caller is waiting for it.
     pub fn hurry(&mut self, root: &Cid) {
         self.waited_for.add(*root);
+    }
+
+    pub(crate) fn blocking(&mut self) -> &mut BlockingContents {
+        &mut self.blocking
     }
 
     /// Schedules a scan for `time`, when a row's retry delay ends.
@@ -372,7 +378,9 @@ impl Lanes {
         }
         let small = lane.small.values();
         let held = lane.batcher.until(small, BATCH_BYTES, &self.waited_for, now);
-        let taken = lane.next(worker, held.is_some());
+        let blocking = self.blocking.roots().filter_map(|root| self.busy.get(root));
+        let taken = lane.pass_backlog(blocking.map(|busy| busy.key), worker);
+        let taken = if taken.is_empty() { lane.next(worker, held.is_some()) } else { taken };
         lane.batches += usize::from(!taken.is_empty());
         lane.in_hand.extend(taken.iter().map(|task| (task.root, *task)));
         let bytes: u64 = taken.iter().map(|task| task.bytes).sum();
@@ -511,6 +519,22 @@ impl BackendQueue {
         let task = self.small.remove(key).or_else(|| self.large.remove(key))?;
         self.waiting = self.waiting.saturating_sub(task.bytes);
         Some(task)
+    }
+
+    /// Takes tasks among `keys`, if the queue holds more than one batch.
+    fn pass_backlog(&mut self, keys: impl Iterator<Item = Key>, worker: usize) -> Vec<Task> {
+        if self.waiting <= BATCH_BYTES {
+            return Vec::new();
+        }
+        let keys: Vec<Key> = keys.collect();
+        let mut small: Tasks = keys.iter().filter_map(|key| self.small.remove_entry(key)).collect();
+        let mut taken = take_batch(&mut small, MAX_BATCH_CONTENTS, BATCH_BYTES);
+        self.small.extend(small);
+        if taken.is_empty() && worker > 0 {
+            let first = keys.iter().filter(|key| self.large.contains_key(key)).min();
+            taken.extend(first.and_then(|key| self.large.remove(key)));
+        }
+        taken
     }
 
     fn next(&mut self, worker: usize, holds_small: bool) -> Vec<Task> {

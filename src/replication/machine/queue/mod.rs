@@ -3,6 +3,7 @@
 
 pub(super) mod backend_queues;
 mod batching;
+mod blocking;
 pub(super) mod pace;
 pub(super) mod rate_limit;
 pub(super) mod scans;
