@@ -1,6 +1,7 @@
 //! Leaf blocks that are read lazily during an upload, to bound memory use.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use tokio::task::JoinHandle;
@@ -27,12 +28,33 @@ pub trait Source: Send + Sync + 'static {
 pub struct Leaves {
     rows: Arc<[(Cid, u64)]>,
     source: Arc<dyn Source>,
+    trailer: Arc<Trailer>,
+}
+
+/// The blocks that the caller uploads after the leaves. A backend may store them with those instead.
+#[derive(Default)]
+struct Trailer {
+    blocks: Vec<Block>,
+    is_stored: AtomicBool,
 }
 
 impl Leaves {
     /// Creates a list from `(CID, length)` pairs and the source of their data.
     pub fn new(rows: Vec<(Cid, u64)>, source: Arc<dyn Source>) -> Self {
-        Self { rows: rows.into(), source }
+        Self { rows: rows.into(), source, trailer: Arc::default() }
+    }
+
+    pub(crate) fn with_trailer(self, blocks: Vec<Block>) -> Self {
+        Self { trailer: Arc::new(Trailer { blocks, ..Trailer::default() }), ..self }
+    }
+
+    /// Returns the trailer, unless the backend has stored it.
+    pub(crate) fn pending_trailer(&self) -> &[Block] {
+        if self.trailer.is_stored.load(Ordering::Acquire) { &[] } else { &self.trailer.blocks }
+    }
+
+    pub(super) fn note_trailer_stored(&self) {
+        self.trailer.is_stored.store(true, Ordering::Release);
     }
 
     /// Returns the `(CID, length)` pairs in order.
@@ -51,7 +73,7 @@ impl Leaves {
     #[must_use]
     pub fn only(&self, wanted: impl IntoIterator<Item = bool>) -> Self {
         let rows = self.rows.iter().zip(wanted).filter(|(_, wanted)| *wanted);
-        Self { rows: rows.map(|(row, _)| *row).collect(), source: Arc::clone(&self.source) }
+        Self::new(rows.map(|(row, _)| *row).collect(), Arc::clone(&self.source))
     }
 
     /// Reads one leaf and checks its length. Blocks the calling thread.

@@ -118,7 +118,8 @@ impl<A: Around> Backend for Wrapped<A> {
     }
 
     async fn put_leaves(&self, leaves: &Leaves) -> Result<(), BackendError> {
-        let cids: Vec<Cid> = leaves.rows().iter().map(|(id, _)| *id).collect();
+        let trailer = leaves.pending_trailer().iter().map(|block| block.cid);
+        let cids: Vec<Cid> = leaves.rows().iter().map(|(id, _)| *id).chain(trailer).collect();
         self.around.before(&cids).await?;
         let bytes = leaves.bytes();
         self.around.around(Operation::PutMany, bytes, &|| self.inner.put_leaves(leaves)).await

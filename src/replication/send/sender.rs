@@ -343,12 +343,16 @@ impl<'s> Sender<'s> {
             (std::mem::take(&mut self.batch), std::mem::take(&mut self.lazy_leaves));
         self.bytes = 0;
         let source = Arc::clone(&self.source);
-        let (backend, lazy_leaves) = (Arc::clone(self.backend), Leaves::new(lazy_leaves, source));
+        let backend = Arc::clone(self.backend);
+        let lazy_leaves = Leaves::new(lazy_leaves, source).with_trailer(batch);
         async move {
             if !lazy_leaves.rows().is_empty() {
                 backend.put_leaves(&lazy_leaves).await?;
             }
-            if batch.is_empty() { Ok(()) } else { backend.put_many(&batch).await }
+            match lazy_leaves.pending_trailer() {
+                [] => Ok(()),
+                batch => backend.put_many(batch).await,
+            }
         }
     }
 

@@ -137,6 +137,112 @@ fn stream_is_uploaded_once_in_packs_and_not_read_back() {
 }
 
 #[test]
+fn photo_is_one_pack() {
+    for settings in ["", "&encrypt=1"] {
+        let Some(world) = World::mountable("traffic::photos") else { return };
+        let Some(site) = Site::start(&world, settings) else { return };
+        let mount = site.mount();
+        let photo = |n: u64| Random::new(n + 1).bytes(3_000_000);
+        let objects =
+            || site.server.objects("p/packs").len() + site.server.objects("p/blocks").len();
+        let before = objects();
+        (0..20).for_each(|n| fs::write(mount.path(&n.to_string()), photo(n)).unwrap());
+        site.sync();
+        // A few more hold checkpoints.
+        assert!(objects() - before < 30, "{settings}: {}", objects() - before);
+        mount.kill();
+        site.recover();
+        let mount = site.volume.mount();
+        (0..20).for_each(|n| assert!(fs::read(mount.path(&n.to_string())).unwrap() == photo(n)));
+    }
+}
+
+#[test]
+fn month_counts_the_requests_that_were_sent() {
+    let Some(world) = World::mountable("traffic::month") else { return };
+    let Some(site) = Site::start(&world, "") else { return };
+    let mount = site.mount();
+    let month = |key: &str| site.volume.status()["backends"][1]["month"][key].as_u64().unwrap();
+    let requests_before = month("requests");
+    let bytes_before = month("read_bytes");
+    let traffic = site.proxy.measure(|| {
+        fs::write(mount.path("large"), Random::new(1).bytes(64 * MIB)).unwrap();
+        site.sync();
+        // Most of each pack dies, so that compaction downloads it.
+        let file = File::options().write(true).open(mount.path("large")).unwrap();
+        for leaf in (0..64).filter(|leaf| leaf % 4 != 0) {
+            file.write_all_at(&[1; 4096], (leaf * MIB) as u64).unwrap();
+        }
+        drop(file);
+        site.volume.cairn(&["cid", "/large"]).ok();
+        site.sync();
+        site.volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+    });
+    let requests = month("requests") - requests_before;
+    assert!(requests * 2 > traffic.requests && requests < traffic.requests * 2, "{requests}");
+    let bytes = usize::try_from(month("read_bytes") - bytes_before).unwrap();
+    assert!(bytes >= 8 * MIB && bytes <= traffic.down + MIB, "{bytes}");
+}
+
+#[test]
+fn upload_limit_keeps_small_edits_in_the_journal() {
+    let Some(world) = World::mountable("traffic::limited_edits") else { return };
+    let Some(site) = Site::start(&world, "&bandwidth=100MiB") else { return };
+    let mount = site.mount();
+    let mut image = Random::new(1).bytes(16 * MIB);
+    fs::write(mount.path("image"), &image).unwrap();
+    site.sync();
+    let file = File::options().write(true).open(mount.path("image")).unwrap();
+    let traffic = site.proxy.measure(|| {
+        for start in (0..16).map(|leaf| leaf * MIB) {
+            image[start..start + 4096].fill(7);
+            file.write_all_at(&image[start..start + 4096], start as u64).unwrap();
+            file.sync_all().unwrap();
+        }
+    });
+    assert!(traffic.up <= 10 * 16 * 4096);
+    mount.kill();
+    drop(file);
+    site.recover();
+    assert!(fs::read(site.volume.mount().path("image")).unwrap() == image);
+}
+
+#[test]
+fn concurrent_syncs_of_an_image_stay_in_the_journal() {
+    const PAGE: usize = 4096;
+    const THREADS: usize = 4;
+    const ROUNDS: usize = 64;
+    let Some(world) = World::mountable("traffic::concurrent_syncs") else { return };
+    let Some(site) = Site::start(&world, "") else { return };
+    site.volume.set(&["commit.replicate_open_s=3600"]);
+    let mount = site.mount();
+    let mut image = Random::new(1).bytes(ROUNDS * MIB);
+    fs::write(mount.path("image"), &image).unwrap();
+    site.sync();
+    let file = File::options().write(true).open(mount.path("image")).unwrap();
+    let starts = |thread: usize| (0..ROUNDS).map(move |leaf| leaf * MIB + thread * 2 * PAGE);
+    (0..THREADS).flat_map(starts).for_each(|start| image[start..start + PAGE].fill(7));
+    let write = |thread: usize| {
+        for start in starts(thread) {
+            file.write_all_at(&image[start..start + PAGE], start as u64).unwrap();
+            file.sync_data().unwrap();
+        }
+    };
+    let traffic = site.proxy.measure(|| {
+        std::thread::scope(|scope| {
+            for thread in 0..THREADS {
+                scope.spawn(move || write(thread));
+            }
+        });
+    });
+    assert!(traffic.up <= 10 * THREADS * ROUNDS * PAGE);
+    mount.kill();
+    drop(file);
+    site.recover();
+    assert!(fs::read(site.volume.mount().path("image")).unwrap() == image);
+}
+
+#[test]
 fn dead_packs_are_deleted_unread() {
     let Some(world) = World::mountable("traffic::dead_packs") else { return };
     let Some(site) = Site::start(&world, "") else { return };

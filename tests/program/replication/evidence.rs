@@ -66,11 +66,17 @@ fn upload_replaces_a_damaged_object_of_the_right_length() {
 
 #[test]
 fn skipped_leaf_is_not_taken_as_verified() {
+    // The sender looks for the first leaf, and leaves those in the middle to the backend.
+    damaged_leaf_is_repaired("", 0);
+    damaged_leaf_is_repaired("&packs=0", 1);
+}
+
+fn damaged_leaf_is_repaired(settings: &str, index: usize) {
     let Some(world) = World::mountable("evidence::leaf") else { return };
     let Some(s3) = S3Server::start(&world, "evidence::leaf") else { return };
-    let volume = world.volume_on(&[s3.url("p", "")], "min=2,target=2");
+    let volume = world.volume_on(&[s3.url("p", settings)], "min=2,target=2");
     let data = Random::new(1).bytes(3 << 20);
-    let leaf = &data[1 << 20..2 << 20];
+    let leaf = &data[index << 20..(index + 1) << 20];
     let name = cairnfs::types::cid::of_raw(leaf).to_string();
     let key = format!("blocks/{}/{name}", &name[name.len() - 3..name.len() - 1]);
     fs::write(world.path("damaged"), vec![0; leaf.len()]).unwrap();

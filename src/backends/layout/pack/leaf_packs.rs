@@ -1,4 +1,5 @@
-//! Uploads the leaves of large files to an object store as packs, without a request per leaf.
+//! Uploads the leaves of large files to an object store as packs, without a request per leaf. A file
+//! that fits one pack gets its root into the same one.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -10,13 +11,16 @@ use tokio::time::Instant;
 
 use super::backend::PackBackend;
 use super::index::{BlockLocation, Index};
+use super::label::BLOCKS_MAX;
 use super::limits::SIZES;
 use crate::backends::backend::Presence;
+use crate::backends::check;
 use crate::backends::error::BackendError;
 use crate::backends::leaves::{Leaves, join_read};
 use crate::types::{Block, Cid};
 
-/// Fewer bytes of leaves are stored as separate objects, which need no repacking when deleted.
+/// Fewer bytes of leaves are stored as separate objects, which need no repacking when deleted,
+/// unless their root needs a pack anyway.
 const MIN_PACK_BYTES: u64 = 8 << 20;
 /// Packs in flight. They are held in memory, beside the leaves of the one that is being built.
 const UPLOADS: usize = 3;
@@ -129,7 +133,12 @@ impl LeafPacks {
             if is_ours.contains(&true) {
                 let reservation =
                     Reservation { packs: self, leaves: left.only(is_ours.iter().copied()) };
-                self.put_reserved(backend, &reservation.leaves).await?;
+                // A node must not be stored before the leaves that another call has.
+                let is_all = reservation.leaves.rows().len() == leaves.rows().len();
+                let trailer = if is_all { leaves.pending_trailer() } else { &[] };
+                if self.put_reserved(backend, &reservation.leaves, trailer).await? {
+                    leaves.note_trailer_stored();
+                }
                 left = left.only(is_ours.iter().map(|ours| !ours));
             } else {
                 released.await;
@@ -138,23 +147,51 @@ impl LeafPacks {
         Ok(())
     }
 
+    /// Returns whether it has stored `trailer` too.
     async fn put_reserved(
         &self,
         backend: &PackBackend,
         leaves: &Leaves,
-    ) -> Result<(), BackendError> {
+        trailer: &[Block],
+    ) -> Result<bool, BackendError> {
         let cids: Vec<Cid> = leaves.rows().iter().map(|(cid, _)| *cid).collect();
         let found = self.packed(backend, &cids).await?;
         let due = leaves.only(
             leaves.rows().iter().zip(found).map(|((_, len), one)| one != Presence::Present(*len)),
         );
-        if due.bytes() < MIN_PACK_BYTES || !cids.iter().all(Index::takes) {
-            return due.put_by_parts(backend).await;
+        let is_packable = cids.iter().all(Index::takes);
+        if is_packable && self.fit_one_pack(backend, &due, trailer)? {
+            return self.put_pack(backend, &due, due.rows(), trailer).await.map(|()| true);
+        }
+        if due.bytes() < MIN_PACK_BYTES || !is_packable {
+            return due.put_by_parts(backend).await.map(|()| false);
         }
         let per_pack = due.rows().len().div_ceil(due.bytes().div_ceil(self.pack_bytes) as usize);
-        let uploads: Vec<_> =
-            due.rows().chunks(per_pack).map(|rows| self.put_pack(backend, &due, rows)).collect();
-        stream::iter(uploads).buffer_unordered(UPLOADS).try_collect().await
+        let uploads: Vec<_> = due
+            .rows()
+            .chunks(per_pack)
+            .map(|rows| self.put_pack(backend, &due, rows, &[]))
+            .collect();
+        stream::iter(uploads).buffer_unordered(UPLOADS).try_collect().await.map(|()| false)
+    }
+
+    fn fit_one_pack(
+        &self,
+        backend: &PackBackend,
+        leaves: &Leaves,
+        trailer: &[Block],
+    ) -> Result<bool, BackendError> {
+        let bytes: u64 = trailer.iter().map(|block| block.data.len() as u64).sum();
+        let fits = leaves.bytes() + bytes <= self.pack_bytes
+            && leaves.rows().len() + trailer.len() <= BLOCKS_MAX
+            && trailer.iter().all(|block| backend.is_small(block));
+        if !fits || trailer.is_empty() || leaves.rows().is_empty() {
+            return Ok(false);
+        }
+        trailer.iter().try_for_each(check::block)?;
+        let cids: Vec<Cid> = trailer.iter().map(|block| block.cid).collect();
+        let is_leaf = |cid: &Cid| leaves.rows().iter().any(|(leaf, _)| leaf == cid);
+        Ok(!cids.iter().any(is_leaf) && backend.found(&cids)?.iter().all(Option::is_none))
     }
 
     async fn put_pack(
@@ -162,6 +199,7 @@ impl LeafPacks {
         backend: &PackBackend,
         leaves: &Leaves,
         rows: &[(Cid, u64)],
+        trailer: &[Block],
     ) -> Result<(), BackendError> {
         let _permit = self.uploads.acquire().await.map_err(|_| backend.contended())?;
         let building = self.building.lock().await;
@@ -169,6 +207,7 @@ impl LeafPacks {
         for row in rows {
             blocks.push(Block { cid: row.0, data: join_read(leaves.begin(*row).await)? });
         }
+        blocks.extend_from_slice(trailer);
         let (name, sealed) = backend.seal(backend.limits.form, blocks).await?;
         drop(building);
         backend.upload(&name, &sealed).await?;
