@@ -92,6 +92,12 @@ fn is_at_or_below(volume: &Volume, ino: Ino, top: Ino) -> Result<bool, Error> {
     Ok(at == top)
 }
 
+/// Resolves a path, and returns it as `cache ls` shows it.
+fn locate(volume: &Volume, path: &[u8]) -> Result<(Ino, String), Error> {
+    let (ino, text) = resolve(volume, path)?;
+    Ok((ino, format!("/{}", text.trim_start_matches('/'))))
+}
+
 fn path_of(volume: &Volume, ino: Ino) -> Result<String, Error> {
     Ok(printable_path(&volume.namespace.path_of(ino).map_err(failed)?.unwrap_or_default()))
 }
@@ -155,7 +161,7 @@ impl Operation for WarmCache {
         self,
         Context { volume, client, progress, .. }: Context<'_>,
     ) -> Result<CachedPath, Error> {
-        let (ino, path) = resolve(volume, &self.path)?;
+        let (ino, path) = locate(volume, &self.path)?;
         let total = measure(volume, ino)?;
         let mut kept = KeptAround::of(volume, ino)?;
         refuse_beyond_cache(volume, &path, total.bytes, &kept)?;
@@ -196,7 +202,7 @@ impl Operation for DropFromCache {
         Context { volume, client, progress, .. }: Context<'_>,
     ) -> Result<DroppedPath, Error> {
         require_cache(volume)?;
-        let (ino, path) = resolve(volume, &self.path)?;
+        let (ino, path) = locate(volume, &self.path)?;
         let kept = KeptAround::of(volume, ino)?;
         if let Some(above) = kept.above {
             let above = path_of(volume, above)?;

@@ -292,10 +292,7 @@ impl Fetcher {
                 };
                 let data = match read {
                     Ok(Some(data)) => Ok(data),
-                    Ok(None) if !self.is_here(id).unwrap_or(true) => self.refill(&Wanted::new(*id)),
-                    Ok(None) => {
-                        self.calls.bridge.block_on(Arc::clone(self).bring(Wanted::new(*id)))
-                    }
+                    Ok(None) => self.replace(id),
                     Err(error) => Err(error),
                 };
                 match data {
@@ -318,6 +315,15 @@ impl Fetcher {
             (Some(error), _) => Err(error),
             (None, Ok(())) => self.local_writer.settle().map(|()| (true, bytes)),
             (None, Err(error)) => Err(ReplicationError::Io(std::io::Error::other(error))),
+        }
+    }
+
+    /// Downloads a block whose local copy is missing or corrupt.
+    fn replace(self: &Arc<Self>, id: &Cid) -> Result<Bytes, ReplicationError> {
+        if self.is_here(id)? {
+            self.calls.bridge.block_on(Arc::clone(self).bring(Wanted::new(*id)))
+        } else {
+            self.refill(&Wanted::new(*id))
         }
     }
 

@@ -34,7 +34,7 @@ fn kept_folder_is_readable_offline_until_it_is_dropped() {
     let cache =
         |verb: &str, name: &str| world.cairn(&["cache", verb, &world.text(&format!("mnt/{name}"))]);
     cache("keep", "films").fails(1, &["films has 120", "the cache has room for"]);
-    assert!(cache("keep", "thesis").ok().stdout.contains("thesis is kept on this disk: 4 files"));
+    assert!(cache("keep", "thesis").ok().stdout.contains("/thesis is kept on this disk: 4 files"));
     cache("drop", "thesis/0").fails(2, &["is kept as a part of /thesis"]);
     fs::rename(mount.path("thesis"), mount.path("book")).unwrap();
     write_folder(&mount, "book", 4..5);
