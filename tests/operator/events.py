@@ -98,7 +98,7 @@ class Site:
 
     def is_possible(self, event):
         needs = {Site.prune: self.backups, Site.rotate: self.config["encrypt"], Site.end_faults: self.faults,
-                 Site.replace: not self.faults, Site.drain: not self.faults}
+                 Site.slow_line: any(store.has_server for store in self.stores), Site.replace: not self.faults, Site.drain: not self.faults}
         return needs.get(event, True)
 
     def end(self):
@@ -200,6 +200,15 @@ class Site:
             store.disconnect()
             self.faults[store.name] = store.connect
 
+    def slow_line(self):
+        """Limits the loopback device, which carries the traffic of all servers in both directions."""
+        if "line" not in self.faults:
+            rate = self.random.choice(["1mbit", "2mbit", "20mbit"])
+            self.note(f"  of {rate}")
+            run("ip", "link", "set", "lo", "mtu", "1500")
+            run("tc", "qdisc", "add", "dev", "lo", "root", "tbf", "rate", rate, "burst", "16kb", "latency", "200ms")
+            self.faults["line"] = lambda: run("tc", "qdisc", "delete", "dev", "lo", "root")
+
     def full_disk(self):
         disk = self.random.choice([self.machine.disk, *(store.disk for store in self.stores)])
         if disk not in self.faults:
@@ -277,6 +286,6 @@ class Site:
 
 EVENTS = [
     (3, Site.backup), (3, Site.prune), (3, Site.gc), (2, Site.rotate), (1, Site.replace), (1, Site.drain),
-    (2, Site.outage), (1, Site.full_disk), (1, Site.end_faults), (2, Site.flipped_bit), (2, Site.kill),
-    (2, Site.power_cut), (1, Site.damaged_staging), (3, Site.lost_machine),
+    (2, Site.outage), (3, Site.slow_line), (1, Site.full_disk), (1, Site.end_faults), (2, Site.flipped_bit),
+    (2, Site.kill), (2, Site.power_cut), (1, Site.damaged_staging), (3, Site.lost_machine),
 ]
