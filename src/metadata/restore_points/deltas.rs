@@ -170,16 +170,17 @@ impl Namespace {
     /// their upload. `is_local` tells whether the local store has a block.
     ///
     /// It changes nothing while a point is unfinished, which may thus rely on the rows that it finds.
+    /// Returns false if a point has interrupted it.
     pub(crate) fn sweep_deltas(
         &self,
         now: Timestamp,
         is_local: &dyn Fn(&Cid) -> Result<bool, MetadataError>,
-    ) -> Result<(), MetadataError> {
+    ) -> Result<bool, MetadataError> {
         let _one = self.version_sweep.lock();
         let before = self.restore_points();
         let deltas = self.version_deltas()?;
         if deltas.is_empty() || before.unfinished.is_some() {
-            return Ok(());
+            return Ok(deltas.is_empty());
         }
         let needed = self.needed_deltas(&deltas)?;
         let is_elsewhere = |root: &Cid| {
@@ -203,7 +204,7 @@ impl Namespace {
                 false => tx.remove_delta(root, delta, now),
             })?;
         }
-        Ok(())
+        Ok(self.restore_points().last_number == before.last_number)
     }
 
     fn needed_deltas(&self, deltas: &HashMap<Cid, VersionDelta>) -> Result<Needed, MetadataError> {

@@ -148,8 +148,8 @@ fn photo_is_one_pack() {
         let before = objects();
         (0..20).for_each(|n| fs::write(mount.path(&n.to_string()), photo(n)).unwrap());
         site.sync();
-        // A few more hold checkpoints.
-        assert!(objects() - before < 30, "{settings}: {}", objects() - before);
+        // Some more hold checkpoints. A second object per photo would make 40.
+        assert!(objects() - before < 38, "{settings}: {}", objects() - before);
         mount.kill();
         site.recover();
         let mount = site.volume.mount();

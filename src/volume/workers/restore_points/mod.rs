@@ -4,7 +4,7 @@
 mod expiry;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
@@ -23,6 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_mins(1);
 /// Minimum interval between sweeps, each of which reads every version.
 const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
+/// A sweep of the deltas that new points interrupt this often is left to the next one.
+const SWEEP_ATTEMPTS: u32 = 8;
 /// An overdue periodic point waits this long after the first change, which may be part of a short
 /// burst.
 const BURST_GRACE: Duration = Duration::from_mins(1);
@@ -59,6 +61,7 @@ impl Unsaved {
 pub(crate) struct RestorePointKeeper {
     namespace: Arc<Namespace>,
     store: Arc<LocalStore>,
+    vfs: Weak<Vfs>,
     registry: Arc<Registry>,
     events: Events,
     clock: Arc<dyn Clock>,
@@ -75,6 +78,7 @@ impl RestorePointKeeper {
         Self {
             namespace: Arc::clone(&volume.namespace),
             store: Arc::clone(&volume.store),
+            vfs: Arc::downgrade(&volume.vfs),
             registry: Arc::clone(&volume.registry),
             events: volume.events.clone(),
             clock: Arc::clone(&volume.clock),
@@ -97,12 +101,11 @@ impl RestorePointKeeper {
         }
         let activity = self.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, self.shutdown.clone(), activity);
-        let vfs = Arc::downgrade(vfs);
         let mut swept = None::<Instant>;
         let mut unsaved = Unsaved::default();
         let mut listed = self.namespace.restore_points();
         Worker::new("cairn-points").every(schedule, move || {
-            let Some(vfs) = vfs.upgrade().filter(|_| !self.registry.is_fenced()) else {
+            let Some(vfs) = self.vfs.upgrade().filter(|_| !self.registry.is_fenced()) else {
                 return Next::Continue;
             };
             let created = vfs.finish_restore_point().map_err(failed).and_then(|()| {
@@ -230,6 +233,13 @@ impl RestorePointKeeper {
         let is_local = |block: &Cid| {
             self.store.contains(block).map_err(|error| MetadataError::Storage(error.to_string()))
         };
-        self.namespace.sweep_deltas(self.clock.now(), &is_local).map_err(failed)
+        for _ in 0..SWEEP_ATTEMPTS {
+            if self.namespace.sweep_deltas(self.clock.now(), &is_local).map_err(failed)? {
+                break;
+            }
+            let Some(vfs) = self.vfs.upgrade() else { break };
+            vfs.finish_restore_point().map_err(failed)?;
+        }
+        Ok(())
     }
 }
