@@ -163,7 +163,14 @@ fn rclone_is_private_and_is_restarted() {
 
     kill_process(pid, Signal::KILL).unwrap();
     wait_until("a write succeeds", || wait(&bridge, backend.put(&block(1, 10))).is_ok());
-    kill_process(servers(&world)[0].0, Signal::STOP).unwrap();
+    let pid = servers(&world)[0].0;
+    kill_process(pid, Signal::STOP).unwrap();
+    // Its other threads run on until one of them has handled the signal.
+    wait_until("rclone has stopped", || {
+        let threads = fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())).unwrap();
+        let mut states = threads.map(|task| fs::read_to_string(task.unwrap().path().join("stat")));
+        states.all(|stat| stat.is_ok_and(|stat| stat.contains(") T ")))
+    });
     let error = wait(&bridge, backend.probe()).unwrap_err();
     assert!(error.message.contains("stopped responding"), "{error}");
     wait_until("a probe succeeds", || wait(&bridge, backend.probe()).is_ok());
