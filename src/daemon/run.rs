@@ -366,14 +366,14 @@ pub(crate) fn tell(ready: &Path, text: &str) -> std::io::Result<()> {
 
 /// Runs `stop` on the first SIGTERM or SIGINT.
 fn on_signals(volume: &Volume, stop: impl FnOnce() + Send + 'static) {
+    use tokio::signal::unix::{SignalKind, signal};
+    // Before the caller reports that it is ready, or an early signal would kill the process.
+    let install = async { (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) };
+    let (Ok(mut terminate), Ok(mut interrupt)) = volume.bridge.block_on(install) else {
+        tracing::error!("cannot install signal handlers; use `cairn umount`");
+        return;
+    };
     volume.bridge.spawn(async move {
-        use tokio::signal::unix::{SignalKind, signal};
-        let (Ok(mut terminate), Ok(mut interrupt)) =
-            (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-        else {
-            tracing::error!("cannot install signal handlers; use `cairn umount`");
-            return;
-        };
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
