@@ -13,7 +13,7 @@ const SMALL_BYTES: u64 = 32 << 10;
 const TOLERANCE: Duration = Duration::from_millis(20);
 /// A line is slow once consecutive slow transfers have taken this long.
 const EVIDENCE: Duration = Duration::from_secs(2);
-/// After this time, the journal takes large writes again, and thereby measures anew.
+/// A measurement expires after this time. The next large journal write provides a new one.
 const VALIDITY: Duration = Duration::from_mins(30);
 
 struct Line {
