@@ -20,7 +20,7 @@ use crate::runtime::{Bridge, SecretSource};
 use crate::types::{Secret, printable};
 
 /// Timeout for establishing a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum idle connections kept per host.
 const IDLE_CONNECTIONS_MAX: usize = 32;
 /// Maximum number of characters quoted from a server's message.

@@ -4,6 +4,7 @@
 pub(super) mod address;
 pub(crate) mod client;
 pub(super) mod error;
+pub(super) mod lost_requests;
 pub(super) mod multipart;
 pub(super) mod rpc;
 pub(super) mod send_queues;

@@ -14,6 +14,7 @@ use reqwest::{ClientBuilder, RequestBuilder, Response};
 use tokio::time::Instant;
 use tower::util::MapResponseLayer;
 
+use super::lost_requests;
 use crate::runtime::progress::{self, Transfer};
 
 /// A request that is answered sooner is never sampled.
@@ -67,7 +68,7 @@ impl SendQueues {
         let _transfer = Transfer::begin();
         tokio::select! {
             biased;
-            response = client.execute(request) => response,
+            response = lost_requests::execute(&client, request) => response,
             never = self.report_progress(), if is_upload => match never {},
         }
     }
