@@ -125,6 +125,11 @@ pub(crate) fn inherit<T, F: FnOnce() -> T>(work: F) -> impl FnOnce() -> T {
     move || CURRENT.sync_scope(watch, work)
 }
 
+/// Like [`inherit`], for a future that is spawned.
+pub(crate) fn inherit_in_task<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    CURRENT.scope(current(), work)
+}
+
 /// Records that the current work has completed a step.
 pub(crate) fn report() {
     let Some(watch) = current() else { return };
@@ -218,6 +223,12 @@ mod tests {
     async fn slow_transfer_outlasts_every_timeout_around_it() {
         let inner = unless_stalled(TIMEOUT, None, download(1000));
         assert_eq!(unless_stalled(TIMEOUT, None, inner).await, Some(Some(())));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn spawned_transfer_keeps_its_caller_alive() {
+        let caller = async { tokio::spawn(inherit_in_task(download(1000))).await.unwrap() };
+        assert_eq!(unless_stalled(TIMEOUT, None, caller).await, Some(()));
     }
 
     #[tokio::test(start_paused = true)]

@@ -3,7 +3,8 @@
 //! The HTTP client cannot tell how far an upload is. It hands megabytes to the kernel at once, and a
 //! slow line then takes minutes to carry them.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// A smaller request is on its own: it must not stay alive because others are moving.
 const MIN_BODY_BYTES: u64 = 64 << 10;
 const SOCKET_TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
+const INODE_COLUMN: usize = 9;
+/// Fewer bytes in the queue of another process may be a request without a body.
+const MIN_QUEUED_BYTES: u64 = 4 << 10;
 
 /// The local and the remote port of a connection.
 type Ports = (u16, u16);
@@ -122,6 +126,41 @@ impl Samples {
             }
         }
     }
+}
+
+/// Reports progress while a send queue of the child process `pid` moves.
+pub(crate) async fn report_uploads_of(pid: u32) -> std::convert::Infallible {
+    let mut before = HashMap::new();
+    loop {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        let sampled = tokio::task::spawn_blocking(move || busy_queues_of(pid)).await;
+        match sampled.map_err(std::io::Error::other).flatten() {
+            Ok(now) if now != before => {
+                progress::report();
+                before = now;
+            }
+            Ok(_) => {}
+            Err(error) => tracing::debug!(pid, %error, "cannot read the send queues"),
+        }
+    }
+}
+
+/// Returns the unacknowledged bytes of the connections of a process that carry an upload.
+fn busy_queues_of(pid: u32) -> std::io::Result<HashMap<Ports, u64>> {
+    // A descriptor may be closed at any time, and a kernel without IPv6 lacks the second table.
+    let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
+    let targets: HashSet<PathBuf> =
+        descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok()).collect();
+    let is_owned = |row: &&str| {
+        let inode = row.split_whitespace().nth(INODE_COLUMN).unwrap_or_default();
+        targets.contains(Path::new(&format!("socket:[{inode}]")))
+    };
+    let mut queues = HashMap::new();
+    for table in SOCKET_TABLES.into_iter().filter_map(|path| std::fs::read_to_string(path).ok()) {
+        let rows = table.lines().filter(is_owned).filter_map(parse_row);
+        queues.extend(rows.filter(|(_, bytes)| *bytes >= MIN_QUEUED_BYTES));
+    }
+    Ok(queues)
 }
 
 /// Parses a row such as `0: 0100007F:A1B2 0100007F:2328 01 00001000:00000000 …` (`proc_net(5)`).

@@ -22,6 +22,7 @@ use crate::replication::dag_walk::{children, outcome, stopped};
 use crate::replication::error::ReplicationError;
 use crate::replication::fetch::fetcher::Fetcher;
 use crate::replication::scrub::read_back::Found;
+use crate::runtime::progress::inherit_in_task;
 use crate::types::{Block, Cid, cid};
 
 /// Size of one upload batch, in bytes. Each worker has at most `in_flight` batches uploading and
@@ -393,7 +394,7 @@ impl<'s> Sender<'s> {
                 finish_put(Some(done), in_flight_batches)?;
             }
             in_flight_batches.insert(number);
-            in_flight.spawn(async move { (number, put.await) });
+            in_flight.spawn(inherit_in_task(async move { (number, put.await) }));
             Ok(())
         })
     }

@@ -160,6 +160,10 @@ impl Server {
         Ok(Self { _watchdog: watchdog, child, dir, client, password, last_log_line, started })
     }
 
+    pub fn pid(&self) -> u32 {
+        self.child.lock().0.id()
+    }
+
     /// Returns the private directory, in which uploads are staged.
     pub fn dir(&self) -> &Path {
         self.dir.path()

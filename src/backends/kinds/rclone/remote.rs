@@ -22,6 +22,7 @@ use super::error::{DAILY_LIMIT_DELAY_MS, of_text};
 use super::process::{Launcher, Server, Supervisor};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::TransportFailure;
+use crate::backends::http::{lost_requests, send_queues};
 use crate::backends::kinds::object::Extension;
 use crate::backends::kinds::object::adapter::Objects;
 use crate::backends::kinds::object::transport::read_body;
@@ -130,7 +131,9 @@ impl Remote {
         }
         admit_request().await;
         let _permit = self.calls.acquire().await.map_err(|error| other(error.to_string()))?;
-        let response = request.send().await.map_err(|error| {
+        let (client, request) = request.build_split();
+        let response = async { lost_requests::execute(&client, request?).await };
+        let response = response.await.map_err(|error| {
             other(format!("rclone did not respond: {}; retrying", TransportFailure::of(error).1))
         })?;
         let status = response.status();
@@ -287,7 +290,10 @@ impl Remote {
         let source = server.dir().to_string_lossy();
         let arguments =
             json!({ "srcFs": source, "srcRemote": name, "dstFs": self.fs, "dstRemote": key });
-        let copied = self.call_on::<IgnoredAny>(&server, "operations/copyfile", arguments).await?;
+        let copied = tokio::select! {
+            copied = self.call_on::<IgnoredAny>(&server, "operations/copyfile", arguments) => copied?,
+            never = send_queues::report_uploads_of(server.pid()) => match never {},
+        };
         copied
             .map(drop)
             .ok_or_else(|| other("rclone lost a file or folder during the upload".into()))
