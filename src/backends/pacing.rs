@@ -19,6 +19,7 @@ tokio::task_local! {
     static DOWNLOAD_RATE: Arc<DownloadRate>;
     static USAGE: Arc<BillableUsage>;
     static PRIORITY: Priority;
+    static EXPRESS: ();
 }
 
 /// The order in which calls get a share of the line.
@@ -35,6 +36,7 @@ impl Priority {
     pub fn of(operation: Operation) -> Self {
         match operation {
             Operation::PutName => Self::Urgent,
+            Operation::Put | Operation::PutMany if is_express() => Self::Normal,
             Operation::Put | Operation::PutMany | Operation::Compact => Self::Bulk,
             _ => Self::Normal,
         }
@@ -47,6 +49,15 @@ impl Priority {
     pub fn apply<F: Future>(self, call: F) -> impl Future<Output = F::Output> {
         PRIORITY.scope(self, call)
     }
+}
+
+/// Lets the uploads of `call` pass those that wait for the line or for a permit.
+pub(super) fn as_express<F: Future>(call: F) -> impl Future<Output = F::Output> {
+    EXPRESS.scope((), call)
+}
+
+pub(super) fn is_express() -> bool {
+    EXPRESS.try_with(|()| ()).is_ok()
 }
 
 /// Requests and downloaded bytes. They are measured for a backend that uses HTTP, and otherwise

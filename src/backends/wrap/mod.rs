@@ -6,6 +6,7 @@
 mod around;
 mod credentials;
 mod download_limit;
+mod express;
 mod fault;
 mod journal;
 mod limit;
@@ -17,6 +18,7 @@ mod standard;
 mod timeout;
 
 pub use self::around::{Around, Attempt, Wrapped};
+pub(crate) use self::express::Express;
 pub use self::fault::{Fault, FaultPlan};
 pub use self::limit::Limit;
 pub use self::metered::{Metered, OperationStats};

@@ -44,6 +44,7 @@ pub use self::planning::migration_stage::Stage;
 pub use self::planning::outcome::{Outcome, apply};
 pub use self::planning::placement::{Choice, Rank, Ranking, Wanted, certain, choose, judge};
 pub use self::planning::planner::{Content, Dirty, Moment, Verdict, is_aged, passed_over, plan};
+pub(crate) use self::queue::backend_queues::EXPRESS_WORKER;
 pub use self::queue::backend_queues::{Lanes, Taken, Work};
 pub use self::queue::pace::Pace;
 pub use self::queue::rate_limit::Bucket;

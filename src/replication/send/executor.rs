@@ -15,12 +15,15 @@ use parking_lot::Mutex;
 use super::complete_nodes::BackendNodes;
 use super::evidence::Skipped;
 use super::sender::{BATCH_BYTES, Sender};
+use crate::backends::wrap::{Express, Wrapped};
 use crate::backends::{Backend, BackendError, ErrorKind, Layout, Presence};
 use crate::metadata::{CopyState, VerifyMethod};
 use crate::replication::backend::calls::BackendCalls;
 use crate::replication::error::ReplicationError;
 use crate::replication::fetch::contents::fetch_each;
-use crate::replication::machine::{Content, Job, Outcome, Standing, Taken, Task, since};
+use crate::replication::machine::{
+    Content, EXPRESS_WORKER, Job, Outcome, Standing, Taken, Task, since,
+};
 use crate::replication::notifier::Notifier;
 use crate::replication::scrub::audit::audit;
 use crate::replication::scrub::edits::verified_blocks;
@@ -37,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_mins(1);
 
 /// For each backend, which worker slots have a running thread.
-pub(super) type WorkerSlots = Mutex<HashMap<BackendId, Vec<bool>>>;
+pub(super) type WorkerSlots = Mutex<HashMap<BackendId, HashSet<usize>>>;
 
 /// A worker's slot in its backend's pool, freed on drop.
 pub(super) struct Slot {
@@ -48,10 +51,8 @@ pub(super) struct Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        if let Some(running) = self.slots.lock().get_mut(&self.id)
-            && let Some(slot) = running.get_mut(self.n)
-        {
-            *slot = false;
+        if let Some(running) = self.slots.lock().get_mut(&self.id) {
+            running.remove(&self.n);
         }
     }
 }
@@ -95,6 +96,7 @@ fn next(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
 
 pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
     let (id, notifier) = (&slot.id, shared.workers.of(&slot.id));
+    let is_express = slot.n == EXPRESS_WORKER;
     while !shared.is_stopped() && (id.is_local() || shared.registry.contains(id)) {
         let tasks = next(shared, slot, &notifier);
         let Some(first) = tasks.first() else { continue };
@@ -109,11 +111,11 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
                 Some(place) if matches!(job, Job::Verify | Job::Audit) => {
                     verify(shared, (id, &place.0, place.1), &tasks)
                 }
-                Some(place) => send(shared, (id, place.1), &tasks),
+                Some(place) => send(shared, (id, place.1), &tasks, is_express),
                 None => Vec::new(),
             },
         };
-        if !matches!(first.job, Job::Release | Job::Audit) {
+        if !is_express && !matches!(first.job, Job::Release | Job::Audit) {
             let bytes = done_bytes(&tasks, &outcomes);
             if bytes > 0 {
                 shared.machine.lanes().lock().moved(id, bytes, start.elapsed());
@@ -196,7 +198,7 @@ fn verify(
             && takes()
         {
             let repair_task = Task { job: Job::Repair, ..*task };
-            let mended = send(shared, (id, down.clone()), &[repair_task]);
+            let mended = send(shared, (id, down.clone()), &[repair_task], false);
             if let Some((_, stored @ Outcome::Stored(..))) = mended.into_iter().next() {
                 outcomes.push((task.root, stored));
                 continue;
@@ -349,8 +351,16 @@ fn are_skipped_verified(
     Ok(false)
 }
 
-fn send(shared: &Shared, (id, down): (&BackendId, Cancel), tasks: &[Task]) -> Vec<(Cid, Outcome)> {
-    let Some(backend) = shared.registry.paced(id) else { return Vec::new() };
+fn send(
+    shared: &Shared,
+    (id, down): (&BackendId, Cancel),
+    tasks: &[Task],
+    is_express: bool,
+) -> Vec<(Cid, Outcome)> {
+    let Some(mut backend) = shared.registry.paced(id) else { return Vec::new() };
+    if is_express {
+        backend = Arc::new(Wrapped::new(backend, Express));
+    }
     let calls = shared.calls.until(down);
     let results = send_batch(shared, (id, &backend, &calls), tasks);
     let trusts_checksums =

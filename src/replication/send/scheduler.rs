@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::executor::{Slot, WorkerSlots, work};
 use crate::backends::PlaceSettings;
 use crate::replication::error::ReplicationError;
-use crate::replication::machine::Job;
+use crate::replication::machine::{EXPRESS_WORKER, Job};
 use crate::replication::shared::Shared;
 use crate::runtime::Worker;
 use crate::types::BackendId;
@@ -90,10 +90,8 @@ fn start_workers(shared: &Arc<Shared>, slots: &Arc<WorkerSlots>) {
         let missing: Vec<usize> = {
             let mut slots = slots.lock();
             let running = slots.entry(id.clone()).or_default();
-            running.resize(workers, false);
-            let missing = (0..workers).filter(|n| !running[*n]).collect();
-            running.fill(true);
-            missing
+            let express = (!id.is_local()).then_some(EXPRESS_WORKER);
+            (0..workers).chain(express).filter(|n| running.insert(*n)).collect()
         };
         for n in missing {
             let slot = Slot { id: id.clone(), n, slots: Arc::clone(slots) };

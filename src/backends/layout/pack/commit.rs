@@ -10,6 +10,7 @@ use super::format::PackFormat;
 use super::label::{BLOCKS_MAX, Sealed};
 use super::name::{now, pack_name};
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::pacing::is_express;
 use crate::types::Block;
 
 /// A queued put and the channel for its result.
@@ -63,6 +64,9 @@ impl PackBackend {
     /// Queues `blocks` and waits until they are stored. The caller that obtains an upload permit
     /// writes the queued batch on behalf of the others.
     pub(super) async fn commit(&self, blocks: Vec<Block>) -> Result<(), BackendError> {
+        if is_express() {
+            return self.store(&blocks).await;
+        }
         loop {
             let (done, mut reported) = oneshot::channel();
             self.waiting.lock().push(Waiting { blocks: blocks.clone(), done });

@@ -17,6 +17,7 @@ use crate::backends::backend::Presence;
 use crate::backends::check;
 use crate::backends::error::BackendError;
 use crate::backends::leaves::{Leaves, join_read};
+use crate::backends::pacing::is_express;
 use crate::types::{Block, Cid};
 
 /// Fewer bytes of leaves are stored as separate objects, which need no repacking when deleted,
@@ -201,7 +202,11 @@ impl LeafPacks {
         rows: &[(Cid, u64)],
         trailer: &[Block],
     ) -> Result<(), BackendError> {
-        let _permit = self.uploads.acquire().await.map_err(|_| backend.contended())?;
+        let _permit = if is_express() {
+            None
+        } else {
+            Some(self.uploads.acquire().await.map_err(|_| backend.contended())?)
+        };
         let building = self.building.lock().await;
         let mut blocks = Vec::with_capacity(rows.len());
         for row in rows {

@@ -31,8 +31,32 @@ impl BlockingContents {
 #[cfg(test)]
 mod tests {
     use crate::metadata::Risk;
-    use crate::replication::machine::{Job, Lanes, Taken, Task};
+    use crate::replication::machine::{EXPRESS_WORKER, Job, Lanes, Taken, Task};
     use crate::types::{BackendId, Timestamp, cid};
+
+    #[test]
+    fn express_worker_takes_only_small_awaited_contents_beside_large_uploads() {
+        let mut lanes = Lanes::default();
+        let id = BackendId::local();
+        let sizes = [9 << 20, 2 << 20, 100, 100];
+        let task =
+            |n: u8| Task { root: cid::of_raw(&[n]), bytes: sizes[usize::from(n)], job: Job::Send };
+        for n in 0..4 {
+            lanes.assign(Risk::new(1, false, n.into()), &[(id.clone(), task(n))]);
+        }
+        for n in [0, 1, 3] {
+            lanes.blocking().add_caller(task(n).root);
+        }
+        let now = Timestamp::default();
+        assert_eq!(lanes.take(&id, EXPRESS_WORKER, now), Taken::Empty);
+        lanes.blocking().remove_caller(task(1).root);
+        lanes.blocking().remove_caller(task(3).root);
+        assert_eq!(lanes.take(&id, 1, now), Taken::Tasks(vec![task(0)]));
+        lanes.blocking().add_caller(task(1).root);
+        lanes.blocking().add_caller(task(3).root);
+        assert_eq!(lanes.take(&id, EXPRESS_WORKER, now), Taken::Tasks(vec![task(3)]));
+        assert_eq!(lanes.take(&id, EXPRESS_WORKER, now), Taken::Empty);
+    }
 
     #[test]
     fn content_passes_the_backlog_only_while_a_caller_waits() {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+const BACKLOG_BYTES: u64 = 4 << 20;
+
 /// Backlog and throughput of one backend queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Pace {
@@ -19,6 +21,12 @@ impl Pace {
         #[expect(clippy::cast_precision_loss, reason = "an estimate")]
         let seconds = self.before.saturating_add(bytes) as f64 / self.bytes_per_second;
         Duration::try_from_secs_f64(seconds).ok()
+    }
+
+    /// Returns whether a new upload may have to wait for long. The throughput cannot tell, because
+    /// it is measured only when an upload ends.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.before > BACKLOG_BYTES
     }
 
     /// Returns the combined bytes per second of the queues that have work, and the time until the
