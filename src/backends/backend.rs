@@ -195,6 +195,13 @@ pub trait Backend: Send + Sync + 'static {
         self.get(cid, None).await
     }
 
+    /// Returns the bytes of all blocks and packs, garbage included, without a request. Returns
+    /// `estimate` if nothing better is known.
+    #[doc(hidden)]
+    fn stored_bytes(&self, estimate: u64) -> u64 {
+        estimate
+    }
+
     /// Returns whether the store has confirmed a checksum of the uploads so far.
     #[doc(hidden)]
     fn confirms_checksums(&self) -> bool {

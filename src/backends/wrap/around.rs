@@ -191,6 +191,10 @@ impl<A: Around> Backend for Wrapped<A> {
         Ok(self.around.received(got))
     }
 
+    fn stored_bytes(&self, estimate: u64) -> u64 {
+        self.inner.stored_bytes(estimate)
+    }
+
     fn confirms_checksums(&self) -> bool {
         self.inner.confirms_checksums()
     }

@@ -158,6 +158,49 @@ fn photo_is_one_pack() {
 }
 
 #[test]
+fn cold_read_of_photos_downloads_them_once() {
+    const PHOTO_BYTES: usize = 1_250_000;
+    for settings in ["", "&encrypt=1"] {
+        let Some(world) = World::mountable("traffic::cold") else { return };
+        let Some(site) = Site::start(&world, settings) else { return };
+        let mount = site.mount();
+        let photo = |n: u64| Random::new(n + 1).bytes(PHOTO_BYTES);
+        (0..20).for_each(|n| fs::write(mount.path(&n.to_string()), photo(n)).unwrap());
+        site.sync();
+        let traffic = site.proxy.measure(|| {
+            let mount = site.remount_empty(mount);
+            (0..20)
+                .for_each(|n| assert!(fs::read(mount.path(&n.to_string())).unwrap() == photo(n)));
+        });
+        assert!(traffic.down * 100 < 20 * PHOTO_BYTES * 125, "{settings}: {}", traffic.down);
+    }
+}
+
+#[test]
+fn status_shows_the_bytes_in_the_bucket() {
+    for settings in ["", "&packs=0", "&encrypt=1"] {
+        let Some(world) = World::mountable("traffic::used") else { return };
+        let Some(site) = Site::start(&world, settings) else { return };
+        let assert_status_is_true = || {
+            let used = site.volume.status()["backends"][1]["used_bytes"].as_u64().unwrap();
+            let stored: u64 = site.server.objects("p").iter().map(|(_, len)| len).sum();
+            assert!(used.abs_diff(stored) < 500_000, "{settings}: {used} of {stored}");
+        };
+        let mount = site.mount();
+        for seed in 1..=4 {
+            fs::write(mount.path("image"), Random::new(seed).bytes(3 * MIB)).unwrap();
+            site.sync();
+        }
+        assert_status_is_true();
+        mount.umount().ok();
+        let _mount = site.mount();
+        assert_status_is_true();
+        site.volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+        assert_status_is_true();
+    }
+}
+
+#[test]
 fn month_counts_the_requests_that_were_sent() {
     let Some(world) = World::mountable("traffic::month") else { return };
     let Some(site) = Site::start(&world, "") else { return };

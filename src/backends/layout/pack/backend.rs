@@ -27,6 +27,7 @@ use super::limits::{Limits, UPLOADS_MAX};
 use super::name::is_encoded;
 use super::readahead::Readahead;
 use super::store::{PackReader, PackStore, Tag};
+use super::unpacked::UnpackedBytes;
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -63,6 +64,8 @@ pub(crate) struct PackBackend {
     pub(super) inner: Arc<dyn Backend>,
     pub(super) pack_store: Arc<dyn PackStore>,
     pub(super) id: Uuid,
+    /// Saved in the directory of `index`, and therefore dropped before it.
+    unpacked: UnpackedBytes,
     pub(super) index: Index,
     pub(super) limits: Limits,
     /// Readahead cache of recently read pack ranges.
@@ -106,6 +109,7 @@ impl PackBackend {
             inner,
             pack_store,
             id,
+            unpacked: UnpackedBytes::load(index.dir()),
             index,
             limits,
             pieces: Readahead::default(),
@@ -267,8 +271,12 @@ impl PackBackend {
         }
     }
 
-    async fn put_large(&self, blocks: &[Block]) -> Result<(), BackendError> {
-        if blocks.is_empty() { Ok(()) } else { self.inner.put_many(blocks).await }
+    pub(super) async fn put_unpacked(&self, blocks: &[Block]) -> Result<(), BackendError> {
+        if !blocks.is_empty() {
+            self.inner.put_many(blocks).await?;
+            self.unpacked.add(blocks.iter().map(|block| block.data.len() as u64).sum());
+        }
+        Ok(())
     }
 
     pub(super) fn learn(&self, name: &str, sealed: &Sealed) {
@@ -465,13 +473,13 @@ impl Backend for PackBackend {
         for block in blocks {
             let (is_small, is_node) = (self.is_small(block), block.cid.codec() != cid::RAW);
             if is_node && is_small {
-                self.put_large(&std::mem::take(&mut large)).await?;
+                self.put_unpacked(&std::mem::take(&mut large)).await?;
             } else if is_node {
                 self.put_small(&std::mem::take(&mut small)).await?;
             }
             if is_small { &mut small } else { &mut large }.push(block.clone());
         }
-        let (small, large) = tokio::join!(self.put_small(&small), self.put_large(&large));
+        let (small, large) = tokio::join!(self.put_small(&small), self.put_unpacked(&large));
         small.and(large)
     }
 
@@ -489,7 +497,9 @@ impl Backend for PackBackend {
         }
         match self.leaves_from() {
             Some(from) if leaves.rows().iter().all(|(_, len)| *len >= from) => {
-                self.inner.put_leaves(leaves).await
+                self.inner.put_leaves(leaves).await?;
+                self.unpacked.add(leaves.bytes());
+                Ok(())
             }
             _ => leaves.put_by_parts(self).await,
         }
@@ -563,6 +573,9 @@ impl Backend for PackBackend {
     async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
         self.inner.delete_many(cids).await?;
         self.ready().await?;
+        if cids.iter().any(|cid| self.pack_of(cid).is_none()) {
+            self.unpacked.note_deletion();
+        }
         self.refresh(false).await?;
         self.mark_dead(cids).await
     }
@@ -615,7 +628,12 @@ impl Backend for PackBackend {
 
     async fn usage(&self) -> Result<Usage, BackendError> {
         self.ready().await?;
+        self.unpacked.save();
         self.inner.usage().await
+    }
+
+    fn stored_bytes(&self, estimate: u64) -> u64 {
+        self.unpacked.total(self.index.bytes(), estimate)
     }
 
     async fn probe(&self) -> Result<(), BackendError> {
@@ -627,10 +645,14 @@ impl Backend for PackBackend {
             return Ok(false);
         }
         let _alone = self.compacting.lock().await;
-        match &self.encoding.encryption {
-            Some(encryption) => self.compact_encrypted(encryption.as_ref()).await,
-            None => self.compact_some().await,
+        let has_more = match &self.encoding.encryption {
+            Some(encryption) => self.compact_encrypted(encryption.as_ref()).await?,
+            None => self.compact_some().await?,
+        };
+        if !has_more && let Err(error) = self.unpacked.recount(self.inner.as_ref()).await {
+            tracing::warn!(%error, "cannot count the unpacked blocks; the next GC tries again");
         }
+        Ok(has_more)
     }
 
     fn needs_maintenance(&self) -> bool {
@@ -668,7 +690,8 @@ impl Backend for PackBackend {
     }
 
     async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes, BackendError> {
-        if self.leaf_packs.is_some() {
+        // A node lies beside the leaves of its own file, which the reader fetches one by one.
+        if self.leaf_packs.is_some() && cid.codec() == cid::RAW {
             if self.pack_of(cid).is_none() {
                 self.ready().await?;
             }

@@ -127,7 +127,7 @@ impl PackBackend {
     /// backend.
     async fn store(&self, blocks: &[Block]) -> Result<(), BackendError> {
         if blocks.len() < self.limits.least {
-            return self.inner.put_many(blocks).await;
+            return self.put_unpacked(blocks).await;
         }
         let (name, sealed) = self.seal(self.limits.form, blocks.to_vec()).await?;
         self.upload(&name, &sealed).await

@@ -32,6 +32,7 @@ mod refresh;
 mod store;
 #[cfg(test)]
 mod tests;
+mod unpacked;
 
 pub(crate) use self::backend::PackBackend;
 pub(crate) use self::coalesce::MAX_REQUEST_BYTES;

@@ -27,6 +27,7 @@ use self::object::{KeyedRow, PackRows};
 use self::runs::{Entry, Key, Merged, Run};
 use super::head::Positions;
 use super::label::Label;
+use super::unpacked;
 use crate::types::Cid;
 
 /// Format version of the index directory.
@@ -451,6 +452,10 @@ impl Index {
         self.state.read().packs.len()
     }
 
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// Returns the total size of all indexed packs.
     pub fn bytes(&self) -> u64 {
         self.state.read().bytes
@@ -557,7 +562,9 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name != MANIFEST && name != LOCK && !manifest.runs.contains(&name) {
+        if ![MANIFEST, LOCK, unpacked::FILE_NAME].contains(&name.as_str())
+            && !manifest.runs.contains(&name)
+        {
             std::fs::remove_file(entry.path())?;
         }
     }
@@ -569,7 +576,9 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
 fn empty(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
-        if path.is_file() && path.file_name().is_none_or(|name| name != LOCK) {
+        if path.is_file()
+            && path.file_name().is_none_or(|name| name != LOCK && name != unpacked::FILE_NAME)
+        {
             std::fs::remove_file(path)?;
         }
     }

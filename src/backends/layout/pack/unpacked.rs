@@ -1,0 +1,101 @@
+//! Counts the bytes of the blocks that are stored outside packs, garbage included.
+//!
+//! Uploads add to the count. A deletion does not say how much it frees, so the end of a garbage
+//! collection lists the blocks again. The count is saved beside the pack index.
+
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::backends::backend::Backend;
+use crate::backends::error::BackendError;
+use crate::runtime::progress;
+
+pub(super) const FILE_NAME: &str = "unpacked.json";
+const PAGE: usize = 1000;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Count {
+    bytes: u64,
+    /// Until a listing, `bytes` lacks what other machines and earlier releases have stored.
+    is_listed: bool,
+    /// Nothing has been deleted since this process listed the blocks.
+    #[serde(skip)]
+    is_current: bool,
+}
+
+pub(super) struct UnpackedBytes {
+    path: PathBuf,
+    count: Mutex<Count>,
+    saved: Mutex<Count>,
+}
+
+impl UnpackedBytes {
+    /// A missing or damaged file starts the count at zero.
+    pub fn load(dir: &Path) -> Self {
+        let path = dir.join(FILE_NAME);
+        let text = std::fs::read(&path).unwrap_or_default();
+        let count = serde_json::from_slice(&text).unwrap_or_default();
+        Self { path, count: Mutex::new(count), saved: Mutex::new(count) }
+    }
+
+    pub fn add(&self, bytes: u64) {
+        let mut count = self.count.lock();
+        count.bytes = count.bytes.saturating_add(bytes);
+    }
+
+    pub fn note_deletion(&self) {
+        self.count.lock().is_current = false;
+    }
+
+    /// Returns the sum with `packed` bytes, or `estimate` if that is larger and may be right.
+    pub fn total(&self, packed: u64, estimate: u64) -> u64 {
+        let count = *self.count.lock();
+        let total = count.bytes.saturating_add(packed);
+        if count.is_listed { total } else { total.max(estimate) }
+    }
+
+    /// Lists the blocks of `backend`, unless the count is right or the backend has its own.
+    pub async fn recount(&self, backend: &dyn Backend) -> Result<(), BackendError> {
+        let before = *self.count.lock();
+        if before.is_current || backend.usage().await?.used_bytes.is_some() {
+            return Ok(());
+        }
+        let mut listed = 0u64;
+        let mut from = None;
+        loop {
+            let page = backend.list(from.as_deref(), PAGE).await?;
+            progress::report();
+            listed += page.blocks.iter().map(|(_, len)| len).sum::<u64>();
+            if page.next.is_none() || page.next == from {
+                break;
+            }
+            from = page.next;
+        }
+        let mut count = self.count.lock();
+        // The listing may have seen these too, so the next collection lists again.
+        let added = count.bytes.saturating_sub(before.bytes);
+        *count = Count { bytes: listed + added, is_listed: true, is_current: added == 0 };
+        Ok(())
+    }
+
+    pub fn save(&self) {
+        let mut saved = self.saved.lock();
+        let count = *self.count.lock();
+        if count == *saved {
+            return;
+        }
+        let text = serde_json::to_vec(&count).map_err(std::io::Error::other);
+        match text.and_then(|text| std::fs::write(&self.path, text)) {
+            Ok(()) => *saved = count,
+            Err(error) => tracing::debug!(%error, "cannot save the size of the unpacked blocks"),
+        }
+    }
+}
+
+impl Drop for UnpackedBytes {
+    fn drop(&mut self) {
+        self.save();
+    }
+}
