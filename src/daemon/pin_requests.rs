@@ -34,6 +34,7 @@ use crate::protocol::operations::pin_requests::{
     AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, NameMatch, PinRequest,
     PinRequests, RequestFilter, RequestState, WantedPin,
 };
+use crate::replication::Patience;
 use crate::runtime::{Bridge, Worker, replace_file};
 use crate::types::input::cid::parse_cid;
 use crate::types::{FileKind, Ino, Name, Timestamp};
@@ -568,7 +569,7 @@ fn fetch_and_import(
         return Err(failed(text));
     }
     // Missing replicas are created later and do not fail the request.
-    if let Err(error) = sync(&volume, path.as_bytes(), &mut |_| {}) {
+    if let Err(error) = sync(&volume, path.as_bytes(), Patience::FromStart, &mut |_| {}) {
         tracing::warn!(path, %error, "the pinned data is not fully replicated yet");
     }
     Ok(Some(path))

@@ -19,6 +19,7 @@ use super::options::ReplicatorOptions;
 use super::policy::book::PolicyBook;
 use super::policy::{Policy, WriteResult};
 use super::scrub::verifier;
+use super::send::deadline::Patience;
 use super::send::{acknowledge, scheduler, streaming};
 use super::shared::Shared;
 use crate::backends::Leaves;
@@ -211,10 +212,20 @@ impl Replicator {
         root: &Cid,
         policy: &Policy,
     ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
+        self.level_with(root, policy, Patience::FromStart)
+    }
+
+    pub(crate) fn level_with(
+        &self,
+        root: &Cid,
+        policy: &Policy,
+        patience: Patience,
+    ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
         acknowledge::wait(
             Arc::clone(&self.shared),
             *root,
             policy.clone(),
+            patience,
             |record, policy, places| LevelProgress::of(Some(record), policy, places),
         )
     }
@@ -225,7 +236,20 @@ impl Replicator {
         root: &Cid,
         policy: &Policy,
     ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
-        acknowledge::wait(Arc::clone(&self.shared), *root, policy.clone(), LevelProgress::of_write)
+        let shared = Arc::clone(&self.shared);
+        acknowledge::wait(
+            shared,
+            *root,
+            policy.clone(),
+            Patience::FromStart,
+            LevelProgress::of_write,
+        )
+    }
+
+    /// Returns whether a new upload may have to wait for long at some backend.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        let paces = self.shared.machine.lanes().lock().paces();
+        paces.iter().any(|(id, pace)| !id.is_local() && pace.is_backlogged())
     }
 
     /// Returns the bridge to the async runtime.

@@ -32,7 +32,7 @@ use super::write::retry_schedule::RetrySchedule;
 use super::write::stranded::StrandedFiles;
 use crate::content::{Link, Zeros};
 use crate::metadata::{ContentRecord, InodeRecord, MetadataError, Namespace, SetAttributes};
-use crate::replication::{Checkpointer, Journal, Policy, Replicator, WriteResult};
+use crate::replication::{Checkpointer, Journal, Patience, Policy, Replicator, WriteResult};
 use crate::runtime::{Clock, Spool};
 use crate::store::LocalStore;
 use crate::types::{FileKind, Ino, Name, Timestamp};
@@ -316,6 +316,15 @@ impl Vfs {
         ino: Ino,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<WriteResult, VfsError> {
+        self.sync_with(ino, Patience::FromStart, progress)
+    }
+
+    pub(crate) fn sync_with(
+        &self,
+        ino: Ino,
+        patience: Patience,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<WriteResult, VfsError> {
         self.commit_all()?;
         let mut worst = WriteResult::TargetAchieved;
         let (mut stack, mut done) = (vec![ino], 0);
@@ -333,14 +342,14 @@ impl Vfs {
                 }
             }
             if let Some(root) = &inode.content {
-                let reached = self.replicator.wait(root, &self.policy_of(at)?)?;
-                worst = worst.max(reached);
+                let level = self.replicator.level_with(root, &self.policy_of(at)?, patience);
+                worst = worst.max(self.replicator.block_on(level)?);
             }
             done += 1;
             progress(done, done + stack.len() as u64);
         }
         self.release_chains(self.namespace.chains(), true)?;
-        Ok(worst.max(self.checkpointer.acknowledge(&self.policy_of(ino)?)?))
+        Ok(worst.max(self.checkpointer.acknowledge_with(&self.policy_of(ino)?, patience)?))
     }
 
     /// Sets the times of a directory that an import has filled, and invalidates the kernel's

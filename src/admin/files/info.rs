@@ -7,7 +7,7 @@ use crate::admin::status::summary::unsynced_message;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::files::{GetCid, PathCid, SyncPath, SyncedPath};
 use crate::protocol::operations::info::{GetInfo, Info, InfoCopy};
-use crate::replication::WriteResult;
+use crate::replication::{Patience, WriteResult};
 use crate::types::FileKind;
 use crate::volume::Volume;
 use crate::volume::lookup::{resolve, vfs_failure};
@@ -31,7 +31,7 @@ impl Operation for GetCid {
 
 impl Operation for SyncPath {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<SyncedPath, Error> {
-        sync(volume, &self.path, progress)
+        sync(volume, &self.path, Patience::WhileUploading, progress)
     }
 }
 
@@ -73,12 +73,13 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info, Error> {
 pub(crate) fn sync(
     volume: &Volume,
     path: &[u8],
+    patience: Patience,
     progress: Progress<'_>,
 ) -> Result<SyncedPath, Error> {
     let (ino, label) = resolve(volume, path)?;
     let reached = volume
         .vfs
-        .sync(ino, &mut |done, total| {
+        .sync_with(ino, patience, &mut |done, total| {
             progress(ProgressReport { what: "files".into(), done, total: Some(total) });
         })
         .map_err(|e| vfs_failure(e, &label))?;

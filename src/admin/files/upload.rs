@@ -17,6 +17,7 @@ use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Expected, Upload, Written};
 use crate::protocol::request::{decode, encode};
+use crate::replication::Patience;
 use crate::types::{FileKind, Name};
 use crate::vfs::{HIDDEN, HandleId, Making, OpenOptions};
 use crate::volume::Volume;
@@ -160,7 +161,7 @@ pub(crate) fn remove(
 
 /// Waits for the replicas that the policy requires, then describes the uploaded path.
 fn written_response(volume: &Volume, path: &[u8], is_new: bool) -> Result<Written, Failure> {
-    let synced = sync(volume, path, &mut |_| {})?;
+    let synced = sync(volume, path, Patience::FromStart, &mut |_| {})?;
     let mut info = describe(volume, path)?;
     // `Info` holds the result as its serialized name.
     info.result = Some(decode(encode(&synced.result)?)?);

@@ -1,8 +1,9 @@
 //! Waits until a pin has the replicas that its policy's consistency level requires.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use super::deadline::{LevelDeadline, Patience};
 use crate::metadata::ContentRecord;
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::{Decision, LevelProgress, Places, Requirement, is_aged};
@@ -12,6 +13,8 @@ use crate::types::{BackendId, Cid};
 
 /// Polling interval, needed because a backend going down does not wake waiters.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// After so many failures, the retries of an upload do not count as being under way.
+const MAX_ATTEMPTS: u32 = 2;
 
 /// Lets a content pass the backlog until it is dropped.
 struct BlockedCaller<'s> {
@@ -37,9 +40,10 @@ pub(crate) async fn wait(
     shared: Arc<Shared>,
     root: Cid,
     policy: Policy,
+    patience: Patience,
     measure: fn(&ContentRecord, &Policy, &Places) -> LevelProgress,
 ) -> Result<WriteResult, ReplicationError> {
-    let start = Instant::now();
+    let mut deadline = LevelDeadline::new(patience, shared.options.level_deadline);
     // Subscribe before checking, so that no change is missed.
     let mut changes = shared.waiters.of(&root).watch();
     let mut polls = 1u32;
@@ -56,12 +60,13 @@ pub(crate) async fn wait(
         let all = record.copies.len();
         record.copies.retain(|copy| !is_aged(copy, age, now));
         let aged = record.copies.len() < all;
+        let is_late = is_late(&shared, &root, &mut deadline)?;
         {
             let places = shared.registry.places();
             let progress = measure(&record, &policy, &places);
             let level = Requirement::from(&progress);
             let is_on_backend = level.have > usize::from(!places.is_local_cache());
-            let is_late = !level.is_met() && is_late(&shared, &root, start)?;
+            let is_late = is_late && !level.is_met();
             let decision = shared.registry.waiter(&policy, is_on_backend, is_late).decide(&[level]);
             if matches!(decision, Decision::Degrade | Decision::Fail(_)) {
                 shared.registry.refuse_if_fenced()?;
@@ -89,13 +94,23 @@ pub(crate) async fn wait(
     }
 }
 
-/// Returns whether a wait that began at `start` must end, because no replica will come in time.
-fn is_late(shared: &Shared, root: &Cid, start: Instant) -> Result<bool, ReplicationError> {
+/// Returns whether a wait must end, because no replica will come in time.
+fn is_late(
+    shared: &Shared,
+    root: &Cid,
+    deadline: &mut LevelDeadline,
+) -> Result<bool, ReplicationError> {
     let row = shared.namespace.queue_row(root)?;
-    Ok(row.is_some_and(|row| shared.machine.is_cancelled(&row))
+    let keeps_failing = |id: &BackendId| {
+        let mut tries = row.iter().flat_map(|row| &row.tries);
+        tries.any(|tried| tried.backend == *id && tried.attempts >= MAX_ATTEMPTS)
+    };
+    let is_uploading =
+        || shared.machine.lanes().lock().locations_with_task(root).any(|id| !keeps_failing(id));
+    Ok(row.as_ref().is_some_and(|row| shared.machine.is_cancelled(row))
         || shared.registry.write_refusal().is_some()
         || shared.is_stopped()
-        || start.elapsed() >= shared.options.level_deadline)
+        || deadline.has_expired(is_uploading))
 }
 
 fn failure(shared: &Shared, level: Requirement, places: &Places) -> ReplicationError {

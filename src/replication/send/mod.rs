@@ -2,6 +2,7 @@
 
 pub(super) mod acknowledge;
 pub(super) mod complete_nodes;
+pub(super) mod deadline;
 pub(super) mod evidence;
 pub(super) mod executor;
 pub(super) mod memory_budget;

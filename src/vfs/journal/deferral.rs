@@ -24,7 +24,7 @@ pub(in crate::vfs) fn is_costly_to_upload(leaf_bytes: u64, written: u64) -> bool
 
 impl Vfs {
     /// Puts all changes of a file that is due for replication into the journal, if that is much
-    /// cheaper than a commit. Returns false if the file must be committed. One that is being synced
+    /// cheaper or faster than a commit. Returns false if the file must be committed. One that is being synced
     /// stays due, and is looked at again in the next tick.
     pub(in crate::vfs) fn defer_seal(
         &self,
@@ -44,10 +44,11 @@ impl Vfs {
         let Some(staging) = &state.staging else { return Ok(false) };
         let leaves = staging.leaves_to_commit(!state.record.profile.is_empty())?.data.len() as u64;
         drop(state);
-        if !is_costly_to_upload(
-            leaves * u64::from(self.options.profile.chunk_size),
-            changes.written,
-        ) {
+        let leaf_bytes = leaves * u64::from(self.options.profile.chunk_size);
+        // After a commit, the file's next `fsync` waits until the new content has been uploaded.
+        let would_block =
+            self.namespace.chain(node.ino).is_some() && self.replicator.is_backlogged();
+        if !would_block && !is_costly_to_upload(leaf_bytes, changes.written) {
             return Ok(false);
         }
         let patched = self.patch_node(node, &quorum, |state| self.sync_staging(node, state))?;

@@ -1,11 +1,11 @@
 //! Tests that a transfer or a login may take longer than any timeout, as long as it progresses.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use cairnfs::backends::{Backend, BackendSpec, open};
 use cairnfs::runtime::{self, Bridge};
 use cairnfs::types::Block;
 
-use crate::support::{Random, S3Server, Sshd, World};
+use crate::support::{Mount, Random, S3Server, Sshd, Volume, World, wait_until};
 
 /// Each connection carries this much in each direction, ten times a second.
 const STEP_BYTES: usize = 4000;
@@ -23,28 +23,33 @@ const BLOCK_BYTES: usize = 1 << 20;
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
 
 /// A TCP proxy for a slow line. It runs until the test's process ends.
-struct SlowLine {
-    port: u16,
-    carried_bytes: Arc<AtomicUsize>,
+pub(super) struct SlowLine {
+    pub port: u16,
+    state: Arc<LineState>,
+}
+
+#[derive(Default)]
+struct LineState {
+    carried_bytes: AtomicUsize,
+    is_fast: AtomicBool,
 }
 
 impl SlowLine {
-    fn to(server: u16) -> Self {
+    pub fn to(server: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         // What the proxy has buffered would look delivered.
         rustix::net::sockopt::set_socket_recv_buffer_size(&listener, 16 << 10).unwrap();
-        let line =
-            Self { port: listener.local_addr().unwrap().port(), carried_bytes: Arc::default() };
-        let carried_bytes = Arc::clone(&line.carried_bytes);
+        let line = Self { port: listener.local_addr().unwrap().port(), state: Arc::default() };
+        let state = Arc::clone(&line.state);
         thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
                 let upstream = TcpStream::connect(("127.0.0.1", server)).unwrap();
                 let up = (client.try_clone().unwrap(), upstream.try_clone().unwrap());
                 for (from, to) in [up, (upstream, client)] {
-                    let carried_bytes = Arc::clone(&carried_bytes);
+                    let state = Arc::clone(&state);
                     thread::spawn(move || {
                         // Either end may close its connection at any time.
-                        drop(carry(&from, &to, &carried_bytes));
+                        drop(carry(&from, &to, &state));
                         drop(to.shutdown(Shutdown::Both));
                     });
                 }
@@ -52,9 +57,17 @@ impl SlowLine {
         });
         line
     }
+
+    fn set_fast(&self, is_fast: bool) {
+        self.state.is_fast.store(is_fast, Ordering::Relaxed);
+    }
+
+    fn carried_bytes(&self) -> usize {
+        self.state.carried_bytes.load(Ordering::Relaxed)
+    }
 }
 
-fn carry(mut from: &TcpStream, mut to: &TcpStream, carried_bytes: &AtomicUsize) -> io::Result<()> {
+fn carry(mut from: &TcpStream, mut to: &TcpStream, state: &LineState) -> io::Result<()> {
     let mut buffer = [0; STEP_BYTES];
     let pause = runtime::Shutdown::default();
     loop {
@@ -62,20 +75,22 @@ fn carry(mut from: &TcpStream, mut to: &TcpStream, carried_bytes: &AtomicUsize) 
         if len == 0 {
             return Ok(());
         }
-        assert!(!pause.wait(Duration::from_micros(100_000 * len as u64 / STEP_BYTES as u64)));
-        carried_bytes.fetch_add(len, Ordering::Relaxed);
+        if !state.is_fast.load(Ordering::Relaxed) {
+            assert!(!pause.wait(Duration::from_micros(100_000 * len as u64 / STEP_BYTES as u64)));
+        }
+        state.carried_bytes.fetch_add(len, Ordering::Relaxed);
         to.write_all(&buffer[..len])?;
     }
 }
 
-fn assert_block_crosses_the_line_once(url: &str, line: &SlowLine) {
+pub(super) fn assert_block_crosses_the_line_once(url: &str, line: &SlowLine) {
     let bridge = Bridge::start(2).unwrap();
     let opened = open(&BackendSpec::parse(url, &[]).unwrap(), true).unwrap();
     let backend = Wrapped::new(opened, Timeout::new(CALL_DEADLINE));
     let block = Block::raw(Random::new(1).bytes(BLOCK_BYTES).into());
     bridge.block_on(backend.put(&block)).unwrap();
     assert!(bridge.block_on(backend.get(&block.cid, None)).unwrap() == block.data);
-    let carried_bytes = line.carried_bytes.load(Ordering::Relaxed);
+    let carried_bytes = line.carried_bytes();
     assert!(carried_bytes < 2 * BLOCK_BYTES * 115 / 100, "{carried_bytes}");
 }
 
@@ -112,4 +127,93 @@ fn volume_is_recovered_through_a_slow_login() {
     let cairn = env!("CARGO_BIN_EXE_cairn");
     world.run_ok("env", &[&path, cairn, "recover", "--from", &url, "--volume", "recovered"]);
     world.folder("recovered").mount().assert_files(&[1]);
+}
+
+/// A volume on S3 behind a line that is fast at first.
+struct Site<'w> {
+    volume: Volume<'w>,
+    line: SlowLine,
+    url: String,
+    _server: S3Server,
+}
+
+impl<'w> Site<'w> {
+    fn start(world: &'w World, setting: &str) -> Option<Self> {
+        let server = S3Server::start(world, "slow_lines::volume")?;
+        let line = SlowLine::to(server.port());
+        line.set_fast(true);
+        let url = server.url_by(line.port, "p", "");
+        let policy = "min=2,target=2,wait_on=fsync,on_degraded=fail";
+        let volume = world.volume_on(std::slice::from_ref(&url), policy);
+        volume.set(&[setting]);
+        Some(Self { volume, line, url, _server: server })
+    }
+
+    /// Occupies every worker with an upload that takes minutes.
+    fn begin_backlog(&self, mount: &Mount<'_>) {
+        self.volume.cairn(&["sync"]).ok();
+        self.line.set_fast(false);
+        let before = self.line.carried_bytes();
+        for n in 0..8 {
+            fs::write(mount.path(&format!("photo{n}")), Random::new(n + 10).bytes(4_000_000))
+                .unwrap();
+        }
+        wait_until("the uploads have begun", || self.line.carried_bytes() > before + 500_000);
+    }
+
+    fn recover(&self, mount: Mount<'_>) -> Mount<'w> {
+        mount.kill();
+        self.line.set_fast(true);
+        fs::remove_dir_all(&self.volume.dir).unwrap();
+        self.volume.cairn(&["recover", "--from", &self.url]).ok();
+        self.volume.mount()
+    }
+}
+
+#[test]
+fn sync_outlasts_the_level_deadline() {
+    let Some(world) = World::mountable("slow_lines::sync") else { return };
+    let Some(site) = Site::start(&world, "replication.level_deadline_s=8") else { return };
+    let mount = site.volume.mount();
+    site.line.set_fast(false);
+    let data = Random::new(1).bytes(BLOCK_BYTES + 1);
+    fs::write(mount.path("video"), &data).unwrap();
+    site.volume.cairn(&["sync"]).ok();
+    assert!(fs::read(site.recover(mount).path("video")).unwrap() == data);
+}
+
+#[test]
+fn fsync_of_a_small_file_passes_the_uploads_in_flight() {
+    let Some(world) = World::mountable("slow_lines::express") else { return };
+    let Some(site) = Site::start(&world, "replication.level_deadline_s=45") else { return };
+    let mount = site.volume.mount();
+    site.begin_backlog(&mount);
+    fs::write(mount.path("log"), "first line\n").unwrap();
+    // This commits the file, so the journal cannot take its next change until it is uploaded.
+    site.volume.cairn(&["cid", &mount.path("log").to_string_lossy()]).ok();
+    let mut log = File::options().append(true).open(mount.path("log")).unwrap();
+    log.write_all(b"second line\n").unwrap();
+    log.sync_all().unwrap();
+    drop(log);
+    assert_eq!(fs::read(site.recover(mount).path("log")).unwrap(), b"first line\nsecond line\n");
+}
+
+#[test]
+fn database_stays_in_the_journal_during_a_backlog() {
+    let Some(world) = World::mountable("slow_lines::database") else { return };
+    let Some(site) = Site::start(&world, "commit.replicate_open_s=1") else { return };
+    let mount = site.volume.mount();
+    let mut data = Random::new(1).bytes(2 * BLOCK_BYTES);
+    fs::write(mount.path("database"), &data).unwrap();
+    site.begin_backlog(&mount);
+    let file = File::options().write(true).open(mount.path("database")).unwrap();
+    for page in 0..8 {
+        let range = page * 4096..(page + 1) * 4096;
+        data[range.clone()].fill(7);
+        file.write_all_at(&data[range.clone()], range.start as u64).unwrap();
+        file.sync_all().unwrap();
+        assert!(!runtime::Shutdown::default().wait(Duration::from_millis(500)));
+    }
+    drop(file);
+    assert!(fs::read(site.recover(mount).path("database")).unwrap() == data);
 }

@@ -1,12 +1,12 @@
 //! Acknowledges a write once its metadata has the replicas that the consistency level requires.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use super::{Checkpointer, POLL_INTERVAL};
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::{Decision, DomainSet, Requirement, domains_of};
 use crate::replication::policy::{Domain, Level, Policy, WriteResult};
+use crate::replication::send::deadline::{LevelDeadline, Patience};
 
 fn majority(places: usize) -> usize {
     3.max(places / 2 + 1).min(places)
@@ -21,8 +21,16 @@ impl Checkpointer {
     /// Returns `Metadata` or `Io` if the local write fails, or `BelowLevel` if the level is not
     /// reached and the policy fails degraded writes.
     pub fn acknowledge(self: &Arc<Self>, policy: &Policy) -> Result<WriteResult, ReplicationError> {
+        self.acknowledge_with(policy, Patience::FromStart)
+    }
+
+    pub(crate) fn acknowledge_with(
+        self: &Arc<Self>,
+        policy: &Policy,
+        patience: Patience,
+    ) -> Result<WriteResult, ReplicationError> {
         match self.record(policy)? {
-            Some(sequence) => self.bridge.block_on(self.reached(sequence, policy)),
+            Some(sequence) => self.bridge.block_on(self.reached_with(sequence, policy, patience)),
             None => Ok(WriteResult::TargetAchieved),
         }
     }
@@ -52,15 +60,24 @@ impl Checkpointer {
         sequence: u64,
         policy: &Policy,
     ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
+        self.reached_with(sequence, policy, Patience::FromStart)
+    }
+
+    fn reached_with(
+        self: &Arc<Self>,
+        sequence: u64,
+        policy: &Policy,
+        patience: Patience,
+    ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
         let (this, policy) = (Arc::clone(self), policy.clone());
         async move {
-            let start = Instant::now();
+            let mut deadline = LevelDeadline::new(patience, this.options.level_deadline);
             let mut changes = this.events.subscribe();
             loop {
                 let [level, quorum] = this.requirements(sequence, &policy);
                 this.registry.refuse_if_fenced()?;
                 let is_on_backend = quorum.have > usize::from(!this.registry.is_local_cache());
-                let is_late = start.elapsed() >= this.options.level_deadline
+                let is_late = deadline.has_expired(|| this.is_uploading(sequence))
                     || this.registry.write_refusal().is_some()
                     || this.shutdown.is_triggered();
                 let waiter = this.registry.waiter(&policy, is_on_backend, is_late);
@@ -82,6 +99,13 @@ impl Checkpointer {
                 drop(tokio::time::timeout(POLL_INTERVAL, changes.changed()).await);
             }
         }
+    }
+
+    /// Returns whether a backend that lacks `sequence` is receiving a checkpoint.
+    fn is_uploading(&self, sequence: u64) -> bool {
+        let state = self.state.lock();
+        let lacks = |id| state.complete.get(id).is_none_or(|held| *held < sequence);
+        state.peers.iter().any(|(id, peer)| peer.is_uploading() && lacks(id))
     }
 
     /// From now on, the volume is safe only if a backend has the file changes up to `sequence`.

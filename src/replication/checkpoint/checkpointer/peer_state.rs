@@ -33,4 +33,13 @@ pub(super) struct Peer {
     pub ahead: bool,
     /// Requests a claim check unless one ran recently. The publisher clears this.
     pub claim_wanted: bool,
+    /// Has a reference while the publisher uploads the files of a checkpoint.
+    pub upload: Weak<()>,
+}
+
+impl Peer {
+    /// Retries after a failure do not count, because they may never end.
+    pub fn is_uploading(&self) -> bool {
+        self.upload.strong_count() > 0 && !self.failed
+    }
 }

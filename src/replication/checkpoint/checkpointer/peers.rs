@@ -37,6 +37,10 @@ impl Checkpointer {
         self.state.lock().peers.get(id).cloned().unwrap_or_default()
     }
 
+    pub(crate) fn is_uploading_to(&self, id: &BackendId) -> bool {
+        self.state.lock().peers.get(id).is_some_and(Peer::is_uploading)
+    }
+
     pub(super) fn update_peer(&self, id: &BackendId, change: impl FnOnce(&mut Peer)) {
         let mut state = self.state.lock();
         change(state.peers.entry(id.clone()).or_default());

@@ -427,6 +427,8 @@ impl<'c> Publisher<'c> {
         }
         let (start, tracker) = (Instant::now(), checkpointer.registry.tracker(id));
         let _upload = tracker.as_ref().map(|tracker| tracker.upload());
+        let uploading = Arc::new(());
+        checkpointer.update_peer(id, |peer| peer.upload = Arc::downgrade(&uploading));
         // The newest deltas go first, because they are merged and removed during a long upload.
         let files = manifest.deltas.iter().rev().chain(&manifest.base.files);
         for file in files.filter(|file| file.sequence > have) {

@@ -1,7 +1,7 @@
 //! Verifies a backend's checkpoint and triggers the re-upload of damaged blocks.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::Checkpointer;
 use crate::backends::{Backend, BackendError, ErrorKind};
@@ -9,6 +9,7 @@ use crate::replication::checkpoint::remote_check::{has_files, read_back};
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
 use crate::replication::history::Head;
+use crate::replication::send::deadline::{LevelDeadline, Patience};
 use crate::types::BackendId;
 
 /// Maximum repair rounds. Each repairs at least one DAG level, and the largest files have three
@@ -56,12 +57,13 @@ impl Checkpointer {
     }
 
     fn wait_until_complete(&self, id: &BackendId) -> Result<(), ReplicationError> {
-        let start = Instant::now();
+        let mut deadline =
+            LevelDeadline::new(Patience::WhileUploading, self.options.level_deadline);
         while !self.is_complete_at(id) {
             if let Some(why) = self.registry.write_refusal() {
                 return Err(BackendError::new(ErrorKind::Denied, why).into());
             }
-            if start.elapsed() >= self.options.level_deadline {
+            if deadline.has_expired(|| self.is_uploading_to(id)) {
                 let text = "timed out uploading the newest checkpoint";
                 return Err(BackendError::new(ErrorKind::Timeout, text).into());
             }

@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::{
     POLICY, assert_conformance, assert_recovery, block, created, spec, wait, write_private,
 };
+use crate::backends::slow_lines::{SlowLine, assert_block_crosses_the_line_once};
 use crate::support::{
     DAV_SECRET, DavKind, DavServer, IDENTITY, Proxy, S3Server, SECRET, World, installed,
     open_with_retries, wait_until, write_files,
@@ -103,6 +104,15 @@ fn s3_remote_passes_conformance_on_bad_network() {
     let Some(remote) = Remote::s3(&world, test, proxy.port()) else { return };
     assert_conformance(|folder| open_with_retries(&spec(&remote.url(folder, ""))));
     assert!(proxy.harmed() > 10, "too few faults injected: {}", proxy.harmed());
+}
+
+#[test]
+fn transfers_outlast_the_call_deadline() {
+    let world = World::new();
+    let Some(server) = S3Server::start(&world, "rclone::slow") else { return };
+    let line = SlowLine::to(server.port());
+    let Some(remote) = Remote::s3(&world, "rclone::slow", line.port) else { return };
+    assert_block_crosses_the_line_once(&remote.url("p", ""), &line);
 }
 
 #[test]
