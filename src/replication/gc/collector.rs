@@ -4,16 +4,16 @@ use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::condemned::Condemned;
 use super::mark::Mark;
+use super::nodes::{NodeReader, fetch_missing_roots};
 use super::sweep::{Owners, Sweep};
 use super::tracker::Tracker;
 use crate::backends::{Backend, ErrorKind};
-use crate::content::{inline_block, parse_node};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{ContentRecord, InodeRecord, PinState};
 use crate::replication::backend::status::BackendState;
@@ -25,6 +25,7 @@ use crate::replication::history::{manifest_names, manifest_prefix, volume_of};
 use crate::replication::machine::Content;
 use crate::replication::ownership::claim_prefix;
 use crate::replication::replicator::Replicator;
+use crate::replication::send::deadline::{LevelDeadline, Patience};
 use crate::replication::send::executor;
 use crate::replication::shared::Shared;
 use crate::runtime::failpoint;
@@ -39,10 +40,10 @@ const MAX_RELEASED: usize = 4096;
 /// Number of pins per confirmation request to the other locations.
 const CONFIRM_BATCH: usize = 256;
 
-/// How long to wait for metadata uploads in flight.
+/// How long to wait for metadata uploads in flight, beyond those of checkpoints.
 const UPLOAD_DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long to wait for the checkpoint to reach the backend.
+/// How long to wait for the checkpoint to reach the backend, while it is not being uploaded.
 const CHECKPOINT_DEADLINE: Duration = Duration::from_mins(2);
 
 /// Polling interval for those waits.
@@ -162,6 +163,7 @@ impl BackendCollector {
         // A backend that was just added has to be reconciled first.
         self.checkpointer.serve_backends();
         pass.refuse(mode)?;
+        fetch_missing_roots(shared)?;
         let _watch = tracker.watch().ok_or_else(|| no("another GC pass is running there"))?;
         // Force senders to query every block that they rely on, so that the tracker sees it.
         shared.complete_nodes.forget(id);
@@ -306,10 +308,10 @@ impl Pass<'_> {
     }
 
     fn wait_for_uploads(&self) -> Result<(), ReplicationError> {
-        let start = Instant::now();
+        let mut deadline = LevelDeadline::new(Patience::WhileUploading, UPLOAD_DEADLINE);
         while !self.tracker.is_quiet() {
             self.check_running()?;
-            if start.elapsed() >= UPLOAD_DEADLINE {
+            if deadline.has_expired(|| self.checkpointer.is_uploading_to(self.id)) {
                 return Err(
                     self.refusal("timed out waiting for metadata uploads to finish; try again")
                 );
@@ -324,7 +326,7 @@ impl Pass<'_> {
     /// then its checkpoint may name deleted files whose blocks are gone.
     fn write_checkpoint(&self) -> Result<(), ReplicationError> {
         let sequence = self.checkpointer.write_local()?;
-        let start = Instant::now();
+        let mut deadline = LevelDeadline::new(Patience::WhileUploading, CHECKPOINT_DEADLINE);
         let is_full = || {
             let places = self.shared.registry.places();
             places.get(self.id).is_some_and(|place| place.state == BackendState::Full)
@@ -334,7 +336,7 @@ impl Pass<'_> {
             if let Some(why) = self.shared.registry.write_refusal() {
                 return Err(self.refusal(why));
             }
-            if start.elapsed() >= CHECKPOINT_DEADLINE {
+            if deadline.has_expired(|| self.checkpointer.is_uploading_to(self.id)) {
                 return Err(self.refusal(
                     "its newest checkpoint still references blocks that would be deleted",
                 ));
@@ -447,26 +449,11 @@ impl Pass<'_> {
         if !is_node || mark.is_walked(id) {
             return Ok(true);
         }
-        Ok(self.links(id)?.iter().all(|child| mark.contains(child)))
+        Ok(self.node_reader().links(id)?.iter().all(|child| mark.contains(child)))
     }
 
-    /// Returns a node's non-inline children. A node that is missing or corrupt on the backend has
-    /// none, since nothing can be reached through it.
-    pub(super) fn links(&self, id: &Cid) -> Result<Vec<Cid>, ReplicationError> {
-        let data = match self.shared.fetcher.here(id)? {
-            Some(data) => data,
-            None => match self.source().block(id) {
-                Ok(data) => data,
-                Err(ReplicationError::Backend(error))
-                    if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) =>
-                {
-                    return Ok(Vec::new());
-                }
-                Err(error) => return Err(error),
-            },
-        };
-        let links = parse_node(id, &data).map(|node| node.children()).unwrap_or_default();
-        Ok(links.into_iter().filter(|child| inline_block(child).is_none()).collect())
+    pub(super) fn node_reader(&self) -> NodeReader<'_> {
+        NodeReader { shared: self.shared, source: self.source() }
     }
 
     /// Marks a block that stays on the backend, and all its descendants.

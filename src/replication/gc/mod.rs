@@ -22,6 +22,7 @@ mod collector;
 mod condemned;
 mod maintain;
 mod mark;
+mod nodes;
 mod reencrypt;
 mod sweep;
 pub(super) mod tracker;

@@ -6,12 +6,13 @@ use std::collections::{HashMap, HashSet};
 use super::collector::{Collected, Pass};
 use super::condemned::{Condemned, MAX_CONDEMNED};
 use super::mark::Mark;
+use super::nodes::CONCURRENCY;
 use crate::backends::Layout;
 use crate::content::{Node, inline_block, parse_node};
 use crate::metadata::ContentRecord;
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::LetGo;
-use crate::runtime::failpoint;
+use crate::runtime::{failpoint, in_parallel};
 use crate::types::{Cid, cid};
 
 /// Blocks per deletion batch. Backends that group blocks into objects or records use the larger
@@ -156,14 +157,19 @@ impl Sweep<'_> {
         let among: HashSet<Cid> = nodes.iter().map(|node| node.cid).collect();
         let mut children: HashMap<Cid, Vec<Cid>> = HashMap::new();
         let mut parents: HashMap<Cid, usize> = HashMap::new();
-        for node in &nodes {
+        let reader = self.pass.node_reader();
+        for batch in nodes.chunks(CONCURRENCY) {
             self.pass.check_running()?;
-            let below: HashSet<Cid> = self.pass.links(&node.cid)?.into_iter().collect();
-            let below: Vec<Cid> = below.into_iter().filter(|id| among.contains(id)).collect();
-            for child in &below {
-                *parents.entry(*child).or_default() += 1;
+            for (node, links) in
+                batch.iter().zip(in_parallel(batch, |node| reader.links(&node.cid)))
+            {
+                let below: HashSet<Cid> = links?.into_iter().collect();
+                let below: Vec<Cid> = below.into_iter().filter(|id| among.contains(id)).collect();
+                for child in &below {
+                    *parents.entry(*child).or_default() += 1;
+                }
+                children.insert(node.cid, below);
             }
-            children.insert(node.cid, below);
         }
         let mut rest: HashMap<Cid, Condemned> =
             nodes.into_iter().map(|node| (node.cid, node)).collect();

@@ -1,0 +1,83 @@
+//! Reads the nodes that a GC pass needs. Those that the local store lacks are read many at a time.
+
+use parking_lot::Mutex;
+
+use crate::backends::ErrorKind;
+use crate::content::{inline_block, parse_node};
+use crate::replication::checkpoint::transfer::Source;
+use crate::replication::error::ReplicationError;
+use crate::replication::shared::Shared;
+use crate::runtime::on_threads;
+use crate::types::{Cid, cid};
+
+const PAGE: usize = 1000;
+/// Concurrent downloads.
+pub(super) const CONCURRENCY: usize = 16;
+
+/// Reads nodes from the local store, or else from the backend that is collected.
+pub(super) struct NodeReader<'r> {
+    pub shared: &'r Shared,
+    pub source: Source<'r>,
+}
+
+impl NodeReader<'_> {
+    /// Returns a node's non-inline children. A node that is missing or corrupt on the backend has
+    /// none, since nothing can be reached through it.
+    pub fn links(&self, id: &Cid) -> Result<Vec<Cid>, ReplicationError> {
+        let data = match self.shared.fetcher.here(id)? {
+            Some(data) => data,
+            None => match self.source.block(id) {
+                Ok(data) => data,
+                Err(ReplicationError::Backend(error))
+                    if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) =>
+                {
+                    return Ok(Vec::new());
+                }
+                Err(error) => return Err(error),
+            },
+        };
+        let links = parse_node(id, &data).map(|node| node.children()).unwrap_or_default();
+        Ok(links.into_iter().filter(|child| inline_block(child).is_none()).collect())
+    }
+}
+
+/// Downloads the roots of files into the local store. After a recovery a cache has none, and the
+/// mark would wait for one after the other.
+pub(super) fn fetch_missing_roots(shared: &Shared) -> Result<(), ReplicationError> {
+    let mut after = None;
+    loop {
+        let page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        after = Some(*last);
+        let mut missing = Vec::new();
+        for (root, record) in &page {
+            let may_lack = root.codec() == cid::DAG_PB && record.refs > 0 && !record.is_here();
+            if may_lack && !shared.fetcher.is_here(root)? {
+                missing.push(*root);
+            }
+        }
+        if !missing.is_empty() && !fetch(shared, missing) {
+            return Ok(());
+        }
+        if shared.is_stopped() {
+            return Err(ReplicationError::ShuttingDown);
+        }
+    }
+}
+
+/// Returns false once a node cannot be fetched or kept. The mark then tries itself.
+fn fetch(shared: &Shared, roots: Vec<Cid>) -> bool {
+    let threads = roots.len().min(CONCURRENCY);
+    let left = Mutex::new(Some(roots));
+    let next = || left.lock().as_mut().and_then(Vec::pop);
+    let fetcher = &shared.fetcher;
+    on_threads(threads, || {
+        while let Some(root) = next() {
+            let is_kept = fetcher.block(&root).and_then(|_| fetcher.is_here(&root));
+            if !matches!(is_kept, Ok(true)) {
+                *left.lock() = None;
+            }
+        }
+    });
+    left.into_inner().is_some()
+}
