@@ -1,0 +1,238 @@
+"""An S3 server on loopback that holds terabytes of packs without storing them, and counts its traffic.
+
+It is a fake: it checks no signatures, and keeps written objects in memory. Each synthetic pack has one file,
+and is built when it is read. The leaves differ only in their last bytes, so their true CIDs are cheap to
+compute. The digest in a pack's name is not that of its bytes, and the pack lacks the optional CAR index.
+"""
+
+import base64
+import bisect
+import hashlib
+import random
+import re
+import socket
+import struct
+import threading
+import time
+import uuid
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+MIB = 1 << 20
+# A million files have 10 TiB.
+FILE_BYTES = 10_995_117
+LEAF_SIZES = [MIB] * (FILE_BYTES // MIB) + [FILE_BYTES % MIB]
+FILLER = random.Random(1).randbytes(MIB)
+TAG = struct.Struct("<QQ")
+FILLER_HASHES = {size: hashlib.sha256(FILLER[: size - TAG.size]) for size in set(LEAF_SIZES)}
+RAW, DAG_PB = b"\x01\x55\x12\x20", b"\x01\x70\x12\x20"
+CAR_PRAGMA = bytes.fromhex("0aa16776657273696f6e02")
+CAR_DATA_OFFSET = 51
+FIRST_PACK_MS = 1_700_000_000_000
+MODIFIED = "Tue, 14 Nov 2023 22:13:20 GMT"
+Part = bytes | memoryview
+Response = tuple[int, dict[str, str], bytes]
+
+
+def varint(number: int) -> bytes:
+    return bytes([number]) if number < 128 else bytes([number & 127 | 128]) + varint(number >> 7)
+
+
+def base32(data: bytes) -> str:
+    return base64.b32encode(data).decode().lower().rstrip("=")
+
+
+def cbor(major: int, number: int, data: bytes = b"") -> bytes:
+    if number < 24:
+        return bytes([major << 5 | number]) + data
+    power = next(power for power in range(4) if number < 1 << (8 << power))
+    return bytes([major << 5 | 24 + power]) + number.to_bytes(1 << power, "big") + data
+
+
+def cbor_map(entries: dict[str, bytes]) -> bytes:
+    """The keys must be in DAG-CBOR's order: by length, then by their bytes."""
+    return cbor(5, len(entries), b"".join(cbor(3, len(key), key.encode()) + value for key, value in entries.items()))
+
+
+UNIXFS = b"\x08\x02\x18" + varint(FILE_BYTES) + b"".join(b"\x20" + varint(size) for size in LEAF_SIZES)
+LINK_ENDS = {size: b"\x12\x00\x18" + varint(size) for size in LEAF_SIZES}
+
+
+@dataclass(frozen=True)
+class SyntheticFile:
+    number: int
+
+    def leaves(self) -> Iterator[tuple[bytes, list[Part]]]:
+        for index, size in enumerate(LEAF_SIZES):
+            tag = TAG.pack(self.number, index)
+            digest = FILLER_HASHES[size].copy()
+            digest.update(tag)
+            yield RAW + digest.digest(), [memoryview(FILLER)[: size - TAG.size], tag]
+
+    def data(self) -> bytes:
+        return b"".join(part for _, parts in self.leaves() for part in parts)
+
+    def blocks(self) -> list[tuple[bytes, list[Part]]]:
+        """Returns the CID and the bytes of each leaf, and then of the root."""
+        leaves = list(self.leaves())
+        links = (b"\x0a\x24" + cid + LINK_ENDS[size] for (cid, _), size in zip(leaves, LEAF_SIZES, strict=True))
+        node = b"".join(b"\x12" + varint(len(link)) + link for link in links) + b"\x0a" + varint(len(UNIXFS)) + UNIXFS
+        return [*leaves, (DAG_PB + hashlib.sha256(node).digest(), [node])]
+
+    def catalog_line(self) -> str:
+        """Returns the input of `tests/scale/synthetic_files.rs`."""
+        root, [node] = self.blocks()[-1]
+        return f"b{base32(root)} {FILE_BYTES} {FILE_BYTES + len(node)} {len(LEAF_SIZES) + 1}\n"
+
+    def pack_name(self) -> str:
+        return f"{FIRST_PACK_MS + self.number:015}-{base32(self.number.to_bytes(32, 'little'))}.car"
+
+    def pack(self, backend: uuid.UUID) -> list[Part]:
+        blocks = [(cid, sum(map(len, parts)), parts) for cid, parts in self.blocks()]
+        rows = b"".join(b"\x82" + cbor(2, len(cid), cid) + cbor(0, size) for cid, size, _ in blocks)
+        label = cbor_map({"id": cbor(2, 16, self.number.to_bytes(16, "big")), "blocks": cbor(4, len(blocks), rows),
+                          "format": cbor(0, 1), "backend": cbor(2, 16, backend.bytes),
+                          "created": cbor(0, FIRST_PACK_MS // 1000)})
+        root = RAW + hashlib.sha256(label).digest()
+        header = cbor_map({"roots": b"\x81\xd8\x2a" + cbor(2, len(root) + 1, b"\0" + root), "version": cbor(0, 1)})
+        body: list[Part] = [varint(len(header)) + header + varint(len(root) + len(label)) + root + label]
+        for cid, size, parts in blocks:
+            body += [varint(len(cid) + size) + cid, *parts]
+        length = sum(map(len, body))
+        return [CAR_PRAGMA + bytes(16) + struct.pack("<QQQ", CAR_DATA_OFFSET, length, CAR_DATA_OFFSET + length), *body]
+
+
+def cut(parts: list[Part], start: int, end: int) -> bytes:
+    pieces = []
+    for part in parts:
+        pieces.append(part[max(start, 0) : max(end, 0)])
+        start -= len(part)
+        end -= len(part)
+    return b"".join(pieces)
+
+
+def refusal(status: int, code: str) -> Response:
+    return status, {}, f"<Error><Code>{code}</Code></Error>".encode()
+
+
+class CountingStore:
+    """Serves one bucket. `take` returns the `requests`, and the bytes of the bodies `up` and `down`."""
+
+    def __init__(self) -> None:
+        self.round_trip = 0.0
+        # A number stands for the pack of that file.
+        self.objects: dict[str, bytes | int] = {}
+        self.keys: list[str] = []
+        self.backend = uuid.UUID(int=0)
+        self.pack_bytes = sum(map(len, SyntheticFile(0).pack(self.backend)))
+        self.counts: Counter[str] = Counter()
+        self.lock = threading.Lock()
+        server = socket.create_server(("127.0.0.1", 0))
+        self.url = f"http://127.0.0.1:{server.getsockname()[1]}"
+        threading.Thread(target=self.accept, args=(server,), daemon=True).start()
+
+    def add_packs(self, prefix: str, count: int) -> None:
+        """`prefix` must hold a backend."""
+        marker = self.objects[f"{prefix}/cairn-backend.json"]
+        assert isinstance(marker, bytes)
+        self.backend = uuid.UUID(re.findall(r"[0-9a-f-]{36}", marker.decode())[0])
+        with self.lock:
+            self.objects.update((f"{prefix}/packs/{SyntheticFile(number).pack_name()}", number) for number in range(count))
+            self.keys = sorted(self.objects)
+
+    def take(self) -> Counter[str]:
+        with self.lock:
+            counts, self.counts = self.counts, Counter()
+        return counts
+
+    def accept(self, server: socket.socket) -> None:
+        while True:
+            threading.Thread(target=self.serve, args=(server.accept()[0],), daemon=True).start()
+
+    def serve(self, client: socket.socket) -> None:
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with suppress(ConnectionError), client, client.makefile("rb") as requests:
+            while first := requests.readline():
+                method, target, _ = first.decode().split()
+                lines = (line.decode().partition(":") for line in iter(lambda: requests.readline().strip(), b""))
+                headers = {name.lower(): value.strip() for name, _, value in lines}
+                body = requests.read(int(headers.get("content-length", 0)))
+                with self.lock:
+                    status, fields, data = self.respond(method, target, headers, body)
+                    fields.setdefault("content-length", str(len(data)))
+                    data = b"" if method == "HEAD" else data
+                    self.counts.update(requests=1, up=len(body), down=len(data))
+                if self.round_trip:
+                    time.sleep(self.round_trip)
+                head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
+                client.sendall(f"HTTP/1.1 {status} -\r\n{head}\r\n".encode() + data)
+
+    def etag(self, key: str) -> str:
+        stored = self.objects[key]
+        return f'"{stored if isinstance(stored, int) else hash(stored):x}"'
+
+    def length(self, key: str) -> int:
+        stored = self.objects[key]
+        return self.pack_bytes if isinstance(stored, int) else len(stored)
+
+    def respond(self, method: str, target: str, headers: dict[str, str], body: bytes) -> Response:
+        address = urlsplit(target)
+        key = unquote(address.path)[1:].partition("/")[2]
+        if method == "POST":
+            return self.delete(re.findall(r"<Key>(.*?)</Key>", body.decode()))
+        if method == "DELETE":
+            self.delete([key])
+            return 204, {}, b""
+        if not key:
+            return self.listing(dict(parse_qsl(address.query)))
+        etag = self.etag(key) if key in self.objects else None
+        if etag is None and method != "PUT":
+            return refusal(404, "NoSuchKey")
+        if headers.get("if-match", etag) != etag:
+            return refusal(412, "PreconditionFailed")
+        if etag and headers.get("if-none-match") in ("*", etag):
+            return refusal(412, "PreconditionFailed") if method == "PUT" else (304, {}, b"")
+        if method != "PUT":
+            return self.read(key, method, headers.get("range"))
+        if etag is None:
+            bisect.insort(self.keys, key)
+        self.objects[key] = body
+        echoed = {name: value for name, value in headers.items() if name == "x-amz-checksum-crc32c"}
+        return 200, {"etag": self.etag(key), **echoed}, b""
+
+    def read(self, key: str, method: str, wanted: str | None) -> Response:
+        stored, length = self.objects[key], self.length(key)
+        fields = {"etag": self.etag(key), "last-modified": MODIFIED}
+        if method == "HEAD":
+            return 200, {**fields, "content-length": str(length)}, b""
+        parts = SyntheticFile(stored).pack(self.backend) if isinstance(stored, int) else [stored]
+        if not wanted:
+            return 200, fields, cut(parts, 0, length)
+        first, last = wanted.removeprefix("bytes=").split("-")
+        start, end = int(first), min(int(last or length) + 1, length)
+        if start >= length:
+            return refusal(416, "InvalidRange")
+        return 206, {**fields, "content-range": f"bytes {start}-{end - 1}/{length}"}, cut(parts, start, end)
+
+    def delete(self, keys: list[str]) -> Response:
+        for key in keys:
+            if self.objects.pop(key, None) is not None:
+                del self.keys[bisect.bisect_left(self.keys, key)]
+        deleted = "".join(f"<Deleted><Key>{key}</Key></Deleted>" for key in keys)
+        return 200, {}, f"<DeleteResult>{deleted}</DeleteResult>".encode()
+
+    def listing(self, query: dict[str, str]) -> Response:
+        """Lists recursively, whatever the delimiter is."""
+        prefix, most = query.get("prefix", ""), int(query.get("max-keys", 1000))
+        after = query.get("continuation-token") or query.get("start-after", "")
+        start = max(bisect.bisect_left(self.keys, prefix), bisect.bisect_right(self.keys, after))
+        keys = [key for key in self.keys[start : start + most + 1] if key.startswith(prefix)]
+        entries = "".join(f"<Contents><Key>{key}</Key><Size>{self.length(key)}</Size><ETag>{self.etag(key)}</ETag>"
+                          "<LastModified>2023-11-14T22:13:20Z</LastModified></Contents>" for key in keys[:most])
+        end = "<IsTruncated>false</IsTruncated>"
+        if len(keys) > most:
+            end = f"<IsTruncated>true</IsTruncated><NextContinuationToken>{keys[most - 1]}</NextContinuationToken>"
+        return 200, {}, f"<ListBucketResult>{end}{entries}</ListBucketResult>".encode()
