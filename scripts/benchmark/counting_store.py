@@ -208,7 +208,7 @@ class CountingStore:
         fields = {"etag": self.etag(key), "last-modified": MODIFIED}
         if method == "HEAD":
             return 200, {**fields, "content-length": str(length)}, b""
-        parts = SyntheticFile(stored).pack(self.backend) if isinstance(stored, int) else [stored]
+        parts: list[Part] = SyntheticFile(stored).pack(self.backend) if isinstance(stored, int) else [stored]
         if not wanted:
             return 200, fields, cut(parts, 0, length)
         first, last = wanted.removeprefix("bytes=").split("-")

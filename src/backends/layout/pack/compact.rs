@@ -170,6 +170,7 @@ impl PackBackend {
         let [mut unused, mut worn, mut small] = [target; 3].map(Groups::new);
         let is_outdated = self.encoding.outdated();
         for (name, bytes) in self.index.sizes() {
+            let name = name.to_string();
             if head.retired.contains_key(&name) {
                 continue;
             }

@@ -1,6 +1,6 @@
 //! Brings the local index of a [`PackBackend`] up to date with the head and the packs' labels.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -119,7 +119,8 @@ impl PackBackend {
         }
         let newest = if all { None } else { self.index.newest() };
         let mut after = newest.as_deref().map(before).unwrap_or_default();
-        let mut unknown = BTreeMap::new();
+        // The index takes over these names, of which there may be a million.
+        let mut unknown: Vec<(Arc<str>, u64)> = Vec::new();
         let mut unconfirmed = BTreeSet::new();
         loop {
             let page = self.pack_store.list(&after, self.pack_store.page()).await?;
@@ -130,13 +131,15 @@ impl PackBackend {
             }
             let last = page.last().map(|(name, _)| name.clone());
             let is_new = |(name, _): &(String, u64)| is_pack(name) && !self.index.is_known(name);
-            unknown.extend(page.into_iter().filter(is_new));
+            unknown.extend(page.into_iter().filter(is_new).map(|(name, len)| (name.into(), len)));
             match last {
                 Some(last) if !is_last => after = last,
                 _ => break,
             }
         }
-        self.load_stored_index(&known.head, &mut unknown).await?;
+        unknown.sort_unstable();
+        self.load_stored_index(&known.head, &unknown).await?;
+        unknown.retain(|(name, _)| !self.index.is_known(name));
         self.load_labels(unknown).await?;
         if all {
             // A listing can be stale, or older than an upload, so ask for each pack that it omits.
@@ -149,9 +152,9 @@ impl PackBackend {
         Ok(())
     }
 
-    async fn load_labels(&self, packs: BTreeMap<String, u64>) -> Result<(), BackendError> {
+    async fn load_labels(&self, packs: Vec<(Arc<str>, u64)>) -> Result<(), BackendError> {
         let total = packs.len();
-        let load = |(name, len): (String, u64)| async move { self.load_pack(&name, len).await };
+        let load = |(name, len): (Arc<str>, u64)| async move { self.load_pack(&name, len).await };
         let mut loads = stream::iter(packs).map(load).buffer_unordered(CONCURRENCY);
         let mut reported_at = Instant::now();
         let mut done = 0;

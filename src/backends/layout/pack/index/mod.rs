@@ -42,12 +42,12 @@ const MANIFEST: &str = "packs.json";
 const LOCK: &str = "lock";
 
 /// Lists the runs and packs in the index directory.
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Manifest {
+#[derive(Debug, Serialize, Deserialize)]
+struct Manifest<Pack = IndexedPack> {
     format: u32,
     backend: Uuid,
     runs: Vec<String>,
-    packs: Vec<IndexedPack>,
+    packs: Vec<Pack>,
 }
 
 /// Summary of an indexed pack.
@@ -223,18 +223,18 @@ impl Index {
             let offset = u32::try_from(row.offset).map_err(|_| too_far())?;
             rows.push(Key::of(&row.cid).map(|key| KeyedRow { key, offset, len: row.len }));
         }
-        self.add_rows(name, bytes, &rows)
+        self.add_rows(name.into(), bytes, &rows)
     }
 
-    fn add_stored(&self, pack: &PackRows) -> io::Result<()> {
+    fn add_stored(&self, name: Arc<str>, pack: &PackRows) -> io::Result<()> {
         let rows: Vec<_> = pack.rows.iter().copied().map(Some).collect();
-        self.add_rows(&pack.name, pack.bytes, &rows)
+        self.add_rows(name, pack.bytes, &rows)
     }
 
     /// `None` stands for a row whose CID the index does not support.
-    fn add_rows(&self, name: &str, bytes: u64, rows: &[Option<KeyedRow>]) -> io::Result<()> {
+    fn add_rows(&self, name: Arc<str>, bytes: u64, rows: &[Option<KeyedRow>]) -> io::Result<()> {
         let mut state = self.state.write();
-        if state.packs.contains_key(name) {
+        if state.packs.contains_key(&name) {
             return Ok(());
         }
         let number = state.next;
@@ -249,7 +249,7 @@ impl Index {
         };
         let entries: Vec<Entry> = (0..=u16::MAX).zip(rows).filter_map(entry).collect();
         let known = IndexedPack {
-            name: name.into(),
+            name,
             number,
             bytes,
             blocks: entries.iter().map(|entry| u64::from(entry.len)).sum(),
@@ -309,7 +309,7 @@ impl Index {
             format: FORMAT,
             backend: self.backend,
             runs: runs.iter().filter_map(name).collect(),
-            packs: state.packs.values().cloned().collect(),
+            packs: state.packs.values().collect(),
         };
         let mut out = BufWriter::new(tempfile::NamedTempFile::new_in(&self.dir)?);
         serde_json::to_writer(&mut out, &manifest)?;
@@ -463,12 +463,12 @@ impl Index {
 
     /// Returns each pack with the memory needed to unpack it: its stored or uncompressed size,
     /// whichever is larger.
-    pub fn sizes(&self) -> Vec<(String, u64)> {
+    pub fn sizes(&self) -> Vec<(Arc<str>, u64)> {
         let state = self.state.read();
         state
             .packs
             .values()
-            .map(|pack| (pack.name.to_string(), pack.bytes.max(pack.blocks)))
+            .map(|pack| (Arc::clone(&pack.name), pack.bytes.max(pack.blocks)))
             .collect()
     }
 
@@ -545,7 +545,7 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
         state.packs.insert(Arc::clone(&known.name), known);
     }
     // Never reuse a pack number that still appears in a run, even if the manifest omits it.
-    let mut found: HashMap<u32, u64> = HashMap::new();
+    let mut found: HashMap<u32, u32> = HashMap::new();
     for run in &state.runs {
         for row in run.from(Key::FIRST) {
             let pack = row?.pack;
@@ -555,7 +555,7 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
     }
     // A run that has lost whole pages passes its checksums, and would report stored blocks as absent.
     for pack in state.packs.values() {
-        if found.get(&pack.number).unwrap_or(&0) + u64::from(pack.skipped) != u64::from(pack.rows) {
+        if found.get(&pack.number).unwrap_or(&0).saturating_add(pack.skipped) != pack.rows {
             return Err(bad(format!("it lacks blocks of {}", pack.name)));
         }
     }

@@ -5,7 +5,8 @@
 //! of one block, so it is compressed and encrypted as the packs are. It is only a cache: an entry
 //! counts if the listing has a pack of that name and length, and any other pack's label is read.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
+use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 
@@ -97,11 +98,11 @@ impl PackBackend {
         Ok(decoded.ok())
     }
 
-    /// Indexes those of the `unknown` packs that the stored index has, and removes them from it.
+    /// Indexes those of the `unknown` packs that the stored index has. They must be sorted by name.
     pub(in crate::backends::layout::pack) async fn load_stored_index(
         &self,
         head: &Head,
-        unknown: &mut BTreeMap<String, u64>,
+        unknown: &[(Arc<str>, u64)],
     ) -> Result<(), BackendError> {
         if unknown.len() < MIN_UNKNOWN_PACKS {
             return Ok(());
@@ -115,9 +116,11 @@ impl PackBackend {
         while let Some((id, packs)) = reads.next().await {
             let packs = packs?.unwrap_or_default();
             for pack in &packs {
-                if unknown.get(&pack.name) == Some(&pack.bytes) {
-                    self.index.add_stored(pack).map_err(|error| local(&error))?;
-                    unknown.remove(&pack.name);
+                let found = unknown.binary_search_by(|(name, _)| (**name).cmp(&pack.name));
+                if let Some((name, bytes)) = found.ok().and_then(|at| unknown.get(at))
+                    && *bytes == pack.bytes
+                {
+                    self.index.add_stored(Arc::clone(name), pack).map_err(|error| local(&error))?;
                 }
             }
             self.index.set_stored(id, &packs);
