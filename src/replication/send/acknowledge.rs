@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::deadline::{LevelDeadline, Patience};
-use crate::metadata::ContentRecord;
+use crate::metadata::{ContentRecord, TryRecord};
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::{Decision, LevelProgress, Places, Requirement, is_aged};
 use crate::replication::policy::{Policy, WriteResult};
@@ -13,8 +13,8 @@ use crate::types::{BackendId, Cid};
 
 /// Polling interval, needed because a backend going down does not wake waiters.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After so many failures, the retries of an upload do not count as being under way.
-const MAX_ATTEMPTS: u32 = 2;
+/// After so many failures during a wait, the retries of an upload do not count as being under way.
+const MAX_ATTEMPTS: u32 = 3;
 
 /// Lets a content pass the backlog until it is dropped.
 struct BlockedCaller<'s> {
@@ -43,7 +43,8 @@ pub(crate) async fn wait(
     patience: Patience,
     measure: fn(&ContentRecord, &Policy, &Places) -> LevelProgress,
 ) -> Result<WriteResult, ReplicationError> {
-    let mut deadline = LevelDeadline::new(patience, shared.options.level_deadline);
+    let deadline = LevelDeadline::new(patience, shared.options.level_deadline);
+    let mut lateness = Lateness { deadline, earlier_tries: None };
     // Subscribe before checking, so that no change is missed.
     let mut changes = shared.waiters.of(&root).watch();
     let mut polls = 1u32;
@@ -60,7 +61,7 @@ pub(crate) async fn wait(
         let all = record.copies.len();
         record.copies.retain(|copy| !is_aged(copy, age, now));
         let aged = record.copies.len() < all;
-        let is_late = is_late(&shared, &root, &mut deadline)?;
+        let is_late = lateness.is_late(&shared, &root)?;
         {
             let places = shared.registry.places();
             let progress = measure(&record, &policy, &places);
@@ -94,23 +95,31 @@ pub(crate) async fn wait(
     }
 }
 
-/// Returns whether a wait must end, because no replica will come in time.
-fn is_late(
-    shared: &Shared,
-    root: &Cid,
-    deadline: &mut LevelDeadline,
-) -> Result<bool, ReplicationError> {
-    let row = shared.namespace.queue_row(root)?;
-    let keeps_failing = |id: &BackendId| {
-        let mut tries = row.iter().flat_map(|row| &row.tries);
-        tries.any(|tried| tried.backend == *id && tried.attempts >= MAX_ATTEMPTS)
-    };
-    let is_uploading =
-        || shared.machine.lanes().lock().locations_with_task(root).any(|id| !keeps_failing(id));
-    Ok(row.as_ref().is_some_and(|row| shared.machine.is_cancelled(row))
-        || shared.registry.write_refusal().is_some()
-        || shared.is_stopped()
-        || deadline.has_expired(is_uploading))
+/// Decides when a wait must end, because no replica will come in time.
+struct Lateness {
+    deadline: LevelDeadline,
+    /// The failures before the wait, as of its first check. An outage may have left many.
+    earlier_tries: Option<Vec<TryRecord>>,
+}
+
+impl Lateness {
+    fn is_late(&mut self, shared: &Shared, root: &Cid) -> Result<bool, ReplicationError> {
+        let row = shared.namespace.queue_row(root)?;
+        let tries = row.as_ref().map_or(&[][..], |row| &row.tries);
+        let earlier_tries = self.earlier_tries.get_or_insert_with(|| tries.to_vec());
+        let attempts = |tries: &[TryRecord], id: &BackendId| {
+            tries.iter().find(|tried| tried.backend == *id).map_or(0, |tried| tried.attempts)
+        };
+        let may_succeed = |id: &BackendId| {
+            attempts(tries, id).saturating_sub(attempts(earlier_tries, id)) < MAX_ATTEMPTS
+        };
+        let is_uploading =
+            || shared.machine.lanes().lock().locations_with_task(root).any(may_succeed);
+        Ok(row.as_ref().is_some_and(|row| shared.machine.is_cancelled(row))
+            || shared.registry.write_refusal().is_some()
+            || shared.is_stopped()
+            || self.deadline.has_expired(is_uploading))
+    }
 }
 
 fn failure(shared: &Shared, level: Requirement, places: &Places) -> ReplicationError {
