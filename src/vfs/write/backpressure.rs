@@ -18,7 +18,7 @@ use crate::vfs::filesystem::Vfs;
 const MAX_ROUNDS: u32 = 6;
 /// Ends a round if the evictor does not respond.
 const EVICTOR_DEADLINE: Duration = Duration::from_mins(2);
-/// How long writes do not wait again after a wait that freed nothing.
+/// How long writes do not wait again after a wait that freed nothing, unless an upload succeeds.
 const STALL_PAUSE: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -30,7 +30,12 @@ pub(crate) struct Backpressure {
 #[derive(Default)]
 struct State {
     round: Option<Round>,
-    stalled_at: Option<Instant>,
+    stall: Option<Stall>,
+}
+
+struct Stall {
+    at: Instant,
+    bytes_sent: u64,
 }
 
 struct Round {
@@ -57,7 +62,10 @@ impl Vfs {
         }
         backpressure.is_waiting.store(true, Ordering::Relaxed);
         let mut state = backpressure.state.lock();
-        if state.stalled_at.is_some_and(|at| at.elapsed() < STALL_PAUSE) {
+        let bytes_sent = self.replicator.progress().bytes_sent;
+        let persists =
+            |stall: &Stall| stall.at.elapsed() < STALL_PAUSE && stall.bytes_sent == bytes_sent;
+        if state.stall.as_ref().is_some_and(persists) {
             return Ok(false);
         }
         let passes = self.store.request_eviction();
@@ -83,7 +91,7 @@ impl Vfs {
         let (number, least_used) = next;
         if number > MAX_ROUNDS {
             tracing::warn!("the cache's disk is nearly full, and nothing can be evicted");
-            *state = State { round: None, stalled_at: Some(Instant::now()) };
+            *state = State { round: None, stall: Some(Stall { at: Instant::now(), bytes_sent }) };
             return Ok(false);
         }
         let queued = queues.lock().all_in_hand();

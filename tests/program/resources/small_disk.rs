@@ -50,6 +50,23 @@ fn cache_takes_a_file_larger_than_its_disk() {
 }
 
 #[test]
+fn writer_waits_for_eviction_again_after_an_outage() {
+    let test = "small_disk::outage";
+    let Some(world) = World::mountable(test) else { return };
+    let Some(disk) = Disk::new(test, &world, "disk", 160) else { return };
+    let backend = format!("--backend={}", world.backend_url("b"));
+    let words = [&backend, "--local-role=cache", "--policy=min=1,target=1,wait_on=fsync"];
+    let volume = volume_at(&world, disk.at.join("volume"), &words);
+    let mount = volume.mount();
+    fs::rename(world.path("b"), world.path("away")).unwrap();
+    fs::write(mount.path("first"), Random::new(2).bytes(160 * MIB)).unwrap_err();
+    fs::rename(world.path("away"), world.path("b")).unwrap();
+    volume.cairn(&["heal", "--wait"]).ok();
+    write_leaves(&mount.path("second"), 40);
+    assert_has_leaves(&mount.path("second"), 40);
+}
+
+#[test]
 fn recovery_onto_a_small_disk_makes_a_cache() {
     let test = "small_disk::recovery";
     let Some(world) = World::mountable(test) else { return };
