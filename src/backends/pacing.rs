@@ -56,7 +56,7 @@ pub(super) fn as_express<F: Future>(call: F) -> impl Future<Output = F::Output> 
     EXPRESS.scope((), call)
 }
 
-pub(super) fn is_express() -> bool {
+pub(crate) fn is_express() -> bool {
     EXPRESS.try_with(|()| ()).is_ok()
 }
 

@@ -1,8 +1,8 @@
 //! Adapts the bytes in flight to the speed of a line.
 //!
 //! Transfers that run together share a slow line equally, so each one that can wait delays those
-//! that cannot. A window admits only as many as end within a target time. It has no limit until a
-//! transfer has taken longer than that, so it costs a fast line nothing.
+//! that cannot. A window admits only as many as end within a target time. By default it has no
+//! limit until a transfer has taken longer than that, so it costs a fast line nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use tokio::time::Instant;
 const LATENCY_FACTOR: u32 = 8;
 /// Less than this does not fill a line. It holds nothing back, and its speed admits nothing more.
 const SMALL_BYTES: u64 = 256 << 10;
+const SLOW_START_BYTES: u64 = 2 << 20;
 
 struct State {
     in_flight_bytes: u64,
@@ -48,6 +49,13 @@ impl TransferWindow {
             queue: tokio::sync::Mutex::default(),
             freed: Notify::new(),
         })
+    }
+
+    /// Creates a window that admits little until a transfer has shown the line's speed.
+    pub fn with_slow_start(target: Duration) -> Arc<Self> {
+        let window = Self::new(target);
+        window.state.lock().limit_bytes = SLOW_START_BYTES;
+        window
     }
 
     /// Waits until a transfer fits, or little else is in flight.

@@ -222,20 +222,12 @@ fn backend(volume: &Volume, stats: &Stats, status: &BackendStatus) -> Location {
         url: status.url.clone(),
         state: status.state,
         copies: replica_count(stats, &status.id),
-        used_bytes: stored_bytes(volume, status),
+        used_bytes: volume.registry.stored_bytes(&status.id, status.used),
         capacity_bytes: status.usage.capacity_bytes,
         domain: Some(status.domain.clone()),
         last_error: status.last_error.clone(),
         alarm_bytes: Some(status.settings.alarm_bytes),
         details: LocationDetails::Backend(Box::new(details)),
-    }
-}
-
-/// Returns what a backend holds, which exceeds its replicas until the garbage is collected.
-fn stored_bytes(volume: &Volume, status: &BackendStatus) -> u64 {
-    match volume.registry.get(&status.id) {
-        Some(backend) if status.usage.used_bytes.is_none() => backend.stored_bytes(status.used),
-        _ => status.used,
     }
 }
 

@@ -29,4 +29,4 @@ pub(crate) use self::standard::for_spec;
 pub use self::standard::standard;
 pub use self::timeout::Timeout;
 pub use super::operation::Operation;
-pub(crate) use super::pacing::VariableRate;
+pub(crate) use super::pacing::{VariableRate, is_express};

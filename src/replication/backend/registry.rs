@@ -25,6 +25,7 @@ use crate::replication::machine::{
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Policy;
 use crate::replication::send::throttle::Throttle;
+use crate::replication::send::upload_limit::UploadLimit;
 use crate::runtime::{Activity, Cancel, Clock, TransferWindow};
 use crate::types::{BackendId, Timestamp};
 
@@ -37,7 +38,7 @@ struct Entry {
     backend: Option<Arc<dyn Backend>>,
     /// `backend` with the upload rate limit applied.
     paced: Option<Arc<dyn Backend>>,
-    limits_uploads: bool,
+    upload_limit: Arc<UploadLimit>,
     tracker: Arc<Tracker>,
     /// Counts billable usage.
     meter: Arc<Meter>,
@@ -151,9 +152,9 @@ impl Entry {
 
     /// Senders cache which subtrees a backend has per handle, so a new handle clears that cache.
     fn renew_paced(&mut self, fleet: &Arc<RwLock<Fleet>>) {
-        self.limits_uploads = self.spec.timetable().ever_limits_uploads();
         self.paced = self.backend.as_ref().map(|backend| {
-            let pace = Throttle::new(&self.spec, backend.as_ref(), Arc::clone(fleet));
+            let limit = Arc::clone(&self.upload_limit);
+            let pace = Throttle::new(&self.spec, backend.as_ref(), Arc::clone(fleet), limit);
             Arc::new(Wrapped::new(Arc::clone(backend), pace)) as Arc<dyn Backend>
         });
     }
@@ -385,14 +386,14 @@ impl Registry {
             spec,
             backend: None,
             paced: None,
-            limits_uploads: false,
+            upload_limit: Arc::default(),
             tracker,
             meter: Arc::default(),
             down: Cancel::default(),
             closed,
             busy: Arc::default(),
             prefetch_permits: Arc::new(Semaphore::new(1)),
-            downloads: TransferWindow::new(DOWNLOAD_TIME),
+            downloads: TransferWindow::with_slow_start(DOWNLOAD_TIME),
             gate: Arc::clone(&self.gate),
             marker: None,
             confirms_slowly: false,
@@ -583,7 +584,13 @@ impl Registry {
 
     /// Like [`Self::paced`], for a backend that has an upload limit at any time.
     pub(crate) fn paced_if_limited(&self, id: &BackendId) -> Option<Arc<dyn Backend>> {
-        self.entries.read().get(id).filter(|entry| entry.limits_uploads)?.paced.clone()
+        self.entries.read().get(id).filter(|entry| entry.upload_limit.is_set())?.paced.clone()
+    }
+
+    /// See [`Backend::stored_bytes`]. A backend that is down answers too.
+    pub(crate) fn stored_bytes(&self, id: &BackendId, estimate: u64) -> u64 {
+        let backend = self.entries.read().get(id).and_then(|entry| entry.backend.clone());
+        backend.map_or(estimate, |backend| backend.stored_bytes(estimate))
     }
 
     /// Returns the tracker that coordinates the backend's uploads with garbage collection.

@@ -161,14 +161,26 @@ impl Fetcher {
         }
     }
 
-    /// Like [`Fetcher::wanted`], for a local replica. Fails unless the block is stored, and downloads
+    /// Like [`Fetcher::wanted`], but waits for the line like a prefetch.
+    fn in_background(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes, ReplicationError> {
+        match self.here(&wanted.cid)? {
+            Some(data) => Ok(data),
+            // Only a demand fetch waits for a file that the leader is still uploading.
+            None => self
+                .calls
+                .bridge
+                .block_on(self.download(wanted.clone(), wanted.whereabouts.is_uploading())),
+        }
+    }
+
+    /// Like [`Fetcher::in_background`], for a local replica. Fails unless the block is stored, and downloads
     /// nothing onto a full disk.
     pub fn refill(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes, ReplicationError> {
         if self.store.budget().is_some() || self.is_here(&wanted.cid)? {
-            return self.wanted(wanted);
+            return self.in_background(wanted);
         }
         self.store.admit(wanted.bytes, 0)?;
-        let data = self.wanted(wanted)?;
+        let data = self.in_background(wanted)?;
         if self.is_here(&wanted.cid)? { Ok(data) } else { Err(StoreError::NoSpace.into()) }
     }
 
@@ -197,8 +209,16 @@ impl Fetcher {
     /// Downloads a block from the backends. The download continues if the future is dropped, and
     /// always ends because backend calls have timeouts.
     pub async fn bring(self: Arc<Self>, wanted: Wanted) -> Result<Bytes, ReplicationError> {
+        self.download(wanted, true).await
+    }
+
+    async fn download(
+        self: &Arc<Self>,
+        wanted: Wanted,
+        urgent: bool,
+    ) -> Result<Bytes, ReplicationError> {
         let id = wanted.cid;
-        let mut landed = self.run_flight(wanted, Vec::new(), true).landed;
+        let mut landed = self.run_flight(wanted, Vec::new(), urgent).landed;
         let answer = tokio::select! {
             biased;
             landed = landed.wait_for(Option::is_some) => landed.ok().and_then(|a| a.clone()),

@@ -4,6 +4,7 @@
 use crate::replication::error::ReplicationError;
 use crate::replication::policy::Strategy;
 use crate::replication::shared::Shared;
+use crate::runtime::progress;
 use crate::telemetry;
 use crate::types::Cid;
 
@@ -18,7 +19,8 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
     let whereabouts = shared.whereabouts(root)?;
     let by_cost = whereabouts.strategy() == Some(Strategy::Cost);
     let sources = shared.registry.sources(TYPICAL_BYTES, &whereabouts, by_cost);
-    let Some(id) = sources.first().map(|source| &source.id) else { return Ok(()) };
+    let Some(source) = sources.first() else { return Ok(()) };
+    let id = &source.id;
     let Some((backend, down)) = shared.registry.get_with_cancel(id) else { return Ok(()) };
     let Some(pack) = backend.pack_of(root) else { return Ok(()) };
     let _lock = fetcher.pack_locks.lock(pack);
@@ -27,7 +29,11 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
     }
     // The download of each file reports an index that cannot be read.
     let is_missing = |block: &Cid| fetcher.is_here(block).is_ok_and(|is_here| !is_here);
-    let blocks = shared.calls.until(down).wait(backend.get_neighbours(root, &is_missing));
+    let blocks = shared.calls.until(down).wait(async {
+        // The downloads in flight have timeouts of their own.
+        let slot = progress::paused(source.downloads.admit(TYPICAL_BYTES)).await;
+        backend.get_neighbours(root, &is_missing).await.inspect(|_| slot.complete())
+    });
     if let Err(ReplicationError::Backend(error)) = &blocks {
         shared.registry.failed(id, error);
     }

@@ -10,4 +10,5 @@ pub(super) mod scheduler;
 pub(super) mod sender;
 pub(super) mod streaming;
 pub(super) mod throttle;
+pub(super) mod upload_limit;
 pub(super) mod waiters;

@@ -7,11 +7,11 @@ use async_trait::async_trait;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 
-use crate::backends::wrap::{Around, Attempt, Operation, VariableRate};
+use super::upload_limit::UploadLimit;
+use crate::backends::wrap::{Around, Attempt, Operation, is_express};
 use crate::backends::{Backend, BackendError, BackendSpec};
 use crate::replication::machine::Fleet;
 use crate::types::BackendId;
-use crate::types::input::timetable::Timetable;
 
 /// The rate is reported after this many bytes, even while other puts are in flight.
 const REPORT_BYTES: u64 = 16 << 20;
@@ -29,10 +29,7 @@ struct Window {
 pub(crate) struct Throttle {
     id: BackendId,
     fleet: Arc<RwLock<Fleet>>,
-    timetable: Timetable,
-    rate: VariableRate,
-    /// Records wait only for each other, and the blocks after them wait longer.
-    journal_rate: VariableRate,
+    limit: Arc<UploadLimit>,
     /// Limits long-running puts, to leave some of the backend's calls for reads. Two backends that
     /// repair each other must both stay readable.
     puts: Option<Semaphore>,
@@ -40,16 +37,21 @@ pub(crate) struct Throttle {
 }
 
 impl Throttle {
-    pub fn new(spec: &BackendSpec, backend: &dyn Backend, fleet: Arc<RwLock<Fleet>>) -> Self {
+    /// `limit` is shared with the earlier handles of the backend, and takes the setting of `spec`.
+    pub fn new(
+        spec: &BackendSpec,
+        backend: &dyn Backend,
+        fleet: Arc<RwLock<Fleet>>,
+        limit: Arc<UploadLimit>,
+    ) -> Self {
+        limit.set(spec.timetable());
         let window = Window { in_flight: 0, since: Instant::now(), bytes: 0 };
         // Three quarters of the calls that `wrap::standard` admits (twice `parallel_puts`).
         let most = backend.capabilities().parallel_puts.max(1) * 3 / 2;
         Self {
             id: spec.id.clone(),
             fleet,
-            timetable: spec.timetable(),
-            rate: VariableRate::default(),
-            journal_rate: VariableRate::default(),
+            limit,
             puts: backend.leaves_from().map(|_| Semaphore::new(most)),
             window: Mutex::new(window),
         }
@@ -99,19 +101,14 @@ impl Around for Throttle {
         bytes: u64,
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
-        let limit = self.timetable.now().upload;
-        if !matches!(operation, Operation::Put | Operation::PutMany) {
-            if operation == Operation::PutName
-                && let Some((own, shared)) = self.journal_rate.at(limit).zip(self.rate.at(limit))
-            {
-                own.turn(bytes).await;
-                shared.reserve(bytes);
-            }
+        let is_put = matches!(operation, Operation::Put | Operation::PutMany);
+        if operation == Operation::PutName || is_put && is_express() {
+            self.limit.admit_urgent(bytes).await;
+        }
+        if !is_put || is_express() {
             return attempt().await;
         }
-        if let Some(rate) = self.rate.at(limit) {
-            rate.turn(bytes).await;
-        }
+        self.limit.admit(bytes).await;
         let _turn = match &self.puts {
             Some(puts) => puts.acquire().await.ok(),
             None => None,
@@ -126,7 +123,7 @@ impl Around for Throttle {
 
     /// Under a rate limit, a long call would burst at full speed and then leave a long gap.
     fn takes_long_calls(&self) -> bool {
-        !self.timetable.ever_limits_uploads()
+        !self.limit.is_set()
     }
 }
 
@@ -151,7 +148,7 @@ mod tests {
         fleet.write().add(id.clone(), spec.url.clone(), spec.settings(), record, now);
         let place = Arc::new(MemoryBackend::new("there"));
         place.set_leaves_from(Some(16));
-        let pace = Throttle::new(&spec, place.as_ref(), Arc::clone(&fleet));
+        let pace = Throttle::new(&spec, place.as_ref(), Arc::clone(&fleet), Arc::default());
         (Wrapped::new(place, pace), fleet, id)
     }
 

@@ -43,7 +43,7 @@ impl SlowLine {
         let state = Arc::clone(&line.state);
         thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
-                let upstream = TcpStream::connect(("127.0.0.1", server)).unwrap();
+                let Ok(upstream) = TcpStream::connect(("127.0.0.1", server)) else { continue };
                 let up = (client.try_clone().unwrap(), upstream.try_clone().unwrap());
                 for (from, to) in [up, (upstream, client)] {
                     let state = Arc::clone(&state);
@@ -134,7 +134,7 @@ struct Site<'w> {
     volume: Volume<'w>,
     line: SlowLine,
     url: String,
-    _server: S3Server,
+    server: S3Server,
 }
 
 impl<'w> Site<'w> {
@@ -146,7 +146,7 @@ impl<'w> Site<'w> {
         let policy = "min=2,target=2,wait_on=fsync,on_degraded=fail";
         let volume = world.volume_on(std::slice::from_ref(&url), policy);
         volume.set(&[setting]);
-        Some(Self { volume, line, url, _server: server })
+        Some(Self { volume, line, url, server })
     }
 
     /// Occupies every worker with an upload that takes minutes.
@@ -171,13 +171,22 @@ impl<'w> Site<'w> {
 }
 
 #[test]
-fn sync_outlasts_the_level_deadline() {
+fn sync_outlasts_the_level_deadline_also_after_failures() {
     let Some(world) = World::mountable("slow_lines::sync") else { return };
-    let Some(site) = Site::start(&world, "replication.level_deadline_s=8") else { return };
+    let Some(mut site) = Site::start(&world, "replication.level_deadline_s=8") else { return };
     let mount = site.volume.mount();
     site.line.set_fast(false);
     let data = Random::new(1).bytes(BLOCK_BYTES + 1);
     fs::write(mount.path("video"), &data).unwrap();
+    for _ in 0..2 {
+        let before = site.line.carried_bytes();
+        wait_until("the upload runs", || site.line.carried_bytes() > before + 100_000);
+        site.server.kill();
+        let state = || site.volume.status()["backends"][1]["state"].clone();
+        wait_until("the backend is down", || state() == "down");
+        site.server.restart();
+        wait_until("the backend is up", || state() == "up");
+    }
     site.volume.cairn(&["sync"]).ok();
     assert!(fs::read(site.recover(mount).path("video")).unwrap() == data);
 }
@@ -188,14 +197,15 @@ fn fsync_of_a_small_file_passes_the_uploads_in_flight() {
     let Some(site) = Site::start(&world, "replication.level_deadline_s=45") else { return };
     let mount = site.volume.mount();
     site.begin_backlog(&mount);
-    fs::write(mount.path("log"), "first line\n").unwrap();
+    let data = Random::new(1).bytes(20_000);
+    fs::write(mount.path("log"), &data[..10_000]).unwrap();
     // This commits the file, so the journal cannot take its next change until it is uploaded.
     site.volume.cairn(&["cid", &mount.path("log").to_string_lossy()]).ok();
     let mut log = File::options().append(true).open(mount.path("log")).unwrap();
-    log.write_all(b"second line\n").unwrap();
+    log.write_all(&data[10_000..]).unwrap();
     log.sync_all().unwrap();
     drop(log);
-    assert_eq!(fs::read(site.recover(mount).path("log")).unwrap(), b"first line\nsecond line\n");
+    assert!(fs::read(site.recover(mount).path("log")).unwrap() == data);
 }
 
 #[test]
@@ -216,4 +226,22 @@ fn database_stays_in_the_journal_during_a_backlog() {
     }
     drop(file);
     assert!(fs::read(site.recover(mount).path("database")).unwrap() == data);
+}
+
+#[test]
+fn upload_limit_holds_up_no_fsync_and_can_be_lifted_within_a_file() {
+    let Some(world) = World::mountable("slow_lines::limit") else { return };
+    let url = format!("{}&bandwidth=2KiB", world.backend_url("b"));
+    let volume = world.volume_on(&[url], "min=2,target=2,wait_on=fsync,on_degraded=fail");
+    let mount = volume.mount();
+    fs::write(mount.path("video"), Random::new(1).bytes(12 << 20)).unwrap();
+    let stored_bytes = || volume.status()["backends"][1]["used_bytes"].as_u64().unwrap();
+    wait_until("the limit is overdrawn", || stored_bytes() >= 1 << 20);
+    let mut log = File::create(mount.path("log")).unwrap();
+    log.write_all(&Random::new(2).bytes(4096)).unwrap();
+    log.sync_all().unwrap();
+    drop(log);
+    assert!(stored_bytes() < 12 << 20);
+    volume.cairn(&["backend", "set", "b", "bandwidth="]).ok();
+    wait_until("the video is uploaded", || volume.is_settled());
 }

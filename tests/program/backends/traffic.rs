@@ -5,7 +5,8 @@ use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use cairnfs::runtime::Shutdown;
+use cairnfs::backends::{BackendSpec, open};
+use cairnfs::runtime::{Bridge, Shutdown};
 
 use crate::support::{Mount, Proxy, Random, S3Server, Volume, World, wait_until};
 
@@ -158,22 +159,20 @@ fn photo_is_one_pack() {
 }
 
 #[test]
-fn cold_read_of_photos_downloads_them_once() {
-    const PHOTO_BYTES: usize = 1_250_000;
-    for settings in ["", "&encrypt=1"] {
-        let Some(world) = World::mountable("traffic::cold") else { return };
-        let Some(site) = Site::start(&world, settings) else { return };
-        let mount = site.mount();
-        let photo = |n: u64| Random::new(n + 1).bytes(PHOTO_BYTES);
-        (0..20).for_each(|n| fs::write(mount.path(&n.to_string()), photo(n)).unwrap());
-        site.sync();
-        let traffic = site.proxy.measure(|| {
-            let mount = site.remount_empty(mount);
-            (0..20)
-                .for_each(|n| assert!(fs::read(mount.path(&n.to_string())).unwrap() == photo(n)));
-        });
-        assert!(traffic.down * 100 < 20 * PHOTO_BYTES * 125, "{settings}: {}", traffic.down);
-    }
+fn root_is_read_without_the_leaves_beside_it() {
+    let Some(world) = World::mountable("traffic::root") else { return };
+    let Some(site) = Site::start(&world, "") else { return };
+    let mount = site.mount();
+    fs::write(mount.path("photo"), Random::new(1).bytes(1_900_000)).unwrap();
+    let info = world.cairn(&["--json", "info", &mount.text("photo")]).ok().json();
+    let root = info["cid"].as_str().unwrap().parse().unwrap();
+    site.sync();
+    mount.umount().ok();
+    let backend = open(&BackendSpec::parse(&site.url, &[]).unwrap(), false).unwrap();
+    let bridge = Bridge::start(2).unwrap();
+    bridge.block_on(backend.presence(&[root])).unwrap();
+    let read = || drop(bridge.block_on(backend.get_with_neighbours(&root)).unwrap());
+    assert!(site.proxy.measure(read).down < 100_000);
 }
 
 #[test]

@@ -628,8 +628,10 @@ impl Backend for PackBackend {
 
     async fn usage(&self) -> Result<Usage, BackendError> {
         self.ready().await?;
+        let usage = self.inner.usage().await?;
+        self.unpacked.note_usage(&usage, self.index.bytes());
         self.unpacked.save();
-        self.inner.usage().await
+        Ok(usage)
     }
 
     fn stored_bytes(&self, estimate: u64) -> u64 {
@@ -649,7 +651,9 @@ impl Backend for PackBackend {
             Some(encryption) => self.compact_encrypted(encryption.as_ref()).await?,
             None => self.compact_some().await?,
         };
-        if !has_more && let Err(error) = self.unpacked.recount(self.inner.as_ref()).await {
+        if !has_more
+            && let Err(error) = self.unpacked.recount(self.inner.as_ref(), self.index.bytes()).await
+        {
             tracing::warn!(%error, "cannot count the unpacked blocks; the next GC tries again");
         }
         Ok(has_more)

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::backends::backend::Backend;
+use crate::backends::backend::{Backend, Usage};
 use crate::backends::error::BackendError;
 use crate::runtime::progress;
 
@@ -45,6 +45,14 @@ impl UnpackedBytes {
         count.bytes = count.bytes.saturating_add(bytes);
     }
 
+    /// Takes over the count of a backend that has its own. It includes `packed` bytes.
+    pub fn note_usage(&self, usage: &Usage, packed: u64) {
+        if let Some(used) = usage.used_bytes {
+            let bytes = used.saturating_sub(packed);
+            *self.count.lock() = Count { bytes, is_listed: true, is_current: true };
+        }
+    }
+
     pub fn note_deletion(&self) {
         self.count.lock().is_current = false;
     }
@@ -57,9 +65,12 @@ impl UnpackedBytes {
     }
 
     /// Lists the blocks of `backend`, unless the count is right or the backend has its own.
-    pub async fn recount(&self, backend: &dyn Backend) -> Result<(), BackendError> {
+    pub async fn recount(&self, backend: &dyn Backend, packed: u64) -> Result<(), BackendError> {
+        if !self.count.lock().is_current {
+            self.note_usage(&backend.usage().await?, packed);
+        }
         let before = *self.count.lock();
-        if before.is_current || backend.usage().await?.used_bytes.is_some() {
+        if before.is_current {
             return Ok(());
         }
         let mut listed = 0u64;

@@ -17,6 +17,7 @@ use super::task::Task;
 use crate::backends::PlaceSettings;
 use crate::metadata::Risk;
 use crate::replication::machine::planning::job::Job;
+use crate::replication::machine::time::since;
 use crate::types::{BackendId, Cid, Timestamp};
 
 /// Maximum submitted roots awaiting planning. A scan finds the rest.
@@ -29,6 +30,8 @@ const BATCH: usize = 64;
 const BATCH_BYTES: u64 = 4 << 20;
 /// Maximum bytes per express batch. It shares the line with the uploads in flight.
 const EXPRESS_BYTES: u64 = 1 << 20;
+/// A longer wait for the bandwidth limit is left to the express worker, which has a rate of its own.
+const EXPRESS_WAIT: Duration = Duration::from_secs(2);
 /// The worker that takes only express batches, so that one is free for them.
 pub(crate) const EXPRESS_WORKER: usize = usize::MAX;
 
@@ -387,16 +390,17 @@ impl Lanes {
         if lane.paused {
             return Taken::Empty;
         }
-        if lane.len() > 0
-            && let Some(until) = lane.bytes.as_mut().and_then(|bucket| bucket.wait(now))
-        {
+        let limited_until =
+            lane.bytes.as_mut().and_then(|bucket| bucket.wait(now)).filter(|_| lane.len() > 0);
+        if let Some(until) = limited_until.filter(|_| worker != EXPRESS_WORKER) {
             return Taken::Later(until);
         }
         let blocking = self.blocking.roots().filter_map(|root| self.busy.get(root));
         let blocking = blocking.map(|busy| busy.key);
         let mut held = None;
         let taken = if worker == EXPRESS_WORKER {
-            lane.take_express(blocking)
+            let is_overdrawn = limited_until.is_some_and(|until| since(now, until) > EXPRESS_WAIT);
+            lane.take_express(blocking, is_overdrawn)
         } else {
             held = lane.batcher.until(lane.small.values(), BATCH_BYTES, &self.waited_for, now);
             let taken = lane.pass_backlog(blocking, worker);
@@ -545,12 +549,12 @@ impl BackendQueue {
         self.in_hand.values().map(|task| task.bytes).sum()
     }
 
-    /// Takes very small tasks among `keys`, if other workers are busy with large uploads.
-    fn take_express(&mut self, keys: impl Iterator<Item = Key>) -> Vec<Task> {
+    /// Takes very small tasks among `keys`, if large uploads would hold them up.
+    fn take_express(&mut self, keys: impl Iterator<Item = Key>, is_overdrawn: bool) -> Vec<Task> {
         let is_tiny =
             |key: &Key| self.small.get(key).is_some_and(|task| task.bytes <= EXPRESS_BYTES);
         let keys: Vec<Key> = keys.filter(is_tiny).collect();
-        if keys.is_empty() || self.bytes_in_hand() <= BATCH_BYTES {
+        if keys.is_empty() || !is_overdrawn && self.bytes_in_hand() <= BATCH_BYTES {
             return Vec::new();
         }
         self.take_small(&keys, EXPRESS_BYTES)

@@ -1,0 +1,89 @@
+//! The upload limit of one backend. A change also reaches the uploads that are under way.
+
+use std::time::Duration;
+
+use parking_lot::RwLock;
+
+use crate::backends::wrap::VariableRate;
+use crate::types::input::timetable::Timetable;
+
+/// How often a waiting upload looks for a change of the limit.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(crate) struct UploadLimit {
+    timetable: RwLock<Timetable>,
+    bulk: VariableRate,
+    urgent: VariableRate,
+}
+
+impl UploadLimit {
+    pub fn set(&self, timetable: Timetable) {
+        *self.timetable.write() = timetable;
+    }
+
+    /// Returns whether there is a limit at any time.
+    pub fn is_set(&self) -> bool {
+        self.timetable.read().ever_limits_uploads()
+    }
+
+    fn now(&self) -> Option<u64> {
+        self.timetable.read().now().upload
+    }
+
+    /// Waits until `bytes` may be sent.
+    pub async fn admit(&self, bytes: u64) {
+        self.wait(&self.bulk, bytes).await;
+    }
+
+    /// Like [`Self::admit`]. Such uploads wait only for each other, and the others wait longer.
+    pub async fn admit_urgent(&self, bytes: u64) {
+        self.wait(&self.urgent, bytes).await;
+        if let Some(rate) = self.bulk.at(self.now()) {
+            rate.reserve(bytes);
+        }
+    }
+
+    async fn wait(&self, rate: &VariableRate, bytes: u64) {
+        loop {
+            let limit = self.now();
+            let Some(rate) = rate.at(limit) else { return };
+            let changed = async {
+                while self.now() == limit {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = rate.turn(bytes) => return,
+                () = changed => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+    use crate::backends::BackendSpec;
+
+    fn timetable(url: &str) -> Timetable {
+        BackendSpec::parse(url, &[]).unwrap().timetable()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_upload_starts_when_the_limit_is_lifted() {
+        let limit = UploadLimit::default();
+        limit.set(timetable("file:///b?bandwidth=1KiB"));
+        let start = Instant::now();
+        limit.admit(1 << 20).await;
+        let lift = async {
+            sleep(Duration::from_millis(9500)).await;
+            limit.set(timetable("file:///b"));
+        };
+        tokio::join!(limit.admit(1 << 20), lift);
+        assert_eq!(start.elapsed().as_secs(), 10);
+    }
+}
