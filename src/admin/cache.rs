@@ -2,6 +2,9 @@
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
 
 use super::backup::interruption::Interruption;
 use super::error::{Error, failed, usage};
@@ -11,15 +14,17 @@ use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::maintenance::{
     CachedPath, DropFromCache, DroppedPath, KeptInCache, ListKept, WarmCache,
 };
-use crate::replication::KeptPaths;
-use crate::types::{ByteSize, Cid, Ino, printable_path};
+use crate::replication::{KeptPaths, ReplicationError};
+use crate::runtime::Worker;
+use crate::types::{ByteSize, Cid, FileKind, Ino, printable_path};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
 
 pub(super) const OPERATIONS: &[Registered] =
     &[register::<WarmCache>(), register::<DropFromCache>(), register::<ListKept>()];
 
-/// The files that are downloaded between two progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The files that are downloaded together. An interruption takes effect after them.
 const DOWNLOAD_BATCH: Amount = Amount { files: 64, bytes: 16 << 20 };
 /// The files of one eviction, which scans the whole tree.
 const EVICTION_BATCH: Amount = Amount { files: 16_384, bytes: u64::MAX };
@@ -156,12 +161,46 @@ fn report(progress: Progress<'_>, what: &str, done: Amount, total: Amount) {
     progress(ProgressReport { what: what.into(), done: done.bytes, total: Some(total.bytes) });
 }
 
+/// Downloads contents on another thread. Meanwhile, `progress` receives the bytes that the backends
+/// have delivered since, to any reader.
+fn download(
+    volume: &Volume,
+    roots: &[Cid],
+    progress: &mut dyn FnMut(u64),
+) -> Result<Result<(), ReplicationError>, Error> {
+    let read_bytes = || volume.registry.statuses().iter().map(|one| one.read_bytes).sum::<u64>();
+    let before = read_bytes();
+    let evictor = volume.store.budget().map(|_| Arc::clone(&volume.evictor));
+    let replicator = Arc::clone(&volume.replicator);
+    let roots = roots.to_vec();
+    let (sender, receiver) = channel();
+    let work = move || {
+        let downloaded = match evictor {
+            Some(evictor) => evictor.warm(&roots),
+            None => replicator.fetch_all(&roots).map(drop),
+        };
+        // The volume may be closed as soon as the result has arrived.
+        drop(replicator);
+        sender.send(downloaded).unwrap_or_default();
+    };
+    Worker::new("cairn-warm").run(work).map_err(failed)?;
+    loop {
+        match receiver.recv_timeout(PROGRESS_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) => progress(read_bytes().saturating_sub(before)),
+            received => return received.map_err(failed),
+        }
+    }
+}
+
 impl Operation for WarmCache {
     fn run(
         self,
         Context { volume, client, progress, .. }: Context<'_>,
     ) -> Result<CachedPath, Error> {
         let (ino, path) = locate(volume, &self.path)?;
+        if volume.namespace.inode(ino).is_ok_and(|inode| inode.kind == FileKind::Symlink) {
+            return Err(usage(format!("{path} is a symbolic link; name its target instead")));
+        }
         let total = measure(volume, ino)?;
         let mut kept = KeptAround::of(volume, ino)?;
         refuse_beyond_cache(volume, &path, total.bytes, &kept)?;
@@ -179,15 +218,17 @@ impl Operation for WarmCache {
         }
         let interruption = Interruption::of_client(volume, client);
         report(progress, "bytes downloaded", Amount::default(), total);
+        let mut finished_bytes = 0;
         let Amount { files, bytes } =
             in_batches(volume, ino, DOWNLOAD_BATCH, &mut |roots, done| {
                 interruption.stop("the download")?;
-                let downloaded = match volume.store.budget() {
-                    Some(_) => volume.evictor.warm(roots),
-                    None => volume.replicator.fetch_all(roots).map(drop),
-                };
+                let downloaded = download(volume, roots, &mut |bytes| {
+                    let bytes = done.bytes.min(finished_bytes + bytes);
+                    report(progress, "bytes downloaded", Amount { bytes, ..done }, total);
+                })?;
                 downloaded
                     .map_err(|error| failed(format!("cannot download all of {path}: {error}")))?;
+                finished_bytes = done.bytes;
                 report(progress, "bytes downloaded", done, total);
                 Ok(())
             })?;

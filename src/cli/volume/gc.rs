@@ -14,6 +14,7 @@ use crate::protocol::operations::gc::{
     CollectGarbage, GcPass, ListTrash, RestoreTrash, RestoreTrashPath, TrashPage,
 };
 use crate::replication::Collected;
+use crate::runtime::{Clock, SystemClock};
 use crate::types::input::cid::is_cid_reference;
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, Timestamp, counted, printable};
@@ -132,7 +133,7 @@ fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
     if let count @ 1.. = counts.waiting_copies {
         parts.push(format!("keeping {} until other copies are verified again", copies(count)));
     }
-    if let Some(seconds) = counts.next_due_s {
+    if let Some(seconds) = counts.next_due_s.filter(|at| *at > SystemClock.now().seconds) {
         parts.push(format!("the next grace period ends at {}", format_time(seconds)));
     }
     if counts.more {
