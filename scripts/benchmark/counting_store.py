@@ -8,6 +8,7 @@ compute. The digest in a pack's name is not that of its bytes, and the pack lack
 import base64
 import bisect
 import hashlib
+import json
 import random
 import re
 import socket
@@ -32,8 +33,11 @@ RAW, DAG_PB = b"\x01\x55\x12\x20", b"\x01\x70\x12\x20"
 CAR_PRAGMA = bytes.fromhex("0aa16776657273696f6e02")
 CAR_DATA_OFFSET = 51
 FIRST_PACK_MS = 1_700_000_000_000
+# They fill one object of the stored index.
+INDEXED_PACKS = 3600
 MODIFIED = "Tue, 14 Nov 2023 22:13:20 GMT"
 Part = bytes | memoryview
+Block = tuple[bytes, list[Part]]
 Response = tuple[int, dict[str, str], bytes]
 
 
@@ -65,7 +69,7 @@ LINK_ENDS = {size: b"\x12\x00\x18" + varint(size) for size in LEAF_SIZES}
 class SyntheticFile:
     number: int
 
-    def leaves(self) -> Iterator[tuple[bytes, list[Part]]]:
+    def leaves(self) -> Iterator[Block]:
         for index, size in enumerate(LEAF_SIZES):
             tag = TAG.pack(self.number, index)
             digest = FILLER_HASHES[size].copy()
@@ -75,34 +79,39 @@ class SyntheticFile:
     def data(self) -> bytes:
         return b"".join(part for _, parts in self.leaves() for part in parts)
 
-    def blocks(self) -> list[tuple[bytes, list[Part]]]:
+    def blocks(self) -> list[Block]:
         """Returns the CID and the bytes of each leaf, and then of the root."""
         leaves = list(self.leaves())
         links = (b"\x0a\x24" + cid + LINK_ENDS[size] for (cid, _), size in zip(leaves, LEAF_SIZES, strict=True))
         node = b"".join(b"\x12" + varint(len(link)) + link for link in links) + b"\x0a" + varint(len(UNIXFS)) + UNIXFS
         return [*leaves, (DAG_PB + hashlib.sha256(node).digest(), [node])]
 
-    def catalog_line(self) -> str:
-        """Returns the input of `tests/scale/synthetic_files.rs`."""
-        root, [node] = self.blocks()[-1]
-        return f"b{base32(root)} {FILE_BYTES} {FILE_BYTES + len(node)} {len(LEAF_SIZES) + 1}\n"
 
-    def pack_name(self) -> str:
-        return f"{FIRST_PACK_MS + self.number:015}-{base32(self.number.to_bytes(32, 'little'))}.car"
+def pack_name(number: int) -> str:
+    return f"{FIRST_PACK_MS + number:015}-{base32(number.to_bytes(32, 'little'))}.car"
 
-    def pack(self, backend: uuid.UUID) -> list[Part]:
-        blocks = [(cid, sum(map(len, parts)), parts) for cid, parts in self.blocks()]
-        rows = b"".join(b"\x82" + cbor(2, len(cid), cid) + cbor(0, size) for cid, size, _ in blocks)
-        label = cbor_map({"id": cbor(2, 16, self.number.to_bytes(16, "big")), "blocks": cbor(4, len(blocks), rows),
-                          "format": cbor(0, 1), "backend": cbor(2, 16, backend.bytes),
-                          "created": cbor(0, FIRST_PACK_MS // 1000)})
-        root = RAW + hashlib.sha256(label).digest()
-        header = cbor_map({"roots": b"\x81\xd8\x2a" + cbor(2, len(root) + 1, b"\0" + root), "version": cbor(0, 1)})
-        body: list[Part] = [varint(len(header)) + header + varint(len(root) + len(label)) + root + label]
-        for cid, size, parts in blocks:
-            body += [varint(len(cid) + size) + cid, *parts]
-        length = sum(map(len, body))
-        return [CAR_PRAGMA + bytes(16) + struct.pack("<QQQ", CAR_DATA_OFFSET, length, CAR_DATA_OFFSET + length), *body]
+
+def pack(backend: uuid.UUID, blocks: list[Block]) -> list[Part]:
+    sizes = [sum(map(len, parts)) for _, parts in blocks]
+    rows = b"".join(b"\x82" + cbor(2, len(cid), cid) + cbor(0, size) for (cid, _), size in zip(blocks, sizes, strict=True))
+    label = cbor_map({"id": cbor(2, 16, blocks[0][0][-16:]), "blocks": cbor(4, len(blocks), rows), "format": cbor(0, 1),
+                      "backend": cbor(2, 16, backend.bytes), "created": cbor(0, FIRST_PACK_MS // 1000)})
+    root = RAW + hashlib.sha256(label).digest()
+    header = cbor_map({"roots": b"\x81\xd8\x2a" + cbor(2, len(root) + 1, b"\0" + root), "version": cbor(0, 1)})
+    body: list[Part] = [varint(len(header)) + header + varint(len(root) + len(label)) + root + label]
+    for (cid, parts), size in zip(blocks, sizes, strict=True):
+        body += [varint(len(cid) + size) + cid, *parts]
+    length = sum(map(len, body))
+    return [CAR_PRAGMA + bytes(16) + struct.pack("<QQQ", CAR_DATA_OFFSET, length, CAR_DATA_OFFSET + length), *body]
+
+
+def index_row_ends() -> list[bytes]:
+    """Returns what follows the digest in each index row of a pack: the codec, the offset and the length."""
+    blocks = SyntheticFile(0).blocks()
+    whole = b"".join(pack(uuid.UUID(int=0), blocks))
+    return [struct.pack("<BII", 1 if cid.startswith(RAW) else 2, whole.rindex(varint(len(cid) + size) + cid)
+                        + len(varint(len(cid) + size)) + len(cid), size)
+            for cid, size in ((cid, sum(map(len, parts))) for cid, parts in blocks)]
 
 
 def cut(parts: list[Part], start: int, end: int) -> bytes:
@@ -127,21 +136,36 @@ class CountingStore:
         self.objects: dict[str, bytes | int] = {}
         self.keys: list[str] = []
         self.backend = uuid.UUID(int=0)
-        self.pack_bytes = sum(map(len, SyntheticFile(0).pack(self.backend)))
+        self.pack_bytes = sum(map(len, pack(self.backend, SyntheticFile(0).blocks())))
         self.counts: Counter[str] = Counter()
         self.lock = threading.Lock()
         server = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{server.getsockname()[1]}"
         threading.Thread(target=self.accept, args=(server,), daemon=True).start()
 
-    def add_packs(self, prefix: str, count: int) -> None:
-        """`prefix` must hold a backend."""
+    def add_packs(self, prefix: str, count: int) -> Iterator[str]:
+        """Adds packs and their stored index to an unused backend. Yields the input of `synthetic_files`."""
         marker = self.objects[f"{prefix}/cairn-backend.json"]
         assert isinstance(marker, bytes)
         self.backend = uuid.UUID(re.findall(r"[0-9a-f-]{36}", marker.decode())[0])
-        with self.lock:
-            self.objects.update((f"{prefix}/packs/{SyntheticFile(number).pack_name()}", number) for number in range(count))
-            self.keys = sorted(self.objects)
+        ends = index_row_ends()
+        index = []
+        for first in range(0, count, INDEXED_PACKS):
+            numbers = range(first, min(first + INDEXED_PACKS, count))
+            data = bytearray(b"cairn index 1\n")
+            for number in numbers:
+                name, blocks = pack_name(number), SyntheticFile(number).blocks()
+                self.objects[f"{prefix}/packs/{name}"] = number
+                data += bytes([len(name)]) + name.encode() + struct.pack("<QI", self.pack_bytes, len(blocks))
+                data += b"".join(cid[len(RAW) :] + end for (cid, _), end in zip(blocks, ends, strict=True))
+                root, [node] = blocks[-1]
+                yield f"b{base32(root)} {FILE_BYTES} {FILE_BYTES + len(node)} {len(blocks)}\n"
+            name, cid = f"index-{pack_name(first)}", RAW + hashlib.sha256(data).digest()
+            stored = self.objects[f"{prefix}/packs/{name}"] = b"".join(pack(self.backend, [(cid, [bytes(data)])]))
+            index.append({"name": name, "bytes": len(stored), "cid": f"b{base32(cid)}", "packs": len(numbers)})
+        head = json.dumps({"format": 1, "generation": 1, "index": index})
+        self.objects[f"{prefix}/packs/head"] = f"{head}\n{hashlib.sha256(head.encode()).hexdigest()}\n".encode()
+        self.keys = sorted(self.objects)
 
     def take(self) -> Counter[str]:
         with self.lock:
@@ -208,7 +232,7 @@ class CountingStore:
         fields = {"etag": self.etag(key), "last-modified": MODIFIED}
         if method == "HEAD":
             return 200, {**fields, "content-length": str(length)}, b""
-        parts: list[Part] = SyntheticFile(stored).pack(self.backend) if isinstance(stored, int) else [stored]
+        parts: list[Part] = pack(self.backend, SyntheticFile(stored).blocks()) if isinstance(stored, int) else [stored]
         if not wanted:
             return 200, fields, cut(parts, 0, length)
         first, last = wanted.removeprefix("bytes=").split("-")
