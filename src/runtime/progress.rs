@@ -3,6 +3,7 @@
 //! A caller watches its work with [`unless_stalled`]. The code that moves bytes or completes steps
 //! calls [`report`], which restarts the timers of all the watches around it.
 
+use std::io::Read;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -15,6 +16,7 @@ use super::worker::Worker;
 
 /// A transfer that moves fewer bytes within a timeout is stalled.
 const MIN_STEP_BYTES: usize = 4 << 10;
+const ITEMS_PER_STEP: usize = 256;
 /// How often a call looks at the progress of the calls that it may be waiting for.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -137,6 +139,25 @@ pub(crate) fn report() {
     watch.restart(now);
     for shared in chain(Some(&watch)).filter_map(|watch| watch.shared.as_ref()) {
         *shared.0.lock() = Some(now);
+    }
+}
+
+/// Reports progress while a long loop takes `items`.
+pub(crate) fn reporting<I: Iterator>(items: I) -> impl Iterator<Item = I::Item> {
+    items.enumerate().map(|(number, item)| {
+        if number % ITEMS_PER_STEP == 0 {
+            report();
+        }
+        item
+    })
+}
+
+/// Reports progress at each read.
+pub(crate) struct ReportingReader<R>(pub R);
+
+impl<R: Read> Read for ReportingReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        self.0.read(buffer).inspect(|_| report())
     }
 }
 
@@ -266,6 +287,20 @@ mod tests {
         };
         assert_eq!(unless_stalled(TIMEOUT, None, stalled).await, None);
         assert_eq!(start.elapsed(), 11 * TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_loop_and_long_read_count_as_progress() {
+        let work = async {
+            for number in reporting(0..3 * ITEMS_PER_STEP) {
+                if number % ITEMS_PER_STEP == 0 {
+                    sleep(9 * SECOND).await;
+                }
+            }
+            ReportingReader(&b"text"[..]).read_exact(&mut [0]).unwrap();
+            sleep(9 * SECOND).await;
+        };
+        assert_eq!(unless_stalled(TIMEOUT, None, work).await, Some(()));
     }
 
     #[test]

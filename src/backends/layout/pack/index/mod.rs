@@ -28,6 +28,7 @@ use self::runs::{Entry, Key, Merged, Run};
 use super::head::Positions;
 use super::label::Label;
 use super::unpacked;
+use crate::runtime::progress::{ReportingReader, reporting};
 use crate::types::Cid;
 
 /// Format version of the index directory.
@@ -528,8 +529,8 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
         }
         other => other?,
     };
-    let manifest: Manifest =
-        serde_json::from_reader(BufReader::new(file)).map_err(|e| bad(e.to_string()))?;
+    let manifest: Manifest = serde_json::from_reader(BufReader::new(ReportingReader(file)))
+        .map_err(|e| bad(e.to_string()))?;
     if manifest.format != FORMAT || manifest.backend != backend {
         return Err(bad("it belongs to another backend or version".into()));
     }
@@ -538,7 +539,7 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
         state.runs.push(Arc::new(Run::open(&dir.join(name))?));
         state.saved_runs.push(dir.join(name));
     }
-    for known in manifest.packs {
+    for known in reporting(manifest.packs.into_iter()) {
         state.next = state.next.max(known.number + 1);
         state.by_number.insert(known.number, Arc::clone(&known.name));
         state.bytes += known.bytes;
@@ -547,14 +548,14 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
     // Never reuse a pack number that still appears in a run, even if the manifest omits it.
     let mut found: HashMap<u32, u32> = HashMap::new();
     for run in &state.runs {
-        for row in run.from(Key::FIRST) {
+        for row in reporting(run.from(Key::FIRST)) {
             let pack = row?.pack;
             state.next = state.next.max(pack.saturating_add(1));
             *found.entry(pack).or_default() += 1;
         }
     }
     // A run that has lost whole pages passes its checksums, and would report stored blocks as absent.
-    for pack in state.packs.values() {
+    for pack in reporting(state.packs.values()) {
         if found.get(&pack.number).unwrap_or(&0).saturating_add(pack.skipped) != pack.rows {
             return Err(bad(format!("it lacks blocks of {}", pack.name)));
         }

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::runtime::progress::reporting;
 use crate::types::hash::OTHER_256_BIT_CODES;
 use crate::types::{Cid, cid};
 
@@ -183,7 +184,7 @@ impl Run {
         }
         let mut run =
             Self { path: path.to_owned(), file, fence: Vec::new(), rows: 0, newest_pack: 0 };
-        for number in 0..(len / PAGE as u64) as usize {
+        for number in reporting(0..(len / PAGE as u64) as usize) {
             let page = run.page(number)?;
             let first = page.first().ok_or_else(|| damaged(path))?;
             run.fence.push(first.key);
