@@ -336,18 +336,20 @@ fn released_copy_is_deleted_after_others_are_verified() {
     assert_eq!(volume.world.state_at(&root, "a"), None);
 }
 
-/// Counts backend requests.
+/// Counts backend requests, except the probes, whose number depends on the time that passes.
 struct Counts(Arc<AtomicU64>);
 
 #[async_trait]
 impl Around for Counts {
     async fn around<T: Send + 'static>(
         &self,
-        _: Operation,
+        operation: Operation,
         _: u64,
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
-        self.0.fetch_add(1, Ordering::Relaxed);
+        if !matches!(operation, Operation::Probe | Operation::Usage) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
         attempt().await
     }
 }

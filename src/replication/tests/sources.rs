@@ -245,7 +245,9 @@ fn prefetch_yields_to_demand_and_never_blocks() {
     world.start();
     *watch.delay.lock() = Duration::from_hours(1);
     let replicator = world.replicator();
-    let ahead = |id: &Cid| replicator.ahead(&wanted(&world, &root, id), false);
+    // The transfer window would hold back large blocks before the slots are taken.
+    let small = |id: &Cid| Wanted { bytes: 64 << 10, ..wanted(&world, &root, id) };
+    let ahead = |id: &Cid| replicator.ahead(&small(id), false);
     let (last, others) = all[1..].split_last().unwrap();
     assert!(others.iter().filter(|id| ahead(id)).count() > 20, "prefetch calls do not block");
     // Prefetches occupy eight of the backend's 16 request slots, leaving slots free for readers.
