@@ -24,7 +24,8 @@ fn take(lanes: &mut Lanes, id: &BackendId, worker: usize) -> Vec<Task> {
 
 #[test]
 fn queue_orders_by_verified_copies_then_age() {
-    let (mut lanes, id) = (Lanes::default(), BackendId::local());
+    let mut lanes = Lanes::default();
+    let id = BackendId::local();
     // A complete content is last. An older one is first, even if it was enqueued later.
     let risks = [(1, 2, false, 5), (2, 1, true, 1), (3, 1, false, 7), (4, 1, false, 6)];
     for (n, verified, complete, since) in risks {
@@ -41,7 +42,8 @@ fn queue_orders_by_verified_copies_then_age() {
 
 #[test]
 fn full_queue_defers_least_urgent_to_scan() {
-    let (mut lanes, id) = (Lanes::default(), BackendId::local());
+    let mut lanes = Lanes::default();
+    let id = BackendId::local();
     for n in 0..MAX_QUEUE_LEN {
         let since = i64::try_from(n).unwrap();
         lanes.assign(Risk::new(2, false, since), &[(id.clone(), task(n, 3))]);
@@ -92,7 +94,8 @@ fn submitted_roots_overflow_to_a_scan() {
 
 #[test]
 fn content_submitted_while_busy_is_replanned() {
-    let (mut lanes, id) = (Lanes::default(), BackendId::local());
+    let mut lanes = Lanes::default();
+    let id = BackendId::local();
     lanes.assign(risk(1), &[(id.clone(), task(1, 1))]);
     let root = take(&mut lanes, &id, 0)[0].root;
     lanes.submit(&[root]);
@@ -105,7 +108,8 @@ fn content_submitted_while_busy_is_replanned() {
 
 #[test]
 fn held_queue_accepts_no_tasks() {
-    let (mut lanes, id) = (Lanes::default(), BackendId::local());
+    let mut lanes = Lanes::default();
+    let id = BackendId::local();
     lanes.assign(risk(1), &[(id.clone(), task(1, 1))]);
     lanes.pause(&id, true);
     lanes.empty(&id);
@@ -152,7 +156,8 @@ fn tasks_of_removed_backend_are_replanned() {
 
 #[test]
 fn eta_is_backlog_over_throughput() {
-    let (mut lanes, id) = (Lanes::default(), BackendId::local());
+    let mut lanes = Lanes::default();
+    let id = BackendId::local();
     let large = |n: i64| task(usize::try_from(n).unwrap(), BATCH_BYTES + 1);
     let roots: Vec<Cid> = (1..=3).map(|n| large(n).root).collect();
     for n in 1..=3 {
@@ -188,7 +193,8 @@ fn eta_is_backlog_over_throughput() {
 
 #[test]
 fn large_contents_leave_a_worker_to_small_ones() {
-    let (mut lanes, id) = (Lanes::default(), BackendId::local());
+    let mut lanes = Lanes::default();
+    let id = BackendId::local();
     lanes.assign(risk(1), &[(id.clone(), task(1, BATCH_BYTES + 1))]);
     lanes.assign(risk(1), &[(id.clone(), task(2, 1))]);
     assert_eq!(take(&mut lanes, &id, 0), [task(2, 1)]);
@@ -198,7 +204,8 @@ fn large_contents_leave_a_worker_to_small_ones() {
 
 #[test]
 fn queue_honors_rate_limit_and_pause() {
-    let (mut lanes, id) = (Lanes::default(), BackendId::local());
+    let mut lanes = Lanes::default();
+    let id = BackendId::local();
     let settings = PlaceSettings { bandwidth: Some(1000), ..PlaceSettings::default() };
     lanes.limit(&id, &settings, NOW);
     lanes.assign(risk(1), &[(id.clone(), task(1, 3000))]);
