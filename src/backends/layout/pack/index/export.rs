@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use super::object::{KeyedRow, PackRows};
 use super::runs::{Entry, Key, Run};
-use super::{Index, IndexedPack, State};
+use super::table::IndexedPack;
+use super::{Index, State};
 
 /// An amount of packs.
 #[derive(Debug, Clone, Copy, Default)]
@@ -37,7 +38,7 @@ impl Index {
     pub(super) fn membership(&self) -> Membership {
         let state = self.state.read();
         let mut membership = Membership::new();
-        for pack in state.packs.values() {
+        for pack in state.packs.iter() {
             let count = membership.entry(pack.stored_in).or_default();
             if state.is_exportable(pack) {
                 count.packs += 1;
@@ -51,11 +52,7 @@ impl Index {
     pub(super) fn set_stored(&self, object: u64, packs: &[PackRows]) {
         let mut state = self.state.write();
         for stored in packs {
-            if let Some(pack) = state.packs.get_mut(stored.name.as_str())
-                && pack.bytes == stored.bytes
-            {
-                pack.stored_in = object;
-            }
+            state.packs.set_stored(&stored.name, stored.bytes, object);
         }
     }
 
@@ -63,7 +60,7 @@ impl Index {
     pub(super) fn export(&self, kept: &HashSet<u64>, max_rows: u64) -> Export {
         let state = self.state.read();
         let mut rows = 0;
-        let packs: Vec<IndexedPack> = (state.packs.values())
+        let packs: Vec<IndexedPack> = (state.packs.iter())
             .filter(|pack| state.is_exportable(pack) && !kept.contains(&pack.stored_in))
             .take_while(|pack| {
                 let fits = rows < max_rows;

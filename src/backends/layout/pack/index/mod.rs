@@ -5,30 +5,29 @@
 //! unreadable or incomplete is discarded, and rebuilt from its copy on the backend (`stored`) and
 //! from the labels.
 
+mod directory;
 mod export;
 mod object;
 mod runs;
 mod stored;
+mod table;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::fs::File;
-use std::io::{self, BufReader, BufWriter};
-use std::ops::Bound;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use rustix::fs::FlockOperation;
-use rustix::io::Errno;
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub(crate) use self::directory::copy_indexes;
+use self::directory::{Directory, Manifest};
 use self::object::{KeyedRow, PackRows};
 use self::runs::{Entry, Key, Merged, Run};
+use self::table::{IndexedPack, PackTable};
 use super::head::Positions;
 use super::label::Label;
-use super::unpacked;
-use crate::runtime::progress::{ReportingReader, reporting};
+use crate::runtime::progress::reporting;
 use crate::types::Cid;
 
 /// Format version of the index directory.
@@ -39,45 +38,6 @@ const FRESH_ROWS: usize = 1 << 16;
 const RATIO: u64 = 2;
 /// A flush rewrites the manifest once this many rows per pack are new, so that loading is linear.
 const UNSAVED_ROWS_PER_PACK: u64 = 4;
-const MANIFEST: &str = "packs.json";
-const LOCK: &str = "lock";
-
-/// Lists the runs and packs in the index directory.
-#[derive(Debug, Serialize, Deserialize)]
-struct Manifest<Pack = IndexedPack> {
-    format: u32,
-    backend: Uuid,
-    runs: Vec<String>,
-    packs: Vec<Pack>,
-}
-
-/// Summary of an indexed pack.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct IndexedPack {
-    #[serde(serialize_with = "serialize_name", deserialize_with = "deserialize_name")]
-    name: Arc<str>,
-    number: u32,
-    bytes: u64,
-    /// Total uncompressed block bytes, which may exceed `bytes`. Zero for packs indexed by older
-    /// versions.
-    #[serde(default)]
-    blocks: u64,
-    rows: u32,
-    /// Rows that are in no run, because the index does not support their CID or position.
-    #[serde(default)]
-    skipped: u32,
-    /// The ID of the index object on the backend that has its rows, or 0.
-    #[serde(default)]
-    stored_in: u64,
-}
-
-fn serialize_name<S: serde::Serializer>(name: &Arc<str>, out: S) -> Result<S::Ok, S::Error> {
-    out.serialize_str(name)
-}
-
-fn deserialize_name<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Arc<str>, D::Error> {
-    String::deserialize(input).map(Arc::from)
-}
 
 /// Location of a live block.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,8 +69,7 @@ impl Bits {
 
 #[derive(Debug, Default)]
 struct State {
-    packs: BTreeMap<Arc<str>, IndexedPack>,
-    by_number: HashMap<u32, Arc<str>>,
+    packs: PackTable,
     next: u32,
     /// Total size of all packs.
     bytes: u64,
@@ -132,17 +91,13 @@ struct State {
 #[derive(Debug)]
 pub(crate) struct Index {
     backend: Uuid,
-    dir: PathBuf,
-    /// Temporary directory, deleted on drop, used when no persistent one is available.
-    _own: Option<tempfile::TempDir>,
-    /// Exclusive lock on the persistent directory.
-    _held: Option<File>,
+    directory: Directory,
     state: RwLock<State>,
 }
 
 impl State {
     fn is_live(&self, entry: &Entry) -> Option<&str> {
-        let name: &str = self.by_number.get(&entry.pack)?;
+        let name: &str = &self.packs.numbered(entry.pack)?.name;
         let dead = self.dead.get(name).is_some_and(|dead| dead.has(entry.position));
         (!dead && !self.retired.contains(name)).then_some(name)
     }
@@ -186,25 +141,17 @@ impl Index {
     /// # Errors
     /// Fails if the directory cannot be created or written.
     pub fn open(dir: Option<&Path>, backend: Uuid) -> io::Result<Self> {
-        let held = dir.map(hold).transpose()?;
-        // If another instance holds the lock, use a temporary directory.
-        let dir = dir.filter(|_| held.as_ref().is_some_and(Option::is_some));
-        let own = if dir.is_none() { Some(tempfile::tempdir()?) } else { None };
-        let dir = match (dir, &own) {
-            (Some(dir), _) => dir.to_owned(),
-            (None, Some(own)) => own.path().to_owned(),
-            (None, None) => PathBuf::new(),
-        };
-        std::fs::create_dir_all(&dir)?;
-        let state = match load(&dir, backend) {
+        let directory = Directory::open(dir)?;
+        let state = match load(&directory, backend) {
             Ok(state) => state,
             Err(error) => {
-                tracing::warn!(dir = %dir.display(), %error, "rebuilding unusable pack index");
-                empty(&dir)?;
+                let dir = directory.path().display();
+                tracing::warn!(%dir, %error, "rebuilding unusable pack index");
+                directory.clear()?;
                 State::default()
             }
         };
-        Ok(Self { backend, dir, _own: own, _held: held.flatten(), state: RwLock::new(state) })
+        Ok(Self { backend, directory, state: RwLock::new(state) })
     }
 
     /// Returns whether the index supports this CID's hash function and codec.
@@ -235,7 +182,7 @@ impl Index {
     /// `None` stands for a row whose CID the index does not support.
     fn add_rows(&self, name: Arc<str>, bytes: u64, rows: &[Option<KeyedRow>]) -> io::Result<()> {
         let mut state = self.state.write();
-        if state.packs.contains_key(&name) {
+        if state.packs.get(&name).is_some() {
             return Ok(());
         }
         let number = state.next;
@@ -258,8 +205,7 @@ impl Index {
             skipped: (rows.len() - entries.len()) as u32,
             stored_in: 0,
         };
-        state.by_number.insert(number, Arc::clone(&known.name));
-        state.packs.insert(Arc::clone(&known.name), known);
+        state.packs.insert(known);
         state.bytes += bytes;
         state.next += 1;
         state.fresh.extend(entries);
@@ -288,9 +234,9 @@ impl Index {
                 sources.push(Box::new(run.from(Key::FIRST)));
             }
             // Drop the rows of packs that no longer exist.
-            let known = |row: &Entry| state.by_number.contains_key(&row.pack);
+            let known = |row: &Entry| state.packs.numbered(row.pack).is_some();
             let mut merged = Merged::new(sources).filter(|row| row.as_ref().map_or(true, known));
-            Run::write(&self.dir.join(&name), &mut merged)?
+            Run::write(&self.dir().join(&name), &mut merged)?
         };
         let old: Vec<PathBuf> = state.runs.drain(keep..).map(|run| run.path().to_owned()).collect();
         state.runs.push(Arc::new(run));
@@ -310,12 +256,9 @@ impl Index {
             format: FORMAT,
             backend: self.backend,
             runs: runs.iter().filter_map(name).collect(),
-            packs: state.packs.values().collect(),
+            packs: state.packs.iter().collect(),
         };
-        let mut out = BufWriter::new(tempfile::NamedTempFile::new_in(&self.dir)?);
-        serde_json::to_writer(&mut out, &manifest)?;
-        let temporary = out.into_inner().map_err(io::IntoInnerError::into_error)?;
-        temporary.persist(self.dir.join(MANIFEST)).map_err(|error| error.error)?;
+        self.directory.write_manifest(&manifest)?;
         for path in state.saved_runs.iter().filter(|path| !runs.contains(path)) {
             remove_run(path);
         }
@@ -345,7 +288,6 @@ impl Index {
             state.retired.remove(name);
             let Some(known) = state.packs.remove(name) else { continue };
             state.bytes -= known.bytes;
-            state.by_number.remove(&known.number);
             gone.insert(known.number);
         }
         if !gone.is_empty() {
@@ -424,11 +366,11 @@ impl Index {
 
     /// Returns the name of the newest indexed pack.
     pub fn newest(&self) -> Option<String> {
-        self.state.read().packs.keys().next_back().map(ToString::to_string)
+        self.state.read().packs.iter().next_back().map(|pack| pack.name.to_string())
     }
 
     pub fn is_known(&self, name: &str) -> bool {
-        self.state.read().packs.contains_key(name)
+        self.state.read().packs.get(name).is_some()
     }
 
     pub fn is_dead(&self, pack: &str, position: u16) -> bool {
@@ -441,8 +383,7 @@ impl Index {
         let listed: HashMap<&str, u64> = page.iter().map(|(name, len)| (&**name, *len)).collect();
         let end = page.last().map_or("", |(name, _)| name.as_str());
         let state = self.state.read();
-        (state.packs.range::<str, _>((Bound::Excluded(after), Bound::Unbounded)))
-            .map(|(_, pack)| pack)
+        (state.packs.after(after))
             .take_while(|pack| is_last || *pack.name <= *end)
             .filter(|pack| listed.get(&*pack.name) != Some(&pack.bytes))
             .map(|pack| pack.name.to_string())
@@ -454,7 +395,7 @@ impl Index {
     }
 
     pub fn dir(&self) -> &Path {
-        &self.dir
+        self.directory.path()
     }
 
     /// Returns the total size of all indexed packs.
@@ -468,38 +409,15 @@ impl Index {
         let state = self.state.read();
         state
             .packs
-            .values()
+            .iter()
             .map(|pack| (Arc::clone(&pack.name), pack.bytes.max(pack.blocks)))
             .collect()
     }
 
     /// Returns each indexed pack with its size.
     pub fn packs(&self) -> Vec<(String, u64)> {
-        self.state.read().packs.values().map(|pack| (pack.name.to_string(), pack.bytes)).collect()
+        self.state.read().packs.iter().map(|pack| (pack.name.to_string(), pack.bytes)).collect()
     }
-}
-
-/// Replaces the indexes below `to` with the saved part of those below `from`, which may be in use.
-///
-/// # Errors
-/// Fails if an index changes meanwhile. Its copy is then empty, and is rebuilt when it is opened.
-pub(crate) fn copy_indexes(from: &Path, to: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(from)? {
-        let source = entry?.path();
-        let target = to.join(source.file_name().unwrap_or_default());
-        if !source.join(MANIFEST).exists() {
-            continue;
-        }
-        let Some(_lock) = hold(&target)? else { continue };
-        let text = std::fs::read(source.join(MANIFEST))?;
-        empty(&target)?;
-        // Runs are immutable.
-        for run in serde_json::from_slice::<Manifest>(&text)?.runs {
-            std::fs::hard_link(source.join(&run), target.join(&run))?;
-        }
-        std::fs::write(target.join(MANIFEST), text)?;
-    }
-    Ok(())
 }
 
 fn remove_run(path: &Path) {
@@ -509,28 +427,13 @@ fn remove_run(path: &Path) {
     }
 }
 
-/// Locks the index directory. Returns `None` if it is already locked.
-fn hold(dir: &Path) -> io::Result<Option<File>> {
-    std::fs::create_dir_all(dir)?;
-    let lock = File::options().create(true).truncate(false).write(true).open(dir.join(LOCK))?;
-    match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(Some(lock)),
-        Err(Errno::WOULDBLOCK) => Ok(None),
-        Err(error) => Err(error.into()),
-    }
-}
-
-fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
+fn load(directory: &Directory, backend: Uuid) -> io::Result<State> {
     let bad = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
-    let file = match File::open(dir.join(MANIFEST)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            empty(dir)?;
-            return Ok(State::default());
-        }
-        other => other?,
+    let dir = directory.path();
+    let Some(manifest) = directory.read_manifest::<IndexedPack>()? else {
+        directory.clear()?;
+        return Ok(State::default());
     };
-    let manifest: Manifest = serde_json::from_reader(BufReader::new(ReportingReader(file)))
-        .map_err(|e| bad(e.to_string()))?;
     if manifest.format != FORMAT || manifest.backend != backend {
         return Err(bad("it belongs to another backend or version".into()));
     }
@@ -539,12 +442,11 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
         state.runs.push(Arc::new(Run::open(&dir.join(name))?));
         state.saved_runs.push(dir.join(name));
     }
-    for known in reporting(manifest.packs.into_iter()) {
+    for known in &manifest.packs {
         state.next = state.next.max(known.number + 1);
-        state.by_number.insert(known.number, Arc::clone(&known.name));
         state.bytes += known.bytes;
-        state.packs.insert(Arc::clone(&known.name), known);
     }
+    state.packs = PackTable::of(manifest.packs).ok_or_else(|| bad("it repeats a pack".into()))?;
     // Never reuse a pack number that still appears in a run, even if the manifest omits it.
     let mut found: HashMap<u32, u32> = HashMap::new();
     for run in &state.runs {
@@ -555,39 +457,19 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
         }
     }
     // A run that has lost whole pages passes its checksums, and would report stored blocks as absent.
-    for pack in reporting(state.packs.values()) {
+    for pack in reporting(state.packs.iter()) {
         if found.get(&pack.number).unwrap_or(&0).saturating_add(pack.skipped) != pack.rows {
             return Err(bad(format!("it lacks blocks of {}", pack.name)));
         }
     }
-    for entry in std::fs::read_dir(dir)? {
-        let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if ![MANIFEST, LOCK, unpacked::FILE_NAME].contains(&name.as_str())
-            && !manifest.runs.contains(&name)
-        {
-            std::fs::remove_file(entry.path())?;
-        }
-    }
+    directory.remove_leftovers(&manifest.runs)?;
     Ok(state)
-}
-
-/// Deletes every file in the index directory except the lock. The directory holds nothing but the
-/// index.
-fn empty(dir: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_file()
-            && path.file_name().is_none_or(|name| name != LOCK && name != unpacked::FILE_NAME)
-        {
-            std::fs::remove_file(path)?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
     use super::*;
     use crate::backends::layout::pack::format::PackFormat;
     use crate::types::{Block, Timestamp};
@@ -656,7 +538,10 @@ mod tests {
         check(&index);
         index.keep().unwrap();
         let busy = Index::open(Some(&dir), Uuid::nil()).unwrap();
-        assert_eq!(busy.packs(), [], "a second index uses a separate folder");
+        busy.set_dead(&dead, retired.clone());
+        check(&busy);
+        busy.forget(["900.car"]);
+        busy.keep().unwrap();
         let copies = tempfile::tempdir().unwrap();
         copy_indexes(temp.path(), copies.path()).unwrap();
         let copy = Index::open(Some(&copies.path().join("index")), Uuid::nil()).unwrap();

@@ -1,0 +1,185 @@
+//! The directory of an index: its lock, its manifest, and the copies for further handles.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::FlockOperation;
+use rustix::io::Errno;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
+use tempfile::{NamedTempFile, TempDir};
+use uuid::Uuid;
+
+use crate::backends::layout::pack::unpacked;
+use crate::runtime::progress::ReportingReader;
+
+const MANIFEST: &str = "packs.json";
+const LOCK: &str = "lock";
+/// Starts the name of a copy inside the directory that it was made from.
+const COPY_PREFIX: &str = "copy-";
+
+/// Lists the runs and packs in the directory.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Manifest<Pack> {
+    pub format: u32,
+    pub backend: Uuid,
+    pub runs: Vec<String>,
+    pub packs: Vec<Pack>,
+}
+
+/// A directory that one index owns.
+#[derive(Debug)]
+pub(super) struct Directory {
+    path: PathBuf,
+    /// Deletes a temporary directory on drop.
+    _temporary: Option<TempDir>,
+    _lock: Option<File>,
+}
+
+impl Directory {
+    /// Locks `wanted`. If another handle has it, as while a backend is reopened, returns a temporary
+    /// copy of its saved part. Without `wanted`, returns an empty temporary directory.
+    pub fn open(wanted: Option<&Path>) -> io::Result<Self> {
+        let Some(wanted) = wanted else { return Self::temporary(tempfile::tempdir()?) };
+        if let Some(lock) = lock(wanted)? {
+            return Ok(Self { path: wanted.to_owned(), _temporary: None, _lock: Some(lock) });
+        }
+        let inside = tempfile::Builder::new().prefix(COPY_PREFIX).tempdir_in(wanted);
+        let copy = Self::temporary(inside.or_else(|_| tempfile::tempdir())?)?;
+        if let Err(error) = copy_saved(wanted, &copy.path) {
+            tracing::debug!(dir = %wanted.display(), %error, "cannot copy the pack index");
+        }
+        Ok(copy)
+    }
+
+    fn temporary(dir: TempDir) -> io::Result<Self> {
+        Ok(Self { path: dir.path().to_owned(), _lock: lock(dir.path())?, _temporary: Some(dir) })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub fn read_manifest<Pack: DeserializeOwned>(&self) -> io::Result<Option<Manifest<Pack>>> {
+        read_manifest(&self.path.join(MANIFEST))
+    }
+
+    pub fn write_manifest<Pack: Serialize>(&self, manifest: &Manifest<Pack>) -> io::Result<()> {
+        let mut out = BufWriter::new(NamedTempFile::new_in(&self.path)?);
+        serde_json::to_writer(&mut out, manifest)?;
+        let temporary = out.into_inner().map_err(io::IntoInnerError::into_error)?;
+        temporary.persist(self.path.join(MANIFEST)).map(drop).map_err(|error| error.error)
+    }
+
+    /// Deletes what a crash has left beside the manifest and its `runs`.
+    pub fn remove_leftovers(&self, runs: &[String]) -> io::Result<()> {
+        remove_except(&self.path, |name| name == MANIFEST || runs.iter().any(|run| run == name))
+    }
+
+    pub fn clear(&self) -> io::Result<()> {
+        remove_except(&self.path, |_| false)
+    }
+}
+
+/// Replaces the indexes below `to` with the saved part of those below `from`, which may be in use.
+///
+/// # Errors
+/// Fails if an index changes meanwhile. Its copy is then empty, and is rebuilt when it is opened.
+pub(crate) fn copy_indexes(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
+        let source = entry?.path();
+        let target = to.join(source.file_name().unwrap_or_default());
+        if source.join(MANIFEST).exists()
+            && let Some(_lock) = lock(&target)?
+        {
+            copy_saved(&source, &target)?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs and manifests are never changed in place, so a link is a copy.
+fn copy_saved(from: &Path, to: &Path) -> io::Result<()> {
+    let link = |name: &str, new_name: &str| {
+        let source = from.join(name);
+        let target = to.join(new_name);
+        fs::hard_link(&source, &target).or_else(|_| fs::copy(&source, &target).map(drop))
+    };
+    remove_except(to, |_| false)?;
+    // Without its count, the next garbage collection lists the unpacked blocks.
+    fs::copy(from.join(unpacked::FILE_NAME), to.join(unpacked::FILE_NAME)).unwrap_or_default();
+    let incomplete = format!("{MANIFEST}.new");
+    link(MANIFEST, &incomplete)?;
+    let manifest = read_manifest::<IgnoredAny>(&to.join(&incomplete))?;
+    for run in manifest.iter().flat_map(|manifest| &manifest.runs) {
+        link(run, run)?;
+    }
+    fs::rename(to.join(incomplete), to.join(MANIFEST))
+}
+
+fn read_manifest<Pack: DeserializeOwned>(path: &Path) -> io::Result<Option<Manifest<Pack>>> {
+    match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        file => Ok(Some(serde_json::from_reader(BufReader::new(ReportingReader(file?)))?)),
+    }
+}
+
+/// Returns `None` if the directory is already locked.
+fn lock(dir: &Path) -> io::Result<Option<File>> {
+    fs::create_dir_all(dir)?;
+    let lock = File::options().create(true).truncate(false).write(true).open(dir.join(LOCK))?;
+    match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(Some(lock)),
+        Err(Errno::WOULDBLOCK) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Deletes the files of the index that are not kept, and the copies that no handle has.
+fn remove_except(dir: &Path, is_kept: impl Fn(&str) -> bool) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with(COPY_PREFIX) {
+            if let Err(error) = remove_unused_copy(&entry.path()) {
+                tracing::debug!(copy = name, %error, "cannot remove a copy of the pack index");
+            }
+        } else if entry.path().is_file()
+            && ![LOCK, unpacked::FILE_NAME].contains(&name.as_str())
+            && !is_kept(&name)
+        {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+fn remove_unused_copy(copy: &Path) -> io::Result<()> {
+    // A copy without a lock file is being created or deleted.
+    let lock = File::open(copy.join(LOCK))?;
+    match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => fs::remove_dir_all(copy),
+        Err(Errno::WOULDBLOCK) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_is_removed_only_once_no_handle_has_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = Directory::open(Some(dir.path())).unwrap();
+        let second = Directory::open(Some(dir.path())).unwrap();
+        let crashed = dir.path().join(format!("{COPY_PREFIX}crashed"));
+        fs::create_dir(&crashed).unwrap();
+        fs::write(crashed.join(LOCK), "").unwrap();
+        first.remove_leftovers(&[]).unwrap();
+        assert!(second.path().exists() && !crashed.exists());
+        drop(second);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+}
