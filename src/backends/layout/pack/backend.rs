@@ -42,6 +42,9 @@ pub(super) const CONCURRENCY: usize = 16;
 /// Maximum attempts for an operation that races with other writers.
 pub(super) const ATTEMPTS_MAX: usize = 16;
 
+/// A saved index is used before a listing of this many pages has confirmed it.
+const LARGE_LISTING_PAGES: usize = 10;
+
 /// Name of the head in error messages.
 pub(super) const HEAD: &str = "head";
 
@@ -72,11 +75,14 @@ pub(crate) struct PackBackend {
     pub(super) pieces: Readahead,
     leaf_reads: ReadCoalescer,
     pub(super) known: AsyncMutex<Option<Arc<CachedHead>>>,
+    /// Set once every pack has been listed.
     pub(super) opened: OnceCell<()>,
+    /// Present for a large saved index, and set once it has the newest packs.
+    pub(super) resumed: Option<OnceCell<()>>,
     /// See [`Backend::index_only`].
     pub(super) only: OnceLock<Option<String>>,
     /// See [`Backend::trust_listing`].
-    trusts_listing: AtomicBool,
+    pub(super) trusts_listing: AtomicBool,
     pub(super) waiting: Mutex<Vec<Waiting>>,
     pub(super) turns: Semaphore,
     /// Set for a remote store, where a request costs more than a larger transfer, and for encoded
@@ -104,6 +110,7 @@ impl PackBackend {
         dir: Option<&Path>,
     ) -> Result<Self, BackendError> {
         let index = Index::open(dir, id).map_err(|error| local(&error))?;
+        let is_large = index.pack_count() / pack_store.page() >= LARGE_LISTING_PAGES;
         Ok(Self {
             kind,
             inner,
@@ -116,6 +123,7 @@ impl PackBackend {
             leaf_reads: ReadCoalescer::default(),
             known: AsyncMutex::new(None),
             opened: OnceCell::new(),
+            resumed: is_large.then(OnceCell::new),
             only: OnceLock::new(),
             trusts_listing: AtomicBool::new(false),
             waiting: Mutex::default(),
@@ -466,7 +474,7 @@ impl Backend for PackBackend {
         if self.capabilities().read_only {
             return self.inner.put_many(blocks).await;
         }
-        self.ready().await?;
+        self.usable().await?;
         // Small and large blocks are uploaded concurrently, but a DAG node must be stored after its
         // children or in the same pack.
         let (mut small, mut large) = (Vec::new(), Vec::new());
@@ -521,13 +529,14 @@ impl Backend for PackBackend {
                 return Ok(data);
             }
         }
-        self.ready().await?;
+        self.usable().await?;
         if let Some(data) = self.get_small(cid, range.as_ref()).await? {
             return Ok(data);
         }
         match self.inner.get(cid, range.clone()).await {
             Err(error) if error.kind == ErrorKind::NotFound => {
                 // The block may be in another writer's pack.
+                self.ready().await?;
                 self.refresh(false).await?;
                 self.get_small(cid, range.as_ref()).await?.ok_or(error)
             }
@@ -536,7 +545,7 @@ impl Backend for PackBackend {
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        self.ready().await?;
+        self.usable().await?;
         let of = |at: Option<BlockLocation>| {
             at.map_or(Presence::Absent, |at| Presence::Present(at.len.into()))
         };
@@ -558,6 +567,7 @@ impl Backend for PackBackend {
             return Ok(found);
         }
         // The missing blocks may be in another writer's packs.
+        self.ready().await?;
         self.refresh(false).await?;
         let requests: Vec<Cid> = others.iter().map(|n| cids[*n]).collect();
         for (n, at) in others.iter().zip(self.locate(&requests).await?) {
@@ -627,7 +637,7 @@ impl Backend for PackBackend {
     }
 
     async fn usage(&self) -> Result<Usage, BackendError> {
-        self.ready().await?;
+        self.usable().await?;
         let usage = self.inner.usage().await?;
         self.unpacked.note_usage(&usage, self.index.bytes());
         self.unpacked.save();
@@ -664,7 +674,10 @@ impl Backend for PackBackend {
         let is_due = |known: Arc<CachedHead>| {
             known.head.has_expired_packs() || self.is_stored_index_due(&known.head)
         };
-        self.opened.initialized() && !self.capabilities().read_only && known.is_some_and(is_due)
+        let is_resumed = self.resumed.as_ref().is_some_and(OnceCell::initialized);
+        (self.opened.initialized() || is_resumed)
+            && !self.capabilities().read_only
+            && known.is_some_and(is_due)
     }
 
     async fn maintain(&self) -> Result<(), BackendError> {
@@ -697,7 +710,7 @@ impl Backend for PackBackend {
         // A node lies beside the leaves of its own file, which the reader fetches one by one.
         if self.leaf_packs.is_some() && cid.codec() == cid::RAW {
             if self.pack_of(cid).is_none() {
-                self.ready().await?;
+                self.usable().await?;
             }
             let found = self.index.find(cid).map_err(|error| local(&error))?;
             if let Some(at) = found.filter(|at| at.len as usize <= BLOCK_MAX)

@@ -74,7 +74,7 @@ impl LeafPacks {
         backend: &PackBackend,
         cids: &[Cid],
     ) -> Result<Vec<Presence>, BackendError> {
-        backend.ready().await?;
+        backend.usable().await?;
         let is_fresh = |at: &BlockLocation| {
             self.fresh.lock().get(&at.pack).is_some_and(|at| at.elapsed() < FRESH)
         };

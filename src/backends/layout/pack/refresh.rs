@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,6 +38,16 @@ impl PackBackend {
             Ok(())
         };
         self.opened.get_or_try_init(open).await.map(drop)
+    }
+
+    /// Like [`Self::ready`], but adds only the newest packs to a large saved index. The caller must
+    /// confirm a pack that it finds, and must not conclude that a block is absent.
+    pub(super) async fn usable(&self) -> Result<(), BackendError> {
+        let needs_listing = self.trusts_listing.load(Ordering::Relaxed);
+        match self.resumed.as_ref().filter(|_| !needs_listing && !self.opened.initialized()) {
+            Some(resumed) => resumed.get_or_try_init(|| self.refresh(false)).await.map(drop),
+            None => self.ready().await,
+        }
     }
 
     /// Fetches the current head and applies it to the index.

@@ -28,9 +28,11 @@ pub(super) struct MemoryStore {
     pub requests: AtomicU64,
     pub puts: AtomicU64,
     pub reads: AtomicU64,
+    pub listed_packs: AtomicU64,
     /// End offset of each range read.
     pub ends: Mutex<Vec<u64>>,
     pub fixture: Arc<MemoryBackend>,
+    pub page: usize,
     /// Latency of each put.
     pub delay: Duration,
     /// Number of the first request to fail, and whether that request still takes effect.
@@ -97,7 +99,14 @@ impl PackStore for MemoryStore {
         self.ask(|objects| objects.all.get(name).map(|bytes| bytes.len() as u64))
     }
 
+    fn page(&self) -> usize {
+        self.page
+    }
+
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
+        let count = |page: &Vec<(String, u64)>| {
+            self.listed_packs.fetch_add(page.len() as u64, Ordering::SeqCst);
+        };
         self.ask(|objects| {
             if self.is_listing_stale.load(Ordering::SeqCst) {
                 return Vec::new();
@@ -106,6 +115,7 @@ impl PackStore for MemoryStore {
                 objects.all.iter().filter(|(name, _)| name.as_str() > after && is_pack(name));
             later.take(limit).map(|(name, bytes)| (name.clone(), bytes.len() as u64)).collect()
         })
+        .inspect(count)
     }
 
     async fn delete(&self, names: &[String]) -> Result<(), BackendError> {

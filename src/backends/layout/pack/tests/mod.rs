@@ -2,11 +2,13 @@
 
 mod golden;
 mod memory_store;
+mod saved_index;
 mod stored_index;
 
 use std::collections::{BTreeSet, HashMap};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,6 +40,9 @@ struct Fixture {
     form: PackFormat,
     /// Minimum blocks per pack.
     least: usize,
+    /// Packs per page of a listing.
+    page: usize,
+    index_dir: Option<PathBuf>,
 }
 
 impl Fixture {
@@ -46,7 +51,14 @@ impl Fixture {
     }
 
     fn of(form: PackFormat) -> Self {
-        Self { inner: Arc::new(MemoryBackend::new("m")), objects: Arc::default(), form, least: 1 }
+        Self {
+            inner: Arc::new(MemoryBackend::new("m")),
+            objects: Arc::default(),
+            form,
+            least: 1,
+            page: 1000,
+            index_dir: None,
+        }
     }
 
     /// Opens a backend with its own index, and returns its store for failure injection.
@@ -64,6 +76,8 @@ impl Fixture {
             requests,
             puts,
             reads,
+            listed_packs: AtomicU64::new(0),
+            page: self.page,
             ends,
             fixture,
             delay,
@@ -75,7 +89,14 @@ impl Fixture {
         let limits = Limits { form: self.form, least: self.least, ..SMALL };
         (
             pack_store,
-            PackBackend::new("memory", (inner, dynamic), Uuid::nil(), limits, None).unwrap(),
+            PackBackend::new(
+                "memory",
+                (inner, dynamic),
+                Uuid::nil(),
+                limits,
+                self.index_dir.as_deref(),
+            )
+            .unwrap(),
         )
     }
 }
