@@ -527,3 +527,19 @@ fn foreign_bucket_is_adopted_in_place() {
         assert_eq!(store.objects(""), before, "the backend should be unmodified");
     }
 }
+
+#[test]
+fn small_pack_is_not_stored_in_the_cold_class() {
+    let world = World::new();
+    let Some(server) = S3Server::start_with(&world, S3Implementation::Minio, "s3::class", None)
+    else {
+        return;
+    };
+    // MinIO refuses this class, which shows the requests that name it.
+    let backend = opened(&server.url("p", "&storage_class=GLACIER_IR"), true);
+    let bridge = cairnfs::runtime::Bridge::start(2).unwrap();
+    bridge.block_on(backend.put(&block(1, 2000))).unwrap();
+    let batch: Vec<Block> = (2..20).map(|seed| block(seed, 10_000)).collect();
+    let error = bridge.block_on(backend.put_many(&batch)).unwrap_err();
+    assert!(error.message.contains("storage_class="), "{error}");
+}

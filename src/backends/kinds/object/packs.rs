@@ -44,8 +44,10 @@ impl PackStore for Packs {
 
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
         let len = bytes.len() as u64;
+        let store = &self.0.store;
+        let operator = if len < store.min_class_bytes { &store.small } else { &store.blocks };
         // No precondition is needed: a pack with this name always has the same content.
-        match self.0.store.blocks.write(&format!("{PACKS}{name}"), bytes).await {
+        match operator.write(&format!("{PACKS}{name}"), bytes).await {
             Ok(_) => Ok(()),
             // The upload may have succeeded before the response was lost.
             Err(error) if status_of(&error).is_none() && is_broken(&error) => {
@@ -107,7 +109,10 @@ impl PackStore for Packs {
                 break;
             }
         }
-        self.0.check().await?;
+        // A deleted bucket may look empty. Every listing ends with a short page.
+        if page.len() < limit {
+            self.0.check().await?;
+        }
         Ok(page)
     }
 

@@ -33,6 +33,8 @@ pub(crate) struct Store {
     pub blocks: Operator,
     /// Operator for the marker, names and probes.
     pub small: Operator,
+    /// A smaller pack is written with `small`, because a cold class would bill it at this size.
+    pub min_class_bytes: u64,
     pub about: Description,
     /// Whether writes use preconditions (create if absent, replace if unchanged).
     pub conditional: bool,
@@ -59,6 +61,7 @@ impl Store {
         Self {
             blocks: operator.clone(),
             small: operator,
+            min_class_bytes: 0,
             about,
             conditional: true,
             tags: VersionTags::Etags,

@@ -39,6 +39,9 @@ use crate::types::input::time::{parse_time, rfc3339};
 pub(crate) const AUTH_HELP: &str = "the lines AWS_ACCESS_KEY_ID=... and \
     AWS_SECRET_ACCESS_KEY=... (or set them in the environment, or write profile=NAME)";
 
+/// The infrequent-access classes bill a smaller object at this size.
+const MIN_BILLED_BYTES: u64 = 128 << 10;
+
 /// Storage classes that allow immediate reads. Archive classes are excluded, because their objects
 /// must be restored hours before a file can be read.
 const CLASSES: [&str; 8] = [
@@ -346,6 +349,7 @@ impl S3Settings {
         let renewal = locking.map(|locking| Renewal::new(locking, small.clone(), self.location()));
         Ok(Store {
             blocks,
+            min_class_bytes: MIN_BILLED_BYTES,
             conditional: self.conditional,
             checksums: transport.checksums,
             extension: renewal.map(|renewal| Arc::new(renewal) as _),
