@@ -196,8 +196,13 @@ impl Remote {
             list: Vec<Item>,
         }
         let options = json!({ "recurse": recurse, "noModTime": true, "noMimeType": true });
-        let arguments =
+        let mut arguments =
             json!({ "fs": self.fs, "remote": folder.trim_end_matches('/'), "opt": options });
+        if recurse && folder.split('/').any(|part| part == "names") {
+            // A depth limit makes rclone list each folder. The recursive listing of a shared drive
+            // can omit new files for an hour, and with them the claim of another writer.
+            arguments["_config"] = json!({ "MaxDepth": 255 });
+        }
         let listing: Option<Listing> = match self.call("operations/list", arguments).await {
             // A prefix that names a file has no objects below it.
             Err(error) if !folder.is_empty() && error.message.contains("not a directory") => None,
