@@ -55,12 +55,12 @@ pub(crate) fn read_newest_manifest(
     backend: &Arc<dyn Backend>,
     volume: &VolumeId,
     bridge: &Bridge,
-    before_read: impl FnOnce(&Cid),
+    before_read: impl FnOnce(&Cid) -> Result<(), ReplicationError>,
 ) -> Result<Option<Head>, ReplicationError> {
     let source = Source { backend, bridge };
     let names = source.call(backend.names(&manifest_prefix(volume)))?;
     let Some((_, id)) = manifest_names(volume, &names).pop() else { return Ok(None) };
-    before_read(&id);
+    before_read(&id)?;
     Head::read(&source, &id).map(Some)
 }
 

@@ -23,7 +23,7 @@ use crate::replication::{
     BackendCollector, Checkpointer, Registry, ReplicationError, read_newest_manifest,
 };
 use crate::runtime::{Bridge, Clock, Next, Schedule, Worker, in_parallel};
-use crate::types::{BackendId, Timestamp, VolumeId};
+use crate::types::{BackendId, Cid, Timestamp, VolumeId};
 use crate::volume::backend::connect::open_backend_with;
 use crate::volume::backend::keys;
 use crate::volume::handle::Volume;
@@ -233,16 +233,25 @@ impl RecoveryCheck {
             let opened = open_backend_with(&spec.read_only(), folder, None, false);
             opened.map_err(|failure| std::io::Error::other(failure.message))??
         };
-        let index_its_pack = |manifest: &_| {
+        let look_for = |backend: &Arc<dyn Backend>, cid: Cid| -> Result<(), ReplicationError> {
+            let found = self.bridge.wait_unless_stalled(CALL_DEADLINE, backend.presence(&[cid]));
+            found.map_err(std::io::Error::other)??;
+            Ok(())
+        };
+        let index_its_pack = |manifest: &Cid| {
             if !Arc::ptr_eq(&fresh, own) {
+                if own.pack_of(manifest).is_none() {
+                    // The volume's index may still be loading.
+                    look_for(own, *manifest)?;
+                }
                 fresh.index_only(own.pack_of(manifest));
             }
+            Ok(())
         };
         let head = read_newest_manifest(&fresh, &self.volume, &self.bridge, index_its_pack)?;
         let head = head.ok_or_else(|| damaged("it has no checkpoint"))?;
         // A manifest outside the packs is read without the pack head.
-        let found = self.bridge.wait_unless_stalled(CALL_DEADLINE, fresh.presence(&[head.cid]));
-        found.map_err(std::io::Error::other)??;
+        look_for(&fresh, head.cid)?;
         // Only the volume's own index knows the packs of these files.
         if !self.checkpointer.has_files_of(&head, own)? {
             return Err(damaged("a file of its newest checkpoint is missing"));
