@@ -2,20 +2,18 @@
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
-use std::sync::Arc;
-use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::time::Duration;
 
 use super::backup::interruption::Interruption;
 use super::error::{Error, failed, usage};
 use super::operation::{Context, Operation, Registered, register};
+use super::ticking::with_ticks;
 use crate::content::is_self_contained;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::maintenance::{
-    CachedPath, DropFromCache, DroppedPath, KeptInCache, ListKept, WarmCache,
+    CachedPath, DropFromCache, DroppedPath, KeptInCache, KeptPath, ListKept, WarmCache,
 };
 use crate::replication::{KeptPaths, ReplicationError};
-use crate::runtime::Worker;
+use crate::runtime::Cancel;
 use crate::types::{ByteSize, Cid, FileKind, Ino, printable_path};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
@@ -23,8 +21,7 @@ use crate::volume::lookup::resolve;
 pub(super) const OPERATIONS: &[Registered] =
     &[register::<WarmCache>(), register::<DropFromCache>(), register::<ListKept>()];
 
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// The files that are downloaded together. An interruption takes effect after them.
+/// The files that are downloaded together.
 const DOWNLOAD_BATCH: Amount = Amount { files: 64, bytes: 16 << 20 };
 /// The files of one eviction, which scans the whole tree.
 const EVICTION_BATCH: Amount = Amount { files: 16_384, bytes: u64::MAX };
@@ -161,35 +158,30 @@ fn report(progress: Progress<'_>, what: &str, done: Amount, total: Amount) {
     progress(ProgressReport { what: what.into(), done: done.bytes, total: Some(total.bytes) });
 }
 
-/// Downloads contents on another thread. Meanwhile, `progress` receives the bytes that the backends
-/// have delivered since, to any reader.
+/// Downloads contents. Meanwhile, `progress` receives the bytes that the backends have delivered
+/// since, to any reader.
 fn download(
     volume: &Volume,
     roots: &[Cid],
+    interruption: &Interruption,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Result<(), ReplicationError>, Error> {
     let read_bytes = || volume.registry.statuses().iter().map(|one| one.read_bytes).sum::<u64>();
     let before = read_bytes();
-    let evictor = volume.store.budget().map(|_| Arc::clone(&volume.evictor));
-    let replicator = Arc::clone(&volume.replicator);
-    let roots = roots.to_vec();
-    let (sender, receiver) = channel();
-    let work = move || {
-        let downloaded = match evictor {
-            Some(evictor) => evictor.warm(&roots),
-            None => replicator.fetch_all(&roots).map(drop),
-        };
-        // The volume may be closed as soon as the result has arrived.
-        drop(replicator);
-        sender.send(downloaded).unwrap_or_default();
+    let cancel = Cancel::default();
+    let mut verdict = Ok(());
+    let work = || match volume.store.budget() {
+        Some(_) => volume.evictor.warm(roots, &cancel),
+        None => volume.replicator.fetch_until(roots, &cancel).map(drop),
     };
-    Worker::new("cairn-warm").run(work).map_err(failed)?;
-    loop {
-        match receiver.recv_timeout(PROGRESS_INTERVAL) {
-            Err(RecvTimeoutError::Timeout) => progress(read_bytes().saturating_sub(before)),
-            received => return received.map_err(failed),
+    let downloaded = with_ticks(work, || {
+        progress(read_bytes().saturating_sub(before));
+        if let Err(error) = interruption.stop("the download") {
+            verdict = Err(error);
+            cancel.cancel();
         }
-    }
+    })?;
+    verdict.map(|()| downloaded)
 }
 
 impl Operation for WarmCache {
@@ -222,7 +214,7 @@ impl Operation for WarmCache {
         let Amount { files, bytes } =
             in_batches(volume, ino, DOWNLOAD_BATCH, &mut |roots, done| {
                 interruption.stop("the download")?;
-                let downloaded = download(volume, roots, &mut |bytes| {
+                let downloaded = download(volume, roots, &interruption, &mut |bytes| {
                     let bytes = done.bytes.min(finished_bytes + bytes);
                     report(progress, "bytes downloaded", Amount { bytes, ..done }, total);
                 })?;
@@ -274,8 +266,16 @@ impl Operation for ListKept {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<KeptInCache, Error> {
         let mut kept = Vec::new();
         for ino in KeptPaths::load(&volume.namespace).map_err(failed)?.0 {
-            let Amount { files, bytes } = measure(volume, ino)?;
-            kept.push(CachedPath { path: path_of(volume, ino)?, files, bytes });
+            let mut missing_files = 0;
+            let Amount { files, bytes } =
+                in_batches(volume, ino, EVICTION_BATCH, &mut |roots, _| {
+                    for root in roots {
+                        missing_files +=
+                            u64::from(!volume.evictor.has_all_data(root).map_err(failed)?);
+                    }
+                    Ok(())
+                })?;
+            kept.push(KeptPath { path: path_of(volume, ino)?, files, bytes, missing_files });
         }
         kept.sort_by(|one, other| one.path.cmp(&other.path));
         Ok(KeptInCache { kept })

@@ -27,4 +27,5 @@ pub(crate) mod settings;
 pub(crate) mod snapshot;
 pub(crate) mod sql;
 pub(crate) mod status;
+mod ticking;
 pub(crate) mod trash;

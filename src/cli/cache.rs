@@ -33,7 +33,7 @@ pub(super) enum CacheVerb {
     /// Stop keeping files, and evict those that are verified on backends. Nothing is deleted.
     #[command(after_help = "Example:\n  cairn cache drop ~/data/thesis")]
     Drop(CachePath),
-    /// List what is kept.
+    /// List what is kept, and whether all of it has been downloaded.
     Ls {
         #[command(flatten)]
         target: MountOrVolume,
@@ -82,10 +82,21 @@ fn list(target: MountOrVolume, output: &Output) -> Result<(), Failure> {
         output.note("nothing is kept; keep a folder for offline use with `cairn cache keep PATH`");
         return Ok(());
     }
-    let mut table = Table::new(&["PATH", "FILES", "SIZE"]).right_align(&[1, 2]);
+    let mut table =
+        Table::new(&["PATH", "FILES", "SIZE", "NOT DOWNLOADED"]).right_align(&[1, 2, 3]);
     for kept in &found.kept {
-        table.row(vec![kept.path.clone(), grouped(kept.files), ByteSize(kept.bytes).to_string()]);
+        table.row(vec![
+            kept.path.clone(),
+            grouped(kept.files),
+            ByteSize(kept.bytes).to_string(),
+            grouped(kept.missing_files),
+        ]);
     }
     output.lines(&found, &table.lines());
+    if found.kept.iter().any(|kept| kept.missing_files > 0) {
+        output.note(
+            "some files cannot be read offline yet; download them with `cairn cache keep PATH`",
+        );
+    }
     Ok(())
 }

@@ -382,8 +382,16 @@ impl Replicator {
     /// Returns `NoGoodCopy` for the first pin that cannot be downloaded. The other pins are still
     /// downloaded.
     pub fn fetch_all(&self, roots: &[Cid]) -> Result<u64, ReplicationError> {
+        self.fetch_until(roots, &Cancel::default())
+    }
+
+    pub(crate) fn fetch_until(
+        &self,
+        roots: &[Cid],
+        cancel: &Cancel,
+    ) -> Result<u64, ReplicationError> {
         let (mut count, mut first, mut downloaded) = (0, Ok(()), Vec::new());
-        for (root, result) in roots.iter().zip(contents::fetch_each(&self.shared, roots)) {
+        for (root, result) in roots.iter().zip(contents::fetch_each(&self.shared, roots, cancel)) {
             match result {
                 Ok(blocks) => {
                     let here = Outcome::Stored(CopyState::Verified, VerifyMethod::ReadBack);

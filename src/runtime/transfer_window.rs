@@ -185,6 +185,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn slow_start_ends_with_the_first_fast_transfer() {
+        let window = TransferWindow::with_slow_start(Duration::from_secs(5));
+        let first = window.admit(MIB).await;
+        let _second = window.admit(MIB).await;
+        assert!(!window.has_room(MIB));
+        sleep(Duration::from_millis(50)).await;
+        first.complete();
+        assert!(window.has_room(64 * MIB));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn urgent_transfer_starts_at_once_and_holds_back_the_others() {
         let line = Line::new(Duration::from_millis(30), MIB / 4).await;
         line.concurrency().await;

@@ -1,14 +1,19 @@
 //! `cairn info`, `cid` and `sync`.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::format::rfc3339;
 use crate::admin::status::summary::unsynced_message;
+use crate::admin::ticking::with_ticks;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::files::{GetCid, PathCid, SyncPath, SyncedPath};
 use crate::protocol::operations::info::{GetInfo, Info, InfoCopy};
-use crate::replication::{Patience, WriteResult};
-use crate::types::FileKind;
+use crate::replication::{BackendStatus, Patience, WriteResult};
+use crate::types::{ByteSize, FileKind, Ino};
+use crate::vfs::VfsError;
 use crate::volume::Volume;
 use crate::volume::lookup::{resolve, vfs_failure};
 
@@ -69,6 +74,39 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info, Error> {
     })
 }
 
+/// Also reports while one file takes long, with the bytes that the backends have stored meanwhile.
+fn sync_reporting(
+    volume: &Volume,
+    ino: Ino,
+    patience: Patience,
+    progress: Progress<'_>,
+) -> Result<Result<WriteResult, VfsError>, Error> {
+    let stored_at = |one: &BackendStatus| volume.registry.stored_bytes(&one.id, one.used);
+    let stored_bytes = || volume.registry.statuses().iter().map(stored_at).sum::<u64>();
+    let before = stored_bytes();
+    let start = Instant::now();
+    let done = AtomicU64::new(0);
+    let total = AtomicU64::new(1);
+    let work = || {
+        volume.vfs.sync_with(ino, patience, &mut |synced, found| {
+            // The last one is complete only with the metadata.
+            done.store(synced.min(found - 1), Ordering::Relaxed);
+            total.store(found, Ordering::Relaxed);
+        })
+    };
+    with_ticks(work, || {
+        let what = match stored_bytes().saturating_sub(before) {
+            0 => "files".to_owned(),
+            bytes => {
+                let rate = ByteSize(bytes / start.elapsed().as_secs().max(1));
+                format!("files, {rate}/s, {} uploaded", ByteSize(bytes))
+            }
+        };
+        let total = Some(total.load(Ordering::Relaxed));
+        progress(ProgressReport { what, done: done.load(Ordering::Relaxed), total });
+    })
+}
+
 /// Waits until a path reaches its policy's durability level, or cannot make progress.
 pub(crate) fn sync(
     volume: &Volume,
@@ -77,12 +115,8 @@ pub(crate) fn sync(
     progress: Progress<'_>,
 ) -> Result<SyncedPath, Error> {
     let (ino, label) = resolve(volume, path)?;
-    let reached = volume
-        .vfs
-        .sync_with(ino, patience, &mut |done, total| {
-            progress(ProgressReport { what: "files".into(), done, total: Some(total) });
-        })
-        .map_err(|e| vfs_failure(e, &label))?;
+    let reached = sync_reporting(volume, ino, patience, progress)?;
+    let reached = reached.map_err(|e| vfs_failure(e, &label))?;
     if matches!(reached, WriteResult::BelowQuorum | WriteResult::NoReplication) {
         let policy = volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &label))?;
         let local_counts = !volume.registry.is_local_cache();

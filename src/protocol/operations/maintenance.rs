@@ -147,5 +147,15 @@ pub(crate) struct DroppedPath {
 /// The response to [`ListKept`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct KeptInCache {
-    pub kept: Vec<CachedPath>,
+    pub kept: Vec<KeptPath>,
+}
+
+/// A kept file or folder, counted like a [`CachedPath`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct KeptPath {
+    pub path: String,
+    pub files: u64,
+    pub bytes: u64,
+    /// Number of files that are not completely on this disk.
+    pub missing_files: u64,
 }

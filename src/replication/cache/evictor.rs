@@ -30,7 +30,7 @@ use crate::replication::gc::Mark;
 use crate::replication::machine::{Content, Dirty};
 use crate::replication::replicator::Replicator;
 use crate::replication::shared::Shared;
-use crate::runtime::failpoint;
+use crate::runtime::{Cancel, failpoint};
 use crate::store::{CollectReport, LocalStore, Location, Staging, StoreError};
 use crate::telemetry;
 use crate::types::{BackendId, Cid, SegmentId, Timestamp, cid};
@@ -236,17 +236,23 @@ impl Evictor {
         Ok(!self.held(root)?.leaves.is_empty())
     }
 
+    pub(crate) fn has_all_data(&self, root: &Cid) -> Result<bool, ReplicationError> {
+        Ok(self.held(root)?.missing == 0)
+    }
+
     /// Downloads these contents into the cache, and evicts others for them.
     ///
     /// # Errors
     /// Fails with `NoSpace` if nothing more can be evicted.
-    pub(crate) fn warm(&self, roots: &[Cid]) -> Result<(), ReplicationError> {
+    pub(crate) fn warm(&self, roots: &[Cid], cancel: &Cancel) -> Result<(), ReplicationError> {
         let mut left = roots.to_vec();
         let mut least_missing = usize::MAX;
         let mut attempts = 0;
         while attempts < WARM_ATTEMPTS {
             left.iter().for_each(|root| self.store.note_read(root));
-            fetch_each(&self.shared, &left).into_iter().try_for_each(|result| result.map(drop))?;
+            fetch_each(&self.shared, &left, cancel)
+                .into_iter()
+                .try_for_each(|result| result.map(drop))?;
             self.store.sync_kept()?;
             let mut missing = 0;
             for root in std::mem::take(&mut left) {

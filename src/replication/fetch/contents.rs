@@ -9,7 +9,7 @@ use super::prefetch::DagPrefetcher;
 use crate::content::{ContentError, parse_node, walk_post_order};
 use crate::replication::error::ReplicationError;
 use crate::replication::shared::Shared;
-use crate::runtime::Worker;
+use crate::runtime::{Cancel, Worker};
 use crate::types::Cid;
 
 /// Number of files that one worker downloads concurrently, since each small file costs a round
@@ -20,11 +20,17 @@ const MAX_CONCURRENT_CONTENTS: usize = 8;
 const MIN_FILES_FOR_PACKS: u64 = 16;
 
 /// Downloads files concurrently. Returns the block count of each, in the order of `roots`.
+/// After `cancel`, they end with `ShuttingDown`.
 pub(crate) fn fetch_each(
     shared: &Arc<Shared>,
     roots: &[Cid],
+    cancel: &Cancel,
 ) -> Vec<Result<u64, ReplicationError>> {
-    let batch = Arc::new(Batch { roots: roots.to_vec(), next: AtomicUsize::new(0) });
+    let batch = Arc::new(Batch {
+        roots: roots.to_vec(),
+        next: AtomicUsize::new(0),
+        cancel: cancel.clone(),
+    });
     let mut threads = Vec::new();
     for _ in 1..roots.len().min(MAX_CONCURRENT_CONTENTS) {
         let (batch, shared) = (Arc::clone(&batch), Arc::clone(shared));
@@ -50,6 +56,7 @@ struct Batch {
     roots: Vec<Cid>,
     /// Index of the first root that no thread has taken.
     next: AtomicUsize,
+    cancel: Cancel,
 }
 
 impl Batch {
@@ -61,22 +68,26 @@ impl Batch {
         loop {
             let index = self.next.fetch_add(1, Ordering::Relaxed);
             let Some(root) = self.roots.get(index) else { return results };
-            if by_pack && let Err(error) = fetch_neighbours(shared, root) {
+            if by_pack
+                && !self.cancel.is_cancelled()
+                && let Err(error) = fetch_neighbours(shared, root)
+            {
                 tracing::debug!(%error, cid = %root, "cannot download a pack; downloading single blocks");
             }
-            results.push((index, fetch_all(shared, root)));
+            results.push((index, fetch_all(shared, root, &self.cancel)));
         }
     }
 }
 
 /// Downloads every block of a file and makes it durable in the local store. Returns the number of
 /// blocks.
-pub(crate) fn fetch_all(shared: &Shared, root: &Cid) -> Result<u64, ReplicationError> {
+fn fetch_all(shared: &Shared, root: &Cid, cancel: &Cancel) -> Result<u64, ReplicationError> {
+    let is_stopped = || shared.is_stopped() || cancel.is_cancelled();
     let (mut count, mut failure) = (0, None);
     let mut prefetcher = DagPrefetcher::new(&shared.fetcher, shared.whereabouts(root)?);
     let walked = walk_post_order(
         root,
-        &mut |_| Ok(!shared.is_stopped()),
+        &mut |_| Ok(!is_stopped()),
         &mut |id| {
             let loaded = shared.fetcher.refill(&prefetcher.wanted(id)).and_then(|data| {
                 let node = parse_node(id, &data);
@@ -93,7 +104,7 @@ pub(crate) fn fetch_all(shared: &Shared, root: &Cid) -> Result<u64, ReplicationE
             Ok(())
         },
     );
-    if shared.is_stopped() {
+    if is_stopped() {
         return Err(ReplicationError::ShuttingDown);
     }
     match (failure, walked) {

@@ -292,7 +292,7 @@ fn verify_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
 fn fetch_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let roots: Vec<Cid> = tasks.iter().map(|task| task.root).collect();
     let mut outcomes = Vec::new();
-    for (root, result) in roots.iter().zip(fetch_each(shared, &roots)) {
+    for (root, result) in roots.iter().zip(fetch_each(shared, &roots, &Cancel::default())) {
         let outcome = match result {
             Ok(_) => Outcome::Stored(CopyState::Verified, VerifyMethod::ReadBack),
             Err(ReplicationError::ShuttingDown) => continue,

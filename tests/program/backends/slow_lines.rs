@@ -1,9 +1,10 @@
 //! Tests that a transfer or a login may take longer than any timeout, as long as it progresses.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -244,4 +245,48 @@ fn upload_limit_holds_up_no_fsync_and_can_be_lifted_within_a_file() {
     assert!(stored_bytes() < 12 << 20);
     volume.cairn(&["backend", "set", "b", "bandwidth="]).ok();
     wait_until("the video is uploaded", || volume.is_settled());
+}
+
+#[test]
+fn read_does_not_share_the_line_with_a_whole_refill() {
+    let Some(world) = World::mountable("slow_lines::refill") else { return };
+    let Some(site) = Site::start(&world, "replication.level_deadline_s=45") else { return };
+    let mount = site.volume.mount();
+    let data = Random::new(1).bytes(40 * BLOCK_BYTES);
+    fs::write(mount.path("video"), &data).unwrap();
+    site.volume.cairn(&["sync"]).ok();
+    mount.umount().ok();
+    fs::remove_dir_all(&site.volume.dir).unwrap();
+    site.volume.cairn(&["recover", "--from", &site.url]).ok();
+    site.line.set_fast(false);
+    let before = site.line.carried_bytes();
+    let mount = site.volume.mount();
+    wait_until("the refill has begun", || site.line.carried_bytes() > before + 300_000);
+    let before = site.line.carried_bytes();
+    let mut page = [0; 4096];
+    let offset = 39 * BLOCK_BYTES;
+    File::open(mount.path("video")).unwrap().read_exact_at(&mut page, offset as u64).unwrap();
+    let carried_bytes = site.line.carried_bytes() - before;
+    assert!(page == data[offset..][..4096]);
+    assert!(carried_bytes < 6 * BLOCK_BYTES, "{carried_bytes}");
+    site.line.set_fast(true);
+    assert!(fs::read(mount.path("video")).unwrap() == data);
+}
+
+#[test]
+fn sync_shows_the_bytes_of_a_long_upload() {
+    let Some(world) = World::mountable("slow_lines::progress") else { return };
+    let url = format!("{}&bandwidth=512KiB", world.backend_url("b"));
+    let volume = world.volume_on(&[url], "min=2,target=2,wait_on=fsync");
+    let mount = volume.mount();
+    fs::write(mount.path("video"), Random::new(1).bytes(64 << 20)).unwrap();
+    let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
+    command.args(["sync", &mount.text("")]).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut sync = command.spawn().unwrap();
+    let mut lines = BufReader::new(sync.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let line = lines.find(|line| line.contains("MiB uploaded"));
+    volume.cairn(&["backend", "set", "b", "bandwidth="]).ok();
+    lines.for_each(drop);
+    assert!(sync.wait().unwrap().success());
+    assert!(line.unwrap().contains("1 of 2 files (50%)"));
 }

@@ -84,3 +84,40 @@ fn replica_has_nothing_to_keep_or_drop() {
     }
     world.cairn(&["cache", "warm", &mount.text("missing")]).fails(3, &["missing"]);
 }
+
+#[test]
+fn interrupted_keep_stops_within_a_file_and_is_listed_as_incomplete() {
+    let Some(world) = World::mountable("cache_verbs::interrupted") else { return };
+    let volume = cache(&world, &["b"], "min=1,target=1", "256MiB");
+    let mount = volume.mount();
+    let data = bytes(1, 128 << 20);
+    fs::write(mount.path("film"), &data).unwrap();
+    std::os::unix::fs::symlink("film", mount.path("link")).unwrap();
+    mount.umount().ok();
+    fs::remove_dir_all(&volume.dir).unwrap();
+    world.recover("b", "volume");
+    volume.cairn(&["backend", "set", "b", "bandwidth=off:1MiB"]).ok();
+    let mount = volume.mount_with(&["--local-role", "cache", "--cache-size", "256MiB"]);
+    volume.cairn(&["cache", "keep", "/link"]).fails(2, &["symbolic link"]);
+    let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
+    let mut keep = command.args(["cache", "keep", &mount.text("film")]).spawn().unwrap();
+    let before = blocks_taken(&volume);
+    let missing_files = || {
+        let listed = volume.cairn(&["--json", "cache", "ls"]).ok().json();
+        listed["kept"][0]["missing_files"].as_u64()
+    };
+    wait_until("the download has begun", || {
+        missing_files().is_some() && blocks_taken(&volume) > before + 2 * MIB
+    });
+    keep.kill().unwrap();
+    keep.wait().unwrap();
+    // An unmount waits for running commands.
+    mount.umount().ok();
+    assert!(blocks_taken(&volume) < 64 * MIB);
+    assert_eq!(missing_files(), Some(1));
+    assert!(volume.cairn(&["cache", "ls"]).ok().stderr.contains("cannot be read offline yet"));
+    volume.cairn(&["backend", "set", "b", "bandwidth="]).ok();
+    volume.cairn(&["cache", "keep", "/film"]).ok();
+    assert_eq!(missing_files(), Some(0));
+    assert!(fs::read(volume.mount().path("film")).unwrap() == data);
+}
