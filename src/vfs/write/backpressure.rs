@@ -20,6 +20,8 @@ const MAX_ROUNDS: u32 = 6;
 const EVICTOR_DEADLINE: Duration = Duration::from_mins(2);
 /// How long writes do not wait again after a wait that freed nothing, unless an upload succeeds.
 const STALL_PAUSE: Duration = Duration::from_secs(30);
+/// How long writes wait for uploads that fail, once in each outage.
+const OUTAGE_PATIENCE: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(crate) struct Backpressure {
@@ -43,6 +45,8 @@ struct Round {
     number: u32,
     /// The smallest size of the store during them.
     least_used: u64,
+    /// When the first of them began.
+    shrank_at: Instant,
     /// The contents of the replication queue at its start that are still there.
     queued: Vec<Cid>,
     /// When they were last worked on, and the evictor's passes until then.
@@ -71,7 +75,9 @@ impl Vfs {
         let passes = self.store.request_eviction();
         let used = self.store.usage()?.used_bytes;
         let queues = self.replicator.machine().lanes();
-        let mut next = (1, used);
+        let mut number = 1;
+        let mut least_used = used;
+        let mut shrank_at = Instant::now();
         if let Some(round) = &mut state.round {
             let queues = queues.lock();
             while round.queued.pop_if(|root| !queues.is_busy(root)).is_some() {}
@@ -85,17 +91,24 @@ impl Vfs {
                 return Ok(true);
             }
             if used >= round.least_used {
-                next = (round.number + 1, round.least_used);
+                number = round.number + 1;
+                least_used = round.least_used;
+                shrank_at = round.shrank_at;
             }
         }
-        let (number, least_used) = next;
-        if number > MAX_ROUNDS {
+        let awaits_backend = || {
+            state.stall.as_ref().is_none_or(|stall| stall.bytes_sent != bytes_sent)
+                && shrank_at.elapsed() < OUTAGE_PATIENCE
+                && self.namespace.stats().queued > 0
+        };
+        if number > MAX_ROUNDS && !awaits_backend() {
             tracing::warn!("the cache's disk is nearly full, and nothing can be evicted");
             *state = State { round: None, stall: Some(Stall { at: Instant::now(), bytes_sent }) };
             return Ok(false);
         }
         let queued = queues.lock().all_in_hand();
-        state.round = Some(Round { number, least_used, queued, busy_at: Instant::now(), passes });
+        state.round =
+            Some(Round { number, least_used, shrank_at, queued, busy_at: Instant::now(), passes });
         drop(state);
         for node in self.nodes.all().iter().filter(|node| node.pending.get().is_some()) {
             self.commit_later(node);

@@ -265,8 +265,12 @@ impl Monitor {
     fn check_capacity(&self, statuses: &[BackendStatus]) {
         let max_percent = self.config.full_percent;
         let capacity = self.upkeep.read().capacity.clone();
-        if let Some(space) = local_space(&self.store) {
+        if let Some(mut space) = local_space(&self.store) {
             let used = space.used_bytes.unwrap_or_default();
+            // A cache fills its disk by design. Data that it cannot evict has other alarms.
+            if self.store.budget().is_some() {
+                space.available_bytes = space.available_bytes.map(|free| free.saturating_add(used));
+            }
             let limits = (capacity.local_alarm_bytes.0, None);
             let cause = capacity_condition(&space, used, limits, max_percent);
             self.update_alarm(AlarmKind::Capacity, BackendId::local().as_str(), &cause);

@@ -67,6 +67,37 @@ fn writer_waits_for_eviction_again_after_an_outage() {
 }
 
 #[test]
+fn writer_waits_through_a_short_outage() {
+    let test = "small_disk::short_outage";
+    let Some(world) = World::mountable(test) else { return };
+    let Some(disk) = Disk::new(test, &world, "disk", 160) else { return };
+    let backend = format!("--backend={}", world.backend_url("b"));
+    let words = [&backend, "--local-role=cache", "--policy=min=1,target=1,wait_on=fsync"];
+    let volume = volume_at(&world, disk.at.join("volume"), &words);
+    volume.probe_often();
+    let mount = volume.mount();
+    fs::rename(world.path("b"), world.path("away")).unwrap();
+    let path = mount.path("large");
+    std::thread::scope(|scope| {
+        let (progress, written) = std::sync::mpsc::channel();
+        let path = &path;
+        scope.spawn(move || {
+            let mut file = File::create(path).unwrap();
+            for leaf in leaves(170) {
+                file.write_all(&leaf).unwrap();
+                progress.send(()).unwrap();
+            }
+            file.sync_all().unwrap();
+        });
+        // The outage lasts until the writer has stood still for a while.
+        while written.recv_timeout(std::time::Duration::from_secs(8)).is_ok() {}
+        fs::rename(world.path("away"), world.path("b")).unwrap();
+        written.iter().for_each(drop);
+    });
+    assert_has_leaves(&path, 170);
+}
+
+#[test]
 fn recovery_onto_a_small_disk_makes_a_cache() {
     let test = "small_disk::recovery";
     let Some(world) = World::mountable(test) else { return };
