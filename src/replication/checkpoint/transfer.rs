@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backends::{Backend, BackendError, ErrorKind};
+use crate::backends::{Backend, BackendError, ErrorKind, Presence};
 use crate::content::{ContentError, Link, Node, Profile, import_file, leaves, parse_node};
 use crate::metadata::MetadataError;
 use crate::replication::error::ReplicationError;
@@ -26,10 +26,40 @@ pub(crate) fn upload(
     backend: &Arc<dyn Backend>,
     path: &Path,
 ) -> Result<Cid, ReplicationError> {
+    upload_with(bridge, path, async |batch| backend.put_many(batch).await)
+}
+
+/// Like [`upload`], but skips the leaves of a large file that the backend has, without comparing them.
+pub(crate) fn upload_missing(
+    bridge: &Bridge,
+    backend: &Arc<dyn Backend>,
+    path: &Path,
+) -> Result<Cid, ReplicationError> {
+    if path.metadata()?.len() <= u64::from(Profile::UNIXFS_V1_2025.chunk_size) {
+        return upload(bridge, backend, path);
+    }
+    upload_with(bridge, path, async |batch| {
+        let cids: Vec<Cid> = batch.iter().map(|block| block.cid).collect();
+        let found = backend.presence_for_upload(&cids).await?;
+        let is_due = |(block, presence): &(&Block, Presence)| {
+            block.cid.codec() != cid::RAW || *presence != Presence::Present(block.data.len() as u64)
+        };
+        let answers = found.into_iter().chain(std::iter::repeat(Presence::Unknown));
+        let due = batch.iter().zip(answers).filter(is_due);
+        let due: Vec<Block> = due.map(|(block, _)| block.clone()).collect();
+        if due.is_empty() { Ok(()) } else { backend.put_many(&due).await }
+    })
+}
+
+fn upload_with(
+    bridge: &Bridge,
+    path: &Path,
+    put: impl AsyncFn(&[Block]) -> Result<(), BackendError>,
+) -> Result<Cid, ReplicationError> {
     let mut batch: Vec<Block> = Vec::new();
     let mut failure = None;
     let mut send = |batch: &mut Vec<Block>| {
-        let sent = match bridge.wait_unless_stalled(PUT_DEADLINE, backend.put_many(batch)) {
+        let sent = match bridge.wait_unless_stalled(PUT_DEADLINE, put(batch)) {
             Ok(sent) => sent,
             Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string())),
         };

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use cairnfs::backends::{BackendSpec, open};
 use cairnfs::runtime::{Bridge, Shutdown};
+use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use crate::support::{Mount, Proxy, Random, S3Server, Volume, World, wait_until};
 
@@ -327,6 +328,33 @@ fn small_changes_upload_no_base_checkpoint() {
     let mount = site.remount_empty(mount);
     for (n, data) in files.iter().enumerate() {
         assert!(fs::read(mount.path(&n.to_string())).unwrap() == *data, "{n}");
+    }
+}
+
+#[test]
+fn mount_does_not_upload_the_base_checkpoint_again() {
+    for settings in ["", "&encrypt=1"] {
+        let Some(world) = World::mountable("traffic::remount") else { return };
+        let Some(site) = Site::start(&world, settings) else { return };
+        let mount = site.mount();
+        let value = |n: u64| Random::new(n + 1).bytes(60_000);
+        for n in 0..150 {
+            let path = mount.path(&n.to_string());
+            fs::write(&path, "").unwrap();
+            setxattr(&path, "user.value", &value(n), XattrFlags::empty()).unwrap();
+        }
+        site.volume.cairn(&["checkpoint", "--now", "--base"]).ok();
+        site.sync();
+        mount.umount().ok();
+        let traffic = site.proxy.measure(|| drop(site.mount().umount().ok()));
+        assert!(traffic.up + traffic.down < 2 * MIB, "{settings}: {traffic:?}");
+        site.recover();
+        let mount = site.volume.mount();
+        let mut found = vec![0; 60_000];
+        for n in 0..150 {
+            getxattr(mount.path(&n.to_string()), "user.value", &mut found[..]).unwrap();
+            assert!(found == value(n));
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use super::peer_state::Opening;
 use crate::backends::{Backend, BackendSpec};
 use crate::metadata::EventKind;
 use crate::metadata::checkpoint::{FileEntry, Manifest};
-use crate::replication::checkpoint::transfer::{Source, relist, upload};
+use crate::replication::checkpoint::transfer::{Source, relist, upload, upload_missing};
 use crate::replication::error::ReplicationError;
 use crate::replication::history::{
     BackendNote, Conflict, Head, Heads, Relation, Version, conflict_prefix, manifest_names,
@@ -40,12 +40,13 @@ pub(super) struct Publisher<'c> {
     heads: Heads,
     reconciled_at: Option<Instant>,
     polled_at: Instant,
+    has_published: bool,
 }
 
 impl<'c> Publisher<'c> {
     pub fn new(checkpointer: &'c Checkpointer, id: &'c BackendId) -> Self {
         let (heads, polled_at) = (Heads::default(), Instant::now());
-        Self { checkpointer, id, heads, reconciled_at: None, polled_at }
+        Self { checkpointer, id, heads, reconciled_at: None, polled_at, has_published: false }
     }
 
     /// Runs until the volume closes or is fenced, or the backend is removed.
@@ -429,11 +430,15 @@ impl<'c> Publisher<'c> {
         let _upload = tracker.as_ref().map(|tracker| tracker.upload());
         let uploading = Arc::new(());
         checkpointer.update_peer(id, |peer| peer.upload = Arc::downgrade(&uploading));
+        // A new session publishes the whole checkpoint, most of which is there. A full upload also
+        // replaces damaged blocks, which a repair needs and a local disk does cheaply.
+        let is_repair = self.has_published && have == 0;
+        let send = if is_repair || backend.kind() == "dir" { upload } else { upload_missing };
         // The newest deltas go first, because they are merged and removed during a long upload.
         let files = manifest.deltas.iter().rev().chain(&manifest.base.files);
         for file in files.filter(|file| file.sequence > have) {
             let path = checkpointer.options.dir.join(Manifest::local_name(file));
-            match upload(source.bridge, backend, &path) {
+            match send(source.bridge, backend, &path) {
                 Ok(id) if id.to_string() == file.cid => {}
                 Err(error) if !is_missing(&error) => return Err(error),
                 _ if is_replaced(checkpointer, file) => return Ok(()),
@@ -455,6 +460,7 @@ impl<'c> Publisher<'c> {
             self.heads.names.push((manifest.sequence, head.cid));
         }
         self.heads.newest = Some(head);
+        self.has_published = true;
         self.save(checkpointer.peer(id).note, self.heads.newest.as_ref())?;
         checkpointer.state.lock().complete.insert(id.clone(), manifest.sequence);
         checkpointer.update_peer(id, |peer| peer.failed = false);
