@@ -43,6 +43,8 @@ pub(crate) enum Note<'a> {
     RecoveryCheck(&'a BackendId),
     /// The inodes whose files this machine's cache never evicts.
     KeptPaths,
+    /// The time of a recent garbage collection of the local store.
+    LocalCollection,
 }
 
 impl Note<'_> {
@@ -62,6 +64,7 @@ impl Note<'_> {
             Self::BlockCheck => b"Fblockcheck".to_vec(),
             Self::RecoveryCheck(id) => format!("Frecoverable:{id}").into_bytes(),
             Self::KeptPaths => b"Fkept".to_vec(),
+            Self::LocalCollection => b"Fcollected".to_vec(),
             Self::StaleLinks => b"Flinks".to_vec(),
         }
     }

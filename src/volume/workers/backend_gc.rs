@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
+use super::overdue;
 use super::recovery_check::RecoveryCheck;
 use crate::config::{ReplicationConfig, Upkeep};
 use crate::metadata::EventKind;
@@ -13,7 +14,7 @@ use crate::replication::{
     BackendCollector, CollectMode, Collected, Events, Registry, ReplicationError,
 };
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
-use crate::types::{BackendId, ByteSize};
+use crate::types::{BackendId, ByteSize, Timestamp};
 use crate::volume::handle::Volume;
 
 /// How often the worker checks whether a pass is due.
@@ -39,6 +40,7 @@ struct BackendGcWorker {
     registry: Arc<Registry>,
     events: Events,
     clock: Arc<dyn Clock>,
+    created: Timestamp,
     shutdown: Shutdown,
     upkeep: Arc<RwLock<Upkeep>>,
 }
@@ -51,6 +53,7 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
         registry: Arc::clone(&volume.registry),
         events: volume.events.clone(),
         clock: Arc::clone(&volume.clock),
+        created: volume.identity.created,
         shutdown: volume.shutdown.clone(),
         upkeep: Arc::clone(&volume.upkeep),
     };
@@ -89,8 +92,7 @@ impl BackendGcWorker {
                     Ok(report) => {
                         last_errors.remove(&id);
                         report_pass(&self.events, &id, &report);
-                        let again = report.more || report.waiting_copies > 0;
-                        if again { FOLLOW_UP_DELAY.min(interval) } else { interval }
+                        delay_after(&report, self.clock.now().seconds).min(interval)
                     }
                     Err(ReplicationError::ShuttingDown) => return Next::Stop,
                     Err(error) => {
@@ -115,15 +117,27 @@ impl BackendGcWorker {
     }
 
     /// Returns the delay before the first pass: the rest of `interval` since the last pass, but at
-    /// least the follow-up delay.
+    /// least the follow-up delay, unless no recent mount has lasted that long.
     fn first_delay(&self, id: &BackendId, interval: Duration) -> Duration {
-        let Some(last_s) = self.collector.last_pass_s(id) else {
-            return FOLLOW_UP_DELAY.min(interval);
-        };
-        let since = self.clock.now().seconds.saturating_sub(last_s);
+        let last_s = self.collector.last_pass_s(id);
+        let since = self.clock.now().seconds.saturating_sub(last_s.unwrap_or(self.created.seconds));
         let since = Duration::from_secs(u64::try_from(since).unwrap_or(0));
-        interval.saturating_sub(since).max(FOLLOW_UP_DELAY.min(interval))
+        let rest = last_s.map_or(Duration::ZERO, |_| interval.saturating_sub(since));
+        overdue::first_delay(since, interval, rest.max(FOLLOW_UP_DELAY.min(interval)))
     }
+}
+
+/// Returns how soon a pass should be repeated, apart from the regular interval.
+fn delay_after(report: &Collected, now_s: i64) -> Duration {
+    if report.waiting_copies > 0 || (report.more && report.deleted_blocks > 0) {
+        return FOLLOW_UP_DELAY;
+    }
+    if !report.more {
+        return Duration::MAX;
+    }
+    // The list of condemned blocks is full until the first of them is due.
+    let wait_s = report.next_due_s.map_or(0, |due_s| due_s.saturating_sub(now_s));
+    Duration::from_secs(u64::try_from(wait_s).unwrap_or(0)).max(FOLLOW_UP_DELAY)
 }
 
 /// Emits an event and a log message if a pass deleted any blocks.
@@ -135,4 +149,18 @@ pub(crate) fn report_pass(events: &Events, id: &BackendId, report: &Collected) {
     let detail = format!("removed {blocks} unreferenced blocks, {bytes}");
     events.emit_at(EventKind::BlockCollected, id, id.as_str(), &detail);
     tracing::info!(backend = %id, blocks, %bytes, "collected garbage on the backend");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_condemned_list_is_not_scanned_again_before_it_is_due() {
+        let full = || Collected { more: true, next_due_s: Some(90_000), ..Collected::default() };
+        assert_eq!(delay_after(&full(), 3600), Duration::from_hours(24));
+        assert_eq!(delay_after(&Collected { deleted_blocks: 1, ..full() }, 0), FOLLOW_UP_DELAY);
+        assert_eq!(delay_after(&Collected { waiting_copies: 1, ..full() }, 0), FOLLOW_UP_DELAY);
+        assert_eq!(delay_after(&Collected { more: false, ..full() }, 0), Duration::MAX);
+    }
 }

@@ -22,15 +22,17 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
+use super::overdue;
 use crate::config::{ReplicationConfig, Upkeep};
 use crate::content::ContentError;
-use crate::metadata::{ContentRecord, EventKind, MetadataError, Namespace};
+use crate::metadata::{ContentRecord, EventKind, MetadataError, Namespace, Note};
 use crate::protocol::failure::{Failure, failed};
+use crate::replication::machine::apart;
 use crate::replication::{Checkpointer, Events, Mark, Replicator, staged_files};
 use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker, failpoint};
 use crate::store::{CollectReport, LocalStore, MarkSet, StoreError};
 use crate::telemetry;
-use crate::types::{BackendId, ByteSize, Cid};
+use crate::types::{BackendId, ByteSize, Cid, Timestamp};
 use crate::volume::handle::Volume;
 
 /// Number of unreferenced roots removed per batch.
@@ -45,6 +47,7 @@ const MIN_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_INTERVAL_WHEN_FULL: Duration = Duration::from_secs(2);
 /// The interval between collections while nothing changes. Each one reads and writes the disk.
 const IDLE_INTERVAL: Duration = Duration::from_hours(24);
+const NOTE_INTERVAL: Duration = Duration::from_hours(3 * 24);
 
 /// Returns how long unreferenced pins are remembered, in seconds: two backend passes with their
 /// grace periods, plus a week for an unreachable backend.
@@ -62,6 +65,7 @@ pub(crate) struct Collector {
     events: Events,
     shutdown: Shutdown,
     clock: Arc<dyn Clock>,
+    created: Timestamp,
     interval: Duration,
     bytes: u64,
     upkeep: Arc<RwLock<Upkeep>>,
@@ -109,6 +113,7 @@ impl Collector {
             events: volume.events.clone(),
             shutdown,
             clock: Arc::clone(&volume.clock),
+            created: volume.identity.created,
             interval: Duration::from_secs(config.collect_interval_s.max(1)),
             bytes: config.collect_bytes.0.max(1),
             upkeep: Arc::clone(&volume.upkeep),
@@ -119,6 +124,8 @@ impl Collector {
     pub fn start(self) -> std::io::Result<()> {
         let (mut last, mut released, mut more) = (Instant::now(), 0, false);
         let activity = self.replicator.registry().activity().clone();
+        let mut regular =
+            overdue::first_delay(self.since_noted_pass(), self.interval, self.interval);
         // The metadata's commit count when the last successful collection began.
         let mut collected_at = None;
         // A pass leaves content for restore points while there is room, and blocks that were used
@@ -134,7 +141,7 @@ impl Collector {
             let (since, garbage_bytes) = (last.elapsed(), now - released);
             let commits = self.namespace.commits();
             let unchanged = activity.is_idle() && collected_at == Some(commits);
-            let interval = if unchanged { self.interval.max(IDLE_INTERVAL) } else { self.interval };
+            let interval = if unchanged { self.interval.max(IDLE_INTERVAL) } else { regular };
             let due = since >= interval
                 || (since >= MIN_INTERVAL && (more || garbage_bytes >= self.bytes))
                 || (since >= MIN_INTERVAL_WHEN_FULL
@@ -145,6 +152,7 @@ impl Collector {
                 return Next::Continue;
             }
             more = false;
+            regular = self.interval;
             repeat_when_full = if garbage_bytes == 0 && self.is_low_on_space(0) {
                 (repeat_when_full * 2).min(IDLE_INTERVAL)
             } else {
@@ -169,6 +177,7 @@ impl Collector {
                     metrics.store_collections.inc();
                     metrics.store_freed_bytes.inc_by(report.bytes_freed);
                     (released, more, collected_at) = (now, report.more, Some(commits));
+                    self.note_pass();
                 }
                 Ok(None) => {}
                 Err(failure) => {
@@ -182,6 +191,21 @@ impl Collector {
             last = Instant::now();
             Next::Continue
         })
+    }
+
+    fn since_noted_pass(&self) -> Duration {
+        // An unreadable note is replaced after the next pass.
+        let noted = self.namespace.read_note(&Note::LocalCollection).ok().flatten();
+        apart(noted.unwrap_or(self.created), self.clock.now())
+    }
+
+    /// The note is a change that causes one more pass, so it is written rarely.
+    fn note_pass(&self) {
+        if self.since_noted_pass() >= NOTE_INTERVAL
+            && let Err(error) = self.namespace.write_note(&Note::LocalCollection, &self.clock.now())
+        {
+            tracing::warn!(%error, "cannot record the time of the local garbage collection");
+        }
     }
 
     /// Returns whether the cache exceeds its budget. Garbage should be freed before useful blocks

@@ -19,6 +19,7 @@ pub(crate) mod local_gc;
 pub(super) mod metrics_history;
 pub(crate) mod migration;
 pub(crate) mod monitor;
+mod overdue;
 pub(crate) mod pack_maintenance;
 pub(crate) mod recovery;
 pub(crate) mod recovery_check;

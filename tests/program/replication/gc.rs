@@ -186,3 +186,23 @@ fn automatic_gc_skips_shared_folder() {
     });
     mount.umount().ok();
 }
+
+#[test]
+fn overdue_collections_do_not_need_a_long_mount() {
+    let Some(world) = World::mountable("gc::overdue") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let path = volume.dir.join("volume.json");
+    let mut identity: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    let created = identity["created"]["seconds"].as_i64().unwrap();
+    identity["created"]["seconds"] = (created - 8 * 86_400).into();
+    fs::write(path, identity.to_string()).unwrap();
+    let mount = volume.mount();
+    wait_until("the backend is scanned", || {
+        // An idle mount checks its schedules less often.
+        fs::write(mount.path("file"), "text").unwrap();
+        volume.dir.join("collect/b.condemned").exists()
+    });
+    wait_until("the local store is collected", || {
+        volume.cairn(&["stats"]).ok().stdout.contains("cairn_store_collections_total 1")
+    });
+}
