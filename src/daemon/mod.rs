@@ -18,6 +18,7 @@ mod follow;
 mod gateway;
 mod handler;
 mod http;
+pub(crate) mod log_file;
 mod offline;
 #[cfg(test)]
 mod operator_model;

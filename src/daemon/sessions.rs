@@ -29,6 +29,7 @@ pub(super) fn start_workers(
 ) -> Result<(), Failure> {
     let no_thread = |error| failed(format!("cannot start a background thread: {error}"));
     Monitor::start(volume).map_err(no_thread)?;
+    super::log_file::start_rotation(volume).map_err(no_thread)?;
     Hooks::start(volume).map_err(no_thread)?;
     // Read-only mounts need eviction too, because reads fill the cache.
     eviction::EvictionWorker::new(volume).start().map_err(no_thread)?;

@@ -23,7 +23,7 @@ use crate::cli::key::setup::ensure_keys;
 use crate::cli::output::{Output, print_stderr, shown};
 use crate::cli::volume::setup::{create_options, volume_dir};
 use crate::config::{Config, LocalChange, LocalRole};
-use crate::daemon::{MountRequest, Sharing, run_mount_with};
+use crate::daemon::{MountRequest, Sharing, log_file, run_mount_with};
 use crate::fuse::MountOptions;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
@@ -40,8 +40,6 @@ use crate::volume::identity::{Identity, Lock};
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{Volume, VolumeMode, check_local};
 
-/// Size above which the daemon log is rotated at mount time.
-const LOG_BYTES: u64 = 16 << 20;
 /// How long a remount retries while files are open for writing.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an unmount waits for the daemon to exit.
@@ -409,13 +407,6 @@ fn cannot(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Failure {
     move |error| failed(format!("cannot {action} {}: {error}", path.display()))
 }
 
-fn open_log(path: &Path) -> std::io::Result<File> {
-    if std::fs::metadata(path).is_ok_and(|meta| meta.len() > LOG_BYTES) {
-        std::fs::rename(path, path.with_extension("log.1"))?;
-    }
-    File::options().create(true).append(true).open(path)
-}
-
 /// Creates the FIFO through which the daemon reports. Returns its directory, path and read end.
 fn ready_pipe() -> std::io::Result<(tempfile::TempDir, PathBuf, File)> {
     let dir = tempfile::tempdir()?;
@@ -434,8 +425,8 @@ fn spawn(
     level: Option<&str>,
     format: Option<LogFormat>,
 ) -> Result<(), Failure> {
-    let log_path = dir.join("daemon.log");
-    let log = open_log(&log_path).map_err(cannot("open the log", &log_path))?;
+    let log_path = log_file::path_in(dir);
+    let log = log_file::open(&log_path).map_err(cannot("open the log", &log_path))?;
     let temporary = std::env::temp_dir();
     let (_pipe_dir, ready, reader) =
         ready_pipe().map_err(cannot("create a pipe in the temporary directory", &temporary))?;

@@ -340,3 +340,20 @@ fn cid_is_available_under_another_profile() {
     );
     assert_eq!(cid(&["cid", &link]), cid(&["cid", "--profile", "unixfs-v1-2025", &link]));
 }
+
+#[test]
+fn log_is_rotated_while_mounted() {
+    let Some(world) = World::mountable("lifecycle::log") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    let log = volume.dir.join("daemon.log");
+    fs::File::options().append(true).open(&log).unwrap().set_len(17 << 20).unwrap();
+    let pid = fs::read_to_string(volume.dir.join("lock")).unwrap();
+    let stderr = format!("/proc/{}/fd/2", pid.split_whitespace().next().unwrap());
+    wait_until("the daemon writes to a new file", || {
+        fs::metadata(&stderr).unwrap().len() < 1 << 20
+    });
+    assert_eq!(fs::read_link(stderr).unwrap(), log.canonicalize().unwrap());
+    assert!(fs::metadata(log.with_extension("log.1")).unwrap().len() >= 17 << 20);
+    mount.umount().ok();
+}
