@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::backends::{BackendSpec, Micros, Price};
 use crate::replication::{Level, WaitOn};
-use crate::types::ByteSize;
+use crate::types::{ByteSize, grouped};
 use crate::volume::Volume;
 
 /// From this round trip on, waiting for each `close` limits a copy to 100 files a second.
@@ -12,6 +12,10 @@ const FAR: Duration = Duration::from_millis(10);
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 /// The size that a forecast assumes for a volume that is smaller than a hundredth of it.
 const EXAMPLE_BYTES: u64 = 100 << 30;
+/// The requests to a bucket that `scripts/bench-scale` counts in its rows `idle` and `trickle`. A
+/// change on its own also costs a checkpoint, which the files of a series share.
+const IDLE_REQUESTS_PER_MONTH: u64 = 30 * 1900;
+const REQUESTS_PER_SEPARATE_CHANGE: u64 = 7;
 
 pub(super) fn notes(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
     let scrub_days = volume.upkeep.read().replication.scrub_days;
@@ -42,10 +46,17 @@ fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String
             )
         });
     }
-    let total = price.of_month(bytes).0.saturating_add(price.of_use(scrubbed, 0).0);
-    let (cents, requests) = (total.div_ceil(10_000), price.of_use(0, 1000));
-    let requests = (requests != Micros(0))
-        .then(|| format!(", plus {requests} per 1,000 files closed or synced"));
+    let used = price.of_use(scrubbed, IDLE_REQUESTS_PER_MONTH);
+    let cents = price.of_month(bytes).0.saturating_add(used.0).div_ceil(10_000);
+    let in_series = price.of_use(0, 1000);
+    let separate = price.of_use(0, 1000 * REQUESTS_PER_SEPARATE_CHANGE);
+    let requests = (in_series != Micros(0)).then(|| {
+        format!(
+            ", and the {} requests of an idle mount; plus {in_series} per 1,000 files closed or synced \
+             in a series, or {separate} if they are 10 s or more apart",
+            grouped(IDLE_REQUESTS_PER_MONTH)
+        )
+    });
     Some(format!(
         "expected cost per month: {}.{:02} for {usage}{}",
         cents / 100,
@@ -87,5 +98,13 @@ mod tests {
         assert!(of(&format!("{priced}&scrub=full")).unwrap().contains("month: 120.00 for"));
         assert!(of("s3://bucket/p?region=us-east-1").unwrap().contains("price_gb_month=PRICE"));
         assert_eq!(of("file:///disk"), None);
+    }
+
+    #[test]
+    fn cost_counts_idle_requests_and_those_of_separate_changes() {
+        let spec = BackendSpec::parse("s3://bucket/p?region=us-east-1&price_request=0.001", &[]);
+        let text = cost(&spec.unwrap(), 0, 30).unwrap();
+        assert!(text.contains("month: 57.00 for"), "{text}");
+        assert!(text.contains(&format!("or {} if", Micros(7_000_000))), "{text}");
     }
 }
