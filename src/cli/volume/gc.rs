@@ -152,6 +152,10 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<(), Failure>
         let points = counted(report.removed_restore_points, "restore point", "restore points");
         output.note(&format!("removed {points}"));
     }
+    let has_deleted = |pass: &GcPass| matches!(pass, GcPass::Backend { collected, .. } if collected.deleted_blocks > 0);
+    if report.locations.iter().any(has_deleted) {
+        output.note("a mount frees the space of replaced packs after an hour");
+    }
     if !run && report.locations.iter().any(has_garbage) {
         output.note(
             "this was a dry run; `cairn gc --run` starts the grace period, and deletes what is due",

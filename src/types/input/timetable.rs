@@ -1,6 +1,7 @@
 //! Bandwidth limits that depend on the time of day, written as for rclone's `--bwlimit`:
 //! `10MiB`, `1MiB:20MiB` or `08:00,512KiB:10MiB Sat-00:00,off 23:00,off`.
 
+use std::collections::HashSet;
 use std::str::FromStr;
 
 use super::size::parse_rate;
@@ -55,6 +56,9 @@ fn rate(text: &str, needs_unit: bool) -> Result<Option<u64>, String> {
     if text.eq_ignore_ascii_case("off") {
         return Ok(None);
     }
+    if text.is_empty() {
+        return Err("a rate is missing; write `off` for no limit, as in 1MiB:off".into());
+    }
     // rclone reads a bare number as KiB per second, and Cairn as bytes.
     if needs_unit && !text.contains(char::is_alphabetic) {
         return Err(format!(
@@ -101,10 +105,14 @@ impl FromStr for Timetable {
             return bandwidth(text).map(constant);
         }
         let mut changes = Vec::new();
+        let mut starts = HashSet::new();
         for entry in text.split_whitespace() {
             let invalid = || format!("`{entry}` is not TIME,RATE; write a timetable {EXAMPLE}");
             let (time, limits) = entry.split_once(',').ok_or_else(invalid)?;
             let (day, minute) = start(time).ok_or_else(invalid)?;
+            if !starts.insert((day, minute)) {
+                return Err(format!("the timetable has two entries for {time}"));
+            }
             let limits = bandwidth(limits)?;
             let days = day.map_or(0..=6, |day| day..=day);
             changes.extend(days.map(|one| (one * MINUTES_PER_DAY + minute, day.is_some(), limits)));
@@ -157,6 +165,8 @@ mod tests {
             ("08:00,off 09:00", "TIME,RATE"),
             ("1MiB:0MiB", "block all"),
             ("0", "block all"),
+            ("1MiB:", "rate is missing"),
+            ("08:00,off 8:00,1MiB", "two entries for 8:00"),
         ] {
             let error = text.parse::<Timetable>().unwrap_err();
             assert!(error.contains(cause), "{text}: {error}");
