@@ -96,10 +96,12 @@ impl Vfs {
                 shrank_at = round.shrank_at;
             }
         }
+        // After an outage, the uploads must also be verified before anything is evicted.
+        let has_awaited_backend = number > MAX_ROUNDS + 1;
         let awaits_backend = || {
             state.stall.as_ref().is_none_or(|stall| stall.bytes_sent != bytes_sent)
                 && shrank_at.elapsed() < OUTAGE_PATIENCE
-                && self.namespace.stats().queued > 0
+                && (has_awaited_backend || self.namespace.stats().queued > 0)
         };
         if number > MAX_ROUNDS && !awaits_backend() {
             tracing::warn!("the cache's disk is nearly full, and nothing can be evicted");
