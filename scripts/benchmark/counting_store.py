@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Protocol
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 MIB = 1 << 20
@@ -34,7 +35,7 @@ CAR_PRAGMA = bytes.fromhex("0aa16776657273696f6e02")
 CAR_DATA_OFFSET = 51
 FIRST_PACK_MS = 1_700_000_000_000
 # They fill one object of the stored index.
-INDEXED_PACKS = 3600
+INDEXED_PACKS = 3500
 MODIFIED = "Tue, 14 Nov 2023 22:13:20 GMT"
 Part = bytes | memoryview
 Block = tuple[bytes, list[Part]]
@@ -87,28 +88,24 @@ class SyntheticFile:
         return [*leaves, (DAG_PB + hashlib.sha256(node).digest(), [node])]
 
 
-def pack_name(number: int) -> str:
-    return f"{FIRST_PACK_MS + number:015}-{base32(number.to_bytes(32, 'little'))}.car"
-
-
-def pack(backend: uuid.UUID, blocks: list[Block]) -> list[Part]:
+def sections(backend: uuid.UUID, blocks: list[Block]) -> list[list[Part]]:
+    """Returns the start of a CAR pack, and then the section of each block."""
     sizes = [sum(map(len, parts)) for _, parts in blocks]
     rows = b"".join(b"\x82" + cbor(2, len(cid), cid) + cbor(0, size) for (cid, _), size in zip(blocks, sizes, strict=True))
     label = cbor_map({"id": cbor(2, 16, blocks[0][0][-16:]), "blocks": cbor(4, len(blocks), rows), "format": cbor(0, 1),
                       "backend": cbor(2, 16, backend.bytes), "created": cbor(0, FIRST_PACK_MS // 1000)})
     root = RAW + hashlib.sha256(label).digest()
     header = cbor_map({"roots": b"\x81\xd8\x2a" + cbor(2, len(root) + 1, b"\0" + root), "version": cbor(0, 1)})
-    body: list[Part] = [varint(len(header)) + header + varint(len(root) + len(label)) + root + label]
-    for (cid, parts), size in zip(blocks, sizes, strict=True):
-        body += [varint(len(cid) + size) + cid, *parts]
-    length = sum(map(len, body))
-    return [CAR_PRAGMA + bytes(16) + struct.pack("<QQQ", CAR_DATA_OFFSET, length, CAR_DATA_OFFSET + length), *body]
+    start = varint(len(header)) + header + varint(len(root) + len(label)) + root + label
+    body: list[list[Part]] = [[varint(len(cid) + size) + cid, *parts] for (cid, parts), size in zip(blocks, sizes, strict=True)]
+    length = len(start) + sum(len(part) for section in body for part in section)
+    return [[CAR_PRAGMA + bytes(16) + struct.pack("<QQQ", CAR_DATA_OFFSET, length, CAR_DATA_OFFSET + length), start], *body]
 
 
 def index_row_ends() -> list[bytes]:
     """Returns what follows the digest in each index row of a pack: the codec, the offset and the length."""
     blocks = SyntheticFile(0).blocks()
-    whole = b"".join(pack(uuid.UUID(int=0), blocks))
+    whole = b"".join(Plain().stream(sections(uuid.UUID(int=0), blocks)))
     return [struct.pack("<BII", 1 if cid.startswith(RAW) else 2, whole.rindex(varint(len(cid) + size) + cid)
                         + len(varint(len(cid) + size)) + len(cid), size)
             for cid, size in ((cid, sum(map(len, parts))) for cid, parts in blocks)]
@@ -121,6 +118,37 @@ def cut(parts: list[Part], start: int, end: int) -> bytes:
         start -= len(part)
         end -= len(part)
     return b"".join(pieces)
+
+
+class Encoding(Protocol):
+    """The stored form of packs and of the head."""
+
+    extension: str
+
+    def stream(self, sections: list[list[Part]]) -> list[Part]: ...
+    def length(self, stream: list[Part]) -> int: ...
+    def read(self, stream: list[Part], start: int, end: int) -> bytes: ...
+    def sign(self, backend: uuid.UUID, head: str) -> str: ...
+
+
+class Plain:
+    extension = "car"
+
+    def stream(self, sections: list[list[Part]]) -> list[Part]:
+        return [part for section in sections for part in section]
+
+    def length(self, stream: list[Part]) -> int:
+        return sum(map(len, stream))
+
+    def read(self, stream: list[Part], start: int, end: int) -> bytes:
+        return cut(stream, start, end)
+
+    def sign(self, backend: uuid.UUID, head: str) -> str:
+        return head.partition("\n")[0]
+
+
+def with_checksum(line: str) -> str:
+    return f"{line}\n{hashlib.sha256(line.encode()).hexdigest()}\n"
 
 
 def refusal(status: int, code: str) -> Response:
@@ -136,35 +164,44 @@ class CountingStore:
         self.objects: dict[str, bytes | int] = {}
         self.keys: list[str] = []
         self.backend = uuid.UUID(int=0)
-        self.pack_bytes = sum(map(len, pack(self.backend, SyntheticFile(0).blocks())))
+        self.encoding: Encoding = Plain()
+        self.pack_bytes = 0
         self.counts: Counter[str] = Counter()
         self.lock = threading.Lock()
         server = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{server.getsockname()[1]}"
         threading.Thread(target=self.accept, args=(server,), daemon=True).start()
 
+    def pack_name(self, number: int) -> str:
+        return f"{FIRST_PACK_MS + number:015}-{base32(number.to_bytes(32, 'little'))}.{self.encoding.extension}"
+
+    def stream(self, blocks: list[Block]) -> list[Part]:
+        return self.encoding.stream(sections(self.backend, blocks))
+
     def add_packs(self, prefix: str, count: int) -> Iterator[str]:
         """Adds packs and their stored index to an unused backend. Yields the input of `synthetic_files`."""
         marker = self.objects[f"{prefix}/cairn-backend.json"]
         assert isinstance(marker, bytes)
         self.backend = uuid.UUID(re.findall(r"[0-9a-f-]{36}", marker.decode())[0])
+        self.pack_bytes = self.encoding.length(self.stream(SyntheticFile(0).blocks()))
         ends = index_row_ends()
         index = []
         for first in range(0, count, INDEXED_PACKS):
             numbers = range(first, min(first + INDEXED_PACKS, count))
             data = bytearray(b"cairn index 1\n")
             for number in numbers:
-                name, blocks = pack_name(number), SyntheticFile(number).blocks()
+                name, blocks = self.pack_name(number), SyntheticFile(number).blocks()
                 self.objects[f"{prefix}/packs/{name}"] = number
                 data += bytes([len(name)]) + name.encode() + struct.pack("<QI", self.pack_bytes, len(blocks))
                 data += b"".join(cid[len(RAW) :] + end for (cid, _), end in zip(blocks, ends, strict=True))
                 root, [node] = blocks[-1]
                 yield f"b{base32(root)} {FILE_BYTES} {FILE_BYTES + len(node)} {len(blocks)}\n"
-            name, cid = f"index-{pack_name(first)}", RAW + hashlib.sha256(data).digest()
-            stored = self.objects[f"{prefix}/packs/{name}"] = b"".join(pack(self.backend, [(cid, [bytes(data)])]))
+            name, cid = f"index-{self.pack_name(first)}", RAW + hashlib.sha256(data).digest()
+            stream = self.stream([(cid, [bytes(data)])])
+            stored = self.objects[f"{prefix}/packs/{name}"] = self.encoding.read(stream, 0, self.encoding.length(stream))
             index.append({"name": name, "bytes": len(stored), "cid": f"b{base32(cid)}", "packs": len(numbers)})
-        head = json.dumps({"format": 1, "generation": 1, "index": index})
-        self.objects[f"{prefix}/packs/head"] = f"{head}\n{hashlib.sha256(head.encode()).hexdigest()}\n".encode()
+        head = with_checksum(json.dumps({"format": 1, "generation": 1, "index": index}))
+        self.objects[f"{prefix}/packs/head"] = with_checksum(self.encoding.sign(self.backend, head)).encode()
         self.keys = sorted(self.objects)
 
     def take(self) -> Counter[str]:
@@ -232,14 +269,19 @@ class CountingStore:
         fields = {"etag": self.etag(key), "last-modified": MODIFIED}
         if method == "HEAD":
             return 200, {**fields, "content-length": str(length)}, b""
-        parts: list[Part] = pack(self.backend, SyntheticFile(stored).blocks()) if isinstance(stored, int) else [stored]
+
+        def part(start: int, end: int) -> bytes:
+            if isinstance(stored, bytes):
+                return stored[start:end]
+            return self.encoding.read(self.stream(SyntheticFile(stored).blocks()), start, end)
+
         if not wanted:
-            return 200, fields, cut(parts, 0, length)
+            return 200, fields, part(0, length)
         first, last = wanted.removeprefix("bytes=").split("-")
         start, end = int(first), min(int(last or length) + 1, length)
         if start >= length:
             return refusal(416, "InvalidRange")
-        return 206, {**fields, "content-range": f"bytes {start}-{end - 1}/{length}"}, cut(parts, start, end)
+        return 206, {**fields, "content-range": f"bytes {start}-{end - 1}/{length}"}, part(start, end)
 
     def delete(self, keys: list[str]) -> Response:
         for key in keys:
