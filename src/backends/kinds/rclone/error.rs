@@ -23,6 +23,20 @@ const PATTERNS: [(&[&str], ErrorKind, &str); 7] = [
         ErrorKind::Denied,
         "the sign-in has expired or was revoked: run `cairn backend login URL` for Google Drive, or else `rclone config reconnect`",
     ),
+    // Drive's message about its request limit begins with "Quota exceeded".
+    (
+        &[
+            "ratelimitexceeded",
+            "rate_limit_exceeded",
+            "for quota metric",
+            "too many requests",
+            "too_many_requests",
+            "slowdown",
+            "error 429",
+        ],
+        ErrorKind::Throttled,
+        "rate limited: set requests= or parallel=",
+    ),
     (
         &[
             "storagequotaexceeded",
@@ -33,11 +47,6 @@ const PATTERNS: [(&[&str], ErrorKind, &str); 7] = [
         ],
         ErrorKind::Full,
         "the remote is full: free space there, or add a backend",
-    ),
-    (
-        &["ratelimitexceeded", "too many requests", "too_many_requests", "slowdown", "error 429"],
-        ErrorKind::Throttled,
-        "rate limited: set requests= or parallel=",
     ),
     (
         &[
@@ -89,6 +98,9 @@ mod tests {
         assert_eq!((daily.kind, daily.retry_after_ms), (ErrorKind::Full, Some(3_600_000)));
         let rate = drive("User Rate Limit Exceeded, userRateLimitExceeded");
         assert_eq!((rate.kind, rate.retry_after_ms), (ErrorKind::Throttled, None));
+        let minute =
+            drive("Quota exceeded for quota metric 'Queries' and limit 'Queries per minute'");
+        assert_eq!(minute.kind, ErrorKind::Throttled);
         let full = drive("The user's Drive storage quota has been exceeded., storageQuotaExceeded");
         assert_eq!((full.kind, full.retry_after_ms), (ErrorKind::Full, None));
         assert_eq!(of_text("unexpected EOF", false).kind, ErrorKind::Other);

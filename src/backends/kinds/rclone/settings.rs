@@ -137,9 +137,10 @@ impl RcloneSettings {
         if let (None, Some(account)) = (&config, &self.account) {
             let set =
                 |name| std::env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-            let dir = set("XDG_CONFIG_HOME").or_else(|| Some(set("HOME")?.join(".config")));
+            let dir =
+                set("XDG_CONFIG_HOME").or_else(|| Some(std::env::home_dir()?.join(".config")));
             let dir = dir.ok_or_else(|| {
-                let text = "HOME is not set: name the file of the Drive sign-in with config=";
+                let text = "the user has no home directory: name the file of the Drive sign-in with config=";
                 BackendError::new(ErrorKind::Invalid, text)
             })?;
             config = Some(dir.join(format!("cairn/gdrive-{account}.conf")));
