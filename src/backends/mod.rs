@@ -47,6 +47,7 @@ pub use self::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage
 pub use self::error::{BackendError, ErrorKind};
 pub(crate) use self::exposure::{is_public, public_warning};
 pub(crate) use self::http::client as http_client;
+pub(crate) use self::http::trust::Trust;
 pub(crate) use self::journal::{JournalMode, JournalStore, RECORD_MAGIC, RecordCipher};
 pub use self::kinds::cluster::ClusterBackend;
 pub use self::kinds::dir::DirBackend;

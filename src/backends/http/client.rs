@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use ::cid::multibase::Base;
 use reqwest::header::{HeaderMap, HeaderValue, RETRY_AFTER};
-use reqwest::{Certificate, Client, ClientBuilder};
+use reqwest::{Client, ClientBuilder, Identity};
 use url::Host;
 
 use super::send_queues::SendQueues;
+use super::trust::Trust;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::runtime::progress::unless_stalled_blocking;
 use crate::runtime::{Bridge, SecretSource};
@@ -43,6 +44,15 @@ pub(crate) fn client(
 
 /// Like [`client`], for a caller that sets more options. A `direct` client bypasses any proxy.
 pub(crate) fn builder(ca: Option<&Path>, direct: bool) -> Result<ClientBuilder, String> {
+    builder_with_identity(ca, direct, None)
+}
+
+/// Like [`builder`]. `identity` has the client's certificate and key in PEM form.
+pub(crate) fn builder_with_identity(
+    ca: Option<&Path>,
+    direct: bool,
+    identity: Option<&[u8]>,
+) -> Result<ClientBuilder, String> {
     // The provider is process-wide. An error only means that it is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
     let mut builder = Client::builder()
@@ -53,15 +63,12 @@ pub(crate) fn builder(ca: Option<&Path>, direct: bool) -> Result<ClientBuilder, 
     if direct {
         builder = builder.no_proxy();
     }
+    let invalid = "cert= and key= must name a certificate and its key, in PEM form";
     if let Some(path) = ca {
-        let shown = path.display();
-        let pem = std::fs::read(path).map_err(|error| format!("ca={shown}: {error}"))?;
-        let none = || format!("ca={shown} has no certificate in PEM form");
-        let bundle = Certificate::from_pem_bundle(&pem).map_err(|_| none())?;
-        if bundle.is_empty() {
-            return Err(none());
-        }
-        builder = builder.tls_certs_only(bundle);
+        let trust = Trust::read(path).map_err(|why| format!("ca={}{why}", path.display()))?;
+        builder = builder.tls_backend_preconfigured(trust.into_config(identity).ok_or(invalid)?);
+    } else if let Some(pem) = identity {
+        builder = builder.identity(Identity::from_pem(pem).map_err(|_| invalid)?);
     }
     Ok(builder)
 }
@@ -148,7 +155,7 @@ impl TransportFailure {
             Self::Name => "cannot resolve the host name: check the spelling and DNS",
             Self::Tls => {
                 "TLS handshake failed: for a private certificate, set ca= to its certificate \
-                 authority"
+                 authority or to the certificate itself, which must name this host"
             }
             Self::Plain => {
                 "the server does not speak TLS: use its TLS port, or remove https from the URL \

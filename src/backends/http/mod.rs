@@ -8,3 +8,4 @@ pub(super) mod lost_requests;
 pub(super) mod multipart;
 pub(super) mod rpc;
 pub(super) mod send_queues;
+pub(super) mod trust;

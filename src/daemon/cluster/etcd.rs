@@ -6,7 +6,7 @@ use std::time::Duration;
 use cid::multibase::Base;
 use parking_lot::Mutex;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
-use reqwest::{Client, Identity, RequestBuilder, StatusCode};
+use reqwest::{Client, RequestBuilder, StatusCode};
 use serde_json::{Value, json};
 use url::Url;
 
@@ -75,15 +75,15 @@ impl Etcd {
     /// # Errors
     /// Fails if a certificate or the credentials cannot be read.
     pub fn new(url: &ClusterUrl) -> Result<Self, String> {
-        let mut builder = http_client::builder(url.ca.as_deref(), true)?;
-        if let Some((cert, key)) = &url.identity {
-            let read = |path: &std::path::PathBuf| {
-                std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))
-            };
-            let identity = Identity::from_pem(&[read(cert)?, b"\n".to_vec(), read(key)?].concat());
-            let invalid = "cert= and key= must name a certificate and its key, in PEM form";
-            builder = builder.identity(identity.map_err(|_| invalid)?);
-        }
+        let read = |path: &std::path::PathBuf| {
+            std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))
+        };
+        let identity = match &url.identity {
+            Some((cert, key)) => Some([read(cert)?, b"\n".to_vec(), read(key)?].concat()),
+            None => None,
+        };
+        let builder =
+            http_client::builder_with_identity(url.ca.as_deref(), true, identity.as_deref())?;
         let credentials = url.auth.as_ref().map(|source| {
             let secret = source.read_token()?;
             let pair = secret.expose().trim().split_once(':');

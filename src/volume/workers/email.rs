@@ -4,20 +4,21 @@
 //! out at the delivery's deadline. The password is read for each attempt, and is removed from
 //! whatever the server responds.
 
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use lettre::Message;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
 use lettre::transport::smtp::Error as SmtpError;
 use lettre::transport::smtp::authentication::{Credentials, Mechanism};
-use lettre::transport::smtp::client::{
-    Certificate, CertificateStore, SmtpConnection, TlsParameters,
-};
+use lettre::transport::smtp::client::{CertificateStore, SmtpConnection, TlsParameters};
 use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
 use lettre::transport::smtp::extension::ClientId;
+use lettre::{Address, Message};
+use parking_lot::Mutex;
 
 use super::delivery::{Attempt, HookResult, Payload, with_retries};
+use crate::backends::Trust;
 use crate::config::{EmailConfig, SmtpTls};
 use crate::replication::AlarmKind;
 use crate::runtime::Worker;
@@ -27,6 +28,8 @@ use crate::volume::file_names::printable_once;
 
 /// Maximum length of the alarm's text in the subject line, in characters.
 const MAX_HEADLINE_CHARS: usize = 100;
+const CERTIFICATE_HINT: &str =
+    "check the host name, or set `ca` to the PEM file of the server or of its authority";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends `alert` to every recipient, retrying transient failures until the deadline.
@@ -37,8 +40,9 @@ pub(super) async fn send(config: EmailConfig, alert: &Payload, deadline: Duratio
         Err(error) => return HookResult::failed(format!("cannot compose the e-mail: {error}")),
     };
     let (is_test, end) = (alert.alarm == AlarmKind::Test, Instant::now() + deadline);
-    let submission = Arc::new(Submission { config, host, message, is_test, end });
-    with_retries(deadline, || {
+    let submission =
+        Arc::new(Submission { config, host, message, is_test, end, sent: Mutex::default() });
+    let result = with_retries(deadline, || {
         let submission = Arc::clone(&submission);
         async move {
             let (sender, receiver) = tokio::sync::oneshot::channel();
@@ -50,7 +54,16 @@ pub(super) async fn send(config: EmailConfig, alert: &Payload, deadline: Duratio
             receiver.await.unwrap_or_else(|_| Attempt::Rejected("the SMTP client crashed".into()))
         }
     })
-    .await
+    .await;
+    if is_test || result.outcome == "ok" || submission.sent.lock().is_empty() {
+        return result;
+    }
+    // A failure would be repeated for those who have the alarm.
+    tracing::error!(
+        server = submission.config.server(),
+        "the SMTP server keeps deferring a recipient"
+    );
+    HookResult::ok(result.answer)
 }
 
 /// Returns this machine's name, restricted to the characters of a domain name.
@@ -137,6 +150,8 @@ struct Submission {
     /// A test fails if any recipient is rejected. A real alarm fails only if all are.
     is_test: bool,
     end: Instant,
+    /// The recipients that earlier attempts have reached.
+    sent: Mutex<Vec<Address>>,
 }
 
 impl Submission {
@@ -169,33 +184,44 @@ impl Submission {
         self.step(&mut connection, &format!("cannot send from {sender}"), |connection| {
             connection.command(Mail::new(Some(sender.clone()), Vec::new()))
         })?;
-        // One wrong address must not keep an alarm from the other recipients.
-        let (mut accepted, mut rejections) = (Vec::new(), Vec::new());
-        for to in self.config.to.iter().map(|mailbox| &mailbox.email) {
+        // One wrong address or busy mailbox must not keep an alarm from the other recipients.
+        let (mut accepted, mut rejections, mut is_deferred) = (Vec::new(), Vec::new(), false);
+        let mut sent = self.sent.lock().clone();
+        for to in
+            self.config.to.iter().map(|mailbox| &mailbox.email).filter(|to| !sent.contains(to))
+        {
             match self.step(&mut connection, &format!("cannot send to {to}"), |connection| {
                 connection.command(Rcpt::new(to.clone(), Vec::new()))
             }) {
-                Ok(_) => accepted.push(to.to_string()),
-                Err(Attempt::Rejected(reason)) => rejections.push(reason),
-                Err(failure) => return Err(failure),
+                Ok(_) => accepted.push(to.clone()),
+                Err(Attempt::Transient(reason)) => {
+                    is_deferred = true;
+                    rejections.push(reason);
+                }
+                Err(Attempt::Rejected(reason) | Attempt::Delivered(reason)) => {
+                    rejections.push(reason);
+                }
             }
         }
-        if accepted.is_empty() {
-            return Err(Attempt::Rejected(rejections.join("; ")));
+        if !accepted.is_empty() {
+            let action = "cannot send the message";
+            self.step(&mut connection, action, |connection| connection.command(Data))?;
+            self.step(&mut connection, action, |connection| connection.message(&self.message))?;
+            sent.append(&mut accepted);
+            self.sent.lock().clone_from(&sent);
         }
-        let action = "cannot send the message";
-        self.step(&mut connection, action, |connection| connection.command(Data))?;
-        self.step(&mut connection, action, |connection| connection.message(&self.message))?;
-        // The server has accepted the message, so do not wait long for its goodbye.
+        // The outcome is known, so do not wait long for the server's goodbye.
         if connection.set_timeout(Some(Duration::from_millis(200))).is_ok() {
             connection.abort();
         }
-        let sent = format!("sent to {}", accepted.join(", "));
+        let names: Vec<String> = sent.iter().map(ToString::to_string).collect();
+        let success = (!sent.is_empty()).then(|| format!("sent to {}", names.join(", ")));
+        let answer = success.iter().chain(&rejections).cloned().collect::<Vec<_>>().join("; ");
         if rejections.is_empty() {
-            return Ok(Attempt::Delivered(sent));
-        }
-        let answer = format!("{sent}; {}", rejections.join("; "));
-        if self.is_test {
+            return Ok(Attempt::Delivered(answer));
+        } else if is_deferred {
+            return Err(Attempt::Transient(answer));
+        } else if self.is_test || sent.is_empty() {
             return Err(Attempt::Rejected(answer));
         }
         tracing::error!(server = self.config.server(), "the SMTP server rejected a recipient");
@@ -205,9 +231,14 @@ impl Submission {
     /// Connects and, unless the hook is unencrypted, completes the TLS handshake.
     fn connect(&self) -> Result<SmtpConnection, Attempt> {
         let config = &self.config;
-        let tls = (config.tls != SmtpTls::None).then(|| self.tls_parameters()).transpose();
+        let ca = config.ca.as_ref().filter(|_| config.tls != SmtpTls::None).map(|path| {
+            Trust::read(path).map_err(|why| format!("cannot use `ca` {}{why}", path.display()))
+        });
+        let ca = ca.transpose().map_err(Attempt::Rejected)?;
+        let tls =
+            (config.tls != SmtpTls::None).then(|| self.tls_parameters(ca.is_some())).transpose();
         let tls = tls.map_err(Attempt::Rejected)?;
-        let hello = ClientId::Domain(self.host.clone());
+        let hello = self.client_id();
         let mut connection = SmtpConnection::connect(
             (config.host.as_str(), config.port),
             Some(self.remaining()?.min(CONNECT_TIMEOUT)),
@@ -216,32 +247,55 @@ impl Submission {
             None,
         )
         .map_err(|error| failure(&format!("cannot connect to {}", config.server()), &error))?;
-        let Some(tls) = tls.filter(|_| config.tls == SmtpTls::StartTls) else {
-            return Ok(connection);
-        };
-        if !connection.can_starttls() {
-            return Err(Attempt::Rejected(format!(
-                "{} does not offer STARTTLS, so nothing was sent; use smtps:// with its TLS port, \
-                 or allow unencrypted mail with tls = \"none\"",
-                config.server()
-            )));
-        }
         let action = format!("cannot start TLS with {}", config.server());
-        self.step(&mut connection, &action, |connection| connection.starttls(&tls, &hello))?;
+        if let Some(tls) = tls.filter(|_| config.tls == SmtpTls::StartTls) {
+            if !connection.can_starttls() {
+                return Err(Attempt::Rejected(format!(
+                    "{} does not offer STARTTLS, so nothing was sent; use smtps:// with its TLS port, \
+                     or allow unencrypted mail with tls = \"none\"",
+                    config.server()
+                )));
+            }
+            self.step(&mut connection, &action, |connection| connection.starttls(&tls, &hello))?;
+        }
+        if let Some(ca) = ca {
+            let chain = connection.certificate_chain().map_err(|error| failure(&action, &error))?;
+            let verified = ca.verify_chain(&config.host, chain);
+            verified.map_err(|error| {
+                Attempt::Rejected(format!("{action}: {error}; {CERTIFICATE_HINT}"))
+            })?;
+        }
         Ok(connection)
     }
 
-    fn tls_parameters(&self) -> Result<TlsParameters, String> {
+    /// RFC 5321 allows only a fully qualified name, or else the client's address.
+    fn client_id(&self) -> ClientId {
+        if self.host.trim_matches('.').contains('.') {
+            return ClientId::Domain(self.host.clone());
+        }
+        // Connecting a UDP socket selects the address, and sends nothing.
+        let own_address = || {
+            let server =
+                (self.config.host.as_str(), self.config.port).to_socket_addrs().ok()?.next()?;
+            let socket =
+                UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+            socket.connect(server).and_then(|()| socket.local_addr()).ok()
+        };
+        match own_address().map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip()) {
+            IpAddr::V4(address) => ClientId::Ipv4(address),
+            IpAddr::V6(address) => ClientId::Ipv6(address),
+        }
+    }
+
+    /// With `has_ca`, the caller checks the certificate, before it sends anything but `EHLO`.
+    fn tls_parameters(&self, has_ca: bool) -> Result<TlsParameters, String> {
         // The provider is process-wide. An error means that it is already installed.
         drop(rustls::crypto::ring::default_provider().install_default());
         let mut builder = TlsParameters::builder(self.config.host.clone());
-        if let Some(path) = &self.config.ca {
-            let unusable = |cause: String| format!("cannot use `ca` {}: {cause}", path.display());
-            let pem = std::fs::read(path).map_err(|error| unusable(error.to_string()))?;
-            let authorities =
-                Certificate::from_pem(&pem).map_err(|error| unusable(cause(&error)))?;
-            builder =
-                builder.certificate_store(CertificateStore::None).add_root_certificate(authorities);
+        if has_ca {
+            builder = builder
+                .certificate_store(CertificateStore::None)
+                .dangerous_accept_invalid_certs(true);
         }
         builder.build().map_err(|error| format!("cannot set up TLS: {}", cause(&error)))
     }
@@ -280,8 +334,7 @@ fn failure(action: &str, error: &SmtpError) -> Attempt {
     let is_reply = error.status().is_some();
     // The client reports the failures of a handshake as network errors, so only their text differs.
     if !is_reply && cause.contains("invalid peer certificate") {
-        let hint = "check the host name, or set `ca` to the PEM file of the server's authority";
-        Attempt::Rejected(format!("{action}: {cause}; {hint}"))
+        Attempt::Rejected(format!("{action}: {cause}; {CERTIFICATE_HINT}"))
     } else if !is_reply && cause.contains("corrupt message") {
         Attempt::Rejected(format!("{action}: the port does not use implicit TLS; use smtp://"))
     } else if !is_reply && (error.is_timeout() || cause.contains("temporarily unavailable")) {

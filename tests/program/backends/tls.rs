@@ -8,7 +8,7 @@ use cairnfs::runtime::Bridge;
 use cairnfs::types::Block;
 
 use crate::backends::s3::certificates;
-use crate::support::{ClusterPeer, KuboDaemon, TlsFront, World, skip};
+use crate::support::{ClusterPeer, DavKind, DavServer, KuboDaemon, TlsFront, World, skip};
 
 /// Asserts that `url` is trusted with its CA (`ca=`), and rejected with a hint if the CA is missing
 /// or different.
@@ -47,6 +47,42 @@ fn kubo_tls_requires_its_ca() {
     let Some(front) = TlsFront::start(&world, test, kubo.port(), &cert, &key) else { return };
     let url = format!("ipfs+https://127.0.0.1:{}/tls?durable=1", front.port());
     is_trusted_by_its_authority_only(&url, &ca, &other);
+}
+
+#[test]
+fn self_signed_certificate_is_trusted_as_curl_trusts_it() {
+    let (world, test) = (World::new(), "tls::self_signed");
+    let Some(server) = DavServer::start(&world, DavKind::Rclone, test) else { return };
+    let make = |name: &str, subject: &str| {
+        let words = format!(
+            "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout {name}.key -out {name}.pem -subj {subject}"
+        );
+        world.run_ok("openssl", &words.split(' ').collect::<Vec<_>>());
+        (world.path(&format!("{name}.pem")), world.path(&format!("{name}.key")))
+    };
+    let (stranger, _) = make("stranger", "/CN=127.0.0.1");
+    for (name, subject, is_trusted) in [
+        ("named", "/CN=nas -addext subjectAltName=IP:127.0.0.1", true),
+        ("common", "/CN=127.0.0.1", true),
+        ("misnamed", "/CN=127.0.0.1 -addext subjectAltName=DNS:nas", false),
+        ("unnamed", "/CN=nas", false),
+    ] {
+        let (cert, key) = make(name, subject);
+        let Some(front) = TlsFront::start(&world, test, server.port(), &cert, &key) else { return };
+        let url = server.url_by(front.port(), name, "").replacen("webdav:", "webdavs:", 1);
+        for (ca, expected) in [(&cert, is_trusted), (&stranger, false)] {
+            let (ca, address) =
+                (ca.to_str().unwrap(), format!("https://127.0.0.1:{}/", front.port()));
+            let curl = world.run("curl", &["-s", "--noproxy", "*", "--cacert", ca, &address]);
+            let opened = open(&BackendSpec::parse(&format!("{url}&ca={ca}"), &[]).unwrap(), true);
+            assert_eq!(
+                (opened.is_ok(), curl.code == 0),
+                (expected, expected),
+                "{name}: {:?}",
+                opened.err()
+            );
+        }
+    }
 }
 
 #[test]

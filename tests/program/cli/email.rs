@@ -137,6 +137,32 @@ fn test_alert_needs_tls_a_trusted_certificate_and_the_password() {
 }
 
 #[test]
+fn busy_mailbox_delays_only_its_own_message() {
+    let world = World::new();
+    let Some(server) = SmtpServer::start(&world, "email::busy") else { return };
+    let volume = world.volume(&[], "min=1,target=1");
+    add_hook(&volume, &["full@example.org", "busy@example.org", "a@example.org"], &[&server.plain]);
+    let (_, _, other) = certificates(&world.make_dir("other")).unwrap();
+    for smtp in [&server.starttls, &server.implicit] {
+        add_hook(
+            &volume,
+            &["b@example.org"],
+            &[smtp, &format!("ca = '{}'", other.display()), &server.login],
+        );
+    }
+    let run = volume.cairn(&["hooks", "test"]).fails(1, &["3 of 3 hooks failed"]);
+    assert!(
+        run.stdout.contains("sent to a@example.org, busy@example.org; cannot send to full@"),
+        "{run:?}"
+    );
+    assert_eq!(run.stdout.matches("invalid peer certificate").count(), 2, "{run:?}");
+    let messages = server.messages();
+    let received: Vec<&Value> = messages.iter().map(|one| &one["to"]).collect();
+    assert_eq!(received, [&json!(["a@example.org"]), &json!(["busy@example.org"])]);
+    assert!(messages[0]["hello"].as_str().unwrap().contains('.'), "{}", messages[0]);
+}
+
+#[test]
 fn alarm_arrives_with_paths_that_add_no_header() {
     let Some(world) = World::mountable("email::alarm") else { return };
     let Some(server) = SmtpServer::start(&world, "email::alarm") else { return };

@@ -3,7 +3,7 @@
 Usage: smtp_server.py MAILBOX CERT KEY PASSWORD
 
 Prints its plain, STARTTLS and implicit TLS ports on one line, then appends each message to
-MAILBOX as a line of JSON. It rejects nobody@, and defers busy@ once.
+MAILBOX as a line of JSON. It rejects nobody@, defers busy@ once, and full@ always.
 """
 
 import asyncio
@@ -35,6 +35,8 @@ class Handler:
         if address.startswith("busy@") and not self.deferred:
             self.deferred = True
             return "451 try again later"
+        if address.startswith("full@"):
+            return "452 mailbox full"
         envelope.rcpt_tos.append(address)
         return "250 OK"
 
@@ -42,6 +44,7 @@ class Handler:
         message = email.message_from_bytes(envelope.content, policy=email.policy.default)
         record = {
             "to": envelope.rcpt_tos,
+            "hello": session.host_name,
             "encrypted": server.transport.get_extra_info("ssl_object") is not None,
             "authenticated": bool(session.authenticated),
             "headers": {name.lower(): str(value) for name, value in message.items()},

@@ -1,0 +1,129 @@
+//! Trusts the certificates in a `ca` file as curl does.
+//!
+//! rustls alone rejects a server's own certificate if it is marked as an authority, which `openssl req
+//! -x509` does by default, and ignores the common name.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
+use x509_parser::certificate::X509Certificate;
+
+/// The certificates of one PEM file. Each is trusted as an authority, and as a server's own.
+#[derive(Debug)]
+pub(crate) struct Trust {
+    certificates: Vec<CertificateDer<'static>>,
+    verifier: Arc<WebPkiServerVerifier>,
+}
+
+fn parse<'c>(certificate: &'c CertificateDer<'_>) -> Result<X509Certificate<'c>, Error> {
+    let parsed = x509_parser::parse_x509_certificate(certificate);
+    Ok(parsed.map_err(|_| CertificateError::BadEncoding)?.1)
+}
+
+/// The common name counts only in a certificate without alternative names.
+fn has_common_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> bool {
+    let common = certificate.subject().iter_common_name().last().and_then(|one| one.as_str().ok());
+    matches!(certificate.subject_alternative_name(), Ok(None))
+        && common.is_some_and(|common| common.eq_ignore_ascii_case(&name.to_str()))
+}
+
+impl Trust {
+    /// Reads a PEM file. The error follows the file's name in a message.
+    pub fn read(path: &Path) -> Result<Self, String> {
+        let pem = std::fs::read(path).map_err(|error| format!(": {error}"))?;
+        let none = || " has no certificate in PEM form".to_owned();
+        let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+        let (certificates, mut roots) = (certificates.map_err(|_| none())?, RootCertStore::empty());
+        roots.add_parsable_certificates(certificates.iter().cloned());
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let verifier =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
+        Ok(Self { certificates, verifier: verifier.map_err(|_| none())? })
+    }
+
+    /// Returns a client's configuration. `identity` has its certificate and key in PEM form.
+    pub(super) fn into_config(self, identity: Option<&[u8]>) -> Option<ClientConfig> {
+        let builder =
+            ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(self));
+        let mut config = match identity {
+            None => builder.with_no_client_auth(),
+            Some(pem) => {
+                let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().ok()?;
+                builder
+                    .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(pem).ok()?)
+                    .ok()?
+            }
+        };
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        Some(config)
+    }
+
+    /// Checks the certificates with which `host` has completed a handshake.
+    pub fn verify_chain(&self, host: &str, chain: Vec<Vec<u8>>) -> Result<(), Error> {
+        let chain: Vec<CertificateDer<'_>> = chain.into_iter().map(Into::into).collect();
+        let (own, others) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        let name = ServerName::try_from(host).map_err(|_| Error::UnsupportedNameType)?;
+        self.verify_server_cert(own, others, &name, &[], UnixTime::now()).map(drop)
+    }
+}
+
+impl ServerCertVerifier for Trust {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let verdict = if self.certificates.contains(own) {
+            let (validity, now) = (parse(own)?.validity().clone(), now.as_secs().cast_signed());
+            if now < validity.not_before.timestamp() {
+                return Err(CertificateError::NotValidYet.into());
+            } else if now > validity.not_after.timestamp() {
+                return Err(CertificateError::Expired.into());
+            }
+            verify_server_name(&ParsedCertificate::try_from(own)?, name)
+        } else {
+            // It checks the name last.
+            self.verifier.verify_server_cert(own, others, name, ocsp, now).map(drop)
+        };
+        match verdict {
+            Err(Error::InvalidCertificate(
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+            )) if has_common_name(&parse(own)?, name) => {}
+            verdict => verdict?,
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verifier.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verifier.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.verifier.supported_verify_schemes()
+    }
+}
