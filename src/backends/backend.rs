@@ -1,6 +1,7 @@
 //! The [`Backend`] trait and the types in its signatures.
 
 use std::ops::Range;
+use std::time::SystemTime;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -79,6 +80,18 @@ pub struct ListPage {
     pub blocks: Vec<(Cid, u64)>,
     /// Cursor for the next page, or `None` on the last page.
     pub next: Option<String>,
+}
+
+/// A request that `cairn backend test` cannot provoke with a few blocks.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Trial {
+    /// An upload of this many bytes. The pack layout replaces 0 with the size of its largest pack.
+    FullPack(usize),
+    /// A batch deletion with keys that do not exist.
+    BatchDelete,
+    /// An upload that is damaged in transit. A store that accepts it gets a notice.
+    WrongChecksum,
 }
 
 /// A content-addressed block store.
@@ -212,6 +225,18 @@ pub trait Backend: Send + Sync + 'static {
     #[doc(hidden)]
     fn notices(&self) -> Vec<Notice> {
         Vec::new()
+    }
+
+    /// Returns when the first Object Lock ends, if that is known. Makes no request.
+    #[doc(hidden)]
+    fn locked_until(&self) -> Option<SystemTime> {
+        None
+    }
+
+    /// Runs a trial on scratch objects. Returns `false` if it does not apply to this backend.
+    #[doc(hidden)]
+    async fn run_trial(&self, _trial: Trial) -> Result<bool, BackendError> {
+        Ok(false)
     }
 
     /// Returns the name of the pack that holds a block, if it is known. Makes no request.

@@ -43,6 +43,7 @@ mod url_input;
 pub(crate) mod watched;
 pub mod wrap;
 
+pub(crate) use self::backend::Trial;
 pub use self::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 pub use self::error::{BackendError, ErrorKind};
 pub(crate) use self::exposure::{is_public, public_warning};
@@ -57,6 +58,7 @@ pub use self::kinds::peer;
 pub use self::kinds::pinning::PinningBackend;
 #[cfg(feature = "rclone")]
 pub(crate) use self::kinds::rclone::login::DriveLogin;
+pub(crate) use self::kinds::s3::lock::{ObjectLock, Renewed};
 pub use self::layout::blocks::block_paths;
 pub(crate) use self::layout::pack::encoded::age_payload::{
     Identity as AgeIdentity, NewFile as NewAgeFile, Payload as AgePayload,
@@ -70,6 +72,7 @@ pub(crate) use self::layout::plain_folder::PlainFolder;
 pub use self::leaves::{Leaves, Source};
 pub(crate) use self::notice::{Notice, Topic};
 pub use self::open::{InvalidBackendUrl, kind_of, open, open_in, publisher, retriever};
+pub(crate) use self::open::{object_lock, with_recorded_lock};
 pub use self::operation::Operation;
 pub(crate) use self::overlap::mount_point_of;
 pub use self::overlap::{overlaps, refuse_overlap};

@@ -19,17 +19,24 @@ pub enum Topic {
     Funds,
     Proofs,
     SigningKey,
+    Unflushed,
+    UncheckedUploads,
+    UnreadableNames,
+    Collection,
+    Trimming,
 }
 
 impl Topic {
     /// The topics that raise an alarm.
-    pub const URGENT: [Self; 6] = [
+    pub const URGENT: [Self; 8] = [
         Self::Archived,
         Self::LockRenewal,
         Self::PastVersions,
         Self::Funds,
         Self::Proofs,
         Self::SigningKey,
+        Self::Collection,
+        Self::Trimming,
     ];
 
     /// Returns the name that ends the subject of an alarm.
@@ -44,6 +51,11 @@ impl Topic {
             Self::Funds => "funds",
             Self::Proofs => "proofs",
             Self::SigningKey => "signing_key",
+            Self::Unflushed => "unflushed",
+            Self::UncheckedUploads => "unchecked_uploads",
+            Self::UnreadableNames => "unreadable_names",
+            Self::Collection => "gc",
+            Self::Trimming => "trim",
         }
     }
 
@@ -59,13 +71,22 @@ impl Topic {
             Self::Archived => {
                 "remove the lifecycle rule that archives them, then run `cairn backend recover`"
             }
-            Self::LockRenewal => "check that the keys allow s3:PutObjectRetention",
+            Self::LockRenewal => {
+                "check that the bucket has Object Lock, and that the keys allow s3:PutObjectRetention \
+                 and s3:GetObjectRetention"
+            }
             Self::PastVersions => {
                 "change the keys, and copy the data to a new prefix with `cairn backend replace`"
             }
             Self::Funds => "deposit USDFC for the wallet in Filecoin Pay",
             Self::Proofs => "contact the provider, or move the data with `cairn backend replace`",
             Self::SigningKey => "authorize the session key for the wallet again",
+            Self::Unflushed => "make the server flush or keep another copy, then set durable=1",
+            Self::UncheckedUploads => "use https, or keep another backend",
+            Self::UnreadableNames => "a recovery from this backend may return an older tree",
+            Self::Collection | Self::Trimming => {
+                "check that the backend allows deletions; `cairn backend test` tries them"
+            }
         }
     }
 }

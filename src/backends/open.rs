@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use url::Url;
 
@@ -16,6 +16,8 @@ use super::error::{BackendError, ErrorKind};
 use super::http::client;
 use super::kinds::kubo::descriptor::KuboConfig;
 use super::kinds::kubo::{Publisher, Retriever};
+use super::kinds::s3::S3Settings;
+use super::kinds::s3::lock::ObjectLock;
 use super::layout::plain_folder::{PlainFolder, PlainFolderSlot};
 use super::registry::config::{BackendConfig, OpenContext};
 use super::registry::kind::BackendKind;
@@ -262,6 +264,25 @@ pub fn publisher(spec: &BackendSpec, name: &str) -> Result<Publisher, BackendErr
 pub fn retriever(spec: &BackendSpec) -> Result<Option<Retriever>, BackendError> {
     let Ok(parsed) = parse(&spec.url) else { return Ok(None) };
     parsed.config.downcast_ref::<KuboConfig>().map(|kubo| Retriever::new(&kubo.address)).transpose()
+}
+
+/// Returns the Object Lock that a URL asks for, unless the URL is read-only. Sends no request.
+pub(crate) fn object_lock(spec: &BackendSpec) -> Result<Option<ObjectLock>, BackendError> {
+    let parsed = parse_spec(spec)?;
+    let settings = parsed.config.downcast_ref::<S3Settings>().filter(|_| !parsed.options.read_only);
+    settings.map_or(Ok(None), S3Settings::object_lock)
+}
+
+/// Returns `spec` with the `lock=` that was last renewed at its address, if it has none of its own and
+/// those locks have not ended. May send a request.
+pub(crate) fn with_recorded_lock(spec: &BackendSpec) -> Result<Option<BackendSpec>, BackendError> {
+    let parsed = parse_spec(spec)?;
+    let settings = parsed.config.downcast_ref::<S3Settings>().filter(|_| !parsed.options.read_only);
+    let recorded = settings.map_or(Ok(None), |settings| settings.recorded_lock(OPEN_DEADLINE))?;
+    let locked = recorded
+        .filter(|one| one.until() > SystemTime::now())
+        .map(|one| spec.with(&one.settings()));
+    locked.transpose().map_err(|error| BackendError::new(ErrorKind::Invalid, error.to_string()))
 }
 
 /// Opens a backend.

@@ -20,7 +20,7 @@ const ALARM: u64 = 100_000_000_000;
 /// Default for `priority=`, which orders backends under `strategy=priority`.
 const PRIORITY: u32 = 100;
 /// Upper limit for `gather=`. A file has one replica fewer while its upload is delayed.
-const GATHER_MAX: Duration = Duration::from_mins(1);
+const GATHER_MAX: Duration = Duration::from_hours(1);
 
 /// An amount of money in millionths of the user's currency unit.
 #[derive(
@@ -246,7 +246,7 @@ impl PlaceSettings {
                     self.gather = Some(time);
                     Ok(())
                 }
-                Ok(_) => Err(format!("gather={value}: write a time such as 500ms, at most 1m")),
+                Ok(_) => Err(format!("gather={value}: write a time such as 500ms, at most 1h")),
                 Err(error) => Err(format!("gather: {error}")),
             },
             "requests" => number(key, value).map(|n| self.requests = Some(n)),

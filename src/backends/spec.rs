@@ -239,11 +239,22 @@ impl BackendSpec {
 
     /// Returns the notices that the URL does not already accept.
     pub(crate) fn unaccepted(&self, mut notices: Vec<Notice>) -> Vec<Notice> {
-        notices.retain(|notice| {
-            notice.topic != Topic::Versioned
-                || !has_flag(&self.url, Setting::VERSIONED.key) && self.value_of("lock").is_none()
+        notices.retain(|notice| match notice.topic {
+            Topic::Versioned => !has_flag(&self.url, Setting::VERSIONED.key) && !self.is_locked(),
+            Topic::Unflushed => !has_flag(&self.url, Setting::DURABLE.key),
+            _ => true,
         });
         notices
+    }
+
+    /// Returns whether the URL has `lock=`.
+    pub(crate) fn is_locked(&self) -> bool {
+        self.value_of("lock").is_some()
+    }
+
+    /// Describes the fees of this kind of backend, if it has its own.
+    pub(crate) fn fees(&self) -> Option<String> {
+        parse(&self.url).ok()?.kind.fees.map(str::to_owned)
     }
 
     /// Returns the host name, or `None` if the backend is on this machine.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::state::DaemonState;
+use crate::admin::backup::locks::LockedTargets;
 use crate::admin::files::names::NameEditor;
 use crate::admin::schedule::scheduler::Scheduler;
 use crate::protocol::failure::{Failure, failed};
@@ -50,6 +51,7 @@ pub(super) fn start_workers(
         RestorePointKeeper::new(volume)
             .start(&volume.vfs, mountpoint.clone())
             .map_err(no_thread)?;
+        LockedTargets::start_renewing(volume).map_err(no_thread)?;
         Scheduler::start(volume, mountpoint).map_err(no_thread)?;
     }
     Ok(())

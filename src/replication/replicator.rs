@@ -280,6 +280,7 @@ impl Replicator {
         let paused = shared.registry.fleet().read().is_paused();
         let patience = if paused { Duration::ZERO } else { patience };
         loop {
+            self.flush_batches();
             let now = self.progress();
             progress(now);
             // A pending release of a surplus replica puts no data at risk.
@@ -296,6 +297,15 @@ impl Replicator {
             if over || !shared.calls.pause(Duration::from_millis(20)) {
                 return self.progress().pending == 0 || self.is_fully_replicated();
             }
+        }
+    }
+
+    /// Ends the long `gather=` delays. A caller that waits for the whole queue repeats this.
+    pub(crate) fn flush_batches(&self) {
+        let now = self.shared.clock.now();
+        let is_holding = self.shared.machine.lanes().lock().flush(now);
+        if is_holding {
+            self.shared.wake_workers();
         }
     }
 

@@ -22,7 +22,7 @@ use super::startup::{Intent, StartOptions};
 use crate::backends::encryption::credential::Credential;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::state::StateFile;
-use crate::backends::{Backend, BackendSpec};
+use crate::backends::{Backend, BackendSpec, Topic};
 use crate::config::{Config, LocalChange, LocalRole};
 use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
@@ -62,6 +62,8 @@ pub(crate) struct Recovery {
     pub lost_changes: Option<NamedFiles>,
     /// A newer checkpoint is damaged, so its changes are lost.
     pub has_lost_checkpoint: bool,
+    /// No backend could read all of its names, so a newer checkpoint may be hidden.
+    pub has_unreadable_names: bool,
     /// Backends that could not be reached. They may have a newer checkpoint.
     pub unreachable: Vec<BackendSpec>,
     pub settings: RestoredSettings,
@@ -72,7 +74,8 @@ pub(crate) struct Recovery {
 impl Recovery {
     /// Returns whether data that a backend had stored is missing, although all of them answered.
     pub fn has_lost_data(&self) -> bool {
-        let has_lost_changes = self.lost_changes.is_some() || self.has_lost_checkpoint;
+        let has_lost_changes =
+            self.lost_changes.is_some() || self.has_lost_checkpoint || self.has_unreadable_names;
         self.unreachable.is_empty() && (self.unreadable.files > 0 || has_lost_changes)
     }
 }
@@ -302,11 +305,17 @@ fn load(
         unchecked_files,
         lost_changes,
         has_lost_checkpoint,
+        has_unreadable_names: survey.backends.iter().all(lacks_names)
+            && !survey.backends.is_empty(),
         unreachable,
         settings,
         conflicts: 0,
     };
     Ok((recovery, backends.specs, saved))
+}
+
+fn lacks_names(surveyed: &Surveyed) -> bool {
+    surveyed.backend.notices().iter().any(|notice| notice.topic == Topic::UnreadableNames)
 }
 
 fn size_with_journal(namespace: &Namespace, mut bytes: u64) -> Result<u64, MetadataError> {

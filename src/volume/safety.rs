@@ -17,8 +17,8 @@ use crate::backends::{Topic, public_warning};
 use crate::config::Upkeep;
 use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
 use crate::protocol::operations::status::safety::{
-    BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Following, Safety,
-    UnreplicatedChanges,
+    BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Following, LockExpiry,
+    Safety, UnreplicatedChanges,
 };
 use crate::replication::machine::{Candidate, Places};
 use crate::replication::{
@@ -65,6 +65,9 @@ const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 5] = [
     ),
 ];
 
+/// Starts the subject of the alarm for a backup target whose locks were not renewed.
+pub(crate) const BACKUP_LOCK_ALARM: &str = "backup_lock/";
+
 /// A follower whose updates have failed for this long is `behind`.
 const STALE_AFTER_MS: u64 = 15_000;
 /// Maximum number of queue entries that one `cairn status` reads.
@@ -106,6 +109,9 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
     if alarm.subject.starts_with(crate::replication::MASS_CHANGE) {
         return "if the change was not intended, stop its cause and run that command".to_owned();
     }
+    if alarm.subject.starts_with(BACKUP_LOCK_ALARM) {
+        return "fix the cause, then run `cairn backup renew --from URL`; with --stop, the target is given up".to_owned();
+    }
     if let Some((_, topic)) = notice_of(alarm) {
         return topic.advice().to_owned();
     }
@@ -117,7 +123,11 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
 
 /// Returns the kind and subject of the alarm for an urgent notice of a backend.
 fn alarm_for(id: &BackendId, topic: Topic) -> (AlarmKind, String) {
-    let kind = if topic == Topic::Funds { AlarmKind::Cost } else { AlarmKind::BelowMin };
+    let kind = match topic {
+        Topic::Funds => AlarmKind::Cost,
+        Topic::Collection | Topic::Trimming => AlarmKind::Capacity,
+        _ => AlarmKind::BelowMin,
+    };
     (kind, format!("{id}/{}", topic.as_str()))
 }
 
@@ -324,6 +334,7 @@ impl Assessor {
             conflicts,
             warnings,
             public_backends,
+            locks: self.locks(),
             unreplicated,
             backlog: None,
             lag_ms: lag.as_millis() as u64,
@@ -351,6 +362,13 @@ impl Assessor {
             }
         }
         (places, unchecked)
+    }
+
+    fn locks(&self) -> Vec<LockExpiry> {
+        let backends = self.registry.reachable().into_iter();
+        backends
+            .filter_map(|(id, one)| Some(LockExpiry::new(id.to_string(), one.locked_until()?)))
+            .collect()
     }
 
     fn recovery_checks(&self, places: &Places) -> BTreeMap<BackendId, CheckRecord> {

@@ -32,9 +32,14 @@ const settings = {
   rejecting: false,
   confirmationMs: 5,
   serving: true,
+  // The pieces from this ID on are not served.
+  hiddenFrom: null,
+  // How long after the chain the provider learns of a new data set.
+  registrationMs: 0,
 }
 const [stored, uploads, transactions] = [new Map(), new Map(), new Map()]
 const [dataSets, waiting, nonces] = [[], [], new Set()]
+let earlyAdditions = 0
 
 class Refusal extends Error {
   constructor(status, text) {
@@ -146,7 +151,7 @@ const ROUTES = {
     Object.assign(settings, changes)
     const pieces = dataSets.flatMap((set) => set.pieces)
     for (const piece of nextProvingPeriod ? pieces : []) piece.state = piece.state.replace('scheduled', 'removed')
-    return [200, { waiting: waiting.length, pieces }]
+    return [200, { waiting: waiting.length, pieces, transactions: transactions.size, earlyAdditions }]
   },
   'GET /pdp/ping': () => [200, Buffer.alloc(0)],
   'POST /pdp/piece'({ pieceCid }) {
@@ -163,7 +168,8 @@ const ROUTES = {
   },
   'GET /pdp/piece\\?pieceCid=(.+)': (_, [pieceCid]) => [need(stored.has(pieceCid), 404, 'not found') && 200, { pieceCid }],
   'GET /piece/(.+)'(_, [cid], request) {
-    const data = need(settings.serving && stored.get(cid), 404, 'piece not found')
+    const isHidden = dataSets.some((set) => set.pieces.slice(settings.hiddenFrom ?? Infinity).some((piece) => piece.cid === cid))
+    const data = need(settings.serving && !isHidden && stored.get(cid), 404, 'piece not found')
     const range = /^bytes=(\d+)-(\d+)$/.exec(request.headers.range ?? '')
     return range ? [206, data.subarray(Number(range[1]), Number(range[2]) + 1)] : [200, data]
   },
@@ -177,6 +183,7 @@ const ROUTES = {
     const hash = send(() => {
       if (dataSets.some((other) => other.payer === payer && other.clientDataSetId === clientDataSetId)) return undefined
       set.id = dataSets.push(set)
+      set.registered = Date.now() + settings.registrationMs
       return { dataSetId: set.id, confirmedPieceIds: addPieces() }
     })
     return [201, Buffer.alloc(0), { location: `/pdp/data-sets/created/${hash}` }]
@@ -184,10 +191,15 @@ const ROUTES = {
   'GET /pdp/data-sets/created/(.+)'(_, [hash]) {
     const { txStatus, result } = need(transactions.get(hash), 404, 'transaction not found')
     const ok = txStatus === 'pending' ? null : Boolean(result)
-    return [200, { createMessageHash: hash, dataSetCreated: Boolean(result), service: 'public', txStatus, ok, ...result }]
+    const dataSetCreated = Boolean(result) && dataSet(result.dataSetId).registered <= Date.now()
+    return [200, { createMessageHash: hash, dataSetCreated, service: 'public', txStatus, ok, ...result }]
   },
   async 'POST /pdp/data-sets/(\\d+)/pieces'({ pieces, extraData }, [id]) {
     need(settings.endEpoch === 0, 409, 'the data set is terminated')
+    const isRegistered = dataSet(id).registered <= Date.now()
+    earlyAdditions += isRegistered ? 0 : 1
+    need(isRegistered, 404, 'data set not found')
+    need(pieces.length <= 40, 400, 'too many pieces')
     const addPieces = await addition(dataSet(id), pieces, extraData)
     const hash = send(() => ({ confirmedPieceIds: addPieces() }))
     return [201, Buffer.alloc(0), { location: `/pdp/data-sets/${id}/pieces/added/${hash}` }]
@@ -196,13 +208,15 @@ const ROUTES = {
     const { txStatus, result } = need(transactions.get(txHash), 404, 'transaction not found')
     return [200, { txHash, txStatus, dataSetId: Number(id), pieceCount: 1, addMessageOk: result ? true : null, piecesAdded: Boolean(result), ...result }]
   },
-  async 'DELETE /pdp/data-sets/(\\d+)/pieces/(\\d+)'({ extraData }, [id, pieceId]) {
+  async 'DELETE /pdp/data-sets/(\\d+)/pieces/(\\d+)'({ extraData, pieceIds }, [id, pieceId]) {
+    const ids = pieceIds ?? [pieceId]
     const set = dataSet(id)
     const [signature] = viem.decodeAbiParameters([{ type: 'bytes' }], extraData)
-    await verify(set.payer, 'SchedulePieceRemovals', { clientDataSetId: set.clientDataSetId, pieceIds: [BigInt(pieceId)] }, signature)
-    const piece = need(set.pieces[pieceId], 404, 'piece not found')
-    need(piece.state === 'active', 500, 'the piece is already scheduled for removal')
-    return [200, { txHash: send(() => piece.state === 'active' && Object.assign(piece, { state: 'scheduled' })) }]
+    await verify(set.payer, 'SchedulePieceRemovals', { clientDataSetId: set.clientDataSetId, pieceIds: ids.map((one) => BigInt(one)) }, signature)
+    const pieces = ids.map((one) => need(set.pieces[one], 404, 'piece not found'))
+    const areActive = () => pieces.every((piece) => piece.state === 'active')
+    need(areActive(), 500, 'the piece is already scheduled for removal')
+    return [200, { txHash: send(() => areActive() && pieces.map((piece) => Object.assign(piece, { state: 'scheduled' }))) }]
   },
   'GET /pdp/data-sets/(\\d+)'(_, [id]) {
     const pieces = active(dataSet(id)).map(({ id: pieceId, cid }) => ({ pieceId, pieceCid: cid, subPieceCid: cid, subPieceOffset: 0 }))

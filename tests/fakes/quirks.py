@@ -14,6 +14,7 @@ from pathlib import Path
 
 UPSTREAM, DIRECTORY = int(sys.argv[1]), Path(sys.argv[2])
 LOG = (DIRECTORY / "requests").open("a", buffering=1)
+FLIPPED = DIRECTORY / "flipped"
 LOCK = threading.Lock()
 last_write = {}
 # The objects written while the quirk `archive` was off. A later write makes one readable again.
@@ -76,8 +77,16 @@ class Handler(BaseHTTPRequestHandler):
         """Returns the status and code with which an imitated store rejects this request."""
         if "no-batch-delete" in quirks and self.command == "POST":
             return 501, "NotImplemented"
+        if "no-deletes" in quirks and self.command == "DELETE":
+            return 403, "AccessDenied"
         if self.command != "PUT":
             return None
+        if "one-checksum" in quirks and self.headers["Content-MD5"] and self.headers["x-amz-checksum-crc32c"]:
+            return 400, "InvalidRequest"
+        if "16m" in quirks and int(self.headers["Content-Length"] or 0) > 16 << 20:
+            return 413, ""
+        if "no-retention" in quirks and "?retention" in self.path and "/tmp/" not in self.path:
+            return 403, "AccessDenied"
         if "ceph" in quirks and self.headers.get("If-Match", "").startswith('"'):
             return 412, "PreconditionFailed"
         if "no-conditions" in quirks and (self.headers["If-Match"] or self.headers["If-None-Match"]):
@@ -94,6 +103,15 @@ class Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["Content-Length"] or 0))
         if refusal := self.refusal(quirks):
             return self.refuse(*refusal)
+        if "no-deletes" in quirks and self.command == "POST":
+            entry = "<Error><Key>{}</Key><Code>AccessDenied</Code><Message>imitated</Message></Error>"
+            errors = "".join(entry.format(key) for key in re.findall("<Key>(.*?)</Key>", body.decode()))
+            return self.reply(200, [], f"<DeleteResult>{errors}</DeleteResult>".encode(), "imitated")
+        if "flip-journal-once" in quirks and body and "/journal/" in self.path and not FLIPPED.exists():
+            FLIPPED.touch()
+            body = body[:-1] + bytes([body[-1] ^ 1])
+        if "ignores-checksums" in quirks and self.command == "PUT" and body == b"uest\n":
+            return self.reply(200, [], b"", "imitated")
         is_archived = "archive" in quirks and self.path in old_objects
         if is_archived and self.command == "GET":
             return self.refuse(403, "InvalidObjectState")

@@ -154,6 +154,7 @@ fn wait_until_empty(
     let total = replica_count(volume, id);
     let (mut last, mut progressed_at) = (total, Instant::now());
     loop {
+        volume.replicator.flush_batches();
         let left = replica_count(volume, id);
         if left == 0 {
             return Ok(());

@@ -251,6 +251,7 @@ fn wait_until_healed(
 ) -> Result<Ailing, Error> {
     let (mut last, mut progressed_at) = ((Ailing::default(), 0), Instant::now());
     loop {
+        volume.replicator.flush_batches();
         let (start, mut now) = (Instant::now(), Ailing::default());
         scope
             .each(volume, &mut |roots| volume.replicator.survey(roots, &mut now).map_err(failed))?;

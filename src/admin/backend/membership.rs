@@ -12,7 +12,7 @@ use crate::admin::files::names::NameEditor;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::some_of;
 use crate::archive::Shelf;
-use crate::backends::{Backend, BackendSpec, public_warning, wrap};
+use crate::backends::{Backend, BackendError, BackendSpec, object_lock, public_warning, wrap};
 use crate::config::Config;
 use crate::metadata::{BackendRecord, CopyRecord, EventKind};
 use crate::protocol::failure::{ErrorCode, Failure};
@@ -223,6 +223,11 @@ fn wrap_backend(volume: &Volume, opened: Arc<dyn Backend>, spec: &BackendSpec) -
     wrap::for_spec(opened, deadline, spec)
 }
 
+fn unchanged(error: BackendError) -> Error {
+    let text = format!("{error}\nNothing was changed; the backend keeps its current settings");
+    Error::new(ErrorCode::Failed, text).caused_by(error)
+}
+
 impl Operation for SetBackend {
     /// If the backend cannot be opened with the new settings, nothing changes, unless it was
     /// already unreachable.
@@ -253,6 +258,10 @@ impl Operation for SetBackend {
             volume.registry.statuses().iter().any(|other| other.id == id && other.read_only);
         let read_only = read_only || volume.registry.write_refusal().is_some();
         let wanted = if read_only { changed.read_only() } else { changed.clone() };
+        let changes_lock = self.values.keys().any(|key| key.starts_with("lock"));
+        if changes_lock && let Some(lock) = object_lock(&wanted).map_err(failed)? {
+            volume.bridge.block_on(lock.test()).map_err(unchanged)?;
+        }
         if converts && wanted.is_read_only() {
             return Err(usage(format!("backend `{id}` is read-only, so it cannot be encrypted")));
         } else if converts {
@@ -261,11 +270,7 @@ impl Operation for SetBackend {
         let unencrypted =
             volume.registry.get(&id).filter(|_| converts).map(|old| Arc::downgrade(&old));
         let opened = match connect::open_backend(&wanted, &volume.dir, mountpoint, false)? {
-            Err(error) if volume.registry.get(&id).is_some() => {
-                let text =
-                    format!("{error}\nNothing was changed; the backend keeps its current settings");
-                return Err(Error::new(ErrorCode::Failed, text).caused_by(error));
-            }
+            Err(error) if volume.registry.get(&id).is_some() => return Err(unchanged(error)),
             opened => opened.map(|opened| wrap_backend(volume, opened, &changed)),
         };
         spec.clone_from(&changed);
@@ -273,6 +278,10 @@ impl Operation for SetBackend {
         volume.registry.change(changed.clone(), opened);
         if let Some(handle) = &unencrypted {
             super::encryption::await_uploads(volume, handle);
+        }
+        if changes_lock {
+            // This starts the renewal.
+            volume.replicator.look_at_space();
         }
         let keys: Vec<String> = self.values.into_keys().collect();
         for key in &keys {

@@ -253,6 +253,7 @@ fn wait_until_moved(
     let (mut last, mut progressed_at, mut most) = (None, Instant::now(), 0);
     let mut known = (job.clone(), MoveReport::default());
     loop {
+        volume.replicator.flush_batches();
         if let Some(worker) = &offline_worker {
             worker.step()?;
         }

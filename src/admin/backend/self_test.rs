@@ -10,7 +10,8 @@ use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::open_with_keys;
 use crate::backends::{
-    Backend, BackendError, BackendSpec, JournalMode, JournalStore, Presence, open,
+    Backend, BackendError, BackendSpec, JournalMode, JournalStore, Presence, Trial, object_lock,
+    open,
 };
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::backend::membership::{
@@ -50,6 +51,14 @@ impl Steps {
         let value = result?;
         self.rows.push(BackendTestStep { step: name.to_owned(), ok: true, ms });
         Ok(value)
+    }
+
+    /// Runs a trial, and lists it only if it applies to the backend.
+    fn trial(&mut self, name: &str, backend: &dyn Backend, trial: Trial) -> Result<(), Error> {
+        if !self.step(name, backend.run_trial(trial))? {
+            self.rows.pop();
+        }
+        Ok(())
     }
 
     /// Fails unless the result of the last step `holds`.
@@ -109,6 +118,9 @@ fn test_opened(backend: &dyn Backend, spec: BackendSpec) -> Result<BackendTestRe
     if backend.capabilities().read_only {
         read_test(backend, &mut steps)?;
     } else {
+        if let Some(lock) = object_lock(&spec).map_err(failed)? {
+            steps.step("lock", lock.test())?;
+        }
         write_test(backend, &mut steps)?;
     }
     let warnings = spec.unaccepted(backend.notices()).iter().map(ToString::to_string).collect();
@@ -141,6 +153,9 @@ fn write_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Error> {
     if let Some(journal) = backend.journal() {
         journal_test(journal, steps)?;
     }
+    steps.trial("full pack", backend, Trial::FullPack(0))?;
+    steps.trial("batch delete", backend, Trial::BatchDelete)?;
+    steps.trial("wrong checksum", backend, Trial::WrongChecksum)?;
     steps.step("usage", backend.usage()).map(drop)
 }
 

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::DirBuilderExt;
 
+use super::locks::{LockedTargets, test_lock};
 use super::log::BackupLog;
 use super::target::Job;
 use crate::admin::error::{Error, failed, usage};
@@ -50,6 +51,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     if matches!(request.target, Location::Directory(_)) && !Repository::exists(&request.target)? {
         log.refuse_missing_disk(&request.target)?;
     }
+    test_lock(&request.target)?;
     let target = Repository::open(&request.target, &request.credentials, Access::Write)?;
     log.note_target(&request.target);
     let caches = volume.dir.join(CACHE_FOLDER);
@@ -82,7 +84,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
         load: &mut |id| replicator.fetch(id).map_err(|error| io_error(&error)),
         prefetch: &prefetch,
     };
-    let created =
+    let mut created =
         job.run("the backup", |progress| create(&target, source, &request.options, progress))?;
     // A run that finds no change writes nothing, so that an unused disk can sleep.
     if !created.unchanged {
@@ -94,5 +96,11 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
             problems: created.unreadable.count,
         });
     }
+    let renewed = LockedTargets::of(&volume.dir).renew_after_backup(&request.target);
+    let renewed = renewed.map_err(|error| {
+        failed(format!("backup {} is stored, but not all of it is locked: {error}", created.id))
+    })?;
+    created.locked_until =
+        renewed.map(|one| humantime::format_rfc3339_seconds(one.until()).to_string());
     Ok(created)
 }

@@ -1,9 +1,12 @@
 //! A volume's backup log, in the folder `backup-log`. It records the last backup, the last
-//! drill, and the disk of each directory target.
+//! drill, the disk of each directory target, and the targets whose locks it renews.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::admin::error::Error;
 use crate::archive::backup::Location;
@@ -45,8 +48,35 @@ impl BackupLog {
         }
     }
 
-    fn record(&self, name: &str) -> Option<BackupRecord> {
+    fn record<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         serde_json::from_slice(&std::fs::read(self.folder.join(name)).ok()?).ok()
+    }
+
+    /// Returns the records whose names start with `prefix`, sorted by name.
+    pub(super) fn records<T: DeserializeOwned>(&self, prefix: &str) -> Vec<(String, T)> {
+        let entries = std::fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let mut names: Vec<String> =
+            entries.filter_map(|one| one.file_name().into_string().ok()).collect();
+        names.retain(|name| {
+            name.starts_with(prefix) && Path::new(name).extension() == Some("json".as_ref())
+        });
+        names.sort();
+        names
+            .into_iter()
+            .filter_map(|name| self.record(&name).map(|record| (name, record)))
+            .collect()
+    }
+
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.folder.join(name).exists()
+    }
+
+    pub(super) fn note(&self, name: &str, record: &impl Serialize) {
+        self.save(name, serde_json::to_vec(record).map_err(Into::into));
+    }
+
+    pub(super) fn remove(&self, name: &str) -> std::io::Result<()> {
+        std::fs::remove_file(self.folder.join(name))
     }
 
     pub fn last_backup(&self) -> Option<BackupRecord> {
@@ -58,11 +88,11 @@ impl BackupLog {
     }
 
     pub fn note_backup(&self, record: &BackupRecord) {
-        self.save(BACKUP, serde_json::to_vec(record).map_err(Into::into));
+        self.note(BACKUP, record);
     }
 
     pub fn note_drill(&self, record: &BackupRecord) {
-        self.save(DRILL, serde_json::to_vec(record).map_err(Into::into));
+        self.note(DRILL, record);
     }
 
     /// Remembers where the disk of a directory target is mounted.

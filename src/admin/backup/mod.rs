@@ -4,6 +4,7 @@ pub(crate) mod car_import;
 pub(crate) mod create;
 pub(crate) mod import;
 pub(crate) mod interruption;
+pub(crate) mod locks;
 pub(crate) mod log;
 pub(crate) mod remote;
 pub(crate) mod target;

@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::memory;
 use super::summary::{Diagnosis, Verdict};
 use crate::admin::backend::migration;
+use crate::admin::backup::locks::LockedTargets;
 use crate::admin::backup::log::BackupLog;
 use crate::admin::error::Error;
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -59,6 +60,8 @@ fn build_report(volume: &Volume) -> VolumeStatus {
     let mut safety = assessor.assess();
     safety.warnings.splice(..0, Protections::warning(&volume.dir));
     safety.warnings.extend(open_folder_warning(&volume.dir));
+    safety.locks.extend(LockedTargets::of(&volume.dir).expiries());
+    safety.locks.sort();
     // Status must still answer when rows are damaged.
     if let Err(error) = crate::volume::safety::add_backlog(volume, &mut safety) {
         safety.warnings.push(format!("cannot read the replication queue: {error}"));

@@ -108,6 +108,9 @@ pub(crate) struct Created {
     pub fingerprint: String,
     /// No backup was added, because `id` already has the same files.
     pub unchanged: bool,
+    /// When the first Object Lock of the target ends, unless it is renewed (RFC 3339).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locked_until: Option<String>,
 }
 
 /// A file whose content is still to be stored.
@@ -632,5 +635,6 @@ pub(crate) fn create(
         long_names,
         fingerprint,
         unchanged: head_bytes == 0,
+        locked_until: None,
     })
 }

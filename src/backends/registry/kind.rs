@@ -37,6 +37,8 @@ pub struct BackendKind {
     pub(crate) gather: Duration,
     /// How long a write may wait for a confirmation, in addition to its transfer.
     pub(crate) confirmation_time: Duration,
+    /// What `cairn backend add` says about fees.
+    pub(crate) fees: Option<&'static str>,
     /// The time allowed for opening and for creating a backend, if the usual one is too short.
     open_deadlines: (Duration, Duration),
 }
@@ -70,6 +72,7 @@ impl BackendKind {
             has_read_only_probe: false,
             gather: Duration::from_secs(1),
             confirmation_time: Duration::ZERO,
+            fees: None,
             open_deadlines: (Duration::ZERO, Duration::ZERO),
         }
     }
@@ -114,6 +117,10 @@ impl BackendKind {
 
     pub(crate) const fn with_confirmation_time(self, confirmation_time: Duration) -> Self {
         Self { confirmation_time, ..self }
+    }
+
+    pub(crate) const fn with_fees(self, fees: &'static str) -> Self {
+        Self { fees: Some(fees), ..self }
     }
 
     pub(crate) const fn with_open_deadlines(self, open: Duration, create: Duration) -> Self {

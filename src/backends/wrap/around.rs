@@ -2,13 +2,14 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use uuid::Uuid;
 
-use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
+use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Trial, Usage};
 use crate::backends::error::BackendError;
 use crate::backends::journal::JournalStore;
 use crate::backends::leaves::Leaves;
@@ -236,5 +237,13 @@ impl<A: Around> Backend for Wrapped<A> {
 
     fn notices(&self) -> Vec<Notice> {
         self.inner.notices()
+    }
+
+    fn locked_until(&self) -> Option<SystemTime> {
+        self.inner.locked_until()
+    }
+
+    async fn run_trial(&self, trial: Trial) -> Result<bool, BackendError> {
+        self.inner.run_trial(trial).await
     }
 }

@@ -87,6 +87,23 @@ pub(crate) enum BackupVerb {
     Release(OneBackup),
     /// Remove one backup; the next prune frees its space.
     Rm(OneBackup),
+    /// Renew the Object Lock of a target with lock=; needs no volume and no key.
+    ///
+    /// Each backup does this too, and so does a mounted volume for the targets that it has used.
+    #[command(
+        after_help = "Example:\n  cairn backup renew --from 's3://vault/backups?region=eu-central-1&lock=30d'"
+    )]
+    Renew {
+        /// Backend URL that holds the backups.
+        #[arg(long, value_name = "TARGET")]
+        from: String,
+        /// Make the target and the volumes forget the lock, so that it runs out.
+        #[arg(long)]
+        stop: bool,
+        /// A volume folder that has used the target, besides the mounted ones.
+        #[arg(long, value_name = "DIR")]
+        volume: Option<PathBuf>,
+    },
     /// Remove the locks of commands that have ended on other machines.
     Unlock {
         /// Directory or backend URL that holds the backups.

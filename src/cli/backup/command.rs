@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::args::{BackupVerb, Create, ExcludeArguments, OneBackup, Restore, path_in_backup};
 use super::text;
+use crate::admin::backup::locks::{self, LockedTargets};
 use crate::admin::backup::log::BackupLog;
 use crate::archive::backup::browse::{BackupFile, Browser, ListedBackups, Visit, Walk};
 use crate::archive::backup::error::BackupError;
@@ -43,6 +44,11 @@ struct Unlocked {
     removed_locks: u64,
 }
 
+#[derive(Serialize)]
+struct RenewedLocks<'t> {
+    locked_until: Option<&'t str>,
+}
+
 fn with_progress<T>(
     output: &Output,
     work: impl FnOnce(Progress<'_>) -> Result<T, BackupError>,
@@ -67,6 +73,43 @@ pub(crate) fn warn_of_shared_disk(target: &Location, volume: &Target, output: &O
              should be on another disk, check that this is mounted"
         ));
     }
+}
+
+/// Returns the folders of the mounted volumes, and of `named`.
+fn known_volumes(named: Option<&Target>) -> impl Iterator<Item = PathBuf> {
+    let mounted = mounts().into_iter().map(|mount| mount.volume);
+    mounted.chain(named.map(|one| one.volume().to_owned()))
+}
+
+fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+    let target = Location::parse(from)?;
+    let named = match volume {
+        None => Target::of_volume(None).ok(),
+        volume => Some(Target::of_volume(volume)?),
+    };
+    let mut users = known_volumes(named.as_ref()).map(|dir| LockedTargets::of(&dir));
+    if stop {
+        let was_known =
+            users.try_fold(false, |found, one| one.forget(&target).map(|known| found || known))?;
+        match locks::stop(&target) {
+            Ok(had_lock) if had_lock || was_known => {}
+            Ok(_) => {
+                return Err(Failure::new(ErrorCode::NotFound, format!("{target} has no lock")));
+            }
+            // The target may be gone for good.
+            Err(error) if was_known => output.note(&format!("warning: {error}")),
+            Err(error) => return Err(error.into()),
+        }
+        let sentence =
+            format!("The locks of {target} are not renewed until the next backup with lock=.");
+        output.sentence(&RenewedLocks { locked_until: None }, &sentence);
+        return Ok(());
+    }
+    let renewed = locks::renew(&target)?;
+    users.for_each(|one| one.note_renewal(&target, renewed));
+    let until = humantime::format_rfc3339_seconds(renewed.until()).to_string();
+    output.sentence(&RenewedLocks { locked_until: Some(&until) }, &text::locked(&until));
+    Ok(())
 }
 
 /// Drills the backup that `at` selects, or the newest of each directory.
@@ -97,9 +140,9 @@ fn drill_backups(
         let is_source = |dir: &PathBuf| {
             Identity::load(dir).is_ok_and(|one| one.id.to_string() == manifest.volume)
         };
-        let volumes = mounts().into_iter().map(|mount| mount.volume);
-        let named = Target::of_volume(None).ok().map(|one| one.volume().to_owned());
-        if let Some(dir) = volumes.chain(named).find(is_source).filter(|_| outcome.is_ok()) {
+        let named = Target::of_volume(None).ok();
+        if let Some(dir) = known_volumes(named.as_ref()).find(is_source).filter(|_| outcome.is_ok())
+        {
             BackupLog::of(&dir).note_drill(&BackupRecord::of_drill(
                 &manifests[..=position],
                 &arguments.location()?,
@@ -324,6 +367,7 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<(), Failure> {
             change(&one, BackupChange::Released, output, |target, id| target.set_hold(id, false))
         }
         BackupVerb::Rm(one) => change(&one, BackupChange::Removed, output, Repository::remove),
+        BackupVerb::Renew { from, stop, volume } => renew(&from, stop, volume, output),
         BackupVerb::Unlock { from } => {
             let removed_locks = Repository::unlock(&Location::parse(&from)?)?;
             let sentence = format!("Removed {}.", counted(removed_locks, "lock", "locks"));

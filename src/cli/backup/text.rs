@@ -70,6 +70,10 @@ pub(super) fn file(file: &BackupFile) -> String {
     }
 }
 
+pub(super) fn locked(until: &str) -> String {
+    format!("What the target holds now is locked until at least {}.", local_time(until))
+}
+
 pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
     let mut lines = vec![
         format!(
@@ -85,6 +89,7 @@ pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
             if created.encrypted { "encrypted" } else { "not encrypted" }
         ),
     ];
+    lines.extend(created.locked_until.as_deref().map(locked));
     if created.unknown_parts > 0 {
         lines.push(format!(
             "{} could not be reused without the private key; pass --identity to do so.",

@@ -199,6 +199,11 @@ impl Report<'_> {
         self.field("policy", policy);
         self.print_backups();
         self.print_recovery_check();
+        let locks = self.safety().into_iter().flat_map(|safety| &safety.locks);
+        self.list(
+            "locked",
+            locks.map(|one| format!("until {}: {}", local_time(&one.until), one.name)),
+        );
         if let Some(following) = self.safety().and_then(|safety| safety.following.as_ref()) {
             return self.field("following", &following.to_string());
         }

@@ -220,6 +220,13 @@ fn report(recovery: &Recovery, dir: &Path, readable: u64) {
             humantime::format_rfc3339_seconds(recovered.manifest.created.to_system())
         ));
     }
+    if recovery.has_unreadable_names {
+        print_stderr(format_args!(
+            "cairn: the backend has objects that it does not serve, so changes after {} may be \
+             missing; recover into another folder once it serves them",
+            humantime::format_rfc3339_seconds(recovered.manifest.created.to_system())
+        ));
+    }
     if *conflicts > 0 {
         let count = counted(*conflicts as u64, "conflict", "conflicts");
         print_stderr(format_args!("cairn: the volume has {count}; see `cairn conflict ls`"));

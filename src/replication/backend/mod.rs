@@ -5,4 +5,5 @@ pub(super) mod local;
 pub(super) mod probe;
 pub(super) mod registry;
 pub(super) mod status;
+mod upkeep;
 mod write_gate;

@@ -10,6 +10,7 @@ use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use super::status::{BackendState, BackendStatus};
+use super::upkeep::UpkeepFailures;
 use super::write_gate::{GateState, WriteGate};
 use crate::backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
 use crate::backends::{
@@ -176,6 +177,7 @@ pub struct Registry {
     is_following: AtomicBool,
     is_passive: AtomicBool,
     peers: OnceLock<Arc<dyn Peers>>,
+    pub(in crate::replication) upkeep: UpkeepFailures,
 }
 
 /// Classifies a failure to open. Whatever the cause, such a backend cannot be read either.
@@ -214,6 +216,7 @@ impl Registry {
         Self {
             fleet,
             entries: RwLock::default(),
+            upkeep: UpkeepFailures::default(),
             clock,
             ownership: RwLock::default(),
             gate: Arc::default(),
@@ -539,6 +542,7 @@ impl Registry {
 
     /// Removes a backend and cancels its calls. Returns false if it is unknown.
     pub fn remove(&self, id: &BackendId) -> bool {
+        self.upkeep.forget(id);
         let removed = self.entries.write().remove(id);
         self.fleet.write().remove(id);
         self.activity.note();
@@ -559,7 +563,7 @@ impl Registry {
 
     /// Returns the notices of the backends that have been opened.
     pub(crate) fn notices(&self) -> Vec<(BackendId, Notice)> {
-        let mut all = Vec::new();
+        let mut all = self.upkeep.notices();
         for (id, entry) in self.entries.read().iter() {
             let notices = entry.backend.as_ref().map(|backend| backend.notices());
             let notices = entry.spec.unaccepted(notices.unwrap_or_default());

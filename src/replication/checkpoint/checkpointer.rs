@@ -119,6 +119,8 @@ struct State {
     history: LocalHistory,
     /// A backend needs this checkpoint to restore everything that was acknowledged.
     required: u64,
+    /// The newest checkpoint that a caller has waited for.
+    awaited: u64,
     /// The value of `local_syncs` that the last checkpoint contains.
     local_syncs_written: u64,
     /// Backends that have a publisher thread.
@@ -212,6 +214,7 @@ impl Checkpointer {
             policy,
             definitions: options.definitions.clone(),
             floor: session.floor.max(history.highest()).max(highest_local(&options.dir)?),
+            awaited: 0,
             required: history.last_change.as_ref().map_or(0, |change| change.sequence),
             inherited: options.dir.join(INHERITED).try_exists()?,
             history,
@@ -270,6 +273,14 @@ impl Checkpointer {
         let mut state = self.state.lock();
         if *self.events.borrow() == seen {
             self.changed.wait_for(&mut state, time);
+        }
+    }
+
+    fn note_awaited(&self, sequence: u64) {
+        let mut state = self.state.lock();
+        if state.awaited < sequence {
+            state.awaited = sequence;
+            self.notify();
         }
     }
 
@@ -426,6 +437,7 @@ impl Checkpointer {
     ) -> Result<CheckpointStatus, ReplicationError> {
         self.namespace.engine().persist()?;
         let sequence = self.write_shared(base)?;
+        self.note_awaited(sequence);
         let start = Instant::now();
         let mut state = self.state.lock();
         while start.elapsed() < most && self.registry.access() == BackendAccess::Write {

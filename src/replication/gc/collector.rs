@@ -13,6 +13,7 @@ use super::mark::Mark;
 use super::nodes::{NodeReader, fetch_missing_roots};
 use super::sweep::{Owners, Sweep};
 use super::tracker::Tracker;
+use crate::backends::Topic;
 use crate::backends::{Backend, ErrorKind};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{ContentRecord, InodeRecord, PinState};
@@ -139,6 +140,19 @@ impl BackendCollector {
     /// Like [`BackendCollector::collect`]. Passes the counts so far to `progress` after each page
     /// of the listing and each batch of deletions.
     pub(crate) fn collect_with_progress(
+        &self,
+        id: &BackendId,
+        mode: CollectMode,
+        progress: &dyn Fn(&Collected),
+    ) -> Result<Collected, ReplicationError> {
+        let result = self.run_pass(id, mode, progress);
+        if matches!(mode, CollectMode::Delete(_)) {
+            self.shared.registry.upkeep.note(id, Topic::Collection, &result);
+        }
+        result
+    }
+
+    fn run_pass(
         &self,
         id: &BackendId,
         mode: CollectMode,

@@ -5,7 +5,7 @@
 //! chains that began within it.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -28,6 +28,8 @@ const MAX_QUEUED_BYTES: usize = 16 << 20;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A segment counts as at least this large, so that the size limit also bounds their number.
 const MIN_SEGMENT_WEIGHT: u64 = 16 << 10;
+/// A paced backend gets its queue at once from this size on.
+const MAX_PACED_BYTES: usize = 4 << 20;
 const DELETE_BATCH: usize = 256;
 
 /// A backend that can take records now.
@@ -35,6 +37,8 @@ pub(super) struct Target {
     pub id: BackendId,
     pub backend: Arc<dyn Backend>,
     pub down: Cancel,
+    /// The time between two writes that no caller needs.
+    pub pace: Duration,
 }
 
 /// The records after `after` that a backend has received without a gap.
@@ -61,9 +65,18 @@ struct Active {
     /// The run with the records in flight and in `queue`.
     queued: Run,
     queue: Vec<Bytes>,
+    pace: Duration,
+    last_write: Option<Instant>,
 }
 
 impl Active {
+    /// Returns how much longer the queue waits, if no caller needs a record after `needed`.
+    fn pause(&self, needed: u64) -> Option<Duration> {
+        let left = self.pace.checked_sub(self.last_write?.elapsed())?;
+        let is_small = self.queue.iter().map(Bytes::len).sum::<usize>() < MAX_PACED_BYTES;
+        (is_small && needed <= self.run.stored).then_some(left)
+    }
+
     /// A backend that was down or reopened may not be the storage that has the earlier records.
     fn continues_at(&self, target: &Target) -> bool {
         !self.down.is_cancelled() && self.backend.ptr_eq(&Arc::downgrade(&target.backend))
@@ -104,6 +117,8 @@ pub(crate) struct Streams {
     progress: watch::Sender<()>,
     /// A run has ended, so chains may have fewer copies than were acknowledged.
     interrupted: AtomicBool,
+    /// The newest record that a caller needs on the paced backends.
+    needed: AtomicU64,
     pub(super) write_times: WriteTimes,
 }
 
@@ -190,7 +205,15 @@ impl Streams {
         let active = stream.active.get_or_insert_with(|| {
             let run = Run { after: header.previous, stored: 0, anchor: 0 };
             let (backend, down) = (Arc::downgrade(&target.backend), target.down.clone());
-            Active { backend, down, run, queued: run, queue: Vec::new() }
+            Active {
+                backend,
+                down,
+                run,
+                queued: run,
+                queue: Vec::new(),
+                pace: target.pace,
+                last_write: None,
+            }
         });
         (active.queued.stored, active.queued.anchor) = (header.sequence, header.anchor);
         active.queue.push(record.clone());
@@ -201,6 +224,13 @@ impl Streams {
     pub(super) fn notify(&self) {
         drop(self.all.lock());
         self.queued.notify_all();
+    }
+
+    /// Makes the paced backends write the records up to `record` now.
+    pub(super) fn hurry(&self, record: u64) {
+        if self.needed.fetch_max(record, Ordering::AcqRel) < record {
+            self.notify();
+        }
     }
 
     /// Waits for a backend's queued records. Returns `None` when its appender should exit.
@@ -215,8 +245,15 @@ impl Streams {
                 stream.has_appender = false;
                 return None;
             };
-            if !active.queue.is_empty() {
-                let target = Target { id: id.clone(), backend, down: active.down.clone() };
+            let pause = active.pause(self.needed.load(Ordering::Acquire));
+            if !active.queue.is_empty() && pause.is_none() {
+                active.last_write = Some(Instant::now());
+                let target = Target {
+                    id: id.clone(),
+                    backend,
+                    down: active.down.clone(),
+                    pace: active.pace,
+                };
                 return Some(Batch {
                     target,
                     run: active.queued,
@@ -224,7 +261,10 @@ impl Streams {
                 });
             }
             drop(backend);
-            self.queued.wait(&mut all);
+            match pause {
+                Some(pause) => drop(self.queued.wait_for(&mut all, pause)),
+                None => self.queued.wait(&mut all),
+            }
         }
     }
 

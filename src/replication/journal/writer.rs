@@ -15,6 +15,7 @@ use super::appender::Appender;
 use super::quorum::Quorum;
 use super::record::{Edit, Header, Patch};
 use super::streams::{Run, Target};
+use crate::backends::kind_named;
 use crate::metadata::{Chain, InodeRecord};
 use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::error::ReplicationError;
@@ -133,7 +134,16 @@ impl Journal {
         let target = |place: &Candidate| {
             let (backend, down) = registry.get_with_cancel(&place.id)?;
             let backend = registry.paced_if_limited(&place.id).unwrap_or(backend);
-            backend.journal().is_some().then(|| Target { id: place.id.clone(), backend, down })
+            // Such a kind allows few requests, and a write takes several.
+            let is_paced =
+                kind_named(backend.kind()).is_some_and(|kind| kind.gather > DEFAULT_DELAY);
+            let pace = place.settings.gather.filter(|_| is_paced).unwrap_or_default() / 2;
+            backend.journal().is_some().then(|| Target {
+                id: place.id.clone(),
+                backend,
+                down,
+                pace,
+            })
         };
         let places = registry.places();
         places.all.iter().filter(|one| one.available && one.durable).filter_map(target).collect()
@@ -385,6 +395,13 @@ impl Journal {
                 return Ok(Receipt::Refused);
             }
             requirements.extend(self.worker_quorum(&stored, ticket, quorum));
+            if expected.iter().any(|target| !target.pace.is_zero()) {
+                expected.retain(|target| target.pace.is_zero());
+                let unpaced = self.requirements(&stored, &expected, quorum);
+                if workers.is_some() || !unpaced.into_iter().all(Requirement::is_attainable) {
+                    streams.hurry(ticket.record);
+                }
+            }
             let is_late = start.elapsed() >= self.shared.options.level_deadline;
             let waiter = self.shared.registry.waiter(&quorum.policy, !stored.is_empty(), is_late);
             match waiter.decide(&requirements) {

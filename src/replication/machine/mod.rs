@@ -46,6 +46,7 @@ pub use self::planning::placement::{Choice, Rank, Ranking, Wanted, certain, choo
 pub use self::planning::planner::{Content, Dirty, Moment, Verdict, is_aged, passed_over, plan};
 pub(crate) use self::queue::backend_queues::EXPRESS_WORKER;
 pub use self::queue::backend_queues::{Lanes, Taken, Work};
+pub(crate) use self::queue::batching::LONG_DELAY;
 pub use self::queue::pace::Pace;
 pub use self::queue::rate_limit::Bucket;
 pub use self::queue::task::Task;

@@ -1,12 +1,14 @@
 //! Waits until a pin has the replicas that its policy's consistency level requires.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::deadline::{LevelDeadline, Patience};
 use crate::metadata::{ContentRecord, TryRecord};
 use crate::replication::error::ReplicationError;
-use crate::replication::machine::{Decision, LevelProgress, Places, Requirement, is_aged};
+use crate::replication::machine::{
+    Candidate, Decision, LONG_DELAY, LevelProgress, Places, Requirement, is_aged,
+};
 use crate::replication::policy::{Policy, WriteResult};
 use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
@@ -15,6 +17,8 @@ use crate::types::{BackendId, Cid};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After so many failures during a wait, the retries of an upload do not count as being under way.
 const MAX_ATTEMPTS: u32 = 3;
+/// After this time, a wait also ends the long batching delays.
+const PROMPT_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Lets a content pass the backlog until it is dropped.
 struct BlockedCaller<'s> {
@@ -49,6 +53,7 @@ pub(crate) async fn wait(
     let mut changes = shared.waiters.of(&root).watch();
     let mut polls = 1u32;
     let mut blocked = None;
+    let (start, mut has_asked_all) = (Instant::now(), false);
     loop {
         shared.registry.refuse_if_fenced()?;
         let record = shared.namespace.content(&root)?;
@@ -62,7 +67,7 @@ pub(crate) async fn wait(
         record.copies.retain(|copy| !is_aged(copy, age, now));
         let aged = record.copies.len() < all;
         let is_late = lateness.is_late(&shared, &root)?;
-        {
+        let needs_all = {
             let places = shared.registry.places();
             let progress = measure(&record, &policy, &places);
             let level = Requirement::from(&progress);
@@ -82,17 +87,31 @@ pub(crate) async fn wait(
                 Decision::Degrade => return Ok(WriteResult::NoReplication),
                 Decision::Fail(level) => return Err(failure(&shared, level, &places)),
             }
-        }
+            level.want > prompt_places(&places) || start.elapsed() >= PROMPT_PATIENCE
+        };
         blocked.get_or_insert_with(|| BlockedCaller::new(&shared, root));
-        if polls.is_power_of_two() && (aged || polls == 1) {
+        let is_widened = needs_all && !std::mem::replace(&mut has_asked_all, true);
+        if is_widened || polls.is_power_of_two() && (aged || polls == 1) {
             // Skip the backoff, because a caller is waiting. This also retries a failed audit.
-            shared.machine.lanes().lock().hurry(&root);
+            shared.machine.lanes().lock().hurry_where_needed(&root, needs_all);
             shared.ask_for(&[root]);
             shared.wake_workers();
         }
         polls += 1;
         changes.changed(POLL_INTERVAL).await;
     }
+}
+
+/// Counts the locations that take a copy without a long batching delay.
+fn prompt_places(places: &Places) -> usize {
+    let is_prompt = |place: &&Candidate| {
+        if place.id.is_local() {
+            !places.is_local_cache()
+        } else {
+            place.available && place.settings.gather.is_none_or(|delay| delay < LONG_DELAY)
+        }
+    };
+    places.all.iter().filter(is_prompt).count()
 }
 
 /// Decides when a wait must end, because no replica will come in time.

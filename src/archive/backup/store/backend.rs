@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 use super::copied::CopiedStore;
 use super::object::{Store, temporary_file};
 use crate::archive::backup::error::{BackupError, catch_damage};
-use crate::backends::{self, Backend, BackendSpec, ErrorKind, wrap};
+use crate::backends::{self, Backend, BackendSpec, ErrorKind, Topic, wrap};
 use crate::content::{Profile, import_file, parse_node};
 use crate::runtime::Bridge;
 use crate::types::{Block, Cid, cid};
@@ -62,6 +62,20 @@ impl BackendStore {
             };
             BackupError::NotFound(format!("not a backup target: {}", cause.trim_end_matches(',')))
         })?;
+        if let Some(past) =
+            opened.notices().iter().find(|one| create && one.topic == Topic::PastVersions)
+        {
+            return Err(BackupError::Failed(format!(
+                "{} takes no new backup: {}\nhint: restore from it, and back up to another prefix",
+                opened.location(),
+                past.text
+            )));
+        }
+        // A prune or a backup that lacks `lock=` must not move needed data into unlocked objects.
+        let opened = match backends::with_recorded_lock(&spec)? {
+            Some(locked) => backends::open(&locked, false)?,
+            None => opened,
+        };
         let backend = wrap::for_spec(opened, CALL_DEADLINE, &spec);
         Ok(Box::new(Self { backend, bridge: Bridge::start(2)?, parts: AtomicUsize::new(0) }))
     }

@@ -4,6 +4,7 @@
 //! The URL never contains secrets. Credentials are taken from `auth=`, then from the environment,
 //! and finally, for Azure endpoints only, from the managed or workload identity.
 
+mod checksum;
 pub(crate) mod descriptor;
 
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use std::collections::BTreeMap;
 use opendal::services::Azblob;
 use url::Url;
 
+use self::checksum::Md5Transport;
 use super::object::settings::CommonSettings;
 use super::object::{Description, Store};
 use crate::backends::error::{BackendError, ErrorKind};
@@ -120,6 +122,7 @@ impl AzureSettings {
             None => builder,
         };
         let (operator, transport) = self.common.operator(builder, &self.location())?;
+        let operator = Md5Transport::new(transport.clone(), self.account(), key).serve(operator);
         let about = Description {
             kind: "azblob",
             location: self.location(),
@@ -130,6 +133,7 @@ impl AzureSettings {
             conditional: self.common.conditional,
             lists_folders: true,
             checksums: transport.checksums,
+            sends_checksums: true,
             ..Store::new(operator, about, transport.notices)
         })
     }

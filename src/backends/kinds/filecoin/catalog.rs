@@ -32,6 +32,8 @@ pub(super) struct Submission {
 #[derive(Default)]
 pub(super) struct State {
     pub data_set: Option<u64>,
+    /// The status path of the data set's creation, until the provider has registered it.
+    pub creation: Option<String>,
     /// The ID after the last piece that was listed.
     pub next_id: u64,
     /// When the last update and the last full listing started.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use uuid::Uuid;
 
+use super::batch::Batcher;
 use super::catalog::{Catalog, Submission};
 use super::chain::Chain;
 use super::health::Standing;
@@ -26,7 +27,7 @@ use crate::backends::marker::MARKER;
 use crate::backends::notice::{Notices, Topic};
 use crate::content::piece::data_size;
 use crate::runtime::progress::restart_deadline;
-use crate::types::Cid;
+use crate::types::{Cid, counted};
 
 /// How old the catalog may be for a read. An epoch of the chain takes 30 s.
 const FRESH: Duration = Duration::from_secs(10);
@@ -35,6 +36,9 @@ const RELIST_INTERVAL: Duration = Duration::from_mins(10);
 /// A piece up to this size is downloaded whole, checked against its CID and cached.
 const SMALL_PIECE: u64 = 8 << 10;
 const CONCURRENCY: usize = 16;
+/// The most pieces that Curio adds, and removes, in one transaction.
+const MAX_ADDITIONS: usize = 40;
+const MAX_REMOVALS: usize = 200;
 
 pub(super) struct DataSet {
     settings: FilecoinSettings,
@@ -42,6 +46,9 @@ pub(super) struct DataSet {
     chain: Chain,
     signer: Option<Signer>,
     catalog: Arc<Catalog>,
+    /// Yields the path of the transaction's status.
+    additions: Batcher<Cid, String>,
+    removals: Batcher<u64, ()>,
     pub notices: Arc<Notices>,
 }
 
@@ -65,7 +72,17 @@ impl DataSet {
             );
         }
         let (provider, chain) = (Provider::new(&settings.provider)?, Chain::new(&node, path)?);
-        Ok(Self { settings: settings.clone(), provider, chain, signer, catalog, notices })
+        let (additions, removals) = (Batcher::new(MAX_ADDITIONS), Batcher::new(MAX_REMOVALS));
+        Ok(Self {
+            settings: settings.clone(),
+            provider,
+            chain,
+            signer,
+            catalog,
+            additions,
+            removals,
+            notices,
+        })
     }
 
     /// Reads the list of pieces from the chain, unless the catalog is at most `max_age` old.
@@ -233,19 +250,34 @@ impl DataSet {
             let state = self.catalog.state();
             (state.data_set, state.next_id)
         };
+        let announcement = self.additions.announce();
         let (signer, scope) = self.authorize(Permission::AddPieces).await?;
         match data_set {
             Some(id) => self.refuse_if_terminated(id).await?,
             None => drop(self.authorize(Permission::CreateDataSet).await?),
         }
         self.provider.upload(&piece, data).await?;
-        let nonce: U256 = keccak256(Uuid::new_v4().as_bytes()).into();
-        let signed = signer.add(&scope, nonce, &piece);
+        drop(announcement);
+        let sign = |pieces: &[Cid]| {
+            let nonce: U256 = keccak256(Uuid::new_v4().as_bytes()).into();
+            signer.add(&scope, nonce, pieces)
+        };
         let status_path = if let Some(id) = data_set {
-            self.provider.add(id, &piece, &signed).await?
+            self.await_creation().await?;
+            let sign = &sign;
+            let add = |pieces: Vec<Cid>| async move {
+                self.provider.add(id, &pieces, &sign(&pieces)).await
+            };
+            self.additions.submit(piece, add).await?
         } else {
-            let signed = signer.create(&scope, (self.settings.wallet, self.settings.payee), signed);
-            self.provider.create(self.chain.contracts().await?.service, &piece, &signed).await?
+            let signed =
+                signer.create(&scope, (self.settings.wallet, self.settings.payee), sign(&[piece]));
+            let path = self
+                .provider
+                .create(self.chain.contracts().await?.service, &piece, &signed)
+                .await?;
+            self.catalog.state().creation = Some(path.clone());
+            path
         };
         let (sent, is_confirmed) = (Instant::now(), AtomicBool::new(false));
         let submission = Arc::new(Submission { status_path, first_id, sent, is_confirmed });
@@ -262,32 +294,47 @@ impl DataSet {
                 && self.provider.is_rejected(&submission.status_path).await
             {
                 self.catalog.state().withdraw(piece);
+                self.catalog.state().creation.take_if(|path| *path == submission.status_path);
                 let text =
                     "the chain rejected the transaction; check the wallet's funds and allowances";
                 return Err(BackendError::new(ErrorKind::Other, text));
             }
         }
+        self.await_creation().await
+    }
+
+    async fn await_creation(&self) -> Result<(), BackendError> {
+        let Some(path) = self.catalog.state().creation.clone() else { return Ok(()) };
+        self.provider.await_creation(&path).await?;
+        self.catalog.state().creation = None;
         Ok(())
     }
 
     /// Asks the provider to remove pieces, and does not wait for the chain.
     async fn request_removal(&self, ids: &[u64]) -> Result<(), BackendError> {
-        for &id in ids {
-            let data_set = {
-                let state = self.catalog.state();
-                state.data_set.filter(|_| state.has_piece(id) && !state.is_removing(id))
-            };
-            let Some(data_set) = data_set else { continue };
-            let (signer, scope) = self.authorize(Permission::SchedulePieceRemovals).await?;
-            if let Err(error) =
-                self.provider.schedule_removal(data_set, id, &signer.remove(&scope, id)).await
-            {
-                // An earlier request may have succeeded without a response.
-                self.update(Duration::ZERO).await?;
-                if self.catalog.state().has_piece(id) {
-                    return Err(error);
-                }
+        let submit = |id: &u64| self.removals.submit(*id, |ids| self.send_removal(ids));
+        let requests: Vec<_> = ids.iter().map(submit).collect();
+        futures_util::future::try_join_all(requests).await.map(drop)
+    }
+
+    async fn send_removal(&self, mut ids: Vec<u64>) -> Result<(), BackendError> {
+        let data_set = {
+            let state = self.catalog.state();
+            ids.retain(|id| state.has_piece(*id) && !state.is_removing(*id));
+            state.data_set.filter(|_| !ids.is_empty())
+        };
+        let Some(data_set) = data_set else { return Ok(()) };
+        let (signer, scope) = self.authorize(Permission::SchedulePieceRemovals).await?;
+        if let Err(error) =
+            self.provider.schedule_removal(data_set, &ids, &signer.remove(&scope, &ids)).await
+        {
+            // An earlier request may have succeeded without a response.
+            self.update(Duration::ZERO).await?;
+            if ids.iter().any(|id| self.catalog.state().has_piece(*id)) {
+                return Err(error);
             }
+        }
+        for id in ids {
             self.catalog.state().note_removal(id);
         }
         Ok(())
@@ -370,7 +417,9 @@ impl Objects for DataSet {
     }
 
     async fn delete(&self, key: &str) -> Result<(), BackendError> {
+        let announcement = self.removals.announce();
         self.find(key, Duration::ZERO).await?;
+        drop(announcement);
         let ids = self.catalog.state().versions(key);
         let Some((newest, older)) = ids.split_last() else { return Ok(()) };
         // An older piece would become the current one.
@@ -383,6 +432,14 @@ impl Objects for DataSet {
         let objects = {
             let mut state = self.catalog.state();
             state.index();
+            // A larger piece is a pack, whose loss shows in the blocks that are missing.
+            let is_small = |piece: &&Cid| data_size(piece).is_none_or(|len| len <= SMALL_PIECE);
+            let hidden = state.unreadable.iter().filter(is_small).count() as u64;
+            let text = format!(
+                "the provider does not serve {}, which may name a newer checkpoint",
+                counted(hidden, "small piece", "small pieces")
+            );
+            self.notices.set(Topic::UnreadableNames, (hidden > 0).then_some(text));
             state.objects_in(folder)
         };
         self.catalog.save().await;

@@ -30,6 +30,11 @@ pub(crate) static KIND: BackendKind = BackendKind::new(
 .with_read_only_probe()
 .with_gather(Duration::from_mins(1))
 .with_confirmation_time(Duration::from_mins(5))
+.with_fees(
+    "Filecoin fees in August 2026: $2.50 per TiB and month, $0.0005 per transaction plus $0.0003 per \
+     piece that it adds, and $0.002 per removal. A volume that changes every minute can cost $70 a \
+     month in transactions; with gather=1h, the changes of an hour share them",
+)
 // Creating an encrypted backend takes several transactions in a row.
 .with_open_deadlines(Duration::from_secs(30), Duration::from_mins(15));
 

@@ -6,6 +6,7 @@
 //! piece is active in a live data set until its removal is scheduled, and the newest piece of a key
 //! wins. The provider sends the transactions, which Cairn authorizes by signature (`signer`).
 
+mod batch;
 mod catalog;
 mod chain;
 mod data_set;

@@ -84,9 +84,10 @@ impl Polling {
 
 pub(super) struct Provider(Rpc);
 
-fn pieces(piece: &Cid) -> Value {
-    let piece = piece.to_string();
-    json!([{ "pieceCid": piece, "subPieces": [{ "subPieceCid": piece }] }])
+fn pieces(cids: &[Cid]) -> Value {
+    let entry =
+        |piece: String| json!({ "pieceCid": piece, "subPieces": [{ "subPieceCid": piece }] });
+    cids.iter().map(ToString::to_string).map(entry).collect()
 }
 
 impl Provider {
@@ -144,22 +145,35 @@ impl Provider {
     ) -> Result<String, BackendError> {
         let (keeper, signed) = (service.to_string(), signed.to_string());
         let request =
-            json!({ "recordKeeper": keeper, "pieces": pieces(piece), "extraData": signed });
+            json!({ "recordKeeper": keeper, "pieces": pieces(&[*piece]), "extraData": signed });
         let response = self.0.post_json("pdp/data-sets/create-and-add", &request).await?;
         Ok(format!("pdp/data-sets/created/{}", self.id_in(&response)?))
     }
 
-    /// Asks for a piece to be added. Returns the path of the transaction's status.
+    /// Asks for pieces to be added. Returns the path of the transaction's status.
     pub async fn add(
         &self,
         data_set: u64,
-        piece: &Cid,
+        cids: &[Cid],
         signed: &Hex,
     ) -> Result<String, BackendError> {
         let path = format!("pdp/data-sets/{data_set}/pieces");
-        let request = json!({ "pieces": pieces(piece), "extraData": signed.to_string() });
+        let request = json!({ "pieces": pieces(cids), "extraData": signed.to_string() });
         let response = self.0.post_json(&path, &request).await?;
         Ok(format!("{path}/added/{}", self.id_in(&response)?))
+    }
+
+    /// Waits until the provider knows the data set that the chain already shows. It blocks a client
+    /// that keeps adding pieces before that.
+    pub async fn await_creation(&self, status_path: &str) -> Result<(), BackendError> {
+        let mut polling = Polling::start();
+        loop {
+            let status = self.0.request(Method::GET, status_path, &[], None).await?;
+            if status.json::<Value>().await?["dataSetCreated"] == true {
+                return Ok(());
+            }
+            polling.pause("the provider to register the data set").await?;
+        }
     }
 
     /// Returns whether the provider says that a transaction has failed. Only the chain shows success.
@@ -183,12 +197,16 @@ impl Provider {
     pub async fn schedule_removal(
         &self,
         data_set: u64,
-        piece_id: u64,
+        piece_ids: &[u64],
         signed: &Hex,
     ) -> Result<(), BackendError> {
-        let path = format!("pdp/data-sets/{data_set}/pieces/{piece_id}");
-        let body =
-            ("application/json", json!({ "extraData": signed.to_string() }).to_string().into());
+        let Some(first) = piece_ids.first() else { return Ok(()) };
+        let path = format!("pdp/data-sets/{data_set}/pieces/{first}");
+        let mut request = json!({ "extraData": signed.to_string() });
+        if piece_ids.len() > 1 {
+            request["pieceIds"] = json!(piece_ids);
+        }
+        let body = ("application/json", request.to_string().into());
         self.0.exchange(Method::DELETE, (&path, &[]), &[], Some(body)).await.map(drop)
     }
 

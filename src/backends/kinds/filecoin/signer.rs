@@ -88,25 +88,27 @@ impl Signer {
         (Bytes::from(create.abi_encode_params()), add).abi_encode_params().into()
     }
 
-    /// Authorizes adding one piece. The contract accepts each `nonce` once.
-    pub fn add(&self, scope: &Scope, nonce: U256, piece: &Cid) -> Bytes {
+    /// Authorizes adding pieces. The contract accepts each `nonce` once.
+    pub fn add(&self, scope: &Scope, nonce: U256, pieces: &[Cid]) -> Bytes {
+        let metadata =
+            |index| message::PieceMetadata { pieceIndex: U256::from(index), metadata: Vec::new() };
         let message = message::AddPieces {
             clientDataSetId: scope.data_set,
             nonce,
-            pieceData: vec![message::Cid { data: piece.to_bytes().into() }],
-            pieceMetadata: vec![message::PieceMetadata {
-                pieceIndex: U256::ZERO,
-                metadata: Vec::new(),
-            }],
+            pieceData: pieces
+                .iter()
+                .map(|piece| message::Cid { data: piece.to_bytes().into() })
+                .collect(),
+            pieceMetadata: (0..pieces.len()).map(metadata).collect(),
         };
-        let no_metadata = || vec![Vec::<String>::new()];
+        let no_metadata = || vec![Vec::<String>::new(); pieces.len()];
         (nonce, no_metadata(), no_metadata(), self.sign(scope, &message)).abi_encode_params().into()
     }
 
-    pub fn remove(&self, scope: &Scope, piece_id: u64) -> Bytes {
+    pub fn remove(&self, scope: &Scope, piece_ids: &[u64]) -> Bytes {
         let message = message::SchedulePieceRemovals {
             clientDataSetId: scope.data_set,
-            pieceIds: vec![U256::from(piece_id)],
+            pieceIds: piece_ids.iter().map(|id| U256::from(*id)).collect(),
         };
         (self.sign(scope, &message),).abi_encode_params().into()
     }
@@ -126,7 +128,7 @@ mod tests {
         let service = address!("0x02925630df557F957f70E112bA06e50965417CA0");
         let piece = "bafkzcibccaczkwakmxi5yn4p4xwck5asr7qyawoizfdhjtakqqrg2tivrdlb2ny";
         let scope = Scope::new(314_159, service, U256::from(1));
-        let data = signer.add(&scope, U256::from(2), &piece.parse().unwrap());
+        let data = signer.add(&scope, U256::from(2), &[piece.parse().unwrap()]);
         let hash = b256!("0x0ecd40c7b8bf3d3a8bdf28ef4a45af448175c0be7f5f8aa308d7bb63fd8f78cc");
         assert_eq!((data.len(), keccak256(&data)), (448, hash));
     }

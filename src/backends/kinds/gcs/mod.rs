@@ -127,6 +127,7 @@ impl GoogleSettings {
             conditional: self.common.conditional,
             tags: VersionTags::Versions,
             checksums: transport.checksums,
+            sends_checksums: true,
             ..Store::new(small, about, transport.notices)
         })
     }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::bucket::{Bucket, open_or_create};
 use super::conditions::ignores_conditions;
 use super::store::{CONCURRENCY, Store};
-use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
+use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Trial, Usage};
 use crate::backends::capacity;
 use crate::backends::capacity::Counter;
 use crate::backends::error::BackendError;
@@ -193,5 +193,14 @@ impl Backend for ObjectBackend {
 
     fn notices(&self) -> Vec<Notice> {
         self.bucket.store.notices.all()
+    }
+
+    fn locked_until(&self) -> Option<SystemTime> {
+        self.bucket.store.extension.as_ref()?.locked_until()
+    }
+
+    async fn run_trial(&self, trial: Trial) -> Result<bool, BackendError> {
+        self.refuse_writes()?;
+        self.bucket.run_trial(trial).await
     }
 }

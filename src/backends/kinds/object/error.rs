@@ -28,6 +28,8 @@ pub(crate) enum Cause {
     Short,
     /// The response body exceeds the size limit.
     TooLong,
+    /// The store has accepted an upload, but reports another checksum.
+    Mismatch,
 }
 
 /// A failed request.
@@ -113,9 +115,11 @@ impl Failure {
     /// Returns the corresponding backend error kind.
     fn kind(&self) -> ErrorKind {
         match &self.what {
+            // GCS has no error code for it.
+            Cause::Status(400, _) if self.text.contains("MD5 hash") => ErrorKind::Corrupt,
             Cause::Status(status, code) => of_status(*status, code).0,
             Cause::NoAnswer(cut) => cut.kind(),
-            Cause::Short | Cause::TooLong => ErrorKind::Corrupt,
+            Cause::Short | Cause::TooLong | Cause::Mismatch => ErrorKind::Corrupt,
         }
     }
 
@@ -131,6 +135,7 @@ impl Failure {
             }
             Cause::NoAnswer(cut) => cut.hint(),
             Cause::Short => "the response was truncated; retrying and verifying the copy",
+            Cause::Mismatch => "the data was corrupted in transit; retrying",
             Cause::TooLong => "not an object store response: check the endpoint",
         }
     }
@@ -258,6 +263,11 @@ fn of_status(status: u16, code: &str) -> (ErrorKind, &'static str) {
         (300..=399, _) => {
             (Invalid, "unexpected redirect: set endpoint= and region= to the bucket's location")
         }
+        (413, _) | (_, "EntityTooLarge") => (
+            Invalid,
+            "the request is too large: raise the limit of the server or its proxy to 17 MiB, or \
+             lower pack_size=",
+        ),
         (400..=499, _) => {
             (Invalid, "the store rejected the request: check the settings in the URL")
         }
@@ -420,8 +430,8 @@ pub(crate) fn webdav_status(status: u16) -> Option<(ErrorKind, &'static str)> {
         ),
         413 => (
             ErrorKind::Invalid,
-            "the request is too large: raise the server's limit to 16 MiB (nginx: \
-             client_max_body_size), or lower pack_size=",
+            "the request is too large: raise the server's limit (nginx: client_max_body_size) to \
+             twice pack_size=, by default 16 MiB, or lower pack_size=",
         ),
         423 => (ErrorKind::Other, "locked by another client; retrying"),
         _ => return None,

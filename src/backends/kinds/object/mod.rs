@@ -21,7 +21,6 @@ mod as_is;
 mod backend;
 mod blocks;
 mod bucket;
-mod checksums;
 mod conditions;
 pub(super) mod error;
 mod journal;
@@ -36,5 +35,6 @@ mod store;
 #[cfg(test)]
 mod tests;
 pub(super) mod transport;
+mod trials;
 
 pub(crate) use self::store::{Description, Extension, Store, VersionTags};

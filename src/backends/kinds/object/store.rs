@@ -1,12 +1,13 @@
 //! [`Store`]: the operators and capabilities that each kind supplies to the object backend.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use async_trait::async_trait;
 use opendal::options::{ReadOptions, WriteOptions};
 use opendal::{Metadata, OperationContext, Operator};
 
-use super::checksums::Checksums;
+use super::transport::checksums::Checksums;
 use crate::backends::error::BackendError;
 use crate::backends::notice::Notices;
 
@@ -41,6 +42,8 @@ pub(crate) struct Store {
     pub tags: VersionTags,
     /// The upload checksums that `blocks` has seen.
     pub checksums: Arc<Checksums>,
+    /// Whether uploads carry a checksum.
+    pub sends_checksums: bool,
     /// Whether acknowledged writes survive a crash of the store.
     pub durable: bool,
     /// Whether a listing can show directories as empty objects, as Azure does for an account with a
@@ -66,6 +69,7 @@ impl Store {
             conditional: true,
             tags: VersionTags::Etags,
             checksums: Arc::default(),
+            sends_checksums: false,
             durable: true,
             lists_folders: false,
             packs_only: false,
@@ -88,6 +92,11 @@ pub(crate) trait Extension: Send + Sync {
     /// Runs at the start of a health probe.
     async fn probe(&self) -> Result<(), BackendError> {
         Ok(())
+    }
+
+    /// See [`crate::backends::Backend::locked_until`].
+    fn locked_until(&self) -> Option<SystemTime> {
+        None
     }
 }
 

@@ -47,6 +47,9 @@ const SETTINGS: &[Setting] = &[
         .expert(),
     Setting::CONDITIONAL,
     Setting::VERSIONED,
+    Setting::DURABLE
+        .with_help("Set to 1 to end the warning about a server that may not flush.")
+        .expert(),
     Setting::new("lock", "Object lock", "30d")
         .with_help("How long deleted data stays recoverable. The bucket needs Object Lock.")
         .expert(),
@@ -104,6 +107,9 @@ impl BackendConfig for S3Settings {
             return open_store(KIND.name, make_store, packs, pack_size, context);
         }
         let writable = !context.options.read_only;
+        if writable && context.create {
+            self.test_lock(keys.as_ref(), context.deadline)?;
+        }
         open_store(
             KIND.name,
             move || self.store(keys.as_ref(), writable),

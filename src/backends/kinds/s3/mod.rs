@@ -5,7 +5,7 @@
 
 mod credentials;
 pub(crate) mod descriptor;
-mod lock;
+pub(crate) mod lock;
 mod versions;
 
 use std::ops::RangeInclusive;
@@ -20,7 +20,7 @@ use reqsign_core::ProvideCredentialChain;
 use url::Url;
 
 use self::credentials::{Credentials, Keys};
-use self::lock::{Lock, LockingTransport, Renewal};
+use self::lock::{Lock, LockingTransport, ObjectLock, Renewal, Renewed};
 use self::versions::PastVersions;
 use super::object::adapter::store_of;
 use super::object::settings::{endpoint, flag, host, is_plain, prefix};
@@ -206,6 +206,8 @@ impl S3Settings {
                 _ => Err(format!("checksum={value}: write crc32c, md5 or none")),
             }
             .map(|checksum| self.checksum = checksum),
+            // It only accepts a warning.
+            "durable" => flag(key, value).map(drop),
             "conditional" => flag(key, value).map(|yes| self.conditional = yes),
             pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),
             "packs" => flag(key, value).map(|yes| self.packs = yes),
@@ -313,8 +315,49 @@ impl S3Settings {
         }
     }
 
+    /// Returns the lock of a writable URL with `lock=`. Performs blocking I/O, but sends no request.
+    pub(crate) fn object_lock(&self) -> Result<Option<ObjectLock>, BackendError> {
+        if self.lock.is_none() || self.as_of.is_some() {
+            return Ok(None);
+        }
+        Ok(self.store_and_lock(self.keys()?.as_ref(), true)?.1)
+    }
+
+    /// Returns the last renewal of the prefix's locks, if the URL itself says nothing about them.
+    pub(crate) fn recorded_lock(
+        &self,
+        deadline: Duration,
+    ) -> Result<Option<Renewed>, BackendError> {
+        if self.lock.is_some() || self.as_of.is_some() {
+            return Ok(None);
+        }
+        let (operator, location) =
+            (self.store(self.keys()?.as_ref(), false)?.small, self.location());
+        let read = move || async move { lock::read_record(&operator, &location).await };
+        client::block_on_open(&self.location(), deadline, read)
+    }
+
+    /// Tests the lock, if there is one, on connections of its own.
+    fn test_lock(&self, keys: Option<&Keys>, deadline: Duration) -> Result<(), BackendError> {
+        let Some(lock) =
+            self.lock.map(|_| self.store_and_lock(keys, true)).transpose()?.and_then(|both| both.1)
+        else {
+            return Ok(());
+        };
+        client::block_on_open(&self.location(), deadline, move || async move { lock.test().await })
+    }
+
     /// Builds the operators without sending any request. Only a `writable` store renews locks.
     fn store(&self, keys: Option<&Keys>, writable: bool) -> Result<Store, BackendError> {
+        let (store, lock) = self.store_and_lock(keys, writable)?;
+        Ok(Store { extension: lock.map(|lock| Arc::new(Renewal::new(lock)) as _), ..store })
+    }
+
+    fn store_and_lock(
+        &self,
+        keys: Option<&Keys>,
+        writable: bool,
+    ) -> Result<(Store, Option<ObjectLock>), BackendError> {
         let region = self.region()?;
         let endpoint = match &self.endpoint {
             Some(url) => url.as_str().trim_end_matches('/').to_owned(),
@@ -346,15 +389,16 @@ impl S3Settings {
         };
         // Names and the marker are accessed often, so only blocks use the configured storage class.
         let (small, blocks) = (made(None)?, made(self.storage_class.as_deref())?);
-        let renewal = locking.map(|locking| Renewal::new(locking, small.clone(), self.location()));
-        Ok(Store {
+        let lock = locking.map(|locking| ObjectLock::new(locking, small.clone(), self.location()));
+        let store = Store {
             blocks,
             min_class_bytes: MIN_BILLED_BYTES,
             conditional: self.conditional,
             checksums: transport.checksums,
-            extension: renewal.map(|renewal| Arc::new(renewal) as _),
+            sends_checksums: self.checksum != Checksum::None,
             ..Store::new(small, self.description(), transport.notices)
-        })
+        };
+        Ok((store, lock))
     }
 
     /// Returns the URL of the prefix, with a slash at its end.
@@ -383,7 +427,11 @@ impl S3Settings {
         }
         let versions = self.past_versions(keys)?;
         let check = move || async move { versions.is_marker_deleted().await };
-        client::block_on_open(&self.location(), deadline, check)
+        match client::block_on_open(&self.location(), deadline, check) {
+            // The store has no versions. The test of the lock says what that means.
+            Err(error) if error.kind == ErrorKind::Unsupported => Ok(false),
+            result => result,
+        }
     }
 
     /// Builds the read-only store of past versions.

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::SystemTime;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -28,7 +29,7 @@ use super::name::is_encoded;
 use super::readahead::Readahead;
 use super::store::{PackReader, PackStore, Tag};
 use super::unpacked::UnpackedBytes;
-use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
+use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Trial, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::journal::JournalStore;
@@ -139,7 +140,7 @@ impl PackBackend {
 
     /// Also packs the leaves of large files, and prefetches the neighbours of small blocks.
     pub fn with_leaf_packs(self) -> Self {
-        Self { leaf_packs: Some(LeafPacks::new(self.limits.pack)), ..self }
+        Self { leaf_packs: Some(LeafPacks::new(self.kind, self.limits.pack)), ..self }
     }
 
     /// Stores every block in a CAR pack with this encoding.
@@ -743,6 +744,18 @@ impl Backend for PackBackend {
 
     fn notices(&self) -> Vec<Notice> {
         self.inner.notices()
+    }
+
+    fn locked_until(&self) -> Option<SystemTime> {
+        self.inner.locked_until()
+    }
+
+    async fn run_trial(&self, trial: Trial) -> Result<bool, BackendError> {
+        let trial = match (trial, &self.leaf_packs) {
+            (Trial::FullPack(0), Some(packs)) => Trial::FullPack(packs.largest_object()),
+            _ => trial,
+        };
+        self.inner.run_trial(trial).await
     }
 
     fn as_any(&self) -> Option<&dyn Any> {

@@ -57,15 +57,24 @@ impl Drop for Reservation<'_> {
 }
 
 impl LeafPacks {
-    pub fn new(pack_size: usize) -> Self {
+    pub fn new(kind: &str, pack_size: usize) -> Self {
+        let double = 2 * pack_size as u64;
+        // Web servers limit the size of a request, which must stay below `double` with its framing.
+        let wanted =
+            if kind == "webdav" { double - double / 16 } else { double.max(MIN_PACK_BYTES) };
         Self {
-            pack_bytes: (2 * pack_size as u64).clamp(MIN_PACK_BYTES, *SIZES.end() as u64),
+            pack_bytes: wanted.min(*SIZES.end() as u64),
             uploads: Semaphore::new(UPLOADS),
             building: AsyncMutex::default(),
             reserved: Mutex::default(),
             released: Notify::new(),
             fresh: Mutex::default(),
         }
+    }
+
+    /// Returns the size of a full pack, with room for its framing and padding.
+    pub fn largest_object(&self) -> usize {
+        (self.pack_bytes + self.pack_bytes / 32) as usize
     }
 
     /// Returns which blocks are in packs. Needs no request for fresh packs.
@@ -167,7 +176,10 @@ impl LeafPacks {
         if due.bytes() < MIN_PACK_BYTES || !is_packable {
             return due.put_by_parts(backend).await.map(|()| false);
         }
-        let per_pack = due.rows().len().div_ceil(due.bytes().div_ceil(self.pack_bytes) as usize);
+        let longest = due.rows().iter().map(|(_, len)| *len).fold(1, u64::max);
+        let most = (self.pack_bytes / longest).max(1) as usize;
+        let packs = due.bytes().div_ceil(self.pack_bytes) as usize;
+        let per_pack = due.rows().len().div_ceil(packs).min(most);
         let uploads: Vec<_> = due
             .rows()
             .chunks(per_pack)

@@ -55,6 +55,9 @@ pub struct Safety {
     /// Ids of the backends that may serve their blocks to anyone and lack `public=1`.
     #[serde(default)]
     pub public_backends: Vec<String>,
+    /// The backends and backup targets with Object Lock, the earliest expiry first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub locks: Vec<LockExpiry>,
     /// Changes to open files that are on no backend yet.
     pub unreplicated: UnreplicatedChanges,
     /// Committed data in the replication queue; absent while the queue is empty.
@@ -68,6 +71,22 @@ pub struct Safety {
     /// Present if this mount follows another machine's writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub following: Option<Following>,
+}
+
+/// When the first Object Lock of a backend or a backup target ends, unless it is renewed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct LockExpiry {
+    /// The time (RFC 3339).
+    pub until: String,
+    /// The backend's id, or the target's address.
+    pub name: String,
+}
+
+impl LockExpiry {
+    pub(crate) fn new(name: String, until: std::time::SystemTime) -> Self {
+        Self { until: humantime::format_rfc3339_seconds(until).to_string(), name }
+    }
 }
 
 /// The position and lag of a follower.

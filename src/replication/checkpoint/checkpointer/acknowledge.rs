@@ -82,7 +82,10 @@ impl Checkpointer {
                     || this.shutdown.is_triggered();
                 let waiter = this.registry.waiter(&policy, is_on_backend, is_late);
                 let outcome = match waiter.decide(&[level, quorum]) {
-                    Decision::Wait => None,
+                    Decision::Wait => {
+                        this.note_awaited(sequence);
+                        None
+                    }
                     Decision::Succeed => Some(Ok(WriteResult::TargetAchieved)),
                     Decision::Degrade if is_on_backend => Some(Ok(WriteResult::BelowQuorum)),
                     Decision::Degrade => Some(Ok(WriteResult::NoReplication)),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::peer_state::Peer;
 use super::{Checkpointer, POLL_INTERVAL};
-use crate::backends::Backend;
+use crate::backends::{Backend, Topic};
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
 use crate::replication::history::BackendNote;
@@ -113,7 +113,18 @@ impl Checkpointer {
         id: &BackendId,
         source: &Source<'_>,
     ) -> Result<(), ReplicationError> {
-        self.trim_for(self.held_by(id)).map_or(Ok(()), |trim| self.streams.trim(id, source, trim))
+        self.trim_for(self.held_by(id)).map_or(Ok(()), |trim| self.trim(id, source, trim))
+    }
+
+    pub(super) fn trim(
+        &self,
+        id: &BackendId,
+        source: &Source<'_>,
+        trim: Trim,
+    ) -> Result<(), ReplicationError> {
+        let result = self.streams.trim(id, source, trim);
+        self.registry.upkeep.note(id, Topic::Trimming, &result);
+        result
     }
 
     /// Marks the unreachable backends as unchecked. Another copy of the volume has used `used`, so

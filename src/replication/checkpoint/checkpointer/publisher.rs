@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::Checkpointer;
 use super::peer_state::Opening;
-use crate::backends::{Backend, BackendSpec};
+use crate::backends::{Backend, BackendSpec, Topic, kind_named};
 use crate::metadata::EventKind;
 use crate::metadata::checkpoint::{FileEntry, Manifest};
 use crate::replication::checkpoint::transfer::{Source, relist, upload, upload_missing};
@@ -27,6 +27,8 @@ use crate::types::{BackendId, Block, Cid, cid};
 
 /// Number of manifest names kept on a backend.
 const KEPT_NAMES: usize = 8;
+/// Names that are deleted together where each request costs a fee.
+const PAID_DELETIONS: usize = 16;
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// If an upload takes this long, the claim is rechecked before the name is written.
@@ -40,13 +42,13 @@ pub(super) struct Publisher<'c> {
     heads: Heads,
     reconciled_at: Option<Instant>,
     polled_at: Instant,
-    has_published: bool,
+    published_at: Option<Instant>,
 }
 
 impl<'c> Publisher<'c> {
     pub fn new(checkpointer: &'c Checkpointer, id: &'c BackendId) -> Self {
         let (heads, polled_at) = (Heads::default(), Instant::now());
-        Self { checkpointer, id, heads, reconciled_at: None, polled_at, has_published: false }
+        Self { checkpointer, id, heads, reconciled_at: None, polled_at, published_at: None }
     }
 
     /// Runs until the volume closes or is fenced, or the backend is removed.
@@ -151,13 +153,16 @@ impl<'c> Publisher<'c> {
         let Some((manifest, cid)) = checkpointer.newest() else { return Ok(false) };
         let have = checkpointer.held_by(id);
         if manifest.sequence > have && !manifest.base.files.is_empty() {
+            if self.is_gathering(source, have) {
+                return Ok(false);
+            }
             if self.check_with_head(source)? {
                 let bytes = manifest.encode()?.into();
                 let (sequence, trim) =
                     (manifest.sequence, checkpointer.trim_for(manifest.sequence));
                 self.publish(source, Head { cid, bytes, manifest, journal: None }, have)?;
                 if let Some(trim) = trim.filter(|_| checkpointer.held_by(id) == sequence) {
-                    checkpointer.streams.trim(id, source, trim)?;
+                    checkpointer.trim(id, source, trim)?;
                 }
             }
             return Ok(true);
@@ -175,6 +180,19 @@ impl<'c> Publisher<'c> {
             return Ok(true);
         }
         Ok(false)
+    }
+
+    /// Returns whether a backend that charges for each write should skip a checkpoint that nobody
+    /// waits for, because its `gather=` is longer than the interval of checkpoints.
+    fn is_gathering(&self, source: &Source<'_>, have: u64) -> bool {
+        let checkpointer = self.checkpointer;
+        let gather =
+            checkpointer.registry.places().get(self.id).and_then(|one| one.settings.gather);
+        let gather = gather.filter(|gather| *gather > checkpointer.options.delta_interval);
+        charges_per_write(source)
+            && checkpointer.state.lock().awaited <= have
+            && have > 0
+            && self.published_at.zip(gather).is_some_and(|(at, gather)| at.elapsed() < gather)
     }
 
     /// Checks the claim and answers pings.
@@ -432,7 +450,7 @@ impl<'c> Publisher<'c> {
         checkpointer.update_peer(id, |peer| peer.upload = Arc::downgrade(&uploading));
         // A new session publishes the whole checkpoint, most of which is there. A full upload also
         // replaces damaged blocks, which a repair needs and a local disk does cheaply.
-        let is_repair = self.has_published && have == 0;
+        let is_repair = self.published_at.is_some() && have == 0;
         let send = if is_repair || backend.kind() == "dir" { upload } else { upload_missing };
         // The newest deltas go first, because they are merged and removed during a long upload.
         let files = manifest.deltas.iter().rev().chain(&manifest.base.files);
@@ -460,18 +478,26 @@ impl<'c> Publisher<'c> {
             self.heads.names.push((manifest.sequence, head.cid));
         }
         self.heads.newest = Some(head);
-        self.has_published = true;
+        self.published_at = Some(Instant::now());
         self.save(checkpointer.peer(id).note, self.heads.newest.as_ref())?;
         checkpointer.state.lock().complete.insert(id.clone(), manifest.sequence);
         checkpointer.update_peer(id, |peer| peer.failed = false);
-        self.trim(source, &manifest)
+        let trimmed = self.trim(source, &manifest);
+        // A success is noted once the journal has been trimmed too.
+        if trimmed.is_err() {
+            checkpointer.registry.upkeep.note(id, Topic::Trimming, &trimmed);
+        }
+        trimmed
     }
 
     /// Removes old manifest names, and conflicts that `published` has resolved or superseded.
     fn trim(&mut self, source: &Source<'_>, published: &Manifest) -> Result<(), ReplicationError> {
-        while self.heads.names.len() > KEPT_NAMES {
-            let (sequence, _): (u64, Cid) = self.heads.names.remove(0);
-            source.call(source.backend.delete_name(&self.name(sequence)))?;
+        let batch = if charges_per_write(source) { PAID_DELETIONS } else { 1 };
+        while self.heads.names.len() >= KEPT_NAMES + batch {
+            let old: Vec<(u64, Cid)> = self.heads.names.drain(..batch).collect();
+            let old: Vec<String> = old.iter().map(|(sequence, _)| self.name(*sequence)).collect();
+            let deletions = old.iter().map(|name| source.backend.delete_name(name));
+            source.call(futures_util::future::try_join_all(deletions))?;
             failpoint::reach("checkpoint.upload.trimmed");
         }
         let current = self.checkpointer.conflicts.list();
@@ -492,6 +518,10 @@ impl<'c> Publisher<'c> {
     fn name(&self, sequence: u64) -> String {
         format!("{}{sequence:020}", manifest_prefix(&self.checkpointer.options.volume))
     }
+}
+
+fn charges_per_write(source: &Source<'_>) -> bool {
+    kind_named(source.backend.kind()).is_some_and(|kind| kind.fees.is_some())
 }
 
 fn is_replaced(checkpointer: &Checkpointer, file: &FileEntry) -> bool {

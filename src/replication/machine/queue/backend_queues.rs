@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
-use super::batching::{AwaitedContents, Batcher, MAX_BATCH_CONTENTS, take_batch};
+use super::batching::{AwaitedContents, Batcher, LONG_DELAY, MAX_BATCH_CONTENTS, take_batch};
 use super::blocking::BlockingContents;
 use super::pace::Pace;
 use super::rate_limit::Bucket;
@@ -135,7 +135,20 @@ impl Lanes {
 
     /// Exempts a content from the batching delay, because a caller is waiting for it.
     pub fn hurry(&mut self, root: &Cid) {
-        self.waited_for.add(*root);
+        self.hurry_where_needed(root, true);
+    }
+
+    /// Like [`Self::hurry`]. Unless `is_needed_everywhere`, the long delays still apply.
+    pub(crate) fn hurry_where_needed(&mut self, root: &Cid, is_needed_everywhere: bool) {
+        self.waited_for.add(*root, is_needed_everywhere);
+    }
+
+    /// Ends the long batching delays for a few seconds. Returns whether one holds anything back.
+    pub(crate) fn flush(&mut self, now: Timestamp) -> bool {
+        self.waited_for.flushed = Some(now);
+        self.by_backend
+            .values()
+            .any(|lane| lane.batcher.most >= LONG_DELAY && !lane.small.is_empty())
     }
 
     pub(crate) fn blocking(&mut self) -> &mut BlockingContents {

@@ -3,7 +3,7 @@
 //! Every request costs money, and without a delay each would carry a single file. Small contents
 //! are therefore held back briefly, unless a caller is waiting for one of them.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use super::task::Task;
@@ -12,6 +12,11 @@ use crate::types::{Cid, Timestamp};
 
 /// Maximum contents tracked as awaited. Further contents get the normal batching delay.
 const MAX_AWAITED: usize = 4096;
+/// A backend with such a delay is expensive to write to. A caller ends that delay only if it needs
+/// this backend.
+pub(crate) const LONG_DELAY: Duration = Duration::from_secs(30);
+/// How long one request to flush lasts.
+const FLUSH_TIME: Duration = Duration::from_secs(5);
 /// Maximum contents per request.
 pub(crate) const MAX_BATCH_CONTENTS: usize = 1024;
 
@@ -53,14 +58,15 @@ impl Batcher {
             return None;
         }
         let begun = *self.since.get_or_insert(now);
-        let mut bytes = 0u64;
+        let (mut bytes, is_long) = (0u64, self.most >= LONG_DELAY);
         let ready = small.len() >= MAX_BATCH_CONTENTS
+            || is_long && waited_for.flushed.is_some_and(|at| since(at, now) < FLUSH_TIME)
             || since(begun, now) >= self.most
             // A clock that was set back must not extend the delay.
             || begun > now
             || small.any(|task| {
                 bytes = bytes.saturating_add(task.bytes);
-                bytes >= full || waited_for.has(&task.root)
+                bytes >= full || waited_for.has(&task.root, is_long)
             });
         (!ready).then(|| plus(begun, self.most))
     }
@@ -86,21 +92,27 @@ pub(crate) fn take_batch<K: Ord>(
 
 /// Contents that a caller is waiting for, bounded by [`MAX_AWAITED`].
 #[derive(Debug, Default)]
-pub(crate) struct AwaitedContents(HashSet<Cid>);
+pub(crate) struct AwaitedContents {
+    /// Whether each is needed on the backends with a long delay too.
+    roots: HashMap<Cid, bool>,
+    /// When a caller last waited for all contents.
+    pub flushed: Option<Timestamp>,
+}
 
 impl AwaitedContents {
-    pub fn add(&mut self, root: Cid) {
-        if self.0.len() < MAX_AWAITED {
-            self.0.insert(root);
+    pub fn add(&mut self, root: Cid, is_needed_everywhere: bool) {
+        if self.roots.len() < MAX_AWAITED || self.roots.contains_key(&root) {
+            *self.roots.entry(root).or_default() |= is_needed_everywhere;
         }
     }
 
     pub fn remove(&mut self, root: &Cid) {
-        self.0.remove(root);
+        self.roots.remove(root);
     }
 
-    fn has(&self, root: &Cid) -> bool {
-        !self.0.is_empty() && self.0.contains(root)
+    fn has(&self, root: &Cid, has_long_delay: bool) -> bool {
+        !self.roots.is_empty()
+            && self.roots.get(root).is_some_and(|everywhere| *everywhere || !has_long_delay)
     }
 }
 
@@ -141,7 +153,7 @@ mod tests {
             "a full batch starts immediately"
         );
         assert_eq!(gather.until(tasks(1024, 0).iter(), 1000, &waited_for, end), None);
-        waited_for.add(few[1].root);
+        waited_for.add(few[1].root, false);
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), None);
         waited_for.remove(&few[1].root);
         assert!(gather.until(few.iter(), 1000, &waited_for, end).is_some());

@@ -2,7 +2,7 @@
 //! limits.
 
 pub(super) mod backend_queues;
-mod batching;
+pub(super) mod batching;
 mod blocking;
 pub(super) mod pace;
 pub(super) mod rate_limit;

@@ -91,6 +91,25 @@ fn volume_recovers_from_few_files_and_leaves_no_trash() {
 }
 
 #[test]
+fn journal_is_paced_while_another_backend_serves_the_syncs() {
+    let Some(world) = World::mountable("drive::paced") else { return };
+    let Some(drive) = FakeDrive::start(&world, "drive::paced") else { return };
+    let urls = [world.backend_url("near"), drive.url("p")];
+    let volume = world.volume_on(&urls, "min=2,target=3,level=QUORUM");
+    let mount = volume.mount();
+    let start = std::time::Instant::now();
+    // A `close` waits for the level, which the directory meets.
+    for n in 0..400 {
+        fs::write(mount.path(&format!("small{n}")), n.to_string()).unwrap();
+    }
+    let files = drive.files();
+    let segments =
+        files.iter().filter(|file| file["name"].as_str().unwrap().matches('.').count() == 2);
+    let (segments, allowed) = (segments.count() as u64, start.elapsed().as_secs() / 5 + 2);
+    assert!(segments <= allowed, "{segments} segments, {allowed} allowed");
+}
+
+#[test]
 fn duplicate_names_are_merged() {
     let world = World::new();
     let Some(drive) = FakeDrive::start(&world, "drive::duplicates") else { return };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cairnfs::backends::{ErrorKind, Presence, open, wrap};
 use cairnfs::runtime::Bridge;
+use futures_util::future::try_join_all;
 use serde_json::json;
 
 use super::{
@@ -143,7 +144,7 @@ fn writes_that_queue_behind_a_transaction_do_not_time_out() {
     let timed = wrap::standard(created(&url), Duration::from_secs(1), &spec(&url).settings());
     provider.fake.set(json!({ "confirmationMs": 8000 }));
     let blocks: Vec<_> = (0..8).map(|seed| block(seed, 100)).collect();
-    let puts = futures_util::future::try_join_all(blocks.iter().map(|block| timed.put(block)));
+    let puts = try_join_all(blocks.iter().map(|block| timed.put(block)));
     let bridge = Bridge::start(2).unwrap();
     wait(&bridge, puts).unwrap();
     let cids: Vec<_> = blocks.iter().map(|block| block.cid).collect();
@@ -164,6 +165,67 @@ fn fsync_does_not_wait_for_the_chain_if_other_copies_meet_the_level() {
     provider.fake.set(json!({ "mining": true }));
     volume.cairn(&["sync"]).ok();
     wait_until("the provider has the file", || volume.copies_at("fil") == 1);
+}
+
+#[test]
+fn concurrent_writes_share_transactions_once_the_provider_knows_the_data_set() {
+    let world = World::new();
+    let Some(provider) = FakeProvider::start(&world, "filecoin::batches") else { return };
+    provider.fake.set(json!({ "registrationMs": 1500 }));
+    let (bridge, backend) = (Bridge::start(2).unwrap(), created(&provider.url("p")));
+    let transactions = || provider.fake.set(json!({}))["transactions"].as_u64().unwrap();
+    let (names, cid) = ((0..16).map(|n| format!("n{n}")).collect::<Vec<_>>(), block(1, 1).cid);
+    let before = transactions();
+    wait(&bridge, try_join_all(names.iter().map(|name| backend.put_name(name, &cid)))).unwrap();
+    assert_eq!(wait(&bridge, backend.names("")).unwrap().len(), 16);
+    wait(&bridge, try_join_all(names.iter().map(|name| backend.delete_name(name)))).unwrap();
+    assert_eq!(wait(&bridge, backend.names("")).unwrap(), []);
+    assert!(transactions() - before <= 8, "{} transactions", transactions() - before);
+    assert_eq!(provider.fake.set(json!({}))["earlyAdditions"], 0);
+}
+
+#[test]
+fn long_gather_defers_checkpoints_until_one_is_needed() {
+    let Some(world) = World::mountable("filecoin::gather") else { return };
+    let Some(provider) = FakeProvider::start(&world, "filecoin::gather") else { return };
+    let volume = world.volume(&["near"], "min=2,target=3,level=QUORUM");
+    volume.set(&["checkpoint.delta_interval_s=1"]);
+    let mount = volume.mount();
+    volume
+        .cairn(&["backend", "add", &(provider.url("fil") + "&gather=1h")])
+        .fails(0, &["$0.0003 per piece"]);
+    volume.cairn(&["checkpoint", "--now"]).ok();
+    let transactions = || provider.fake.set(json!({}))["transactions"].as_u64().unwrap();
+    let sequence = || volume.status()["checkpoint"]["sequence"].as_u64().unwrap();
+    let before = transactions();
+    for number in 0..4 {
+        let last = sequence();
+        write_files(&mount.at, number..number + 1);
+        wait_until("a periodic checkpoint is written", || sequence() > last);
+    }
+    assert!(transactions() - before <= 2, "{} transactions", transactions() - before);
+    volume.cairn(&["sync"]).ok();
+    mount.umount().ok();
+    fs::remove_dir_all(world.path("near")).unwrap();
+    let drill = world.folder("drill");
+    drill.cairn(&["recover", "--from", &provider.url("fil")]).ok();
+    all_read(&drill.mount_with(&["--read-only"]).at, 4);
+}
+
+#[test]
+fn recovery_fails_if_the_provider_hides_the_newest_pieces() {
+    let Some(world) = World::mountable("filecoin::hidden") else { return };
+    let Some(provider) = FakeProvider::start(&world, "filecoin::hidden") else { return };
+    let url = provider.url("photos");
+    let volume = world.volume_on(std::slice::from_ref(&url), POLICY);
+    let mount = volume.mount();
+    write_files(&mount.at, 0..1);
+    volume.cairn(&["sync"]).ok();
+    let count = provider.fake.set(json!({}))["pieces"].as_array().unwrap().len();
+    write_files(&mount.at, 1..2);
+    mount.umount().ok();
+    provider.fake.set(json!({ "hiddenFrom": count }));
+    world.folder("drill").cairn(&["recover", "--from", &url]).fails(6, &["may be missing"]);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use cairnfs::runtime::Bridge;
 
+use super::quirks::Quirks;
 use super::{POLICY, await_alarm, created, wait};
 use crate::support::{
     IDENTITY, S3Implementation, S3Server, SECRET, World, all_read, wait_until, write_files,
@@ -59,7 +60,8 @@ impl<'w> Minio<'w> {
         for version in elements(&listing, "Version") {
             let (key, id) = (elements(version, "Key")[0], elements(version, "VersionId")[0]);
             let response = self.request("DELETE", &format!("locked/{key}?versionId={id}"), &[]);
-            assert_eq!(response.starts_with("HTTP/1.1 204"), key.starts_with("p/tmp/"), "{key}");
+            let is_unlocked = key.starts_with("p/tmp/") && !key.starts_with("p/tmp/lock-test-");
+            assert_eq!(response.starts_with("HTTP/1.1 204"), is_unlocked, "{key}");
         }
         for key in self.keys() {
             self.request("DELETE", &format!("locked/{key}"), &[]);
@@ -149,7 +151,8 @@ fn locks_are_set_on_old_objects_and_renewed() {
     write_files(&mount.at, 0..8);
     assert!(minio.locks().iter().all(Duration::is_zero));
     volume.cairn(&["backend", "set", "s3", "lock=30d"]).ok();
-    wait_until("the locks are set", || minio.last_renewal().contains("2592000"));
+    wait_until("status shows the lock", || volume.status()["safety"]["locks"][0]["name"] == "s3");
+    assert!(minio.last_renewal().contains("2592000"));
     mount.umount().ok();
     assert!(minio.locks().iter().all(|left| (37 * DAY..38 * DAY).contains(left)));
 
@@ -162,6 +165,61 @@ fn locks_are_set_on_old_objects_and_renewed() {
 
     let unlockable = minio.url("plain", "&lock=30d");
     world.cairn(&["backend", "test", "--make", &unlockable]).fails(1, &["Object Lock enabled"]);
+}
+
+#[test]
+fn every_part_of_a_backup_stays_locked() {
+    let Some(world) = World::mountable("minio::backup_locks") else { return };
+    let Some(minio) = Minio::start(&world, "minio::backup_locks") else { return };
+    let proxy = Quirks::start(&world, minio.server.port(), "");
+    let url = minio
+        .url("locked", "")
+        .replace(&format!(":{}&", minio.server.port()), &format!(":{}&", proxy.fake.port()));
+    let volume = world.volume(&["b"], POLICY);
+    let mount = volume.mount();
+    let back_up = |lock: &str| {
+        fs::write(mount.path("file"), lock).unwrap();
+        world.cairn(&["backup", "create", &mount.text(""), "--to", &format!("{url}{lock}")])
+    };
+    let assert_locked = |days: u32| {
+        let locks = minio.locks();
+        assert!(locks.len() > 5 && locks.iter().all(|left| *left > days * DAY), "{locks:?}");
+    };
+    write_files(&mount.at, 0..8);
+    back_up("&lock=1d").ok();
+    assert!(back_up("&lock=30d").ok().stdout.contains("locked until"));
+    assert_locked(37);
+    fs::remove_file(mount.path("f7")).unwrap();
+    back_up("").ok();
+    assert_locked(37);
+    // The prune moves the data that stays into new parts.
+    let pruned = world.cairn(&["--json", "backup", "prune", "--from", &url, "--keep-last", "1"]);
+    assert_ne!(pruned.ok().json()["rewritten_parts"], 0);
+    assert_locked(37);
+    assert_eq!(volume.status()["safety"]["locks"][0]["name"], "s3://locked/p");
+    assert!(volume.cairn(&["status"]).ok().stdout.contains("locked      until "));
+
+    proxy.set("no-retention");
+    back_up("&lock=40d").fails(1, &["is stored, but not all of it is locked"]);
+    assert!(await_alarm(&volume, "backup_lock/s3://locked/p").contains("AccessDenied"));
+    proxy.set("");
+    // The mount repeats a renewal that failed long enough ago.
+    let log = fs::read_dir(volume.dir.join("backup-log")).unwrap().map(|one| one.unwrap().path());
+    let record = log.into_iter().find(|path| path.to_string_lossy().contains("/lock-")).unwrap();
+    let mut fields: serde_json::Value =
+        serde_json::from_slice(&fs::read(&record).unwrap()).unwrap();
+    fields["failure"][0]["secs_since_epoch"] = 1.into();
+    fs::write(world.path("record"), fields.to_string()).unwrap();
+    fs::rename(world.path("record"), record).unwrap();
+    wait_until("the locks are renewed", || minio.last_renewal().contains("3456000"));
+    wait_until("the alarm has cleared", || volume.alarm("backup_lock/s3://locked/p").is_none());
+    assert_locked(49);
+
+    world.cairn_ok(&["backup", "renew", "--from", &format!("{url}&lock=80d")]);
+    assert_locked(99);
+    volume.cairn(&["backup", "renew", "--stop", "--from", &url]).ok();
+    assert!(!back_up("").ok().stdout.contains("locked"));
+    assert!(volume.status()["safety"]["locks"].is_null());
 }
 
 #[test]

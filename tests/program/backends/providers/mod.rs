@@ -7,6 +7,7 @@ mod minio;
 mod old_kubo;
 mod quirks;
 mod rclone;
+mod self_hosted;
 
 use std::fs;
 use std::io::{BufRead, BufReader};

@@ -11,23 +11,23 @@ use super::{
     spec, wait, write_private,
 };
 use crate::support::{
-    Cloud, CloudKind, DavKind, DavServer, Proxy, S3Server, SECRET, World, free_port, wait_until,
-    write_files,
+    Cloud, CloudKind, DavKind, DavServer, Proxy, Random, S3Server, SECRET, World, free_port,
+    wait_until, write_files,
 };
 
-struct Quirks<'w> {
+pub(super) struct Quirks<'w> {
     world: &'w World,
-    fake: Fake,
+    pub fake: Fake,
 }
 
 impl<'w> Quirks<'w> {
-    fn start(world: &'w World, server: u16, quirks: &str) -> Self {
+    pub fn start(world: &'w World, server: u16, quirks: &str) -> Self {
         fs::write(world.path("quirks"), quirks).unwrap();
         let arguments = [server.to_string(), world.text("")];
         Self { world, fake: Fake::start(python(world).arg(fake("quirks.py")).args(arguments)) }
     }
 
-    fn set(&self, quirks: &str) {
+    pub fn set(&self, quirks: &str) {
         fs::write(self.world.path("quirks"), quirks).unwrap();
     }
 
@@ -49,6 +49,7 @@ fn backend_test_passes_in_spite_of_each_quirk() {
         ("ceph", " 412 imitated", false),
         ("one-write-a-second", " 429", false),
         ("no-batch-delete", "delete 501", false),
+        ("one-checksum", " 400 imitated", false),
         ("no-conditions", "tmp/probe 501", true),
         ("ignores-conditions", "tmp/probe 200", true),
     ] {
@@ -67,6 +68,72 @@ fn backend_test_passes_in_spite_of_each_quirk() {
             "{quirk}: {run:?}"
         );
     }
+}
+
+#[test]
+fn backend_test_finds_what_would_fail_later() {
+    let world = World::new();
+    let Some(server) = s3(&world, "quirks::trials") else { return };
+    let proxy = Quirks::start(&world, server.port(), "");
+    let test = |quirk| {
+        proxy.set(quirk);
+        world.cairn(&["backend", "test", "--make", &server.url_by(proxy.fake.port(), quirk, "")])
+    };
+    test("16m").fails(1, &["full pack", "pack_size="]);
+    test("no-deletes").fails(1, &["AccessDenied"]);
+    test("ignores-checksums").fails(0, &["does not match its checksum"]);
+}
+
+#[test]
+fn azure_checks_uploads() {
+    let world = World::new();
+    let Some(azure) = Cloud::start(&world, CloudKind::Azure, "quirks::azure_md5") else { return };
+    let run = world.cairn(&["backend", "test", "--make", &azure.url("a b/ä", "")]).ok();
+    assert!(run.stdout.contains("wrong checksum") && !run.stderr.contains("checksum"), "{run:?}");
+}
+
+#[test]
+fn webdav_packs_fit_a_limit_of_16_mib() {
+    let Some(world) = World::mountable("quirks::limit") else { return };
+    let Some(server) = DavServer::start(&world, DavKind::Rclone, "quirks::limit") else { return };
+    let proxy = Quirks::start(&world, server.port(), "16m");
+    let url = server.url_by(proxy.fake.port(), "p", "");
+    world.cairn(&["backend", "test", "--make", &url]).ok();
+    let volume = world.volume_on(&[url], POLICY);
+    fs::write(volume.mount().path("large"), Random::new(1).bytes(32 << 20)).unwrap();
+    assert!(!proxy.requests().contains(" 413 ") && proxy.requests().contains("/packs/"));
+}
+
+#[test]
+fn gc_and_trim_that_keep_failing_raise_alarms() {
+    let Some(world) = World::mountable("quirks::deletes") else { return };
+    let Some(server) = s3(&world, "quirks::deletes") else { return };
+    let proxy = Quirks::start(&world, server.port(), "");
+    let volume = world.volume_on(&[server.url_by(proxy.fake.port(), "p", "&id=s3")], POLICY);
+    volume.probe_often();
+    let mount = volume.mount();
+    write_files(&mount.at, 0..8);
+    wait_until("all replicas are verified", || volume.is_settled());
+    fs::remove_file(mount.path("f7")).unwrap();
+    proxy.set("no-deletes");
+    wait_until("GC is reported", || {
+        volume.cairn(&["gc", "--run", "--no-grace"]);
+        volume.alarm("s3/gc").is_some_and(|alarm| alarm.to_string().contains("AccessDenied"))
+    });
+    let change = || {
+        write_files(&mount.at, 0..1);
+        volume.cairn(&["checkpoint", "--now"]);
+    };
+    wait_until("the trim is reported", || {
+        change();
+        volume.alarm("s3/trim").is_some()
+    });
+    proxy.set("");
+    wait_until("both alarms have cleared", || {
+        change();
+        volume.cairn(&["gc", "--run", "--no-grace"]);
+        volume.alarm("s3/gc").or(volume.alarm("s3/trim")).is_none()
+    });
 }
 
 #[test]

@@ -5,18 +5,22 @@
 //! connection breaks before a response arrives is retried once, on a new connection. Responses are
 //! buffered in memory, up to a size limit.
 
+pub(crate) mod checksums;
+mod servers;
+
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
+use http::request::Parts;
 use opendal::{Buffer, HttpBody, HttpTransport, HttpTransporter, OperationContext, Operator};
 use reqwest::header::HeaderMap;
 use reqwest::{Client, Method, Url};
 use tokio::sync::Semaphore;
 
-use super::checksums::Checksums;
+use self::checksums::{CONTENT_MD5, Checksums};
 use super::error::{ARCHIVED, Cause, Failure};
 use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
@@ -86,11 +90,38 @@ impl Transport {
         &self,
         request: http::Request<Buffer>,
     ) -> Result<http::Response<Bytes>, Failure> {
-        let (parts, body) = request.into_parts();
+        let (mut parts, body) = request.into_parts();
+        let body = body.to_bytes();
+        let has_two_checksums = self.checksums.add_to(&mut parts, &body);
+        let mut response = self.exchange(&parts, &body).await;
+        if has_two_checksums && response.as_ref().is_err_and(Checksums::may_refuse_both) {
+            parts.headers.remove(CONTENT_MD5);
+            response = self.exchange(&parts, &body).await;
+            if response.is_ok() {
+                self.checksums.note_refusal_of_both();
+            }
+        }
+        let mut response = response?;
+        self.checksums.observe(&parts, &body, &response)?;
+        if parts.method == Method::PUT {
+            let host = parts.uri.host().unwrap_or_default();
+            servers::observe_upload(host, response.headers(), &self.notices);
+        } else if parts.uri.query().is_some_and(|query| query.trim_end_matches('=') == "delete") {
+            *response.body_mut() = servers::batch_deletion(response.body().clone())?;
+            response.headers_mut().remove(http::header::CONTENT_LENGTH);
+        }
+        Ok(response)
+    }
+
+    async fn exchange(
+        &self,
+        parts: &Parts,
+        body: &Bytes,
+    ) -> Result<http::Response<Bytes>, Failure> {
         let unsent = |text: String| Failure::new(Cause::NoAnswer(TransportFailure::Unsent), &text);
         let url = Url::parse(&parts.uri.to_string()).map_err(|error| unsent(error.to_string()))?;
         let is_head = parts.method == Method::HEAD;
-        let body = body.to_bytes();
+        let body = checksums::as_sent(body);
         let send = |client: &Client| {
             let sent = client.request(parts.method.clone(), url.clone());
             let sent = sent.headers(parts.headers.clone());
@@ -142,16 +173,10 @@ impl Transport {
                 "the object is archived",
             ));
         }
-        if parts.method == Method::PUT && names_a_version(&headers) {
-            let text =
-                "the store keeps old versions, so deleted data stays readable and is still billed";
-            self.notices.raise(Topic::Versioned, text);
-        }
         let max = if parts.method == "PROPFIND" { FOLDER_MAX } else { RESPONSE_MAX };
         let data = if is_head { Bytes::new() } else { read_body(answer, max).await? };
         let mut response = http::Response::new(data);
         (*response.status_mut(), *response.headers_mut()) = (status, headers);
-        self.checksums.observe(&parts, &body, &response);
         Ok(response)
     }
 }
@@ -170,11 +195,6 @@ fn describes_archived_object(headers: &HeaderMap) -> bool {
     is_cold && !is_restored
         || headers.contains_key("x-amz-archive-status")
         || header(headers, "x-ms-access-tier") == Some("Archive")
-}
-
-fn names_a_version(headers: &HeaderMap) -> bool {
-    let mut ids = ["x-amz-version-id", "x-ms-version-id"].into_iter();
-    ids.any(|name| header(headers, name).is_some_and(|id| !matches!(id, "" | "null")))
 }
 
 /// Reads the whole body. Fails if it exceeds `max` bytes.

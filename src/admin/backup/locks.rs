@@ -1,0 +1,186 @@
+//! Keeps the objects of backup targets with `lock=` locked.
+//!
+//! Backups share parts, so the newest one needs objects whose first lock ended long ago. Each backup
+//! renews its target, and a mounted volume renews those that it has used in between.
+
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+use super::log::BackupLog;
+use crate::admin::error::{Error, failed, usage};
+use crate::archive::backup::Location;
+use crate::backends::{
+    BackendError, BackendSpec, ObjectLock, Renewed, object_lock, with_recorded_lock,
+};
+use crate::protocol::operations::status::safety::LockExpiry;
+use crate::replication::{AlarmKind, Events};
+use crate::runtime::{Bridge, Next, Schedule, Worker};
+use crate::types::{cid, hex};
+use crate::volume::Volume;
+use crate::volume::safety::BACKUP_LOCK_ALARM;
+
+const RECORD_PREFIX: &str = "lock-";
+const NOT_LOCKED: &str = "the target must be a writable s3:// URL with lock=";
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_mins(30);
+
+/// What a volume knows of a locked target.
+#[derive(Clone, Serialize, Deserialize)]
+struct Record {
+    url: String,
+    renewed: Option<Renewed>,
+    /// When and why the last renewal failed.
+    failure: Option<(SystemTime, String)>,
+}
+
+impl Record {
+    fn target(&self) -> String {
+        Location::Backend(self.url.clone()).to_string()
+    }
+
+    fn is_due(&self, now: SystemTime) -> bool {
+        match &self.failure {
+            Some((at, _)) => !now.duration_since(*at).is_ok_and(|age| age < RETRY_DELAY),
+            None => self.renewed.is_none_or(|renewed| renewed.due() <= now),
+        }
+    }
+}
+
+fn spec_of(target: &Location) -> Option<BackendSpec> {
+    let Location::Backend(url) = target else { return None };
+    BackendSpec::parse(url, &[]).ok()
+}
+
+/// Returns the target's URL with its own `lock=`, or with the one that the target has recorded.
+fn locked_url(target: &Location) -> Result<Option<String>, Error> {
+    let Some(spec) = spec_of(target) else { return Ok(None) };
+    let locked =
+        if spec.is_locked() { Some(spec) } else { with_recorded_lock(&spec).map_err(failed)? };
+    Ok(locked.map(|spec| spec.url))
+}
+
+fn with_lock<T>(
+    url: &str,
+    work: impl AsyncFnOnce(&ObjectLock) -> Result<T, BackendError>,
+) -> Result<T, Error> {
+    let lock = object_lock(&BackendSpec::parse(url, &[]).map_err(usage)?).map_err(failed)?;
+    let lock = lock.ok_or_else(|| usage(NOT_LOCKED))?;
+    Bridge::start(1).map_err(failed)?.block_on(work(&lock)).map_err(failed)
+}
+
+/// Fails unless the store of a target with `lock=` has a lock that works.
+pub(crate) fn test_lock(target: &Location) -> Result<(), Error> {
+    let locked = spec_of(target).filter(BackendSpec::is_locked);
+    locked.map_or(Ok(()), |spec| with_lock(&spec.url, async |lock| lock.test().await))
+}
+
+/// Renews the locks of a target.
+pub(crate) fn renew(target: &Location) -> Result<Renewed, Error> {
+    with_lock(&locked_url(target)?.ok_or_else(|| usage(NOT_LOCKED))?, async |lock| {
+        lock.renew().await
+    })
+}
+
+/// Makes a target forget its lock. Returns whether it had one.
+pub(crate) fn stop(target: &Location) -> Result<bool, Error> {
+    let Some(url) = locked_url(target)? else { return Ok(false) };
+    with_lock(&url, async |lock| lock.forget().await).map(|()| true)
+}
+
+/// The locked targets that a volume has made backups to. Its backup log has a record for each.
+pub(crate) struct LockedTargets(BackupLog);
+
+impl LockedTargets {
+    pub fn of(volume: &Path) -> Self {
+        Self(BackupLog::of(volume))
+    }
+
+    fn find(&self, target: &Location) -> Option<(String, Record)> {
+        let spec = spec_of(target)?;
+        self.0.records::<Record>(RECORD_PREFIX).into_iter().find(|(_, record)| {
+            BackendSpec::parse(&record.url, &[]).is_ok_and(|known| known.is_same_backend(&spec))
+        })
+    }
+
+    fn renew_and_note(&self, name: &str, mut record: Record) -> Result<Renewed, Error> {
+        let existed = self.0.contains(name);
+        let result = renew(&Location::Backend(record.url.clone()));
+        record.renewed = result.as_ref().ok().copied().or(record.renewed);
+        record.failure = result.as_ref().err().map(|error| (SystemTime::now(), error.to_string()));
+        // The user may have stopped the renewals meanwhile.
+        if !existed || self.0.contains(name) {
+            self.0.note(name, &record);
+        }
+        result
+    }
+
+    /// Renews a target that has `lock=`, or that had it in an earlier backup.
+    pub(super) fn renew_after_backup(&self, target: &Location) -> Result<Option<Renewed>, Error> {
+        let (name, record) = match (self.find(target), locked_url(target)?) {
+            (Some((name, known)), url) => (name, Record { url: url.unwrap_or(known.url), ..known }),
+            (None, Some(url)) => {
+                let name =
+                    format!("{RECORD_PREFIX}{}.json", hex(&cid::sha256(url.as_bytes())[..16]));
+                (name, Record { url, renewed: None, failure: None })
+            }
+            (None, None) => return Ok(None),
+        };
+        self.renew_and_note(&name, record).map(Some)
+    }
+
+    /// Records a renewal of a known target that another process has made.
+    pub fn note_renewal(&self, target: &Location, renewed: Renewed) {
+        if let Some((name, known)) = self.find(target) {
+            self.0.note(&name, &Record { renewed: Some(renewed), failure: None, ..known });
+        }
+    }
+
+    /// Stops renewing a target. Returns whether it was known.
+    pub fn forget(&self, target: &Location) -> Result<bool, Error> {
+        let Some((name, _)) = self.find(target) else { return Ok(false) };
+        self.0.remove(&name).map(|()| true).map_err(failed)
+    }
+
+    pub fn expiries(&self) -> Vec<LockExpiry> {
+        let records = self.0.records::<Record>(RECORD_PREFIX).into_iter();
+        records
+            .filter_map(|(_, one)| Some(LockExpiry::new(one.target(), one.renewed?.until())))
+            .collect()
+    }
+
+    fn update_alarms(&self, events: &Events) {
+        let mut failing = Vec::new();
+        for (_, record) in self.0.records::<Record>(RECORD_PREFIX) {
+            let Some((_, cause)) = &record.failure else { continue };
+            let subject = format!("{BACKUP_LOCK_ALARM}{}", record.target());
+            let detail = format!("The locks of a backup target were not renewed: {cause}");
+            events.raise(AlarmKind::BelowMin, &subject, &detail);
+            failing.push(subject);
+        }
+        for alarm in events.alarms() {
+            if alarm.subject.starts_with(BACKUP_LOCK_ALARM) && !failing.contains(&alarm.subject) {
+                events.clear(alarm.kind, &alarm.subject);
+            }
+        }
+    }
+
+    /// Starts the thread that renews the targets of a mounted volume when they are due.
+    pub fn start_renewing(volume: &Volume) -> std::io::Result<()> {
+        let (targets, events) = (Self::of(&volume.dir), volume.events.clone());
+        let activity = volume.registry.activity().clone();
+        let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
+        Worker::new("cairn-locks").every(schedule, move || {
+            for (name, record) in targets.0.records::<Record>(RECORD_PREFIX) {
+                if record.is_due(SystemTime::now())
+                    && let Err(error) = targets.renew_and_note(&name, record)
+                {
+                    tracing::warn!(%error, "cannot renew the locks of a backup target; retrying later");
+                }
+            }
+            targets.update_alarms(&events);
+            Next::Continue
+        })
+    }
+}

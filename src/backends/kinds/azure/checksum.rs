@@ -1,0 +1,55 @@
+//! Adds `Content-MD5` to uploads, which opendal does not. A shared key signature covers that header,
+//! so such a request is signed again.
+
+use http::{Method, Request, Response};
+use opendal::{
+    Buffer, Error, ErrorKind, HttpBody, HttpTransport, HttpTransporter, OperationContext, Operator,
+    Result,
+};
+use reqsign_azure_storage::{Credential, RequestSigner, StaticCredentialProvider};
+use reqsign_core::{Context, Signer};
+
+use super::AzureKey;
+use crate::backends::kinds::object::transport::Transport;
+use crate::backends::kinds::object::transport::checksums::{CONTENT_MD5, set_md5};
+
+pub(super) struct Md5Transport {
+    inner: Transport,
+    signer: Option<Signer<Credential>>,
+}
+
+impl Md5Transport {
+    pub fn new(inner: Transport, account: &str, key: Option<&AzureKey>) -> Self {
+        let signer = key.and_then(|key| {
+            let AzureKey::Account(key) = key else { return None };
+            let provider = StaticCredentialProvider::new_shared_key(account, key.expose());
+            Some(Signer::new(Context::new(), provider, RequestSigner::new()))
+        });
+        Self { inner, signer }
+    }
+
+    /// Returns `operator` with its requests sent through this transport.
+    pub fn serve(self, operator: Operator) -> Operator {
+        operator
+            .with_context(OperationContext::new().with_http_transport(HttpTransporter::new(self)))
+    }
+}
+
+impl HttpTransport for Md5Transport {
+    async fn fetch(&self, request: Request<Buffer>) -> Result<Response<HttpBody>> {
+        let (mut parts, body) = request.into_parts();
+        let authorization = parts.headers.get(http::header::AUTHORIZATION);
+        let has_shared_key =
+            authorization.is_some_and(|value| value.as_bytes().starts_with(b"SharedKey"));
+        let signer = self.signer.as_ref().filter(|_| has_shared_key);
+        if parts.method == Method::PUT && !body.is_empty() && has_shared_key == signer.is_some() {
+            set_md5(&mut parts, (CONTENT_MD5, ""), &body.to_bytes());
+            if let Some(signer) = signer {
+                signer.sign(&mut parts, None).await.map_err(|error| {
+                    Error::new(ErrorKind::Unexpected, "cannot sign the request").set_source(error)
+                })?;
+            }
+        }
+        self.inner.fetch(Request::from_parts(parts, body)).await
+    }
+}

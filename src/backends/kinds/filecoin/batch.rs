@@ -1,0 +1,97 @@
+//! Combines concurrent requests into one transaction, because each transaction costs a fee.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+use crate::backends::error::{BackendError, ErrorKind};
+
+/// How long a batch waits for the items that are still being prepared.
+const MAX_DELAY: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+type Waiting<T, R> = (T, oneshot::Sender<Result<R, BackendError>>);
+
+/// Its queue has one entry for each call in progress.
+pub(super) struct Batcher<T, R> {
+    max_items: usize,
+    preparing: AtomicUsize,
+    queue: Mutex<Vec<Waiting<T, R>>>,
+    sending: tokio::sync::Mutex<()>,
+}
+
+/// Makes the next batch wait for an item that is being prepared.
+pub(super) struct Announcement<'b>(&'b AtomicUsize);
+
+impl Drop for Announcement<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
+    pub fn new(max_items: usize) -> Self {
+        let (preparing, queue, sending) = Default::default();
+        Self { max_items, preparing, queue, sending }
+    }
+
+    pub fn announce(&self) -> Announcement<'_> {
+        self.preparing.fetch_add(1, Ordering::AcqRel);
+        Announcement(&self.preparing)
+    }
+
+    /// Returns the result of the batch that `item` became part of. Any caller's `send` may send it.
+    pub async fn submit<F: Future<Output = Result<R, BackendError>>>(
+        &self,
+        item: T,
+        send: impl Fn(Vec<T>) -> F,
+    ) -> Result<R, BackendError> {
+        let (sender, mut receiver) = oneshot::channel();
+        self.queue.lock().push((item, sender));
+        let _turn = self.sending.lock().await;
+        loop {
+            match receiver.try_recv() {
+                Ok(result) => return result,
+                Err(TryRecvError::Empty) => self.send_next(&send).await,
+                Err(TryRecvError::Closed) => {
+                    let text = "the request that included this one was cancelled; retrying";
+                    return Err(BackendError::new(ErrorKind::Other, text));
+                }
+            }
+        }
+    }
+
+    async fn send_next<F: Future<Output = Result<R, BackendError>>>(
+        &self,
+        send: &impl Fn(Vec<T>) -> F,
+    ) {
+        let start = Instant::now();
+        let is_ready = || {
+            self.preparing.load(Ordering::Acquire) == 0 || self.queue.lock().len() >= self.max_items
+        };
+        // Calls that were started together have not all been polled yet.
+        tokio::task::yield_now().await;
+        while !is_ready() && start.elapsed() < MAX_DELAY {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let (mut items, senders): (Vec<T>, Vec<_>) = {
+            let mut queue = self.queue.lock();
+            queue.retain(|(_, sender)| !sender.is_closed());
+            let count = queue.len().min(self.max_items);
+            queue.drain(..count).unzip()
+        };
+        items.sort_unstable();
+        items.dedup();
+        let result = send(items).await;
+        for sender in senders {
+            let copy = result.as_ref().cloned().map_err(|error| BackendError {
+                retry_after_ms: error.retry_after_ms,
+                ..BackendError::new(error.kind, error.message.clone())
+            });
+            // Its caller may have been cancelled.
+            drop(sender.send(copy));
+        }
+    }
+}

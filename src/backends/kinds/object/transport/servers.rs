@@ -1,0 +1,97 @@
+//! Interprets the responses in which S3-compatible servers differ from AWS.
+
+use bytes::Bytes;
+use data_encoding::BASE64;
+use http::HeaderMap;
+
+use super::header;
+use crate::backends::kinds::object::error::{Cause, Failure, element};
+use crate::backends::notice::{Notices, Topic};
+
+/// Raises the notices that the response to an upload to `host` gives reason for.
+pub(super) fn observe_upload(host: &str, headers: &HeaderMap, notices: &Notices) {
+    let version = ["x-amz-version-id", "x-ms-version-id"].into_iter();
+    let version =
+        version.filter_map(|name| header(headers, name)).find(|id| !matches!(*id, "" | "null"));
+    // Garage and R2 have no versioning, but name a version. Garage sends no `Server` header.
+    let is_garage =
+        version.is_some_and(|id| id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    if version.is_some() && !is_garage && !host.ends_with(".r2.cloudflarestorage.com") {
+        let text =
+            "the store keeps old versions, so deleted data stays readable and is still billed";
+        notices.raise(Topic::Versioned, text);
+    }
+    let unflushed = if is_garage {
+        "Garage flushes its writes only with data_fsync and metadata_fsync"
+    } else if !headers.contains_key("x-amz-request-id") {
+        return;
+    } else if header(headers, "server").is_some_and(|name| name.starts_with("SeaweedFS")) {
+        "SeaweedFS flushes its writes only after `fs.configure -fsync`"
+    } else if is_rclone(headers) {
+        "`rclone serve s3` does not flush its writes"
+    } else {
+        return;
+    };
+    notices
+        .raise(Topic::Unflushed, format!("{unflushed}, so a power cut there can lose synced data"));
+}
+
+/// rclone calls itself `AmazonS3`, but derives its host ID from the request ID.
+fn is_rclone(headers: &HeaderMap) -> bool {
+    let derived =
+        header(headers, "x-amz-request-id").map(|id| BASE64.encode(id.repeat(4).as_bytes()));
+    derived.is_some() && derived.as_deref() == header(headers, "x-amz-id-2")
+}
+
+/// Converts the response to a batch deletion into one without errors, or fails with the first error.
+/// An absent key is none, although Garage reports it as one.
+pub(super) fn batch_deletion(body: Bytes) -> Result<Bytes, Failure> {
+    let text = String::from_utf8_lossy(&body);
+    let mut errors = text.split("<Error>").skip(1).peekable();
+    if errors.peek().is_none() {
+        return Ok(body);
+    }
+    let code = |error: &str| element(error, "Code").unwrap_or_default();
+    let Some(error) = errors.find(|error| code(error) != "NoSuchKey") else {
+        return Ok(Bytes::from_static(b"<DeleteResult></DeleteResult>"));
+    };
+    // After status 400, each key is deleted on its own.
+    let status = if code(error) == "AccessDenied" { 403 } else { 400 };
+    let message = element(error, "Message").unwrap_or_default();
+    Err(Failure::new(Cause::Status(status, code(error)), &message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_absent_key_is_no_error_of_a_batch() {
+        let of = |codes: &[&str]| {
+            let entry = |code| format!("<Error><Key>k</Key><Code>{code}</Code></Error>");
+            let entries: String = codes.iter().map(entry).collect();
+            batch_deletion(format!("<DeleteResult>{entries}</DeleteResult>").into())
+                .map_err(|e| e.what)
+        };
+        assert_eq!(of(&["NoSuchKey", "NoSuchKey"]), of(&[]));
+        assert_eq!(
+            of(&["NoSuchKey", "AccessDenied"]),
+            Err(Cause::Status(403, "AccessDenied".into()))
+        );
+        assert_eq!(of(&["InternalError"]), Err(Cause::Status(400, "InternalError".into())));
+    }
+
+    #[test]
+    fn version_id_alone_does_not_show_versioning() {
+        let topics = |host: &str, id: &str| {
+            let headers =
+                HeaderMap::from_iter([("x-amz-version-id".parse().unwrap(), id.parse().unwrap())]);
+            let notices = Notices::default();
+            observe_upload(host, &headers, &notices);
+            notices.all().into_iter().map(|notice| notice.topic).collect::<Vec<_>>()
+        };
+        assert_eq!(topics("s3.amazonaws.com", "3HL4kqtJlcpXroDTDmJ"), [Topic::Versioned]);
+        assert_eq!(topics("nas", &"5a".repeat(32)), [Topic::Unflushed]);
+        assert_eq!([topics("a.r2.cloudflarestorage.com", "7e"), topics("nas", "null")], [[], []]);
+    }
+}

@@ -1,0 +1,92 @@
+//! Tries the requests that a backend makes only under load, during GC or after a fault.
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::bucket::Bucket;
+use super::packs::is_missing;
+use super::transport::checksums::with_damage;
+use crate::backends::backend::Trial;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::notice::Topic;
+
+fn scratch_key() -> String {
+    format!("tmp/test-{}", Uuid::new_v4())
+}
+
+impl Bucket {
+    /// See [`crate::backends::Backend::run_trial`].
+    pub(super) async fn run_trial(&self, trial: Trial) -> Result<bool, BackendError> {
+        match trial {
+            // Each of its writes costs a fee.
+            _ if self.store.is_on_chain => Ok(false),
+            Trial::FullPack(0) => Ok(false),
+            Trial::FullPack(bytes) => self.try_large_upload(bytes).await.map(|()| true),
+            Trial::BatchDelete => self.try_batch_deletion().await.map(|()| true),
+            Trial::WrongChecksum if !self.store.sends_checksums => Ok(false),
+            Trial::WrongChecksum => self.try_damaged_upload().await.map(|()| true),
+        }
+    }
+
+    fn misbehaves(&self, what: &str) -> BackendError {
+        BackendError::new(ErrorKind::Corrupt, format!("{} {what}", self.store.about.location))
+    }
+
+    async fn scratch_length(&self, key: &str) -> Result<Option<u64>, BackendError> {
+        match self.store.small.stat(key).await {
+            Ok(found) => Ok(Some(found.content_length())),
+            Err(error) if is_missing(&error) => Ok(None),
+            Err(error) => Err(self.fail("look for a test object in", error)),
+        }
+    }
+
+    async fn remove_scratch(&self, keys: Vec<String>) -> Result<(), BackendError> {
+        match self.remove(keys).await {
+            Err(error) if is_missing(&error) => self.check().await,
+            removed => removed.map_err(|error| self.fail("delete test objects from", error)),
+        }
+    }
+
+    async fn try_large_upload(&self, bytes: usize) -> Result<(), BackendError> {
+        let key = scratch_key();
+        let written = self.store.small.write(&key, vec![0; bytes]).await;
+        written.map_err(|error| self.fail_to_write("a pack of full size", error))?;
+        let stored = self.scratch_length(&key).await;
+        self.remove_scratch(vec![key]).await?;
+        if stored? == Some(bytes as u64) {
+            Ok(())
+        } else {
+            Err(self.misbehaves("has truncated a pack"))
+        }
+    }
+
+    /// GC deletes the separate objects of packed blocks, most or all of which do not exist.
+    async fn try_batch_deletion(&self) -> Result<(), BackendError> {
+        let key = scratch_key();
+        let written = self.store.small.write(&key, "test\n").await;
+        written.map_err(|error| self.fail_to_write("a test object", error))?;
+        self.remove_scratch(vec![scratch_key(), key.clone()]).await?;
+        self.remove_scratch(vec![scratch_key(), scratch_key()]).await?;
+        match self.scratch_length(&key).await? {
+            None => Ok(()),
+            Some(_) => Err(self.misbehaves("keeps an object that was deleted in a batch")),
+        }
+    }
+
+    async fn try_damaged_upload(&self) -> Result<(), BackendError> {
+        let key = scratch_key();
+        let data = Bytes::from_static(b"test\n");
+        let written = with_damage(self.store.small.write(&key, data).into_future()).await;
+        match written.map_err(|error| self.fail_to_write("a test object", error)) {
+            Ok(_) => {
+                let text = "the store accepts an upload that does not match its checksum, so damage \
+                            in transit can lose the latest synced changes";
+                self.store.notices.raise(Topic::UncheckedUploads, text);
+            }
+            // Stores differ in the code of this refusal, and they have just accepted intact uploads.
+            Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid) => {}
+            Err(error) => return Err(error),
+        }
+        self.remove_scratch(vec![key]).await
+    }
+}

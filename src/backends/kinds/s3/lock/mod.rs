@@ -1,0 +1,280 @@
+//! S3 Object Lock: tests that a store has it, and renews the locks of existing objects.
+//!
+//! Checkpoints and backups share old packs, so an object must stay locked for as long as it is in
+//! use. Each gets a quarter more than `lock=` asks for, and all are renewed before that quarter has
+//! passed.
+
+mod renewal;
+mod transport;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use futures_util::TryStreamExt;
+use opendal::{Entry, Operator};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+pub(super) use self::renewal::Renewal;
+pub(super) use self::transport::{Lock, LockingTransport};
+use self::transport::{SCRATCH, in_time, retain_until, unsent};
+use super::LOCK_PERIODS;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::kinds::object::error::{explain, status_of};
+
+/// The object that records the last complete renewal.
+const LAST_RENEWAL: &str = "tmp/lock-renewal";
+/// A store rejects the requests of a machine whose clock is further off.
+const CLOCK_SKEW: Duration = Duration::from_mins(16);
+const NEEDS_LOCK: &str = "lock= needs a bucket with Object Lock enabled";
+const CONCURRENCY: usize = 8;
+
+fn at(seconds: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+}
+
+fn now_s() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// The contents of [`LAST_RENEWAL`], in seconds.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Renewed {
+    /// The start of the last renewal of all objects.
+    started: u64,
+    period: u64,
+    /// The start of the last renewal of the newer objects, which may have been written without
+    /// `lock=`.
+    #[serde(default)]
+    checked: u64,
+    #[serde(default)]
+    is_governance: bool,
+}
+
+impl Renewed {
+    /// Returns when the first lock ends.
+    pub fn until(self) -> SystemTime {
+        retain_until(at(self.started), Duration::from_secs(self.period))
+    }
+
+    /// Returns the settings that ask for this lock.
+    pub fn settings(self) -> BTreeMap<String, String> {
+        let mode = if self.is_governance { "governance" } else { "compliance" };
+        [("lock".into(), format!("{}s", self.period)), ("lock_mode".into(), mode.into())].into()
+    }
+
+    /// Returns when all objects must be renewed again.
+    pub fn due(self) -> SystemTime {
+        at(self.started + self.period / 6)
+    }
+
+    /// Returns whether this renewal makes one of all objects unnecessary. Under another period,
+    /// objects may have been written with a shorter lock.
+    fn covers(self, next: Self) -> bool {
+        self.period == next.period
+            && self.started.max(self.checked) <= next.started
+            && at(next.started) < self.due()
+    }
+}
+
+/// Returns the record of the last renewal, if the store has a plausible one.
+pub(super) async fn read_record(
+    operator: &Operator,
+    location: &str,
+) -> Result<Option<Renewed>, BackendError> {
+    use opendal::ErrorKind::{NotFound, PermissionDenied};
+    let record = match in_time(operator.read(LAST_RENEWAL)).await {
+        Ok(text) => serde_json::from_slice::<Renewed>(&text.to_vec()).ok(),
+        // Keys that may not list the bucket get 403 for a missing object.
+        Err(error) if matches!(error.kind(), NotFound | PermissionDenied) => None,
+        Err(error) => return Err(explain(location, "read the state of the locks in", error)),
+    };
+    let is_plausible = |record: &Renewed| {
+        LOCK_PERIODS.contains(&Duration::from_secs(record.period))
+            && record.started <= now_s() + CLOCK_SKEW.as_secs()
+    };
+    Ok(record.filter(is_plausible))
+}
+
+/// The Object Lock of one prefix.
+#[derive(Clone)]
+pub(crate) struct ObjectLock {
+    transport: LockingTransport,
+    operator: Operator,
+    location: String,
+}
+
+impl ObjectLock {
+    pub(super) fn new(transport: LockingTransport, operator: Operator, location: String) -> Self {
+        Self { transport, operator, location }
+    }
+
+    /// Locks a scratch object, extends the lock, reads its date and content back, and tries to delete
+    /// it. A store without Object Lock may ignore these requests, or take them for uploads.
+    ///
+    /// # Errors
+    /// `Invalid` if the store rejects a locked upload, and `Unsupported` if the lock does not hold.
+    pub async fn test(&self) -> Result<(), BackendError> {
+        let key = format!("{SCRATCH}lock-test-{}", Uuid::new_v4());
+        let fail = |error| explain(&self.location, "test Object Lock in", error);
+        let until = at(now_s()) + CLOCK_SKEW + Duration::from_mins(4);
+        let version = self.transport.put_locked(&key, &key, until).await.map_err(|error| {
+            let (is_rejected, mut error) = (status_of(&error) == Some(400), fail(error));
+            if is_rejected && !error.message.contains(NEEDS_LOCK) {
+                error.message = format!("{error}; {NEEDS_LOCK}");
+            }
+            error
+        })?;
+        let defect = self.find_defect(&key, version, until).await;
+        if let Err(error) = in_time(self.operator.delete(&key)).await {
+            let error = explain(&self.location, "delete a test object from", error);
+            tracing::warn!(%error, "a test object is left behind");
+        }
+        let defect = match defect {
+            Ok(None) => return Ok(()),
+            Ok(Some(defect)) => defect,
+            Err(error) if matches!(status_of(&error), Some(400 | 404 | 405 | 501)) => {
+                "rejects requests about locks"
+            }
+            Err(error) => return Err(fail(error)),
+        };
+        let text =
+            format!("{} {defect}; {NEEDS_LOCK}, so remove it or use another bucket", self.location);
+        Err(BackendError::new(ErrorKind::Unsupported, text))
+    }
+
+    async fn find_defect(
+        &self,
+        key: &str,
+        version: Option<String>,
+        until: SystemTime,
+    ) -> opendal::Result<Option<&'static str>> {
+        let (transport, later) = (&self.transport, until + Duration::from_mins(1));
+        let (Some(version), true) = (version, transport.retention(key).await? >= Some(until))
+        else {
+            return Ok(Some("ignores the lock of an upload"));
+        };
+        transport.set_retention(key, later).await?;
+        if in_time(self.operator.read(key)).await?.to_vec() != key.as_bytes() {
+            return Ok(Some("overwrites an object when its lock is renewed"));
+        }
+        if transport.retention(key).await? < Some(later) {
+            return Ok(Some("does not extend a lock"));
+        }
+        match transport.delete_version(key, &version).await {
+            Ok(()) => Ok(Some("deletes a locked object")),
+            Err(error) if matches!(status_of(&error), Some(400..=499)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn last_renewal(&self) -> Result<Option<Renewed>, BackendError> {
+        let last = read_record(&self.operator, &self.location).await?;
+        Ok(last.filter(|last| last.period == self.transport.lock.period.as_secs()))
+    }
+
+    /// Deletes the record of the last renewal, so that a URL without `lock=` locks nothing.
+    pub async fn forget(&self) -> Result<(), BackendError> {
+        let deleted = in_time(self.operator.delete(LAST_RENEWAL)).await;
+        deleted.map_err(|error| explain(&self.location, "end the renewals in", error))
+    }
+
+    /// Tests the store, and renews the locks: all of them if that is due, and otherwise those of the
+    /// objects that are newer than the last call.
+    pub async fn renew(&self) -> Result<Renewed, BackendError> {
+        self.renew_after(self.last_renewal().await?).await
+    }
+
+    async fn renew_after(&self, last: Option<Renewed>) -> Result<Renewed, BackendError> {
+        self.test().await?;
+        let (now, period) = (now_s(), self.transport.lock.period.as_secs());
+        let mut this = Renewed {
+            started: now,
+            period,
+            checked: now,
+            is_governance: self.transport.lock.mode == "GOVERNANCE",
+        };
+        let mut since = None;
+        if let Some(last) = last.filter(|last| last.covers(this)) {
+            this.started = last.started;
+            since = at(last.started.max(last.checked)).checked_sub(CLOCK_SKEW);
+        }
+        let fail = |error| explain(&self.location, "renew the locks in", error);
+        if self.renew_objects(since).await.map_err(fail)? == 0 {
+            let text = format!(
+                "{} has no objects to lock; if they were deleted, restore the data elsewhere before their locks end",
+                self.location
+            );
+            return Err(BackendError::new(ErrorKind::NotFound, text));
+        }
+        let text = serde_json::to_vec(&this).map_err(unsent).map_err(fail)?;
+        in_time(self.operator.write(LAST_RENEWAL, text)).await.map_err(fail)?;
+        Ok(this)
+    }
+
+    /// Renews the objects that were written after `since`. Returns the number of all objects.
+    async fn renew_objects(&self, since: Option<SystemTime>) -> opendal::Result<u64> {
+        let lister = in_time(self.operator.lister_with("").recursive(true).into_future()).await?;
+        let entries = futures_util::stream::try_unfold(lister, |mut lister| async move {
+            Ok::<_, opendal::Error>(in_time(lister.try_next()).await?.map(|entry| (entry, lister)))
+        });
+        let count = &AtomicU64::new(0);
+        let renew = |entry: Entry| async move {
+            let (key, written) = (entry.path(), entry.metadata().last_modified());
+            if key.starts_with(SCRATCH) || key.ends_with('/') {
+                return Ok(());
+            }
+            count.fetch_add(1, Ordering::Relaxed);
+            let written = written.map(|time| SystemTime::from(time.into_inner()));
+            if written.zip(since).is_some_and(|(written, since)| written < since) {
+                return Ok(());
+            }
+            // One transient error must not restart a renewal of many objects.
+            if self.renew_object(key).await.is_ok() {
+                return Ok(());
+            }
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            self.renew_object(key).await
+        };
+        entries.try_for_each_concurrent(CONCURRENCY, renew).await?;
+        Ok(count.load(Ordering::Relaxed))
+    }
+
+    async fn renew_object(&self, key: &str) -> opendal::Result<()> {
+        let transport = &self.transport;
+        let until = retain_until(at(now_s()), transport.lock.period);
+        let Err(error) = transport.set_retention(key, until).await else { return Ok(()) };
+        match status_of(&error) {
+            // The object was deleted after the listing.
+            Some(404 | 405) => Ok(()),
+            // A lock cannot be shortened, so this is the response after `lock=` was lowered.
+            Some(400 | 403)
+                if transport.retention(key).await.is_ok_and(|end| end >= Some(until)) =>
+            {
+                Ok(())
+            }
+            _ => Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewal_is_due_before_the_extra_quarter_has_passed() {
+        let on = |day: u64, days: u64| Renewed {
+            started: day * 86_400,
+            period: days * 86_400,
+            checked: 0,
+            is_governance: false,
+        };
+        assert!(on(100, 30).covers(on(104, 30)) && !on(100, 30).covers(on(105, 30)));
+        assert!(!on(100, 30).covers(on(100, 60)), "a longer lock applies at once");
+        assert!(!on(100, 30).covers(on(100, 7)), "a shorter lock ends before the next renewal");
+        assert!(!on(100, 30).covers(on(99, 30)), "a date in the future is not trusted");
+        assert_eq!(on(100, 40).until(), at(150 * 86_400));
+    }
+}

@@ -1,0 +1,163 @@
+//! Signs requests, after adding the retention headers to uploads.
+//!
+//! opendal has no retention options, and their headers must be signed. With `lock=`, requests are
+//! therefore signed here.
+
+use std::time::{Duration, SystemTime};
+
+use http::header::{CONTENT_LENGTH, HOST};
+use http::{HeaderMap, HeaderValue, Method, Request, Response};
+use opendal::raw::percent_encode_path;
+use opendal::{
+    Buffer, Error, ErrorKind, HttpBody, HttpTransport, HttpTransporter, OperationContext, Operator,
+    Result,
+};
+use reqsign_aws_v4::{Credential, RequestSigner};
+use reqsign_core::{Context, OsEnv, Signer};
+
+use crate::backends::kinds::object::error::element;
+use crate::backends::kinds::object::transport::Transport;
+use crate::backends::kinds::object::transport::checksums::{CONTENT_MD5, set_md5};
+use crate::backends::kinds::s3::credentials::Credentials;
+use crate::backends::marker::MARKER;
+use crate::runtime::progress::unless_stalled;
+
+const REQUEST_DEADLINE: Duration = Duration::from_mins(2);
+/// The objects in this folder are not locked.
+pub(super) const SCRATCH: &str = "tmp/";
+
+/// The values of `lock=` and `lock_mode=`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Lock {
+    pub period: Duration,
+    pub mode: &'static str,
+}
+
+/// Returns the end of a lock that is set at `time`.
+pub(super) fn retain_until(time: SystemTime, period: Duration) -> SystemTime {
+    time + period + period / 4
+}
+
+fn date(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
+pub(super) fn unsent(cause: impl std::error::Error + Send + Sync + 'static) -> Error {
+    Error::new(ErrorKind::Unexpected, "cannot build or sign the request").set_source(cause)
+}
+
+pub(super) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
+    let late = || Err(Error::new(ErrorKind::Unexpected, "the request timed out"));
+    unless_stalled(REQUEST_DEADLINE, None, request).await.unwrap_or_else(late)
+}
+
+#[derive(Clone)]
+pub(crate) struct LockingTransport {
+    pub(super) inner: Transport,
+    signer: Signer<Credential>,
+    pub(super) lock: Lock,
+    /// The URL of the backend's prefix, with a slash at its end.
+    root: String,
+}
+
+impl LockingTransport {
+    pub(in crate::backends::kinds::s3) fn new(
+        inner: Transport,
+        (credentials, region): (Credentials, &str),
+        lock: Lock,
+        root: String,
+    ) -> Self {
+        let context = Context::new().with_env(OsEnv);
+        let context = context.with_http_send(HttpTransporter::new(inner.clone()));
+        let signer = Signer::new(context, credentials, RequestSigner::new("s3", region));
+        Self { inner, signer, lock, root }
+    }
+
+    /// Returns `operator`, which must not sign, with its requests sent through this transport.
+    pub fn serve(&self, operator: Operator) -> Operator {
+        let transporter = HttpTransporter::new(self.clone());
+        operator.with_context(OperationContext::new().with_http_transport(transporter))
+    }
+
+    fn lock_headers(&self, until: SystemTime) -> Result<HeaderMap> {
+        let mut headers = HeaderMap::new();
+        let until = HeaderValue::try_from(date(until)).map_err(unsent)?;
+        headers.insert("x-amz-object-lock-retain-until-date", until);
+        headers.insert("x-amz-object-lock-mode", HeaderValue::from_static(self.lock.mode));
+        Ok(headers)
+    }
+
+    async fn send(
+        &self,
+        (method, key, query): (Method, &str, &str),
+        headers: HeaderMap,
+        body: String,
+    ) -> Result<(HeaderMap, Buffer)> {
+        let url = format!("{}{}{query}", self.root, percent_encode_path(key));
+        let request = Request::builder().method(method).uri(url).header(CONTENT_LENGTH, body.len());
+        let mut request = request.body(Buffer::from(body)).map_err(unsent)?;
+        request.headers_mut().extend(headers);
+        in_time(Box::pin(async {
+            let (response, mut body) = self.fetch(request).await?.into_parts();
+            Ok((response.headers, body.to_buffer().await?))
+        }))
+        .await
+    }
+
+    /// Writes a scratch object with a lock of its own. Returns its version, if the store names one.
+    pub(super) async fn put_locked(
+        &self,
+        key: &str,
+        text: &str,
+        until: SystemTime,
+    ) -> Result<Option<String>> {
+        let (headers, _) =
+            self.send((Method::PUT, key, ""), self.lock_headers(until)?, text.into()).await?;
+        Ok(headers.get("x-amz-version-id").and_then(|id| id.to_str().ok()).map(str::to_owned))
+    }
+
+    pub(super) async fn set_retention(&self, key: &str, until: SystemTime) -> Result<()> {
+        let body = format!(
+            "<Retention xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Mode>{}</Mode>\
+             <RetainUntilDate>{}</RetainUntilDate></Retention>",
+            self.lock.mode,
+            date(until)
+        );
+        self.send((Method::PUT, key, "?retention"), HeaderMap::new(), body).await.map(drop)
+    }
+
+    /// Returns the end of an object's lock, if the response has one.
+    pub(super) async fn retention(&self, key: &str) -> Result<Option<SystemTime>> {
+        let (_, body) =
+            self.send((Method::GET, key, "?retention"), HeaderMap::new(), String::new()).await?;
+        let until = element(&String::from_utf8_lossy(&body.to_vec()), "RetainUntilDate");
+        Ok(until.and_then(|text| humantime::parse_rfc3339(&text).ok()))
+    }
+
+    pub(super) async fn delete_version(&self, key: &str, version: &str) -> Result<()> {
+        let query = format!("?versionId={}", percent_encode_path(version));
+        self.send((Method::DELETE, key, &query), HeaderMap::new(), String::new()).await.map(drop)
+    }
+}
+
+impl HttpTransport for LockingTransport {
+    async fn fetch(&self, request: Request<Buffer>) -> Result<Response<HttpBody>> {
+        let (mut parts, body) = request.into_parts();
+        if parts.method == Method::PUT {
+            if !parts.headers.contains_key("x-amz-checksum-crc32c") {
+                set_md5(&mut parts, (CONTENT_MD5, ""), &body.to_bytes());
+            }
+            // Only the last folder counts, because the prefix may have one of that name.
+            let folder = parts.uri.path().rsplit_once('/').map_or("", |(folder, _)| folder);
+            let is_scratch = folder.ends_with("/tmp") && !parts.uri.path().ends_with(MARKER);
+            if parts.uri.query().is_none() && !is_scratch {
+                parts
+                    .headers
+                    .extend(self.lock_headers(retain_until(SystemTime::now(), self.lock.period))?);
+            }
+        }
+        self.signer.sign(&mut parts, None).await.map_err(unsent)?;
+        parts.headers.remove(HOST);
+        self.inner.fetch(Request::from_parts(parts, body)).await
+    }
+}
