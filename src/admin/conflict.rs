@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::encryption::merge::Evidence;
 use crate::config::{LocalChange, LocalRole};
 use crate::metadata::{DentryRecord, EventKind, InodeRecord, MetadataError, Namespace};
 use crate::protocol::failure::ErrorCode;
@@ -111,7 +112,7 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf, Error> {
     }
     let keys = KeyStore::of_volume(&dir);
     if let Some(keyring) = KeyStore::of_volume(&volume.dir).load().map_err(failed)? {
-        keys.import(&keyring).map_err(failed)?;
+        keys.import(&keyring, Evidence::default()).map_err(failed)?;
     }
     let backends = open_readers(&specs, (&dir, &keys));
     let survey = Survey::run(volume.identity.id, &backends, &volume.bridge, SURVEY_DEADLINE);

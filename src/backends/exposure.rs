@@ -1,4 +1,4 @@
-//! The warning about backends that make their blocks public.
+//! The warnings about backends that show more than their user may expect.
 
 use super::open::parse;
 use super::registry::setting::Setting;
@@ -21,6 +21,22 @@ pub(crate) fn public_warning(spec: &BackendSpec) -> Option<String> {
          their permissions, and the checkpoints with all file names. To accept this, run \
          `cairn backend set {id} public=1`; a backend that is added with encrypt=1 holds only \
          ciphertext"
+    ))
+}
+
+/// The warning for a new backend that gets plaintext, although one of `others` is encrypted.
+pub(crate) fn plaintext_warning(spec: &BackendSpec, others: &[BackendSpec]) -> Option<String> {
+    others.iter().find(|other| other.is_encrypted())?;
+    if spec.mentions_encryption() || spec.is_read_only() {
+        return None;
+    }
+    let remedy = match parse(&spec.url).ok()?.kind.setting(Setting::ENCRYPT.key) {
+        Some(_) => "encrypt=1 in its URL encrypts it, and encrypt=0 accepts plaintext",
+        None => "this kind of backend cannot be encrypted",
+    };
+    Some(format!(
+        "the volume has encrypted backends, but \"{}\" gets files and names in plaintext; {remedy}",
+        spec.id
     ))
 }
 

@@ -46,7 +46,7 @@ pub mod wrap;
 pub(crate) use self::backend::Trial;
 pub use self::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 pub use self::error::{BackendError, ErrorKind};
-pub(crate) use self::exposure::{is_public, public_warning};
+pub(crate) use self::exposure::{is_public, plaintext_warning, public_warning};
 pub(crate) use self::http::client as http_client;
 pub(crate) use self::http::trust::Trust;
 pub(crate) use self::journal::{JournalMode, JournalStore, RECORD_MAGIC, RecordCipher};

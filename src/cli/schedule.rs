@@ -140,6 +140,10 @@ fn add(arguments: Add, output: &Output) -> Result<(), Failure> {
     }
     if let Some(text) = arguments.to.as_deref().filter(|_| arguments.task == ScheduleTask::Backup) {
         Location::refuse_encrypt_setting(text, has_keys)?;
+        if !has_keys {
+            let remedy = "pass --passphrase-file or --encrypt-to";
+            super::key::plaintext::warn_of_plaintext_backup(target.volume(), remedy, output);
+        }
         super::backup::command::warn_of_shared_disk(&Location::parse(text)?, &target, output);
     }
     let location = match arguments.to.as_deref().map(Location::parse).transpose()? {

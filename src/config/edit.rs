@@ -44,11 +44,9 @@ impl Config {
         let mut document = Source::parse(&path, &text)?.into_document();
         change(&mut document)?;
         let line_end = if bytes.contains(&b'\r') { "\r\n" } else { "\n" };
-        let temporary = path.with_extension("toml.tmp");
-        std::fs::write(&temporary, document.to_string().replace('\n', line_end))
-            .and_then(|()| std::fs::File::open(&temporary)?.sync_all())
-            .and_then(|()| std::fs::rename(&temporary, &path))
-            .and_then(|()| std::fs::File::open(volume)?.sync_all())
+        let text = document.to_string().replace('\n', line_end);
+        // A symbolic link stays one.
+        crate::runtime::replace_file(&path.canonicalize().map_err(io)?, text.as_bytes(), 0o666)
             .map_err(io)
     }
 

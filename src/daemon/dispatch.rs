@@ -14,6 +14,7 @@ use crate::admin::operation::Context;
 use crate::protocol::auth::{CreateToken, DelegateToken, ListTokens, RevokeToken};
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::handler::Progress;
+use crate::protocol::operations::backend::keys::{EditKeys, EditedKeys};
 use crate::protocol::operations::daemon::{
     OpenDashboard, Remount, ServeGateway, ServeHttp, Unmount,
 };
@@ -27,7 +28,7 @@ use crate::protocol::operations::status::cluster::{
     AwaitLatest, GetCluster, LeaveCluster, PromoteNode,
 };
 use crate::protocol::operations::status::history::GetStats;
-use crate::protocol::request::{Message, Request};
+use crate::protocol::request::{Message, Request, encode};
 
 /// The requests whose effect a recovery restores from the owner's record.
 const CHANGE_SETTINGS: [&str; 7] = [
@@ -111,6 +112,10 @@ impl DaemonState {
         };
         if response.is_ok() && CHANGE_SETTINGS.contains(&message.name()) {
             volume.checkpointer.publish_settings();
+        }
+        if let Some(node) = self.node().filter(|_| message.name() == EditKeys::NAME) {
+            response?;
+            return encode(&EditedKeys { outdated_nodes: node.announce_keys() });
         }
         response
     }

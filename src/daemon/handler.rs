@@ -43,7 +43,10 @@ impl DaemonState {
         match self.node() {
             Some(node) if is_passive || node.leading_epoch().is_none() => Ok(Some(node)),
             None if is_passive => {
-                Err(PathError::ReadOnly.failure(&format!("{what} on a follower")))
+                let mut failure = PathError::ReadOnly
+                    .failure(&format!("{} on a follower", what.replace('_', " ")));
+                failure.message.push_str("\nhint: run this on the machine that writes");
+                Err(failure)
             }
             _ => Ok(None),
         }

@@ -33,6 +33,7 @@ mod stop_signal;
 mod tail;
 mod unmount;
 
+pub(crate) use self::cluster::join::has_joined;
 pub use self::offline::{Offline, offline};
 pub use self::run::{MountRequest, run_mount, run_serve};
 pub(crate) use self::run::{Sharing, run_mount_with, tell};

@@ -29,6 +29,7 @@ pub(super) fn placement(message: &Message) -> Placement {
         | "queue.list"
         | "conflict.compare"
         | "trash_list"
+        | "key_states"
         | "gc"
         | "fsck"
         | "migrate"

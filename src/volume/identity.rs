@@ -1,7 +1,7 @@
 //! The identity of a volume (`volume.json`), and the lock that gives one process the folder.
 
 use std::fs::{self, File};
-use std::io::{Read, Seek, Write};
+use std::io::{Read, Seek};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -127,11 +127,7 @@ impl Identity {
             |e: std::io::Error| Failure::new(ErrorCode::Failed, format!("{}: {e}", path.display()));
         let text = serde_json::to_vec_pretty(self)
             .map_err(|e| Failure::new(ErrorCode::Failed, e.to_string()))?;
-        let temporary = path.with_extension("tmp");
-        let mut file = File::create(&temporary).map_err(failed)?;
-        file.write_all(&text).and_then(|()| file.sync_all()).map_err(failed)?;
-        fs::rename(&temporary, &path).map_err(failed)?;
-        File::open(volume).and_then(|dir| dir.sync_all()).map_err(failed)
+        crate::runtime::replace_file(&path, &text, 0o666).map_err(failed)
     }
 }
 

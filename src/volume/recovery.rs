@@ -375,7 +375,7 @@ fn unlock_source(named: BackendSpec, dir: &Path, ask: Ask<'_>) -> Result<Backend
         // If the backend is at fault, the recovery reports it.
         _ => return Ok(named),
     };
-    if keys::unlock(&files, &KeyStore::of_volume(dir), ask)? {
+    if keys::unlock(&files, &KeyStore::of_volume(dir), ask, None)?.is_some() {
         Ok(named.encrypted())
     } else {
         Err(keys::credential_needed())
@@ -387,8 +387,8 @@ fn unlock_others(specs: &[BackendSpec], keys: &KeyStore, ask: Ask<'_>) -> Result
     let encrypted: Vec<_> = specs.iter().filter(|spec| spec.is_encrypted()).cloned().collect();
     for (spec, files) in encrypted.iter().zip(in_parallel(&encrypted, keys::key_files)) {
         let Some(files) = files.ok().filter(|files| !files.is_empty()) else { continue };
-        match keys::unlock(&files, keys, ask) {
-            Ok(true) => {}
+        match keys::unlock(&files, keys, ask, None) {
+            Ok(Some(_)) => {}
             // No backend has accepted the credential, so it is probably mistyped.
             Err(failure) if !keys.exists() => return Err(failure),
             _ => {

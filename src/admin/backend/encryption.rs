@@ -1,5 +1,6 @@
-//! Starts the conversion of a backend, and stores the keyring on the encrypted ones.
+//! Starts the conversion of a backend, changes the keyring, and stores it on the encrypted backends.
 
+use std::path::Path;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
@@ -11,14 +12,17 @@ use crate::backends::encryption::state::StateFile;
 use crate::backends::{Backend, BackendSpec};
 use crate::metadata::EventKind;
 use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::backend::keys::{EncryptedBackend, SyncKeys};
+use crate::protocol::operations::backend::keys::{
+    EditKeys, EditedKeys, EncryptedBackend, ListEncrypted, SyncKeys,
+};
 use crate::types::BackendId;
 use crate::volume::backend::keys;
 use crate::volume::workers::encryption::{needs_pass, pass};
 use crate::volume::workers::recovery_check::RecoveryCheck;
 use crate::volume::{Volume, record_event};
 
-pub(crate) const OPERATIONS: &[Registered] = &[register::<SyncKeys>()];
+pub(crate) const OPERATIONS: &[Registered] =
+    &[register::<EditKeys>(), register::<ListEncrypted>(), register::<SyncKeys>()];
 
 /// How long a conversion waits for the uploads that started before it.
 const UPLOAD_DEADLINE: Duration = Duration::from_secs(10);
@@ -67,6 +71,31 @@ pub(super) fn check_replacement(volume: &Volume, old: &BackendId, url: &str) -> 
     )))
 }
 
+/// Returns the state of the encrypted ones among `specs`, as the volume folder `dir` last saw it.
+pub(crate) fn remembered_states(dir: &Path, specs: &[BackendSpec]) -> Vec<EncryptedBackend> {
+    let state = |spec: &BackendSpec| {
+        let (encryption, has_keys) = StateFile::new(KeyStore::of_volume(dir), &spec.url).progress();
+        EncryptedBackend { id: spec.id.to_string(), encryption, has_keys, error: None }
+    };
+    specs.iter().filter(|spec| spec.is_encrypted()).map(state).collect()
+}
+
+impl Operation for ListEncrypted {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<EncryptedBackend>, Error> {
+        Ok(remembered_states(&volume.dir, &volume.registry.specs()))
+    }
+}
+
+impl Operation for EditKeys {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<EditedKeys, Error> {
+        // The copy of the volume that has taken over would never see the change.
+        volume.registry.refuse_if_fenced().map_err(failed)?;
+        KeyStore::of_volume(&volume.dir).apply(&self.edit).map_err(keys::key_failure)?;
+        volume.registry.activity().note();
+        Ok(EditedKeys::default())
+    }
+}
+
 impl Operation for SyncKeys {
     fn run(
         self,
@@ -102,11 +131,18 @@ impl Operation for SyncKeys {
             }
             RecoveryCheck::new(volume).run(id);
             let ((encryption, has_keys), error) = (state.progress(), result.err());
+            // The cause of an outage says more than the failure that it leads to.
+            let status = volume.registry.statuses().into_iter().find(|one| one.id == *id);
+            let outage = status
+                .map(|one| one.last_error)
+                .filter(|cause| !cause.is_empty() && volume.registry.get(id).is_none());
             report.push(EncryptedBackend {
                 id: id.to_string(),
                 encryption,
                 has_keys: has_keys && error.is_none(),
-                error: error.map(|error| error.to_string()),
+                error: error.map(|error| {
+                    outage.map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
+                }),
             });
         }
         Ok(report)

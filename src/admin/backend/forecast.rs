@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::backends::{BackendSpec, Micros, Price};
+use crate::backends::{BackendSpec, Micros, Price, plaintext_warning};
 use crate::replication::{Level, WaitOn};
 use crate::types::{ByteSize, grouped};
 use crate::volume::Volume;
@@ -21,8 +21,10 @@ pub(super) fn notes(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
     let scrub_days = volume.upkeep.read().replication.scrub_days;
     let cost = cost(spec, volume.namespace.stats().bytes, scrub_days);
     let notices = volume.registry.notices().into_iter().filter(|(id, _)| *id == spec.id);
-    let warnings = notices.map(|(_, notice)| format!("warning: {notice}"));
-    cost.into_iter().chain(latency(volume, spec)).chain(warnings).collect()
+    let plaintext = plaintext_warning(spec, &volume.registry.specs());
+    let warnings = notices.map(|(_, notice)| notice.to_string()).chain(plaintext);
+    let warnings = warnings.map(|warning| format!("warning: {warning}"));
+    cost.into_iter().chain(spec.fees()).chain(latency(volume, spec)).chain(warnings).collect()
 }
 
 fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String> {

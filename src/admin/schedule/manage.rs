@@ -1,11 +1,13 @@
 //! `cairn schedule`: lists, adds, removes and runs schedules.
 
 use super::run::{Permit, status};
+use crate::admin::backup::locks::test_lock;
 use crate::admin::backup::log::BackupLog;
 use crate::admin::backup::target::{Job, confine, credentials_of, find_schedule, settings};
 use crate::admin::error::{Error, failed, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::backup::patterns::Patterns;
+use crate::archive::backup::repository::Repository;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::config::{Config, MAX_SCHEDULES, Settings};
 use crate::metadata::EventKind;
@@ -89,7 +91,11 @@ impl Operation for SetSchedule {
         }
         if let Ok(target) = spec.location() {
             job.refuse_own_directory(&target).map_err(|error| error.after("target"))?;
-            credentials_of(&spec)?;
+            test_lock(&target).map_err(|error| error.after("target"))?;
+            let credentials = credentials_of(&spec)?;
+            if credentials.is_comment && !Repository::exists(&target)? {
+                credentials.check_for_new_target()?;
+            }
         }
         if spec.task == ScheduleTask::Backup {
             let found = resolve(volume, spec.source_path().as_bytes());

@@ -335,6 +335,9 @@ impl<'a> Diagnosis<'a> {
 /// Returns the remedy for a failing backend, which starts with `action`.
 fn recover(backend: &BackendStatus, action: &str) -> String {
     let id = &backend.id;
+    if backend.last_error.contains("`cairn key unlock`") {
+        return format!("This volume lacks a key of \"{id}\"; run `cairn key unlock`.");
+    }
     let cause = match backend.last_error.as_str() {
         "" => String::new(),
         error => format!(" ({})", cause_and_hint(error)),

@@ -9,7 +9,9 @@ use age::secrecy::ExposeSecret;
 use serde::{Deserialize, Serialize};
 
 use super::error::BackupError;
+use crate::backends::encryption::passphrase::Passphrase;
 use crate::backends::{AgeIdentity, AgePayload, AgeRecipient, NewAgeFile, age_stream};
+use crate::types::input::encoding::decode_text;
 use crate::types::{cid, hex, printable};
 
 /// log2 of the scrypt cost of a passphrase, as the `age` program uses it.
@@ -28,20 +30,19 @@ pub(crate) struct Credentials {
     /// Private keys: `AGE-SECRET-KEY-…`.
     pub identities: Vec<String>,
     pub passphrase: Option<String>,
+    /// See [`Passphrase::is_comment`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_comment: bool,
 }
 
-fn read_key_file(path: &Path) -> Result<String, BackupError> {
-    let mut text = String::new();
+/// Reads and decodes a file. It may be a pipe, and its permissions are not checked.
+fn read_key_file<T>(path: &Path, decode: fn(&[u8]) -> Result<T, String>) -> Result<T, BackupError> {
+    let mut bytes = Vec::new();
     let file = std::fs::File::open(path);
-    file.and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text)).map_err(
-        |error| {
-            BackupError::Usage(format!(
-                "cannot read {}: {error}",
-                printable(&path.to_string_lossy())
-            ))
-        },
-    )?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    let read = file.and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut bytes));
+    read.map_err(|error| error.to_string()).and_then(|_| decode(&bytes)).map_err(|why| {
+        BackupError::Usage(format!("cannot read {}: {why}", printable(&path.to_string_lossy())))
+    })
 }
 
 impl Credentials {
@@ -54,7 +55,7 @@ impl Credentials {
         let recipients = recipients.iter().map(|key| key.trim().into()).collect();
         let mut identities = Vec::new();
         if let Some(path) = identity {
-            let text = read_key_file(path)?;
+            let text = read_key_file(path, decode_text)?;
             let lines = text.lines().map(str::trim);
             identities
                 .extend(lines.filter(|l| !l.is_empty() && !l.starts_with('#')).map(Into::into));
@@ -63,19 +64,34 @@ impl Credentials {
                 return Err(BackupError::Usage(format!("{path} has no private key")));
             }
         }
-        let passphrase = passphrase_file.map(read_key_file).transpose()?;
-        let passphrase = passphrase.map(|text| text.lines().next().unwrap_or_default().to_owned());
-        let credentials = Self { recipients, identities, passphrase };
+        let read = |path| read_key_file(path, Passphrase::of_file);
+        let passphrase = passphrase_file.map(read).transpose()?;
+        let credentials = Self {
+            recipients,
+            identities,
+            is_comment: passphrase.as_ref().is_some_and(Passphrase::is_comment),
+            passphrase: passphrase.map(|passphrase| passphrase.given().to_owned()),
+        };
         credentials.check().map(|()| credentials)
     }
 
     /// Checks the form of the keys.
     pub fn check(&self) -> Result<(), BackupError> {
-        // An empty passphrase is usually a failed `$(...)`, which must not turn encryption off.
-        if self.passphrase.as_deref() == Some("") {
-            return Err(BackupError::Usage("the passphrase is empty".into()));
-        }
+        self.parse_passphrase()?;
         Keys::parse(&self.recipients, &self.identities).map(drop)
+    }
+
+    /// An empty passphrase is an error: it is usually a failed `$(...)`, which must not turn
+    /// encryption off.
+    pub(super) fn parse_passphrase(&self) -> Result<Option<Passphrase>, BackupError> {
+        let parse = |text| Passphrase::new(text, self.is_comment).map_err(BackupError::Usage);
+        self.passphrase.as_deref().map(parse).transpose()
+    }
+
+    /// Fails unless a new target could be created with the passphrase, if there is one.
+    pub fn check_for_new_target(&self) -> Result<(), BackupError> {
+        let check = |passphrase: Passphrase| passphrase.for_new_key().map(drop);
+        self.parse_passphrase()?.map_or(Ok(()), check).map_err(BackupError::Usage)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -135,8 +151,9 @@ impl Keys {
     }
 
     /// Generates a key. Returns it as an identity file that is encrypted with `passphrase`.
-    pub fn generate_wrapped(passphrase: &str) -> Result<Vec<u8>, BackupError> {
-        let mut recipient = age::scrypt::Recipient::new(passphrase.to_owned().into());
+    pub fn generate_wrapped(passphrase: &Passphrase) -> Result<Vec<u8>, BackupError> {
+        let passphrase = passphrase.for_new_key().map_err(BackupError::Usage)?;
+        let mut recipient = age::scrypt::Recipient::new(passphrase.expose().to_owned().into());
         recipient.set_work_factor(WORK_FACTOR);
         let encryptor = age::Encryptor::with_recipients(std::iter::once(&recipient as _));
         let encryptor = encryptor.map_err(|error| BackupError::Failed(error.to_string()))?;
@@ -146,11 +163,17 @@ impl Keys {
     }
 
     /// Decrypts the result of [`Keys::generate_wrapped`].
-    pub fn unwrap_with(wrapped: impl Read, passphrase: &str) -> Result<Self, BackupError> {
-        let mut identity = age::scrypt::Identity::new(passphrase.to_owned().into());
-        identity.set_max_work_factor(MAX_WORK_FACTOR);
-        let opened = age::Decryptor::new(wrapped)
-            .and_then(|decryptor| decryptor.decrypt(std::iter::once(&identity as _)));
+    pub fn unwrap_with(wrapped: &[u8], passphrase: &Passphrase) -> Result<Self, BackupError> {
+        let mut opened = Err(age::DecryptError::DecryptionFailed);
+        for form in passphrase.forms() {
+            let mut identity = age::scrypt::Identity::new(form.expose().to_owned().into());
+            identity.set_max_work_factor(MAX_WORK_FACTOR);
+            opened = age::Decryptor::new(wrapped)
+                .and_then(|decryptor| decryptor.decrypt(std::iter::once(&identity as _)));
+            if opened.is_ok() {
+                break;
+            }
+        }
         let reader = opened.map_err(|error| match error {
             age::DecryptError::DecryptionFailed | age::DecryptError::KeyDecryptionFailed => {
                 BackupError::Usage("the passphrase is wrong; nothing was changed".into())

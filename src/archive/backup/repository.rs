@@ -19,6 +19,7 @@ use super::lock::{self, Lock};
 use super::manifest::FORMAT;
 use super::salvage::salvage;
 use super::store::{Location, Store};
+use crate::backends::encryption::passphrase::Passphrase;
 use crate::types::{Block, cid, hex};
 
 const CONFIG_FOLDER: &str = "config";
@@ -120,7 +121,11 @@ impl Repository {
         access: Access,
     ) -> Result<Self, BackupError> {
         let keys = Keys::parse(&credentials.recipients, &credentials.identities)?;
-        let passphrase = credentials.passphrase.as_deref();
+        let passphrase = credentials.parse_passphrase()?;
+        let passphrase = passphrase.as_ref();
+        if access == Access::Write && credentials.is_comment && !Self::exists(location)? {
+            credentials.check_for_new_target()?;
+        }
         let store = location.open(access == Access::Write)?;
         let location = location.clone();
         let encryption = Encryption::None;
@@ -155,7 +160,7 @@ impl Repository {
         }
     }
 
-    fn initialize(&mut self, passphrase: Option<&str>) -> Result<(), BackupError> {
+    fn initialize(&mut self, passphrase: Option<&Passphrase>) -> Result<(), BackupError> {
         if passphrase.is_some() && self.keys.can_encrypt() {
             return Err(usage("give either a passphrase or age keys, not both".into()));
         }
@@ -194,7 +199,7 @@ impl Repository {
 
     /// Opens the key file with the passphrase. Damage can look like a wrong passphrase, so a spare
     /// copy that differs is tried too.
-    fn unwrap_key(&mut self, passphrase: &str) -> Result<(), BackupError> {
+    fn unwrap_key(&mut self, passphrase: &Passphrase) -> Result<(), BackupError> {
         let object = self.config_object(WRAPPED_KEY);
         let open = |wrapped: Vec<u8>| {
             Keys::unwrap_with(wrapped.as_slice(), passphrase).map(|keys| (keys, wrapped))
@@ -265,7 +270,11 @@ impl Repository {
         })
     }
 
-    fn unlock_keys(&mut self, passphrase: Option<&str>, access: Access) -> Result<(), BackupError> {
+    fn unlock_keys(
+        &mut self,
+        passphrase: Option<&Passphrase>,
+        access: Access,
+    ) -> Result<(), BackupError> {
         let location = &self.location;
         match (&self.encryption, passphrase) {
             (Encryption::None, _) if passphrase.is_some() || self.keys.can_encrypt() => {

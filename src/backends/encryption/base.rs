@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use super::head::AuthenticatedStore;
 use super::journal::{self, EnvelopeWriter};
 use super::names;
 use super::session::Session;
-use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
+use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Trial, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::journal::{JournalMode, JournalStore, RecordCipher};
@@ -186,8 +187,12 @@ impl Backend for EncryptedBase {
         let (mut found, keys) = (self.session.storage.names(prefix).await?, self.session.keys());
         for (name, value) in &mut found {
             let target = names::decrypt(&keys, oldest_epoch, name, value);
+            if target.is_none() {
+                self.session.note_unknown_key();
+            }
             *value = target.map_or_else(cid::of_nothing, |(target, _)| target);
         }
+        self.session.refuse_if_rotated().await?;
         Ok(found)
     }
 
@@ -198,12 +203,16 @@ impl Backend for EncryptedBase {
     }
 
     async fn usage(&self) -> Result<Usage, BackendError> {
+        self.session.ready().await?;
+        self.session.refuse_if_rotated().await?;
+        self.session.follow_rotation().await?;
         self.base().usage().await
     }
 
     async fn probe(&self) -> Result<(), BackendError> {
         self.base().probe().await?;
-        self.session.ready().await
+        self.session.ready().await?;
+        self.session.refuse_if_rotated().await
     }
 
     /// Brings the key files, the head and the names up to date, in that order.
@@ -225,6 +234,14 @@ impl Backend for EncryptedBase {
 
     fn notices(&self) -> Vec<Notice> {
         self.base().notices()
+    }
+
+    fn locked_until(&self) -> Option<SystemTime> {
+        self.base().locked_until()
+    }
+
+    async fn run_trial(&self, trial: Trial) -> Result<bool, BackendError> {
+        self.base().run_trial(trial).await
     }
 }
 
@@ -302,6 +319,7 @@ impl JournalStore for EncryptedBase {
     }
 
     async fn list_segments(&self) -> Result<Vec<(String, u64)>, BackendError> {
+        self.session.refuse_if_rotated().await?;
         self.segments().await?.list_segments().await
     }
 

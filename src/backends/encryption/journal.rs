@@ -76,6 +76,9 @@ impl EnvelopeWriter {
 
 pub(super) fn decrypt(session: &Session, bytes: &[u8]) -> Option<(Vec<u8>, usize)> {
     let (envelope, keys) = (Envelope::parse(bytes)?, session.keys());
+    if keys.find(envelope.key).is_none() {
+        session.note_unknown_key();
+    }
     let key = keys.find(envelope.key).filter(|key| {
         key.number >= session.oldest_epoch() && key.verifies(PURPOSE, envelope.file, envelope.tag)
     })?;

@@ -6,7 +6,7 @@ use uuid::Uuid;
 use super::age_keys::{self, KeyPair, failure};
 use super::credential::Credential;
 use super::epoch::Keys;
-use super::keyring::Keyring;
+use super::keyring::{Keyring, SlotSecret};
 use super::signed::Signed;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::PackStore;
@@ -44,6 +44,10 @@ pub(super) struct KeyFile {
 }
 
 impl KeyFile {
+    pub fn parse(signed: Signed) -> Option<Self> {
+        serde_json::from_str(&signed.body).ok().map(|body| Self { signed, body })
+    }
+
     /// Returns the ID of the keyring's newest key.
     pub fn key(&self) -> &str {
         &self.signed.key
@@ -78,10 +82,8 @@ impl KeyFiles {
             }
         };
         let (first, second) = tokio::try_join!(read(NAMES[0]), read(NAMES[1]))?;
-        let parse = |signed: Signed| {
-            serde_json::from_str(&signed.body).ok().map(|body| KeyFile { signed, body })
-        };
-        let mut files: Vec<_> = first.into_iter().chain(second).filter_map(parse).collect();
+        let mut files: Vec<_> =
+            first.into_iter().chain(second).filter_map(KeyFile::parse).collect();
         files.sort_by_key(|file| std::cmp::Reverse(file.body.revision));
         Ok(Self(files))
     }
@@ -132,31 +134,32 @@ impl KeyFiles {
         self.0.iter().all(|file| keyring.epochs.iter().any(|epoch| epoch.id == file.key()))
     }
 
-    /// Returns the newest keyring that the credential opens.
-    pub fn unlock(&self, credential: &Credential) -> Result<Keyring, BackendError> {
-        let open = |identities: &[Identity]| self.0.iter().find_map(|file| file.open(identities));
-        let (keyring, problem) = match credential {
+    /// Returns the newest keyring that the credential opens, and the secret of the key that did.
+    pub fn unlock(&self, credential: &Credential) -> Result<(Keyring, SlotSecret), BackendError> {
+        let open = |file: &KeyFile, identity: &str| {
+            Some((file.open(&[KeyPair::parse(identity)?.identity])?, SlotSecret::of(identity)?))
+        };
+        let (opened, problem) = match credential {
             Credential::Identities(texts) => {
-                let pairs = texts.iter().filter_map(|text| KeyPair::parse(text.expose()));
-                (
-                    open(&pairs.map(|pair| pair.identity).collect::<Vec<_>>()),
-                    "the key opens no slot",
-                )
+                let with_any = |file| texts.iter().find_map(|text| open(file, text.expose()));
+                (self.0.iter().find_map(with_any), "the key opens no slot")
             }
             Credential::Passphrase(passphrase) => {
                 let mut seen = std::collections::HashSet::new();
                 let slots = self.0.iter().flat_map(|file| &file.body.slots);
                 let wrapped = slots.filter_map(|slot| slot.identity.as_deref());
-                let mut wrapped =
-                    wrapped.filter(|one| seen.insert(*one)).take(MAX_PASSPHRASE_ATTEMPTS);
-                let keyring = wrapped.find_map(|one| {
-                    let identity = age_keys::decrypt_with_passphrase(one, passphrase.expose())?;
-                    open(&[KeyPair::parse(&identity)?.identity])
+                let wrapped: Vec<&str> =
+                    wrapped.filter(|one| seen.insert(*one)).take(MAX_PASSPHRASE_ATTEMPTS).collect();
+                let opened = passphrase.forms().iter().find_map(|form| {
+                    wrapped.iter().find_map(|one| {
+                        let identity = age_keys::decrypt_with_passphrase(one, form.expose())?;
+                        self.0.iter().find_map(|file| open(file, &identity))
+                    })
                 });
-                (keyring, "the passphrase is wrong")
+                (opened, "the passphrase is wrong")
             }
         };
-        keyring.ok_or_else(|| {
+        opened.ok_or_else(|| {
             BackendError::new(ErrorKind::Denied, format!("{problem}; nothing was changed"))
         })
     }

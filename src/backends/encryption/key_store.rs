@@ -9,13 +9,50 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
+use serde::{Deserialize, Serialize};
 
-use super::keyring::Keyring;
+use super::age_keys::failure;
+use super::keyring::{Keyring, NewSlot, Slot, SlotSecret};
+use super::merge::{Evidence, Merged, merge};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::runtime::replace_file;
 
 pub(crate) const FOLDER: &str = "keys";
 const KEYRING: &str = "keyring.json";
+/// The [`SlotSecret`]s of this folder. They never reach a backend.
+const SLOT_SECRETS: &str = "slot-secrets.json";
+
+/// A change that a user makes to the keyring.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum KeyEdit {
+    Create {
+        post_quantum: bool,
+        slots: Vec<NewSlot>,
+    },
+    Add(NewSlot),
+    /// Removes the slot with this ID, and starts a new epoch.
+    Remove(String),
+    Rotate {
+        post_quantum: bool,
+    },
+}
+
+impl KeyEdit {
+    pub fn added(&self) -> &[NewSlot] {
+        match self {
+            Self::Create { slots, .. } => slots,
+            Self::Add(slot) => std::slice::from_ref(slot),
+            Self::Remove(_) | Self::Rotate { .. } => &[],
+        }
+    }
+}
+
+pub(crate) fn no_keys() -> BackendError {
+    let text = "the volume has no keys; `cairn key add` creates them, and `cairn key unlock` fetches \
+                those of an encrypted backend";
+    BackendError::new(ErrorKind::NotFound, text)
+}
 
 #[derive(Debug, Clone)]
 pub(crate) struct KeyStore {
@@ -57,11 +94,15 @@ impl KeyStore {
         let before = self.read(name)?;
         let (after, result) = edit(before.as_deref())?;
         if before.as_ref() != Some(&after) {
-            let path = self.path(name);
-            let written = replace_file(&path, after.as_bytes(), 0o600);
-            written.and_then(|()| adopt_owner(&path)).map_err(|error| self.fail(error))?;
+            self.write(name, &after)?;
         }
         Ok(result)
+    }
+
+    fn write(&self, name: &str, text: &str) -> Result<(), BackendError> {
+        let path = self.path(name);
+        let written = replace_file(&path, text.as_bytes(), 0o600);
+        written.and_then(|()| adopt_owner(&path)).map_err(|error| self.fail(error))
     }
 
     fn lock(&self) -> io::Result<File> {
@@ -85,22 +126,71 @@ impl KeyStore {
         self.read(KEYRING)?.map(|text| self.decode(&text)).transpose()
     }
 
-    /// Changes the keyring, which `create` supplies if there is none. Nothing is stored on an error.
-    pub fn update<T>(
+    /// Returns the secrets of the slots of `keyring`, after storing the `new` ones. Needs the lock.
+    fn slot_secrets(
         &self,
-        create: impl FnOnce() -> Result<Keyring, BackendError>,
-        change: impl FnOnce(&mut Keyring) -> Result<T, BackendError>,
-    ) -> Result<T, BackendError> {
+        keyring: &Keyring,
+        new: &[&SlotSecret],
+    ) -> Result<Vec<SlotSecret>, BackendError> {
+        // Without them, only the merge of diverged keyrings needs more from the user.
+        let stored = self.read(SLOT_SECRETS)?.and_then(|text| serde_json::from_str(&text).ok());
+        let stored: Vec<SlotSecret> = stored.unwrap_or_default();
+        let mut secrets = stored.clone();
+        secrets.extend(new.iter().copied().filter(|one| !stored.contains(one)).cloned());
+        secrets.retain(|secret| keyring.has_slot(&secret.recipient));
+        if secrets != stored {
+            self.write(SLOT_SECRETS, &serde_json::to_string(&secrets).map_err(failure)?)?;
+        }
+        Ok(secrets)
+    }
+
+    /// Changes the keyring. Nothing is stored on an error.
+    pub fn apply(&self, edit: &KeyEdit) -> Result<(), BackendError> {
         self.edit(KEYRING, |text| {
-            let mut keyring = text.map_or_else(create, |text| self.decode(text))?;
-            let result = change(&mut keyring)?;
-            Ok((keyring.encode()?, result))
+            let mut keyring = match (text, edit) {
+                (None, KeyEdit::Create { post_quantum, .. }) => Keyring::generate(*post_quantum)?,
+                (None, _) => return Err(no_keys()),
+                (Some(_), KeyEdit::Create { .. }) => {
+                    return Err(failure("the keys have just been created; run this again"));
+                }
+                (Some(text), _) => self.decode(text)?,
+            };
+            match edit {
+                KeyEdit::Create { .. } | KeyEdit::Add(_) => {}
+                KeyEdit::Remove(id) => keyring.remove(id)?,
+                KeyEdit::Rotate { post_quantum } => {
+                    keyring.post_quantum |= post_quantum;
+                    keyring.rotate()?;
+                }
+            }
+            let added = edit.added();
+            added.iter().try_for_each(|new| keyring.add(new.slot.clone()))?;
+            let new: Vec<_> = added.iter().filter_map(|new| new.secret.as_ref()).collect();
+            let secrets = self.slot_secrets(&keyring, &new)?;
+            if added.is_empty() {
+                keyring.endorse(&secrets);
+            }
+            Ok((keyring.encode()?, ()))
         })
     }
 
-    /// Stores a keyring that came from a backend, merged with the local one.
-    pub fn import(&self, other: &Keyring) -> Result<(), BackendError> {
-        self.update(|| Ok(other.clone()), |keyring| keyring.merge(other))
+    /// Stores another copy of the keyring, or merges it into this one. Returns the slots that were
+    /// dropped because the copies had diverged.
+    pub fn import(
+        &self,
+        other: &Keyring,
+        evidence: Evidence<'_>,
+    ) -> Result<Vec<Slot>, BackendError> {
+        self.edit(KEYRING, |text| {
+            let mut keyring = text.map_or_else(|| Ok(other.clone()), |text| self.decode(text))?;
+            let merged = merge(&mut keyring, other, evidence)?;
+            let secrets = self.slot_secrets(&keyring, evidence.opened.as_slice())?;
+            let Merged::Joined { dropped } = merged else {
+                return Ok((keyring.encode()?, Vec::new()));
+            };
+            keyring.endorse(&secrets);
+            Ok((keyring.encode()?, dropped))
+        })
     }
 
     /// Returns a value that changes whenever the keyring does.

@@ -2,19 +2,22 @@
 
 use std::time::SystemTime;
 
+use ring::hmac;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::age_keys::{self, KeyPair, failure};
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::types::{Secret, Timestamp, hex, printable};
+use crate::types::{Secret, Timestamp, cid, hex, printable};
 
 const FORMAT: u32 = 1;
 /// Limits that keep a key file below 4 MiB.
 const MAX_SLOTS: usize = 16;
 const MAX_EPOCHS: usize = 256;
+/// Far more changes than a keyring ever sees, and far from an overflow.
+const MAX_REVISION: u64 = 1 << 48;
 
-fn invalid(text: impl Into<String>) -> BackendError {
+pub(super) fn invalid(text: impl Into<String>) -> BackendError {
     BackendError::new(ErrorKind::Invalid, text)
 }
 
@@ -22,6 +25,12 @@ fn random_hex<const BYTES: usize>() -> Result<String, BackendError> {
     let mut bytes = [0; BYTES];
     getrandom::fill(&mut bytes).map_err(failure)?;
     Ok(hex(&bytes))
+}
+
+/// The error does not repeat the text, because it may be a private key.
+fn check_recipient(text: &str) -> Result<(), BackendError> {
+    let wrong = "that is not an age public key (age1...); `age-keygen -y KEYFILE` prints it";
+    age_keys::parse_recipient(text).map(drop).ok_or_else(|| invalid(wrong))
 }
 
 fn now_s() -> i64 {
@@ -61,6 +70,85 @@ pub(crate) struct Slot {
     pub(super) identity: Option<String>,
 }
 
+/// A key that only a slot's private key yields. The volume folders that have seen that key use it to
+/// endorse their rotations, which the holder of another slot cannot do.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SlotSecret {
+    /// The slot's public key.
+    pub(super) recipient: String,
+    key: String,
+}
+
+impl SlotSecret {
+    pub(super) fn of(identity: &str) -> Option<Self> {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, identity.trim().to_uppercase().as_bytes());
+        let key = hex(hmac::sign(&key, b"cairn slot secret").as_ref());
+        Some(Self { recipient: KeyPair::parse(identity.trim())?.recipient_text, key })
+    }
+
+    fn endorsement(&self, keyring: &Keyring) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, self.key.as_bytes());
+        hex(hmac::sign(&key, keyring.epochs_text().as_bytes()).as_ref())
+    }
+
+    pub(super) fn has_endorsed(&self, keyring: &Keyring) -> bool {
+        let expected = self.endorsement(keyring);
+        let matches =
+            |one: &String| subtle::ConstantTimeEq::ct_eq(one.as_bytes(), expected.as_bytes());
+        keyring.endorsements.iter().any(|one| matches(one).into())
+    }
+}
+
+/// A slot that is about to be added. It has no private key that could open the keyring.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct NewSlot {
+    pub slot: Slot,
+    pub(super) secret: Option<SlotSecret>,
+}
+
+impl NewSlot {
+    fn new(kind: SlotKind, label: &str, recipient: String) -> Result<Self, BackendError> {
+        let id = random_hex::<4>()?;
+        let slot =
+            Slot { id, kind, label: label.into(), created: now_s(), recipient, identity: None };
+        Ok(Self { slot, secret: None })
+    }
+
+    /// Returns a slot with a new key, and that private key.
+    fn generate(
+        kind: SlotKind,
+        label: &str,
+        post_quantum: bool,
+    ) -> Result<(Self, Secret), BackendError> {
+        let identity = age_keys::generate(post_quantum);
+        let secret = SlotSecret::of(&identity).ok_or_else(|| failure("a new key is invalid"))?;
+        let Self { slot, .. } = Self::new(kind, label, secret.recipient.clone())?;
+        Ok((Self { slot, secret: Some(secret) }, Secret::new(identity)))
+    }
+
+    pub fn passphrase(
+        passphrase: &Secret,
+        label: &str,
+        post_quantum: bool,
+    ) -> Result<Self, BackendError> {
+        let (mut new, identity) = Self::generate(SlotKind::Passphrase, label, post_quantum)?;
+        let wrapped = age_keys::encrypt_with_passphrase(passphrase.expose(), identity.expose())?;
+        new.slot.identity = Some(wrapped);
+        Ok(new)
+    }
+
+    pub fn recipient(recipient: &str, label: &str) -> Result<Self, BackendError> {
+        let recipient = recipient.trim().to_lowercase();
+        check_recipient(&recipient)?;
+        Self::new(SlotKind::Identity, label, recipient)
+    }
+
+    /// Also returns the recovery key, which is not stored anywhere.
+    pub fn recovery(label: &str, post_quantum: bool) -> Result<(Self, Secret), BackendError> {
+        Self::generate(SlotKind::Recovery, label, post_quantum)
+    }
+}
+
 /// Holds secrets, so it does not implement `Debug`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Keyring {
@@ -73,24 +161,71 @@ pub(crate) struct Keyring {
     /// Oldest first, and never empty.
     pub epochs: Vec<Epoch>,
     pub slots: Vec<Slot>,
+    /// MACs of the epochs, one for each [`SlotSecret`] of the folder that started the newest.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    endorsements: Vec<String>,
 }
 
 impl Keyring {
     /// Creates a keyring with one epoch and no slot.
     pub fn generate(post_quantum: bool) -> Result<Self, BackendError> {
-        let (id, epochs, slots) = (Uuid::new_v4(), Vec::new(), Vec::new());
-        let mut keyring = Self { format: FORMAT, id, revision: 0, post_quantum, epochs, slots };
+        let mut keyring = Self {
+            format: FORMAT,
+            id: Uuid::new_v4(),
+            revision: 0,
+            post_quantum,
+            epochs: Vec::new(),
+            slots: Vec::new(),
+            endorsements: Vec::new(),
+        };
         keyring.rotate().map(|()| keyring)
     }
 
     pub(super) fn decode(text: &str) -> Result<Self, BackendError> {
         // The parser's message could quote a secret.
-        let keyring = serde_json::from_str::<Self>(text).ok().filter(|one| !one.epochs.is_empty());
-        match keyring {
-            Some(keyring) if keyring.format <= FORMAT => Ok(keyring),
-            Some(_) => Err(invalid("the keyring has a newer format: use a newer cairn")),
-            None => Err(invalid("the keyring is damaged")),
+        match serde_json::from_str::<Self>(text) {
+            Ok(keyring) if keyring.format > FORMAT => {
+                Err(invalid("the keyring has a newer format: use a newer cairn"))
+            }
+            Ok(keyring) if keyring.is_plausible() => Ok(keyring),
+            _ => Err(invalid("the keyring is damaged")),
         }
+    }
+
+    /// An epoch's ID is part of object names, and journal envelopes have eight bytes for it.
+    fn is_plausible(&self) -> bool {
+        let is_valid = |epoch: &Epoch| {
+            (1..=MAX_EPOCHS).contains(&(epoch.number as usize))
+                && epoch.id.len() == 8
+                && epoch.id.bytes().all(|byte| byte.is_ascii_hexdigit())
+        };
+        !self.epochs.is_empty() && self.epochs.iter().all(is_valid) && self.revision < MAX_REVISION
+    }
+
+    /// Returns a text that determines the keyring's ID and every key of its epochs.
+    fn epochs_text(&self) -> String {
+        let keys = self
+            .epochs
+            .iter()
+            .map(|one| (one.number, &one.id, &one.classic, &one.post_quantum, &one.secret));
+        serde_json::json!([self.id.to_string(), keys.collect::<Vec<_>>()]).to_string()
+    }
+
+    /// Returns a hash of the epochs and slots, with which a user can compare two copies.
+    pub fn fingerprint(&self) -> String {
+        let slots: Vec<_> = self.slots.iter().map(|slot| &slot.recipient).collect();
+        let text = serde_json::json!([self.epochs_text(), slots]).to_string();
+        hex(&cid::sha256(text.as_bytes())[..16])
+    }
+
+    pub(super) fn has_slot(&self, recipient: &str) -> bool {
+        self.slots.iter().any(|slot| slot.recipient == recipient)
+    }
+
+    /// Endorses the epochs with those of `secrets` that still have a slot.
+    pub(super) fn endorse(&mut self, secrets: &[SlotSecret]) {
+        let secrets = secrets.iter().filter(|secret| self.has_slot(&secret.recipient));
+        self.endorsements = secrets.map(|secret| secret.endorsement(self)).collect();
     }
 
     pub(super) fn encode(&self) -> Result<String, BackendError> {
@@ -103,8 +238,8 @@ impl Keyring {
     }
 
     /// Starts a new epoch.
-    pub fn rotate(&mut self) -> Result<(), BackendError> {
-        if self.epochs.len() >= MAX_EPOCHS {
+    pub(super) fn rotate(&mut self) -> Result<(), BackendError> {
+        if self.epochs.len().max(self.epoch() as usize) >= MAX_EPOCHS {
             return Err(invalid(format!("a keyring holds at most {MAX_EPOCHS} epochs")));
         }
         self.epochs.push(Epoch {
@@ -115,61 +250,29 @@ impl Keyring {
             post_quantum: age_keys::generate(true),
             secret: random_hex::<32>()?,
         });
+        self.endorsements.clear();
         self.revision += 1;
         Ok(())
     }
 
-    fn add(
-        &mut self,
-        (kind, label): (SlotKind, &str),
-        recipient: String,
-        identity: Option<String>,
-    ) -> Result<(), BackendError> {
+    pub(super) fn add(&mut self, slot: Slot) -> Result<(), BackendError> {
+        check_recipient(&slot.recipient)?;
+        if let Some(known) = self.slots.iter().find(|known| known.recipient == slot.recipient) {
+            return Err(invalid(format!("slot {} already has that key", known.id)));
+        }
         if self.slots.len() >= MAX_SLOTS {
             return Err(invalid(format!("a keyring holds at most {MAX_SLOTS} slots; remove one")));
         }
-        if label.chars().count() > 64 {
+        if slot.label.chars().count() > 64 {
             return Err(invalid("a label has at most 64 characters"));
         }
-        let (id, label) = (random_hex::<4>()?, label.to_owned());
-        self.slots.push(Slot { id, kind, label, created: now_s(), recipient, identity });
+        self.slots.push(slot);
         self.revision += 1;
         Ok(())
     }
 
-    /// Returns a new private key and its public key.
-    fn slot_key(&self) -> Result<(String, String), BackendError> {
-        let identity = age_keys::generate(self.post_quantum);
-        let pair = KeyPair::parse(&identity).ok_or_else(|| failure("a new key is invalid"))?;
-        Ok((identity, pair.recipient_text))
-    }
-
-    pub fn add_passphrase(&mut self, passphrase: &Secret, label: &str) -> Result<(), BackendError> {
-        let (identity, recipient) = self.slot_key()?;
-        let identity = age_keys::encrypt_with_passphrase(passphrase.expose(), &identity)?;
-        self.add((SlotKind::Passphrase, label), recipient, Some(identity))
-    }
-
-    pub fn add_recipient(&mut self, recipient: &str, label: &str) -> Result<(), BackendError> {
-        let recipient = recipient.trim().to_lowercase();
-        // The text is not repeated, because it may be a private key.
-        age_keys::parse_recipient(&recipient).ok_or_else(|| {
-            invalid("that is not an age public key (age1...); `age-keygen -y KEYFILE` prints it")
-        })?;
-        if let Some(slot) = self.slots.iter().find(|slot| slot.recipient == recipient) {
-            return Err(invalid(format!("slot {} already has that key", slot.id)));
-        }
-        self.add((SlotKind::Identity, label), recipient, None)
-    }
-
-    /// Returns the recovery key, which is not stored anywhere.
-    pub fn add_recovery_key(&mut self, label: &str) -> Result<Secret, BackendError> {
-        let (identity, recipient) = self.slot_key()?;
-        self.add((SlotKind::Recovery, label), recipient, None).map(|()| Secret::new(identity))
-    }
-
     /// Removes a slot. Its holder may have copied the keyring, so this starts a new epoch.
-    pub fn remove(&mut self, id: &str) -> Result<(), BackendError> {
+    pub(super) fn remove(&mut self, id: &str) -> Result<(), BackendError> {
         let Some(position) = self.slots.iter().position(|slot| slot.id == id) else {
             let text = format!("there is no slot `{}`; `cairn key ls` lists them", printable(id));
             return Err(BackendError::new(ErrorKind::NotFound, text));
@@ -182,23 +285,6 @@ impl Keyring {
         }
         self.slots.remove(position);
         self.rotate()
-    }
-
-    /// Merges another copy. No epoch is lost, and the later revision decides the slots.
-    pub(super) fn merge(&mut self, other: &Self) -> Result<(), BackendError> {
-        if other.id != self.id {
-            return Err(invalid("the backend is encrypted with the keys of another volume"));
-        }
-        let mut merged = if other.revision >= self.revision { other.clone() } else { self.clone() };
-        for epoch in self.epochs.iter().chain(&other.epochs) {
-            if !merged.epochs.contains(epoch) {
-                merged.epochs.push(epoch.clone());
-                merged.revision += 1;
-            }
-        }
-        merged.epochs.sort_by(|a, b| (a.number, &a.id).cmp(&(b.number, &b.id)));
-        *self = merged;
-        Ok(())
     }
 
     /// Returns an age identity file for the packs of every epoch. `age` before 1.3 rejects a file

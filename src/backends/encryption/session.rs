@@ -4,12 +4,14 @@
 //! machine that is lost just after a rotation would leave data that nobody can read.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 
 use super::epoch::{EpochKeys, Keys};
 use super::key_file::{KeyFile, KeyFiles};
+use super::merge::Evidence;
 use super::state::{State, StateFile};
 use super::storage::Storage;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -23,6 +25,8 @@ pub(super) struct Session {
     state: Mutex<State>,
     loaded: OnceCell<()>,
     publishing: AsyncMutex<()>,
+    /// A name or a journal record could not be decrypted since the key files were last read.
+    has_met_unknown_key: AtomicBool,
 }
 
 fn unavailable(text: String) -> BackendError {
@@ -42,8 +46,16 @@ impl Session {
         let keys = Mutex::new((version, Arc::new(Keys::new(keyring)?)));
         // Until the key files have been read, nothing is authentic.
         let state = Mutex::new(State { oldest_epoch: u32::MAX, ..State::default() });
-        let (loaded, publishing) = Default::default();
-        Ok(Self { storage, is_public, file, keys, state, loaded, publishing })
+        Ok(Self {
+            storage,
+            is_public,
+            file,
+            keys,
+            state,
+            loaded: OnceCell::new(),
+            publishing: AsyncMutex::default(),
+            has_met_unknown_key: AtomicBool::new(false),
+        })
     }
 
     pub fn location(&self) -> String {
@@ -127,6 +139,35 @@ impl Session {
         self.loaded.get_or_try_init(load).await.map(drop)
     }
 
+    pub fn note_unknown_key(&self) {
+        self.has_met_unknown_key.store(true, Ordering::Release);
+    }
+
+    /// Fails on a reader if what it could not decrypt is due to a rotation. It would otherwise take
+    /// the writer's changes for damage, and show an old state as the current one.
+    pub async fn refuse_if_rotated(&self) -> Result<(), BackendError> {
+        if self.is_reader() && self.has_met_unknown_key.load(Ordering::Acquire) {
+            self.learn(&self.authentic_key_files().await?)?;
+            self.has_met_unknown_key.store(false, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Lets a reader see the end of the writer's rotation, after which it rejects the old keys too.
+    pub async fn follow_rotation(&self) -> Result<(), BackendError> {
+        let keys = self.keys();
+        let is_behind = self.oldest_epoch() < keys.newest.number
+            || self.state.lock().revision < keys.keyring.revision;
+        if is_behind && self.is_reader() {
+            self.learn(&self.authentic_key_files().await?)?;
+        }
+        Ok(())
+    }
+
+    fn is_reader(&self) -> bool {
+        self.storage.base.capabilities().read_only
+    }
+
     fn remembered(&self) -> Result<Option<State>, BackendError> {
         Ok(self.file.load()?.filter(|state| state.backend == self.storage.id))
     }
@@ -150,15 +191,23 @@ impl Session {
     /// Adopts what authentic key files say, unless this machine has seen something later.
     fn learn(&self, files: &[KeyFile]) -> Result<(), BackendError> {
         let keys = self.keys();
-        for file in files.iter().filter(|file| file.body.revision > keys.keyring.revision).take(1) {
-            let identities = keys.find(file.key()).map(|key| key.identities()).unwrap_or_default();
-            file.open(&identities).iter().try_for_each(|newer| self.file.keys.import(newer))?;
+        // The holder of a removed slot can sign with any key but the newest.
+        let is_trusted = |file: &KeyFile| file.key() == keys.newest.id;
+        let is_later =
+            |file: &&KeyFile| is_trusted(file) && file.body.revision > keys.keyring.revision;
+        if let Some(later) =
+            files.iter().find(is_later).and_then(|file| file.open(&keys.newest.identities()))
+        {
+            self.file.keys.import(&later, Evidence::default())?;
         }
         let number = |id: &str| keys.find(id).map(|key| key.number);
         self.remember(|state| {
             for file in files {
-                state.oldest_epoch = state.oldest_epoch.max(file.body.oldest_epoch);
-                state.revision = state.revision.max(file.body.revision);
+                let oldest_epoch = file.body.oldest_epoch.min(number(file.key()).unwrap_or(0));
+                state.oldest_epoch = state.oldest_epoch.max(oldest_epoch);
+                if is_trusted(file) || file.body.revision < keys.keyring.revision {
+                    state.revision = state.revision.max(file.body.revision);
+                }
                 if number(file.key()) > number(&state.key) {
                     file.key().clone_into(&mut state.key);
                 }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::credential::Credential;
-use super::key_store::KeyStore;
-use super::keyring::Keyring;
+use super::key_store::{KeyEdit, KeyStore};
+use super::keyring::NewSlot;
+use super::merge::Evidence;
 use super::open::Plain;
 use super::state::{EncryptionState, StateFile};
 use crate::backends::open::{open_plain, open_with_keys};
@@ -24,8 +25,8 @@ impl Site {
     fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
         let keys = KeyStore::of_volume(root.path());
-        let add = |keyring: &mut Keyring| keyring.add_recovery_key("");
-        let recovery = keys.update(|| Keyring::generate(false), add).unwrap();
+        let (slot, recovery) = NewSlot::recovery("", false).unwrap();
+        keys.apply(&KeyEdit::Create { post_quantum: false, slots: vec![slot] }).unwrap();
         Self { root, keys, recovery }
     }
 
@@ -62,12 +63,14 @@ impl Site {
         let spec = self.spec("b", "encrypt=1&read_only=1");
         let files = open_plain(&spec, false).unwrap().key_files().await.unwrap();
         let keys = KeyStore::of_volume(&tempfile::tempdir_in(&self.root).unwrap().keep());
-        keys.import(&files.unlock(&Credential::typed(&self.recovery).unwrap()).unwrap()).unwrap();
+        let (keyring, _) =
+            files.unlock(&Credential::Identities(vec![self.recovery.clone()])).unwrap();
+        keys.import(&keyring, Evidence::default()).unwrap();
         open_with_keys(&spec, false, None, Some(keys)).unwrap()
     }
 
     fn rotate(&self) {
-        self.keys.update(|| Keyring::generate(false), Keyring::rotate).unwrap();
+        self.keys.apply(&KeyEdit::Rotate { post_quantum: false }).unwrap();
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -312,7 +315,7 @@ async fn rotation_leaves_nothing_for_the_old_key() {
     assert_eq!(backend.names("").await.unwrap()[0].1, all[0].cid);
 
     let stale = KeyStore::of_volume(&site.root.path().join("stale"));
-    stale.import(&old).unwrap();
+    stale.import(&old, Evidence::default()).unwrap();
     let locked = open_with_keys(&site.spec("b", "encrypt=1"), false, None, Some(stale)).unwrap();
     assert!(locked.probe().await.unwrap_err().message.contains("cairn key unlock"));
     // Replaying the old key files does not bring the old key back.
@@ -384,18 +387,6 @@ async fn encrypted_backend_takes_no_plaintext() {
     for error in [known, unknown.unwrap_err()] {
         assert!(error.message.contains("add encrypt=1"), "{error}");
     }
-}
-
-#[test]
-fn merged_keyrings_keep_the_epochs_of_both() {
-    let mut one = Keyring::generate(false).unwrap();
-    let mut other = one.clone();
-    one.rotate().unwrap();
-    other.rotate().unwrap();
-    let revision = one.revision;
-    one.merge(&other).unwrap();
-    assert!(one.epochs.len() == 3 && one.revision > revision);
-    assert!(one.merge(&Keyring::generate(false).unwrap()).is_err());
 }
 
 #[test]

@@ -14,8 +14,9 @@ use crate::backends::BackendSpec;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::car::export::{describe_backend_export, export_to, warn_of_import_limit};
 use crate::cli::client::Target;
-use crate::cli::key::setup::ensure_keys;
-use crate::cli::output::Output;
+use crate::cli::key::plaintext::confirm_plaintext;
+use crate::cli::key::setup::ensure_keys_of;
+use crate::cli::output::{Output, is_interactive};
 use crate::config::Config;
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::operations::archive::ExportBackend;
@@ -318,7 +319,7 @@ fn replace(
         .or_else(|| request.url.take_if(|url| volume_named_by(url).is_some()).map(PathBuf::from));
     let target = Target::of_volume_or_path(mount, at.volume)?;
     request.url = request.url.map(|url| absolute(&url, id)).transpose()?;
-    ensure_keys(target.volume(), &request.url)?;
+    ensure_keys_of(&target, &request.url, output)?;
     print_move_report(&target.call(&request, output)?, output);
     if request.url.is_some() {
         note_safety_warnings(&target, output)?;
@@ -356,7 +357,7 @@ fn set(
     let converts = new.as_ref().is_some_and(BackendSpec::is_encrypted)
         && !old.is_some_and(BackendSpec::is_encrypted);
     if converts {
-        ensure_keys(target.volume(), new.as_ref().map(|spec| &spec.url))?;
+        ensure_keys_of(&target, new.as_ref().map(|spec| &spec.url), output)?;
     }
     let response = target.call(&request, output)?;
     output.lines(&response, &[text::changed(&response)]);
@@ -392,7 +393,8 @@ fn add(
     output: &Output,
 ) -> Result<(), Failure> {
     let request = AddBackend { url: absolute(address, id)? };
-    ensure_keys(target.volume(), [&request.url])?;
+    confirm_plaintext(target.volume(), [&request.url])?;
+    ensure_keys_of(target, [&request.url], output)?;
     let added = target.call(&request, output)?;
     print_added(&added, output);
     let is_derived = !added.moved && BackendSpec::given_id(&request.url).map_err(usage)?.is_none();
@@ -417,7 +419,9 @@ fn print_added(added: &AddedBackend, output: &Output) {
              another disk or, if they do fail separately, run `cairn backend set {id} domain=NAME`"
         ));
     }
-    added.notes.iter().for_each(|note| output.note(note));
+    // At a terminal, the user has just confirmed that warning.
+    let is_new = |note: &&String| !is_interactive() || !note.contains("plaintext");
+    added.notes.iter().filter(is_new).for_each(|note| output.note(note));
     if let Some(warning) = &added.warning {
         output.note(&format!("warning: {warning}"));
     }

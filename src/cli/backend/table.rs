@@ -54,6 +54,11 @@ fn remarks(backend: &Backend) -> Vec<String> {
     remarks
 }
 
+/// Returns the text of the column that a volume with an encrypted backend has.
+pub(crate) fn encryption_label(location: &Location) -> String {
+    location.privacy().0.map_or("plaintext", EncryptionState::as_str).to_owned()
+}
+
 fn encryption_remark(location: &Location) -> Option<String> {
     let text = match location.privacy().0? {
         EncryptionState::Converting => "being encrypted; it still holds plaintext",
@@ -65,13 +70,15 @@ fn encryption_remark(location: &Location) -> Option<String> {
 
 /// Prints one row per location, followed by their problems and the cache usage.
 pub(crate) fn print_table(locations: &[Location]) {
-    let headers = ["BACKEND", "KIND", "STATE", "COPIES", "USED", "CAPACITY", "URL"];
+    let is_any_encrypted = locations.iter().any(|location| location.privacy().0.is_some());
+    let mut headers = vec!["BACKEND", "KIND", "STATE", "COPIES", "USED", "CAPACITY", "URL"];
+    headers.extend(is_any_encrypted.then_some("ENCRYPTION"));
     let (mut table, mut notes) = (Table::new(&headers).right_align(&[3, 4, 5]), Vec::new());
     for (location, backend) in locations.iter().zip(as_backends(locations)) {
         let id = printable(&backend.id);
         let remarks = remarks(&backend).into_iter().chain(encryption_remark(location));
         notes.extend(remarks.map(|remark| format!("{id}: {remark}")));
-        table.row(vec![
+        let mut row = vec![
             id,
             printable(&backend.kind),
             state_label(&backend).into(),
@@ -79,7 +86,9 @@ pub(crate) fn print_table(locations: &[Location]) {
             ByteSize(backend.used_bytes).to_string(),
             or_dash(backend.capacity_bytes.map(ByteSize)),
             shown_url(&backend.url),
-        ]);
+        ];
+        row.extend(is_any_encrypted.then(|| encryption_label(location)));
+        table.row(row);
     }
     let gap = (!notes.is_empty()).then(String::new);
     for text in table.lines().into_iter().chain(gap).chain(notes) {

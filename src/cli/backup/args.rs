@@ -12,6 +12,7 @@ use crate::archive::backup::repository::{Access, Repository};
 use crate::archive::backup::restore::OnConflict;
 use crate::archive::backup::retention::{Retention, parse_within};
 use crate::archive::backup::{Compression, Location};
+use crate::backends::encryption::passphrase::starts_with_comment;
 use crate::cli::output::Output;
 use crate::protocol::failure::{Failure, usage};
 use crate::types::ByteSize;
@@ -345,6 +346,8 @@ impl KeyArguments {
                 }
                 value => value.ok(),
             };
+            credentials.is_comment =
+                credentials.passphrase.as_deref().is_some_and(starts_with_comment);
             credentials.check()?;
         }
         Ok(credentials)

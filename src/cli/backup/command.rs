@@ -20,6 +20,7 @@ use crate::backends::{BackendSpec, public_warning};
 use crate::cli::args::path::expand_home;
 use crate::cli::args::time::check_time_zone;
 use crate::cli::client::{Target, mounts, termination_flag};
+use crate::cli::key::plaintext::warn_of_plaintext_backup;
 use crate::cli::output::{Output, shown};
 use crate::metadata::QuotaLimits;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
@@ -158,10 +159,9 @@ fn create(arguments: Create, output: &Output) -> Result<(), Failure> {
     let (volume, path) = Target::of_path_in(&arguments.path, arguments.volume)?;
     let (target, credentials) = (Location::parse(&arguments.to)?, arguments.keys.read()?);
     Location::refuse_encrypt_setting(&arguments.to, !credentials.is_empty())?;
-    if credentials.is_empty() && std::env::var_os("CAIRN_PASSPHRASE").is_some() {
-        output.note(
-            "CAIRN_PASSPHRASE is for backends; to encrypt a backup, set CAIRN_BACKUP_PASSPHRASE",
-        );
+    if credentials.is_empty() {
+        let remedy = "set CAIRN_BACKUP_PASSPHRASE, or pass --passphrase-file or --encrypt-to";
+        warn_of_plaintext_backup(volume.volume(), remedy, output);
     }
     if let Location::Backend(url) = &target
         && credentials.is_empty()

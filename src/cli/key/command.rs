@@ -1,4 +1,4 @@
-//! `cairn key`: edits the keyring in the volume folder, and has the volume store it on its backends.
+//! `cairn key`: has the volume's writer change the keyring and store it on the backends.
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -8,17 +8,19 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use super::passphrase::{PassphraseOptions, UnlockOptions};
-use super::setup::{add_to_keyring, print_recovery_key, refuse_second_keyring};
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::encryption::keyring::{Keyring, Slot, SlotKind};
-use crate::backends::encryption::state::{EncryptionState, StateFile};
-use crate::backends::{BackendError, BackendSpec, ErrorKind, is_public};
+use super::setup::{edit_keys, first_keys, print_recovery_key, refuse_second_keyring};
+use crate::admin::backend::encryption::remembered_states;
+use crate::backends::encryption::key_store::{KeyEdit, KeyStore, no_keys};
+use crate::backends::encryption::keyring::{Keyring, NewSlot, Slot, SlotKind};
+use crate::backends::encryption::state::EncryptionState;
+use crate::backends::{BackendSpec, is_public};
 use crate::cli::client::Target;
 use crate::cli::output::{Output, line, print_stderr, shown};
 use crate::cli::table::Table;
 use crate::config::Config;
+use crate::daemon::has_joined;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
-use crate::protocol::operations::backend::keys::{EncryptedBackend, SyncKeys};
+use crate::protocol::operations::backend::keys::{EncryptedBackend, ListEncrypted, SyncKeys};
 use crate::types::{Timestamp, printable};
 use crate::volume::backend::keys::{self, key_failure};
 
@@ -67,6 +69,9 @@ pub(crate) enum KeyVerb {
         /// A backend to read them from [default: the volume's encrypted backends].
         #[arg(long, value_name = "URL")]
         from: Option<String>,
+        /// Accept the keys of a copy of the volume whose `cairn key ls` shows this fingerprint.
+        #[arg(long, value_name = "FINGERPRINT")]
+        trust: Option<String>,
         #[command(flatten)]
         unlock: UnlockOptions,
     },
@@ -105,6 +110,7 @@ struct SlotRow<'k> {
 struct Listing<'k> {
     epoch: u32,
     post_quantum: bool,
+    fingerprint: String,
     slots: Vec<SlotRow<'k>>,
     backends: &'k [EncryptedBackend],
 }
@@ -118,12 +124,6 @@ fn slot_row(slot: &Slot) -> SlotRow<'_> {
         created: humantime::format_rfc3339_seconds(created).to_string(),
         recipient: (slot.kind == SlotKind::Identity).then_some(&slot.recipient),
     }
-}
-
-fn no_keys() -> BackendError {
-    let text = "the volume has no keys; `cairn key add` creates them, and `cairn key unlock` fetches \
-                those of an encrypted backend";
-    BackendError::new(ErrorKind::NotFound, text)
 }
 
 struct KeyCommand<'o> {
@@ -140,25 +140,25 @@ pub(crate) fn key(verb: KeyVerb, volume: Option<PathBuf>, output: &Output) -> Re
     specs.retain(BackendSpec::is_encrypted);
     let command = KeyCommand { keys: KeyStore::of_volume(target.volume()), target, specs, output };
     match verb {
-        KeyVerb::Ls => command.print(None, &command.remembered()),
+        KeyVerb::Ls => command.print(None, &command.states()),
         KeyVerb::Add(request) => command.add(&request),
         KeyVerb::Rm { slot, wait } => {
-            command.change(|keyring| keyring.remove(&slot.trim().to_lowercase()))?;
+            command.edit(KeyEdit::Remove(slot.trim().to_lowercase()))?;
             command.sync(
                 Some(format!("Removed slot {} and rotated the keys.", printable(&slot))),
                 wait,
             )
         }
         KeyVerb::Rotate { post_quantum, wait } => {
-            command.change(|keyring| {
-                keyring.post_quantum |= post_quantum;
-                keyring.rotate()
-            })?;
+            command.edit(KeyEdit::Rotate { post_quantum })?;
             command.sync(Some("Rotated the keys.".to_owned()), wait)
         }
         KeyVerb::Sync { wait } => command.sync(None, wait),
         KeyVerb::Export { output: file } => command.export(&file),
-        KeyVerb::Unlock { from, unlock } => command.unlock(from.as_deref(), &unlock),
+        KeyVerb::Unlock { from, trust, unlock } => {
+            let trust = trust.map(|text| text.trim().to_lowercase());
+            command.unlock(from.as_deref(), trust.as_deref(), &unlock)
+        }
     }
 }
 
@@ -167,21 +167,20 @@ impl KeyCommand<'_> {
         self.keys.load().and_then(|keyring| keyring.ok_or_else(no_keys)).map_err(key_failure)
     }
 
-    fn change(
-        &self,
-        change: impl FnOnce(&mut Keyring) -> Result<(), BackendError>,
-    ) -> Result<(), Failure> {
+    fn edit(&self, edit: KeyEdit) -> Result<(), Failure> {
         self.keyring()?;
-        self.keys.update(|| Err(no_keys()), change).map_err(key_failure)
+        edit_keys(&self.target, edit, self.output)
     }
 
-    /// Returns the state of the backends as this machine last saw it.
-    fn remembered(&self) -> Vec<EncryptedBackend> {
-        let state = |spec: &BackendSpec| {
-            let (encryption, has_keys) = StateFile::new(self.keys.clone(), &spec.url).progress();
-            EncryptedBackend { id: spec.id.to_string(), encryption, has_keys, error: None }
-        };
-        self.specs.iter().map(state).collect()
+    /// Returns the state of the backends as the leader last saw it, or else as this machine did.
+    fn states(&self) -> Vec<EncryptedBackend> {
+        if has_joined(self.target.volume()) && self.target.mountpoint().is_some() {
+            match self.target.call(&ListEncrypted {}, self.output) {
+                Ok(states) => return states,
+                Err(_) => self.output.note("no leader responds, so this may be out of date"),
+            }
+        }
+        remembered_states(self.target.volume(), &self.specs)
     }
 
     fn print(&self, done: Option<String>, backends: &[EncryptedBackend]) -> Result<(), Failure> {
@@ -190,6 +189,7 @@ impl KeyCommand<'_> {
         let listing = Listing {
             epoch,
             post_quantum,
+            fingerprint: keyring.fingerprint(),
             slots: keyring.slots.iter().map(slot_row).collect(),
             backends,
         };
@@ -216,8 +216,9 @@ impl KeyCommand<'_> {
         }
         let mut lines: Vec<String> = done.into_iter().chain(slots.lines()).collect();
         lines.push(format!(
-            "\nKey epoch {epoch}{}.",
-            if post_quantum { ", post-quantum" } else { "" }
+            "\nKey epoch {epoch}{}. Fingerprint: {}",
+            if post_quantum { ", post-quantum" } else { "" },
+            listing.fingerprint
         ));
         if backends.is_empty() {
             lines.push("No backend is encrypted yet; add one with encrypt=1 in its URL.".into());
@@ -236,7 +237,8 @@ impl KeyCommand<'_> {
         }
         let synced = self.target.call(&SyncKeys { wait, change: change.clone() }, self.output);
         let backends = synced.map_err(|Failure { code, message }| {
-            let hint = "the keyring is saved here, but not on the backends; run `cairn key sync`";
+            let hint =
+                "the keyring is saved in the volume, but not on the backends; run `cairn key sync`";
             Failure::new(code, format!("{message}\nhint: {hint}"))
         })?;
         self.print(change, &backends)?;
@@ -263,28 +265,36 @@ impl KeyCommand<'_> {
     }
 
     fn add(&self, request: &AddKey) -> Result<(), Failure> {
-        match self.keys.load().map_err(key_failure)? {
+        let existing = self.keys.load().map_err(key_failure)?;
+        match &existing {
             None => refuse_second_keyring(self.target.volume())?,
             Some(keyring) if request.post_quantum && !keyring.post_quantum => {
                 return Err(usage("the keys exist already; run `cairn key rotate --post-quantum`"));
             }
             Some(_) => {}
         }
-        let is_passphrase = request.recipient.is_none() && !request.recovery;
-        let passphrase = is_passphrase.then(|| request.passphrase.new_passphrase()).transpose()?;
-        let (is_first, mut generated) = (!self.keys.exists(), None);
-        let first = add_to_keyring(&self.keys, request.post_quantum, |keyring| {
-            match (&request.recipient, &passphrase) {
-                (Some(recipient), _) => keyring.add_recipient(recipient, &request.label),
-                (None, Some(passphrase)) => keyring.add_passphrase(passphrase, &request.label),
-                (None, None) if is_first => Ok(()),
-                (None, None) => {
-                    keyring.add_recovery_key(&request.label).map(|key| generated = Some(key))
-                }
+        let post_quantum = existing.as_ref().map_or(request.post_quantum, |own| own.post_quantum);
+        let label = &request.label;
+        let slot = match &request.recipient {
+            Some(recipient) => Some(NewSlot::recipient(recipient, label)),
+            None if request.recovery => None,
+            None => Some(NewSlot::passphrase(
+                &request.passphrase.new_passphrase()?,
+                label,
+                post_quantum,
+            )),
+        };
+        let (edit, recovery) = match (existing, slot.transpose().map_err(key_failure)?) {
+            (None, slot) => first_keys(post_quantum, slot).map(|(edit, key)| (edit, Some(key)))?,
+            (Some(_), Some(slot)) => (KeyEdit::Add(slot), None),
+            (Some(_), None) => {
+                let (slot, key) = NewSlot::recovery(label, post_quantum).map_err(key_failure)?;
+                (KeyEdit::Add(slot), Some(key))
             }
-        })?;
-        first.iter().chain(&generated).for_each(print_recovery_key);
-        let added = self.keyring()?.slots.pop().map(|slot| format!("Added slot {}.", slot.id));
+        };
+        let added = edit.added().last().map(|new| format!("Added slot {}.", new.slot.id));
+        edit_keys(&self.target, edit, self.output)?;
+        recovery.iter().for_each(print_recovery_key);
         self.sync(added, false)
     }
 
@@ -311,17 +321,34 @@ impl KeyCommand<'_> {
         Ok(())
     }
 
-    fn unlock(&self, from: Option<&str>, options: &UnlockOptions) -> Result<(), Failure> {
+    fn unlock(
+        &self,
+        from: Option<&str>,
+        trust: Option<&str>,
+        options: &UnlockOptions,
+    ) -> Result<(), Failure> {
         let named = from.map(|url| BackendSpec::parse(url, &[])).transpose().map_err(usage)?;
         let (mut unlocked, mut refusal) = (false, None);
         for spec in named.map_or_else(|| self.specs.clone(), |spec| vec![spec]) {
             match keys::key_files(&spec) {
                 Ok(files) if files.is_empty() => {}
-                Ok(files) => match keys::unlock(&files, &self.keys, &|| options.credential()) {
-                    Ok(true) => unlocked = true,
-                    Ok(false) => return Err(keys::credential_needed()),
-                    Err(failure) => refusal = Some((spec.id, failure)),
-                },
+                Ok(files) => {
+                    match keys::unlock(&files, &self.keys, &|| options.credential(), trust) {
+                        Ok(Some(dropped)) => {
+                            unlocked = true;
+                            for Slot { id, label, .. } in dropped {
+                                self.output.note(&format!(
+                                "slot {} ({}) was in only one of the two keyrings, and was left out; unless it \
+                                 was removed on purpose, run `cairn key add` again",
+                                printable(&id),
+                                printable(if label.is_empty() { "no label" } else { &label })
+                            ));
+                            }
+                        }
+                        Ok(None) => return Err(keys::credential_needed()),
+                        Err(failure) => refusal = Some((spec.id, failure)),
+                    }
+                }
                 Err(error) => print_stderr(format_args!("cairn: backend \"{}\": {error}", spec.id)),
             }
         }
@@ -333,7 +360,7 @@ impl KeyCommand<'_> {
                 self.output.note("a mount uses the keys at its next probe, or after `cairn heal`");
                 self.print(
                     Some("The volume has the keys of its backends.".into()),
-                    &self.remembered(),
+                    &remembered_states(self.target.volume(), &self.specs),
                 )
             }
             None => Err(Failure::new(ErrorCode::NotFound, "no reachable backend has a key file")),

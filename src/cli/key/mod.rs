@@ -2,4 +2,5 @@
 
 pub(super) mod command;
 pub(super) mod passphrase;
+pub(super) mod plaintext;
 pub(super) mod setup;

@@ -6,12 +6,16 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::backends::encryption::credential::{self, Credential};
+use crate::backends::encryption::credential::Credential;
+use crate::backends::encryption::passphrase::Passphrase;
+use crate::cli::output::print_stderr;
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::runtime::SecretSource;
 use crate::types::Secret;
 
 const HEADING: &str = "Encryption";
+/// A typed passphrase with fewer characters gets a warning.
+const SHORT: usize = 12;
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct PassphraseOptions {
@@ -28,27 +32,27 @@ pub(crate) struct PassphraseOptions {
 }
 
 /// Returns `None` without a terminal, or if the answer is empty.
-fn prompt(text: &str) -> Result<Option<Secret>, Failure> {
+fn prompt(text: &str) -> Result<Option<Passphrase>, Failure> {
     if !std::io::stdin().is_terminal() {
         return Ok(None);
     }
     let answer = rpassword::prompt_password(text);
     let answer = answer.map_err(|error| failed(format!("cannot read the passphrase: {error}")))?;
-    Ok(credential::normalize(&answer).ok())
+    Ok(Passphrase::first_line(answer.trim_end()).ok())
 }
 
 impl PassphraseOptions {
-    fn configured(&self) -> Result<Option<Secret>, Failure> {
+    fn configured(&self) -> Result<Option<Passphrase>, Failure> {
         let source = self.passphrase_file.clone().map(SecretSource::File);
         let source = source.or_else(|| self.passphrase_command.clone().map(SecretSource::Command));
-        let source = source.or_else(credential::source_in_environment);
-        source.as_ref().map(credential::read_passphrase).transpose().map_err(usage)
+        let read = |source| Passphrase::read(&source).map(Some);
+        source.map_or_else(Passphrase::in_environment, read).map_err(usage)
     }
 
     /// Returns the passphrase for a new slot. A prompt asks twice.
     pub fn new_passphrase(&self) -> Result<Secret, Failure> {
         if let Some(passphrase) = self.configured()? {
-            return Ok(passphrase);
+            return passphrase.for_new_key().map_err(usage);
         }
         let first = prompt("New passphrase for the encrypted backends: ")?.ok_or_else(|| {
             usage(
@@ -56,10 +60,16 @@ impl PassphraseOptions {
                  or CAIRN_PASSPHRASE_COMMAND, or use an age key: `cairn key add --recipient age1...`",
             )
         })?;
-        if prompt("Repeat it: ")?.as_ref() != Some(&first) {
+        if first.given().chars().count() < SHORT {
+            print_stderr(
+                "cairn: warning: anyone who can read a backend can guess a passphrase this short; \
+                 press Ctrl-C to choose a longer one",
+            );
+        }
+        if prompt("Repeat it: ")?.is_none_or(|second| second.given() != first.given()) {
             return Err(usage("the passphrases differ; nothing was changed"));
         }
-        Ok(first)
+        first.for_new_key().map_err(usage)
     }
 }
 
@@ -83,10 +93,8 @@ impl UnlockOptions {
         }
         let credential = match (&self.identity, self.passphrase.configured()) {
             (Some(path), _) => Some(Credential::identity_file(path)),
-            (None, Ok(None)) => {
-                prompt("Passphrase or recovery key: ")?.as_ref().map(Credential::typed)
-            }
-            (None, configured) => configured?.as_ref().map(Credential::typed),
+            (None, Ok(None)) => prompt("Passphrase or recovery key: ")?.map(Credential::typed),
+            (None, configured) => configured?.map(Credential::typed),
         };
         let credential = credential.transpose().map_err(usage)?;
         Ok(self.answer.get_or_init(|| credential).clone())

@@ -1,14 +1,17 @@
-//! Creates the first keys of a volume.
+//! Sends changes of the keyring to the volume's writer, and creates the first keys.
 
 use std::path::Path;
 
 use super::passphrase::PassphraseOptions;
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::encryption::keyring::Keyring;
-use crate::backends::{BackendError, BackendSpec, is_public};
-use crate::cli::output::{print_stderr, shell_word};
+use crate::backends::encryption::key_store::{KeyEdit, KeyStore};
+use crate::backends::encryption::keyring::NewSlot;
+use crate::backends::{BackendSpec, is_public};
+use crate::cli::client::Target;
+use crate::cli::output::{Output, print_stderr, shell_word};
 use crate::config::Config;
+use crate::daemon::has_joined;
 use crate::protocol::failure::{Failure, usage};
+use crate::protocol::operations::backend::keys::EditKeys;
 use crate::types::Secret;
 use crate::volume::backend::keys::{key_failure, key_files};
 use crate::volume::create::prepare_folder;
@@ -37,19 +40,38 @@ pub(super) fn refuse_second_keyring(dir: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Creates the keyring with a recovery key and the slot that `add` makes. Returns that key, or
-/// `None` if the keyring existed.
-pub(super) fn add_to_keyring(
-    keys: &KeyStore,
+/// Changes the keyring on the writer, which in a cluster is the leader.
+pub(super) fn edit_keys(target: &Target, edit: KeyEdit, output: &Output) -> Result<(), Failure> {
+    let dir = target.volume();
+    let (config, _) = Config::load(dir).map_err(usage)?;
+    if !has_joined(dir) && !config.backends.iter().any(BackendSpec::is_encrypted) {
+        return KeyStore::of_volume(dir).apply(&edit).map_err(key_failure);
+    }
+    for node in target.call(&EditKeys { edit }, output)?.outdated_nodes {
+        output.note(&format!(
+            "node \"{node}\" did not respond; it gets the keys once it reaches the leader"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the edit that creates a keyring with a recovery key and `slot`, and that key.
+pub(super) fn first_keys(
     post_quantum: bool,
-    add: impl FnOnce(&mut Keyring) -> Result<(), BackendError>,
-) -> Result<Option<Secret>, Failure> {
-    let change = |keyring: &mut Keyring| {
-        let recovery =
-            keyring.slots.is_empty().then(|| keyring.add_recovery_key("")).transpose()?;
-        add(keyring).map(|()| recovery)
-    };
-    keys.update(|| Keyring::generate(post_quantum), change).map_err(key_failure)
+    slot: Option<NewSlot>,
+) -> Result<(KeyEdit, Secret), Failure> {
+    let (recovery, key) = NewSlot::recovery("", post_quantum).map_err(key_failure)?;
+    let slots = std::iter::once(recovery).chain(slot).collect();
+    Ok((KeyEdit::Create { post_quantum, slots }, key))
+}
+
+/// Like [`ensure_keys`], for a volume that may be mounted.
+pub(crate) fn ensure_keys_of<'u>(
+    target: &Target,
+    urls: impl IntoIterator<Item = &'u String>,
+    output: &Output,
+) -> Result<(), Failure> {
+    create_if_needed(target.volume(), urls, |edit| edit_keys(target, edit, output))
 }
 
 /// Creates the keyring if one of `urls` is the volume's first encrypted backend. `dir` need not be
@@ -57,6 +79,14 @@ pub(super) fn add_to_keyring(
 pub(crate) fn ensure_keys<'u>(
     dir: &Path,
     urls: impl IntoIterator<Item = &'u String>,
+) -> Result<(), Failure> {
+    create_if_needed(dir, urls, |edit| KeyStore::of_volume(dir).apply(&edit).map_err(key_failure))
+}
+
+fn create_if_needed<'u>(
+    dir: &Path,
+    urls: impl IntoIterator<Item = &'u String>,
+    apply: impl FnOnce(KeyEdit) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     // The command itself reports an invalid URL.
     let specs = urls.into_iter().filter_map(|url| BackendSpec::parse(url, &[]).ok());
@@ -84,8 +114,9 @@ pub(crate) fn ensure_keys<'u>(
         prepare_folder(dir)?;
     }
     let post_quantum = specs.iter().all(|spec| is_public(&spec.url));
-    let recovery =
-        add_to_keyring(&keys, post_quantum, |keyring| keyring.add_passphrase(&passphrase, ""))?;
-    recovery.iter().for_each(print_recovery_key);
+    let slot = NewSlot::passphrase(&passphrase, "", post_quantum).map_err(key_failure)?;
+    let (edit, recovery) = first_keys(post_quantum, Some(slot))?;
+    apply(edit)?;
+    print_recovery_key(&recovery);
     Ok(())
 }

@@ -16,9 +16,10 @@ use serde::Serialize;
 use super::options::Options;
 use super::sharing::{prepare_shared, sharing_of};
 use crate::admin::backend::membership::add_to_unmounted;
-use crate::backends::encryption::credential::PASSPHRASE_VARIABLE;
+use crate::backends::encryption::passphrase::BACKEND_VARIABLE;
 use crate::cli::args::mount::Mount;
 use crate::cli::client::{Target, is_same_directory, mounts, volume_not_found};
+use crate::cli::key::plaintext::warn_of_plaintext;
 use crate::cli::key::setup::ensure_keys;
 use crate::cli::output::{Output, print_stderr, shown};
 use crate::cli::volume::setup::{create_options, volume_dir};
@@ -374,6 +375,7 @@ fn prepare_volume(
     local: LocalChange,
     start: &StartOptions,
 ) -> Result<(), Failure> {
+    warn_of_plaintext(dir, &request.backends)?;
     if !Identity::exists(dir) {
         let options = create_options(&request.backends, "", "unixfs-v1-2025", local)?;
         crate::cli::volume::recover::warn_of_existing(dir, &request.backends, true)?;
@@ -464,7 +466,7 @@ fn spawn(
     }
     command
         .envs(super::allocator::settings())
-        .env_remove(PASSPHRASE_VARIABLE)
+        .env_remove(BACKEND_VARIABLE)
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(Stdio::null())

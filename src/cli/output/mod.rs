@@ -3,7 +3,7 @@
 mod progress;
 
 use std::fmt::Display;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::path::Path;
 
 use serde::Serialize;
@@ -23,6 +23,19 @@ pub(super) struct Output {
 /// stream.
 pub(super) fn print_stderr(text: impl Display) {
     std::io::stderr().lock().write_fmt(format_args!("{text}\n")).unwrap_or_default();
+}
+
+/// Returns whether a user can see and answer a question.
+pub(super) fn is_interactive() -> bool {
+    std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
+}
+
+/// Asks a question whose default answer is no.
+pub(super) fn ask(question: &str) -> std::io::Result<bool> {
+    print_stderr(format_args!("{question} [y/N]"));
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 
 /// Prints how often each collapsed log line was repeated.

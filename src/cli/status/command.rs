@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use crate::cli::args::target::MountOrVolume;
-use crate::cli::backend::table::print_table;
+use crate::cli::backend::table::{encryption_label, print_table};
 use crate::cli::client::Target;
 use crate::cli::output::{Output, line, or_dash};
 use crate::cli::table::Table;
@@ -265,17 +265,22 @@ impl Report<'_> {
             backends.sort_by_key(|backend| backend.state == BackendState::Up);
             backends.truncate(MAX_BACKENDS);
         }
-        let headers = ["BACKEND", "STATE", "COPIES", "USED", "RESTORES ALONE"];
+        let is_any_encrypted = self.status.backends.iter().any(|one| one.privacy().0.is_some());
+        let mut headers = vec!["BACKEND", "STATE", "COPIES", "USED", "RESTORES ALONE"];
+        headers.extend(is_any_encrypted.then_some("ENCRYPTION"));
         let mut table = Table::new(&headers).right_align(&[2, 3]);
         for backend in &backends {
             let mut coverage = self.safety().into_iter().flat_map(|safety| &safety.backends);
-            table.row(vec![
+            let mut row = vec![
                 printable(&backend.id),
                 state_of(backend),
                 grouped(backend.copies),
                 ByteSize(backend.used_bytes).to_string(),
                 or_dash(coverage.find(|one| one.id == backend.id)),
-            ]);
+            ];
+            let location = self.status.backends.iter().find(|one| one.id == backend.id);
+            row.extend(location.filter(|_| is_any_encrypted).map(encryption_label));
+            table.row(row);
         }
         line("");
         table.lines().iter().for_each(|row| line(row));

@@ -1,9 +1,7 @@
 //! `cairn config confirm`: enables the schedules, hooks and tokens that a recovery has disabled.
 
-use std::io::IsTerminal;
-
 use crate::cli::client::Target;
-use crate::cli::output::{Output, print_stderr};
+use crate::cli::output::{Output, ask, is_interactive, print_stderr};
 use crate::protocol::failure::{Failure, failed};
 use crate::protocol::operations::settings::ConfirmSettings;
 use crate::types::printable;
@@ -28,15 +26,11 @@ pub(super) fn show(target: &Target, output: &Output) -> Result<(), Failure> {
 }
 
 pub(super) fn confirm(target: &Target, discard: bool, output: &Output) -> Result<(), Failure> {
-    let stdin = std::io::stdin();
-    if !discard && stdin.is_terminal() && std::io::stderr().is_terminal() {
+    if !discard && is_interactive() {
         let details = Protections::disabled(target.volume())?.details();
         if !details.is_empty() {
             details.iter().for_each(print_stderr);
-            print_stderr("Enable all of these? [y/N]");
-            let mut answer = String::new();
-            stdin.read_line(&mut answer).map_err(failed)?;
-            if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+            if !ask("Enable all of these?").map_err(failed)? {
                 return Err(failed("nothing was enabled"));
             }
         }

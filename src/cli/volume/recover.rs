@@ -1,6 +1,5 @@
 //! `cairn recover`, and the warning before a new volume is created where one could be recovered.
 
-use std::io::IsTerminal;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -12,7 +11,9 @@ use crate::backends::BackendSpec;
 use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
 use crate::cli::key::passphrase::UnlockOptions;
-use crate::cli::output::{Output, line, print_repeats, print_stderr, shell_word, shown};
+use crate::cli::output::{
+    self, Output, is_interactive, line, print_repeats, print_stderr, shell_word, shown,
+};
 use crate::cli::restore_points::{restore_outcome, restored_lines};
 use crate::config::LocalRole;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
@@ -308,14 +309,11 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Re
             shell_word(&dir.to_string_lossy()),
         ));
     }
-    let (stdin, stderr) = (std::io::stdin(), std::io::stderr());
-    if existing.is_empty() || !ask || !stdin.is_terminal() || !stderr.is_terminal() {
-        return Ok(());
-    }
-    print_stderr("Create a new, empty volume anyway? [y/N]");
-    let mut answer = String::new();
-    stdin.read_line(&mut answer).map_err(failed)?;
-    if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+    if existing.is_empty()
+        || !ask
+        || !is_interactive()
+        || output::ask("Create a new, empty volume anyway?").map_err(failed)?
+    {
         return Ok(());
     }
     Err(failed("no volume was created"))

@@ -122,6 +122,7 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
     let options = create_options(&request.backends, &request.policy, &request.profile, local)?;
     if !Identity::exists(&dir) {
         super::recover::warn_of_existing(&dir, &request.backends, false)?;
+        crate::cli::key::plaintext::warn_of_plaintext(&dir, &request.backends)?;
         crate::cli::key::setup::ensure_keys(&dir, &request.backends)?;
     }
     let identity = Volume::create(&dir, &options)?;

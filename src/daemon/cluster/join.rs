@@ -20,6 +20,11 @@ use crate::volume::{RecoverOptions, Volume, VolumeMode};
 /// Exists in the folder of a volume that has been mounted in a cluster.
 pub(super) const NODE_FOLDER: &str = "cluster";
 
+/// Returns whether a volume folder has ever been mounted in a cluster.
+pub(crate) fn has_joined(dir: &Path) -> bool {
+    dir.join(NODE_FOLDER).exists()
+}
+
 /// A node that is about to join.
 pub(crate) struct Joining<'j> {
     pub dir: &'j Path,
@@ -41,7 +46,7 @@ impl Joining<'_> {
         let (dir, name) = (self.dir, &self.options.url.name);
         let directory = Directory::new(&self.options.url).map_err(usage)?;
         let bridge = Bridge::start(1).map_err(failed)?;
-        let was_member = dir.join(NODE_FOLDER).exists() && Identity::exists(dir);
+        let was_member = has_joined(dir) && Identity::exists(dir);
         let view = match bridge.block_on(directory.read()) {
             Err(EtcdError::Unreachable(_)) if was_member => {
                 return set_credentials(dir, self.backends);

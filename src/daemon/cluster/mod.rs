@@ -3,7 +3,7 @@
 //! etcd holds the members and the leader (`etcd`, `directory`). A [`node::Node`] keeps its lease and
 //! its view of them current (`lease`), and the `elector` changes the volume's session to match.
 //! The nodes talk to each other directly (`peer`): to forward changes (`forward`), to wake followers,
-//! and to copy journal records and blocks (`workers`).
+//! to copy journal records and blocks (`workers`), and to share the keyring (`keys`).
 //!
 //! An election only decides who tries to write. Safety rests on the claims at the backends.
 
@@ -13,6 +13,7 @@ pub(super) mod elector;
 mod etcd;
 pub(super) mod forward;
 pub(crate) mod join;
+mod keys;
 mod lease;
 pub(super) mod node;
 mod peer;

@@ -119,6 +119,7 @@ impl ClusterService {
     /// the result for the user.
     pub fn start_elections(&self) -> Result<String, Failure> {
         let (elector, node) = (Arc::clone(&self.elector), &self.elector.node);
+        elector.follow_keys().map_err(failed)?;
         Worker::new("cairn-elect").run(move || elector.run()).map_err(failed)?;
         let (start, role) = (Instant::now(), node.options.role);
         let outcome = loop {

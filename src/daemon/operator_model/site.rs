@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use crate::backends::BackendSpec;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::keyring::Keyring;
+use crate::backends::encryption::merge::Evidence;
 use crate::backends::open::open_with_keys;
 use crate::metadata::NewNode;
 use crate::runtime::Bridge;
@@ -38,7 +39,9 @@ impl Site {
     /// Returns a folder for a new or recovered volume. It holds the keys, if there are any.
     pub fn new_volume_folder(&mut self) -> PathBuf {
         let dir = self.new_folder();
-        self.keyring.iter().for_each(|keyring| KeyStore::of_volume(&dir).import(keyring).unwrap());
+        if let Some(keyring) = &self.keyring {
+            KeyStore::of_volume(&dir).import(keyring, Evidence::default()).unwrap();
+        }
         dir
     }
 
@@ -122,7 +125,7 @@ fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8]) -> bool {
     static BRIDGE: LazyLock<Bridge> = LazyLock::new(|| Bridge::start(1).unwrap());
     let (scratch, bridge) = (tempfile::tempdir().unwrap(), &*BRIDGE);
     let keys = KeyStore::of_volume(scratch.path());
-    keys.import(keyring).unwrap();
+    keys.import(keyring, Evidence::default()).unwrap();
     let spec =
         BackendSpec::parse(&format!("{}?encrypt=1&read_only=1", dir.display()), &[]).unwrap();
     let backend = open_with_keys(&spec, false, None, Some(keys)).unwrap();

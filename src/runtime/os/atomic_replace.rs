@@ -1,25 +1,87 @@
 //! Atomic file replacement.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
+
+use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
+use rustix::io::Errno;
+
+const ACL: &str = "system.posix_acl_access";
+const MAX_ACL_BYTES: usize = 64 << 10;
 
 /// Replaces `path` by writing a temporary file and renaming it. Readers see either the old or the
 /// new content, even after a power loss. The new content is durable on return.
 ///
+/// An existing file keeps its mode, owner, group and ACL. A new one gets `mode`.
+///
 /// # Errors
 /// Fails on an I/O error. The old file is unchanged unless only the final directory sync failed.
 pub fn replace_file(path: &Path, data: &[u8], mode: u32) -> io::Result<()> {
+    let old = match fs::metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        old => Some(old?),
+    };
     let temporary = path.with_extension("tmp");
     // A leftover from an earlier attempt may have a different mode.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
+    let mode = if old.is_some() { 0o600 } else { mode };
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
+    if let Some(old) = &old {
+        copy_access(path, old, &file)?;
+    }
     file.write_all(data)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
     File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+}
+
+/// Gives `file` the access rights of the file at `path`, as far as this user may, and never wider.
+fn copy_access(path: &Path, old: &Metadata, file: &File) -> io::Result<()> {
+    let new = file.metadata()?;
+    let has_group = (new.uid(), new.gid()) == (old.uid(), old.gid())
+        || fchown(file, Some(old.uid()), Some(old.gid())).is_ok()
+        || fchown(file, None, Some(old.gid())).is_ok();
+    let mut acl = vec![0; MAX_ACL_BYTES];
+    let copied = match getxattr(path, ACL, &mut acl[..]) {
+        Ok(len) => fsetxattr(file, ACL, &acl[..len], XattrFlags::empty()),
+        // The new file may have inherited one from its directory.
+        Err(Errno::NODATA) => fremovexattr(file, ACL),
+        Err(error) => Err(error),
+    };
+    let has_acl = matches!(copied, Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP));
+    let mode = old.mode() & if has_group && has_acl { 0o777 } else { 0o707 };
+    // A filesystem without modes gives every file the same one, and refuses a change.
+    if file.metadata()?.mode() & 0o777 == mode {
+        return Ok(());
+    }
+    file.set_permissions(Permissions::from_mode(mode))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaced_file_keeps_its_mode_and_owner() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        replace_file(&path, b"first", 0o600).unwrap();
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
+        if rustix::process::geteuid().is_root() {
+            std::os::unix::fs::chown(&path, Some(1234), Some(5678)).unwrap();
+        }
+        let access = || path.metadata().map(|file| (file.mode(), file.uid(), file.gid())).unwrap();
+        for mode in [0o400, 0o640, 0o666] {
+            fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
+            let before = access();
+            replace_file(&path, b"second", 0o644).unwrap();
+            assert_eq!(access(), before);
+        }
+        assert_eq!(fs::read(&path).unwrap(), b"second");
+    }
 }

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use crate::backends::encryption::credential::{self, Credential};
+use crate::backends::encryption::credential::Credential;
 use crate::backends::encryption::key_file::KeyFiles;
 use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::encryption::keyring::Slot;
+use crate::backends::encryption::merge::Evidence;
 use crate::backends::encryption::open::Plain;
+use crate::backends::encryption::passphrase::Passphrase;
 use crate::backends::encryption::state::StateFile;
 use crate::backends::open::open_plain;
 use crate::backends::{BackendError, BackendSpec, ErrorKind};
@@ -21,8 +24,9 @@ pub(crate) type Ask<'a> = &'a dyn Fn() -> Result<Option<Credential>, Failure>;
 
 /// Takes the credential from the environment.
 pub(crate) fn from_environment() -> Result<Option<Credential>, Failure> {
-    let read = |source| Credential::typed(&credential::read_passphrase(&source)?);
-    credential::source_in_environment().map(read).transpose().map_err(usage)
+    Passphrase::in_environment()
+        .and_then(|found| found.map(Credential::typed).transpose())
+        .map_err(usage)
 }
 
 /// Converts an error about keys. A wrong passphrase is a usage error.
@@ -73,15 +77,22 @@ pub(crate) fn start_conversion(spec: &BackendSpec, keys: &KeyStore) -> Result<()
     with_storage(spec.clone(), false, async |plain| plain.set_up(state, true).await)
 }
 
-/// Imports the keyring in `files`, unless `keys` can read that backend already. Returns whether it
-/// can afterwards.
-pub(crate) fn unlock(files: &KeyFiles, keys: &KeyStore, ask: Ask<'_>) -> Result<bool, Failure> {
+/// Imports the keyring in `files`, unless `keys` can read that backend already. `fingerprint` is
+/// one that the user trusts. Returns the slots that a merge has dropped, or `None` if the user has no
+/// credential.
+pub(crate) fn unlock(
+    files: &KeyFiles,
+    keys: &KeyStore,
+    ask: Ask<'_>,
+    fingerprint: Option<&str>,
+) -> Result<Option<Vec<Slot>>, Failure> {
     if keys.load().map_err(key_failure)?.is_some_and(|keyring| files.are_known_to(&keyring)) {
-        return Ok(true);
+        return Ok(Some(Vec::new()));
     }
-    let Some(credential) = ask()? else { return Ok(false) };
-    files.unlock(&credential).and_then(|keyring| keys.import(&keyring)).map_err(key_failure)?;
-    Ok(true)
+    let Some(credential) = ask()? else { return Ok(None) };
+    let (keyring, opened) = files.unlock(&credential).map_err(key_failure)?;
+    let evidence = Evidence { opened: Some(&opened), fingerprint, is_from_leader: false };
+    keys.import(&keyring, evidence).map(Some).map_err(key_failure)
 }
 
 /// The error for a command that needs a credential and has none.

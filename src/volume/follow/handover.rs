@@ -55,7 +55,17 @@ impl Volume {
     /// `Degraded` if this node could not lead, because a backend is unreachable.
     pub(crate) fn check_backends(&self, force: bool) -> Result<u64, Failure> {
         let survey = self.survey();
-        require_backends(&survey, &self.registry.specs(), force)?;
+        require_backends(&survey, &self.registry.specs(), force).map_err(|failure| {
+            let statuses = self.registry.statuses().into_iter();
+            let mut missing =
+                statuses.filter(|one| survey.backends.iter().all(|seen| seen.id != one.id));
+            match missing.find(|one| !one.last_error.is_empty()) {
+                Some(one) => {
+                    Failure::new(failure.code, format!("{} ({})", failure.message, one.last_error))
+                }
+                None => failure,
+            }
+        })?;
         Ok(survey.highest_epoch())
     }
 

@@ -5,6 +5,7 @@ mod faults;
 mod figures;
 mod followers;
 mod history;
+mod keys;
 mod network;
 mod nodes;
 mod site;

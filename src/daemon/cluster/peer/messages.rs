@@ -48,6 +48,10 @@ pub(crate) enum PeerRequest {
     CheckCandidate { force: bool },
     /// Removes the node from the cluster.
     Leave,
+    /// Returns the node's keyring, unless it has the fingerprint `known`.
+    Keyring { known: Option<String> },
+    /// Makes the node fetch the leader's keyring now.
+    FetchKeys,
     /// Leader only. Waits briefly for a [`Position`] other than this one, and returns the current one.
     AwaitChange(Option<Position>),
     /// Leader only. Runs an operation, in the form of the control socket.

@@ -138,6 +138,12 @@ async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
             server.blocking(move |elector| encode(&elector.check_candidate(force)?)).await
         }
         Ok(PeerRequest::Leave) => server.blocking(|elector| encode(&elector.leave()?)).await,
+        Ok(PeerRequest::Keyring { known }) => {
+            server.blocking(move |elector| encode(&elector.keyring_unless(known.as_deref())?)).await
+        }
+        Ok(PeerRequest::FetchKeys) => {
+            server.blocking(|elector| encode(&elector.fetch_keys()?)).await
+        }
         Ok(PeerRequest::AwaitChange(seen)) => match server.await_change(seen).await {
             Some(position) => encode(&position),
             None => return Json(Reply::NotLeader),

@@ -176,6 +176,82 @@ fn backends_of_other_volumes_are_left_alone() {
 }
 
 #[test]
+fn removed_holder_cannot_return_through_the_backend() {
+    let Some(world) = World::mountable("encryption::forged") else { return };
+    let url = world.backend_url("b");
+    let volume = world.encrypted_volume(std::slice::from_ref(&url), POLICY);
+    world.run_ok("age-keygen", &["-o", "guest.txt"]);
+    let guest = world.run_ok("age-keygen", &["-y", "guest.txt"]);
+    let added = volume.cairn(&["--json", "key", "add", "--recipient", &guest]).ok().json();
+    volume.mount().umount().ok();
+    // The guest rotates the keys of a copy, and later puts its key files on the backend.
+    world.run_ok("cp", &["-a", "b", "kept"]);
+    let theirs = world.folder("guest");
+    theirs.cairn(&["recover", "--from", &url, "--identity", "guest.txt"]).ok();
+    for _ in 0..2 {
+        theirs.cairn(&["key", "rotate", "--wait"]).ok();
+    }
+    world.run_ok("sh", &["-c", "mv b forged && mv kept b"]);
+    volume.cairn(&["key", "rm", added["slots"][2]["id"].as_str().unwrap(), "--wait"]).ok();
+    world.run_ok("cp", &["forged/packs/keys-1.json", "forged/packs/keys-2.json", "b/packs"]);
+
+    let keyring = || fs::read(volume.dir.join("keys/keyring.json")).unwrap();
+    let before = keyring();
+    volume.cairn(&["key", "unlock", "--identity", IDENTITY]).fails(2, &["--trust"]);
+    assert!(keyring() == before);
+}
+
+#[test]
+fn backups_and_backends_read_passphrases_alike() {
+    let Some(world) = World::mountable("encryption::forms") else { return };
+    let (volume, url) = (world.folder("volume"), world.backend_url("b") + "&encrypt=1");
+    write_private(&world, "comment", "# my words\ncafé au lait\n");
+    write_private(&world, "composed", "café au lait\n");
+    write_private(&world, "decomposed", "\u{feff}cafe\u{301} au lait \r\n");
+    let init = |file: &str| {
+        let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
+        command.args(["init", "--policy", POLICY, "--backend", &url, "--volume", &volume.text()]);
+        command.env("CAIRN_PASSPHRASE_FILE", world.path(file));
+        run(command, PATIENCE)
+    };
+    init("comment").fails(2, &["looks like a comment"]);
+    with_passphrase(&volume, "# my words\nsecret", &["init", "--backend", &url])
+        .fails(2, &["a comment"]);
+    init("composed").ok();
+    let mount = volume.mount();
+    let create = ["backup", "create", &mount.text(""), "--to"];
+    let back_up =
+        |file| world.cairn(&[&create[..], &[&world.text("t"), "--passphrase-file", file]].concat());
+    back_up("comment").fails(2, &["looks like a comment"]);
+    back_up("composed").ok();
+    back_up("decomposed").ok();
+    world
+        .cairn(&[&create[..], &[&world.text("plain")]].concat())
+        .fails(0, &["the backup is not encrypted"]);
+    mount.umount().ok();
+    world.folder("new").cairn(&["recover", "--from", &url, "--passphrase-file", "decomposed"]).ok();
+}
+
+#[test]
+fn plaintext_backend_is_announced_and_the_configuration_keeps_its_mode() {
+    let world = World::new();
+    let volume = world.encrypted_volume(&[world.backend_url("b")], POLICY);
+    let config = world.path("linked.toml");
+    fs::rename(volume.dir.join("cairn.toml"), &config).unwrap();
+    std::os::unix::fs::symlink(&config, volume.dir.join("cairn.toml")).unwrap();
+    fs::set_permissions(&config, fs::Permissions::from_mode(0o640)).unwrap();
+    volume.cairn(&["backend", "add", &world.backend_url("c")]).fails(0, &["in plaintext"]);
+    let accepted = volume.cairn(&["backend", "add", &(world.backend_url("d") + "&encrypt=0")]).ok();
+    assert!(!accepted.stderr.contains("plaintext"), "{accepted:?}");
+    let status = volume.cairn(&["status"]).ok().stdout;
+    let row = |id| status.lines().find(|line| line.starts_with(id)).unwrap();
+    assert!(row("b ").ends_with(" encrypted") && !row("c ").ends_with(" encrypted"), "{status}");
+    volume.set(&["commit.interval_s=7"]);
+    assert!(fs::read_to_string(&config).unwrap().contains("interval_s = 7"));
+    assert_eq!(config.metadata().unwrap().permissions().mode() & 0o777, 0o640);
+}
+
+#[test]
 fn golden_encrypted_backend_is_recovered() {
     let Some(world) = World::mountable("encryption::golden") else { return };
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/encrypted-1.tar.gz");

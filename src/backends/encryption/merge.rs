@@ -1,0 +1,237 @@
+//! Decides what another copy of the keyring may change in this one (decision 0052).
+//!
+//! The slots of the result receive every epoch. They are therefore taken only from a copy whose
+//! author already had all of ours. A copy that has diverged may come from the holder of a removed
+//! slot, so it needs other evidence.
+
+use super::keyring::{Keyring, Slot, SlotSecret, invalid};
+use crate::backends::error::{BackendError, ErrorKind};
+
+/// What vouches for a keyring, apart from the epochs that it contains.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Evidence<'e> {
+    /// The slot that the user's credential has opened.
+    pub opened: Option<&'e SlotSecret>,
+    /// The fingerprint that the user has read on another copy of the volume.
+    pub fingerprint: Option<&'e str>,
+    /// The leader of this node's cluster has sent it.
+    pub is_from_leader: bool,
+}
+
+pub(super) enum Merged {
+    Unchanged,
+    Replaced,
+    /// Both had epochs of their own. The result has a new one, and lacks these slots.
+    Joined {
+        dropped: Vec<Slot>,
+    },
+}
+
+fn contains_epochs(keyring: &Keyring, other: &Keyring) -> bool {
+    other.epochs.iter().all(|epoch| keyring.epochs.contains(epoch))
+}
+
+fn unauthenticated() -> BackendError {
+    let text = "its keyring lacks this volume's newest key, and nothing shows who made it; nothing \
+                was changed\nhint: if another copy of the volume has changed the keys, run `cairn key \
+                ls` there, and pass its fingerprint with --trust. Otherwise somebody else can write to \
+                the backend: revoke that access, and run `cairn backend replace`";
+    BackendError::new(ErrorKind::Denied, text)
+}
+
+pub(super) fn merge(
+    own: &mut Keyring,
+    other: &Keyring,
+    evidence: Evidence<'_>,
+) -> Result<Merged, BackendError> {
+    if other.id != own.id {
+        return Err(invalid("the backend is encrypted with the keys of another volume"));
+    }
+    let is_confirmed = evidence.fingerprint.map(|text| text == other.fingerprint());
+    if is_confirmed == Some(false) {
+        let text = "its keyring has another fingerprint than --trust; nothing was changed";
+        return Err(BackendError::new(ErrorKind::Denied, text));
+    }
+    let mut epochs = own.epochs.clone();
+    for epoch in other.epochs.iter().filter(|epoch| !own.epochs.contains(epoch)) {
+        if epochs.iter().any(|known| known.id == epoch.id) {
+            return Err(invalid(format!("the keyring has two keys with the ID {}", epoch.id)));
+        }
+        epochs.push(epoch.clone());
+    }
+    epochs.sort_by(|a, b| (a.number, &a.id).cmp(&(b.number, &b.id)));
+    if contains_epochs(other, own) {
+        let is_later = !contains_epochs(own, other)
+            || other.revision > own.revision
+            || evidence.is_from_leader && other != own;
+        if !is_later {
+            return Ok(Merged::Unchanged);
+        }
+        // A higher revision makes the backends that have ours outdated.
+        let revision = other.revision.max(own.revision + u64::from(!evidence.is_from_leader));
+        other.clone_into(own);
+        own.epochs = epochs;
+        own.revision = revision;
+        return Ok(Merged::Replaced);
+    }
+    if contains_epochs(own, other) {
+        return Ok(Merged::Unchanged);
+    }
+    let is_endorsed = |slot: &SlotSecret| own.has_slot(&slot.recipient) && slot.has_endorsed(other);
+    if !evidence.is_from_leader
+        && is_confirmed.is_none()
+        && !evidence.opened.is_some_and(is_endorsed)
+    {
+        return Err(unauthenticated());
+    }
+    // A slot that only one copy has may have been removed from the other.
+    // The user vouches for the one that has opened a trusted keyring.
+    let is_opened =
+        |slot: &Slot| evidence.opened.is_some_and(|one| one.recipient == slot.recipient);
+    let is_kept =
+        |slot: &&Slot| evidence.is_from_leader || own.has_slot(&slot.recipient) || is_opened(slot);
+    let mut slots: Vec<Slot> = other.slots.iter().filter(is_kept).cloned().collect();
+    if slots.is_empty() {
+        slots.clone_from(&own.slots);
+    }
+    let dropped = own.slots.iter().chain(&other.slots).filter(|slot| !slots.contains(slot));
+    let dropped = dropped.cloned().collect();
+    own.slots = slots;
+    own.epochs = epochs;
+    own.post_quantum |= other.post_quantum;
+    own.revision = own.revision.max(other.revision);
+    own.rotate().map(|()| Merged::Joined { dropped })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::key_store::{KeyEdit, KeyStore};
+    use super::super::keyring::NewSlot;
+    use super::*;
+
+    const ROTATE: KeyEdit = KeyEdit::Rotate { post_quantum: false };
+
+    struct Folder {
+        _dir: tempfile::TempDir,
+        keys: KeyStore,
+    }
+
+    impl Folder {
+        fn empty() -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            Self { keys: KeyStore::of_volume(dir.path()), _dir: dir }
+        }
+
+        /// Returns a volume with the slots of its owner and of a guest.
+        fn new() -> (Self, [NewSlot; 2]) {
+            let (folder, slots) = (Self::empty(), ["owner", "guest"].map(slot));
+            folder
+                .keys
+                .apply(&KeyEdit::Create { post_quantum: false, slots: slots.to_vec() })
+                .unwrap();
+            (folder, slots)
+        }
+
+        /// Returns the folder that a recovery through `slot` gives.
+        fn recovered_with(&self, slot: &NewSlot) -> Self {
+            let copy = Self::empty();
+            copy.keys.import(&self.keyring(), opened(slot)).unwrap();
+            copy
+        }
+
+        fn keyring(&self) -> Keyring {
+            self.keys.load().unwrap().unwrap()
+        }
+
+        fn assert_refuses(&self, forged: &Keyring, evidence: Evidence<'_>) {
+            let before = self.keyring();
+            assert_eq!(self.keys.import(forged, evidence).err().unwrap().kind, ErrorKind::Denied);
+            assert!(self.keyring() == before);
+        }
+    }
+
+    fn slot(label: &str) -> NewSlot {
+        NewSlot::recovery(label, false).unwrap().0
+    }
+
+    fn opened(slot: &NewSlot) -> Evidence<'_> {
+        Evidence { opened: slot.secret.as_ref(), ..Evidence::default() }
+    }
+
+    #[test]
+    fn outsider_cannot_add_a_slot() {
+        let (volume, [owner, _]) = Folder::new();
+        // The keyring's ID and the slots are public.
+        let (mut forged, own) = (Keyring::generate(false).unwrap(), slot("outsider"));
+        (forged.id, forged.revision) = (volume.keyring().id, 1000);
+        forged.slots = vec![owner.slot.clone(), own.slot.clone()];
+        forged.endorse(own.secret.as_slice());
+        volume.assert_refuses(&forged, opened(&owner));
+        volume.assert_refuses(&forged, opened(&own));
+    }
+
+    #[test]
+    fn holder_of_a_removed_slot_cannot_return() {
+        let (volume, [owner, guest]) = Folder::new();
+        let theirs = volume.recovered_with(&guest);
+        volume.keys.apply(&KeyEdit::Remove(guest.slot.id.clone())).unwrap();
+        let (before, mut replayed) = (volume.keyring(), theirs.keyring());
+        replayed.revision = 1000;
+        volume.keys.import(&replayed, opened(&owner)).unwrap();
+        assert!(volume.keyring() == before);
+        for _ in 0..3 {
+            theirs.keys.apply(&ROTATE).unwrap();
+            volume.assert_refuses(&theirs.keyring(), opened(&owner));
+            volume.assert_refuses(&theirs.keyring(), opened(&guest));
+        }
+    }
+
+    #[test]
+    fn later_copy_replaces_the_keyring() {
+        let (volume, [owner, guest]) = Folder::new();
+        let other = volume.recovered_with(&owner);
+        other.keys.apply(&KeyEdit::Remove(guest.slot.id)).unwrap();
+        volume.keys.import(&other.keyring(), Evidence::default()).unwrap();
+        assert_eq!(volume.keyring().fingerprint(), other.keyring().fingerprint());
+    }
+
+    #[test]
+    fn diverged_copies_merge_with_evidence_and_keep_removals() {
+        for is_by_fingerprint in [false, true] {
+            let (volume, [owner, guest]) = Folder::new();
+            let other = volume.recovered_with(&owner);
+            volume.keys.apply(&KeyEdit::Remove(guest.slot.id.clone())).unwrap();
+            other.keys.apply(&ROTATE).unwrap();
+            let (other, wrong) = (other.keyring(), volume.keyring().fingerprint());
+            let trusting = |text| Evidence { fingerprint: Some(text), ..Evidence::default() };
+            volume.assert_refuses(&other, Evidence::default());
+            volume.assert_refuses(&other, trusting(&wrong));
+            let fingerprint = other.fingerprint();
+            let evidence = if is_by_fingerprint { trusting(&fingerprint) } else { opened(&owner) };
+            assert!(volume.keys.import(&other, evidence).unwrap() == [guest.slot]);
+            let merged = volume.keyring();
+            assert!(merged.slots == [owner.slot] && merged.epochs.len() == 4);
+            assert!(contains_epochs(&merged, &other) && merged.revision > other.revision);
+        }
+    }
+
+    #[test]
+    fn slot_that_opens_a_trusted_keyring_is_kept() {
+        let (volume, [owner, guest]) = Folder::new();
+        let (other, new) = (volume.recovered_with(&owner), slot("new"));
+        volume.keys.apply(&ROTATE).unwrap();
+        other.keys.apply(&KeyEdit::Add(new.clone())).unwrap();
+        other.keys.apply(&KeyEdit::Remove(owner.slot.id)).unwrap();
+        volume.assert_refuses(&other.keyring(), opened(&new));
+        let fingerprint = other.keyring().fingerprint();
+        let evidence = Evidence { fingerprint: Some(&fingerprint), ..opened(&new) };
+        volume.keys.import(&other.keyring(), evidence).unwrap();
+        assert!(volume.keyring().slots == [guest.slot, new.slot]);
+    }
+
+    #[test]
+    fn keyring_of_another_volume_is_refused() {
+        let leader = Evidence { is_from_leader: true, ..Evidence::default() };
+        assert!(Folder::new().0.keys.import(&Folder::new().0.keyring(), leader).is_err());
+    }
+}

@@ -1,0 +1,176 @@
+//! Reads the passphrases of backends and of backups, and derives the text that a key is made from.
+//!
+//! A new key uses the *canonical* form, so that the same words open it however they were saved.
+//! Release 00105881 used the text as it was, so the other forms are tried as well.
+
+use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
+
+use crate::runtime::SecretSource;
+use crate::types::Secret;
+use crate::types::input::encoding::decode_text;
+
+pub(crate) const BACKEND_VARIABLE: &str = "CAIRN_PASSPHRASE";
+const FILE_VARIABLE: &str = "CAIRN_PASSPHRASE_FILE";
+const COMMAND_VARIABLE: &str = "CAIRN_PASSPHRASE_COMMAND";
+/// The variables that supply the passphrase of backends, in the order of their precedence.
+pub(crate) const BACKEND_VARIABLES: [&str; 3] = [BACKEND_VARIABLE, FILE_VARIABLE, COMMAND_VARIABLE];
+
+const COMMENT_MARKS: [&str; 3] = ["#", ";", "//"];
+const EMPTY: &str = "the passphrase is empty";
+
+#[derive(Debug, Clone)]
+pub(crate) struct Passphrase {
+    /// The text as it was given, with any trailing whitespace.
+    given: Secret,
+    /// See [`starts_with_comment`].
+    is_comment: bool,
+}
+
+/// Returns whether the first line looks like a comment on the lines below it.
+pub(crate) fn starts_with_comment(text: &str) -> bool {
+    let mut lines = text.split(['\n', '\r']).map(str::trim);
+    let first = lines.next().unwrap_or_default();
+    COMMENT_MARKS.iter().any(|mark| first.starts_with(mark)) && lines.any(|line| !line.is_empty())
+}
+
+impl Passphrase {
+    /// Takes all of `text`.
+    pub fn new(text: &str, is_comment: bool) -> Result<Self, String> {
+        if text.is_empty() {
+            return Err(EMPTY.to_owned());
+        }
+        Ok(Self { given: Secret::new(text.to_owned()), is_comment })
+    }
+
+    /// Takes the first line of `text`.
+    pub fn first_line(text: &str) -> Result<Self, String> {
+        Self::new(text.lines().next().unwrap_or_default(), false)
+    }
+
+    fn of_file_text(text: &str) -> Result<Self, String> {
+        Ok(Self { is_comment: starts_with_comment(text), ..Self::first_line(text)? })
+    }
+
+    /// Takes the first line of a file's content, which is UTF-8 or UTF-16.
+    pub fn of_file(bytes: &[u8]) -> Result<Self, String> {
+        match std::str::from_utf8(bytes) {
+            // Decoding would drop a carriage return that is part of a released key.
+            Ok(text) if !text.contains('\0') => {
+                Self::of_file_text(text.trim_start_matches('\u{feff}'))
+            }
+            utf8 => Self::of_file_text(
+                &decode_text(bytes).or_else(|why| utf8.map(Into::into).or(Err(why)))?,
+            ),
+        }
+    }
+
+    pub fn read(source: &SecretSource) -> Result<Self, String> {
+        Self::of_file_text(source.read()?.expose())
+    }
+
+    /// Reads the passphrase of backends that the environment names, if any.
+    pub fn in_environment() -> Result<Option<Self>, String> {
+        let value = |name| std::env::var(name).ok();
+        let source = std::env::var_os(BACKEND_VARIABLE)
+            .map(|_| SecretSource::Variable(BACKEND_VARIABLE.to_owned()))
+            .or_else(|| value(FILE_VARIABLE).map(|path| SecretSource::File(path.into())))
+            .or_else(|| value(COMMAND_VARIABLE).map(SecretSource::Command));
+        source.as_ref().map(Self::read).transpose()
+    }
+
+    pub fn given(&self) -> &str {
+        self.given.expose()
+    }
+
+    pub fn is_comment(&self) -> bool {
+        self.is_comment
+    }
+
+    /// Returns the text without trailing whitespace, and without the lines after a lone carriage
+    /// return, which is a line end in old files.
+    fn trimmed(&self) -> &str {
+        let given = self.given().trim_end();
+        let first = given.split('\r').next().filter(|_| !given.contains('\n'));
+        first.unwrap_or(given).trim_end()
+    }
+
+    fn canonical(&self) -> String {
+        ComposingNormalizerBorrowed::new_nfc().normalize(self.trimmed()).into_owned()
+    }
+
+    /// Returns the text to protect a new key with.
+    pub fn for_new_key(&self) -> Result<Secret, String> {
+        if self.is_comment {
+            return Err(
+                "the first line of the passphrase's source looks like a comment, and would \
+                        become the passphrase\nhint: keep only the passphrase there"
+                    .to_owned(),
+            );
+        }
+        let text = self.canonical();
+        if text.is_empty() { Err(EMPTY.to_owned()) } else { Ok(Secret::new(text)) }
+    }
+
+    /// Returns the distinct texts that an existing key may be protected with, the likeliest first.
+    pub fn forms(&self) -> Vec<Secret> {
+        let decomposed = DecomposingNormalizerBorrowed::new_nfd().normalize(self.trimmed());
+        let canonical = self.canonical();
+        let mut forms: Vec<Secret> = Vec::new();
+        for form in [&canonical, self.given().trim_end(), self.given(), &decomposed] {
+            if !form.is_empty() && forms.iter().all(|known| known.expose() != form) {
+                forms.push(Secret::new(form.to_owned()));
+            }
+        }
+        forms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn forms(bytes: &[u8]) -> Vec<String> {
+        let forms = Passphrase::of_file(bytes).unwrap().forms();
+        forms.iter().map(|form| form.expose().to_owned()).collect()
+    }
+
+    #[test]
+    fn files_as_editors_save_them_give_one_key() {
+        let utf16: Vec<u8> =
+            "\u{feff}café x\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let texts = [
+            "café x",
+            "café x\n",
+            "\u{feff}café x \t\r\n",
+            "café x\rnote\r",
+            "cafe\u{301} x\nnote",
+        ];
+        for bytes in texts.map(str::as_bytes).into_iter().chain([&utf16[..]]) {
+            let key = Passphrase::of_file(bytes).unwrap().for_new_key().unwrap();
+            assert_eq!(key.expose(), "café x", "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn released_forms_are_tried_too() {
+        assert_eq!(forms(b"plain\n"), ["plain"]);
+        assert_eq!(forms(b"spaces  \n"), ["spaces", "spaces  "]);
+        assert_eq!(forms(b"old\rmac\r"), ["old", "old\rmac", "old\rmac\r"]);
+        assert_eq!(forms(b" \n"), [" "]);
+        assert_eq!(forms("é".as_bytes()), ["é", "e\u{301}"]);
+        assert_eq!(forms("e\u{301}".as_bytes()), ["é", "e\u{301}"]);
+        assert_eq!(forms(b"nul\0\0x"), ["nul\0\0x"]);
+    }
+
+    #[test]
+    fn comment_opens_a_key_but_creates_none() {
+        for text in ["# my backups\nsecret\n", " ; note\r\n\r\nsecret", "// note\rsecret"] {
+            let passphrase = Passphrase::of_file(text.as_bytes()).unwrap();
+            assert!(passphrase.for_new_key().unwrap_err().contains("comment"), "{text}");
+            assert!(text.starts_with(passphrase.forms()[0].expose()));
+        }
+        for text in ["#1 secret\n\n", "secret\n# note\n"] {
+            assert!(Passphrase::of_file(text.as_bytes()).unwrap().for_new_key().is_ok(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Warns before a backend or a backup gets plaintext while the user encrypts elsewhere.
+
+use std::path::Path;
+
+use crate::backends::encryption::passphrase::BACKEND_VARIABLES;
+use crate::backends::{BackendSpec, plaintext_warning};
+use crate::cli::output::{Output, ask, is_interactive, print_stderr};
+use crate::config::Config;
+use crate::protocol::failure::{Failure, failed};
+
+/// Returns the backends of a volume. The command itself reports a file that cannot be read.
+fn backends_of(dir: &Path) -> Vec<BackendSpec> {
+    Config::load(dir).map(|(config, _)| config.backends).unwrap_or_default()
+}
+
+/// Returns the warnings for the backends at `urls`, which join those of the volume in `dir`.
+fn plaintext_warnings<'u>(dir: &Path, urls: impl IntoIterator<Item = &'u String>) -> Vec<String> {
+    let mut all = backends_of(dir);
+    let known = all.len();
+    for spec in urls.into_iter().filter_map(|url| BackendSpec::parse(url, &[]).ok()) {
+        if all.iter().all(|known| !known.is_same_backend(&spec)) {
+            all.push(spec);
+        }
+    }
+    all[known..].iter().filter_map(|spec| plaintext_warning(spec, &all)).collect()
+}
+
+/// At a terminal, fails unless the user accepts the warnings for `urls`.
+pub(crate) fn confirm_plaintext<'u>(
+    dir: &Path,
+    urls: impl IntoIterator<Item = &'u String>,
+) -> Result<(), Failure> {
+    for warning in plaintext_warnings(dir, urls).into_iter().filter(|_| is_interactive()) {
+        print_stderr(format_args!("cairn: warning: {warning}"));
+        if !ask("Store plaintext there?").map_err(failed)? {
+            return Err(failed(
+                "no backend was added\nhint: to encrypt it, add encrypt=1 to its URL",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Like [`confirm_plaintext`], and prints the warnings elsewhere.
+pub(crate) fn warn_of_plaintext(dir: &Path, urls: &[String]) -> Result<(), Failure> {
+    for warning in plaintext_warnings(dir, urls).into_iter().filter(|_| !is_interactive()) {
+        print_stderr(format_args!("cairn: warning: {warning}"));
+    }
+    confirm_plaintext(dir, urls)
+}
+
+/// Warns that a backup without keys is plaintext, if the user may believe otherwise.
+pub(crate) fn warn_of_plaintext_backup(dir: &Path, remedy: &str, output: &Output) {
+    let variable = BACKEND_VARIABLES.into_iter().find(|name| std::env::var_os(name).is_some());
+    let guesses = ["CAIRN_BACKUP_PASSPHRASE_FILE", "CAIRN_BACKUP_PASSPHRASE_COMMAND"];
+    let guess = guesses.into_iter().find(|name| std::env::var_os(name).is_some());
+    let reason = match variable.or(guess) {
+        Some(name) if variable.is_none() => format!("{name} has no effect"),
+        Some(name) => format!("{name} is for backends"),
+        None if backends_of(dir).iter().any(BackendSpec::is_encrypted) => {
+            "the keys of the encrypted backends do not apply to it".to_owned()
+        }
+        None => return,
+    };
+    output.note(&format!(
+        "warning: the backup is not encrypted: {reason}; to encrypt a backup, {remedy}"
+    ));
+}

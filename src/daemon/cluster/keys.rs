@@ -1,0 +1,98 @@
+//! Keeps the keyring of each node equal to the leader's.
+//!
+//! The leader announces a change before it stores the new keys on the backends, and a node that has
+//! missed that finds it by polling. Without a leader, the nodes ask each other: one that lacks the
+//! newest key cannot be elected.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::elector::Elector;
+use super::node::Node;
+use super::peer::client::Peer;
+use super::peer::messages::PeerRequest;
+use crate::backends::encryption::key_store::KeyStore;
+use crate::backends::encryption::keyring::Keyring;
+use crate::backends::encryption::merge::Evidence;
+use crate::protocol::failure::Failure;
+use crate::runtime::Worker;
+use crate::volume::backend::keys::key_failure;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Covers a fetch, and the flush of the keyring on the node.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl Node {
+    /// Has the other nodes fetch this leader's keyring. Returns those that have not.
+    pub(crate) fn announce_keys(&self) -> Vec<String> {
+        let announce = async |id: &String| {
+            let Some(peer) = self.peer(id) else { return Some(id.clone()) };
+            let fetched = peer.call::<()>(&PeerRequest::FetchKeys, ANNOUNCE_TIMEOUT).await;
+            fetched.err().map(|error| {
+                tracing::warn!(%error, node = id, "a node has not received the keys");
+                id.clone()
+            })
+        };
+        let view = self.view();
+        let others = view.nodes.keys().filter(|id| **id != self.id);
+        self.bridge.block_on(join_all(others.map(announce))).into_iter().flatten().collect()
+    }
+}
+
+impl Elector {
+    /// Returns this node's keyring, unless it has none or that has the fingerprint `known`.
+    pub(super) fn keyring_unless(&self, known: Option<&str>) -> Result<Option<Keyring>, Failure> {
+        let keyring = KeyStore::of_volume(&self.state.volume()?.dir).load().map_err(key_failure)?;
+        Ok(keyring.filter(|keyring| Some(keyring.fingerprint().as_str()) != known))
+    }
+
+    /// Merges the keyring of the leader into this node's, or without a leader those of the others.
+    pub(super) fn fetch_keys(&self) -> Result<(), Failure> {
+        let node = &self.node;
+        match node.leader() {
+            _ if node.has_left() => Ok(()),
+            Some(leader) if leader.id == node.id => Ok(()),
+            Some(leader) => self.fetch_keys_of(&leader, true),
+            None => {
+                let peers = node.candidates();
+                peers.iter().map(|peer| self.fetch_keys_of(peer, false)).fold(Ok(()), Result::and)
+            }
+        }
+    }
+
+    fn fetch_keys_of(&self, peer: &Peer, is_from_leader: bool) -> Result<(), Failure> {
+        let keys = KeyStore::of_volume(&self.state.volume()?.dir);
+        let fingerprint =
+            || Ok::<_, Failure>(keys.load().map_err(key_failure)?.map(|own| own.fingerprint()));
+        let known = fingerprint()?;
+        let request = PeerRequest::Keyring { known: known.clone() };
+        let found: Option<Keyring> =
+            self.node.bridge.block_on(peer.call(&request, FETCH_TIMEOUT))?;
+        let Some(keyring) = found else { return Ok(()) };
+        let evidence = Evidence { is_from_leader, ..Evidence::default() };
+        keys.import(&keyring, evidence).map_err(key_failure)?;
+        if fingerprint()? != known {
+            tracing::info!(node = peer.id, epoch = keyring.epoch(), "received the keys");
+            self.state.volume()?.registry.activity().note();
+        }
+        Ok(())
+    }
+
+    /// Starts the thread that polls for keys until the node stops.
+    pub(super) fn follow_keys(self: &Arc<Self>) -> std::io::Result<()> {
+        let elector = Arc::downgrade(self);
+        let stop = self.node.stop.clone();
+        Worker::new("cairn-keys").run(move || {
+            while !stop.wait(POLL_INTERVAL)
+                && let Some(elector) = elector.upgrade()
+            {
+                if let Err(error) = elector.fetch_keys() {
+                    tracing::debug!(%error, "cannot fetch the cluster's keys; retrying");
+                }
+            }
+        })
+    }
+}
