@@ -24,6 +24,8 @@ mod report;
 mod scan;
 mod tree;
 
+#[cfg(any(test, fuzzing))]
+pub use self::backup::repository::fuzz::fuzz_backup_part;
 pub use self::error::{ArchiveError, io_error};
 pub(crate) use self::export::export_measured;
 pub use self::export::{ExportReport, Soon, export, export_telling};

@@ -45,6 +45,8 @@ pub mod wrap;
 
 pub(crate) use self::backend::Trial;
 pub use self::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
+#[cfg(any(test, fuzzing))]
+pub use self::encryption::keyring::fuzz::fuzz_keyring;
 pub use self::error::{BackendError, ErrorKind};
 pub(crate) use self::exposure::{is_public, plaintext_warning, public_warning};
 pub(crate) use self::http::client as http_client;

@@ -63,6 +63,8 @@ pub use self::gc::{BackendCollector, CollectMode, Collected, Mark};
 pub(crate) use self::history::{
     BackendNote, Conflict, Conflicts, Head, LocalHistory, Relation, Version, VolumeSummary,
 };
+#[cfg(any(test, fuzzing))]
+pub use self::journal::fuzz::fuzz_journal;
 pub(crate) use self::journal::patches::{PATCH_FILE, SavedPatches};
 pub(crate) use self::journal::quorum::Quorum;
 pub(crate) use self::journal::record::Edit;

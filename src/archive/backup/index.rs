@@ -77,7 +77,7 @@ impl PartIndex {
         target.put(&index_name(target, &self.part), Compression::Zstd, &json)
     }
 
-    fn parse(input: impl Read, part: &str) -> Result<Self, BackupError> {
+    pub fn parse(input: impl Read, part: &str) -> Result<Self, BackupError> {
         let mut json = Vec::new();
         let read = input.take(MAX_INDEX_BYTES).read_to_end(&mut json);
         read.map_err(|error| BackupError::Damaged(error.to_string()))?;

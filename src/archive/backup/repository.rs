@@ -1,6 +1,8 @@
 //! An open backup target: its configuration and keys, and the encoding of its objects.
 
 mod archive_reader;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 
 use std::collections::HashSet;
 use std::io::{Read, Write};

@@ -1,5 +1,8 @@
 //! The keyring: a volume's key epochs, and the slots through which users can open it.
 
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
+
 use std::time::SystemTime;
 
 use ring::hmac;

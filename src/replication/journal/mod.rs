@@ -9,6 +9,8 @@
 //! downloads them with the `reader`, and keeps the file data as `patches` until it is replayed.
 
 mod appender;
+#[cfg(any(test, fuzzing))]
+pub(super) mod fuzz;
 pub(super) mod patches;
 pub(super) mod quorum;
 pub(super) mod reader;

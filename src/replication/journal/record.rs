@@ -54,18 +54,22 @@ pub(crate) struct Header {
     pub patches: Vec<Patch>,
 }
 
+/// Joins a record's header, rows and data behind their prefix.
+pub(super) fn with_checksum(parts: [&[u8]; 3]) -> std::io::Result<Bytes> {
+    let mut prefix = [&MAGIC[..], &[0; 32], &FORMAT.to_le_bytes()].concat();
+    for part in parts {
+        prefix.extend(u32::try_from(part.len()).map_err(std::io::Error::other)?.to_le_bytes());
+    }
+    let mut record = [&prefix, parts[0], parts[1], parts[2]].concat();
+    let checksum = cid::sha256(&record[CHECKED_FROM..]);
+    record[MAGIC.len()..CHECKED_FROM].copy_from_slice(&checksum);
+    Ok(record.into())
+}
+
 impl Header {
     /// Encodes a record. `data` holds the ranges of all patches, in order.
     pub fn encode(&self, rows: &[u8], data: &[u8]) -> std::io::Result<Bytes> {
-        let parts = [&serde_json::to_vec(self)?[..], rows, data];
-        let mut prefix = [&MAGIC[..], &[0; 32], &FORMAT.to_le_bytes()].concat();
-        for part in parts {
-            prefix.extend(u32::try_from(part.len()).map_err(std::io::Error::other)?.to_le_bytes());
-        }
-        let mut record = [&prefix, parts[0], rows, data].concat();
-        let checksum = cid::sha256(&record[CHECKED_FROM..]);
-        record[MAGIC.len()..CHECKED_FROM].copy_from_slice(&checksum);
-        Ok(record.into())
+        with_checksum([&serde_json::to_vec(self)?[..], rows, data])
     }
 
     fn describes(&self, data: &[u8]) -> bool {

@@ -1,0 +1,5 @@
+//! Fuzzes journal segments, their records and their rows.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| cairnfs::replication::fuzz_journal(input));
