@@ -41,7 +41,11 @@ impl Directory {
     /// Locks `wanted`. If another handle has it, as while a backend is reopened, returns a temporary
     /// copy of its saved part. Without `wanted`, returns an empty temporary directory.
     pub fn open(wanted: Option<&Path>) -> io::Result<Self> {
-        let Some(wanted) = wanted else { return Self::temporary(tempfile::tempdir()?) };
+        let Some(wanted) = wanted else {
+            // No other handle can find it, so its filesystem need not have locks.
+            let dir = tempfile::tempdir()?;
+            return Ok(Self { path: dir.path().to_owned(), _temporary: Some(dir), _lock: None });
+        };
         if let Some(lock) = lock(wanted)? {
             return Ok(Self { path: wanted.to_owned(), _temporary: None, _lock: Some(lock) });
         }
