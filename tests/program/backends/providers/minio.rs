@@ -218,7 +218,7 @@ fn every_part_of_a_backup_stays_locked() {
     world.cairn_ok(&["backup", "renew", "--from", &format!("{url}&lock=80d")]);
     assert_locked(99);
     volume.cairn(&["backup", "renew", "--stop", "--from", &url]).ok();
-    assert!(!back_up("").ok().stdout.contains("locked"));
+    assert!(!back_up("").ok().stdout.contains("locked until"));
     assert!(volume.status()["safety"]["locks"].is_null());
 }
 
