@@ -110,7 +110,8 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
         return "if the change was not intended, stop its cause and run that command".to_owned();
     }
     if alarm.subject.starts_with(BACKUP_LOCK_ALARM) {
-        return "fix the cause, then run `cairn backup renew --from URL`; with --stop, the target is given up".to_owned();
+        return "fix the cause, then run `cairn backup renew --from URL`; --stop ends its renewals"
+            .to_owned();
     }
     if let Some((_, topic)) = notice_of(alarm) {
         return topic.advice().to_owned();

@@ -26,7 +26,7 @@ const NOT_LOCKED: &str = "the target must be a writable s3:// URL with lock=";
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_mins(30);
 
-/// What a volume knows of a locked target.
+/// The URL and the last renewal of a locked target.
 #[derive(Clone, Serialize, Deserialize)]
 struct Record {
     url: String,
@@ -168,7 +168,8 @@ impl LockedTargets {
 
     /// Starts the thread that renews the targets of a mounted volume when they are due.
     pub fn start_renewing(volume: &Volume) -> std::io::Result<()> {
-        let (targets, events) = (Self::of(&volume.dir), volume.events.clone());
+        let targets = Self::of(&volume.dir);
+        let events = volume.events.clone();
         let activity = volume.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
         Worker::new("cairn-locks").every(schedule, move || {

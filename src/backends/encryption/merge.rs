@@ -7,7 +7,7 @@
 use super::keyring::{Keyring, Slot, SlotSecret, invalid};
 use crate::backends::error::{BackendError, ErrorKind};
 
-/// What vouches for a keyring, apart from the epochs that it contains.
+/// The evidence that a keyring is authentic, apart from the epochs that it contains.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Evidence<'e> {
     /// The slot that the user's credential has opened.
@@ -124,7 +124,8 @@ mod tests {
 
         /// Returns a volume with the slots of its owner and of a guest.
         fn new() -> (Self, [NewSlot; 2]) {
-            let (folder, slots) = (Self::empty(), ["owner", "guest"].map(slot));
+            let folder = Self::empty();
+            let slots = ["owner", "guest"].map(slot);
             folder
                 .keys
                 .apply(&KeyEdit::Create { post_quantum: false, slots: slots.to_vec() })
@@ -162,7 +163,8 @@ mod tests {
     fn outsider_cannot_add_a_slot() {
         let (volume, [owner, _]) = Folder::new();
         // The keyring's ID and the slots are public.
-        let (mut forged, own) = (Keyring::generate(false).unwrap(), slot("outsider"));
+        let mut forged = Keyring::generate(false).unwrap();
+        let own = slot("outsider");
         (forged.id, forged.revision) = (volume.keyring().id, 1000);
         forged.slots = vec![owner.slot.clone(), own.slot.clone()];
         forged.endorse(own.secret.as_slice());
@@ -175,7 +177,8 @@ mod tests {
         let (volume, [owner, guest]) = Folder::new();
         let theirs = volume.recovered_with(&guest);
         volume.keys.apply(&KeyEdit::Remove(guest.slot.id.clone())).unwrap();
-        let (before, mut replayed) = (volume.keyring(), theirs.keyring());
+        let before = volume.keyring();
+        let mut replayed = theirs.keyring();
         replayed.revision = 1000;
         volume.keys.import(&replayed, opened(&owner)).unwrap();
         assert!(volume.keyring() == before);

@@ -18,7 +18,8 @@ static OWN: LazyLock<Option<Keys>> =
 /// # Panics
 /// Panics if a parser does, or if the input passes for authentic or changes a keyring.
 pub fn fuzz_keyring(input: &[u8]) {
-    let (Some(own), Ok(text)) = (OWN.as_ref(), std::str::from_utf8(input)) else { return };
+    let Some(own) = OWN.as_ref() else { return };
+    let Ok(text) = std::str::from_utf8(input) else { return };
     // The checksum would reject every mutation.
     let file = format!("{text}\n{}\n", hex(&cid::sha256(input)));
     if let Some(file) = Signed::decode(file.as_bytes()).ok().flatten().and_then(KeyFile::parse) {

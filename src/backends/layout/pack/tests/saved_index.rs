@@ -1,4 +1,4 @@
-//! What a machine with a large saved index lists before it uses the backend.
+//! Tests of the listings that a large saved index needs before the backend is used.
 
 use std::sync::atomic::Ordering;
 
