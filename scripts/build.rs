@@ -1,4 +1,5 @@
-//! Cargo's build script: passes the Git commit of the source to the crate as `CAIRN_COMMIT`.
+//! Cargo's build script: passes the Git commit of the source to the crate as `CAIRN_COMMIT`, and
+//! the level of optimisation as `CAIRN_OPT_LEVEL`.
 
 use std::path::Path;
 use std::process::Command;
@@ -40,4 +41,5 @@ fn main() {
         env::var("CAIRN_COMMIT").ok().or_else(commit_of_package).or_else(commit_of_checkout);
     let commit: String = commit.as_deref().unwrap_or("unknown").chars().take(DIGITS).collect();
     println!("cargo::rustc-env=CAIRN_COMMIT={commit}");
+    println!("cargo::rustc-env=CAIRN_OPT_LEVEL={}", env::var("OPT_LEVEL").unwrap_or_default());
 }

@@ -33,6 +33,9 @@ pub fn main() -> ExitCode {
             return ExitCode::from(code);
         }
     };
+    if let Err(error) = crate::types::sha256::check_environment() {
+        return finish(&crate::protocol::failure::usage(error));
+    }
     let result = run(arguments, command);
     super::output::print_repeats();
     match result {

@@ -30,6 +30,18 @@ pub fn leaf(profile: &Profile, data: &[u8]) -> (Link, Option<Bytes>) {
     (link, Some(Bytes::from(block)))
 }
 
+/// Like [`leaf`] for each of `leaves`, and hashes several at once where it can.
+pub(crate) fn encode_leaves(profile: &Profile, leaves: &[&[u8]]) -> Vec<(Link, Option<Bytes>)> {
+    if !profile.raw_leaves {
+        return leaves.iter().map(|data| leaf(profile, data)).collect();
+    }
+    let link = |(data, digest): (&&[u8], [u8; 32])| {
+        let size = data.len() as u64;
+        (Link { cid: cid::v1(cid::RAW, &digest), size, tsize: size }, None)
+    };
+    leaves.iter().zip(crate::types::sha256::digests(leaves)).map(link).collect()
+}
+
 /// Encodes an interior node over `children`, passes it to `sink` and returns its link.
 pub(super) fn inner(
     profile: &Profile,

@@ -24,6 +24,7 @@ mod rebuild;
 mod walk;
 mod zeros;
 
+pub(crate) use self::dag::encode_leaves;
 pub use self::dag::{FileBuilder, import_file, leaf};
 pub use self::directory::{build_directory, read_directory, symlink};
 pub use self::error::ContentError;

@@ -16,14 +16,9 @@ pub const SHA2_256: u64 = 0x12;
 pub const IDENTITY: u64 = 0x00;
 
 /// Returns the sha2-256 digest of `data`.
-///
-/// Uses ring, which TLS already requires. It is 1.9 times as fast as the `sha2` crate on processors
-/// without SHA instructions.
 #[must_use]
 pub fn sha256(data: &[u8]) -> [u8; 32] {
-    let mut digest = [0; 32];
-    digest.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, data).as_ref());
-    digest
+    super::sha256::digest(data)
 }
 
 /// Returns the `CIDv1` for a codec and a sha2-256 digest.
@@ -127,6 +122,22 @@ pub fn verify(cid: &Cid, data: &[u8]) -> Verdict {
     }
 }
 
+/// Returns whether each of the blocks matches its CID. Hashes several at once where it can.
+pub(crate) fn verify_all(blocks: &[(&Cid, &[u8])]) -> Vec<bool> {
+    let is_sha256 = |cid: &Cid| cid.hash().code() == SHA2_256;
+    let messages: Vec<&[u8]> =
+        blocks.iter().filter(|(cid, _)| is_sha256(cid)).map(|(_, data)| *data).collect();
+    let mut digests = super::sha256::digests(&messages).into_iter();
+    let matches = |(cid, data): &(&Cid, &[u8])| {
+        if is_sha256(cid) {
+            digests.next().is_some_and(|digest| cid.hash().digest() == digest)
+        } else {
+            verify(cid, data) == Verdict::Match
+        }
+    };
+    blocks.iter().map(matches).collect()
+}
+
 /// Returns the CID that names the same bytes as a raw block, which has no links.
 pub(crate) fn raw_alias(id: &Cid) -> Cid {
     Cid::new_v1(RAW, *id.hash())
@@ -159,6 +170,15 @@ pub(crate) fn stored_forms(id: &Cid) -> Vec<Cid> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn batch_verification_judges_each_block() {
+        let inline = Cid::new_v1(RAW, Multihash::wrap(IDENTITY, b"inline").unwrap());
+        let ids = [of_raw(b"a"), inline, of_raw(b"b"), inline, of_dag_pb(b"c")];
+        let data: [&[u8]; 5] = [b"a", b"inline", b"x", b"other", b"c"];
+        let blocks: Vec<_> = ids.iter().zip(data).collect();
+        assert_eq!(verify_all(&blocks), [true, true, false, false, true]);
+    }
 
     #[test]
     fn text_form_matches_cid_crate() {

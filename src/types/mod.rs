@@ -5,6 +5,7 @@
 
 pub mod acl;
 mod block;
+mod checksum;
 pub mod cid;
 pub(crate) mod hash;
 mod ids;
@@ -12,6 +13,7 @@ mod inode;
 pub(crate) mod input;
 mod name;
 mod secret;
+pub(crate) mod sha256;
 mod text;
 mod units;
 pub(crate) mod version;
@@ -19,6 +21,7 @@ mod wide_cid;
 
 pub use self::acl::Acl;
 pub use self::block::Block;
+pub use self::checksum::Checksum;
 pub use self::cid::Cid;
 pub use self::ids::{BackendId, InvalidBackendId, SegmentId, VolumeId, WriterId};
 pub use self::inode::{AccessTimes, FileKind, Ino};
