@@ -6,16 +6,16 @@
 //!
 //! | part | share of the budget | how the limit is enforced |
 //! |---|---|---|
-//! | dirty | 1/8, `mount.dirty_bytes` | files being written spill to disk |
+//! | dirty | 1/8, `mount.dirty_bytes` | files being written spill to disk; hashed leaves are read again for upload |
 //! | commits | 1/16 | smaller batches |
-//! | requests | 1/16 | 1 MiB per thread; 8 streamed leaves; blocked writes spill beyond 1/4 |
+//! | requests | 3/64 | 1 MiB per thread; 8 streamed leaves; blocked writes spill beyond 1/3 |
 //! | rows | 1/16 | eviction of cached inode rows and directory CIDs |
 //! | `node_cache` | 1/16, `store.node_cache_bytes` | cache eviction |
-//! | verified | 1/32 | eviction of verified block locations |
+//! | verified | 1/64 | eviction of verified block locations |
 //! | `engine_cache` | 1/8, `store.engine_cache_bytes` | cache eviction |
 //! | `engine_writes` | 5/32 | memtables are flushed |
-//! | sending | 5/32 | smaller upload batches, of at least one block per uploader |
-//! | ahead | 1/32 | fewer prefetched blocks, but at least one |
+//! | sending | 1/8 | smaller upload batches, of at least one block per uploader |
+//! | ahead | 3/32 | fewer prefetched blocks, but at least one |
 //! | checkpoint | 1/32 | one 2 MiB row group per table |
 //! | program | 3/32 | covers code, stacks, length-bounded queues and allocator overhead |
 
@@ -90,14 +90,14 @@ impl MemoryPlan {
             budget,
             dirty,
             commits: of_32(2),
-            requests: of_32(2),
+            requests: of_32(3) / 2,
             rows: of_32(2),
             node_cache,
-            verified: of_32(1),
+            verified: of_32(1) / 2,
             engine_cache,
             engine_writes: of_32(5),
-            sending: of_32(5),
-            ahead: of_32(1),
+            sending: of_32(4),
+            ahead: of_32(3),
             checkpoint: of_32(1),
             program: of_32(3),
         };
@@ -141,7 +141,12 @@ impl MemoryPlan {
     /// Returns the bytes of memory available to blocked writes.
     #[must_use]
     pub fn held(&self) -> usize {
-        (self.requests / 4) as usize
+        (self.requests / 3) as usize
+    }
+
+    /// Returns the bytes of the parts whose buffers are reused.
+    pub(crate) fn pooled(&self) -> usize {
+        (self.commits + self.sending + self.ahead) as usize
     }
 
     /// Returns the capacity of the set of verified locations, in entries.

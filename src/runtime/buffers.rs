@@ -1,55 +1,198 @@
-//! A pool of reusable buffers for large blocks.
+//! A pool of reusable buffers for large blocks, ranges and packs.
 //!
 //! Fresh memory costs more than the read that fills it, because the kernel zeroes each page on
 //! first touch (measured: 1.0 GB/s into new buffers, 7.7 GB/s into reused ones).
+//!
+//! Callers bound the buffers that they use. Before the pool allocates another, it frees idle ones
+//! until all buffers together are within its limit. An idle buffer is also freed after a few seconds.
+
+use std::ops::{Deref, DerefMut};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Buffer size in bytes: one leaf of the default profile plus its CID, as in a CAR section.
-const CAPACITY: usize = (1 << 20) + 64;
-/// Maximum number of idle buffers.
-const MAX_POOLED: usize = 16;
+const MIB: usize = 1 << 20;
+/// The alignment that direct I/O needs.
+pub(crate) const ALIGNMENT: usize = 4096;
+/// A request for up to this many bytes would waste most of a pooled buffer.
+const MAX_UNPOOLED: usize = MIB / 2;
+/// The limit of a process that has opened no volume.
+const DEFAULT_LIMIT: usize = 32 * MIB;
+const MAX_IDLE_TIME: Duration = Duration::from_secs(3);
 
-static FREE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
+static POOL: Mutex<Pool> = Mutex::new(Pool::new(DEFAULT_LIMIT));
 
-/// A buffer that returns to the pool when its last `Bytes` handle is dropped.
-struct Buffer {
+/// Returns the capacity of a pooled buffer for `len` bytes: a power of two with room for framing.
+fn class_of(len: usize) -> usize {
+    let with_framing = |size: usize| size + size / 16 + MIB / 8;
+    let size = len.next_power_of_two().max(MIB);
+    if size > MIB && len <= with_framing(size / 2) {
+        with_framing(size / 2)
+    } else {
+        with_framing(size)
+    }
+}
+
+struct Idle {
     memory: Vec<u8>,
-    len: usize,
+    since: Instant,
+}
+
+struct Pool {
+    /// Oldest first.
+    idle: Vec<Idle>,
+    /// The capacity of all buffers, idle or in use.
+    total_bytes: usize,
+    limit_bytes: usize,
+}
+
+impl Pool {
+    const fn new(limit_bytes: usize) -> Self {
+        Self { idle: Vec::new(), total_bytes: 0, limit_bytes }
+    }
+
+    /// Returns the most recently used buffer of a class, or else counts a new one.
+    fn take(&mut self, class: usize) -> Option<Vec<u8>> {
+        if let Some(at) = self.idle.iter().rposition(|idle| idle.memory.capacity() == class) {
+            return Some(self.idle.remove(at).memory);
+        }
+        self.total_bytes += class;
+        None
+    }
+
+    fn put(&mut self, class: usize, memory: Vec<u8>, now: Instant) {
+        // A buffer that has outgrown its class is never taken again, and expires.
+        self.total_bytes = self.total_bytes - class + memory.capacity();
+        self.idle.push(Idle { memory, since: now });
+    }
+
+    /// Removes the idle buffers that exceed the limit or their time. The caller frees them after
+    /// unlocking the pool.
+    fn trim(&mut self, now: Instant) -> Vec<Idle> {
+        let mut count = 0;
+        for idle in &self.idle {
+            if self.total_bytes <= self.limit_bytes && now - idle.since < MAX_IDLE_TIME {
+                break;
+            }
+            self.total_bytes -= idle.memory.capacity();
+            count += 1;
+        }
+        self.idle.drain(..count).collect()
+    }
+}
+
+/// Sets the bytes of all buffers above which idle ones are freed.
+pub(crate) fn set_limit(bytes: usize) {
+    POOL.lock().limit_bytes = bytes;
+}
+
+/// Frees the buffers that have not been used recently, or exceed the limit.
+pub(crate) fn trim() {
+    let expired = POOL.lock().trim(Instant::now());
+    drop(expired);
+}
+
+/// A vector that returns to the pool when it is dropped.
+pub(crate) struct Buffer {
+    memory: Vec<u8>,
+    /// `None` if the buffer is too small for the pool.
+    class: Option<usize>,
+    /// Padding at the front of the vector, which [`Buffer::freeze`] leaves out.
+    start: usize,
+}
+
+impl Buffer {
+    /// Returns an empty buffer.
+    pub fn with_capacity(len: usize) -> Self {
+        let mut buffer = Self::used(len);
+        buffer.clear();
+        buffer
+    }
+
+    /// Returns a buffer to append to. If it is large, it begins with padding that aligns the rest.
+    pub fn aligned(len: usize) -> Self {
+        if len <= MAX_UNPOOLED {
+            return Self::with_capacity(len);
+        }
+        Self::used(len + ALIGNMENT).align(0)
+    }
+
+    /// Sets the length to the padding and `len` more bytes, which must fit the capacity.
+    fn align(mut self, len: usize) -> Self {
+        self.start = self.memory.as_ptr().addr().wrapping_neg() % ALIGNMENT;
+        self.memory.resize(self.start + len, 0);
+        self
+    }
+
+    /// Returns a buffer that may still have the length and the data of its last use.
+    fn used(len: usize) -> Self {
+        if len <= MAX_UNPOOLED {
+            return Self { memory: Vec::with_capacity(len), class: None, start: 0 };
+        }
+        let class = class_of(len);
+        let used = POOL.lock().take(class);
+        if used.is_none() {
+            trim();
+        }
+        Self {
+            memory: used.unwrap_or_else(|| Vec::with_capacity(class)),
+            class: Some(class),
+            start: 0,
+        }
+    }
+
+    /// The buffer returns to the pool when the last handle is dropped.
+    pub fn freeze(mut self) -> Bytes {
+        match self.class {
+            Some(_) => Bytes::from_owner(self),
+            None => std::mem::take(&mut self.memory).into(),
+        }
+    }
+}
+
+impl Deref for Buffer {
+    type Target = Vec<u8>;
+
+    fn deref(&self) -> &Vec<u8> {
+        &self.memory
+    }
+}
+
+impl DerefMut for Buffer {
+    fn deref_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.memory
+    }
 }
 
 impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
-        &self.memory[..self.len]
+        &self.memory[self.start..]
     }
 }
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let mut free = FREE.lock();
-        if free.len() < MAX_POOLED {
-            free.push(std::mem::take(&mut self.memory));
+        if let Some(class) = self.class {
+            POOL.lock().put(class, std::mem::take(&mut self.memory), Instant::now());
         }
     }
 }
 
 /// Returns `len` bytes produced by `fill`, which must overwrite the whole slice because it may hold
-/// data from an earlier use.
+/// data from an earlier use. Those of a large block are aligned to a page.
 ///
 /// # Errors
 /// Returns the error from `fill`.
 pub fn filled<E>(len: usize, fill: impl FnOnce(&mut [u8]) -> Result<(), E>) -> Result<Bytes, E> {
-    // A small block would waste most of a pooled buffer.
-    if len <= CAPACITY / 2 || len > CAPACITY {
+    if len <= MAX_UNPOOLED {
         let mut memory = vec![0; len];
         fill(&mut memory)?;
         return Ok(memory.into());
     }
-    let used = FREE.lock().pop();
-    let mut buffer = Buffer { memory: used.unwrap_or_else(|| vec![0; CAPACITY]), len };
-    fill(&mut buffer.memory[..len])?;
-    Ok(Bytes::from_owner(buffer))
+    let mut buffer = Buffer::used(len + ALIGNMENT).align(len);
+    fill(&mut buffer.memory[buffer.start..])?;
+    Ok(buffer.freeze())
 }
 
 #[cfg(test)]
@@ -65,17 +208,51 @@ mod tests {
             });
             filled.unwrap()
         };
-        for len in [0, 1, CAPACITY / 2, CAPACITY / 2 + 1, CAPACITY, CAPACITY + 1] {
+        let leaf = class_of(MIB);
+        for len in [0, 1, MAX_UNPOOLED, leaf, MAX_UNPOOLED + 1, leaf + 1] {
             let first = make(len, 1);
             let part = first.slice(len / 3..);
             drop(first);
             let second = make(len, 2);
             assert!(part.iter().all(|byte| *byte == 1) && part.len() == len - len / 3);
             assert!(second.iter().all(|byte| *byte == 2) && second.len() == len);
+            assert!(len <= MAX_UNPOOLED || second.as_ptr().addr().is_multiple_of(ALIGNMENT));
+            drop(second);
+            assert!(Buffer::with_capacity(len).is_empty());
+            let mut aligned = Buffer::aligned(len);
+            aligned.extend_from_slice(b"data");
+            assert_eq!(aligned.freeze(), "data");
         }
-        let many: Vec<Bytes> = (0..2 * MAX_POOLED).map(|_| make(CAPACITY, 3)).collect();
-        drop(many);
-        assert!(FREE.lock().len() <= MAX_POOLED);
-        assert_eq!(filled(CAPACITY, |_| Err("why")), Err("why"));
+        assert_eq!(filled(MIB, |_| Err("why")), Err("why"));
+    }
+
+    #[test]
+    fn framed_blocks_share_the_class_of_their_data() {
+        for size in [MIB, 4 * MIB, 16 * MIB, 64 * MIB] {
+            let class = class_of(size);
+            assert_eq!(
+                [class_of(size * 3 / 4), class_of(size + size / 30), class_of(class)],
+                [class; 3]
+            );
+            assert!(class_of(class + 1) > 2 * size);
+        }
+    }
+
+    #[test]
+    fn idle_buffers_yield_to_the_limit_and_expire() {
+        let start = Instant::now();
+        let mut pool = Pool::new(100);
+        for _ in 0..3 {
+            assert!(pool.take(30).is_none());
+        }
+        for _ in 0..3 {
+            pool.put(30, Vec::with_capacity(30), start);
+        }
+        assert!(pool.trim(start).is_empty());
+        assert!(pool.take(30).is_some());
+        // Another class displaces an idle buffer.
+        assert!(pool.take(40).is_none());
+        assert_eq!((pool.trim(start).len(), pool.total_bytes), (1, 100));
+        assert_eq!((pool.trim(start + MAX_IDLE_TIME).len(), pool.total_bytes), (1, 70));
     }
 }

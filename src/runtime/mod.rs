@@ -36,6 +36,7 @@ pub use self::cancel::Cancel;
 pub use self::clock::{Clock, ManualClock, SystemClock};
 pub use self::os::atomic_replace::replace_file;
 pub use self::os::descriptors::{descriptor_share, raise_descriptor_limit};
+pub(crate) use self::os::direct_io::write_direct;
 pub use self::os::disk_space::Room;
 pub(crate) use self::os::medium::Medium;
 pub(crate) use self::os::mounts::Mount;

@@ -173,6 +173,7 @@ impl Volume {
             registry.add(spec, record, opened);
         }
         DiskWatcher::new(dir, &registry).update(policy.target.into());
+        crate::runtime::buffers::set_limit(memory.pooled());
         let definitions = config.policies.clone();
         let level_deadline = Duration::from_secs(config.replication.level_deadline_s);
         super::backend::spending::resume(&namespace, &registry);

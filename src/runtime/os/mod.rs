@@ -3,6 +3,7 @@
 
 pub(super) mod atomic_replace;
 pub(super) mod descriptors;
+pub(super) mod direct_io;
 pub(super) mod disk_space;
 pub(super) mod medium;
 pub(super) mod mounts;

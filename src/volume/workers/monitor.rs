@@ -16,7 +16,7 @@ use crate::metadata::{EventKind, Namespace};
 use crate::replication::{
     Alarm, AlarmKind, BackendState, BackendStatus, Events, Evictor, PolicyBook, Registry,
 };
-use crate::runtime::{Shutdown, SpaceReserve, Worker};
+use crate::runtime::{Shutdown, SpaceReserve, Worker, buffers};
 use crate::store::{LocalStore, space_reserve};
 use crate::telemetry::metrics;
 use crate::types::{BackendId, ByteSize, Cid, counted};
@@ -172,6 +172,7 @@ impl Monitor {
         Worker::new("cairn-watch").run(move || {
             while !shutdown.wait(if activity.is_idle() { IDLE_POLL } else { CHECK_INTERVAL }) {
                 detector.poll();
+                buffers::trim();
                 if !activity.is_idle()
                     || monitor.last_slow_check.is_none_or(|at| at.elapsed() >= SLOW_CHECK_INTERVAL)
                 {
