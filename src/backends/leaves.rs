@@ -76,6 +76,11 @@ impl Leaves {
         Self::new(rows.map(|(row, _)| *row).collect(), Arc::clone(&self.source))
     }
 
+    /// Returns some of the leaves.
+    pub(super) fn with_rows(&self, rows: &[(Cid, u64)]) -> Self {
+        Self::new(rows.to_vec(), Arc::clone(&self.source))
+    }
+
     /// Reads one leaf and checks its length. Blocks the calling thread.
     pub(super) fn read(&self, (id, len): (Cid, u64)) -> Result<Bytes, BackendError> {
         let data = self.source.read(&id)?;

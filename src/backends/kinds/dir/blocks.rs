@@ -33,9 +33,8 @@ const CHUNK_BYTES: usize = 32 << 20;
 /// written.
 const CHUNK_LEAVES: usize = 32;
 
-/// Whether blocks are streamed through the page cache. In bulk mode, write-back of one block
-/// overlaps with reading the next, and each block is dropped from the cache once synced, so later
-/// reads hit the disk.
+/// Whether blocks stay out of the page cache, so that later reads hit the disk. Bulk blocks use direct
+/// I/O where it works. Elsewhere, their write-back starts at once, and they are dropped once synced.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Bulk {
     Yes,
@@ -230,11 +229,13 @@ impl Blocks {
             } else {
                 bytes += len;
                 self.refuse_beyond_capacity(bytes)?;
-                let file = self.root_dir.write_temporary(&read(at)?)?;
-                if bulk == Bulk::Yes {
-                    file.write_back();
-                }
-                Some(file)
+                let data = read(at)?;
+                Some(match bulk {
+                    Bulk::Yes => {
+                        self.root_dir.write_uncached(&data).inspect(Temporary::write_back)?
+                    }
+                    Bulk::No => self.root_dir.write_temporary(&data)?,
+                })
             });
         }
         let written: Vec<_> = files.iter().flatten().map(Temporary::as_fd).collect();

@@ -18,6 +18,9 @@ use crate::backends::error::BackendError;
 use crate::backends::journal::{FOLDER, JournalMode, JournalStore};
 use crate::runtime::failpoint;
 
+/// A larger write puts a segment into large folios, which every append and flush would then walk.
+const WRITE_BYTES: usize = 32 << 10;
+
 /// Maps a missing file to `None`.
 fn optional<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
     match result {
@@ -44,7 +47,8 @@ fn create(root: &Root, name: &str, data: &[u8]) -> Result<bool, Errno> {
     };
     failpoint::reach("backend.journal.created");
     let dir = open_dir(&root.dir, FOLDER)?;
-    let written = file.write_all(data).and_then(|()| file.sync_all()).map_err(|e| errno_of(&e));
+    let written = data.chunks(WRITE_BYTES).try_for_each(|part| file.write_all(part));
+    let written = written.and_then(|()| file.sync_all()).map_err(|e| errno_of(&e));
     let written = written.and_then(|()| flush(&file));
     drop(file);
     let named = written.and_then(|()| root.sync.dir(&dir)).and_then(|()| root.sync.dir(&root.dir));

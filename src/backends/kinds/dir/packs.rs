@@ -124,7 +124,7 @@ impl Folder {
         self.check()?;
         let root_dir = &self.blocks.root_dir;
         let fail = |errno| root_dir.fail("write a pack in", errno);
-        let file = root_dir.write_temporary(bytes)?;
+        let file = root_dir.write_uncached(bytes)?;
         failpoint::reach("backend.pack.written");
         root_dir.sync.files(&[file.as_fd()]).map_err(fail)?;
         failpoint::reach("backend.pack.synced");

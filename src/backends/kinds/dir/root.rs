@@ -15,7 +15,7 @@ use super::errno::{errno_of, explain};
 use super::sync::Syncer;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::marker::{MARKER, MARKER_MAX, Marker};
-use crate::runtime::Writeback;
+use crate::runtime::{Writeback, write_direct};
 
 /// Entries allowed in a directory without a marker. They cover everything that an interrupted
 /// initialization can leave behind.
@@ -185,6 +185,22 @@ impl Root {
 
     /// Writes `data` to a new file in `tmp`. The caller must sync it.
     pub(super) fn write_temporary(&self, data: &[u8]) -> Result<Temporary<'_>, BackendError> {
+        self.fill_temporary(|mut file| file.write_all(data))
+    }
+
+    /// Like [`Self::write_temporary`], for data that will not be read soon.
+    pub(super) fn write_uncached(&self, data: &[u8]) -> Result<Temporary<'_>, BackendError> {
+        // On a network share, each direct write would wait for a round trip.
+        if !self.is_local {
+            return self.write_temporary(data);
+        }
+        self.fill_temporary(|file| write_direct(file, data))
+    }
+
+    fn fill_temporary(
+        &self,
+        fill: impl FnOnce(&File) -> std::io::Result<()>,
+    ) -> Result<Temporary<'_>, BackendError> {
         // The name must be unique across processes and across instances within one process.
         let name = Uuid::new_v4().simple().to_string();
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -201,9 +217,7 @@ impl Root {
         {
             tracing::debug!(%errno, "cannot lock a temporary file");
         }
-        (&temporary.file)
-            .write_all(data)
-            .map_err(|error| self.fail("write in", errno_of(&error)))?;
+        fill(&temporary.file).map_err(|error| self.fail("write in", errno_of(&error)))?;
         Ok(temporary)
     }
 

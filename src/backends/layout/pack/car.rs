@@ -9,11 +9,12 @@ use std::ops::Range;
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
-use super::label::{self, BLOCKS_MAX, FormatError, Label, Read, Row, Sealed, lost};
+use super::label::{self, BLOCKS_MAX, Contents, FormatError, Label, Read, Row, Sealed, lost};
 use crate::content::car::{
     IndexBuilder, V2_DATA_OFFSET, encode_header, put_section, put_v2_header, section_len,
     varint_len,
 };
+use crate::runtime::buffers::Buffer;
 use crate::types::{Block, Cid, cid};
 
 /// Size of the initial read, which covers the header and most labels.
@@ -47,18 +48,15 @@ pub(super) struct Outline {
 pub(super) fn outline(
     backend: Uuid,
     (id, created): (Uuid, i64),
-    blocks: &[Block],
+    lens: &[(Cid, u32)],
 ) -> Result<Outline, FormatError> {
     let message = |error: &dyn std::fmt::Display| error.to_string();
-    let rows = blocks.iter().map(|block| {
-        vec![Ipld::Bytes(block.cid.to_bytes()), Ipld::Integer(block.data.len() as i128)]
-    });
+    let rows =
+        lens.iter().map(|(id, len)| vec![Ipld::Bytes(id.to_bytes()), Ipld::Integer((*len).into())]);
     let label = Block::raw(label::encode(backend, (id, created), rows)?.into());
     let header = encode_header(&[label.cid]).map_err(|error| message(&error))?;
-    let lens: Vec<(Cid, u32)> =
-        blocks.iter().map(|block| (block.cid, block.data.len() as u32)).collect();
     let (header_len, label_len) = (header.len() as u64, label.data.len() as u64);
-    let (rows, end) = rows_of(&lens, header_len, &label.cid, label_len);
+    let (rows, end) = rows_of(lens, header_len, &label.cid, label_len);
     let mut builder = IndexBuilder::default();
     builder.push(&label.cid, header_len);
     for Row { cid, offset, len } in &rows {
@@ -80,15 +78,17 @@ pub(super) fn outline(
 pub(super) fn seal(
     backend: Uuid,
     name: (Uuid, i64),
-    blocks: &[Block],
+    contents: &Contents<'_>,
 ) -> Result<Sealed, FormatError> {
-    let Outline { start: mut out, index, label } = outline(backend, name, blocks)?;
-    out.reserve_exact(label.end as usize + index.len() - out.len());
-    for block in blocks {
-        put_section(&mut out, &block.cid, &block.data).map_err(|error| error.to_string())?;
+    let Outline { start, index, label } = outline(backend, name, &contents.rows)?;
+    let mut out = Buffer::aligned(label.end as usize + index.len());
+    out.extend(start);
+    for block in contents.blocks() {
+        let block = block?;
+        put_section(&mut *out, &block.cid, &block.data).map_err(|error| error.to_string())?;
     }
     out.extend(index);
-    Ok(Sealed { bytes: out.into(), label })
+    Ok(Sealed { bytes: out.freeze(), label })
 }
 
 /// Decodes a leading varint and returns its value and encoded length.
@@ -205,7 +205,7 @@ mod tests {
     const NOW: i64 = 1_794_000_000;
 
     fn seal(backend: Uuid, blocks: &[Block]) -> Result<Sealed, FormatError> {
-        super::seal(backend, (Uuid::new_v4(), NOW), blocks)
+        super::seal(backend, (Uuid::new_v4(), NOW), &Contents::of(blocks))
     }
 
     fn blocks(count: usize) -> Vec<Block> {

@@ -1,15 +1,17 @@
 //! Group commit for packs. While the upload permits are in use, further puts queue up, and the next
 //! pack takes as many of them as fit.
 
+use std::cell::Cell;
 use std::collections::HashSet;
 
 use tokio::sync::oneshot;
 
 use super::backend::PackBackend;
 use super::format::PackFormat;
-use super::label::{BLOCKS_MAX, Sealed};
+use super::label::{BLOCKS_MAX, Contents, Sealed};
 use super::name::{now, pack_name};
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::leaves::Leaves;
 use crate::backends::pacing::is_express;
 use crate::types::Block;
 
@@ -149,23 +151,66 @@ impl PackBackend {
         Ok(())
     }
 
-    /// Encodes and names a pack on the blocking pool, since hashing and compression are CPU-bound.
+    /// Encodes and names a pack on the blocking pool, since compression is CPU-bound.
     pub(super) async fn seal(
         &self,
         form: PackFormat,
         blocks: Vec<Block>,
     ) -> Result<(String, Sealed), BackendError> {
-        let (id, encoding) = (self.id, self.encoding.clone());
-        let make = move || {
-            let at = now();
-            if !encoding.is_plain() {
-                return encoding.seal(id, at, &blocks);
-            }
-            form.seal(id, at, &blocks).map(|sealed| (pack_name(form, at, &sealed.bytes), sealed))
-        };
-        let made = tokio::task::spawn_blocking(make).await.map_err(|error| error.to_string());
-        made.and_then(|made| made).map_err(|why| {
-            BackendError::new(ErrorKind::Other, format!("cannot build a pack: {why}"))
-        })
+        let encode = self.encoder(form);
+        build(move || encode(&Contents::of(&blocks))).await
     }
+
+    /// Like [`Self::seal`], for `leaves` followed by `trailer`. Reads each leaf as it is needed.
+    pub(super) async fn seal_leaves(
+        &self,
+        leaves: Leaves,
+        trailer: Vec<Block>,
+    ) -> Result<(String, Sealed), BackendError> {
+        let encode = self.encoder(self.limits.form);
+        build(move || {
+            let failure = Cell::new(None);
+            let trailer = Contents::of(&trailer);
+            let rows = leaves.rows().iter().map(|(cid, len)| (*cid, *len as u32));
+            let read = |index: usize| match leaves.rows().get(index) {
+                Some(row) => leaves.read(*row).map_err(|error| {
+                    failure.set(Some(error));
+                    "a leaf cannot be read".to_owned()
+                }),
+                None => (trailer.read)(index - leaves.rows().len()),
+            };
+            let rows = rows.chain(trailer.rows.iter().copied()).collect();
+            let sealed = encode(&Contents { rows, read: Box::new(read) });
+            failure.take().map_or(sealed, Err)
+        })
+        .await
+    }
+
+    fn encoder(
+        &self,
+        form: PackFormat,
+    ) -> impl Fn(&Contents<'_>) -> Result<(String, Sealed), BackendError> + use<> {
+        let id = self.id;
+        let encoding = self.encoding.clone();
+        move |contents| {
+            let at = now();
+            let named = |sealed: Sealed| (pack_name(form, at, &sealed.bytes), sealed);
+            let sealed = if encoding.is_plain() {
+                form.seal(id, at, contents).map(named)
+            } else {
+                encoding.seal(id, at, contents)
+            };
+            sealed.map_err(cannot_build)
+        }
+    }
+}
+
+async fn build(
+    work: impl FnOnce() -> Result<(String, Sealed), BackendError> + Send + 'static,
+) -> Result<(String, Sealed), BackendError> {
+    tokio::task::spawn_blocking(work).await.map_err(cannot_build)?
+}
+
+fn cannot_build(why: impl std::fmt::Display) -> BackendError {
+    BackendError::new(ErrorKind::Other, format!("cannot build a pack: {why}"))
 }

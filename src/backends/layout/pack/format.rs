@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::label::{FormatError, Label, Read, Row, Sealed};
+use super::label::{Contents, FormatError, Label, Read, Row, Sealed};
 use super::parquet_page;
 use super::parquet_page::Page;
 use super::{car, parquet};
@@ -48,11 +48,13 @@ impl PackFormat {
         self,
         backend: Uuid,
         name: (Uuid, i64),
-        blocks: &[Block],
+        contents: &Contents<'_>,
     ) -> Result<Sealed, FormatError> {
         match self {
-            Self::Car => car::seal(backend, name, blocks),
-            Self::Parquet => parquet::seal(backend, name, blocks),
+            Self::Car => car::seal(backend, name, contents),
+            Self::Parquet => {
+                parquet::seal(backend, name, &contents.blocks().collect::<Result<Vec<_>, _>>()?)
+            }
         }
     }
 
@@ -64,9 +66,9 @@ impl PackFormat {
         self,
         backend: Uuid,
         now: Timestamp,
-        blocks: &[Block],
+        contents: &Contents<'_>,
     ) -> Result<Sealed, FormatError> {
-        self.seal_as(backend, (Uuid::new_v4(), now.seconds), blocks)
+        self.seal_as(backend, (Uuid::new_v4(), now.seconds), contents)
     }
 
     /// Returns the read size that usually covers the label.

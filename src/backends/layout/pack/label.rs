@@ -55,6 +55,30 @@ pub(crate) struct Label {
     pub end: u64,
 }
 
+/// The distinct blocks of a new pack, in order. Their data is read as the pack needs it, so that a leaf is copied while
+/// it is in the processor's cache, and only one is in memory.
+pub(super) struct Contents<'c> {
+    /// The CID and the length of each block.
+    pub rows: Vec<(Cid, u32)>,
+    /// Returns the data of a row, which must have its length.
+    pub read: Box<dyn Fn(usize) -> Result<Bytes, FormatError> + 'c>,
+}
+
+impl<'c> Contents<'c> {
+    pub fn of(blocks: &'c [Block]) -> Self {
+        let rows = blocks.iter().map(|block| (block.cid, block.data.len() as u32)).collect();
+        Self { rows, read: Box::new(|index| Ok(blocks[index].data.clone())) }
+    }
+
+    pub fn block(&self, index: usize) -> Result<Block, FormatError> {
+        Ok(Block { cid: self.rows[index].0, data: (self.read)(index)? })
+    }
+
+    pub fn blocks(&self) -> impl Iterator<Item = Result<Block, FormatError>> {
+        (0..self.rows.len()).map(|index| self.block(index))
+    }
+}
+
 /// An encoded pack with its label.
 #[derive(Debug, Clone)]
 pub(super) struct Sealed {

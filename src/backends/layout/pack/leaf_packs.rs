@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use tokio::sync::{Mutex as AsyncMutex, Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use super::backend::PackBackend;
@@ -16,15 +16,17 @@ use super::limits::SIZES;
 use crate::backends::backend::Presence;
 use crate::backends::check;
 use crate::backends::error::BackendError;
-use crate::backends::leaves::{Leaves, join_read};
+use crate::backends::leaves::Leaves;
 use crate::backends::pacing::is_express;
 use crate::types::{Block, Cid};
 
 /// Fewer bytes of leaves are stored as separate objects, which need no repacking when deleted,
 /// unless their root needs a pack anyway.
 const MIN_PACK_BYTES: u64 = 8 << 20;
-/// Packs in flight. They are held in memory, beside the leaves of the one that is being built.
-const UPLOADS: usize = 3;
+/// Packs that are being built or uploaded. They are held in memory.
+const UPLOADS: usize = 4;
+/// A directory has no round trip to hide, and a volume often has several.
+const DIRECTORY_UPLOADS: usize = 2;
 /// How long a pack that this process wrote is assumed to exist.
 const FRESH: Duration = Duration::from_mins(1);
 /// Among more than `FEW` unindexed blocks, one in `SAMPLE_STEP` is looked up as a separate object.
@@ -34,7 +36,6 @@ const SAMPLE_STEP: usize = 32;
 pub(super) struct LeafPacks {
     pack_bytes: u64,
     uploads: Semaphore,
-    building: AsyncMutex<()>,
     /// The leaves in flight. A file's regular upload starts while its streaming upload still runs.
     reserved: Mutex<HashSet<Cid>>,
     released: Notify,
@@ -64,8 +65,7 @@ impl LeafPacks {
             if kind == "webdav" { double - double / 16 } else { double.max(MIN_PACK_BYTES) };
         Self {
             pack_bytes: wanted.min(*SIZES.end() as u64),
-            uploads: Semaphore::new(UPLOADS),
-            building: AsyncMutex::default(),
+            uploads: Semaphore::new(if kind == "dir" { DIRECTORY_UPLOADS } else { UPLOADS }),
             reserved: Mutex::default(),
             released: Notify::new(),
             fresh: Mutex::default(),
@@ -219,14 +219,7 @@ impl LeafPacks {
         } else {
             Some(self.uploads.acquire().await.map_err(|_| backend.contended())?)
         };
-        let building = self.building.lock().await;
-        let mut blocks = Vec::with_capacity(rows.len());
-        for row in rows {
-            blocks.push(Block { cid: row.0, data: join_read(leaves.begin(*row).await)? });
-        }
-        blocks.extend_from_slice(trailer);
-        let (name, sealed) = backend.seal(backend.limits.form, blocks).await?;
-        drop(building);
+        let (name, sealed) = backend.seal_leaves(leaves.with_rows(rows), trailer.to_vec()).await?;
         backend.upload(&name, &sealed).await?;
         let mut fresh = self.fresh.lock();
         fresh.retain(|_, at| at.elapsed() < FRESH);

@@ -12,6 +12,9 @@ const CLOCK_SKEW_S: i64 = 3600;
 /// Width of the timestamp in a pack name, which counts milliseconds since the Unix epoch.
 const DIGITS: usize = 15;
 
+/// Covers the largest frame table, and the first frame's root CID behind it.
+const IDENTIFYING_BYTES: usize = 256 << 10;
+
 pub(super) fn now() -> Timestamp {
     Timestamp::from_system(std::time::SystemTime::now())
 }
@@ -25,15 +28,22 @@ fn name(at: Timestamp, digest: &[u8], extension: &str) -> String {
     format!("{ms:0DIGITS$}-{}.{extension}", Base::Base32Lower.encode(digest))
 }
 
+/// Returns the part of a pack that its name's digest covers. The start of a CAR has its root CID,
+/// and that of an age file its random key, either of which determines the rest.
+fn identifying(bytes: &[u8]) -> &[u8] {
+    &bytes[..bytes.len().min(IDENTIFYING_BYTES)]
+}
+
 /// Returns `<ms>-<digest>.<format>`, which sorts by creation time.
 pub(super) fn pack_name(form: PackFormat, at: Timestamp, bytes: &[u8]) -> String {
+    let bytes = if form == PackFormat::Car { identifying(bytes) } else { bytes };
     name(at, &cid::sha256(bytes), form.name())
 }
 
 /// Returns the name of a compressed pack, or of one that is encrypted with `key`.
 pub(super) fn encoded_name(at: Timestamp, key: Option<&str>, bytes: &[u8]) -> String {
     let extension = key.map_or_else(|| COMPRESSED.to_owned(), |key| format!("{key}{ENCRYPTED}"));
-    name(at, blake3::hash(bytes).as_bytes(), &extension)
+    name(at, blake3::hash(identifying(bytes)).as_bytes(), &extension)
 }
 
 /// Returns the ID of the key that a pack is encrypted with.

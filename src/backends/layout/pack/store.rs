@@ -46,8 +46,8 @@ pub(crate) trait PackStore: Send + Sync + 'static {
     /// Returns the address for messages.
     fn location(&self) -> String;
 
-    /// Stores an object atomically and durably, replacing any with the same name. Names include a
-    /// hash of the content.
+    /// Stores an object atomically and durably, replacing any with the same name. A name always
+    /// denotes the same content.
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError>;
 
     /// Reads an object, or a range that may extend past its end. Returns `None` if the object does

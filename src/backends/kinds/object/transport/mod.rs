@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::stream;
 use http::request::Parts;
 use opendal::{Buffer, HttpBody, HttpTransport, HttpTransporter, OperationContext, Operator};
@@ -27,8 +27,8 @@ use crate::backends::http::client::TransportFailure;
 use crate::backends::http::send_queues::SendQueues;
 use crate::backends::notice::{Notices, Topic};
 use crate::backends::pacing::{Priority, admit_download, admit_request};
-use crate::runtime::TransferWindow;
 use crate::runtime::progress::{self, Transfer};
+use crate::runtime::{TransferWindow, buffers};
 
 /// Maximum number of in-flight requests per backend.
 const REQUESTS: usize = 32;
@@ -205,7 +205,7 @@ pub(crate) async fn read_body(mut answer: reqwest::Response, max: usize) -> Resu
     if message.is_some_and(|message| message > max as u64) {
         return Err(too_long());
     }
-    let mut data = BytesMut::new();
+    let mut data = buffers::Buffer::with_capacity(0);
     let mut transfer = Transfer::begin();
     loop {
         let chunk = answer.chunk().await.map_err(Failure::of_reading)?;
@@ -219,7 +219,7 @@ pub(crate) async fn read_body(mut answer: reqwest::Response, max: usize) -> Resu
             return Err(too_long());
         }
         if data.is_empty() {
-            data.reserve(message.unwrap_or(0) as usize);
+            data = buffers::Buffer::with_capacity(message.unwrap_or(0) as usize);
         }
         data.extend_from_slice(&chunk);
     }

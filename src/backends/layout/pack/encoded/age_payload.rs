@@ -16,6 +16,7 @@ use bytes::Bytes;
 use ring::{aead, hkdf};
 
 use crate::backends::layout::pack::label::FormatError;
+use crate::runtime::buffers::Buffer;
 
 pub(crate) type Recipient = Arc<dyn age::Recipient + Send + Sync>;
 pub(crate) type Identity = Arc<dyn age::Identity + Send + Sync>;
@@ -198,7 +199,7 @@ impl Payload {
     /// Authenticates and decrypts the chunks at [`Self::stored_range`]. Returns `range`, cut at the
     /// end of the payload.
     pub fn decrypt(&self, range: &Range<u64>, chunks: &[u8]) -> Result<Bytes, FormatError> {
-        let mut out = Vec::with_capacity(chunks.len());
+        let mut out = Buffer::with_capacity(chunks.len());
         for (number, chunk) in (range.start / CHUNK..).zip(chunks.chunks(STORED_CHUNK as usize)) {
             let is_last = self.stored.start + (number + 1) * STORED_CHUNK >= self.stored.end;
             let at = out.len();
@@ -208,7 +209,7 @@ impl Payload {
         }
         let base = range.start / CHUNK * CHUNK;
         let [start, end] = [range.start, range.end].map(|at| ((at - base) as usize).min(out.len()));
-        Ok(Bytes::from(out).slice(start..end))
+        Ok(out.freeze().slice(start..end))
     }
 }
 

@@ -18,6 +18,7 @@ use crate::backends::layout::pack::car;
 use crate::backends::layout::pack::label::{FormatError, Label, Read, lost};
 use crate::backends::layout::pack::name::key_of;
 use crate::backends::layout::pack::store::PackStore;
+use crate::runtime::buffers;
 
 /// Frame tables in the cache, of a few kilobytes each.
 const CACHED_TABLES: usize = 512;
@@ -67,20 +68,21 @@ impl OpenPack {
     }
 
     /// Decodes frames from the bytes at [`Self::stored_range`].
-    fn decode(&self, numbers: &Range<usize>, stored: &[u8]) -> Result<Vec<u8>, FormatError> {
+    fn decode(&self, numbers: &Range<usize>, stored: &[u8]) -> Result<Bytes, FormatError> {
         let (content, stream) = self.spans(numbers);
         let decrypted = self.payload.as_ref().map(|payload| payload.decrypt(&stream, stored));
         let decrypted = decrypted.transpose()?;
         let mut frames = decrypted.as_deref().unwrap_or(stored);
-        let mut out = vec![0; len_of(&content)];
-        for frame in &self.frames[numbers.clone()] {
-            let (one, rest) =
-                frames.split_at_checked(len_of(&frame.stream)).ok_or("it is truncated")?;
-            let at = (frame.content.start - content.start) as usize;
-            Frame::decode(one, &mut out[at..at + len_of(&frame.content)])?;
-            frames = rest;
-        }
-        Ok(out)
+        buffers::filled(len_of(&content), |out| {
+            for frame in &self.frames[numbers.clone()] {
+                let (one, rest) =
+                    frames.split_at_checked(len_of(&frame.stream)).ok_or("it is truncated")?;
+                let at = (frame.content.start - content.start) as usize;
+                Frame::decode(one, &mut out[at..at + len_of(&frame.content)])?;
+                frames = rest;
+            }
+            Ok(())
+        })
     }
 
     /// Decodes a whole pack. Damaged frames become zeros, which match no block's hash.
@@ -89,7 +91,7 @@ impl OpenPack {
         for (number, frame) in self.frames.iter().enumerate() {
             let one = number..number + 1;
             match self.decode(&one, part(stored, &self.stored_range(&one))) {
-                Ok(decoded) => content.extend(decoded),
+                Ok(decoded) => content.extend_from_slice(&decoded),
                 Err(_) => content.resize(frame.content.end as usize, 0),
             }
         }
@@ -200,7 +202,7 @@ impl EncodedPack<'_> {
         let numbers = pack.covering(&range);
         let Some(stored) = self.fetch(pack.stored_range(&numbers)).await? else { return Ok(None) };
         let base = pack.spans(&numbers).0.start;
-        let content = Bytes::from(self.run(move || pack.decode(&numbers, &stored)).await?);
+        let content = self.run(move || pack.decode(&numbers, &stored)).await?;
         Ok(Some(content.slice_ref(part(&content, &(range.start - base..range.end - base)))))
     }
 

@@ -10,9 +10,10 @@ use super::frames;
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
 use crate::backends::layout::pack::car;
-use crate::backends::layout::pack::label::{FormatError, Sealed};
+use crate::backends::layout::pack::label::{Contents, FormatError, Sealed};
 use crate::backends::layout::pack::name::{encoded_name, key_of};
-use crate::types::{Block, Timestamp};
+use crate::runtime::buffers::Buffer;
+use crate::types::Timestamp;
 
 /// An encrypted pack's length is a multiple of at least this, apart from the age framing.
 const PADDING_STEP: usize = 4 << 10;
@@ -56,13 +57,13 @@ impl Encoding {
         &self,
         backend: Uuid,
         at: Timestamp,
-        blocks: &[Block],
+        contents: &Contents<'_>,
     ) -> Result<(String, Sealed), FormatError> {
-        let outline = car::outline(backend, (Uuid::new_v4(), at.seconds), blocks)?;
+        let outline = car::outline(backend, (Uuid::new_v4(), at.seconds), &contents.rows)?;
         // Enough for incompressible data with its padding, so that the buffer is never moved.
         let len = outline.label.end as usize + outline.index.len();
-        let mut bytes = Vec::with_capacity(len + len / 32 + 3 * PADDING_STEP);
-        let encode = |out: &mut Vec<u8>| frames::encode((&outline, blocks), self.compress, out);
+        let mut bytes = Buffer::aligned(len + len / 32 + 3 * PADDING_STEP);
+        let encode = |out: &mut Vec<u8>| frames::encode(&outline, contents, self.compress, out);
         let encode_padded = |out: &mut Vec<u8>| {
             let start = out.len();
             encode(out).map(|()| frames::pad(out, start, PADDING_STEP))
@@ -76,6 +77,6 @@ impl Encoding {
         };
         written.map_err(|error| error.to_string())?;
         let name = encoded_name(at, key.as_ref().map(|(id, _)| id.as_str()), &bytes);
-        Ok((name, Sealed { bytes: bytes.into(), label: outline.label }))
+        Ok((name, Sealed { bytes: bytes.freeze(), label: outline.label }))
     }
 }

@@ -9,9 +9,10 @@ use bytes::Buf;
 use zstd::bulk::Compressor;
 
 use crate::backends::layout::pack::car::Outline;
-use crate::backends::layout::pack::label::{BLOCKS_MAX, FormatError};
+use crate::backends::layout::pack::label::{BLOCKS_MAX, Contents, FormatError};
 use crate::content::car::{put_section, section_len};
-use crate::types::Block;
+use crate::runtime::buffers::Buffer;
+use crate::types::Cid;
 
 const FRAME_MAGIC: u32 = 0xFD2F_B528;
 const TABLE_MAGIC: u32 = 0x184D_2A5C;
@@ -27,6 +28,9 @@ const MAX_FRAME_BYTES: u64 = 4 << 20;
 const MAX_CONTENT_BYTES: u64 = 256 << 20;
 const MAX_RAW_BLOCK: usize = 128 << 10;
 const LEVEL: i32 = 3;
+const MIN_SAMPLED_BYTES: usize = 512 << 10;
+const SAMPLES: usize = 64;
+const SAMPLE_BYTES: usize = 512;
 
 /// One frame: where it is in the zstd stream, and which part of the CAR it holds.
 #[derive(Debug, Clone)]
@@ -49,21 +53,23 @@ impl Frame {
 }
 
 /// Encodes zstd frames. Without compression, a frame's length depends only on that of its content.
-pub(crate) struct FrameWriter(Option<(Compressor<'static>, Vec<u8>)>);
+pub(crate) struct FrameWriter(Option<Compressor<'static>>);
 
 impl FrameWriter {
     pub fn new(compress: bool) -> io::Result<Self> {
-        let compressor = compress.then(|| Compressor::new(LEVEL)).transpose()?;
-        Ok(Self(compressor.map(|compressor| (compressor, Vec::new()))))
+        Ok(Self(compress.then(|| Compressor::new(LEVEL)).transpose()?))
     }
 
     /// Appends a frame with `data` to `out`.
     pub fn append(&mut self, data: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
-        if let Some((compressor, frame)) = &mut self.0 {
-            frame.clear();
-            frame.reserve(zstd::zstd_safe::compress_bound(data.len()));
-            compressor.compress_to_buffer(data, frame)?;
-            out.extend_from_slice(frame);
+        if let Some(compressor) = &mut self.0
+            && may_shrink(compressor, data)?
+        {
+            out.reserve(zstd::zstd_safe::compress_bound(data.len()));
+            let end = out.len() as u64;
+            let mut frame = io::Cursor::new(out);
+            frame.set_position(end);
+            compressor.compress_to_buffer(data, &mut frame)?;
             return Ok(());
         }
         out.extend(FRAME_MAGIC.to_le_bytes());
@@ -80,6 +86,20 @@ impl FrameWriter {
     }
 }
 
+/// Returns false if an even sample of large `data` does not compress, as with most media files.
+fn may_shrink(compressor: &mut Compressor<'_>, data: &[u8]) -> io::Result<bool> {
+    if data.len() < MIN_SAMPLED_BYTES {
+        return Ok(true);
+    }
+    let mut sample = Vec::with_capacity(SAMPLES * SAMPLE_BYTES);
+    for (number, stride) in data.chunks_exact(data.len() / SAMPLES).enumerate() {
+        // The position varies, or it would always hit the same part of a database's pages.
+        let start = number * 7919 % (stride.len() - SAMPLE_BYTES);
+        sample.extend_from_slice(&stride[start..start + SAMPLE_BYTES]);
+    }
+    Ok(compressor.compress(&sample)?.len() < sample.len())
+}
+
 /// Appends the frame that pads `out[start..]` to a multiple of at least `step`.
 ///
 /// The lengths are those of Padmé with one more bit of precision, which bounds the overhead of a
@@ -94,29 +114,32 @@ pub(crate) fn pad(out: &mut Vec<u8>, start: usize, step: usize) {
     out.resize(start + padded, 0);
 }
 
-/// Groups blocks into frames.
-fn groups(mut blocks: &[Block]) -> Vec<&[Block]> {
+/// Groups the rows of a pack into frames.
+fn groups(rows: &[(Cid, u32)]) -> Vec<Range<usize>> {
     let mut groups = Vec::new();
-    while !blocks.is_empty() {
+    let mut start = 0;
+    while start < rows.len() {
         let mut bytes = 0;
-        let fits = |block: &&Block| {
-            bytes += section_len(&block.cid, block.data.len() as u64);
+        let fits = |(cid, len): &&(Cid, u32)| {
+            bytes += section_len(cid, u64::from(*len));
             bytes <= FRAME_BYTES
         };
-        let group;
-        (group, blocks) = blocks.split_at(blocks.iter().take_while(fits).count().max(1));
-        groups.push(group);
+        let end = start + rows[start..].iter().take_while(fits).count().max(1);
+        groups.push(start..end);
+        start = end;
     }
     groups
 }
 
 /// Appends the frame table of a CAR pack to `out`, and then its frames.
 pub(super) fn encode(
-    (outline, blocks): (&Outline, &[Block]),
+    outline: &Outline,
+    contents: &Contents<'_>,
     compress: bool,
     out: &mut Vec<u8>,
 ) -> io::Result<()> {
-    let (groups, mut writer) = (groups(blocks), FrameWriter::new(compress)?);
+    let groups = groups(&contents.rows);
+    let mut writer = FrameWriter::new(compress)?;
     let rows = (groups.len() + 2) * ROW_BYTES;
     out.extend(TABLE_MAGIC.to_le_bytes());
     out.extend(((TABLE_TITLE.len() + rows) as u32).to_le_bytes());
@@ -133,10 +156,14 @@ pub(super) fn encode(
         Ok(())
     };
     append(&outline.start, 0)?;
-    let mut sections = Vec::new();
+    let longest = contents.rows.iter().map(|(cid, len)| section_len(cid, u64::from(*len))).max();
+    let mut sections = Buffer::with_capacity(longest.unwrap_or(0) as usize);
     for group in groups {
         sections.clear();
-        group.iter().try_for_each(|block| put_section(&mut sections, &block.cid, &block.data))?;
+        for index in group.clone() {
+            let block = contents.block(index).map_err(io::Error::other)?;
+            put_section(&mut *sections, &block.cid, &block.data)?;
+        }
         append(&sections, group.len())?;
     }
     append(&outline.index, 0)
@@ -187,6 +214,25 @@ mod tests {
             assert_eq!(stream.len() % 4096, 0);
             assert!(zstd::decode_all(&stream[..]).unwrap() == data, "{len}");
         }
+    }
+
+    #[test]
+    fn only_data_without_compressible_parts_skips_compression() {
+        let mut data = vec![0; 1 << 20];
+        fastrand::Rng::with_seed(1).fill(&mut data);
+        let encode = |data: &[u8], compress| {
+            let mut stream = b"before".to_vec();
+            FrameWriter::new(compress).unwrap().append(data, &mut stream).unwrap();
+            assert!(zstd::decode_all(&stream[6..]).unwrap() == data);
+            stream
+        };
+        assert!(encode(&data, true) == encode(&data, false));
+        assert!(encode(&data[..3000].repeat(350), true).len() < 10_000);
+        let mut pages = data.clone();
+        pages.chunks_mut(8192).for_each(|page| page[1000..6000].fill(0));
+        assert!(encode(&pages, true).len() < pages.len() / 2);
+        data[500_000..540_000].fill(0);
+        assert!(encode(&data, true).len() < data.len() - 30_000);
     }
 
     #[test]

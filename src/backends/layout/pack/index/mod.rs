@@ -480,7 +480,8 @@ mod tests {
 
     fn pack(index: &Index, name: &str, numbers: impl Iterator<Item = u32>) {
         let blocks: Vec<Block> = numbers.map(block).collect();
-        let sealed = PackFormat::Car.seal(Uuid::nil(), Timestamp::default(), &blocks).unwrap();
+        let contents = crate::backends::layout::pack::label::Contents::of(&blocks);
+        let sealed = PackFormat::Car.seal(Uuid::nil(), Timestamp::default(), &contents).unwrap();
         index.add(name, sealed.bytes.len() as u64, &sealed.label).unwrap();
     }
 

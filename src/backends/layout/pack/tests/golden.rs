@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use crate::backends::layout::pack::format::PackFormat;
 use crate::backends::layout::pack::head::{Head, Positions, dead_name, decode_dead, encode_dead};
+use crate::backends::layout::pack::label::Contents;
 use crate::backends::layout::pack::label::Read;
 use crate::backends::layout::pack::name::{is_pack, pack_name};
 use crate::types::{Block, Timestamp, cid};
@@ -44,7 +45,7 @@ fn parquet_packs_match_golden_files() {
     let id: Uuid = "f0e1d2c3-b4a5-4968-8776-655443322110".parse().unwrap();
     let blocks = blocks();
     let form = PackFormat::Parquet;
-    let made = form.seal_as(backend, (id, 1_794_000_000), &blocks).unwrap();
+    let made = form.seal_as(backend, (id, 1_794_000_000), &Contents::of(&blocks)).unwrap();
     // The bytes are not compared, because they vary between zstd versions.
     let pack = Bytes::from(kept("shared-pack-1.parquet", &made.bytes));
     for bytes in [pack, made.bytes] {
@@ -71,7 +72,8 @@ fn packs_heads_and_dead_lists_match_golden_files() {
     let backend: Uuid = "0a1b2c3d-4e5f-4a6b-9c7d-8e9fa0b1c2d3".parse().unwrap();
     let id: Uuid = "f0e1d2c3-b4a5-4968-8776-655443322110".parse().unwrap();
     let blocks = blocks();
-    let sealed = PackFormat::Car.seal_as(backend, (id, 1_794_000_000), &blocks).unwrap();
+    let sealed =
+        PackFormat::Car.seal_as(backend, (id, 1_794_000_000), &Contents::of(&blocks)).unwrap();
     let pack = golden("shared-pack-1.car", &sealed.bytes);
     let len = pack.len() as u64;
     let Read::Whole(label) = PackFormat::Car.read_label(&pack, len).unwrap() else {
