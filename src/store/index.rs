@@ -1,13 +1,13 @@
 //! The block index, which maps a CID to its location in a segment.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 use super::error::StoreError;
-use crate::types::{Cid, SegmentId};
+use crate::types::{Checksum, Cid, SegmentId};
 
 /// The position of a block in a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +54,27 @@ pub trait BlockIndex: Send + Sync + 'static {
     /// # Errors
     /// [`StoreError::Index`].
     fn apply(&self, changes: &[IndexChange]) -> Result<(), StoreError>;
+
+    /// Like [`BlockIndex::apply`], and keeps the given checksums with the entries that it puts. An
+    /// index need not keep them: a block without one is hashed instead.
+    ///
+    /// # Errors
+    /// [`StoreError::Index`].
+    fn apply_with_checksums(
+        &self,
+        changes: &[IndexChange],
+        _checksums: &HashMap<Cid, Checksum>,
+    ) -> Result<(), StoreError> {
+        self.apply(changes)
+    }
+
+    /// Returns the checksum that was kept with the entry of `cid`.
+    ///
+    /// # Errors
+    /// [`StoreError::Index`].
+    fn checksum(&self, _cid: &Cid) -> Result<Option<Checksum>, StoreError> {
+        Ok(None)
+    }
 
     /// Returns up to `limit` entries after `after`, ordered by CID bytes.
     ///

@@ -23,7 +23,7 @@ use super::staging::overlay::{Staging, StagingOptions};
 use super::staging::retired::RetiredFiles;
 use crate::runtime::{SpaceReserve, buffers, descriptor_share};
 use crate::telemetry;
-use crate::types::{Block, Cid, Ino, SegmentId, cid};
+use crate::types::{Block, Checksum, Cid, Ino, SegmentId, cid};
 
 /// A position in the stream of pack appends. Pass it to [`LocalStore::sync`] to make everything up
 /// to it durable.
@@ -48,6 +48,14 @@ pub struct VerifyProblem {
     pub cid: Cid,
     /// The reason for the failure.
     pub error: StoreError,
+}
+
+/// How a block that is read from the disk is verified.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    /// By its checksum, or if it has none, by its hash on first use.
+    Fast,
+    Hash,
 }
 
 /// The local block store of one volume. All methods are thread-safe.
@@ -201,7 +209,9 @@ impl LocalStore {
             offset.checked_add(buf.len() as u64).is_some_and(|end| end <= location.len.into());
         if inside && buf.len() == location.len as usize && !ReadCache::is_cacheable(buf.len()) {
             // Hash in the caller's buffer, which saves a copy on sequential reads.
-            self.retry_if_moved(cid, location, |location| self.fill(cid, location, buf))?;
+            self.retry_if_moved(cid, location, |location| {
+                self.fill(cid, location, buf, Check::Fast)
+            })?;
         } else if let Some(slot) = self.cache.streamed(cid, &location) {
             let mut slot = slot.lock();
             let data = slot.take().map_or_else(|| self.load(cid, location), Ok)?;
@@ -486,8 +496,8 @@ impl LocalStore {
     }
 
     /// Reads a block, verifying it on first use.
-    pub(super) fn load(&self, cid: &Cid, location: Location) -> Result<Bytes, StoreError> {
-        self.retry_if_moved(cid, location, |location| self.load_from(cid, location))
+    fn load(&self, cid: &Cid, location: Location) -> Result<Bytes, StoreError> {
+        self.retry_if_moved(cid, location, |location| self.load_from(cid, location, Check::Fast))
     }
 
     /// Runs `read`, retrying at the new location if a repair moved the block in the meantime.
@@ -509,7 +519,7 @@ impl LocalStore {
         }
     }
 
-    pub(super) fn load_from(&self, cid: &Cid, location: &Location) -> Result<Bytes, StoreError> {
+    fn load_from(&self, cid: &Cid, location: &Location, check: Check) -> Result<Bytes, StoreError> {
         let len = location.len as usize;
         if len > Block::MAX_LEN {
             return Err(StoreError::Corrupt {
@@ -518,31 +528,59 @@ impl LocalStore {
                 offset: location.offset,
             });
         }
-        let data = buffers::filled(len, |buf| self.fill(cid, location, buf))?;
+        let data = buffers::filled(len, |buf| self.fill(cid, location, buf, check))?;
         self.cache.put(cid, &data);
         Ok(data)
     }
 
     /// Reads the whole block into `buf`. After an error, the contents of `buf` must not be used.
-    fn fill(&self, cid: &Cid, location: &Location, buf: &mut [u8]) -> Result<(), StoreError> {
+    fn fill(
+        &self,
+        cid: &Cid,
+        location: &Location,
+        buf: &mut [u8],
+        check: Check,
+    ) -> Result<(), StoreError> {
         self.files.read(cid, location, 0, buf)?;
-        if !self.cache.is_verified(location) {
+        // After a mismatch the hash decides, because the checksum itself may be the damaged part.
+        if check == Check::Hash || !self.passes_fast_check(cid, location, buf)? {
             let metrics = telemetry::metrics();
             metrics.store_blocks_verified.inc();
             if cid::verify(cid, buf) != cid::Verdict::Match {
                 metrics.store_blocks_corrupt.inc();
+                self.cache.forget(cid, Some(location));
+                self.cache.set_corrupt(location);
                 let Location { segment, offset, .. } = *location;
                 return Err(StoreError::Corrupt { cid: *cid, segment, offset });
             }
-            self.cache.set_verified(location);
         }
+        self.cache.set_verified(location);
         Ok(())
     }
 
-    /// Reads and hashes a block even if it was verified before.
-    pub(super) fn rehash(&self, cid: &Cid, location: &Location) -> Result<(), StoreError> {
-        self.cache.forget(cid, Some(location));
-        self.load_from(cid, location).map(drop)
+    fn passes_fast_check(
+        &self,
+        cid: &Cid,
+        location: &Location,
+        data: &[u8],
+    ) -> Result<bool, StoreError> {
+        if Checksum::is_kept_for(data.len())
+            && !self.cache.is_corrupt(location)
+            && let Some(checksum) = self.checksum_of(cid)?
+        {
+            return Ok(Checksum::of(data) == checksum);
+        }
+        Ok(self.cache.is_verified(location))
+    }
+
+    pub(crate) fn checksum_of(&self, cid: &Cid) -> Result<Option<Checksum>, StoreError> {
+        self.index.checksum(cid)
+    }
+
+    /// Reads and hashes a block even if it was verified before, or has a checksum.
+    pub(super) fn rehash(&self, cid: &Cid, location: Location) -> Result<Bytes, StoreError> {
+        self.cache.forget(cid, Some(&location));
+        self.retry_if_moved(cid, location, |location| self.load_from(cid, location, Check::Hash))
     }
 
     fn copy_part(

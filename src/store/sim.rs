@@ -54,7 +54,7 @@ struct State {
 
 /// A simulated disk. Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SimDisk(Arc<Mutex<State>>);
+pub(crate) struct SimDisk(Arc<Mutex<State>>, Arc<Mutex<()>>);
 
 #[derive(Debug)]
 struct SimFile {
@@ -131,6 +131,11 @@ impl State {
 }
 
 impl SimDisk {
+    /// Blocks all writes until the guard is dropped.
+    pub fn stall_writes(&self) -> parking_lot::MutexGuard<'_, ()> {
+        self.1.lock()
+    }
+
     /// Returns the start offsets of all `uncache` calls.
     pub fn uncached(&self) -> Vec<u64> {
         self.0.lock().uncached.clone()
@@ -331,6 +336,7 @@ impl DiskFile for SimFile {
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        drop(self.disk.stall_writes());
         if self.disk.0.lock().full {
             return Err(io::ErrorKind::StorageFull.into());
         }

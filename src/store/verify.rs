@@ -34,7 +34,7 @@ impl LocalStore {
             for (cid, location) in page {
                 let _gate = self.gate.read();
                 let checked = match (deep, self.files.holds(&location)) {
-                    (true, Ok(true)) => self.rehash(&cid, &location),
+                    (true, Ok(true)) => self.rehash(&cid, location).map(drop),
                     (false, Ok(true)) => Ok(()),
                     (_, Ok(false)) => {
                         Err(StoreError::SegmentMissing { cid, segment: location.segment })
@@ -61,8 +61,7 @@ impl LocalStore {
     pub fn reread(&self, cid: &Cid) -> Result<Option<Bytes>, StoreError> {
         let _gate = self.gate.read();
         let Some(location) = self.find(cid)? else { return Ok(None) };
-        self.cache.forget(cid, Some(&location));
-        self.load(cid, location).map(Some)
+        self.rehash(cid, location).map(Some)
     }
 
     /// Returns used and available space. The first call stats every segment file; later calls only

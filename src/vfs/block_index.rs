@@ -1,18 +1,21 @@
 //! The local store's block index, kept in the metadata engine so that both share one write-ahead
 //! log and one flush.
 
+use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crate::metadata::{Engine, MetadataError, keys, transact};
 use crate::store::{BlockIndex, IndexChange, IndexMark, Location, StoreError};
-use crate::types::{Cid, SegmentId};
+use crate::types::{Checksum, Cid, SegmentId};
 
 /// Maximum index changes per transaction.
 const PAGE: usize = 4096;
+const LOCATION_BYTES: usize = 20;
 
 /// A block index over an engine. Keys: `B` cid, `P` segment; see `metadata::keys`.
-/// A location is 20 bytes: segment, offset (u64 BE), length (u32 BE).
+/// A location is 20 bytes: segment, offset (u64 BE), length (u32 BE). The checksum of a large
+/// block may follow (u64 BE).
 pub struct EngineIndex {
     /// The engine that stores the index rows.
     pub engine: Arc<dyn Engine>,
@@ -29,11 +32,12 @@ fn failed(error: impl std::fmt::Display) -> StoreError {
     StoreError::Index(error.to_string())
 }
 
-fn encode(location: &Location) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(20);
+fn encode(location: &Location, checksum: Option<&Checksum>) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(LOCATION_BYTES + size_of::<Checksum>());
     bytes.extend_from_slice(&location.segment.0.to_be_bytes());
     bytes.extend_from_slice(&location.offset.to_be_bytes());
     bytes.extend_from_slice(&location.len.to_be_bytes());
+    bytes.extend(checksum.into_iter().flat_map(|checksum| checksum.0.to_be_bytes()));
     bytes
 }
 
@@ -54,7 +58,21 @@ impl BlockIndex for EngineIndex {
         value.map(|value| decode(&value)).transpose()
     }
 
+    fn checksum(&self, cid: &Cid) -> Result<Option<Checksum>, StoreError> {
+        let value = self.engine.get(&keys::of_cid(keys::BLOCK, cid)).map_err(failed)?;
+        let bytes = value.and_then(|value| value.get(LOCATION_BYTES..)?.first_chunk().copied());
+        Ok(bytes.map(|bytes| Checksum(u64::from_be_bytes(bytes))))
+    }
+
     fn apply(&self, changes: &[IndexChange]) -> Result<(), StoreError> {
+        self.apply_with_checksums(changes, &HashMap::new())
+    }
+
+    fn apply_with_checksums(
+        &self,
+        changes: &[IndexChange],
+        checksums: &HashMap<Cid, Checksum>,
+    ) -> Result<(), StoreError> {
         // A crash between two pages leaves a prefix applied, so some blocks have no row that refers
         // to them.
         for page in changes.chunks(PAGE) {
@@ -62,7 +80,8 @@ impl BlockIndex for EngineIndex {
                 for change in page {
                     match change {
                         IndexChange::Put(cid, location) => {
-                            tx.put(&keys::of_cid(keys::BLOCK, cid), &encode(location));
+                            let row = encode(location, checksums.get(cid));
+                            tx.put(&keys::of_cid(keys::BLOCK, cid), &row);
                         }
                         IndexChange::Remove(cid) => tx.delete(&keys::of_cid(keys::BLOCK, cid)),
                         IndexChange::Mark(segment, 0) => {

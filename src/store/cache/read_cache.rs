@@ -17,6 +17,7 @@ use crate::types::{Cid, SegmentId};
 const CACHED_BLOCK_MAX: usize = 64 * 1024;
 /// Large blocks retained after their first read, enough to cover the kernel's readahead.
 const STREAM_SLOTS: usize = 8;
+const CORRUPT_ENTRIES: usize = 4096;
 /// Approximate memory overhead of a cache entry.
 const ENTRY_BYTES: u64 = 160;
 
@@ -35,6 +36,8 @@ type Slot = Arc<Mutex<Option<Bytes>>>;
 pub(crate) struct ReadCache {
     /// Keyed by location instead of CID, because a block that moved must be verified again.
     verified: Cache<(SegmentId, u64), ()>,
+    /// The locations that failed their hash. Their checksums are no longer trusted.
+    corrupt: Cache<(SegmentId, u64), ()>,
     blocks: Cache<Cid, Bytes, ByteWeighter>,
     streamed: Mutex<VecDeque<(Cid, Slot)>>,
 }
@@ -44,6 +47,7 @@ impl ReadCache {
         let blocks = (options.cache_bytes / 4096).clamp(16, 1 << 20) as usize;
         Self {
             verified: Cache::new(options.verified_entries.max(16)),
+            corrupt: Cache::new(CORRUPT_ENTRIES),
             blocks: Cache::with_weighter(blocks, options.cache_bytes, ByteWeighter),
             streamed: Mutex::default(),
         }
@@ -60,6 +64,14 @@ impl ReadCache {
 
     pub fn set_verified(&self, location: &Location) {
         self.verified.insert((location.segment, location.offset), ());
+    }
+
+    pub fn is_corrupt(&self, location: &Location) -> bool {
+        self.corrupt.contains_key(&(location.segment, location.offset))
+    }
+
+    pub fn set_corrupt(&self, location: &Location) {
+        self.corrupt.insert((location.segment, location.offset), ());
     }
 
     pub fn get(&self, cid: &Cid) -> Option<Bytes> {

@@ -142,7 +142,8 @@ fn relocate(
     for (at, (cid, location)) in locations.iter().enumerate() {
         if live(cid) && store.index.get(cid)? == Some(*location) {
             let gate = store.gate.read();
-            match store.load_from(cid, location) {
+            // The copy gets a new checksum, which must not cover damage.
+            match store.rehash(cid, *location) {
                 Ok(data) => {
                     bytes += data.len();
                     batch.push(Block { cid: *cid, data });

@@ -4,8 +4,9 @@
 //! the CID of the empty raw block, which is also the first section. This satisfies readers that
 //! reject a CAR with no root or with a missing root block.
 //!
-//! Locking: `state` is the only lock and is never held during a sync or an index update. One caller
-//! at a time leads a group commit while the others wait for it.
+//! Locking: `state` is held during an append, but never during a sync or an index update. One caller
+//! at a time leads a group commit while the others wait for it. `pending` is locked last and briefly,
+//! so that a reader never waits for a write.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -21,13 +22,15 @@ use crate::store::index::{BlockIndex, IndexChange, Location};
 use crate::store::layout;
 use crate::store::layout::{Layout, SegmentKind};
 use crate::telemetry;
-use crate::types::{Block, Cid, SegmentId, cid};
+use crate::types::{Block, Checksum, Cid, SegmentId, cid};
 
 /// Preallocation step in bytes. Syncing preallocated space is faster (measured: 115 instead of 158
 /// microseconds).
 const RESERVE_STEP: u64 = 8 << 20;
 /// Number of unsynced blocks above which an append syncs first, to bound `pending`.
 const PENDING_MAX: usize = 64 * 1024;
+/// Copying a larger block costs more than a separate write.
+const MAX_COPIED_BYTES: usize = 256 << 10;
 
 /// Bytes before the first block of every pack: header (59), empty block (37).
 pub(crate) const PREFIX_LEN: u64 = 96;
@@ -44,20 +47,17 @@ pub(crate) fn prefix() -> Vec<u8> {
     header.extend(b"version");
     header.push(0x01);
     let mut out = Vec::with_capacity(PREFIX_LEN as usize);
-    frame(&mut out, &[], &header);
-    frame(&mut out, &root, &[]);
+    begin_section(&mut out, &[], header.len());
+    out.extend(header);
+    begin_section(&mut out, &root, 0);
     out
 }
 
-/// Appends one length-prefixed section and returns the offset of `data` in `out`.
-fn frame(out: &mut Vec<u8>, cid: &[u8], data: &[u8]) -> usize {
+/// Appends a length-prefixed section up to its `len` bytes of data.
+fn begin_section(out: &mut Vec<u8>, cid: &[u8], len: usize) {
     let mut varint = unsigned_varint::encode::u64_buffer();
-    let total = (cid.len() + data.len()) as u64;
-    out.extend(unsigned_varint::encode::u64(total, &mut varint));
+    out.extend(unsigned_varint::encode::u64((cid.len() + len) as u64, &mut varint));
     out.extend(cid);
-    let at = out.len();
-    out.extend(data);
-    at
 }
 
 struct OpenPack {
@@ -78,11 +78,11 @@ struct State {
     /// Bytes appended since the store was opened. `synced` is the durable prefix.
     appended: u64,
     synced: u64,
-    /// Blocks that are appended but not yet indexed.
-    pending: HashMap<Cid, Location>,
     /// Index changes for the next group commit, in append order.
     order: Vec<IndexChange>,
-    /// Framing buffer, reused between appends. At most 3 MiB of it are used.
+    /// The checksums of the large blocks in `order`.
+    checksums: HashMap<Cid, Checksum>,
+    /// Framing buffer, reused between appends. At most 2 MiB of it are used.
     frames: Vec<u8>,
     /// A group commit is in progress.
     committing: bool,
@@ -97,6 +97,8 @@ pub(crate) struct PackWriter {
     pack_bytes: u64,
     poisoned: Arc<AtomicBool>,
     state: Mutex<State>,
+    /// Blocks that are appended but not yet indexed.
+    pending: Mutex<HashMap<Cid, Location>>,
     group_done: Condvar,
 }
 
@@ -109,8 +111,16 @@ impl PackWriter {
         poisoned: Arc<AtomicBool>,
     ) -> Self {
         let pack_bytes = pack_bytes.max(PREFIX_LEN + 1);
-        let state = Mutex::default();
-        Self { disk, layout, index, pack_bytes, poisoned, state, group_done: Condvar::new() }
+        Self {
+            disk,
+            layout,
+            index,
+            pack_bytes,
+            poisoned,
+            state: Mutex::default(),
+            pending: Mutex::default(),
+            group_done: Condvar::new(),
+        }
     }
 
     /// Resumes appending to an existing pack that was truncated to its indexed length.
@@ -123,7 +133,7 @@ impl PackWriter {
     }
 
     pub fn pending(&self, cid: &Cid) -> Option<Location> {
-        self.state.lock().pending.get(cid).copied()
+        self.pending.lock().get(cid).copied()
     }
 
     /// Returns the packs that may still be written.
@@ -156,6 +166,8 @@ impl PackWriter {
         if blocks.iter().any(|block| block.data.len() > Block::MAX_LEN) {
             return Err(StoreError::TooLarge);
         }
+        let large = blocks.iter().filter(|block| Checksum::is_kept_for(block.data.len()));
+        let checksums: Vec<_> = large.map(|block| (block.cid, Checksum::of(&block.data))).collect();
         let mut state = self.state.lock();
         if state.order.len() > PENDING_MAX {
             let ticket = state.appended;
@@ -172,6 +184,7 @@ impl PackWriter {
             let count = self.append_run(&mut state, rest, again, &mut locations)?;
             rest = &rest[count..];
         }
+        state.checksums.extend(checksums);
         Ok((locations, state.appended))
     }
 
@@ -201,16 +214,27 @@ impl PackWriter {
         let mut fresh: HashMap<Cid, Location> = HashMap::new();
         let mut order = Vec::new();
         let mut count = 0;
+        // The data of a last, large block, which is written from its own memory.
+        let mut uncopied: &[u8] = &[];
         for block in blocks {
             // The 1 MiB limit bounds the copy, and larger writes are no faster.
-            if buf.len() >= 1 << 20 || pack.len + buf.len() as u64 >= self.pack_bytes {
+            if !uncopied.is_empty()
+                || buf.len() >= 1 << 20
+                || pack.len + buf.len() as u64 >= self.pack_bytes
+            {
                 break;
             }
-            let known = fresh.get(&block.cid).or_else(|| state.pending.get(&block.cid));
+            let known = fresh.get(&block.cid).copied().or_else(|| self.pending(&block.cid));
             let location = match known {
-                Some(location) if !again => *location,
+                Some(location) if !again => location,
                 _ => {
-                    let at = frame(&mut buf, &block.cid.to_bytes(), &block.data) as u64;
+                    begin_section(&mut buf, &block.cid.to_bytes(), block.data.len());
+                    let at = buf.len() as u64;
+                    if block.data.len() > MAX_COPIED_BYTES {
+                        uncopied = &block.data;
+                    } else {
+                        buf.extend_from_slice(&block.data);
+                    }
                     let len = block.data.len() as u32;
                     let location = Location { segment: pack.id, offset: pack.len + at, len };
                     fresh.insert(block.cid, location);
@@ -221,24 +245,26 @@ impl PackWriter {
             locations.push(location);
             count += 1;
         }
-        let written = self.write(&mut pack, &buf);
+        let written = self.write(&mut pack, &buf, uncopied);
         failpoint::reach("store.pack.appended");
         state.open = Some(pack);
         written?;
-        state.pending.extend(fresh);
+        self.pending.lock().extend(fresh);
         let metrics = telemetry::metrics();
         metrics.store_packs_appended.inc_by(order.len() as u64);
-        metrics.store_bytes_written.inc_by(buf.len() as u64);
+        let bytes = (buf.len() + uncopied.len()) as u64;
+        metrics.store_bytes_written.inc_by(bytes);
         state.order.append(&mut order);
-        state.appended += buf.len() as u64;
+        state.appended += bytes;
         state.frames = buf;
         Ok(count)
     }
 
-    /// Appends `buf`. On error the pack's length is unchanged, so the next append overwrites any
+    /// Appends `buf` and `rest`. On error the pack's length is unchanged, so the next append overwrites any
     /// partial write.
-    fn write(&self, pack: &mut OpenPack, buf: &[u8]) -> Result<(), StoreError> {
-        let end = pack.len + buf.len() as u64;
+    fn write(&self, pack: &mut OpenPack, buf: &[u8], rest: &[u8]) -> Result<(), StoreError> {
+        let middle = pack.len + buf.len() as u64;
+        let end = middle + rest.len() as u64;
         if end > pack.reserved {
             let step = RESERVE_STEP.min(self.pack_bytes).max(end - pack.len);
             // Preallocation is only an optimization. If the disk is full, the write reports it.
@@ -251,6 +277,9 @@ impl PackWriter {
             }
         }
         pack.file.write_at(pack.len, buf).map_err(|e| StoreError::io(&pack.path, e))?;
+        if !rest.is_empty() {
+            pack.file.write_at(middle, rest).map_err(|e| StoreError::io(&pack.path, e))?;
+        }
         pack.len = end;
         Ok(())
     }
@@ -261,7 +290,7 @@ impl PackWriter {
         let file =
             self.disk.open(&path, OpenMode::CreateNew).map_err(|e| StoreError::io(&path, e))?;
         let mut pack = OpenPack { id, path, file, len: 0, reserved: 0, named: false };
-        if let Err(error) = self.write(&mut pack, &prefix()) {
+        if let Err(error) = self.write(&mut pack, &prefix(), &[]) {
             if let Err(error) = self.disk.remove(&pack.path) {
                 tracing::warn!(%error, pack = %pack.id, "cannot remove an incomplete pack");
             }
@@ -310,7 +339,7 @@ impl PackWriter {
             self.disk.sync_dir(&packs).map_err(|e| self.poison(StoreError::io(&packs, e)))?;
             failpoint::reach("store.pack.named");
         }
-        self.index.apply(&group.changes)?;
+        self.index.apply_with_checksums(&group.changes, &group.checksums)?;
         failpoint::reach("store.pack.indexed");
         Ok(())
     }
@@ -329,11 +358,12 @@ impl PackWriter {
         state.sealing.clear();
         if result.is_ok() {
             state.synced = state.synced.max(group.end);
+            let mut pending = self.pending.lock();
             for change in &group.changes {
                 if let IndexChange::Put(cid, location) = change
-                    && state.pending.get(cid) == Some(location)
+                    && pending.get(cid) == Some(location)
                 {
-                    state.pending.remove(cid);
+                    pending.remove(cid);
                 }
             }
             if let Some(pack) = &mut state.open {
@@ -347,6 +377,7 @@ impl PackWriter {
             changes.retain(|change| !matches!(change, IndexChange::Mark(..)));
             let later = std::mem::replace(&mut state.order, changes);
             state.order.extend(later);
+            state.checksums.extend(group.checksums);
             state.full.extend(group.full);
             self.group_done.notify_all();
             return;
@@ -372,6 +403,7 @@ struct Group {
     open: Option<SegmentId>,
     unnamed: bool,
     changes: Vec<IndexChange>,
+    checksums: HashMap<Cid, Checksum>,
     end: u64,
 }
 
@@ -381,6 +413,7 @@ impl Group {
         let full = std::mem::take(&mut state.full);
         state.sealing = full.iter().map(|pack| pack.id).collect();
         let order = std::mem::take(&mut state.order);
+        let checksums = std::mem::take(&mut state.checksums);
         let packs = || full.iter().chain(&state.open);
         // Marks come first, so that even if the index applies only a prefix of the changes, no
         // indexed block is beyond its pack's mark.
@@ -393,6 +426,7 @@ impl Group {
             end: state.appended,
             full,
             changes,
+            checksums,
         }
     }
 }

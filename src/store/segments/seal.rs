@@ -1,6 +1,6 @@
 //! Sealing, which turns staging files into flat segments without copying them.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,13 +14,14 @@ use crate::store::index::{IndexChange, Location};
 use crate::store::local::LocalStore;
 use crate::store::staging::overlay::{Body, SealedLeaf, Staging};
 use crate::telemetry;
-use crate::types::{Block, Cid, SegmentId};
+use crate::types::{Block, Checksum, Cid, SegmentId};
 
 /// Maximum concurrent syncs: enough to fill the disk's queue without starting a thread per file.
 const PARALLEL_SYNCS: usize = 4;
 
 /// A staged file and its new leaves.
 type Item<'a> = (&'a mut Staging, Vec<SealedLeaf>);
+type Checksums = HashMap<Cid, Checksum>;
 
 impl LocalStore {
     /// Turns staging files into flat segments: fdatasync, rename, directory sync, then index. The
@@ -34,6 +35,15 @@ impl LocalStore {
     /// `Poisoned`, `NoSpace`, `Index`, `Io`. The stagings are then unchanged, although in-memory
     /// ones may have been appended to the pack.
     pub fn seal(&self, sealed: &mut [Item<'_>]) -> Result<(), StoreError> {
+        self.seal_with_checksums(sealed, &HashMap::new())
+    }
+
+    /// Like [`LocalStore::seal`], with the checksums that were taken when the leaves were hashed.
+    pub(crate) fn seal_with_checksums(
+        &self,
+        sealed: &mut [Item<'_>],
+        checksums: &Checksums,
+    ) -> Result<(), StoreError> {
         self.check_poison()?;
         for (staging, leaves) in sealed.iter() {
             check_leaves(staging, leaves)?;
@@ -46,7 +56,7 @@ impl LocalStore {
             }
         }
         drop(sealing);
-        self.seal_all(sealed)
+        self.seal_all(sealed, checksums)
     }
 
     /// Returns the segments that may still gain index entries: active packs and the files of live
@@ -59,7 +69,7 @@ impl LocalStore {
         busy
     }
 
-    fn seal_all(&self, sealed: &mut [Item<'_>]) -> Result<(), StoreError> {
+    fn seal_all(&self, sealed: &mut [Item<'_>], checksums: &Checksums) -> Result<(), StoreError> {
         let mut ticket = None;
         // A file with no new blocks produces no segment.
         let mut flat = Vec::new();
@@ -74,7 +84,7 @@ impl LocalStore {
             }
         }
         self.sync_files(&mut flat)?;
-        self.rename_and_index(&mut flat)?;
+        self.rename_and_index(&mut flat, checksums)?;
         for (staging, _) in flat {
             staging.sealed = true;
         }
@@ -137,9 +147,14 @@ impl LocalStore {
     }
 
     /// Renames and indexes the files, undoing the renames on failure.
-    fn rename_and_index(&self, items: &mut [&mut Item<'_>]) -> Result<(), StoreError> {
+    fn rename_and_index(
+        &self,
+        items: &mut [&mut Item<'_>],
+        checksums: &Checksums,
+    ) -> Result<(), StoreError> {
         let mut renamed: Vec<(usize, PathBuf)> = Vec::new();
-        let result = self.rename_all(items, &mut renamed).and_then(|()| self.index_all(items));
+        let result =
+            self.rename_all(items, &mut renamed).and_then(|()| self.index_all(items, checksums));
         if let Err(error) = result {
             let lost = self.poisoned.load(Ordering::Acquire);
             for (at, old) in renamed {
@@ -195,7 +210,7 @@ impl LocalStore {
         Ok(())
     }
 
-    fn index_all(&self, items: &[&mut Item<'_>]) -> Result<(), StoreError> {
+    fn index_all(&self, items: &[&mut Item<'_>], checksums: &Checksums) -> Result<(), StoreError> {
         let mut changes = Vec::new();
         let mut bytes = 0;
         let recent = self.gate.read();
@@ -210,7 +225,7 @@ impl LocalStore {
         if changes.is_empty() {
             return Ok(());
         }
-        self.index.apply(&changes)?;
+        self.index.apply_with_checksums(&changes, checksums)?;
         failpoint::reach("store.seal.indexed");
         for item in items {
             let (staging, leaves) = &**item;
