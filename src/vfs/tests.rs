@@ -4,6 +4,7 @@
 mod appends;
 mod asides;
 mod atime;
+mod checksums;
 mod commit_timer;
 mod errors;
 mod graft;

@@ -17,8 +17,8 @@ use crate::replication::policy::Policy;
 use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
 
-/// Concurrent runs per backend: one is written while the other is synced.
-const MAX_IN_FLIGHT: usize = 2;
+/// Concurrent runs per backend: one is looked up, one is written and one is synced.
+const MAX_IN_FLIGHT: usize = 3;
 /// Maximum queued runs per backend.
 const MAX_QUEUED: usize = 1024;
 /// A backend must have this multiple of the file's size free. If the file outgrew the backend, the

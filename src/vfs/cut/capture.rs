@@ -33,9 +33,8 @@ pub(super) struct FrozenData {
 fn freeze(state: &mut NodeState) -> Option<CapturedFile> {
     let staging = state.staging.as_mut().filter(|_| state.dirty)?.freeze();
     let hashes = state.hashes.of(staging.id()).iter();
-    let current =
-        hashes.filter(|(leaf, (generation, _))| staging.generation(**leaf) == *generation);
-    let known = current.map(|(leaf, (_, link))| (*leaf, *link)).collect();
+    let current = hashes.filter(|(leaf, hash)| staging.generation(**leaf) == hash.generation);
+    let known = current.map(|(leaf, hash)| (*leaf, hash.link)).collect();
     let record = state.record.clone();
     Some(CapturedFile::Frozen(Box::new(FrozenData { record, staging, known })))
 }

@@ -12,6 +12,7 @@ use crate::types::{Block, Ino};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::write::commit::Rebuild;
+use crate::vfs::write::leaf_hashes::LeafHash;
 
 /// Minimum number of leaves that are worth a thread.
 const LEAVES_PER_THREAD: usize = 4;
@@ -81,10 +82,12 @@ impl Vfs {
         let id = staging.id();
         let original_size = staging.original_size();
         let size = staging.len();
-        let hashes: Vec<(u64, (u64, Link))> = changes
+        let hashes: Vec<(u64, LeafHash)> = changes
             .leaves
             .iter()
-            .map(|(at, link)| (*at, (staging.generation(*at), *link)))
+            .map(|(at, link)| {
+                (*at, LeafHash { generation: staging.generation(*at), link: *link, checksum: None })
+            })
             .collect();
         staging.confirm()?;
 
@@ -97,7 +100,7 @@ impl Vfs {
             let known = state.hashes.of(id);
             for (index, hash) in hashes {
                 let newest = known.entry(index).or_insert(hash);
-                *newest = if newest.0 < hash.0 { hash } else { *newest };
+                *newest = if newest.generation < hash.generation { hash } else { *newest };
             }
         }
         let rebuild = Rebuild { ino, record: &record, original_size, size, changes: &changes };

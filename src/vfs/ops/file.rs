@@ -261,7 +261,9 @@ impl Vfs {
             .get_or_insert_with(|| self.store.stage(node.ino, record.size, self.staging_options()));
         let base = self.base_of(&record, staging.original_size());
         // Spill first: a failure after the change would leave it partly applied.
-        let over = self.memory_bytes.load(Ordering::Relaxed) > self.options.dirty_bytes;
+        let in_memory =
+            self.memory_bytes.load(Ordering::Relaxed) + self.hash_queue.retained.bytes();
+        let over = in_memory > self.options.dirty_bytes;
         let spilled = if over { staging.spill() } else { Ok(()) };
         let result = spilled.and_then(|()| apply(staging, &base));
         let size = staging.len();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::support::volume::{SMALL, Storage, TestVolume, wait_until};
 use crate::backends::MemoryBackend;
-use crate::content::Profile;
+use crate::content::{Profile, import_file};
 use crate::store::Staging;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr};
@@ -57,6 +57,23 @@ fn hashed_stream_leaves_cache_unless_backend_needs_it() {
         let expected: Vec<u64> = expected.map(|n| n * leaf).collect();
         assert_eq!(world.disk().unwrap().uncached(), expected);
     }
+}
+
+#[test]
+fn commit_lets_write_behind_finish_so_that_no_leaf_is_hashed_twice() {
+    let mut world =
+        TestVolume::with_profile(Profile { chunk_size: 128 << 10, ..SMALL }, "level=QUORUM");
+    world.options.commit_bytes = 32 * MIB;
+    world.reopen();
+    let mut bytes = vec![0; 25 * MIB as usize + 5];
+    fastrand::Rng::with_seed(1).fill(&mut bytes);
+    let (ino, id) = make(&world, "stream");
+    // One write queues 200 leaves at once.
+    let hashed = cost(&world, ino, || assert!(world.vfs().write(id, 0, &bytes).is_ok()));
+    assert!((25 * MIB..25 * MIB + (64 << 10)).contains(&hashed), "{hashed}");
+    let expected =
+        import_file(&world.options.profile, &mut &bytes[..], &mut |_, _| Ok(())).unwrap();
+    assert_eq!(world.vfs().link_of(ino).unwrap().cid, expected.cid);
 }
 
 #[test]

@@ -135,8 +135,32 @@ fn stream_uploads_each_leaf_once_while_writing() {
 }
 
 #[test]
+fn retained_leaves_are_uploaded_from_memory_within_the_budget() {
+    let mut fixture = Fixture::new(BOTH);
+    // Half of this may be retained.
+    fixture.world.options.dirty_bytes = 2 * ONE * LEAF;
+    fixture.world.reopen();
+    let retained = || fixture.world.vfs().hash_queue.retained.bytes();
+    fixture.backend.around().open.send_replace(false);
+    let file = fixture.make("stream");
+    fixture.stream(file.1, 0, 0..2 * ONE);
+    assert_eq!(retained(), ONE * LEAF);
+    // Only the memory still has the old bytes.
+    fixture.world.vfs().write(file.1, 20 * LEAF + 7, b"changed").unwrap();
+    fixture.backend.around().open.send_replace(true);
+    fixture.wait_for_uploads(2 * ONE);
+    assert!(fixture.inner_backend.contains(&cid_of(20)));
+    fixture.close(file);
+    fixture.assert_nothing_is_wrong_there();
+    wait_until(|| retained() == 0);
+}
+
+#[test]
 fn changed_leaf_is_not_uploaded_under_old_cid() {
-    let fixture = Fixture::new(BOTH);
+    let mut fixture = Fixture::new(BOTH);
+    // No leaf is retained.
+    fixture.world.options.dirty_bytes = LEAF;
+    fixture.world.reopen();
     fixture.backend.around().open.send_replace(false);
     let file = fixture.make("stream");
     fixture.stream(file.1, 0, 0..ONE);
@@ -157,7 +181,7 @@ fn stuck_backend_does_not_block_streaming_writer() {
     fixture.inner_backend.fail_times(Operation::PutMany, ErrorKind::Other, 2);
     let file = fixture.make("stream");
     fixture.stream(file.1, 0, 0..5 * ONE);
-    wait_until(|| fixture.received() == 2 * ONE);
+    wait_until(|| fixture.received() == 3 * ONE);
     fixture.backend.around().open.send_replace(true);
     fixture.wait_for_uploads(5 * ONE);
     assert!((0..5 * ONE).any(|n| !fixture.inner_backend.contains(&cid_of(n))));

@@ -5,8 +5,8 @@
 //! runs, so concurrent writes wait and none is lost. A failure is latched in the file, which keeps
 //! its staged data and is retried.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 
 use super::committer::{CommitRequest, Committer, notify_waiters};
 use super::leaf_hashes::LeafHashes;
+use super::write_behind::HashedLeaf;
 use crate::content::{Changed, ContentError, Link, holes, rebuild};
 use crate::metadata::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, InodeRecord, MetadataError, VerifyMethod,
@@ -25,7 +26,7 @@ use crate::metadata::{
 use crate::runtime::{Step, failpoint};
 use crate::store::{PackTicket, SealedLeaf, StagedLeaves, Staging};
 use crate::telemetry;
-use crate::types::{BackendId, Block, Cid, Ino, Timestamp};
+use crate::types::{BackendId, Block, Checksum, Cid, Ino, Timestamp};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::journal::dirty_ranges::DirtyRanges;
@@ -39,6 +40,8 @@ struct HashedFile {
     blocks: Vec<Block>,
     /// Leaves that stay in the staging file.
     sealed: Vec<SealedLeaf>,
+    /// The checksums of the large ones among them.
+    checksums: Vec<(Cid, Checksum)>,
     /// The pack position that covers the blocks already appended.
     appended: PackTicket,
 }
@@ -141,6 +144,8 @@ impl Vfs {
                 Entry::Vacant(entry) => drop(entry.insert(request)),
             }
         }
+        // Write-behind keeps uploading while it hashes, and does not block the files' writers.
+        self.hash_queue.finish(|node| nodes.contains_key(&node));
         let policies = self.policy_changes();
         // Protects the blocks from garbage collection until their records are written.
         let commit = self.store.begin_commit();
@@ -288,7 +293,9 @@ impl Vfs {
                 sealed.push((staging, result.sealed.clone()));
             }
         }
-        self.store.seal(&mut sealed)?;
+        let checksums: HashMap<Cid, Checksum> =
+            hashed.values().flat_map(|result| result.checksums.iter().copied()).collect();
+        self.store.seal_with_checksums(&mut sealed, &checksums)?;
         failpoint::reach("vfs.commit.sealed");
         self.store.sync(ticket)?;
         failpoint::reach("vfs.commit.durable");
@@ -392,12 +399,18 @@ impl Vfs {
                 size: record.size,
                 mtime: record.mtime,
             };
-            let (blocks, sealed) = (Vec::new(), Vec::new());
-            return Ok(HashedFile { commit, blocks, sealed, appended: PackTicket::default() });
+            return Ok(HashedFile {
+                commit,
+                blocks: Vec::new(),
+                sealed: Vec::new(),
+                checksums: Vec::new(),
+                appended: PackTicket::default(),
+            });
         };
         let profile = self.options.profile;
         let mut blocks = Vec::new();
         let mut sealed = Vec::new();
+        let mut checksums = Vec::new();
         let base = self.base_of(&record, staging.original_size());
         let foreign = !record.profile.is_empty();
         let leaf_size = u64::from(profile.chunk_size);
@@ -429,12 +442,17 @@ impl Vfs {
             if !blocks.is_empty() {
                 appended = self.store.append(&std::mem::take(&mut blocks))?.max(appended);
             }
-            for (index, link, block) in self.hash_leaves(&profile, staging, part, known)? {
+            for HashedLeaf { index, hash, block } in self.hash_leaves(staging, part, known)? {
+                let link = hash.link;
                 if seen.insert(link.cid) {
                     match block {
                         Some(data) => blocks.push(Block { cid: link.cid, data }),
                         None if in_file => {
-                            known.insert(index, (staging.generation(index), link));
+                            known.insert(index, hash);
+                            let is_kept = Checksum::is_kept_for(link.size as usize);
+                            checksums.extend(
+                                hash.checksum.filter(|_| is_kept).map(|sum| (link.cid, sum)),
+                            );
                             let (offset, len) = (index * leaf_size, link.size as u32);
                             sealed.push(SealedLeaf { cid: link.cid, offset, len });
                         }
@@ -455,7 +473,7 @@ impl Vfs {
             Rebuild { ino: node.ino, record: &record, original_size, size, changes: &changes };
         let (commit, nodes) = self.rebuild_content(&rebuild, numbers)?;
         blocks.extend(nodes);
-        Ok(HashedFile { commit, blocks, sealed, appended })
+        Ok(HashedFile { commit, blocks, sealed, checksums, appended })
     }
 
     /// Builds the DAG of a changed file. Returns its commit and the new interior nodes.

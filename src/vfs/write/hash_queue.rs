@@ -1,43 +1,106 @@
-//! The queue and threads of write-behind: they hash full leaves and free large unlinked files.
+//! The queue and threads of write-behind: they hash full leaves in batches, and free large unlinked
+//! files.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use super::streaming_upload::RetainedLeaves;
 use crate::runtime::Worker;
 use crate::store::Unlinked;
+use crate::types::Ino;
 use crate::vfs::node::Node;
 
-/// Queue capacity. If a writer outpaces hashing, the excess leaves are hashed by the commit.
-const MAX_QUEUED_LEAVES: usize = 64;
+/// Queue capacity, in ranges of leaves. The excess is hashed by the commit.
+const MAX_QUEUED_RANGES: usize = 64;
 /// Maximum number of write-behind threads. A commit may use more.
 const MAX_THREADS: usize = 4;
+/// How long a leaf waits for its batch to fill.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// A commit hashes the leaves itself if no batch ends in this time.
+const MAX_STALL: Duration = Duration::from_secs(1);
+
+/// Consecutive leaves of one file.
+pub(crate) struct LeafRange {
+    ino: Ino,
+    pub node: Weak<Node>,
+    pub leaves: Range<u64>,
+    since: Instant,
+    /// Whether a commit waits for it. Such ranges come first, and do not grow.
+    is_awaited: bool,
+}
 
 enum Job {
-    Hash(Weak<Node>, u64),
+    /// The number of a batch, and its leaves.
+    Hash(u64, Vec<LeafRange>),
     Free(Unlinked),
 }
 
 #[derive(Default)]
 struct Queue {
-    leaves: VecDeque<(Weak<Node>, u64)>,
+    ranges: VecDeque<LeafRange>,
+    /// The files of each batch that is being hashed.
+    running: BTreeMap<u64, Vec<Ino>>,
+    next_batch: u64,
     /// At most one file waits to be freed. A longer queue could fill the disk faster than space is
     /// reclaimed.
     unlinked: Option<Unlinked>,
     stopped: bool,
 }
 
+impl Queue {
+    /// Returns when a batch of up to `batch_len` leaves should start.
+    fn due(&self, batch_len: u64) -> Option<Instant> {
+        let first = self.ranges.front()?;
+        let queued: u64 =
+            self.ranges.iter().map(|range| range.leaves.end - range.leaves.start).sum();
+        Some(if first.is_awaited || queued >= batch_len {
+            first.since
+        } else {
+            first.since + BATCH_DELAY
+        })
+    }
+
+    fn take_batch(&mut self, mut room: u64) -> Job {
+        let mut batch = Vec::new();
+        while room > 0
+            && let Some(mut range) = self.ranges.pop_front()
+        {
+            let end = range.leaves.end.min(range.leaves.start + room);
+            if end < range.leaves.end {
+                let leaves = end..range.leaves.end;
+                let node = Weak::clone(&range.node);
+                let rest = LeafRange { node, leaves, since: Instant::now(), ..range };
+                // Files take turns, so that a long backlog does not starve the others.
+                if rest.is_awaited {
+                    self.ranges.push_front(rest);
+                } else {
+                    self.ranges.push_back(rest);
+                }
+                range.leaves.end = end;
+            }
+            room -= end - range.leaves.start;
+            batch.push(range);
+        }
+        self.next_batch += 1;
+        self.running.insert(self.next_batch, batch.iter().map(|range| range.ino).collect());
+        Job::Hash(self.next_batch, batch)
+    }
+}
+
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
     wake: Condvar,
+    batch_ended: Condvar,
 }
 
 impl Shared {
     /// Waits for the next job. Returns `None` once the queue is stopped.
-    fn next(&self) -> Option<Job> {
+    fn next(&self, batch_len: u64) -> Option<Job> {
         let mut queue = self.queue.lock();
         loop {
             if queue.stopped {
@@ -46,10 +109,17 @@ impl Shared {
             if let Some(file) = queue.unlinked.take() {
                 return Some(Job::Free(file));
             }
-            if let Some((node, index)) = queue.leaves.pop_front() {
-                return Some(Job::Hash(node, index));
+            match queue.due(batch_len) {
+                Some(due) if due <= Instant::now() => {
+                    let job = queue.take_batch(batch_len);
+                    if !queue.ranges.is_empty() {
+                        self.wake.notify_one();
+                    }
+                    return Some(job);
+                }
+                Some(due) => drop(self.wake.wait_until(&mut queue, due)),
+                None => self.wake.wait(&mut queue),
             }
-            self.wake.wait(&mut queue);
         }
     }
 }
@@ -58,6 +128,8 @@ impl Shared {
 #[derive(Default)]
 pub(crate) struct HashQueue {
     shared: Arc<Shared>,
+    /// The hashed leaves that are kept in memory for their upload.
+    pub retained: RetainedLeaves,
 }
 
 impl Drop for HashQueue {
@@ -76,29 +148,71 @@ impl HashQueue {
         drop(previous);
     }
 
-    /// Queues leaves for hashing. Those that do not fit in the queue are left to the commit.
+    /// Queues leaves for hashing. If the queue is full, they are left to the commit.
     pub fn push(&self, node: &Arc<Node>, leaves: Range<u64>) {
         let mut queue = self.shared.queue.lock();
-        for index in leaves {
-            if queue.leaves.len() < MAX_QUEUED_LEAVES {
-                queue.leaves.push_back((Arc::downgrade(node), index));
+        let precedes = |range: &&mut LeafRange| {
+            std::ptr::eq(range.node.as_ptr(), Arc::as_ptr(node))
+                && range.leaves.end == leaves.start
+                && !range.is_awaited
+        };
+        if let Some(range) = queue.ranges.iter_mut().find(precedes) {
+            range.leaves.end = leaves.end;
+        } else if queue.ranges.len() < MAX_QUEUED_RANGES {
+            queue.ranges.push_back(LeafRange {
+                ino: node.ino,
+                node: Arc::downgrade(node),
+                leaves,
+                since: Instant::now(),
+                is_awaited: false,
+            });
+        }
+        self.shared.wake.notify_one();
+    }
+
+    /// Waits until the leaves that are queued now for the chosen files are hashed, or hashing stalls.
+    /// The caller must not hold the lock of any file.
+    pub fn finish(&self, is_chosen: impl Fn(Ino) -> bool) {
+        let mut queue = self.shared.queue.lock();
+        for range in &mut queue.ranges {
+            range.is_awaited |= is_chosen(range.ino);
+        }
+        queue.ranges.make_contiguous().sort_by_key(|range| !range.is_awaited);
+        let mut last_batch = None;
+        loop {
+            if queue.ranges.front().is_some_and(|range| range.is_awaited) {
                 self.shared.wake.notify_one();
+            } else {
+                let last = *last_batch.get_or_insert(queue.next_batch);
+                let mut files = queue.running.range(..=last).flat_map(|(_, files)| files);
+                if !files.any(|ino| is_chosen(*ino)) {
+                    return;
+                }
+            }
+            if self.shared.batch_ended.wait_for(&mut queue, MAX_STALL).timed_out() {
+                return;
             }
         }
     }
 
-    /// Starts up to `threads` threads, which call `hash` with each queued leaf.
+    /// Starts the threads, which call `hash` with batches of up to `batch_len` leaves.
     pub fn start(
         &self,
         threads: usize,
-        hash: impl Fn(&Weak<Node>, u64) + Clone + Send + 'static,
+        batch_len: usize,
+        hash: impl Fn(&[LeafRange]) + Clone + Send + 'static,
     ) -> std::io::Result<()> {
         for _ in 0..threads.clamp(1, MAX_THREADS) {
-            let (shared, hash) = (Arc::clone(&self.shared), hash.clone());
+            let shared = Arc::clone(&self.shared);
+            let hash = hash.clone();
             let work = move || {
-                while let Some(job) = shared.next() {
+                while let Some(job) = shared.next(batch_len as u64) {
                     match job {
-                        Job::Hash(node, index) => hash(&node, index),
+                        Job::Hash(number, batch) => {
+                            hash(&batch);
+                            shared.queue.lock().running.remove(&number);
+                            shared.batch_ended.notify_all();
+                        }
                         Job::Free(file) => drop(file),
                     }
                 }

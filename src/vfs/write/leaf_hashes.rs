@@ -5,22 +5,37 @@ use std::ops::Range;
 
 use super::streaming_upload::StreamingUpload;
 use crate::content::Link;
-use crate::types::SegmentId;
+use crate::types::{Checksum, SegmentId};
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LeafHash {
+    /// The generation of the leaf that was hashed.
+    pub generation: u64,
+    pub link: Link,
+    /// The checksum of the bytes that were hashed, if it was taken.
+    pub checksum: Option<Checksum>,
+}
 
 /// Hashes of one staging's leaves.
 #[derive(Default)]
 pub(crate) struct LeafHashes {
     staging: Option<SegmentId>,
-    /// Maps a leaf index to the generation that was hashed and the resulting link.
-    leaves: BTreeMap<u64, (u64, Link)>,
+    /// By leaf index.
+    leaves: BTreeMap<u64, LeafHash>,
     /// The byte range of the latest run of sequential writes.
     pub run: Range<u64>,
     pub upload: StreamingUpload,
 }
 
 impl LeafHashes {
+    /// Returns whether a leaf of `staging` was hashed in this generation.
+    pub fn has(&self, staging: SegmentId, index: u64, generation: u64) -> bool {
+        self.staging == Some(staging)
+            && self.leaves.get(&index).is_some_and(|hash| hash.generation == generation)
+    }
+
     /// Returns the known hashes for `staging`, discarding those of any other staging.
-    pub fn of(&mut self, staging: SegmentId) -> &mut BTreeMap<u64, (u64, Link)> {
+    pub fn of(&mut self, staging: SegmentId) -> &mut BTreeMap<u64, LeafHash> {
         if self.staging.replace(staging) != Some(staging) {
             self.leaves.clear();
             self.upload = StreamingUpload::default();

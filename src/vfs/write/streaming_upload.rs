@@ -3,46 +3,81 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::backends::{BackendError, ErrorKind, Leaves, Source};
+use crate::content::Link;
 use crate::store::LeafReader;
-use crate::types::Cid;
+use crate::types::{Checksum, Cid};
 
 /// Leaves per upload run. The leaves of a run share their syncs at a backend.
 pub(crate) const RUN_LEAVES: usize = 32;
 
-/// A leaf in a staging file, where a writer may change it at any time.
-pub(crate) struct StagedLeaf {
-    reader: LeafReader,
-    /// Checksum of the bytes that were hashed. Recomputing the CID for each backend would cost more
-    /// than the upload.
-    checksum: u64,
+/// Counts the hashed leaves that stay in memory until they are uploaded.
+#[derive(Default)]
+pub(crate) struct RetainedLeaves(Arc<AtomicU64>);
+
+/// The bytes that were hashed.
+pub(crate) struct RetainedLeaf {
+    data: Bytes,
+    total: Arc<AtomicU64>,
 }
 
-impl StagedLeaf {
-    pub fn new(reader: LeafReader, hashed: &[u8]) -> Self {
-        Self { reader, checksum: xxh3_64(hashed) }
+impl RetainedLeaves {
+    pub fn bytes(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Keeps `data`, unless all retained leaves would then exceed `limit` bytes.
+    pub fn retain(&self, data: Bytes, limit: u64) -> Option<RetainedLeaf> {
+        let add = |total: u64| Some(total + data.len() as u64).filter(|total| *total <= limit);
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        Some(RetainedLeaf { data, total: Arc::clone(&self.0) })
     }
 }
 
+impl Drop for RetainedLeaf {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.data.len() as u64, Ordering::Relaxed);
+    }
+}
+
+/// A leaf in a staging file, where a writer may change it at any time.
+pub(crate) struct StagedLeaf {
+    pub index: u64,
+    pub link: Link,
+    pub reader: LeafReader,
+    /// Protects a leaf that was not retained, and is therefore read again.
+    pub checksum: Checksum,
+    pub retained: Option<RetainedLeaf>,
+}
+
 #[derive(Default)]
-struct LeafRun {
-    rows: Vec<(Cid, u64)>,
-    staged: HashMap<Cid, StagedLeaf>,
+struct LeafRun(HashMap<Cid, StagedLeaf>);
+
+impl LeafRun {
+    /// Returns the leaves in file order, so that a reader finds neighbours together in a pack.
+    fn rows(&self) -> Vec<(Cid, u64)> {
+        let mut leaves: Vec<&StagedLeaf> = self.0.values().collect();
+        leaves.sort_by_key(|leaf| leaf.index);
+        leaves.iter().map(|leaf| (leaf.link.cid, leaf.link.size)).collect()
+    }
 }
 
 impl Source for LeafRun {
     fn read(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let invalid = |why: String| BackendError::new(ErrorKind::Invalid, format!("{id}: {why}"));
         let leaf = self
-            .staged
+            .0
             .get(id)
             .ok_or_else(|| invalid("the block was not written during this mount".into()))?;
+        if let Some(retained) = &leaf.retained {
+            return Ok(retained.data.clone());
+        }
         let bytes = leaf.reader.read().map_err(|error| invalid(error.to_string()))?;
-        let same = xxh3_64(&bytes) == leaf.checksum;
+        let same = Checksum::of(&bytes) == leaf.checksum;
         same.then_some(bytes).ok_or_else(|| invalid("the block changed after it was hashed".into()))
     }
 }
@@ -69,16 +104,13 @@ impl StreamingUpload {
     /// again.
     pub fn add(
         &mut self,
-        row: (Cid, u64),
         leaf: StagedLeaf,
         send: impl FnOnce(&Arc<Leaves>) -> bool,
     ) -> Vec<LeafReader> {
-        if self.next.staged.insert(row.0, leaf).is_none() {
-            self.next.rows.push(row);
-        }
-        if self.next.rows.len() == RUN_LEAVES {
+        self.next.0.insert(leaf.link.cid, leaf);
+        if self.next.0.len() == RUN_LEAVES {
             let run = Arc::new(std::mem::take(&mut self.next));
-            let leaves = Arc::new(Leaves::new(run.rows.clone(), Arc::clone(&run) as _));
+            let leaves = Arc::new(Leaves::new(run.rows(), Arc::clone(&run) as _));
             self.submitted.push(SubmittedRun { to_all: send(&leaves), leaves, run });
         }
         let mut uncacheable = Vec::new();
@@ -86,7 +118,7 @@ impl StreamingUpload {
             self.submitted.extract_if(.., |submitted| Arc::weak_count(&submitted.leaves) == 0)
         {
             if ended.to_all {
-                uncacheable.extend(ended.run.staged.values().map(|leaf| leaf.reader.clone()));
+                uncacheable.extend(ended.run.0.values().map(|leaf| leaf.reader.clone()));
             }
         }
         uncacheable

@@ -10,13 +10,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+use super::hash_queue::LeafRange;
+use super::leaf_hashes::LeafHash;
 use super::streaming_upload::StagedLeaf;
-use crate::content::{Link, Profile, leaf};
+use crate::content::{Link, encode_leaves};
 use crate::replication::{Level, Policy, WaitOn};
+use crate::runtime::buffers::Buffer;
 use crate::store::{LeafReader, Staging};
+use crate::types::{Checksum, SegmentId, sha256};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::{Node, NodeState};
@@ -25,15 +30,43 @@ use crate::vfs::node::{Node, NodeState};
 /// assumed to be on disk.
 const STREAM_LEAVES: u64 = 64;
 
+/// A full leaf that was read from its staging file without the file's lock.
+struct WrittenLeaf {
+    node: Arc<Node>,
+    index: u64,
+    staging: SegmentId,
+    reader: LeafReader,
+    bytes: Bytes,
+    checksum: Checksum,
+    /// The file's policy, if it makes a close or sync wait for backends.
+    awaited: Option<Policy>,
+}
+
+/// A leaf of a file that is being committed.
+pub(crate) struct HashedLeaf {
+    pub index: u64,
+    pub hash: LeafHash,
+    /// The block, unless it is a range of the staging file.
+    pub block: Option<Bytes>,
+}
+
 impl Vfs {
+    /// Returns how many leaves a thread hashes at once.
+    fn hash_batch_len(&self) -> usize {
+        let leaf = self.options.profile.chunk_size as usize;
+        let fitting = self.options.commit_bytes as usize / self.options.hash_threads.max(1) / leaf;
+        sha256::batch_len(leaf).min(fitting).max(1)
+    }
+
     /// Starts the hashing threads, which end when the filesystem is dropped.
     pub(crate) fn start_write_behind(self: &Arc<Self>) -> Result<(), VfsError> {
         let weak = Arc::downgrade(self);
-        let started = self.hash_queue.start(self.options.hash_threads, move |node, index| {
-            if let (Some(vfs), Some(node)) = (weak.upgrade(), node.upgrade()) {
-                vfs.hash_written_leaf(&node, index);
+        let hash = move |ranges: &[LeafRange]| {
+            if let Some(vfs) = weak.upgrade() {
+                vfs.hash_written_leaves(ranges);
             }
-        });
+        };
+        let started = self.hash_queue.start(self.options.hash_threads, self.hash_batch_len(), hash);
         started.map_err(|e| VfsError::Replication(e.into()))
     }
 
@@ -63,32 +96,67 @@ impl Vfs {
         self.hash_queue.push(node, filled);
     }
 
-    fn hash_written_leaf(&self, node: &Arc<Node>, index: u64) {
-        let found = {
-            let state = node.state.read();
-            let staging = state.staging.as_ref();
-            staging.and_then(|s| Some((s.id(), s.leaf_reader(index)?, self.awaits_copies(&state))))
-        };
-        let Some((id, reader, awaited)) = found else { return };
+    fn hash_written_leaves(&self, ranges: &[LeafRange]) {
+        let mut leaves = Vec::new();
+        for range in ranges {
+            let Some(node) = range.node.upgrade() else { continue };
+            leaves.extend(range.leaves.clone().filter_map(|index| self.read_written(&node, index)));
+        }
+        let data: Vec<&[u8]> = leaves.iter().map(|leaf| &*leaf.bytes).collect();
+        let links = encode_leaves(&self.options.profile, &data);
+        for (leaf, (link, _)) in leaves.into_iter().zip(links) {
+            self.record_hash(leaf, link);
+        }
+    }
+
+    fn read_written(&self, node: &Arc<Node>, index: u64) -> Option<WrittenLeaf> {
+        let state = node.state.read();
+        let staging = state.staging.as_ref()?;
+        let reader = staging.leaf_reader(index)?;
+        let staging = staging.id();
+        if state.hashes.has(staging, index, reader.generation()) {
+            return None;
+        }
+        let awaited = self.awaits_copies(&state);
+        drop(state);
         // The commit reports read errors.
-        let Ok(bytes) = reader.read() else { return };
-        let (link, _) = leaf(&self.options.profile, &bytes);
+        let bytes = reader.read().ok()?;
+        // The leaf is still in the processor's cache, which a whole batch does not fit.
+        let checksum = Checksum::of(&bytes);
+        Some(WrittenLeaf {
+            node: Arc::clone(node),
+            index,
+            staging,
+            reader,
+            bytes,
+            checksum,
+            awaited,
+        })
+    }
+
+    fn record_hash(&self, leaf: WrittenLeaf, link: Link) {
+        let WrittenLeaf { node, index, staging: id, reader, bytes, checksum, awaited } = leaf;
+        let generation = reader.generation();
         let awaited = awaited.filter(|_| !self.zeros.covers(&link));
-        let upload = awaited.map(|policy| (policy, StagedLeaf::new(reader.clone(), &bytes)));
         let mut state = node.state.write();
         let same = state
             .staging
             .as_ref()
-            .is_some_and(|s| s.id() == id && s.generation(index) == reader.generation());
+            .is_some_and(|s| s.id() == id && s.generation(index) == generation);
         let mut uncacheable = Vec::new();
         if same {
-            let previous = state.hashes.of(id).insert(index, (reader.generation(), link));
+            let hash = LeafHash { generation, link, checksum: Some(checksum) };
+            let previous = state.hashes.of(id).insert(index, hash);
             // Upload each leaf only once, or a file that is overwritten repeatedly would fill the
             // backends.
-            if let (Some((policy, leaf)), None) = (upload, previous) {
+            if let (Some(policy), None) = (awaited, previous) {
+                let in_memory = self.memory_bytes.load(Ordering::Relaxed);
+                let room = (self.options.dirty_bytes / 2).saturating_sub(in_memory);
+                let retained = self.hash_queue.retained.retain(bytes, room);
+                let leaf = StagedLeaf { index, link, reader, checksum, retained };
                 let size = state.record.size;
                 let send = |run: &_| self.replicator.send_early(&policy, size, run);
-                uncacheable = state.hashes.upload.add((link.cid, link.size), leaf, send);
+                uncacheable = state.hashes.upload.add(leaf, send);
             }
         }
         uncacheable.extend(
@@ -112,49 +180,70 @@ impl Vfs {
     /// Returns the leaf if neither a commit nor an upload will read it again.
     fn uncacheable_leaf(&self, state: &mut NodeState, index: u64) -> Option<LeafReader> {
         let staging = state.staging.as_ref()?;
-        let (hashed, _) = state.hashes.of(staging.id()).get(&index)?;
-        let reader = staging.leaf_reader(index).filter(|leaf| leaf.generation() == *hashed)?;
+        let hashed = state.hashes.of(staging.id()).get(&index)?.generation;
+        let reader = staging.leaf_reader(index).filter(|leaf| leaf.generation() == hashed)?;
         let policy = self.policy_of_locked(&state.record).ok()?;
         (!self.replicator.wants_copies(&policy)).then_some(reader)
     }
 
-    /// Hashes leaves, in parallel when there are many.
+    /// Hashes the leaves that are not `known`, in parallel when there are many. Returns all in order.
     pub(crate) fn hash_leaves(
         &self,
-        profile: &Profile,
         staging: &Staging,
         dirty: &[u64],
-        known: &BTreeMap<u64, (u64, Link)>,
-    ) -> Result<Vec<(u64, Link, Option<Bytes>)>, VfsError> {
-        let one = |index: u64, buffer: &mut Vec<u8>| {
-            if let Some((generation, link)) = known.get(&index)
-                && *generation == staging.generation(index)
-            {
-                return Ok((index, *link, None));
-            }
-            staging.read_leaf(index, buffer)?;
-            self.count_hashed(buffer.len() as u64);
-            let (link, block) = leaf(profile, buffer);
-            // Keep an in-memory leaf for the pack, to avoid reading it twice.
-            let block =
-                block.or_else(|| staging.is_in_memory().then(|| std::mem::take(buffer).into()));
-            Ok::<_, VfsError>((index, link, block))
-        };
-        let threads = self.options.hash_threads.clamp(1, dirty.len().div_ceil(4).max(1));
-        if threads == 1 {
-            let mut buffer = Vec::new();
-            return dirty.iter().map(|index| one(*index, &mut buffer)).collect();
-        }
-        let part = dirty.len().div_ceil(threads);
-        let parts: Vec<_> = dirty.chunks(part).collect();
-        let hashed = crate::runtime::in_parallel(&parts, |indexes| {
-            let mut buffer = Vec::new();
-            indexes.iter().map(|index| one(*index, &mut buffer)).collect::<Result<Vec<_>, _>>()
-        });
+        known: &BTreeMap<u64, LeafHash>,
+    ) -> Result<Vec<HashedLeaf>, VfsError> {
         let mut all = Vec::with_capacity(dirty.len());
-        for part in hashed {
-            all.extend(part?);
+        let mut unknown = Vec::new();
+        for &index in dirty {
+            match known.get(&index).filter(|hash| hash.generation == staging.generation(index)) {
+                Some(&hash) => all.push(HashedLeaf { index, hash, block: None }),
+                None => unknown.push(index),
+            }
         }
+        let batch_len = self.hash_batch_len();
+        let hash_part = |indexes: &&[u64]| {
+            let batches = indexes.chunks(batch_len).map(|batch| self.hash_batch(staging, batch));
+            batches.collect::<Result<Vec<_>, _>>()
+        };
+        let part_len = unknown.len().div_ceil(self.options.hash_threads.max(1));
+        let parts: Vec<_> = unknown.chunks(part_len.max(4).next_multiple_of(batch_len)).collect();
+        let hashed = match parts.as_slice() {
+            [only] => vec![hash_part(only)],
+            parts => crate::runtime::in_parallel(parts, hash_part),
+        };
+        for part in hashed {
+            all.extend(part?.into_iter().flatten());
+        }
+        all.sort_by_key(|leaf| leaf.index);
         Ok(all)
+    }
+
+    fn hash_batch(&self, staging: &Staging, indexes: &[u64]) -> Result<Vec<HashedLeaf>, VfsError> {
+        let profile = &self.options.profile;
+        let leaf_size = u64::from(profile.chunk_size);
+        let mut buffers = Vec::with_capacity(indexes.len());
+        for index in indexes {
+            let len = staging.len().saturating_sub(index * leaf_size).min(leaf_size);
+            let mut buffer = Buffer::with_capacity(len as usize);
+            staging.read_leaf(*index, &mut buffer)?;
+            self.count_hashed(len);
+            buffers.push(buffer);
+        }
+        let data: Vec<&[u8]> = buffers.iter().map(AsRef::as_ref).collect();
+        let encoded = encode_leaves(profile, &data);
+        let in_memory = staging.is_in_memory();
+        let hashed =
+            |((&index, buffer), (link, block)): ((&u64, Buffer), (Link, Option<Bytes>))| {
+                let checksum = (!in_memory).then(|| Checksum::of(&buffer));
+                let hash = LeafHash { generation: staging.generation(index), link, checksum };
+                // Keep an in-memory leaf for the pack, to avoid reading it twice.
+                HashedLeaf {
+                    index,
+                    hash,
+                    block: block.or_else(|| in_memory.then(|| buffer.freeze())),
+                }
+            };
+        Ok(indexes.iter().zip(buffers).zip(encoded).map(hashed).collect())
     }
 }
