@@ -362,6 +362,20 @@ impl Replicator {
         Arc::clone(&self.shared.fetcher).bring(wanted)
     }
 
+    /// Like [`Replicator::bring`], but also ends when [`Replicator::downloaded`] has the block.
+    pub(crate) fn await_readable(
+        &self,
+        wanted: Wanted,
+    ) -> impl Future<Output = Result<(), ReplicationError>> + Send + use<> {
+        Arc::clone(&self.shared.fetcher).await_readable(wanted)
+    }
+
+    /// Returns a verified block that is still being stored. Look here before the store, so that
+    /// the block cannot move between the two lookups.
+    pub(crate) fn downloaded(&self, id: &Cid) -> Option<Bytes> {
+        self.shared.fetcher.downloaded(id)
+    }
+
     /// Starts a demand fetch of a block that a reader will wait for. Never blocks.
     pub fn begin(&self, wanted: Wanted) {
         self.shared.fetcher.begin(wanted);

@@ -141,8 +141,9 @@ impl Entry {
         let closed = Arc::clone(&self.closed);
         self.confirms_slowly =
             kind_named(backend.kind()).is_some_and(|kind| !kind.confirmation_time.is_zero());
-        self.prefetch_permits =
-            Arc::new(Semaphore::new(backend.capabilities().parallel_puts.max(1)));
+        // Three quarters of the calls that the backend's limiter admits.
+        let prefetches = backend.capabilities().parallel_puts.max(1) * 3 / 2;
+        self.prefetch_permits = Arc::new(Semaphore::new(prefetches));
         let metered = Arc::new(Wrapped::new(backend, Spending::new(Arc::clone(&self.meter))));
         let switched = Arc::new(Wrapped::new(metered, ReadOnly::new(closed)));
         let gated = Arc::new(Wrapped::new(switched, WriteGate(Arc::clone(&self.gate))));

@@ -2,6 +2,9 @@
 //!
 //! Concurrent requests for a block share one download, called a flight. A prefetch is a flight that
 //! no reader waits for yet; permits bound the memory that prefetches use.
+//!
+//! A flight ends when its block is stored. Readers get a large leaf before that, as soon as it is
+//! verified, if the flight has permits for the memory that it then holds.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -17,6 +20,7 @@ use super::hedged_read::{HedgedRead, ReadOutcome};
 use super::local_writer::LocalWriter;
 use super::pack_locks::PackLocks;
 use super::replica_locations::Whereabouts;
+use super::verifier::Verifier;
 use crate::backends::{Backend, ErrorKind};
 use crate::content::{ContentError, inline_block, walk_post_order};
 use crate::metadata::EventKind;
@@ -40,6 +44,8 @@ const LEAF_BYTES: u64 = 1 << 20;
 const NODE_BYTES: u64 = 48 << 10;
 /// Bytes of memory represented by one prefetch permit.
 const PERMIT_BYTES: u64 = 4 << 10;
+/// A smaller block is stored too quickly for a reader to gain from having it earlier.
+const MIN_EARLY_BYTES: usize = 256 << 10;
 
 /// How long a follower's read waits for the writer's upload, and the bounds of the pause between tries.
 const UPLOAD_WAIT: Duration = Duration::from_mins(1);
@@ -75,6 +81,7 @@ pub(crate) struct Fetcher {
     pub registry: Arc<Registry>,
     pub hedges: HedgeBudget,
     pub local_writer: Arc<LocalWriter>,
+    verifier: Arc<Verifier>,
     pub suspects: SuspectReplicas,
     pub pack_locks: PackLocks,
     policies: Arc<PolicyBook>,
@@ -94,6 +101,8 @@ type FetchResult = Result<Bytes, String>;
 #[derive(Clone)]
 struct Flight {
     landed: watch::Receiver<Option<FetchResult>>,
+    /// The verified block, while it is being stored.
+    early: watch::Receiver<Option<Bytes>>,
     /// Set once a reader waits for the block.
     urgent: Arc<watch::Sender<bool>>,
 }
@@ -103,8 +112,25 @@ struct FlightGuard {
     fetcher: Arc<Fetcher>,
     wanted: Wanted,
     landed: watch::Sender<Option<FetchResult>>,
+    early: watch::Sender<Option<Bytes>>,
     answer: FetchResult,
-    _permits: Vec<OwnedSemaphorePermit>,
+    permits: Vec<OwnedSemaphorePermit>,
+}
+
+impl FlightGuard {
+    /// Hands a verified block to its readers before it is stored.
+    fn serve_early(&mut self, data: &Bytes) {
+        if data.len() < MIN_EARLY_BYTES || self.wanted.cid.codec() != cid::RAW {
+            return;
+        }
+        if self.permits.is_empty() {
+            let permits = Arc::clone(&self.fetcher.permits);
+            self.permits.extend(permits.try_acquire_many_owned(permits_for(data.len() as u64)));
+        }
+        if !self.permits.is_empty() {
+            self.early.send_replace(Some(data.clone()));
+        }
+    }
 }
 
 impl Drop for FlightGuard {
@@ -134,6 +160,7 @@ impl Fetcher {
         };
         Self {
             local_writer: LocalWriter::new(Arc::clone(&store), calls.bridge.clone()),
+            verifier: Verifier::new(calls.bridge.clone()),
             store,
             registry,
             hedges: HedgeBudget::default(),
@@ -212,13 +239,44 @@ impl Fetcher {
         self.download(wanted, true).await
     }
 
+    /// Like [`Fetcher::bring`], but also ends when [`Fetcher::downloaded`] has the block.
+    pub async fn await_readable(self: Arc<Self>, wanted: Wanted) -> Result<(), ReplicationError> {
+        let id = wanted.cid;
+        let Flight { landed, mut early, .. } = self.run_flight(wanted, Vec::new(), true);
+        let is_early = async { early.wait_for(Option::is_some).await.is_ok() };
+        tokio::select! {
+            biased;
+            true = is_early => Ok(()),
+            answer = self.await_landing(id, landed) => answer.map(drop),
+        }
+    }
+
+    /// Returns a verified block that is still being stored.
+    pub fn downloaded(&self, id: &Cid) -> Option<Bytes> {
+        self.flights.lock().get(id)?.early.borrow().clone()
+    }
+
+    /// Returns whether downloaded bytes match their CID.
+    pub async fn is_intact(&self, id: &Cid, data: &Bytes) -> bool {
+        let in_flight = self.flights.lock().len();
+        self.verifier.is_intact(Block { cid: *id, data: data.clone() }, in_flight).await
+    }
+
     async fn download(
         self: &Arc<Self>,
         wanted: Wanted,
         urgent: bool,
     ) -> Result<Bytes, ReplicationError> {
         let id = wanted.cid;
-        let mut landed = self.run_flight(wanted, Vec::new(), urgent).landed;
+        let landed = self.run_flight(wanted, Vec::new(), urgent).landed;
+        self.await_landing(id, landed).await
+    }
+
+    async fn await_landing(
+        &self,
+        id: Cid,
+        mut landed: watch::Receiver<Option<FetchResult>>,
+    ) -> Result<Bytes, ReplicationError> {
         let answer = tokio::select! {
             biased;
             landed = landed.wait_for(Option::is_some) => landed.ok().and_then(|a| a.clone()),
@@ -274,16 +332,18 @@ impl Fetcher {
             }
             Entry::Vacant(none) => {
                 let (sender, landed) = watch::channel(None);
+                let (early_sender, early) = watch::channel(None);
                 let urgent = Arc::new(watch::Sender::new(urgent));
                 let told = urgent.subscribe();
                 let guard = FlightGuard {
                     fetcher: Arc::clone(self),
                     wanted,
                     landed: sender,
+                    early: early_sender,
                     answer: Err("the read was interrupted".to_owned()),
-                    _permits: permits,
+                    permits,
                 };
-                let flight = none.insert(Flight { landed, urgent }).clone();
+                let flight = none.insert(Flight { landed, early, urgent }).clone();
                 self.calls.bridge.spawn(run_flight(guard, told));
                 flight
             }
@@ -347,18 +407,26 @@ impl Fetcher {
         }
     }
 
-    async fn fetch_remote(&self, wanted: &Wanted, urgent: watch::Receiver<bool>) -> FetchResult {
-        // An earlier download may have completed since the caller's local lookup.
-        let (store, id) = (Arc::clone(&self.store), wanted.cid);
-        let here = self.calls.bridge.spawn_blocking(move || match store.contains(&id) {
-            Ok(true) => store.get(&id),
-            _ => Ok(None),
-        });
-        let rotten = match here.await {
-            Ok(Ok(Some(data))) => return Ok(data),
-            Ok(Err(StoreError::Corrupt { .. } | StoreError::SegmentMissing { .. })) => true,
-            _ => false,
-        };
+    async fn fetch_remote(
+        &self,
+        flight: &mut FlightGuard,
+        urgent: watch::Receiver<bool>,
+    ) -> FetchResult {
+        let wanted = &flight.wanted.clone();
+        // An earlier download may have completed since the caller's local lookup. Only then is a
+        // thread needed; otherwise neighbouring leaves stay together, and share a request.
+        let mut rotten = false;
+        if matches!(self.store.contains(&wanted.cid), Ok(true)) {
+            let store = Arc::clone(&self.store);
+            let id = wanted.cid;
+            match self.calls.bridge.spawn_blocking(move || store.get(&id)).await {
+                Ok(Ok(Some(data))) => return Ok(data),
+                Ok(Err(StoreError::Corrupt { .. } | StoreError::SegmentMissing { .. })) => {
+                    rotten = true;
+                }
+                _ => {}
+            }
+        }
         let outcome = tokio::select! {
             biased;
             () = self.calls.stop.cancelled() => return Err("the volume is being unmounted".to_owned()),
@@ -367,6 +435,12 @@ impl Fetcher {
         let ReadOutcome { answer, wrong } = outcome;
         let data = answer?;
         telemetry::metrics().replication_blocks_fetched.inc();
+        // A reader that found a corrupt copy waits for its repair.
+        if !rotten {
+            flight.serve_early(&data);
+        }
+        let block = Block { cid: wanted.cid, data: data.clone() };
+        self.local_writer.store_verified(block.clone()).await;
         if rotten {
             let (store, events, id) = (Arc::clone(&self.store), self.events.clone(), wanted.cid);
             self.calls.bridge.spawn_blocking(move || {
@@ -381,7 +455,6 @@ impl Fetcher {
                 }
             });
         }
-        let block = Block { cid: wanted.cid, data: data.clone() };
         for place in wrong {
             let repairing = self.repair(place, block.clone());
             self.calls.bridge.spawn(repairing);
@@ -404,7 +477,7 @@ impl Fetcher {
                 && outcome.answer.is_err()
                 && whereabouts.is_replicated()
                 && let Some(data) = peers.block(&wanted.cid).await
-                && self.local_writer.check(&wanted.cid, &data).await
+                && self.is_intact(&wanted.cid, &data).await
             {
                 outcome.answer = Ok(data);
             }
@@ -469,7 +542,8 @@ fn checked(read: Result<Option<Bytes>, StoreError>) -> Result<Option<Bytes>, Rep
 }
 
 async fn run_flight(mut guard: FlightGuard, urgent: watch::Receiver<bool>) {
-    guard.answer = guard.fetcher.fetch_remote(&guard.wanted, urgent).await;
+    let fetcher = Arc::clone(&guard.fetcher);
+    guard.answer = fetcher.fetch_remote(&mut guard, urgent).await;
 }
 
 /// Replaces a corrupt block on a backend. Rereads it first, so that a transfer fault does not cause

@@ -127,6 +127,8 @@ impl<'r> HedgedRead<'r> {
                 }
             };
             let (source, answer, took) = answered;
+            // The backend can serve the next prefetch while this one is verified.
+            drop(permit.take());
             let earlier = self.answered(&source);
             if let Some(data) = self.check_response(source, answer, took).await {
                 if hedges > 0 && earlier {
@@ -176,7 +178,7 @@ impl<'r> HedgedRead<'r> {
         at > 0
     }
 
-    /// Verifies a response. Stores and returns valid data, or else records the failure.
+    /// Verifies a response. Returns valid data, or else records the failure.
     async fn check_response(
         &mut self,
         source: ReadSource,
@@ -186,7 +188,7 @@ impl<'r> HedgedRead<'r> {
         let (registry, id) = (&self.fetcher.registry, &self.wanted.cid);
         let suspect = self.wanted.whereabouts.root_at(&source.id);
         let (reason, wrong) = match answer {
-            Ok(data) if self.fetcher.local_writer.check(id, &data).await => {
+            Ok(data) if self.fetcher.is_intact(id, &data).await => {
                 registry.answered(&source.id, data.len() as u64, took);
                 telemetry::metrics().backend_read(source.id.as_str(), data.len() as u64);
                 return Some(data);

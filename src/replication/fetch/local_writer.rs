@@ -1,17 +1,16 @@
-//! Verifies downloaded blocks and writes them to the local store.
+//! Writes downloaded blocks to the local store.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::replication::error::ReplicationError;
 use crate::runtime::Bridge;
 use crate::store::{Kept, LocalStore, PackTicket};
 use crate::telemetry;
-use crate::types::{Block, Cid, cid};
+use crate::types::Block;
 
-/// Verifies downloaded blocks and stores the valid ones locally.
+/// Stores downloaded blocks locally.
 ///
 /// Blocks are flushed in batches in the background. A crash before the flush loses only data that a
 /// backend still holds. The `state` lock is never nested with another.
@@ -34,22 +33,20 @@ impl LocalWriter {
         Arc::new(Self { store, bridge, state: Mutex::default() })
     }
 
-    /// Returns whether `data` matches `id`. If so, also tries to store the block.
-    pub async fn check(self: &Arc<Self>, id: &Cid, data: &Bytes) -> bool {
-        let (writer, block) = (Arc::clone(self), Block { cid: *id, data: data.clone() });
-        // Hashing takes about 1 ms per MiB, so keep it off the async workers.
-        let checked = self.bridge.spawn_blocking(move || writer.store_if_intact(&block));
-        checked.await.unwrap_or_else(|error| {
-            tracing::warn!(%error, cid = %id, "cannot verify a downloaded block; discarding it");
-            false
-        })
+    /// Tries to store a block that matches its CID.
+    pub async fn store_verified(self: &Arc<Self>, block: Block) {
+        let writer = Arc::clone(self);
+        if let Err(error) = self.bridge.spawn_blocking(move || writer.keep(&block)).await {
+            tracing::warn!(%error, "cannot store a downloaded block locally");
+        }
     }
 
-    /// The blocking form of [`Self::check`].
+    /// Returns whether `block` matches its CID. If so, also tries to store it.
     pub fn store_if_intact(self: &Arc<Self>, block: &Block) -> bool {
-        if cid::verify(&block.cid, &block.data) != cid::Verdict::Match {
-            return false;
-        }
+        block.is_intact().then(|| self.keep(block)).is_some()
+    }
+
+    fn keep(self: &Arc<Self>, block: &Block) {
         match self.store.keep(block) {
             Ok(Kept::Repaired(ticket)) => {
                 telemetry::metrics().replication_repairs.inc();
@@ -61,7 +58,6 @@ impl LocalWriter {
                 tracing::warn!(%error, cid = %block.cid, "cannot store a downloaded block locally");
             }
         }
-        true
     }
 
     fn sync_later(self: &Arc<Self>, ticket: PackTicket) {

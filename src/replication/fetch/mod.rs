@@ -9,3 +9,4 @@ mod neighbours;
 mod pack_locks;
 pub(super) mod prefetch;
 pub(super) mod replica_locations;
+mod verifier;

@@ -250,9 +250,9 @@ fn prefetch_yields_to_demand_and_never_blocks() {
     let ahead = |id: &Cid| replicator.ahead(&small(id), false);
     let (last, others) = all[1..].split_last().unwrap();
     assert!(others.iter().filter(|id| ahead(id)).count() > 20, "prefetch calls do not block");
-    // Prefetches occupy eight of the backend's 16 request slots, leaving slots free for readers.
-    eventually("prefetch reaches its concurrency limit", || watch.now.load(Ordering::SeqCst) == 8);
-    // Prefetch this block only now, so that it cannot be among the first eight.
+    // Prefetches occupy twelve of the backend's 16 request slots, leaving slots free for readers.
+    eventually("prefetch reaches its concurrency limit", || watch.now.load(Ordering::SeqCst) == 12);
+    // Prefetch this block only now, so that it cannot be among the first twelve.
     assert!(ahead(last));
     *watch.delay.lock() = Duration::ZERO;
     world.complete(replicator.bring(wanted(&world, &root, &all[0]))).unwrap();

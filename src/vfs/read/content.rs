@@ -163,7 +163,8 @@ impl Vfs {
 
     /// Reads the data of one leaf, starting at `offset` within it.
     fn read_leaf(&self, id: &Cid, offset: u64, buf: &mut [u8]) -> Result<(), VfsError> {
-        if id.codec() == cid::RAW {
+        // The store may be busy with writing this very block.
+        if id.codec() == cid::RAW && self.replicator.downloaded(id).is_none() {
             match self.store.read(id, offset, buf) {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}

@@ -105,14 +105,15 @@ impl Vfs {
                 // Fetch into the store first, so that waiting requests hold blocks in memory only
                 // during the transfer.
                 if !again {
-                    let fetches = missing_blocks.iter().map(|wanted| {
-                        let fetches = replicator.bring(wanted.clone());
-                        async { fetches.await.map(drop) }
-                    });
+                    let fetches = missing_blocks
+                        .iter()
+                        .map(|wanted| replicator.await_readable(wanted.clone()));
                     try_join_all(fetches).await?;
                     let mut kept = true;
                     for wanted in &missing_blocks {
-                        kept = kept && store.contains(&wanted.cid)?;
+                        let id = &wanted.cid;
+                        kept =
+                            kept && (replicator.downloaded(id).is_some() || store.contains(id)?);
                     }
                     if kept {
                         return Ok(());
@@ -258,6 +259,9 @@ impl Vfs {
             None => return self.replicator.fetch(id).map_err(failed),
             Some(Some(data)) => return Ok(data),
             Some(None) => {}
+        }
+        if let Some(data) = self.replicator.downloaded(id) {
+            return Ok(data);
         }
         if let Some(data) = self.replicator.here(id).map_err(failed)? {
             return Ok(data);

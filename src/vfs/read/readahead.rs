@@ -1,11 +1,11 @@
 //! Readahead for sequential reads of files that are not stored locally.
 //!
 //! The algorithm follows the kernel's (mm/readahead.c). The second consecutive read prefetches one
-//! leaf. Each time the reader enters the most recent window, a window twice as large is requested
-//! after it. A seek or a close ends the sequence: fetches in flight complete and are kept, but no
+//! leaf. Each time the reader enters the most recent window, a window four times as large is
+//! requested after it. Once the window has its full size, it is requested ever earlier. A seek or a close ends the sequence: fetches in flight complete and are kept, but no
 //! more are started.
 //!
-//! Readahead never blocks; when memory is short, the window shrinks. For a local file, it costs
+//! Readahead never blocks; when memory is short, it requests part of a window. For a local file, it costs
 //! three comparisons per read.
 
 use std::ops::Range;
@@ -15,9 +15,13 @@ use parking_lot::Mutex;
 use crate::replication::Whereabouts;
 use crate::types::Cid;
 
-/// Maximum window size in bytes. Together with the window being read, up to twice as much is in
-/// flight.
+/// Maximum window size in bytes.
 const MAX_WINDOW: u64 = 8 << 20;
+/// How much earlier a window may be requested. With it, up to 40 MiB are requested, so that the
+/// line stays busy while some of them are verified and stored.
+const MAX_LEAD: u64 = 24 << 20;
+/// A full window ends at a multiple of this, so that its range requests do not straddle packs.
+const ALIGNMENT: u64 = 4 << 20;
 /// The kernel delivers one reader's requests out of order, so a read up to this many bytes back is
 /// not a seek.
 const REORDER_TOLERANCE: u64 = 8 << 20;
@@ -69,6 +73,8 @@ struct SequentialStream {
     next: u64,
     /// Size of the last window, in bytes.
     window: u64,
+    /// How many bytes before the last window the next one is requested.
+    lead: u64,
     /// End offset of the prefetches so far.
     requested: u64,
     /// A read that reaches this offset triggers the next batch.
@@ -98,10 +104,17 @@ impl SequentialStream {
         if !self.cold || self.next < self.mark {
             return None;
         }
-        self.window = self.window.saturating_mul(2).clamp(leaf, MAX_WINDOW.max(leaf));
+        if self.window >= MAX_WINDOW {
+            self.lead = (self.lead + MAX_WINDOW).min(MAX_LEAD);
+        }
+        self.window = self.window.saturating_mul(4).clamp(leaf, MAX_WINDOW.max(leaf));
         let from = self.requested.max(self.next.next_multiple_of(leaf.max(1)));
-        let to = from.saturating_add(self.window).min(size);
-        self.mark = from;
+        let mut to = from.saturating_add(self.window);
+        if self.window >= MAX_WINDOW && leaf <= ALIGNMENT {
+            to -= to % ALIGNMENT;
+        }
+        let to = to.min(size);
+        self.mark = from.saturating_sub(self.lead);
         (from < to).then(|| {
             self.requested = to;
             from..to
@@ -112,8 +125,10 @@ impl SequentialStream {
     /// be fetched.
     fn record_prefetch(&mut self, batch: &Range<u64>, until: u64, sent: bool) {
         if until < batch.end {
-            // Memory was short: the next read resumes from `until` with a smaller window.
-            (self.requested, self.mark, self.window) = (until, self.next, self.window / 4);
+            // Memory was short. Resume once enough is free again for a full request.
+            self.requested = until;
+            let pause = self.next + (self.window / 2).min(until.saturating_sub(self.next) / 2);
+            self.mark = pause.max(until.saturating_sub(self.lead + self.window));
         } else if sent {
             self.local_batches = 0;
         } else {
@@ -147,12 +162,12 @@ mod tests {
     }
 
     #[test]
-    fn sequential_reads_double_window_up_to_limit() {
+    fn sequential_reads_grow_window_up_to_limit() {
         let mut stream = SequentialStream::default();
         let requested = read_on(&mut stream, 0, 128 << 10, SIZE / (128 << 10));
         let sizes: Vec<u64> =
             requested.iter().map(|batch| (batch.end - batch.start) / LEAF).collect();
-        assert_eq!(sizes[..5], [1, 2, 4, 8, 8]);
+        assert_eq!(sizes[..5], [1, 4, 6, 8, 8]);
         assert!(sizes.iter().all(|leaves| *leaves <= MAX_WINDOW / LEAF), "{sizes:?}");
         assert_eq!(requested[0].start, LEAF);
         assert!(
@@ -160,6 +175,16 @@ mod tests {
             "no range is requested twice: {requested:?}"
         );
         assert_eq!(requested.last().unwrap().end, SIZE, "no range extends past EOF");
+    }
+
+    #[test]
+    fn long_stream_keeps_between_16_and_40_mib_in_flight() {
+        let mut stream = SequentialStream::default();
+        for leaf in 0..200 {
+            read_on(&mut stream, leaf * LEAF, LEAF, 1);
+            let ahead = stream.requested.saturating_sub(stream.next) / LEAF;
+            assert!(ahead <= 40 && (leaf < 16 || ahead >= 16), "{ahead} leaves ahead of {leaf}");
+        }
     }
 
     #[test]
@@ -213,15 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn low_budget_shrinks_window_and_resumes() {
+    fn low_budget_pauses_and_resumes() {
         let mut stream = SequentialStream::default();
-        read_on(&mut stream, 0, LEAF, 5);
-        let window = stream.window;
-        let batch = 8 * LEAF..16 * LEAF;
-        stream.record_prefetch(&batch, 9 * LEAF, true);
-        assert!(stream.window < window);
-        let next = stream.read(&(5 * LEAF..6 * LEAF), SIZE, LEAF, false).unwrap();
-        assert_eq!(next.start, 9 * LEAF);
-        assert!(next.end - next.start <= window);
+        read_on(&mut stream, 0, LEAF, 4);
+        let batch = stream.read(&(4 * LEAF..8 * LEAF), SIZE, LEAF, true).unwrap();
+        let until = batch.start + LEAF;
+        stream.record_prefetch(&batch, until, true);
+        assert_eq!(stream.read(&(8 * LEAF..9 * LEAF), SIZE, LEAF, false), None);
+        let resumed = read_on(&mut stream, 9 * LEAF, LEAF, 3);
+        assert_eq!(resumed[0].start, until);
     }
 }

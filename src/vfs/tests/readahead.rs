@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::support::volume::{SMALL, TestVolume};
+use super::support::volume::{SMALL, TestVolume, wait_until};
 use crate::backends::watched::{Watch, Watched};
 use crate::backends::wrap::{Operation, Wrapped, standard};
 use crate::backends::{Backend, ErrorKind, MemoryBackend, PlaceSettings};
@@ -173,6 +173,20 @@ fn small_cold_read_fetches_one_path_and_leaf() {
             );
         }
     }
+}
+
+#[test]
+fn cold_read_does_not_wait_for_the_local_write() {
+    let cold = Cold::new(Profile::UNIXFS_V1_2025, 32, Duration::ZERO);
+    let id = cold.open();
+    let leaf = cid::of_raw(&cold.data);
+    std::thread::scope(|scope| {
+        let _stalled = cold.world.disk().unwrap().stall_writes();
+        let reader = scope.spawn(|| cold.read(id, 0, cold.data.len()));
+        wait_until(|| reader.is_finished());
+    });
+    wait_until(|| cold.world.vfs().store.contains(&leaf).unwrap());
+    assert_eq!(cold.gets(), 1);
 }
 
 #[test]
