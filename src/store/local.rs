@@ -8,7 +8,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::cache::budget::Budget;
-use super::cache::read_cache::ReadCache;
+use super::cache::read_cache::{ReadCache, Trust};
 use super::disk::{Disk, DiskFile};
 use super::error::StoreError;
 use super::file_pool::system_disk;
@@ -208,15 +208,16 @@ impl LocalStore {
         let inside =
             offset.checked_add(buf.len() as u64).is_some_and(|end| end <= location.len.into());
         if inside && buf.len() == location.len as usize && !ReadCache::is_cacheable(buf.len()) {
-            // Hash in the caller's buffer, which saves a copy on sequential reads.
+            // Verify in the caller's buffer, which saves a copy on sequential reads.
             self.retry_if_moved(cid, location, |location| {
                 self.fill(cid, location, buf, Check::Fast)
             })?;
         } else if let Some(slot) = self.cache.streamed(cid, &location) {
             let mut slot = slot.lock();
             let data = slot.take().map_or_else(|| self.load(cid, location), Ok)?;
+            self.cache.set_verified(&location, Trust::Read);
             self.copy_part(cid, slot.insert(data), offset, buf)?;
-        } else if inside && self.cache.is_verified(&location) {
+        } else if inside && self.cache.was_read(&location) {
             self.files.read(cid, &location, offset, buf)?;
         } else {
             self.copy_part(cid, &self.load(cid, location)?, offset, buf)?;
@@ -447,7 +448,7 @@ impl LocalStore {
         }
         let (locations, ticket) = self.packs.append(blocks, again)?;
         for (block, location) in blocks.iter().zip(&locations) {
-            self.cache.set_verified(location);
+            self.cache.set_verified(location, Trust::Stored);
             self.cache.put(&block.cid, &block.data);
         }
         self.note_used(blocks.iter().map(|block| block.data.len() as u64 + 40).sum());
@@ -542,8 +543,16 @@ impl LocalStore {
         check: Check,
     ) -> Result<(), StoreError> {
         self.files.read(cid, location, 0, buf)?;
+        let is_fast = check == Check::Fast;
+        let may_have_checksum =
+            is_fast && Checksum::is_kept_for(buf.len()) && !self.cache.is_corrupt(location);
+        let checksum = if may_have_checksum { self.checksum_of(cid)? } else { None };
+        let passes = match checksum {
+            Some(checksum) => Checksum::of(buf) == checksum,
+            None => is_fast && self.cache.was_read(location),
+        };
         // After a mismatch the hash decides, because the checksum itself may be the damaged part.
-        if check == Check::Hash || !self.passes_fast_check(cid, location, buf)? {
+        if !passes {
             let metrics = telemetry::metrics();
             metrics.store_blocks_verified.inc();
             if cid::verify(cid, buf) != cid::Verdict::Match {
@@ -554,23 +563,10 @@ impl LocalStore {
                 return Err(StoreError::Corrupt { cid: *cid, segment, offset });
             }
         }
-        self.cache.set_verified(location);
+        // Checking a checksum again is cheap, so an upload does not spare the first reader that.
+        let trust = if is_fast && checksum.is_none() { Trust::Read } else { Trust::Stored };
+        self.cache.set_verified(location, trust);
         Ok(())
-    }
-
-    fn passes_fast_check(
-        &self,
-        cid: &Cid,
-        location: &Location,
-        data: &[u8],
-    ) -> Result<bool, StoreError> {
-        if Checksum::is_kept_for(data.len())
-            && !self.cache.is_corrupt(location)
-            && let Some(checksum) = self.checksum_of(cid)?
-        {
-            return Ok(Checksum::of(data) == checksum);
-        }
-        Ok(self.cache.is_verified(location))
     }
 
     pub(crate) fn checksum_of(&self, cid: &Cid) -> Result<Option<Checksum>, StoreError> {

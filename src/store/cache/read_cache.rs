@@ -33,9 +33,18 @@ impl Weighter<Cid, Bytes> for ByteWeighter {
 /// A large block, locked while it is read and hashed.
 type Slot = Arc<Mutex<Option<Bytes>>>;
 
+/// How far a verified location is trusted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Trust {
+    /// It had the right bytes, so it need not be stored again. A reader still checks it.
+    Stored,
+    /// A reader has checked it, so parts of it may be read without the rest.
+    Read,
+}
+
 pub(crate) struct ReadCache {
     /// Keyed by location instead of CID, because a block that moved must be verified again.
-    verified: Cache<(SegmentId, u64), ()>,
+    verified: Cache<(SegmentId, u64), Trust>,
     /// The locations that failed their hash. Their checksums are no longer trusted.
     corrupt: Cache<(SegmentId, u64), ()>,
     blocks: Cache<Cid, Bytes, ByteWeighter>,
@@ -62,8 +71,16 @@ impl ReadCache {
         self.verified.get(&(location.segment, location.offset)).is_some()
     }
 
-    pub fn set_verified(&self, location: &Location) {
-        self.verified.insert((location.segment, location.offset), ());
+    pub fn was_read(&self, location: &Location) -> bool {
+        self.verified.get(&(location.segment, location.offset)) == Some(Trust::Read)
+    }
+
+    /// Never lowers the trust.
+    pub fn set_verified(&self, location: &Location, trust: Trust) {
+        let key = (location.segment, location.offset);
+        if self.verified.get(&key) < Some(trust) {
+            self.verified.insert(key, trust);
+        }
     }
 
     pub fn is_corrupt(&self, location: &Location) -> bool {
@@ -87,7 +104,7 @@ impl ReadCache {
         if let Some((_, slot)) = streamed.iter().find(|(of, _)| of == cid) {
             return Some(Arc::clone(slot));
         }
-        if Self::is_cacheable(location.len as usize) || self.is_verified(location) {
+        if Self::is_cacheable(location.len as usize) || self.was_read(location) {
             return None;
         }
         let slot = Slot::default();

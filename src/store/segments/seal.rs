@@ -9,6 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::runtime::failpoint;
+use crate::store::cache::read_cache::Trust;
 use crate::store::error::StoreError;
 use crate::store::index::{IndexChange, Location};
 use crate::store::local::LocalStore;
@@ -230,7 +231,7 @@ impl LocalStore {
         for item in items {
             let (staging, leaves) = &**item;
             for leaf in leaves {
-                self.cache.set_verified(&location_of(staging, leaf));
+                self.cache.set_verified(&location_of(staging, leaf), Trust::Stored);
             }
         }
         telemetry::metrics().store_bytes_written.inc_by(bytes);

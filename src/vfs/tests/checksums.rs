@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt;
 
 use super::support::volume::TestVolume;
 use crate::content::Profile;
-use crate::store::StoreError;
+use crate::store::{LocalStore, StoreError};
 use crate::types::{Block, Cid, FileKind, Ino, Name, cid};
 use crate::vfs::OpenOptions;
 
@@ -30,16 +30,33 @@ fn large_blocks(world: &TestVolume) -> [Cid; 3] {
     [cid::of_raw(&bytes[..MIB]), cid::of_raw(&bytes[MIB..]), packed.cid]
 }
 
+fn damage(store: &LocalStore, id: &Cid) {
+    let location = store.locate(id).unwrap().unwrap();
+    let file = std::fs::File::options().write(true).open(store.segment_path(location.segment));
+    file.unwrap().write_all_at(b"damage", location.offset + 5000).unwrap();
+}
+
 #[test]
 fn block_that_rots_after_its_commit_is_not_served_or_uploaded() {
     let world = volume();
     let store = &world.vfs().store;
     for id in large_blocks(&world) {
-        let location = store.locate(&id).unwrap().unwrap();
-        let file = std::fs::File::options().write(true).open(store.segment_path(location.segment));
-        file.unwrap().write_all_at(b"damage", location.offset + 5000).unwrap();
-        assert!(matches!(store.get(&id), Err(StoreError::Corrupt { .. })));
+        // An upload has read it intact.
+        store.get(&id).unwrap().unwrap();
+        damage(store, &id);
         assert!(matches!(store.read(&id, 0, &mut [0; 10]), Err(StoreError::Corrupt { .. })));
+        assert!(matches!(store.get(&id), Err(StoreError::Corrupt { .. })));
+    }
+}
+
+#[test]
+fn whole_read_checks_a_block_that_was_read_before() {
+    let world = volume();
+    let store = &world.vfs().store;
+    for id in large_blocks(&world) {
+        assert!(store.read(&id, 0, &mut [0; 10]).unwrap());
+        damage(store, &id);
+        assert!(matches!(store.get(&id), Err(StoreError::Corrupt { .. })));
     }
 }
 

@@ -452,3 +452,25 @@ fn corrupt_backend_metadata_is_uploaded_again() {
     let found = snapshot(&mount.path("tree"));
     assert!(difference(&original, &found).is_empty());
 }
+
+#[test]
+fn damage_in_the_mount_that_wrote_a_file_is_not_served() {
+    let Some(world) = World::mountable("corruption::same_mount") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2,max=2");
+    let mount = volume.mount();
+    let mut data = vec![0; 9 << 20];
+    fastrand::Rng::with_seed(1).fill(&mut data);
+    fs::write(mount.path("file"), &data).unwrap();
+    world.cairn(&[Path::new("sync"), &mount.at]).ok();
+    let segments = files(&volume.dir.join("store/segments"));
+    assert!(!segments.is_empty());
+    segments.iter().for_each(|segment| flip(segment));
+    let file = fs::File::open(mount.path("file")).unwrap();
+    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+    let middle = data.len() / 2;
+    let mut part = [0; 4096];
+    file.read_exact_at(&mut part, middle as u64).unwrap();
+    assert!(part == data[middle..][..4096]);
+    drop(file);
+    mount.umount().ok();
+}
