@@ -15,7 +15,7 @@
 //! | `engine_cache` | 1/8, `store.engine_cache_bytes` | cache eviction |
 //! | `engine_writes` | 5/32 | memtables are flushed |
 //! | sending | 1/8 | smaller upload batches, of at least one block per uploader |
-//! | ahead | 3/32 | fewer prefetched blocks, but at least one |
+//! | ahead | 3/32 | fewer prefetched blocks, but at least one; the other downloads from a backend wait at the same limit |
 //! | checkpoint | 1/32 | one 2 MiB row group per table |
 //! | program | 3/32 | covers code, stacks, length-bounded queues and allocator overhead |
 

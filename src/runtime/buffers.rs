@@ -17,8 +17,8 @@ const MIB: usize = 1 << 20;
 pub(crate) const ALIGNMENT: usize = 4096;
 /// A request for up to this many bytes would waste most of a pooled buffer.
 const MAX_UNPOOLED: usize = MIB / 2;
-/// The limit of a process that has opened no volume.
-const DEFAULT_LIMIT: usize = 32 * MIB;
+/// The limit of a process that has opened no volume, as with the default memory budget.
+const DEFAULT_LIMIT: usize = 144 * MIB;
 const MAX_IDLE_TIME: Duration = Duration::from_secs(3);
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new(DEFAULT_LIMIT));
@@ -85,6 +85,10 @@ impl Pool {
 /// Sets the bytes of all buffers above which idle ones are freed.
 pub(crate) fn set_limit(bytes: usize) {
     POOL.lock().limit_bytes = bytes;
+}
+
+pub(crate) fn limit() -> usize {
+    POOL.lock().limit_bytes
 }
 
 /// Frees the buffers that have not been used recently, or exceed the limit.

@@ -9,14 +9,13 @@ use std::process::Command;
 use crate::cli::output::print_stderr;
 
 /// Limits the number of arenas, because each retains its peak allocation. Fixes the mmap threshold
-/// so that it cannot grow and large buffers are unmapped when freed; it is above the size of the
-/// HTTP client's read buffers, which would otherwise be fresh memory for each read. Raises the per-thread cache
+/// so that it cannot grow and large buffers are unmapped when freed. Raises the per-thread cache
 /// above the default of 7 chunks per size, at a cost of at most 2 MiB.
 const SETTINGS: [(&str, &str); 4] = [
     ("GLIBC_TUNABLES", "glibc.malloc.tcache_count=64"),
     ("MALLOC_ARENA_MAX", "2"),
-    ("MALLOC_MMAP_THRESHOLD_", "1048576"),
-    ("MALLOC_TRIM_THRESHOLD_", "4194304"),
+    ("MALLOC_MMAP_THRESHOLD_", "262144"),
+    ("MALLOC_TRIM_THRESHOLD_", "1048576"),
 ];
 
 /// Returns the settings that the environment does not already define.

@@ -4,7 +4,7 @@
 //! no reader waits for yet; permits bound the memory that prefetches use.
 //!
 //! A flight ends when its block is stored. Readers get a large leaf before that, as soon as it is
-//! verified, if the flight has permits for the memory that it then holds.
+//! verified.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -15,6 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use super::demand_budget::DemandBudget;
 use super::hedge_budget::HedgeBudget;
 use super::hedged_read::{HedgedRead, ReadOutcome};
 use super::local_writer::LocalWriter;
@@ -80,6 +81,7 @@ pub(crate) struct Fetcher {
     store: Arc<LocalStore>,
     pub registry: Arc<Registry>,
     pub hedges: HedgeBudget,
+    pub demand_budget: DemandBudget,
     pub local_writer: Arc<LocalWriter>,
     verifier: Arc<Verifier>,
     pub suspects: SuspectReplicas,
@@ -117,22 +119,6 @@ struct FlightGuard {
     permits: Vec<OwnedSemaphorePermit>,
 }
 
-impl FlightGuard {
-    /// Hands a verified block to its readers before it is stored.
-    fn serve_early(&mut self, data: &Bytes) {
-        if data.len() < MIN_EARLY_BYTES || self.wanted.cid.codec() != cid::RAW {
-            return;
-        }
-        if self.permits.is_empty() {
-            let permits = Arc::clone(&self.fetcher.permits);
-            self.permits.extend(permits.try_acquire_many_owned(permits_for(data.len() as u64)));
-        }
-        if !self.permits.is_empty() {
-            self.early.send_replace(Some(data.clone()));
-        }
-    }
-}
-
 impl Drop for FlightGuard {
     fn drop(&mut self) {
         self.fetcher.flights.lock().remove(&self.wanted.cid);
@@ -164,6 +150,7 @@ impl Fetcher {
             store,
             registry,
             hedges: HedgeBudget::default(),
+            demand_budget: DemandBudget::new(ahead_bytes),
             suspects: SuspectReplicas::default(),
             pack_locks: PackLocks::default(),
             policies,
@@ -409,10 +396,11 @@ impl Fetcher {
 
     async fn fetch_remote(
         &self,
-        flight: &mut FlightGuard,
+        flight: &FlightGuard,
         urgent: watch::Receiver<bool>,
     ) -> FetchResult {
-        let wanted = &flight.wanted.clone();
+        let wanted = &flight.wanted;
+        let is_prefetch = !flight.permits.is_empty();
         // An earlier download may have completed since the caller's local lookup. Only then is a
         // thread needed; otherwise neighbouring leaves stay together, and share a request.
         let mut rotten = false;
@@ -430,17 +418,22 @@ impl Fetcher {
         let outcome = tokio::select! {
             biased;
             () = self.calls.stop.cancelled() => return Err("the volume is being unmounted".to_owned()),
-            outcome = self.read_anywhere(wanted, urgent) => outcome,
+            outcome = self.read_anywhere(wanted, is_prefetch, urgent) => outcome,
         };
-        let ReadOutcome { answer, wrong } = outcome;
+        let ReadOutcome { answer, wrong, memory } = outcome;
         let data = answer?;
         telemetry::metrics().replication_blocks_fetched.inc();
-        // A reader that found a corrupt copy waits for its repair.
-        if !rotten {
-            flight.serve_early(&data);
+        // A reader waits for the repair of a corrupt copy, and for memory that no budget covers.
+        if !rotten
+            && (is_prefetch || memory.is_some())
+            && data.len() >= MIN_EARLY_BYTES
+            && wanted.cid.codec() == cid::RAW
+        {
+            flight.early.send_replace(Some(data.clone()));
         }
         let block = Block { cid: wanted.cid, data: data.clone() };
         self.local_writer.store_verified(block.clone()).await;
+        drop(memory);
         if rotten {
             let (store, events, id) = (Arc::clone(&self.store), self.events.clone(), wanted.cid);
             self.calls.bridge.spawn_blocking(move || {
@@ -464,14 +457,20 @@ impl Fetcher {
 
     /// Reads a block from the backends, or else from a cluster's other nodes. A follower may learn of a
     /// file before its upload has ended, and then waits for it.
-    async fn read_anywhere(&self, wanted: &Wanted, urgent: watch::Receiver<bool>) -> ReadOutcome {
+    async fn read_anywhere(
+        &self,
+        wanted: &Wanted,
+        is_prefetch: bool,
+        urgent: watch::Receiver<bool>,
+    ) -> ReadOutcome {
         let whereabouts = &wanted.whereabouts;
         let strategy = whereabouts.strategy().unwrap_or_else(|| self.policies.base().strategy);
         let (start, mut pause) = (Instant::now(), UPLOAD_POLL.0);
         loop {
             let places =
                 self.registry.sources(wanted.bytes, whereabouts, strategy == Strategy::Cost);
-            let mut outcome = HedgedRead::new(self, wanted, urgent.clone()).run(places).await;
+            let mut outcome =
+                HedgedRead::new(self, wanted, is_prefetch, urgent.clone()).run(places).await;
             // A failover rolls back data that is on no backend, so no peer may show it.
             if let Some(peers) = self.registry.peers()
                 && outcome.answer.is_err()
@@ -542,8 +541,7 @@ fn checked(read: Result<Option<Bytes>, StoreError>) -> Result<Option<Bytes>, Rep
 }
 
 async fn run_flight(mut guard: FlightGuard, urgent: watch::Receiver<bool>) {
-    let fetcher = Arc::clone(&guard.fetcher);
-    guard.answer = fetcher.fetch_remote(&mut guard, urgent).await;
+    guard.answer = guard.fetcher.fetch_remote(&guard, urgent).await;
 }
 
 /// Replaces a corrupt block on a backend. Rereads it first, so that a transfer fault does not cause

@@ -18,6 +18,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, sleep_until};
 
+use super::demand_budget::DemandBudget;
 use super::fetcher::{Fetcher, Wanted};
 use crate::backends::{BackendError, ErrorKind};
 use crate::replication::backend::registry::ReadSource;
@@ -29,6 +30,15 @@ use crate::telemetry;
 pub(crate) struct ReadOutcome {
     pub answer: Result<Bytes, String>,
     pub wrong: Vec<ReadSource>,
+    /// Covers the block's memory, unless it is a prefetch.
+    pub memory: Option<OwnedSemaphorePermit>,
+}
+
+struct Response {
+    source: ReadSource,
+    answer: Result<Bytes, BackendError>,
+    took: Duration,
+    memory: Option<OwnedSemaphorePermit>,
 }
 
 /// A request in flight to one backend.
@@ -40,6 +50,8 @@ struct PendingRead {
 pub(crate) struct HedgedRead<'r> {
     fetcher: &'r Fetcher,
     wanted: &'r Wanted,
+    /// Whether the prefetch budget covers the block's memory.
+    is_prefetch: bool,
     /// Set once a reader waits for the block.
     urgent: watch::Receiver<bool>,
     /// Requests in flight, oldest first.
@@ -53,7 +65,12 @@ async fn request(
     source: ReadSource,
     wanted: &Wanted,
     slot: Option<WindowSlot>,
-) -> (ReadSource, Result<Bytes, BackendError>, Duration) {
+    budget: Option<&DemandBudget>,
+) -> Response {
+    let memory = match budget {
+        Some(budget) => budget.admit(&source.id, wanted.bytes).await,
+        None => None,
+    };
     let slot = slot.unwrap_or_else(|| source.downloads.admit_now(wanted.bytes));
     let (start, busy) = (Instant::now(), source.enter());
     let answer = source.backend.get_with_neighbours(&wanted.cid).await;
@@ -62,7 +79,7 @@ async fn request(
     if answer.is_ok() {
         slot.complete();
     }
-    (source, answer, took)
+    Response { source, answer, took, memory }
 }
 
 /// Completes when a reader waits for the block. Never completes if the sender is dropped first.
@@ -73,9 +90,21 @@ async fn wait_until_urgent(urgent: &mut watch::Receiver<bool>) {
 }
 
 impl<'r> HedgedRead<'r> {
-    pub fn new(fetcher: &'r Fetcher, wanted: &'r Wanted, urgent: watch::Receiver<bool>) -> Self {
-        let (pending, tried, wrong) = (Vec::new(), String::new(), Vec::new());
-        Self { fetcher, wanted, urgent, pending, tried, wrong }
+    pub fn new(
+        fetcher: &'r Fetcher,
+        wanted: &'r Wanted,
+        is_prefetch: bool,
+        urgent: watch::Receiver<bool>,
+    ) -> Self {
+        Self {
+            fetcher,
+            wanted,
+            is_prefetch,
+            urgent,
+            pending: Vec::new(),
+            tried: String::new(),
+            wrong: Vec::new(),
+        }
     }
 
     /// Tries `sources` in order. Each call has its own timeout.
@@ -85,6 +114,7 @@ impl<'r> HedgedRead<'r> {
         let mut outstanding = FuturesUnordered::new();
         let (mut may_hedge, mut hedges, mut permit) = (true, 0u32, None);
         let mut urgent = self.urgent.clone();
+        let budget = (!self.is_prefetch).then_some(&self.fetcher.demand_budget);
         self.fetcher.hedges.earn();
         loop {
             if outstanding.is_empty() {
@@ -95,7 +125,7 @@ impl<'r> HedgedRead<'r> {
                 } else {
                     metrics.replication_read_failovers.inc();
                 }
-                outstanding.push(request(self.note_request(source), self.wanted, slot));
+                outstanding.push(request(self.note_request(source), self.wanted, slot, budget));
             }
             let Some(last) = self.pending.last() else { break };
             let (late_at, hangs_at) =
@@ -114,19 +144,19 @@ impl<'r> HedgedRead<'r> {
                     if may_hedge && let Some(source) = waiting.next() {
                         metrics.replication_hedges_sent.inc();
                         hedges += 1;
-                        outstanding.push(request(self.note_request(source), self.wanted, None));
+                        outstanding.push(request(self.note_request(source), self.wanted, None, budget));
                     }
                     continue;
                 }
                 () = sleep_until(hangs_at), if more => {
                     if let Some(source) = waiting.next() {
                         metrics.replication_read_failovers.inc();
-                        outstanding.push(request(self.note_request(source), self.wanted, None));
+                        outstanding.push(request(self.note_request(source), self.wanted, None, budget));
                     }
                     continue;
                 }
             };
-            let (source, answer, took) = answered;
+            let Response { source, answer, took, memory } = answered;
             // The backend can serve the next prefetch while this one is verified.
             drop(permit.take());
             let earlier = self.answered(&source);
@@ -138,14 +168,14 @@ impl<'r> HedgedRead<'r> {
                     let waited = outstanding.since.elapsed();
                     self.fetcher.registry.late(&outstanding.source.id, self.wanted.bytes, waited);
                 }
-                return ReadOutcome { answer: Ok(data), wrong: self.wrong };
+                return ReadOutcome { answer: Ok(data), wrong: self.wrong, memory };
             }
         }
         if self.tried.is_empty() {
             self.tried.push_str("no other backend is reachable");
         }
         let tried = self.tried.trim_end_matches("; ").to_owned();
-        ReadOutcome { answer: Err(tried), wrong: self.wrong }
+        ReadOutcome { answer: Err(tried), wrong: self.wrong, memory: None }
     }
 
     /// Waits until a prefetch may start. Returns `None` as soon as the read becomes a demand fetch.

@@ -1,6 +1,7 @@
 //! Downloads blocks that the local store lacks, with failover, hedged reads and prefetch.
 
 pub(super) mod contents;
+mod demand_budget;
 pub(super) mod fetcher;
 mod hedge_budget;
 mod hedged_read;

@@ -115,3 +115,33 @@ fn large_files_stay_within_budget_for_all_profiles() {
         mount.umount().ok();
     }
 }
+
+#[test]
+fn parallel_cold_reads_stay_within_budget() {
+    const READERS: u64 = 16;
+    let Some(world) = World::mountable("memory::cold_reads") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2,max=2");
+    with_budget(&volume);
+    let content = |seed| {
+        let mut bytes = vec![0; 20 * MIB as usize];
+        fastrand::Rng::with_seed(seed).fill(&mut bytes);
+        bytes
+    };
+    let mount = volume.mount();
+    for seed in 0..READERS {
+        fs::write(mount.path(&seed.to_string()), content(seed)).unwrap();
+    }
+    mount.umount().ok();
+    let segments = volume.dir.join("store/segments");
+    fs::remove_dir_all(&segments).unwrap();
+    fs::create_dir(&segments).unwrap();
+    let mount = volume.mount();
+    std::thread::scope(|scope| {
+        for seed in 0..READERS {
+            let path = mount.path(&seed.to_string());
+            scope.spawn(move || assert!(fs::read(path).unwrap() == content(seed)));
+        }
+    });
+    assert_within(&volume, "read");
+    mount.umount().ok();
+}

@@ -18,6 +18,7 @@ use crate::backends::check;
 use crate::backends::error::BackendError;
 use crate::backends::leaves::Leaves;
 use crate::backends::pacing::is_express;
+use crate::runtime::buffers;
 use crate::types::{Block, Cid};
 
 /// Fewer bytes of leaves are stored as separate objects, which need no repacking when deleted,
@@ -25,8 +26,6 @@ use crate::types::{Block, Cid};
 const MIN_PACK_BYTES: u64 = 8 << 20;
 /// Packs that are being built or uploaded. They are held in memory.
 const UPLOADS: usize = 4;
-/// A directory has no round trip to hide, and a volume often has several.
-const DIRECTORY_UPLOADS: usize = 2;
 /// How long a pack that this process wrote is assumed to exist.
 const FRESH: Duration = Duration::from_mins(1);
 /// Among more than `FEW` unindexed blocks, one in `SAMPLE_STEP` is looked up as a separate object.
@@ -65,7 +64,7 @@ impl LeafPacks {
             if kind == "webdav" { double - double / 16 } else { double.max(MIN_PACK_BYTES) };
         Self {
             pack_bytes: wanted.min(*SIZES.end() as u64),
-            uploads: Semaphore::new(if kind == "dir" { DIRECTORY_UPLOADS } else { UPLOADS }),
+            uploads: Semaphore::new(UPLOADS),
             reserved: Mutex::default(),
             released: Notify::new(),
             fresh: Mutex::default(),
@@ -207,6 +206,13 @@ impl LeafPacks {
         Ok(!cids.iter().any(is_leaf) && backend.found(&cids)?.iter().all(Option::is_none))
     }
 
+    /// Halves the packs in flight if they would take most of the pooled memory, and again for a
+    /// directory, which has no round trip to hide.
+    fn permits_per_pack(&self, backend: &PackBackend) -> u32 {
+        let is_short = 2 * UPLOADS * self.pack_bytes as usize > buffers::limit();
+        1 << (u32::from(is_short) + u32::from(backend.kind == "dir"))
+    }
+
     async fn put_pack(
         &self,
         backend: &PackBackend,
@@ -217,7 +223,12 @@ impl LeafPacks {
         let _permit = if is_express() {
             None
         } else {
-            Some(self.uploads.acquire().await.map_err(|_| backend.contended())?)
+            Some(
+                self.uploads
+                    .acquire_many(self.permits_per_pack(backend))
+                    .await
+                    .map_err(|_| backend.contended())?,
+            )
         };
         let (name, sealed) = backend.seal_leaves(leaves.with_rows(rows), trailer.to_vec()).await?;
         backend.upload(&name, &sealed).await?;
