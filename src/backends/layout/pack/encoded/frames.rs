@@ -92,9 +92,10 @@ fn may_shrink(compressor: &mut Compressor<'_>, data: &[u8]) -> io::Result<bool> 
         return Ok(true);
     }
     let mut sample = Vec::with_capacity(SAMPLES * SAMPLE_BYTES);
-    for (number, stride) in data.chunks_exact(data.len() / SAMPLES).enumerate() {
-        // The position varies, or it would always hit the same part of a database's pages.
-        let start = number * 7919 % (stride.len() - SAMPLE_BYTES);
+    // At regular positions, it could always hit the same part of a database's pages.
+    let mut positions = fastrand::Rng::with_seed(0);
+    for stride in data.chunks_exact(data.len() / SAMPLES) {
+        let start = positions.usize(..stride.len() - SAMPLE_BYTES);
         sample.extend_from_slice(&stride[start..start + SAMPLE_BYTES]);
     }
     Ok(compressor.compress(&sample)?.len() < sample.len())
