@@ -68,6 +68,8 @@ const ROOT: &[&str] = &[
 const UNSAFE: &[&str] = &[
     // Calls sync_file_range(2), which neither rustix nor nix wraps.
     "src/runtime/writeback.rs",
+    // Calls the vector kernels after it has detected their instructions.
+    "src/types/sha256/kernels.rs",
 ];
 
 /// The folder of golden files: on-disk formats as written by earlier versions.

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use super::fsck::fsck;
 use crate::content::Profile;
-use crate::metadata::{EventKind, NewNode};
+use crate::metadata::{CopyState, EventKind, NewNode};
 use crate::protocol::failure::Failure;
 use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 use crate::replication::EventFiles;
@@ -119,6 +120,17 @@ fn read(volume: &Volume, file: &str) -> Vec<u8> {
     data
 }
 
+fn wait_for_verification(volume: &Volume, file: &str) {
+    let root = volume.vfs.link_of(ino_of(volume, file)).unwrap().cid;
+    let copies = || volume.namespace.content(&root).unwrap().unwrap().copies;
+    let start = Instant::now();
+    while copies().iter().any(|copy| !copy.backend.is_local() && copy.state != CopyState::Verified)
+    {
+        assert!(start.elapsed() < Duration::from_mins(2), "{:?}", copies());
+        assert!(!volume.shutdown.wait(Duration::from_millis(10)));
+    }
+}
+
 fn collector(volume: &Volume) -> Collector {
     Collector::new(volume, volume.shutdown.clone())
 }
@@ -147,6 +159,8 @@ fn local_gc_frees_dead_files_and_spares_backends() {
         volume.vfs.unlink(Ino::ROOT, &name(&format!("small-{n}"))).unwrap();
     }
     assert!(volume.drain(None, &mut |_| {}).unwrap());
+    // The verification of an edit reads the previous root, and would download it again.
+    wait_for_verification(&volume, "changed");
     let waiting = is_clean(&volume).reclaimable_bytes.unwrap();
     assert!(waiting > 16 << 20, "{waiting}");
     while collector(&volume).collect().unwrap().unwrap().more {}

@@ -265,7 +265,7 @@ macro_rules! transpose_words {
 const BYTE_SWAP: [i64; 2] = [0x0405_0607_0001_0203, 0x0c0d_0e0f_0809_0a0b];
 
 #[cfg(target_arch = "x86_64")]
-#[expect(clippy::wildcard_imports, reason = "intrinsics")]
+#[allow(clippy::wildcard_imports, reason = "intrinsics")]
 mod avx2 {
     use std::arch::x86_64::*;
     use std::arch::x86_64::{
@@ -347,7 +347,7 @@ mod avx2 {
 }
 
 #[cfg(target_arch = "x86_64")]
-#[expect(clippy::wildcard_imports, reason = "intrinsics")]
+#[allow(clippy::wildcard_imports, reason = "intrinsics")]
 mod avx512 {
     use std::arch::x86_64::*;
     use std::arch::x86_64::{

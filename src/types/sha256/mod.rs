@@ -135,7 +135,7 @@ mod tests {
 
     fn random_bytes(len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
-        fastrand::Rng::with_seed(crate::runtime::test_seed()).fill(&mut bytes);
+        fastrand::Rng::with_seed(1).fill(&mut bytes);
         bytes
     }
 

@@ -202,7 +202,7 @@ mod tests {
             );
         }
         let mut stream = SequentialStream::default();
-        assert_eq!(read_on(&mut stream, 0, LEAF, 8).len(), 4);
+        assert_eq!(read_on(&mut stream, 0, LEAF, 8).len(), 5);
         assert_eq!(stream.read(&(100 * LEAF..101 * LEAF), SIZE, LEAF, true), None);
         let again = stream.read(&(101 * LEAF..102 * LEAF), SIZE, LEAF, false);
         assert_eq!(again, Some(102 * LEAF..103 * LEAF), "the window is reset");

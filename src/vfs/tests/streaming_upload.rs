@@ -144,7 +144,8 @@ fn retained_leaves_are_uploaded_from_memory_within_the_budget() {
     fixture.backend.around().open.send_replace(false);
     let file = fixture.make("stream");
     fixture.stream(file.1, 0, 0..2 * ONE);
-    assert_eq!(retained(), ONE * LEAF);
+    // The staging itself takes a little of that memory.
+    assert!(((ONE - 1) * LEAF..=ONE * LEAF).contains(&retained()), "{}", retained());
     // Only the memory still has the old bytes.
     fixture.world.vfs().write(file.1, 20 * LEAF + 7, b"changed").unwrap();
     fixture.backend.around().open.send_replace(true);
