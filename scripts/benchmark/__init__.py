@@ -1,1 +1,1 @@
-"""The parts of scripts/bench and of the suites that it starts."""
+"""The suites of scripts/bench, and their parts."""

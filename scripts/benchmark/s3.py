@@ -6,31 +6,19 @@ import re
 import secrets
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+
+from .harness import free_port, wait_for
 
 REQUEST = re.compile(rb"(?:GET|PUT|POST|HEAD|DELETE) /\S* HTTP/")
 # On a limited line, the connections take turns in pieces of this size.
 PIECE = 16 << 10
 Chunks = queue.Queue[tuple[float, bytes]]
-
-
-def wait_for(condition: Callable[[], bool], seconds: float = 600, interval: float = 0.05) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit("timed out")
-        time.sleep(interval)
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])
 
 
 class Link:

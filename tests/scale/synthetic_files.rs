@@ -1,4 +1,4 @@
-//! Adds files to a volume that is not mounted, without their data, for `scripts/bench-scale`.
+//! Adds files to a volume that is not mounted, without their data, for `scripts/bench traffic`.
 //!
 //! Usage: `synthetic_files VOLUME BACKEND`. Each line of the standard input describes a content that
 //! the backend already holds: its CID, size, cumulative size and number of blocks. The file of line

@@ -12,7 +12,7 @@ const FAR: Duration = Duration::from_millis(10);
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 /// The size that a forecast assumes for a volume that is smaller than a hundredth of it.
 const EXAMPLE_BYTES: u64 = 100 << 30;
-/// The requests to a bucket that `scripts/bench-scale` counts in its rows `idle` and `trickle`. A
+/// The requests to a bucket that `scripts/bench traffic` counts in its rows `idle` and `trickle`. A
 /// change on its own also costs a checkpoint, which the files of a series share.
 const IDLE_REQUESTS_PER_MONTH: u64 = 30 * 1900;
 const REQUESTS_PER_SEPARATE_CHANGE: u64 = 7;

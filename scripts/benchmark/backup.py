@@ -1,8 +1,7 @@
-#!/usr/bin/env python3
 """Times `cairn backup` beside restic on the same data and disk, both compressed and encrypted.
 
 restic reads a plain directory, and Cairn a mounted volume with the same files. The page cache is
-warm. A restore includes syncing the destination. Needs restic, age-keygen, diff and FUSE.
+warm. A restore includes syncing the destination.
 
 Restore points have no peer, and are measured on a second volume of small files.
 """
@@ -13,30 +12,27 @@ import os
 import random
 import shutil
 import statistics
-import subprocess
+import sys
 import tempfile
 import time
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-MIB = 1 << 20
-Figures = dict[tuple[str, str], list[float]]
+from .harness import MIB, Sample, Table, directory, measure, peak_mib, positive, run
+from .s3 import set_credentials
 
 
-def run(*words: str | Path) -> str:
-    environment = {**os.environ, "RESTIC_PASSWORD": "benchmark"}
-    done = subprocess.run(words, check=True, stdout=subprocess.PIPE, text=True, env=environment)
-    return done.stdout
+def daemon_of(volume: Path) -> int:
+    return int((volume / "lock").read_text().split()[0])
 
 
-def seconds(*commands: list[str | Path]) -> float:
-    os.sync()
-    start = time.monotonic()
-    for command in commands:
-        run(*command)
-    return time.monotonic() - start
+def cost(daemons: list[int], *commands: list[str | Path]) -> Sample:
+    return measure(lambda: [run(*command) for command in commands], lambda: daemons)
+
+
+def seconds(command: list[str | Path]) -> float:
+    return cost([], command)["s"]
 
 
 def files_under(top: Path) -> list[Path]:
@@ -72,7 +68,7 @@ def change_one_percent(plain: Path, mounted: Path, seed: int) -> int:
     return sum(path.stat().st_size for path in chosen)
 
 
-def measure(cairn: str, work: Path, name: str, seed: int, figures: Figures) -> None:
+def measure_round(cairn: str, work: Path, name: str, seed: int, table: Table) -> None:
     plain, mounted, scratch = work / "plain" / name, work / "mount" / name, work / "scratch"
     scratch.mkdir()
     key, out = work / "key", scratch / "out"
@@ -92,26 +88,19 @@ def measure(cairn: str, work: Path, name: str, seed: int, figures: Figures) -> N
     ]
     if seed % 2:
         tools.reverse()
+    daemons = {"cairn": [daemon_of(work / "backups")], "restic": []}
     for tool, target, create, restore in tools:
-        figures[f"{name}: first backup, s", tool].append(seconds(create))
-        figures[f"{name}: stored, MiB", tool].append(size_of(target) / MIB)
-        figures[f"{name}: restore, s", tool].append(seconds(restore, ["sync", "-f", out]))
+        table.add(f"{name}: first backup", tool, cost(daemons[tool], create) | {"MiB stored": size_of(target) / MIB})
+        table.add(f"{name}: restore", tool, cost([], restore, ["sync", "-f", out]))
         run("diff", "-r", plain, out if tool == "cairn" else out / plain.relative_to("/"))
         shutil.rmtree(out)
     changed = change_one_percent(plain, mounted, seed)
     for tool, target, create, _ in tools if changed else []:
         before = size_of(target)
-        figures[f"{name}: backup after a 1 % change, s", tool].append(seconds(create))
-        figures[f"{name}: size of the changed files, MiB", tool].append(changed / MIB)
-        figures[f"{name}: written for them, MiB", tool].append((size_of(target) - before) / MIB)
+        sample = cost(daemons[tool], create)
+        sample |= {"MiB changed": changed / MIB, "MiB stored": (size_of(target) - before) / MIB}
+        table.add(f"{name}: backup after 1 % changed", tool, sample)
     shutil.rmtree(scratch)
-
-
-def peak_mib(volume: Path) -> float:
-    """Returns the peak resident memory of a volume's daemon."""
-    pid = (volume / "lock").read_text().split()[0]
-    status = Path(f"/proc/{pid}/status").read_text()
-    return int(status.split("VmHWM:")[1].split()[0]) / 1024
 
 
 @contextmanager
@@ -123,7 +112,6 @@ def mounted_volume(cairn: str, volume: Path, mount: Path) -> Iterator[None]:
     run(cairn, "mount", mount, "--volume", volume)
     try:
         yield
-        print(f"{volume.name}: the daemon's peak memory was {peak_mib(volume):.0f} MiB")
     finally:
         run(cairn, "umount", mount)
 
@@ -158,15 +146,17 @@ def measure_points(cairn: str, work: Path, files: int, points: int) -> None:
         made = len(json.loads(run(cairn, "--json", "snapshot", "ls", mount))["snapshots"])
         diff = seconds([cairn, "diff", "bench-1", "now", mount])
         restore = seconds([cairn, "restore", mount, "--at", "bench-1"])
+        peak = peak_mib(daemon_of(volume))
     print(
         f"{made} points of {files} files: median {statistics.median(times):.3f} s, slowest "
         f"{max(times):.3f} s; metadata {first:.1f} MiB with one and {last:.1f} MiB with all "
-        f"({last / first:.2f} times); diff with the first {diff:.1f} s, restore {restore:.1f} s"
+        f"({last / first:.2f} times); diff with the first {diff:.1f} s, restore {restore:.1f} s; "
+        f"peak memory {peak:.0f} MiB"
     )
 
 
 def measure_backups(options: argparse.Namespace, work: Path) -> None:
-    figures: Figures = defaultdict(list)
+    table = Table("restic")
     copy_sources(options.source, options.files, work / "plain/sources")
     write_random(options.mib, work / "plain/random")
     run("age-keygen", "-o", work / "key")
@@ -175,33 +165,32 @@ def measure_backups(options: argparse.Namespace, work: Path) -> None:
         run(options.cairn, "checkpoint", "--now", work / "mount")
         for seed in range(options.rounds):
             for name in ("sources", "random"):
-                measure(options.cairn, work, name, seed, figures)
+                measure_round(options.cairn, work, name, seed, table)
     sources = work / "plain/sources"
     print(f"sources: {len(files_under(sources))} files, {size_of(sources) / MIB:.0f} MiB")
-    print("| work (median) | Cairn | restic | Cairn / restic |\n|---|---:|---:|---:|")
-    for row in dict.fromkeys(row for row, _ in figures):
-        ours, theirs = (statistics.median(figures[row, tool]) for tool in ("cairn", "restic"))
-        print(f"| {row} | {ours:.2f} | {theirs:.2f} | {ours / theirs:.2f} |")
+    table.report(options.json)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--cairn", default="target/release/cairn", help="the binary to measure")
-    parser.add_argument("--source", type=Path, default=Path.home() / ".cargo/registry/src")
-    parser.add_argument("--files", type=int, default=50_000, help="files taken from --source")
-    parser.add_argument("--mib", type=int, default=4096, help="size of the random file")
-    parser.add_argument("--rounds", type=int, default=3, help="0 skips the backups")
-    parser.add_argument("--points", type=int, default=100, help="0 skips the restore points")
-    parser.add_argument("--point-files", type=int, default=200_000, help="at least 1000")
-    parser.add_argument("--dir", help="a directory on the disk to measure")
-    options = parser.parse_args()
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--source", type=directory, default=Path.home() / ".cargo/registry/src")
+    parser.add_argument("--files", type=positive, default=50_000, help="files taken from --source")
+    parser.add_argument("--mib", type=positive, default=4096, help="size of the random file")
+    parser.add_argument("--rows", nargs="+", choices=["backups", "points"], default=["backups", "points"])
+    parser.add_argument("--points", type=positive, default=100, help="restore points")
+    parser.add_argument("--point-files", type=positive, default=200_000, help="at least 1000")
+
+
+def programs(options: argparse.Namespace) -> set[str]:
+    return {"restic", "age-keygen"} if "backups" in options.rows else set()
+
+
+def main(options: argparse.Namespace) -> None:
+    if options.point_files < 1000:
+        sys.exit("--point-files must be at least 1000")
+    set_credentials()
     with tempfile.TemporaryDirectory(prefix="cairn-bench.", dir=options.dir) as temporary:
         work = Path(temporary).resolve()
-        if options.rounds:
+        if "backups" in options.rows:
             measure_backups(options, work)
-        if options.points:
+        if "points" in options.rows:
             measure_points(options.cairn, work, options.point_files, options.points)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,9 +1,8 @@
-#!/usr/bin/env python3
 """Counts what large volumes, slow lines and small changes cost on MinIO, 30 ms away.
 
 Each row is measured at its size and at a tenth of it, plain and encrypted, and ends with a recovery
-whose bytes are compared. File contents come from seeds, so no source copy takes space. Needs minio,
-rclone and FUSE.
+whose bytes are compared. File contents come from seeds, so no source copy takes space. With several
+rounds, a cell has the median and the range.
 
   line      one file and a backlog, up and down, beside `rclone copy` on an equal line
   priority  the time of an fsync while a backlog is uploaded
@@ -12,14 +11,16 @@ rclone and FUSE.
   idle      a mount that nobody uses
   volume    write, GC after 1 % was deleted, an outage, the loss of the disk, recovery and refill
   terabytes recovery and GC of a volume in a counting store that synthesises its packs; needs
-            `cargo build --release --example synthetic_files`, and Python's `cryptography` to encrypt
+            `cargo build --profile quickstart --example synthetic_files`, and Python's `cryptography` to encrypt
+
+`trickle` and `idle` first wait 12 minutes for the mount's daily work. With the defaults, a round takes many hours.
 """
 
 import argparse
 import json
+import multiprocessing
 import os
 import random
-import re
 import shutil
 import statistics
 import subprocess
@@ -28,35 +29,24 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-sys.dont_write_bytecode = True
+from .counting_store import FILE_BYTES, CountingStore, SyntheticFile
+from .harness import MIB, PATIENCE, peak_mib, positive, run, wait_for, with_range
+from .s3 import Link, minio, set_credentials
 
-from benchmark.counting_store import FILE_BYTES, CountingStore, SyntheticFile
-from benchmark.s3 import Link, minio, set_credentials, wait_for
-
-MIB = 1 << 20
 PAGE = 4096
 DAY = 86_400
 ROUND_TRIP = 0.03
 # The daily recovery check and GC begin within ten minutes of the mount.
 DAILY_WORK_SECONDS = 720
-# How long a step may take before the run fails.
-PATIENCE = 4 * 3600
 # Whether each column is encrypted, and its share of the row's size.
 COLUMNS = {"plain-tenth": (False, 0.1), "plain": (False, 1.0), "encrypted-tenth": (True, 0.1), "encrypted": (True, 1.0)}
 Figures = Iterator[tuple[str, float]]
-
-
-def run(*words: str | Path, **variables: str) -> str:
-    done = subprocess.run(words, capture_output=True, text=True, timeout=PATIENCE, check=False,
-                          stdin=subprocess.DEVNULL, env=os.environ | variables)
-    if done.returncode:
-        sys.exit(f"{' '.join(map(str, words[:3]))} failed: {done.stdout}{done.stderr}")
-    return done.stdout
 
 
 def peak_mib_of(*words: str | Path) -> float:
@@ -69,12 +59,6 @@ def peak_mib_of(*words: str | Path) -> float:
     if child.returncode:
         sys.exit(f"{' '.join(map(str, words[:2]))} failed")
     return peak
-
-
-def peak_mib(pid: int) -> float:
-    """Returns 0 for a process that has exited."""
-    found = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
-    return int(found[1]) / 1024 if found else 0
 
 
 def seconds(work: Callable[[], object]) -> float:
@@ -431,7 +415,9 @@ def terabytes(site: Site) -> Figures:
 
 def measure(options: argparse.Namespace, port: int, work: Callable[[Site], Figures], column: str) -> dict[str, float]:
     """Runs in a process of its own: a child of another thread would flush the open files when it starts."""
-    figures = {}
+    figures: dict[str, float] = {}
+    if Path(options.work, "stopped").exists():
+        return figures
     with tempfile.TemporaryDirectory(prefix="site", dir=options.work) as home:
         site = Site(options, Path(home), port, *COLUMNS[column])
         try:
@@ -453,49 +439,61 @@ def works_of(row: str, options: argparse.Namespace) -> list[Callable[[Site], Fig
     return [{work.__name__: work for work in (priority, trickle, image, idle, volume, terabytes)}[row]]
 
 
-def arguments() -> argparse.Namespace:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     rows = ["line", "priority", "trickle", "image", "idle", "volume", "terabytes"]
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--cairn", default="target/release/cairn")
-    parser.add_argument("--dir", type=Path, default="/var/tmp", help="needs 2.5 times --gib for each job")
     parser.add_argument("--rows", nargs="+", choices=rows, default=rows)
     parser.add_argument("--columns", nargs="+", choices=COLUMNS, default=list(COLUMNS))
-    parser.add_argument("--jobs", type=int, default=1, help="measurements at once; too many distort the times")
+    parser.add_argument("--jobs", type=positive, default=1, help="measurements at once; too many distort the times")
     parser.add_argument("--minutes", type=float, default=60, help="of priority, trickle, image and idle")
     parser.add_argument("--megabits", nargs="+", type=float, default=[0.5, 2, 20], help="per second, of the lines")
     parser.add_argument("--line-seconds", type=float, default=300, help="for which the files fill a line")
-    parser.add_argument("--small-files", type=int, default=1_000_000, help="of trickle")
-    parser.add_argument("--image-mib", type=int, default=2560)
-    parser.add_argument("--files", type=int, default=200_000, help="of volume")
-    parser.add_argument("--gib", type=float, default=20, help="of volume")
-    parser.add_argument("--synthetic-files", type=int, default=1_000_000, help="of terabytes; each has 10.5 MiB")
-    parser.add_argument("--collected-files", type=int, default=1_000_000, help="of terabytes; with more, GC is left out")
-    parser.add_argument("--synthesiser", default="target/release/examples/synthetic_files")
-    options = parser.parse_args()
-    needs = {"line": "rclone", "terabytes": options.synthesiser}
-    for program in [options.cairn, "minio", *(needs[row] for row in options.rows if row in needs)]:
-        if not shutil.which(program):
-            sys.exit(f"{program} is missing; see src/docs/reference/scale.md")
-    return options
+    parser.add_argument("--small-files", type=positive, default=1_000_000, help="of trickle")
+    parser.add_argument("--image-mib", type=positive, default=2560)
+    parser.add_argument("--files", type=positive, default=200_000, help="of volume")
+    parser.add_argument("--gib", type=float, default=20, help="of volume; --dir needs 2.5 times this for each job")
+    parser.add_argument("--synthetic-files", type=positive, default=1_000_000, help="of terabytes; each has 10.5 MiB")
+    parser.add_argument("--collected-files", type=positive, default=1_000_000, help="of terabytes; with more, GC is left out")
+    parser.add_argument("--synthesiser", default="target/quickstart/examples/synthetic_files")
 
 
-def main() -> None:
-    options = arguments()
+def programs(options: argparse.Namespace) -> set[str]:
+    if "terabytes" in options.rows and not shutil.which(options.synthesiser):
+        sys.exit(f"{options.synthesiser} is missing: cargo build --profile quickstart --example synthetic_files")
+    return {"minio", *["rclone"] * ("line" in options.rows)}
+
+
+@contextmanager
+def workers(options: argparse.Namespace) -> Iterator[ProcessPoolExecutor]:
+    """After a failure or a signal, the running measurements unmount and end, and no other begins."""
+    with ProcessPoolExecutor(options.jobs) as pool:
+        try:
+            yield pool
+        except BaseException:
+            Path(options.work, "stopped").touch()
+            for worker in multiprocessing.active_children():
+                worker.terminate()
+            raise
+
+
+def main(options: argparse.Namespace) -> None:
     set_credentials()
     with (
         tempfile.TemporaryDirectory(dir=options.dir) as options.work,
         minio(Path(options.work)) as port,
-        ProcessPoolExecutor(options.jobs) as pool,
+        workers(options) as pool,
     ):
-        jobs = [(row, [pool.submit(measure, options, port, work, column) for column in options.columns])
+        columns = options.columns * options.rounds
+        jobs = [(row, [pool.submit(measure, options, port, work, column) for column in columns])
                 for row in options.rows for work in works_of(row, options)]
         print(f"| row | figure | {' | '.join(options.columns)} |\n|---|---|{'---:|' * len(options.columns)}")
+        figures: dict[str, dict[str, list[float]]] = {}
         for row, results in jobs:
             found = [result.result() for result in results]
             for what in max(found, key=len):
-                cells = [f"{one[what]:,.{2 if one[what] < 20 else 0}f}" if what in one else "" for one in found]
+                values = {name: [one[what] for column, one in zip(columns, found) if column == name and what in one]
+                          for name in options.columns}
+                figures[f"{row}: {what}"] = values
+                cells = [with_range(rounds) if rounds else "" for rounds in values.values()]
                 print(f"| {row} | {what} | {' | '.join(cells)} |", flush=True)
-
-
-if __name__ == "__main__":
-    main()
+    if options.json:
+        options.json.write_text(json.dumps(figures, indent=1) + "\n")
