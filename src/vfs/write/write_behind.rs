@@ -149,7 +149,7 @@ impl Vfs {
             let previous = state.hashes.of(id).insert(index, hash);
             // Upload each leaf only once, or a file that is overwritten repeatedly would fill the
             // backends.
-            if let (Some(policy), None) = (awaited, previous) {
+            if let Some(policy) = awaited.filter(|_| previous.is_none()) {
                 let in_memory = self.memory_bytes.load(Ordering::Relaxed);
                 let room = (self.options.dirty_bytes / 2).saturating_sub(in_memory);
                 let retained = self.hash_queue.retained.retain(bytes, room);
