@@ -83,8 +83,7 @@ pub(super) fn volume_not_found(problem: &str) -> Failure {
     let mut lines = vec![printable(problem)];
     if mounts.is_empty() {
         lines.push(
-            "hint: no volume is mounted; run `cairn mount`, or name a volume directory with \
-             --volume DIR"
+            "hint: no volume is mounted; mount one, or name a volume directory with --volume DIR"
                 .into(),
         );
     } else {
@@ -302,6 +301,7 @@ impl Target {
         request: &R,
         output: &Output,
     ) -> Result<R::Response, Failure> {
+        output.set_volume(&self.volume);
         let message = Message::new(request)?;
         let mut bar = output.progress();
         let mut progress = |report| bar.show(&report);

@@ -4,19 +4,23 @@ mod progress;
 
 use std::fmt::Display;
 use std::io::{IsTerminal, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use serde::Serialize;
 use serde_json::Value;
 
 pub(super) use self::progress::Progress;
+use crate::protocol::failure::Failure;
 use crate::telemetry::repeats::take_repeat_summaries;
-use crate::types::printable;
+use crate::types::{name_volume, printable};
 pub(super) use crate::types::shell_word;
 
 /// Prints responses as text or JSON.
 pub(super) struct Output {
     json: bool,
+    /// The volume that the command has addressed, which suggested commands must name too.
+    volume: OnceLock<PathBuf>,
 }
 
 /// Prints a line to standard error. Write errors are ignored because the reader may have closed the
@@ -76,7 +80,22 @@ pub(super) fn shown(path: &Path) -> String {
 
 impl Output {
     pub fn new(json: bool) -> Self {
-        Self { json }
+        Self { json, volume: OnceLock::new() }
+    }
+
+    /// Records the volume that later hints are about. The first one stays.
+    pub fn set_volume(&self, dir: &Path) {
+        self.volume.get_or_init(|| dir.to_owned());
+    }
+
+    /// Names the volume in the commands that `text` suggests.
+    pub fn advice(&self, text: &str) -> String {
+        self.volume.get().map_or_else(|| text.to_owned(), |dir| name_volume(text, dir))
+    }
+
+    /// Like [`Output::advice`], for the message of a failure.
+    pub fn failure(&self, failure: &Failure) -> Failure {
+        Failure::new(failure.code, self.advice(&failure.message))
     }
 
     pub fn progress(&self) -> Progress {
@@ -99,7 +118,7 @@ impl Output {
     /// Prints a hint to standard error, except in JSON mode.
     pub fn note(&self, text: &str) {
         if !self.json {
-            print_stderr(format_args!("cairn: {text}"));
+            print_stderr(format_args!("cairn: {}", self.advice(text)));
         }
     }
 
@@ -113,7 +132,7 @@ impl Output {
     /// Prints one sentence, or `value` in JSON mode.
     pub fn sentence(&self, value: &impl Serialize, text: &str) {
         if !self.printed_json(value) {
-            line(text);
+            line(&self.advice(text));
         }
     }
 
