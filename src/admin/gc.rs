@@ -43,6 +43,8 @@ pub(crate) fn gc(
         Some(id) => vec![known_backend(volume, id)?],
         None => {
             let all = volume.registry.specs().into_iter().map(|spec| spec.id);
+            // An unplugged disk is collected when it returns.
+            let all = all.filter(|id| !volume.registry.is_unplugged(id));
             std::iter::once(BackendId::local()).chain(all).collect()
         }
     };

@@ -10,7 +10,7 @@ use super::error::{BackendError, ErrorKind};
 use crate::types::Timestamp;
 
 /// File or object name of the marker.
-pub(super) const MARKER: &str = "cairn-backend.json";
+pub(crate) const MARKER: &str = "cairn-backend.json";
 /// Version of the backend's storage layout.
 const FORMAT: u32 = 1;
 /// Size limit in bytes. A real marker has about 120 bytes.

@@ -69,23 +69,25 @@ impl Topic {
             }
             Self::WalletKey => "authorize a session key for the wallet, and put that key in auth=",
             Self::Archived => {
-                "remove the lifecycle rule that archives them, then run `cairn backend recover`"
+                "remove the lifecycle rule that archives them, then run `cairn backend recover ID`"
             }
             Self::LockRenewal => {
                 "check that the bucket has Object Lock, and that the keys allow s3:PutObjectRetention \
                  and s3:GetObjectRetention"
             }
             Self::PastVersions => {
-                "change the keys, and copy the data to a new prefix with `cairn backend replace`"
+                "change the keys, and copy the data to a new prefix with `cairn backend replace ID URL`"
             }
             Self::Funds => "deposit USDFC for the wallet in Filecoin Pay",
-            Self::Proofs => "contact the provider, or move the data with `cairn backend replace`",
+            Self::Proofs => {
+                "contact the provider, or move the data with `cairn backend replace ID URL`"
+            }
             Self::SigningKey => "authorize the session key for the wallet again",
             Self::Unflushed => "make the server flush or keep another copy, then set durable=1",
             Self::UncheckedUploads => "use https, or keep another backend",
             Self::UnreadableNames => "a recovery from this backend may return an older tree",
             Self::Collection | Self::Trimming => {
-                "check that the backend allows deletions; `cairn backend test` tries them"
+                "check that the backend allows deletions; `cairn backend test ID` tries them"
             }
         }
     }

@@ -14,6 +14,7 @@ use super::encryption::open::Plain;
 use super::encryption::state::StateFile;
 use super::error::{BackendError, ErrorKind};
 use super::http::client;
+use super::kinds::dir::removable::{Removable, require_plugged_in};
 use super::kinds::kubo::descriptor::KuboConfig;
 use super::kinds::kubo::{Publisher, Retriever};
 use super::kinds::s3::S3Settings;
@@ -81,13 +82,38 @@ pub(super) struct Parsed {
 
 impl Parsed {
     /// Derives a backend ID from the last path component, bucket or folder: `/mnt/Disk B` gives
-    /// `disk-b`.
+    /// `disk-b`. Only a removable backend is named after its disk, because scripts rely on the IDs
+    /// that earlier releases derived.
     pub(super) fn default_id(&self) -> String {
-        let plain = |c: char| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' };
-        let clean: String = self.config.default_id().chars().map(plain).collect();
-        let clean: String = clean.trim_matches('-').chars().take(48).collect();
-        if clean.is_empty() || clean == "local" { "dir".to_owned() } else { clean }
+        let of_disk = Removable::of(self.url.as_str()).and_then(|_| self.disk_name());
+        of_disk.unwrap_or_else(|| as_id(&self.config.default_id()))
     }
+
+    /// Returns `usb` for `/mnt/usb/cairn`, and `None` unless the directory is called `cairn`.
+    pub(super) fn disk_name(&self) -> Option<String> {
+        let path = self.config.local_path().filter(|_| self.config.default_id() == "cairn")?;
+        Some(as_id(&path.parent()?.file_name()?.to_string_lossy().to_lowercase()))
+    }
+}
+
+fn as_id(name: &str) -> String {
+    let plain = |c: char| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' };
+    let clean: String = name.chars().map(plain).collect();
+    let clean: String = clean.trim_matches('-').chars().take(48).collect();
+    if clean.is_empty() || clean == "local" { "dir".to_owned() } else { clean }
+}
+
+/// Translates `[USER@]HOST:PATH`, as scp and rsync take it, to a URL.
+fn as_sftp_url(text: &str) -> Option<String> {
+    let (login, path) = text.split_once(':')?;
+    let is_login = login.chars().all(|c| c.is_ascii_alphanumeric() || "@._-".contains(c));
+    // After `@` or `?`, the text may hold a secret.
+    if login.is_empty() || !is_login || path.starts_with("//") || path.contains(['@', '?']) {
+        return None;
+    }
+    let home = if path.starts_with('/') { "" } else { "/~/" };
+    let path = crate::types::path_in_url(path.trim_start_matches("~/").as_bytes());
+    Some(format!("sftp://{login}{home}{}", if path.is_empty() { "FOLDER" } else { &path }))
 }
 
 pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
@@ -95,18 +121,22 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     if text.bytes().any(|b| b.is_ascii_control()) {
         return Err(invalid(CONTROL_CHARACTER.into()));
     }
+    let or_sftp = |reason: String| match as_sftp_url(text) {
+        Some(url) => invalid(format!("for a directory on an SSH server, write {url}")),
+        None => invalid(reason),
+    };
     let url = if text.starts_with('/') {
         // In a plain path, `?`, `#` and `%` are ordinary characters.
         Url::from_file_path(text).map_err(|()| invalid("it is not an absolute path".into()))?
     } else {
         Url::parse(text)
-            .map_err(|e| invalid(format!("not a URL ({e}): write /path or file:///path")))?
+            .map_err(|e| or_sftp(format!("not a URL ({e}): write /path or file:///path")))?
     };
     if url.fragment().is_some() {
         return Err(invalid("write `#` in a URL path as %23".into()));
     }
     let Some(kind) = table::kind_for_scheme(url.scheme()) else {
-        return Err(invalid(table::unknown_scheme_error(url.scheme())));
+        return Err(or_sftp(table::unknown_scheme_error(url.scheme())));
     };
     let mut config = (kind.parse)(&url).map_err(invalid)?;
     // A registered kind's parser may overlook a password, which would then be stored and logged.
@@ -225,6 +255,10 @@ fn apply_settings(
                 "as_is=1 reads the files of a directory or a bucket, so it needs one of {}",
                 table::schemes_with_setting(Setting::AS_IS.key)
             )));
+        }
+        if Removable::of(url.as_str()).is_some() {
+            let reason = "as_is=1 stores no marker to recognise a disk by; remove removable=1";
+            return Err(invalid(reason.to_owned()));
         }
         options.read_only = true;
     }
@@ -387,6 +421,9 @@ fn open_parsed(
     (cache_dir, listing_cache): (Option<&Path>, Option<&Path>),
     plain_folder: Option<&PlainFolderSlot>,
 ) -> Result<Plain, BackendError> {
+    if let Some(path) = parsed.config.local_path() {
+        require_plugged_in(&spec.url, path, create)?;
+    }
     let (options, deadline) = (parsed.options, spec.open_deadline(OPEN_DEADLINE, create));
     let context = OpenContext { options, create, cache_dir, listing_cache, deadline, plain_folder };
     let backend = parsed.config.open(context)?;

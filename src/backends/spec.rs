@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use url::Url;
+use uuid::Uuid;
 
+use super::kinds::dir::removable::{DISK, Removable, disk_id, pinned_disk};
 use super::notice::{Notice, Topic};
 use super::open::{InvalidBackendUrl, kind_of, parse};
 use super::registry::setting::{Setting, SettingRole};
@@ -155,6 +157,35 @@ impl BackendSpec {
         self.keeping(|key| key != "read_only", &[("read_only".into(), "1".into())])
     }
 
+    /// Returns a copy that opens only the directory with this marker.
+    pub(crate) fn pinned(&self, marker: Uuid) -> Self {
+        self.keeping(|key| key != DISK.key, &[(DISK.key.into(), disk_id(marker))])
+    }
+
+    /// Like [`Self::pinned`], if the backend is removable and its marker is known.
+    pub(crate) fn pinned_if_removable(self, marker: Option<Uuid>) -> Self {
+        let needs_pin = self.is_removable() && pinned_disk(&self.url).is_none();
+        marker.filter(|_| needs_pin).map(|marker| self.pinned(marker)).unwrap_or(self)
+    }
+
+    /// Returns a copy without `disk=`.
+    pub(crate) fn unpinned(&self) -> Self {
+        self.without(DISK.key)
+    }
+
+    pub(crate) fn without(&self, setting: &str) -> Self {
+        self.keeping(|key| key != setting, &[])
+    }
+
+    pub(crate) fn is_removable(&self) -> bool {
+        Removable::of(&self.url).is_some() && self.path().is_some()
+    }
+
+    /// Returns `usb` for `/mnt/usb/cairn`, and `None` unless the directory is called `cairn`.
+    pub(crate) fn disk_name(&self) -> Option<BackendId> {
+        parse(&self.url).ok()?.disk_name()?.parse().ok()
+    }
+
     pub(crate) fn is_encrypted(&self) -> bool {
         has_flag(&self.url, Setting::ENCRYPT.key)
     }
@@ -269,11 +300,13 @@ impl BackendSpec {
     }
 
     /// Returns whether both specs address the same storage, ignoring settings. Depending on the
-    /// kind, this compares the path; the host, bucket and prefix; or the host, port and folder.
+    /// kind, this compares the path and any `disk=`; the host, bucket and prefix; or the host, port
+    /// and folder.
     #[must_use]
     pub fn is_same_place(&self, other: &Self) -> bool {
         let (Ok(one), Ok(two)) = (parse(&self.url), parse(&other.url)) else { return false };
-        one.config.is_same_storage(two.config.as_ref())
+        let disks = pinned_disk(&self.url).zip(pinned_disk(&other.url));
+        one.config.is_same_storage(two.config.as_ref()) && disks.is_none_or(|(a, b)| a == b)
     }
 
     /// Whether both URLs name one backend. `as_is=1` makes a separate backend of a location.

@@ -573,7 +573,8 @@ fn a_bad_url_says_what_to_write_on_one_line_and_without_secrets() {
         ("file:///a?auth=env:X", "is not a setting"),
         (
             "file:///a?colour=red",
-            "use id, domain, capacity, read_only, encrypt, compress, packs, pack_size, as_is, tier",
+            "use id, domain, capacity, read_only, encrypt, compress, packs, pack_size, as_is, \
+             removable, max_away, disk, tier",
         ),
         ("file:///a?packs=few", "packs=few: write 1 or 0"),
         ("file:///a?pack_size=1kB", "from 1MiB to 64MiB"),

@@ -14,7 +14,7 @@ use crate::types::input::path::parse_path;
 use crate::types::input::word::{keyword, parse_bool};
 
 /// Settings that are stored as `1` or `0`.
-const FLAGS: [&str; 13] = [
+const FLAGS: [&str; 14] = [
     "anonymous",
     "as_is",
     "collect",
@@ -27,6 +27,7 @@ const FLAGS: [&str; 13] = [
     "packs",
     "public",
     "read_only",
+    "removable",
     "versioned",
 ];
 /// Settings whose value is a local path.

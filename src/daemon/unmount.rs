@@ -89,6 +89,9 @@ fn unavailable_backends(volume: &Volume) -> Vec<String> {
     let unhealthy = statuses.filter(|s| s.state != BackendState::Up || !s.last_error.is_empty());
     unhealthy
         .map(|s| {
+            if volume.registry.is_unplugged(&s.id) {
+                return format!("{} ({})", s.id, s.last_error);
+            }
             let state = serde_json::to_value(s.state).unwrap_or_default();
             let state = state.as_str().unwrap_or("down").to_owned();
             let reason = match s.last_error.as_str() {
@@ -156,6 +159,7 @@ pub(super) fn umount(
     // The stall timer starts at the first report, after open files have been committed.
     let mut last = None;
     let mut waiting = None;
+    let started = Instant::now();
     let drained = volume.drain(deadline, &mut |now| {
         let since = match last {
             Some((pending, since)) if pending == now.pending => since,
@@ -179,12 +183,15 @@ pub(super) fn umount(
         let done = start.saturating_sub(now.pending);
         progress(ProgressReport { what, done, total: Some(start.max(now.pending)) });
     });
+    let is_late = deadline.is_some_and(|limit| started.elapsed() >= limit);
     let pending = if volume.follower.is_some() { Pending::default() } else { Pending::of(volume)? };
     let mut commit_warning = None;
     match drained {
         Ok(true) => {}
         // A session without ownership cannot upload, however long it waits.
         Ok(false) if force || volume.registry.write_refusal().is_some() => {}
+        // The absence of a removable disk is routine, and the note says what waits for it.
+        Ok(false) if volume.replicator.awaits_only_disks() && !is_late => {}
         Ok(false) => {
             let text = format!(
                 "{} still waiting for copies: {}.{}\nhint: everything is durable locally; use \

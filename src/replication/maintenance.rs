@@ -7,14 +7,15 @@ use super::backend::status::BackendState;
 use super::error::ReplicationError;
 use super::machine::{Ailing, MOST_ANSWERS, Pace, Proven};
 use super::replicator::Replicator;
-use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, wrap};
-use crate::metadata::BackendRecord;
+use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, wrap};
+use crate::metadata::{BackendRecord, QueueRecord};
 use crate::runtime::in_parallel;
 use crate::runtime::progress;
 use crate::types::{BackendId, Cid};
 
 /// Timeout for opening a backend.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
+const QUEUE_SAMPLE: usize = 1024;
 
 impl Replicator {
     /// Reopens a backend, probes it and refreshes its usage.
@@ -22,7 +23,8 @@ impl Replicator {
         let calls = &self.shared.calls;
         let (wanted, dir) = (spec.clone(), self.shared.options.places_dir.clone());
         let opening = async {
-            let open = move || open_in(&wanted, false, dir.as_deref());
+            let registry = Arc::clone(&self.shared.registry);
+            let open = move || registry.open(&wanted, dir.as_deref());
             let opened = calls.bridge.spawn_blocking(progress::inherit(open)).await;
             opened.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?
         };
@@ -56,9 +58,10 @@ impl Replicator {
     /// Returns `Backend` if the backend does not respond, or a metadata error.
     pub fn recover_backend(&self, id: &BackendId) -> Result<(), ReplicationError> {
         let shared = &self.shared;
+        shared.registry.end_ejection(id);
         let backend = self.reopen(&self.spec(id)?).inspect_err(|error| {
             if let ReplicationError::Backend(error) = error {
-                shared.registry.failed(id, error);
+                shared.registry.failed_to_open(id, error);
             }
         })?;
         shared.registry.recovered(id, backend);
@@ -110,6 +113,42 @@ impl Replicator {
         in_parallel(&ids, |id| self.probe_now(id));
     }
 
+    /// Finds out now whether a directory's disk has been plugged in or unplugged.
+    pub(crate) fn probe_disk(&self, id: &BackendId) {
+        let registry = &self.shared.registry;
+        if let Some(backend) = registry.get(id)
+            && let Err(ReplicationError::Backend(error)) = self.shared.calls.wait(backend.usage())
+        {
+            registry.failed(id, &error);
+        }
+        if registry.get(id).is_none() {
+            self.probe_now(id);
+            self.look_at_all();
+        }
+    }
+
+    /// Runs [`Self::probe_disk`] for each removable backend. Returns whether there is one.
+    pub(crate) fn probe_removable_disks(&self) -> bool {
+        let mut disks = self.shared.registry.specs();
+        disks.retain(BackendSpec::is_removable);
+        for disk in &disks {
+            self.probe_disk(&disk.id);
+        }
+        !disks.is_empty()
+    }
+
+    /// Returns whether the queue only waits for a disk to be plugged in. Only the
+    /// head of the queue is searched for failures elsewhere.
+    pub(crate) fn awaits_only_disks(&self) -> bool {
+        let shared = &self.shared;
+        let has_no_failure = |rows: Vec<(Cid, QueueRecord)>| {
+            let mut tries = rows.iter().flat_map(|(_, row)| &row.tries);
+            tries.all(|tried| shared.registry.is_unplugged(&tried.backend))
+        };
+        shared.registry.awaits_only_disks()
+            && shared.namespace.queue_page(None, QUEUE_SAMPLE).is_ok_and(has_no_failure)
+    }
+
     fn probe_now(&self, id: &BackendId) {
         let Ok(spec) = self.spec(id) else { return };
         let registry = &self.shared.registry;
@@ -117,7 +156,9 @@ impl Replicator {
         for _ in 0..MOST_ANSWERS {
             match self.reopen(&spec) {
                 Ok(backend) => registry.succeeded(id, Some(backend)),
-                Err(ReplicationError::Backend(error)) => return registry.failed(id, &error),
+                Err(ReplicationError::Backend(error)) => {
+                    return registry.failed_to_open(id, &error);
+                }
                 Err(_) => return,
             };
             if registry.get(id).is_some() {

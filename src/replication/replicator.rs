@@ -271,6 +271,8 @@ impl Replicator {
             return self.progress().pending == 0;
         }
         let start = Instant::now();
+        // What a disk that was just plugged in lacks is queued by a sweep.
+        let needs_sweep = deadline != Some(Duration::ZERO) && self.probe_removable_disks();
         shared.request_scan(true);
         let (mut last, mut moved) = (self.progress(), Instant::now());
         // Long enough for two probes and two upload attempts.
@@ -281,10 +283,13 @@ impl Replicator {
         let patience = if paused { Duration::ZERO } else { patience };
         loop {
             self.flush_batches();
+            let is_all_queued = !needs_sweep || shared.machine.is_swept();
             let now = self.progress();
             progress(now);
             // A pending release of a surplus replica puts no data at risk.
-            if now.pending == 0 || (shared.is_idle() && self.is_fully_replicated()) {
+            if (now.pending == 0 && is_all_queued)
+                || (shared.is_idle() && self.is_fully_replicated())
+            {
                 return true;
             }
             if now != last || !shared.is_idle() {
@@ -294,7 +299,10 @@ impl Replicator {
                 Some(limit) => start.elapsed() >= limit,
                 None => moved.elapsed() >= patience,
             };
-            if over || !shared.calls.pause(Duration::from_millis(20)) {
+            if over
+                || (shared.is_idle() && self.awaits_only_disks())
+                || !shared.calls.pause(Duration::from_millis(20))
+            {
                 return self.progress().pending == 0 || self.is_fully_replicated();
             }
         }

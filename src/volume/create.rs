@@ -39,7 +39,7 @@ impl Volume {
                 Some((known, _)) => {
                     tracing::warn!("{} is the same backend as {}", spec.url, known.url);
                 }
-                None => distinct.push((spec, backend)),
+                None => distinct.push((spec.pinned_if_removable(backend.id()), backend)),
             }
         }
         let specs: Vec<BackendSpec> = distinct.into_iter().map(|(spec, _)| spec).collect();

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
+use super::backend::unplugged;
 use super::file_names::printable_once;
 use super::handle::Volume;
 use super::schedule_log::ALARM_PREFIX;
@@ -26,7 +27,7 @@ use crate::replication::{
     Registry, Replicator,
 };
 use crate::runtime::Clock;
-use crate::types::{BackendId, counted};
+use crate::types::{BackendId, Suggestion, counted};
 use crate::vfs::Vfs;
 
 /// The conditions that raise an alarm, whether they wait for `alarm_after_s`, and the advice.
@@ -37,13 +38,13 @@ const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 5] = [
         ConditionKind::Fenced,
         AlarmKind::BelowMin,
         false,
-        "unmount; unsent data stays in the volume folder, and the next mount fast-forwards or reports a conflict",
+        "run `cairn umount`; unsent data stays in the volume folder, and the next mount fast-forwards or reports a conflict",
     ),
     (
         ConditionKind::Conflict,
         AlarmKind::Corrupt,
         false,
-        "compare the two sides with `cairn conflict show`, then run `cairn conflict resolve`",
+        "compare the two sides with `cairn conflict show`, then run `cairn conflict resolve --keep SIDE` (mine or theirs)",
     ),
     (
         ConditionKind::UnreadableFiles,
@@ -55,13 +56,13 @@ const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 5] = [
         ConditionKind::CheckpointNotReplicated,
         AlarmKind::BelowMin,
         true,
-        "bring a backend back, or add one on another disk (`cairn backend add`)",
+        "bring a backend back, or add one on another disk (`cairn backend add URL`)",
     ),
     (
         ConditionKind::RecoveryCheckFailed,
         AlarmKind::Corrupt,
         true,
-        "fix the cause, then run `cairn heal`; or replace the backend (`cairn backend replace`)",
+        "fix the cause, then run `cairn heal`; or replace the backend (`cairn backend replace ID URL`)",
     ),
 ];
 
@@ -104,7 +105,7 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
         return alarm.kind.advice().replace(" ID", &format!(" {}", alarm.subject));
     }
     if let Some(name) = alarm.subject.strip_prefix(ALARM_PREFIX) {
-        return format!("fix the cause, then run `cairn schedule run {name}`");
+        return format!("fix the cause, then run {}", Suggestion::cairn("schedule run").arg(name));
     }
     if alarm.subject.starts_with(crate::replication::MASS_CHANGE) {
         return "if the change was not intended, stop its cause and run that command".to_owned();
@@ -113,13 +114,30 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
         return "fix the cause, then run `cairn backup renew --from URL`; --stop ends its renewals"
             .to_owned();
     }
-    if let Some((_, topic)) = notice_of(alarm) {
-        return topic.advice().to_owned();
+    if let Some((id, topic)) = notice_of(alarm) {
+        return topic.advice().replace(" ID", &format!(" {id}"));
+    }
+    if alarm.kind == AlarmKind::Capacity {
+        return capacity_advice(&alarm.subject);
     }
     let condition = ALARMS
         .iter()
         .find(|(condition, kind, ..)| *kind == alarm.kind && condition.as_str() == alarm.subject);
     condition.map_or(alarm.kind.advice(), |(.., advice)| advice).to_owned()
+}
+
+fn capacity_advice(subject: &str) -> String {
+    let gc = Suggestion::cairn("gc --run");
+    let raise = match subject {
+        "cache" => return format!("{} shows what blocks eviction", Suggestion::cairn("status")),
+        "volume" => {
+            let raise = Suggestion::cairn("config set capacity.alarm_bytes=SIZE");
+            return format!("delete files, or raise the threshold with {raise}");
+        }
+        "local" => Suggestion::cairn("config set capacity.local_alarm_bytes=SIZE"),
+        id => Suggestion::cairn("backend set").arg(id).words("alarm=SIZE"),
+    };
+    format!("free space there ({gc}); if it has enough, raise the threshold with {raise}")
 }
 
 /// Returns the kind and subject of the alarm for an urgent notice of a backend.
@@ -186,7 +204,9 @@ impl Assessor {
         let (places, being_checked) = self.backends_being_checked();
         let (stats, coverage) = (self.namespace.stats(), self.namespace.coverage());
         let mut metadata = self.checkpointer.metadata_state();
-        metadata.holders.retain(|id| self.vfs.journal().is_complete_at(id));
+        metadata
+            .holders
+            .retain(|id| self.vfs.journal().is_complete_at(id) && !self.is_outdated_disk(id));
         let protects = |id: &BackendId| places.get(id).is_some_and(|one| protects(one, &places));
         let conflicts: Vec<_> = self.checkpointer.conflicts().iter().map(summary).collect();
         let mut conditions = Vec::new();
@@ -218,12 +238,22 @@ impl Assessor {
         // Only the writer knows what is not replicated yet.
         let fenced = self.registry.is_fenced() || following.is_some();
         if has_remote && !is_empty && !fenced && !metadata.holders.iter().any(protects) {
-            let detail = "No backend has the latest acknowledged changes.".to_owned();
-            add(ConditionKind::CheckpointNotReplicated, detail);
+            let is_offline = |id| places.get(id).is_some_and(|one| is_remote(one, &places));
+            let detail = if self.is_every_backend_unplugged(&places) {
+                "The latest changes exist only on this machine."
+            } else if metadata.holders.iter().any(is_offline) {
+                "Every backend that is up to date is unreachable."
+            } else {
+                "The latest changes to files or their attributes are on no backend yet."
+            };
+            add(ConditionKind::CheckpointNotReplicated, detail.to_owned());
         }
         let local_only = coverage
             .files(|holders| !holders.copies.iter().any(|copy| copy.trusted && protects(&copy.id)));
-        if local_only > 0 && !fenced {
+        if local_only > 0 && !fenced && self.is_every_backend_unplugged(&places) {
+            let files = counted(local_only, "file exists", "files exist");
+            add(ConditionKind::LocalOnlyFiles, format!("{files} only on this machine."));
+        } else if local_only > 0 && !fenced {
             let detail = format!("{} no trusted copy outside this disk.", files(local_only));
             add(ConditionKind::LocalOnlyFiles, detail);
         } else if !has_remote && !is_empty && following.is_none() {
@@ -336,6 +366,7 @@ impl Assessor {
             warnings,
             public_backends,
             locks: self.locks(),
+            unplugged: unplugged::disks(&self.registry, &self.namespace),
             unreplicated,
             backlog: None,
             lag_ms: lag.as_millis() as u64,
@@ -365,6 +396,40 @@ impl Assessor {
         (places, unchecked)
     }
 
+    /// Returns whether an unplugged disk lacks any change. A backend that is attached gets some time
+    /// to receive those that nobody has synced, but this one will not receive them.
+    fn is_outdated_disk(&self, id: &BackendId) -> bool {
+        let has_every_change = || {
+            self.checkpointer.has_every_change(id).unwrap_or_else(|error| {
+                tracing::error!(%error, "cannot check the metadata for changes");
+                false
+            })
+        };
+        self.registry.is_unplugged(id) && (self.vfs.uncommitted().files > 0 || !has_every_change())
+    }
+
+    fn is_every_backend_unplugged(&self, places: &Places) -> bool {
+        let mut backends = places.all.iter().filter(|one| is_remote(one, places)).peekable();
+        backends.peek().is_some() && backends.all(|one| self.registry.is_unplugged(&one.id))
+    }
+
+    /// Returns whether a condition ends when the removable disks return, which are not overdue.
+    fn awaits_disks(&self, condition: ConditionKind) -> bool {
+        let places = self.registry.places();
+        let is_lost = |holders: &Holders| {
+            is_unreadable(holders, &places)
+                && !holders.copies.iter().any(|copy| self.registry.is_unplugged(&copy.id))
+        };
+        match condition {
+            _ if places.unplugged.is_empty() => false,
+            ConditionKind::CheckpointNotReplicated => self.is_every_backend_unplugged(&places),
+            ConditionKind::UnreadableFiles => {
+                self.vfs.held_files().is_empty() && self.namespace.coverage().files(is_lost) == 0
+            }
+            _ => false,
+        }
+    }
+
     fn locks(&self) -> Vec<LockExpiry> {
         let backends = self.registry.reachable().into_iter();
         backends
@@ -392,6 +457,7 @@ impl Assessor {
         let conditions = self.assess().conditions;
         for (condition, kind, delayed, _) in ALARMS {
             let cause = conditions.iter().find(|one| one.kind == condition);
+            let cause = cause.filter(|_| !self.awaits_disks(condition));
             let cause = cause.map(|one| one.detail.trim_end_matches('.'));
             let delay = if delayed { delay } else { Duration::ZERO };
             events.observe(kind, condition.as_str(), cause, delay);
@@ -467,8 +533,8 @@ pub(crate) fn open_folder_warning(dir: &Path) -> Option<String> {
     let is_open = std::fs::metadata(dir).is_ok_and(|meta| meta.permissions().mode() & 0o011 != 0);
     is_open.then(|| {
         format!(
-            "other users can enter the volume folder and read every file's content there; run `chmod 700 {}`",
-            dir.display()
+            "other users can enter the volume folder and read every file's content there; run {}",
+            Suggestion::program("chmod 700").path(dir)
         )
     })
 }

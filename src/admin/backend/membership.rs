@@ -18,14 +18,14 @@ use crate::metadata::{BackendRecord, CopyRecord, EventKind};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::backend::membership::{
-    AddBackend, AddedBackend, AdoptionReport, ChangedBackend, ImportBackend, RemoveBackend,
-    RemovedBackend, SetBackend,
+    AddBackend, AddedBackend, AdoptionReport, ChangedBackend, EjectBackend, ImportBackend,
+    RemoveBackend, RemovedBackend, SetBackend,
 };
 use crate::replication::BackendNote;
 use crate::replication::loss::Harm;
-use crate::replication::machine::Standing;
+use crate::replication::machine::{Member, Standing};
 use crate::replication::{BlockSource, block_of_folder};
-use crate::types::{BackendId, ByteSize, Cid, counted, printable, readable_url};
+use crate::types::{BackendId, ByteSize, Cid, Suggestion, counted, printable, readable_url};
 use crate::volume::VolumeMode;
 use crate::volume::backend::membership::{Membership, clear_backend_records};
 use crate::volume::backend::{aliases, connect};
@@ -40,6 +40,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[
     register::<SetBackend>(),
     register::<RemoveBackend>(),
     register::<ImportBackend>(),
+    register::<EjectBackend>(),
 ];
 
 /// Maximum number of pins reported as losing their last replica.
@@ -65,8 +66,12 @@ pub(crate) fn add(
     url: &str,
     mountpoint: Option<&Path>,
 ) -> Result<AddedBackend, Error> {
-    match try_add(volume, url, mountpoint)? {
-        Addition::Done(added) => Ok(added),
+    let disk = super::rotation::prepare(volume, url, None)?;
+    match try_add(volume, disk.as_ref().map_or(url, |disk| &disk.url), mountpoint)? {
+        Addition::Done(mut added) => {
+            added.notes.extend(disk.map(|disk| shared_path_note(&disk.earlier)));
+            Ok(added)
+        }
         Addition::Known(id) if volume.registry.get(&id).is_none() => Err(usage(format!(
             "{} is already a backend of this volume, as \"{id}\", and is unreachable; if its data \
              is there but its marker is lost, run `cairn backend remove {id}` and add it again",
@@ -81,6 +86,14 @@ pub(crate) fn add(
             ),
         )),
     }
+}
+
+fn shared_path_note(earlier: &BackendSpec) -> String {
+    let id = &earlier.id;
+    let remove = Suggestion::cairn("backend remove").arg(id);
+    let note =
+        format!("this disk takes turns with backend \"{id}\"; if that one is lost, run {remove}");
+    if earlier.is_removable() { note } else { note + ", and otherwise set removable=1 on both" }
 }
 
 /// Adds the backends of a mount command that the volume does not have yet.
@@ -105,7 +118,9 @@ pub(crate) fn add_to_unmounted(
 fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addition, Error> {
     let known = volume.registry.specs();
     let wanted = BackendSpec::parse(url, &[]).map_err(usage)?;
-    if let Some(same) = known.iter().find(|spec| spec.is_same_backend(&wanted)) {
+    // Of the disks that take turns at one path, the one that is plugged in is meant.
+    let same = known.iter().filter(|spec| spec.is_same_backend(&wanted));
+    if let Some(same) = same.min_by_key(|spec| volume.registry.get(&spec.id).is_none()) {
         return Ok(Addition::Known(same.id.clone()));
     }
     // The id may belong to the same backend that the URL refers to, so a clash is reported later.
@@ -142,7 +157,7 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
         note.store(&volume.namespace, &twin.id).map_err(failed)?;
         return relocate(volume, &twin.moved_to(&wanted), mountpoint).map(Addition::Done);
     }
-    let spec = spec?;
+    let spec = spec?.pinned_if_removable(opened.id());
     {
         let _membership_lock = volume.registry.arrange();
         let mut specs = volume.registry.specs();
@@ -242,6 +257,7 @@ impl Operation for SetBackend {
             ));
         };
         let changed = spec.with(&self.values).map_err(usage)?;
+        let changed = changed.pinned_if_removable(volume.registry.markers().get(&id).copied());
         // Repeating encrypt=1 sets up a backend whose URL was edited by hand.
         let converts = changed.is_encrypted()
             && (!spec.is_encrypted() || self.values.contains_key("encrypt") && changed == *spec);
@@ -316,6 +332,9 @@ fn shares_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
     let domain = volume.registry.domain_of(id)?;
     let mut others: Vec<BackendId> =
         volume.registry.specs().into_iter().map(|spec| spec.id).collect();
+    // The device number of an absent disk is free for the next one.
+    others
+        .retain(|other| !volume.registry.fleet().read().get(other).is_some_and(Member::is_absent));
     if !volume.registry.is_local_cache() {
         others.push(BackendId::local());
     }

@@ -150,6 +150,8 @@ impl Operation for ReplaceBackend {
             }
             (None, Some(url)) => {
                 refuse_overlapping_job(volume, &[&old])?;
+                let disk = super::rotation::prepare(volume, url, Some(&old))?;
+                let url = disk.as_ref().map_or(url, |disk| &disk.url);
                 super::encryption::check_replacement(volume, &old, url)?;
                 let new = membership::add_or_known(volume, url, mountpoint)?;
                 if new == old {

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::io::{BufRead, BufReader, BufWriter, Read, Seek, Write};
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
@@ -529,12 +530,21 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
     }
 }
 
-/// Deletes the cached indexes of parts that no longer exist.
+/// Deletes the cached indexes of parts that have not been seen for a long time. A part that the
+/// target lacks now may be on another disk that takes turns at its path.
 fn trim_cache(cache: &Path, index: &Index) -> std::io::Result<()> {
+    const KEPT: Duration = Duration::from_hours(400 * 24);
+    /// A file's time says when its part was last seen. It is renewed rarely, so that disks can sleep.
+    const RENEWED: Duration = Duration::from_hours(30 * 24);
+    let now = SystemTime::now();
     let known: HashSet<&str> = index.parts.iter().map(|part| stem(&part.name)).collect();
     for entry in std::fs::read_dir(cache)? {
         let entry = entry?;
-        if !known.contains(entry.file_name().to_string_lossy().as_ref()) {
+        let age = now.duration_since(entry.metadata()?.modified()?).unwrap_or_default();
+        let is_present = known.contains(entry.file_name().to_string_lossy().as_ref());
+        if is_present && age >= RENEWED {
+            std::fs::File::open(entry.path())?.set_modified(now)?;
+        } else if age >= KEPT {
             std::fs::remove_file(entry.path())?;
         }
     }

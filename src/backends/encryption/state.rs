@@ -7,6 +7,7 @@ use uuid::Uuid;
 use super::age_keys::failure;
 use super::key_store::KeyStore;
 use crate::backends::error::BackendError;
+use crate::backends::kinds::dir::removable::{disk_id, pinned_disk};
 use crate::types::{cid, hex};
 
 /// How far a backend is encrypted.
@@ -63,7 +64,17 @@ impl StateFile {
         });
         let address = [url.split('?').next().unwrap_or(url), &endpoint.unwrap_or_default()];
         let digest = cid::sha256(address.join(" ").as_bytes());
-        Self { keys, name: format!("backend-{}.json", hex(&digest[..8])) }
+        let stem = format!("backend-{}", hex(&digest[..8]));
+        let of_address = Self { keys, name: format!("{stem}.json") };
+        let Some(disk) = pinned_disk(url) else { return of_address };
+        let of_disk = Self { name: format!("{stem}-{disk}.json"), ..of_address.clone() };
+        // A disk keeps the state that it had before its URL was pinned. A read error is reported
+        // when the file is used.
+        let is_first = !of_disk.path().exists()
+            && of_address
+                .load()
+                .map_or(true, |state| state.is_some_and(|state| disk_id(state.backend) == disk));
+        if is_first { of_address } else { of_disk }
     }
 
     pub(super) fn path(&self) -> std::path::PathBuf {

@@ -10,7 +10,7 @@ use url::Url;
 use super::migrate::{MoveOptions, print_move_report, print_rebalance_report};
 use super::table::{detail_lines, print_table};
 use super::text;
-use crate::backends::BackendSpec;
+use crate::backends::{BackendSpec, Removable};
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::car::export::{describe_backend_export, export_to, warn_of_import_limit};
 use crate::cli::client::Target;
@@ -21,13 +21,14 @@ use crate::config::Config;
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::operations::archive::ExportBackend;
 use crate::protocol::operations::backend::membership::{
-    AddBackend, AddedBackend, ImportBackend, RecoverBackend, RemoveBackend, SetBackend, SetReadOnly,
+    AddBackend, AddedBackend, EjectBackend, ImportBackend, RecoverBackend, RemoveBackend,
+    SetBackend, SetReadOnly,
 };
 use crate::protocol::operations::backend::migration::{
     DrainBackend, PreviewDrain, Rebalance, ReplaceBackend,
 };
 use crate::protocol::operations::status::report::{GetStatus, ListBackends};
-use crate::types::{BackendId, printable};
+use crate::types::{BackendId, Suggestion, printable};
 use crate::volume::lookup::unknown_backend;
 
 #[derive(Debug, Subcommand)]
@@ -178,6 +179,22 @@ pub(crate) enum BackendVerb {
         #[arg(from_global)]
         volume: Option<PathBuf>,
     },
+    /// Bring a disk up to date and close it, so that it can be unmounted.
+    #[command(
+        after_help = "Examples:\n  cairn backend eject usb ~/data && umount /mnt/usb\n  cairn backend eject /mnt/usb ~/data     (the disk that is mounted there)\n\nThe disk catches up when it is plugged in again. With removable=1, its absence raises no alarm until max_away= (14 days)."
+    )]
+    Eject {
+        /// Backend ID, or the path of its disk.
+        id: String,
+        /// Do not wait until the disk is up to date.
+        #[arg(long)]
+        force: bool,
+        /// Use the disk again without unplugging it.
+        #[arg(long, conflicts_with = "force")]
+        undo: bool,
+        #[arg(from_global)]
+        volume: Option<PathBuf>,
+    },
     /// Reconnect a backend now and verify its copies.
     #[command(
         after_help = "Example:\n  cairn backend recover disk-b ~/data --wait\n\nTo restore a lost volume from a backend, use `cairn recover`."
@@ -253,7 +270,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
         BackendVerb::Drain { id, stop, wait, volume, .. } => {
             let request = DrainBackend { id, stop, wait };
             let response = Target::of_volume(volume)?.call(&request, output)?;
-            output.lines(&response, &[text::drained(&response)]);
+            output.sentence(&response, &text::drained(&response));
         }
         BackendVerb::Import { id, from, dry_run, volume } => {
             let folder = from.map(std::path::absolute).transpose().map_err(failed)?;
@@ -289,6 +306,9 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
             let response = Target::of_volume(volume)?.call(&request, output)?;
             output.lines(&response, &[text::read_only(&response)]);
         }
+        BackendVerb::Eject { id, force, undo, volume } => {
+            eject(EjectBackend { id, force, undo }, &Target::of_volume(volume)?, output)?;
+        }
         BackendVerb::Recover { id, wait, volume } => {
             let request = RecoverBackend { id, wait };
             let response = Target::of_volume(volume)?.call(&request, output)?;
@@ -305,6 +325,22 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
 pub(super) fn volume_named_by(word: &str) -> Option<Target> {
     let found = Target::of_path(Path::new(word)).ok();
     found.filter(|(_, inner)| inner.is_empty()).map(|(target, _)| target)
+}
+
+fn eject(mut request: EjectBackend, target: &Target, output: &Output) -> Result<(), Failure> {
+    if request.id.contains('/') {
+        request.id = std::path::absolute(&request.id).map_err(failed)?.display().to_string();
+    }
+    let response = target.call(&request, output)?;
+    output.lines(&response, &[text::ejected(&response)]);
+    if response.ejected && !response.removable {
+        let set = Suggestion::cairn("backend set").arg(&response.id).words("removable=1");
+        output.note(&format!(
+            "its absence counts as an outage, unless you run {}",
+            set.on(target.volume())
+        ));
+    }
+    Ok(())
 }
 
 fn replace(
@@ -400,7 +436,9 @@ fn add(
     let is_derived = !added.moved && BackendSpec::given_id(&request.url).map_err(usage)?.is_none();
     let base = BackendSpec::parse(&request.url, &[]).map_err(usage)?.id;
     // Derived IDs are released behaviour that scripts rely on, so a poor one is only pointed out.
-    if is_derived && (added.id != base || base.as_str() == "cairn") {
+    let is_poor =
+        (added.id != base || base.as_str() == "cairn") && Removable::of(&added.url).is_none();
+    if is_derived && is_poor {
         let id = &added.id;
         output.note(&format!(
             "the ID {id} comes from the address; for a clearer one, run `cairn backend remove \

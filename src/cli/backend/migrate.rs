@@ -42,7 +42,7 @@ fn summary(report: &MigrationReport) -> String {
 }
 
 pub(super) fn print_move_report(report: &MigrationReport, output: &Output) {
-    output.lines(report, &[summary(report)]);
+    output.sentence(report, &summary(report));
     note_unmoved(report, output);
 }
 

@@ -1,5 +1,6 @@
 //! The tables and details of backends.
 
+use crate::backends::Removable;
 use crate::backends::encryption::state::EncryptionState;
 use crate::cli::output::{line, or_dash};
 use crate::cli::table::Table;
@@ -18,6 +19,7 @@ fn state_label(backend: &Backend) -> &'static str {
         _ if backend.role.as_deref() == Some("cache") => "cache",
         BackendState::Up => "up",
         BackendState::Degraded => "degraded",
+        BackendState::Down if Removable::of(&backend.url).is_some() => "offline",
         BackendState::Down => "down",
         BackendState::ReadOnly => "read_only",
         BackendState::Full => "full",

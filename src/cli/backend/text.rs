@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::table::{shown_url, totals_lines};
 use crate::cli::pins::text::{copies, files};
 use crate::protocol::operations::backend::membership::{
-    AddedBackend, AdoptionReport, ChangedBackend, ReadOnlyState, RecoveredBackend, RemovedBackend,
+    AddedBackend, AdoptionReport, ChangedBackend, EjectedBackend, ReadOnlyState, RecoveredBackend,
+    RemovedBackend,
 };
 use crate::protocol::operations::backend::migration::{DrainPreview, DrainReport};
 use crate::types::input::duration::format_duration;
@@ -51,6 +52,19 @@ pub(super) fn read_only(ReadOnlyState { id, read_only, .. }: &ReadOnlyState) -> 
     } else {
         format!("The backend {id} is writable again.")
     }
+}
+
+pub(super) fn ejected(backend: &EjectedBackend) -> String {
+    let id = &backend.id;
+    if !backend.ejected {
+        return format!("The backend {id} is in use again.");
+    }
+    let state = match backend.missing_files {
+        _ if backend.complete => "It has every file".to_owned(),
+        0 => "It lacks the latest changes".to_owned(),
+        missing => format!("It lacks {}", files(missing)),
+    };
+    format!("Ejected the backend {id}. {state}, and its disk can be unmounted.")
 }
 
 pub(super) fn recovered(backend: &RecoveredBackend) -> String {

@@ -68,12 +68,14 @@ impl AlarmKind {
                 "attach a backend that held a copy, or rewrite the file from its source; `cairn events --kind content_at_risk` lists all affected files"
             }
             Self::BackendDown => {
-                "reconnect the backend and run `cairn backend recover ID`; if it is lost, run `cairn backend replace ID URL`"
+                "reconnect the backend, then wait for the next probe or run `cairn heal`; if it is lost, run `cairn backend replace ID URL`"
             }
             Self::Capacity => {
                 "free space (`cairn gc --run`), raise the alarm threshold, or add a backend (`cairn backend add URL`)"
             }
-            Self::Cost => "raise the ceiling, or choose cheaper backends (`cairn policy set`)",
+            Self::Cost => {
+                "raise the ceiling with `cairn config set capacity.cost_ceiling=AMOUNT`, or use cheaper backends"
+            }
             Self::Test => "no action needed: this is a test alert (`cairn hooks test`)",
         }
     }

@@ -50,7 +50,7 @@ impl OutageContext<'_> {
         };
         let files = counted(files, "file has", "files have");
         if reachable == 0 {
-            return format!("{lead}; {files} no copy in reach.");
+            return format!("{lead}; {files} no reachable copy.");
         }
         let replaceable =
             coverage.files(|holders| is_affected(holders, reachable) && self.has_spare(holders));
@@ -67,8 +67,9 @@ impl OutageContext<'_> {
         } else {
             "new copies wait for `cairn heal`".to_owned()
         };
-        let copies = counted(reachable as u64, "copy", "copies");
-        format!("{lead}; {files} {copies} in reach; {outlook}.")
+        let copies = counted(reachable as u64, "reachable copy", "reachable copies");
+        let only = if reachable < usize::from(self.policy.target) { "only " } else { "" };
+        format!("{lead}; {files} {only}{copies}; {outlook}.")
     }
 
     /// Returns the detail of the `backend_down` alarm: the sentence, followed by the cause.
@@ -98,7 +99,7 @@ impl OutageContext<'_> {
 }
 
 /// Formats a duration, without its seconds from one minute on.
-fn rough(duration: Duration) -> String {
+pub(crate) fn rough(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let seconds = if seconds < 60 { seconds } else { seconds - seconds % 60 };
     format_duration(Duration::from_secs(seconds))

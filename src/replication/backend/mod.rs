@@ -1,6 +1,9 @@
 //! The volume's open backends: their registry, health probes, write gate and call deadlines.
 
 pub(super) mod calls;
+pub(super) mod catch_up;
+pub(super) mod ejection;
+mod entry;
 pub(super) mod local;
 pub(super) mod probe;
 pub(super) mod registry;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::status::BackendState;
-use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, kind_named, open_in, wrap};
+use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, kind_named, wrap};
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::apart;
 use crate::replication::shared::Shared;
@@ -132,14 +132,21 @@ async fn probe(
 
 async fn reopen(shared: &Shared, spec: &BackendSpec) {
     let (wanted, dir) = (spec.clone(), shared.options.places_dir.clone());
-    let open = move || open_in(&wanted, false, dir.as_deref());
+    let registry = Arc::clone(&shared.registry);
+    let open = move || registry.open(&wanted, dir.as_deref());
     let opened = shared.calls.bridge.spawn_blocking(open).await;
     match opened.map(|opened| shared.registry.admit(&spec.id, opened)) {
         Ok(Ok(backend)) => {
             let wrapped = wrap::for_spec(backend, shared.calls.deadline, spec);
-            shared.registry.succeeded(&spec.id, Some(wrapped));
+            shared.registry.succeeded(&spec.id, Some(Arc::clone(&wrapped)));
+            // A removable disk may be gone again before the next regular probe.
+            if spec.is_removable()
+                && let Ok(usage) = wrapped.usage().await
+            {
+                shared.registry.set_usage(&spec.id, usage);
+            }
         }
-        Ok(Err(error)) => shared.registry.failed(&spec.id, &error),
+        Ok(Err(error)) => shared.registry.failed_to_open(&spec.id, &error),
         Err(error) => {
             let error = BackendError::new(ErrorKind::Other, error.to_string());
             shared.registry.failed(&spec.id, &error);

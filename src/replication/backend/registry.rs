@@ -1,6 +1,7 @@
 //! The volume's open backends, with the wrappers around each one.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -9,56 +10,26 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
+use super::ejection::Ejection;
+use super::entry::{Entry, unreachable};
 use super::status::{BackendState, BackendStatus};
 use super::upkeep::UpkeepFailures;
-use super::write_gate::{GateState, WriteGate};
-use crate::backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
+use super::write_gate::GateState;
 use crate::backends::{
-    Backend, BackendError, BackendSpec, ErrorKind, Micros, Notice, PlaceSettings, Usage, kind_named,
+    Backend, BackendError, BackendSpec, ErrorKind, Micros, Notice, PlaceSettings, Unplugged, Usage,
+    open_in,
 };
 use crate::metadata::BackendRecord;
 use crate::replication::fetch::replica_locations::Whereabouts;
 use crate::replication::follow::peers::Peers;
 use crate::replication::gc::tracker::Tracker;
 use crate::replication::machine::{
-    BackendAccess, Facts, Fleet, Holds, Misled, Places, Source, Spent, Waiter, order,
+    BackendAccess, Fleet, Holds, Member, Misled, Places, Source, Spent, Waiter, order,
 };
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Policy;
-use crate::replication::send::throttle::Throttle;
-use crate::replication::send::upload_limit::UploadLimit;
 use crate::runtime::{Activity, Cancel, Clock, TransferWindow};
-use crate::types::{BackendId, Timestamp};
-
-/// The reads in flight from one backend should end within this time.
-const DOWNLOAD_TIME: Duration = Duration::from_secs(5);
-
-struct Entry {
-    spec: BackendSpec,
-    /// The open backend, wrapped in the meter, read-only switch, write gate and GC tracker.
-    backend: Option<Arc<dyn Backend>>,
-    /// `backend` with the upload rate limit applied.
-    paced: Option<Arc<dyn Backend>>,
-    upload_limit: Arc<UploadLimit>,
-    tracker: Arc<Tracker>,
-    /// Counts billable usage.
-    meter: Arc<Meter>,
-    /// Cancelled when the backend goes down, and replaced when it recovers.
-    down: Cancel,
-    /// Set while the user has made the backend read-only.
-    closed: Arc<AtomicBool>,
-    /// Number of reads in flight.
-    busy: Arc<AtomicU32>,
-    /// Limits prefetches to half of the backend's concurrent calls (`wrap::standard`), so that
-    /// other calls need not queue behind them.
-    prefetch_permits: Arc<Semaphore>,
-    downloads: Arc<TransferWindow>,
-    gate: Arc<GateState>,
-    /// The id in the backend's marker when it was last open.
-    marker: Option<Uuid>,
-    /// Whether each write waits for a blockchain.
-    confirms_slowly: bool,
-}
+use crate::types::BackendId;
 
 /// A candidate backend for reading a block.
 #[derive(Clone)]
@@ -95,73 +66,6 @@ impl Drop for ReadGuard {
     }
 }
 
-impl Entry {
-    /// Returns the spec to open the backend with, made read-only if writes are forbidden.
-    fn spec_now(&self) -> BackendSpec {
-        let closed = self.closed.load(Ordering::Acquire) || self.gate.refusal().is_some();
-        if closed { self.spec.read_only() } else { self.spec.clone() }
-    }
-
-    fn facts(&self, backend: &dyn Backend) -> Facts {
-        let capabilities = backend.capabilities();
-        // A session without ownership opens all backends read-only, which says nothing about them.
-        let forced = self.gate.refusal().is_some() && !self.spec.is_read_only();
-        Facts {
-            kind: backend.kind().to_owned(),
-            domain: capabilities.failure_domain,
-            durable: capabilities.durable,
-            read_only: capabilities.read_only && !forced,
-        }
-    }
-
-    /// Installs an opened backend, or records why it failed to open. `locked` is the caller's write
-    /// guard on `fleet`.
-    fn take(
-        &mut self,
-        backend: Result<Arc<dyn Backend>, BackendError>,
-        (fleet, locked): (&Arc<RwLock<Fleet>>, &mut Fleet),
-        now: Timestamp,
-    ) {
-        match backend {
-            Ok(backend) => {
-                locked.opened(&self.spec.id, self.facts(backend.as_ref()), now);
-                self.opened(backend, fleet);
-                // The backend has recovered, so new calls need an uncancelled token.
-                if self.down.is_cancelled() {
-                    self.down = Cancel::default();
-                }
-            }
-            Err(error) => {
-                locked.failed(&self.spec.id, &unreachable(&error), now);
-            }
-        }
-    }
-
-    fn opened(&mut self, backend: Arc<dyn Backend>, fleet: &Arc<RwLock<Fleet>>) {
-        let closed = Arc::clone(&self.closed);
-        self.confirms_slowly =
-            kind_named(backend.kind()).is_some_and(|kind| !kind.confirmation_time.is_zero());
-        // Three quarters of the calls that the backend's limiter admits.
-        let prefetches = backend.capabilities().parallel_puts.max(1) * 3 / 2;
-        self.prefetch_permits = Arc::new(Semaphore::new(prefetches));
-        let metered = Arc::new(Wrapped::new(backend, Spending::new(Arc::clone(&self.meter))));
-        let switched = Arc::new(Wrapped::new(metered, ReadOnly::new(closed)));
-        let gated = Arc::new(Wrapped::new(switched, WriteGate(Arc::clone(&self.gate))));
-        self.marker = gated.id();
-        self.backend = Some(self.tracker.wrap(gated));
-        self.renew_paced(fleet);
-    }
-
-    /// Senders cache which subtrees a backend has per handle, so a new handle clears that cache.
-    fn renew_paced(&mut self, fleet: &Arc<RwLock<Fleet>>) {
-        self.paced = self.backend.as_ref().map(|backend| {
-            let limit = Arc::clone(&self.upload_limit);
-            let pace = Throttle::new(&self.spec, backend.as_ref(), Arc::clone(fleet), limit);
-            Arc::new(Wrapped::new(Arc::clone(backend), pace)) as Arc<dyn Backend>
-        });
-    }
-}
-
 /// The volume's open backends, and the [`Fleet`] that tracks their health. The local store is not
 /// included.
 ///
@@ -179,12 +83,6 @@ pub struct Registry {
     is_passive: AtomicBool,
     peers: OnceLock<Arc<dyn Peers>>,
     pub(in crate::replication) upkeep: UpkeepFailures,
-}
-
-/// Classifies a failure to open. Whatever the cause, such a backend cannot be read either.
-fn unreachable(error: &BackendError) -> BackendError {
-    let readable = matches!(error.kind, ErrorKind::Denied | ErrorKind::ReadOnly | ErrorKind::Full);
-    BackendError::new(if readable { ErrorKind::Unavailable } else { error.kind }, &*error.message)
 }
 
 /// Rejects a backend whose URL resolves to another backend of the volume.
@@ -356,6 +254,9 @@ impl Registry {
         id: &BackendId,
         opened: Result<Arc<dyn Backend>, BackendError>,
     ) -> Result<Arc<dyn Backend>, BackendError> {
+        if self.ejection(id).is_some() {
+            return Err(Ejection::error());
+        }
         let backend = opened.map_err(|error| unreachable(&error))?;
         refuse_alias(&self.entries.read(), id, backend.as_ref())?;
         Ok(backend)
@@ -381,27 +282,10 @@ impl Registry {
         backend: Result<Arc<dyn Backend>, BackendError>,
     ) {
         let (id, now) = (spec.id.clone(), self.clock.now());
-        let closed = Arc::new(AtomicBool::new(record.read_only));
+        let mut entry = Entry::new(spec.clone(), record.read_only, Arc::clone(&self.gate));
         let mut entries = self.entries.write();
         let mut fleet = self.fleet.write();
         fleet.add(id.clone(), spec.url.clone(), spec.settings(), record, now);
-        let tracker = Arc::new(Tracker::default());
-        let mut entry = Entry {
-            spec,
-            backend: None,
-            paced: None,
-            upload_limit: Arc::default(),
-            tracker,
-            meter: Arc::default(),
-            down: Cancel::default(),
-            closed,
-            busy: Arc::default(),
-            prefetch_permits: Arc::new(Semaphore::new(1)),
-            downloads: TransferWindow::with_slow_start(DOWNLOAD_TIME),
-            gate: Arc::clone(&self.gate),
-            marker: None,
-            confirms_slowly: false,
-        };
         entry.take(backend, (&self.fleet, &mut *fleet), now);
         entries.insert(id, entry);
         self.activity.note();
@@ -682,7 +566,8 @@ impl Registry {
     pub(crate) fn succeeded(&self, id: &BackendId, opened: Option<Arc<dyn Backend>>) -> bool {
         let now = self.clock.now();
         let mut entries = self.entries.write();
-        let Some(entry) = entries.get_mut(id) else { return false };
+        let entry = entries.get_mut(id).filter(|entry| entry.ejection.is_none());
+        let Some(entry) = entry else { return false };
         let mut fleet = self.fleet.write();
         let before = fleet.get(id).map(|member| member.health.state);
         let back = if let Some(backend) = opened {
@@ -745,6 +630,87 @@ impl Registry {
         self.report_change(id, error, false);
     }
 
+    /// Like [`Registry::failed`], for an attempt to open the backend.
+    pub(crate) fn failed_to_open(&self, id: &BackendId, error: &BackendError) {
+        if !Unplugged::is_cause_of(error) {
+            self.fleet.write().set_absent(id, false, self.clock.now());
+        }
+        self.failed(id, error);
+    }
+
+    /// Takes a backend out of service until [`Self::end_ejection`]. If it was open, `last_use` gets
+    /// its handle before that stops working.
+    pub(crate) fn eject(
+        &self,
+        id: &BackendId,
+        ejection: Ejection,
+        last_use: impl FnOnce(&Arc<dyn Backend>),
+    ) {
+        let mut entries = self.entries.write();
+        let Some(entry) = entries.get_mut(id) else { return };
+        let backend = entry.backend.clone();
+        let revoked = entry.revoked.clone();
+        entry.ejection = Some(Arc::new(ejection));
+        entry.take(
+            Err(Ejection::error()),
+            (&self.fleet, &mut *self.fleet.write()),
+            self.clock.now(),
+        );
+        drop(entries);
+        self.activity.note();
+        if let Some(backend) = backend {
+            last_use(&backend);
+        }
+        revoked.cancel();
+    }
+
+    pub(crate) fn ejection(&self, id: &BackendId) -> Option<Arc<Ejection>> {
+        self.entries.read().get(id)?.ejection.clone()
+    }
+
+    /// Opens a backend again, unless its disk is ejected and has not left yet. Blocks.
+    pub(crate) fn open(
+        &self,
+        spec: &BackendSpec,
+        indexes: Option<&Path>,
+    ) -> Result<Arc<dyn Backend>, BackendError> {
+        match self.ejection(&spec.id) {
+            Some(ejection) if ejection.has_left() => self.end_ejection(&spec.id),
+            Some(_) => return Err(Ejection::error()),
+            None => {}
+        }
+        open_in(spec, false, indexes)
+    }
+
+    pub(crate) fn end_ejection(&self, id: &BackendId) {
+        if let Some(entry) = self.entries.write().get_mut(id) {
+            entry.ejection = None;
+        }
+    }
+
+    /// Returns how long a removable disk has been unplugged or ejected, unless it is overdue.
+    pub(crate) fn unplugged_for(&self, id: &BackendId) -> Option<Duration> {
+        self.fleet.read().get(id)?.unplugged_for(self.clock.now())
+    }
+
+    /// Returns whether a backend is a removable disk whose absence is no outage.
+    pub(crate) fn is_unplugged(&self, id: &BackendId) -> bool {
+        self.unplugged_for(id).is_some()
+    }
+
+    /// Returns whether a removable disk is unplugged, and no other backend holds replication up.
+    pub(crate) fn awaits_only_disks(&self) -> bool {
+        let places = self.places();
+        let (unplugged, others): (Vec<_>, Vec<_>) =
+            places.all.iter().partition(|one| self.is_unplugged(&one.id));
+        let is_meant_read_only = |id| self.spec_of(id).is_some_and(|spec| spec.is_read_only());
+        !unplugged.is_empty()
+            && others.iter().all(|one| {
+                (one.state == BackendState::Up && one.takes(0))
+                    || (one.readable && is_meant_read_only(&one.id))
+            })
+    }
+
     /// Like [`Registry::failed`], for a call that was verifying a replica.
     pub(crate) fn unread(&self, id: &BackendId, error: &BackendError) {
         self.report_change(id, error, error.kind != ErrorKind::Throttled);
@@ -756,7 +722,15 @@ impl Registry {
         let (before, now) = (self.state(id), self.clock.now());
         {
             let mut fleet = self.fleet.write();
+            let is_absent = Unplugged::is_cause_of(error);
+            // The error is that of a call from before the disk left.
+            if !is_absent && fleet.get(id).is_some_and(Member::is_absent) {
+                return;
+            }
             fleet.failed(id, error, now);
+            if is_absent {
+                entry.note_cause(error, &mut fleet, now);
+            }
             if unread {
                 fleet.unread(id, now);
             }

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 
 use crate::backends::wrap::{Around, Attempt, Operation};
 use crate::backends::{BackendError, ErrorKind};
+use crate::runtime::Cancel;
 
 /// The conditions that block writes. Once set, each lasts for the rest of the session.
 #[derive(Debug, Default)]
@@ -27,7 +28,11 @@ impl GateState {
     }
 }
 
-pub(crate) struct WriteGate(pub Arc<GateState>);
+pub(crate) struct WriteGate {
+    pub state: Arc<GateState>,
+    /// Cancelled when the disk is ejected. Reads fail too, so that long jobs drop their handle.
+    pub revoked: Cancel,
+}
 
 #[async_trait]
 impl Around for WriteGate {
@@ -37,8 +42,11 @@ impl Around for WriteGate {
         _: u64,
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
+        if self.revoked.is_cancelled() {
+            return Err(BackendError::new(ErrorKind::Unavailable, "the disk was ejected"));
+        }
         if operation.writes()
-            && let Some(refusal) = self.0.refusal()
+            && let Some(refusal) = self.state.refusal()
         {
             // This kind does not count against the backend's health.
             return Err(BackendError::new(ErrorKind::Invalid, refusal));

@@ -25,12 +25,13 @@ mod time;
 mod verification;
 
 pub use self::backend::health::{BUCKETS, Health, HealthChange, MOST_ANSWERS};
+pub use self::backend::member::{Facts, Member};
 pub use self::backend::monthly_usage::{Spent, month_of};
 pub use self::backend::read_order::{Holds, Source, order};
 pub use self::backend::read_stats::{Doubt, Misled, Speed, Trust};
 pub(crate) use self::backend::shared_disks::SharedDisks;
 pub(crate) use self::backend::table::BackendAccess;
-pub use self::backend::table::{Facts, Fleet, Member};
+pub use self::backend::table::Fleet;
 pub use self::deletion::LetGo;
 pub use self::migration_job::MoveReport;
 pub(crate) use self::planning::acknowledgement::domains_of;

@@ -67,6 +67,7 @@ struct Held {
     /// The value of the claim, which no other session's claim has.
     record: Cid,
     settings: serde_json::Value,
+    is_released: bool,
 }
 
 /// The claims of one writer session.
@@ -292,6 +293,13 @@ impl Ownership {
             .map_or(Ok(()), |epoch| self.publish(id, source, epoch, true))
     }
 
+    /// Withdraws the release of a claim that is still held, as on an ejected disk that has returned.
+    pub fn resume(&self, id: &BackendId, source: &Source<'_>) -> Result<(), ReplicationError> {
+        let released =
+            self.held.lock().get(id).filter(|held| held.is_released).map(|held| held.epoch);
+        released.map_or(Ok(()), |epoch| self.publish(id, source, epoch, false))
+    }
+
     fn settings(&self) -> serde_json::Value {
         self.description.as_ref().map(|description| (description.settings)()).unwrap_or_default()
     }
@@ -328,7 +336,9 @@ impl Ownership {
         }
         let name = claim_name(&self.volume, epoch, &self.session);
         source.call(source.backend.put_name(&name, &value))?;
-        self.held.lock().insert(id.clone(), Held { epoch, record: value, settings });
+        self.held
+            .lock()
+            .insert(id.clone(), Held { epoch, record: value, settings, is_released: released });
         Ok(())
     }
 

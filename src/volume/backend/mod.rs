@@ -7,3 +7,4 @@ pub(crate) mod disks;
 pub(crate) mod keys;
 pub(crate) mod membership;
 pub(super) mod spending;
+pub(crate) mod unplugged;

@@ -13,6 +13,7 @@ use super::metrics_history::MetricsSampler;
 use crate::backends::Usage;
 use crate::config::{EventsConfig, Upkeep};
 use crate::metadata::{EventKind, Namespace};
+use crate::replication::machine::DomainSet;
 use crate::replication::{
     Alarm, AlarmKind, BackendState, BackendStatus, Events, Evictor, PolicyBook, Registry,
 };
@@ -48,6 +49,8 @@ pub(crate) struct Monitor {
     config: EventsConfig,
     upkeep: Arc<RwLock<Upkeep>>,
     states: HashMap<BackendId, BackendState>,
+    /// The pins below their minimum at the last check, while an unplugged disk is or was the cause.
+    awaiting_disk: Option<u64>,
     last_slow_check: Option<Instant>,
     spent: Spending,
     spending_saved: Instant,
@@ -157,6 +160,7 @@ impl Monitor {
             config: volume.config.events.clone(),
             upkeep: Arc::clone(&volume.upkeep),
             states: HashMap::new(),
+            awaiting_disk: None,
             last_slow_check: None,
             spent: Spending::new(),
             spending_saved: Instant::now(),
@@ -220,11 +224,12 @@ impl Monitor {
                 self.events.emit_at(kind, &status.id, status.id.as_str(), &status.last_error);
             }
             let id = status.id.as_str();
-            let cause = (status.state == BackendState::Down)
-                .then(|| self.assessor.describe_outage(|context| context.alarm_detail(status)));
+            let cause = (status.state == BackendState::Down
+                && !self.registry.is_unplugged(&status.id))
+            .then(|| self.assessor.describe_outage(|context| context.alarm_detail(status)));
             let is_active =
                 |alarm: &Alarm| alarm.kind == AlarmKind::BackendDown && alarm.subject == id;
-            if cause.is_none() && alarms.iter().any(is_active) {
+            if status.state != BackendState::Down && alarms.iter().any(is_active) {
                 // This only updates the detail, so that the cleared alarm does not describe an outage.
                 let detail = format!("Backend \"{id}\" is reachable again");
                 self.events.raise(AlarmKind::BackendDown, id, &detail);
@@ -245,10 +250,24 @@ impl Monitor {
         }
     }
 
-    fn check_below_min(&self) {
+    /// Returns whether `count` pins below their minimum only wait for a removable disk, which is
+    /// either unplugged or catching up.
+    fn awaits_disk(&mut self, count: u64) -> bool {
+        let is_unplugged = count > 0 && self.registry.awaits_only_disks() && {
+            let policy = self.policies.base();
+            self.registry.places().configured(&DomainSet::default(), &policy)
+                >= usize::from(policy.min)
+        };
+        let before = self.awaiting_disk;
+        self.awaiting_disk = (is_unplugged || (before.is_some() && count > 0)).then_some(count);
+        is_unplugged || before.is_some_and(|before| count < before)
+    }
+
+    fn check_below_min(&mut self) {
         let count = self.namespace.stats().pins_by_state[0];
+        let is_short = !self.awaits_disk(count) && count > 0;
         let files = counted(count, "file has", "files have");
-        let cause = (count > 0).then(|| format!("{files} fewer copies than the policy's minimum"));
+        let cause = is_short.then(|| format!("{files} fewer copies than the policy's minimum"));
         let after = Duration::from_secs(self.config.alarm_after_s);
         self.events.observe(AlarmKind::BelowMin, "volume", cause.as_deref(), after);
     }

@@ -194,11 +194,11 @@ fn outage_allows_writes_and_keeps_unverified_data() {
     });
     let shown = local(&volume);
     let why = shown["cache"]["above_budget"].as_str().unwrap();
-    assert!(why.contains("awaiting replication"), "{why}");
+    assert!(why.contains("too few copies"), "{why}");
     let text = volume.cairn(&["status"]).ok().stdout;
     assert!(text.contains("writes continue") && text.contains("limit 16.0 MiB"), "{text}");
     wait_until("the alarm is raised", || alarm().is_some());
-    assert!(alarm().unwrap().to_string().contains("awaiting replication"), "{:?}", alarm());
+    assert!(alarm().unwrap().to_string().contains("too few copies"), "{:?}", alarm());
     assert!(blocks_taken(&volume) >= 48 * MIB);
     same(&world, &source, &mount);
     // A crash loses nothing either.

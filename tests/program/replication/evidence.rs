@@ -5,7 +5,7 @@ use std::io::Write;
 
 use crate::support::{Mounted, Random, S3Server, World, skip, wait_until};
 
-fn as_root(test: &str) -> Option<World> {
+pub(super) fn as_root(test: &str) -> Option<World> {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
         skip(test, "it needs root");

@@ -13,4 +13,5 @@ mod pins;
 mod policies;
 mod recoverability;
 mod recovery_check;
+mod removable;
 mod settings;

@@ -342,9 +342,7 @@ fn unpin_keeps_one_copy_and_other_references() {
     let unpin = |cid: &str| volume.cairn(&["pin", "unpin", cid]);
     unpin(&cid).fails(2, &["1 file has", "/cache/one", "Unpin these paths"]);
     fs::remove_file(mount.path("cache/one")).unwrap();
-    wait_until("no file refers to the CID", || {
-        unpin(&cid).stderr.contains("`cairn gc` will collect it")
-    });
+    wait_until("no file refers to the CID", || unpin(&cid).stderr.contains("` will collect it"));
     unpin(&cid).fails(3, &["no longer pinned"]);
     volume.cairn(&["pin", "status", &cid]).fails(3, &["no file references it"]);
     mount.umount().ok();

@@ -8,6 +8,7 @@ use url::Url;
 
 use super::as_is::Folder;
 use super::backend::DirBackend;
+use super::removable::{DISK, MAX_AWAY, REMOVABLE, check_setting};
 use super::settings::DirSettings;
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
@@ -25,6 +26,9 @@ pub(crate) static KIND: BackendKind = directory("dir", &[("file", "Plain blocks"
         Setting::PACKS,
         Setting::PACK_SIZE,
         Setting::AS_IS,
+        REMOVABLE,
+        MAX_AWAY,
+        DISK,
     ]);
 
 pub(crate) static CAR: BackendKind = directory("car", &[("car", "CAR archives")], "car:///path");
@@ -40,7 +44,7 @@ const fn directory(
     BackendKind::new(name, schemes, url_form, parse)
         .with_title("Directory", "A directory on another disk or on a mounted network share.")
         .with_address("Directory", "/mnt/disk-b/cairn")
-        .with_settings(&[Setting::PACK_SIZE])
+        .with_settings(&[Setting::PACK_SIZE, REMOVABLE, MAX_AWAY, DISK])
         .with_auth_help("the credentials of a remote backend (a directory needs none)")
 }
 
@@ -129,7 +133,9 @@ struct ArchiveSettings {
 
 impl BackendConfig for ArchiveSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        (key == pack::PACK_SIZE).then(|| pack::size(value).map(|size| self.pack_size = size))
+        (key == pack::PACK_SIZE)
+            .then(|| pack::size(value).map(|size| self.pack_size = size))
+            .or_else(|| check_setting(key, value))
     }
 
     fn default_id(&self) -> String {

@@ -24,6 +24,7 @@ mod errno;
 mod journal;
 mod names;
 mod packs;
+pub(crate) mod removable;
 mod root;
 mod settings;
 mod suitability;
@@ -33,3 +34,4 @@ mod tests;
 mod usage;
 
 pub use self::backend::DirBackend;
+pub(crate) use self::root::marker_at;

@@ -378,6 +378,17 @@ fn make_path(path: &Path) -> Result<(), BackendError> {
     Ok(())
 }
 
+/// Returns the ID of the backend at `path`, or `None` if the directory or its marker is missing.
+pub(crate) fn marker_at(path: &Path) -> Result<Option<Uuid>, BackendError> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    match rustix::fs::open(path, flags, Mode::empty()) {
+        Ok(root) => Ok(read_marker(path, &root)?.map(|marker| marker.id)),
+        // An automount point without its disk gives ENODEV.
+        Err(Errno::NOENT | Errno::NODEV) => Ok(None),
+        Err(errno) => Err(explain(path, "open", errno)),
+    }
+}
+
 fn read_marker(path: &Path, root: &OwnedFd) -> Result<Option<Marker>, BackendError> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let fd = match rustix::fs::openat(root, MARKER, flags, Mode::empty()) {

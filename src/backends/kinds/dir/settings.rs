@@ -23,7 +23,7 @@ impl DirSettings {
         Some(match key {
             "packs" => flag(key, value).map(|yes| self.packs = yes),
             pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),
-            _ => return None,
+            _ => return super::removable::check_setting(key, value),
         })
     }
 

@@ -107,6 +107,38 @@ impl Request for RecoverBackend {
     type Response = RecoveredBackend;
 }
 
+/// Brings a directory backend up to date, and closes it until its disk is plugged in again.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct EjectBackend {
+    /// Id of the backend, or the absolute path of its directory or of its disk.
+    pub id: String,
+    /// Does not wait until it is up to date.
+    pub force: bool,
+    /// Uses the disk again.
+    pub undo: bool,
+}
+
+impl Request for EjectBackend {
+    const NAME: &'static str = "backend_eject";
+    type Response = EjectedBackend;
+}
+
+/// A backend that was ejected, or returned to service.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct EjectedBackend {
+    /// Id of the backend.
+    pub id: BackendId,
+    /// False after `undo`.
+    pub ejected: bool,
+    /// Whether its absence raises no alarm until `max_away=`.
+    pub removable: bool,
+    /// Whether it could restore the volume by itself, with the latest changes.
+    pub complete: bool,
+    /// Number of files of which it has no copy.
+    pub missing_files: u64,
+}
+
 /// Adopts data that a backend already holds as replicas.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -58,6 +58,9 @@ pub struct Safety {
     /// The backends and backup targets with Object Lock, the earliest expiry first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub locks: Vec<LockExpiry>,
+    /// The removable disks that are away and not overdue, the longest absence first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unplugged: Vec<UnpluggedDisk>,
     /// Changes to open files that are on no backend yet.
     pub unreplicated: UnreplicatedChanges,
     /// Committed data in the replication queue; absent while the queue is empty.
@@ -71,6 +74,22 @@ pub struct Safety {
     /// Present if this mount follows another machine's writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub following: Option<Following>,
+}
+
+/// A removable disk that is unplugged or ejected.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct UnpluggedDisk {
+    /// The backend's id.
+    pub id: String,
+    /// How long it has been away, in seconds.
+    pub away_s: u64,
+    /// Number of files of which it has no copy.
+    pub missing_files: u64,
+    /// Human-readable description, in one sentence.
+    pub detail: String,
+    /// How to bring it up to date, in one sentence.
+    pub remedy: String,
 }
 
 /// When the first Object Lock of a backend or a backup target ends, unless it is renewed.
@@ -139,7 +158,7 @@ impl std::fmt::Display for Backlog {
         let age = format_duration(Duration::from_secs(self.oldest_s));
         write!(
             f,
-            "{bound}{} waiting for copies, for {bound}{age}",
+            "{bound}{} to upload; the oldest entry is {bound}{age} old",
             crate::types::ByteSize(self.bytes)
         )
     }

@@ -297,6 +297,23 @@ impl Checkpointer {
         within(RELEASE_DEADLINE, move || crate::runtime::in_parallel(&held, release)).map(drop)
     }
 
+    /// Releases the claim on a disk that is ejected, so that a recovery from it waits for no owner.
+    pub(crate) fn release_claim(&self, id: &BackendId, backend: &Arc<dyn Backend>) {
+        let source = Source { backend, bridge: &self.bridge };
+        if let Err(error) = self.session.ownership.release(id, &source) {
+            tracing::warn!(%error, backend = %id, "cannot release the claim");
+        }
+    }
+
+    /// Returns whether a backend has every change to the tree, also those that nobody has synced.
+    pub(crate) fn has_every_change(&self, id: &BackendId) -> Result<bool, ReplicationError> {
+        // In this order, because a checkpoint records the last change before it clears the marks.
+        if self.history().has_marked_changes(&self.namespace, None)? {
+            return Ok(false);
+        }
+        Ok(self.history().last_change.is_none_or(|last| self.peer(id).note.covers >= last.sequence))
+    }
+
     /// Returns whether a backend had one of the volume's checkpoints when it was last read.
     pub(crate) fn has_checkpoint_at(&self, id: &BackendId) -> bool {
         self.peer(id).note.head.is_some()

@@ -263,6 +263,7 @@ impl<'c> Publisher<'c> {
             session.ownership.acquire(id, source, &claims)?;
         }
         if writable {
+            session.ownership.resume(id, source)?;
             note.claim = Some(session.ownership.session().to_owned());
         }
         let journal = self.list_journal(source, writable)?;

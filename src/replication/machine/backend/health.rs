@@ -289,10 +289,7 @@ impl Health {
             }
             self.away_since = None;
             if std::mem::take(&mut self.given_up) {
-                match self.return_check {
-                    ReturnCheck::Disabled => self.distrust(now),
-                    _ => self.return_check = ReturnCheck::Pending,
-                }
+                self.require_return_check(now);
             }
         }
         self.answers = 0;
@@ -322,6 +319,18 @@ impl Health {
     pub(crate) fn distrust(&mut self, now: Timestamp) {
         self.trusted_since = now.max(plus(self.newest_proof, Duration::from_nanos(1)));
         self.end_return_check();
+    }
+
+    pub(super) fn require_return_check(&mut self, now: Timestamp) {
+        match self.return_check {
+            ReturnCheck::Disabled => self.distrust(now),
+            _ => self.return_check = ReturnCheck::Pending,
+        }
+    }
+
+    /// Lets the backend return after one probe. Unplugging a disk is no sign that it is unreliable.
+    pub(super) fn forget_flaps(&mut self) {
+        self.flaps = 0;
     }
 
     pub(super) fn end_return_check(&mut self) {

@@ -9,59 +9,19 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::health::{Health, HealthChange, ReturnCheck};
+use super::member::{Facts, Member};
 use super::monthly_usage::Spent;
 use super::shared_disks::SharedDisks;
-use crate::backends::{BackendError, Micros, PlaceSettings, Usage, has_flag, kind_of};
+use crate::backends::{BackendError, Micros, PlaceSettings, Usage, kind_of};
 use crate::metadata::BackendRecord;
 use crate::replication::backend::status::{BackendState, BackendStatus};
 use crate::replication::machine::planning::locations::{Candidate, Places};
 use crate::replication::machine::planning::migration_set::Moves;
+use crate::replication::machine::time::since;
 use crate::types::{BackendId, Timestamp};
 
-/// Free bytes that a full backend needs before it accepts writes again (at most 5% of its
-/// capacity), so that its state does not flap with each block.
-const SPACE_AFTER_FULL: u64 = 64 << 20;
 /// Minimum gain in free space, in bytes, that triggers a rescan of the queue.
 const SPACE_STEP: u64 = 1 << 20;
-
-/// Properties that an open backend reports.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Facts {
-    /// Backend type, such as `dir` or `s3`.
-    pub kind: String,
-    /// Name of the backend's failure domain.
-    pub domain: String,
-    /// Whether acknowledged writes survive a crash of the backend.
-    pub durable: bool,
-    /// Whether the backend currently rejects all writes.
-    pub read_only: bool,
-}
-
-/// One entry of the backend table.
-#[derive(Debug, Clone)]
-pub struct Member {
-    /// URL with secrets removed.
-    pub url: String,
-    /// Tier, prices and limits.
-    pub settings: PlaceSettings,
-    /// State that persists across restarts.
-    pub record: BackendRecord,
-    /// Reachability and performance statistics.
-    pub health: Health,
-    /// Last reported space usage.
-    pub usage: Usage,
-    facts: Facts,
-    open: bool,
-    /// Whether the URL has `complete=1`.
-    complete: bool,
-    /// Lowest free space seen since contents that did not fit were last rescheduled.
-    least_free: Option<u64>,
-    /// Bytes of its replicas: currently (`held`) and at the last usage report (`held_then`).
-    held: u64,
-    held_then: u64,
-    /// Requests and egress in the current month.
-    spent: Spent,
-}
 
 /// What this session may do on its backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,54 +70,6 @@ struct CachedLocations(Mutex<Option<Arc<Places>>>);
 impl Clone for CachedLocations {
     fn clone(&self) -> Self {
         Self::default()
-    }
-}
-
-impl Member {
-    fn state(&self) -> BackendState {
-        let capacity = self.usage.capacity_bytes;
-        let enough = capacity.map_or(SPACE_AFTER_FULL, |all| SPACE_AFTER_FULL.min(all / 20));
-        let cramped = self.health.state == BackendState::Full
-            && self.usage.available_bytes.is_some_and(|free| free < enough);
-        match (self.facts.read_only || self.record.read_only, cramped) {
-            (true, _) => BackendState::ReadOnly,
-            (false, true) => BackendState::Full,
-            (false, false) => BackendState::Up,
-        }
-    }
-}
-
-impl Member {
-    /// Returns the bytes in use: last reported plus since added, or else our own count.
-    #[must_use]
-    pub fn used(&self) -> u64 {
-        let since = self.held.saturating_sub(self.held_then);
-        self.usage.used_bytes.map_or(self.held, |used| used.saturating_add(since))
-    }
-
-    /// Returns used plus free bytes at the last usage report. This includes released replicas that
-    /// are not yet deleted, so it does not vary while replicas migrate.
-    fn room(&self) -> Option<u64> {
-        let used = self.usage.used_bytes.unwrap_or(self.held_then);
-        self.usage.available_bytes.map(|free| free.saturating_add(used))
-    }
-
-    /// Returns whether usage has reached the stop threshold, which blocks new replicas.
-    #[must_use]
-    pub fn stopped(&self) -> bool {
-        self.settings.stop_bytes.is_some_and(|stop| self.used() >= stop)
-    }
-
-    /// Returns the monthly storage cost of the replicas on this backend.
-    #[must_use]
-    pub fn cost(&self) -> Micros {
-        self.settings.price.of_month(self.held)
-    }
-
-    /// Returns the cost of egress and requests so far this month.
-    #[must_use]
-    pub fn used_up(&self) -> Micros {
-        self.spent.cost(&self.settings.price)
     }
 }
 
@@ -240,7 +152,9 @@ impl Fleet {
 
     /// Returns the backends that have returned after the grace period, and are not checked yet.
     pub(crate) fn returned(&self) -> Vec<BackendId> {
-        let is_pending = |member: &Member| member.health.return_check == ReturnCheck::Pending;
+        let is_pending = |member: &Member| {
+            member.health.return_check == ReturnCheck::Pending && !member.is_absent
+        };
         self.members().filter(|(_, member)| is_pending(member)).map(|(id, _)| id.clone()).collect()
     }
 
@@ -281,9 +195,11 @@ impl Fleet {
         let mut health = Health::unknown(&record, now);
         health.return_check = self.return_check;
         health.proven(self.newest_proofs.get(&id).copied().unwrap_or_default());
-        let member = Member {
-            complete: has_flag(&url, "complete"),
-            url,
+        let mut member = Member {
+            url: String::new(),
+            complete: false,
+            removable: None,
+            is_absent: false,
             settings,
             health,
             record,
@@ -301,6 +217,7 @@ impl Fleet {
             held_then: 0,
             spent: Spent::default(),
         };
+        member.set_url(url);
         self.members.insert(id, member);
         self.epoch += 1;
     }
@@ -309,8 +226,8 @@ impl Fleet {
     pub fn set_settings(&mut self, id: &BackendId, url: String, settings: PlaceSettings) {
         self.changed();
         if let Some(member) = self.members.get_mut(id) {
-            member.complete = has_flag(&url, "complete");
-            (member.url, member.settings) = (url, settings);
+            member.set_url(url);
+            member.settings = settings;
         }
         // New work may be possible, and some replicas may stop counting.
         self.epoch += 1;
@@ -361,12 +278,34 @@ impl Fleet {
     /// Records that a backend was opened or reopened. Returns true if it became writable.
     pub fn opened(&mut self, id: &BackendId, facts: Facts, now: Timestamp) -> bool {
         let Some(member) = self.members.get_mut(id) else { return false };
+        member.is_absent = false;
         if !member.open || member.facts != facts {
             (member.facts, member.open) = (facts, true);
             self.note_domain(id);
             self.changed();
         }
         self.reached(id, now)
+    }
+
+    /// Records why a backend that is down could not be opened: its disk is absent, or it is failing.
+    pub(crate) fn set_absent(&mut self, id: &BackendId, is_absent: bool, now: Timestamp) {
+        let Some(member) = self.members.get_mut(id) else { return };
+        let mut has_changed = std::mem::replace(&mut member.is_absent, is_absent) != is_absent;
+        if is_absent {
+            member.open = false;
+            member.health.forget_flaps();
+        }
+        // It was presumed lost under other settings, or left before its last check had ended.
+        if member.health.given_up && member.unplugged_for(now).is_some() {
+            member.health.given_up = false;
+            member.health.require_return_check(now);
+            has_changed = true;
+        }
+        if has_changed {
+            self.epoch += 1;
+            self.changed();
+            self.note(id);
+        }
     }
 
     /// Updates the properties that an open backend reports.
@@ -394,8 +333,13 @@ impl Fleet {
         };
         let (state, before, seen) =
             (member.state(), member.health.state, member.health.in_places());
+        let away = member.health.away_since.map(|start| since(start, now));
         let back = member.health.reached(state, now) == Some(HealthChange::Back);
         let after = member.health.state;
+        // A removable disk is not presumed lost by then, but is checked like any other backend.
+        if member.removable.is_some() && after != before && away >= Some(self.grace) {
+            member.health.require_return_check(now);
+        }
         if seen != member.health.in_places() {
             self.changed();
         }
@@ -459,6 +403,7 @@ impl Fleet {
     /// Marks backends that have been unreachable for `grace` as presumed lost, and returns them.
     pub fn give_up(&mut self, grace: Duration, now: Timestamp) -> Vec<BackendId> {
         let ticked = |(id, member): (&BackendId, &mut Member)| {
+            let grace = member.grace(grace);
             (member.health.tick(grace, now) == Some(HealthChange::GivenUp)).then(|| id.clone())
         };
         let given_up: Vec<BackendId> = self.members.iter_mut().filter_map(ticked).collect();
@@ -475,7 +420,7 @@ impl Fleet {
     /// Returns the time at which [`Fleet::tick`] will next report a change.
     #[must_use]
     pub fn due(&self) -> Option<Timestamp> {
-        self.members.values().filter_map(|member| member.health.due(self.grace)).min()
+        self.members.values().filter_map(|member| member.health.due(member.grace(self.grace))).min()
     }
 
     /// Records that a replica on `id` was verified at `at`.
@@ -539,6 +484,7 @@ impl Fleet {
         let Some(member) = self.members.get_mut(id) else { return false };
         member.facts = facts;
         member.open = true;
+        member.is_absent = false;
         let state = member.state();
         member.health.recovered(state, now);
         self.epoch += 1;
@@ -740,12 +686,25 @@ impl Fleet {
             }
         };
         let all = std::iter::once(local).chain(self.members.iter().map(candidate));
-        let mut places = Places::new(all.map(|one| self.shared_disks.applied_to(one)).collect());
+        let all = all.map(|one| self.without_stale_device(self.shared_disks.applied_to(one)));
+        let mut places = Places::new(all.collect());
         places.moves = Arc::clone(&self.moves);
         places.thrifty = self.is_thrifty();
+        let unplugged = self.members.iter().filter(|(_, one)| one.allowed_absence().is_some());
+        places.unplugged = unplugged.filter_map(|(id, _)| places.number(id)).collect();
         let complete = self.members.iter().filter(|(_, member)| member.complete);
         places.complete = complete.filter_map(|(id, _)| places.number(id)).collect();
         places
+    }
+
+    /// Makes an absent disk a failure domain of its own, because the next disk gets its device number.
+    fn without_stale_device(&self, mut location: Candidate) -> Candidate {
+        let device = &mut location.domains[0];
+        let is_absent = self.members.get(&location.id).is_some_and(|member| member.is_absent);
+        if is_absent && device.starts_with("device:") && *device != self.local[0] {
+            *device = format!("disk:{}", location.id);
+        }
+        location
     }
 
     /// Returns the per-backend rows that `status` shows.

@@ -79,6 +79,8 @@ pub struct Places {
     pub thrifty: bool,
     /// Indices of the backends with `complete=1`, which get a copy of everything.
     pub(crate) complete: Vec<usize>,
+    /// Indices of the removable disks that are not plugged in.
+    pub(crate) unplugged: Vec<usize>,
 }
 
 /// How a replica counts towards its policy.
@@ -204,7 +206,7 @@ impl Places {
             numbers.push(of_place);
         }
         let index = all.iter().enumerate().map(|(n, place)| (place.id.clone(), n)).collect();
-        Self { all, index, numbers, moves: Arc::default(), thrifty: false, complete: Vec::new() }
+        Self { all, index, numbers, ..Self::default() }
     }
 
     /// Returns whether the local store is a cache.

@@ -321,9 +321,14 @@ impl<'c> Content<'c> {
     }
 
     /// Returns how many distinct verified remote replicas eviction requires: the target or the
-    /// number that exist, whichever is lower, but at least the policy's minimum.
-    fn required_remote(&self, sorted: &ClassifiedCopies<'_>) -> usize {
-        let wanted = usize::from(self.policy.target).min(sorted.kept_domains.len());
+    /// number that exist, whichever is lower, but at least the policy's minimum. A replica on an
+    /// unplugged disk cannot be verified, so it neither allows nor prevents an eviction.
+    fn required_remote(&self, sorted: &ClassifiedCopies<'_>, places: &Places) -> usize {
+        let mut attached = DomainSet::default();
+        for (number, _) in sorted.kept.iter().filter(|(n, _)| !places.unplugged.contains(n)) {
+            attached.insert(places.domain(*number, self.policy.distinct));
+        }
+        let wanted = usize::from(self.policy.target).min(attached.len());
         wanted.max(usize::from(self.policy.min)).max(1)
     }
 
@@ -339,7 +344,7 @@ impl<'c> Content<'c> {
         };
         let gone: Vec<usize> = (0..moment.places.all.len()).filter(silent).collect();
         let proven = self.proven(&sorted, &gone, moment).len();
-        moment.places.is_local_cache() && proven >= self.required_remote(&sorted)
+        moment.places.is_local_cache() && proven >= self.required_remote(&sorted, moment.places)
     }
 
     /// Returns the reason why this content cannot be evicted, if any.
@@ -358,7 +363,7 @@ impl<'c> Content<'c> {
     #[must_use]
     pub fn proofs_to_evict(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let sorted = self.sorted(moment);
-        let must = self.required_remote(&sorted);
+        let must = self.required_remote(&sorted, moment.places);
         let mut covered = self.proven(&sorted, &[], moment);
         let mut kept: Vec<_> =
             sorted.kept.iter().map(|(n, copy)| (*n, &moment.places.all[*n], copy)).collect();

@@ -6,11 +6,13 @@ use crate::replication::machine::planning::job::Job;
 use crate::replication::policy::Strategy;
 
 impl PlanBuilder<'_> {
-    /// Copies to every backend with `complete=1`, unless the policy excludes it.
+    /// Copies to every backend with `complete=1`, unless the policy excludes it. Nothing is queued
+    /// for an unplugged disk, because a sweep follows its return.
     pub(super) fn fill_complete(&mut self) {
         let places = self.moment.places;
         for &number in &places.complete {
             if self.lacks_copy(number)
+                && !places.unplugged.contains(&number)
                 && !self.add_extra(number)
                 && places.all[number].state != BackendState::ReadOnly
             {

@@ -1,0 +1,255 @@
+//! `cairn backend eject`: brings a disk up to date, and closes every file on it.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use crate::admin::backup::interruption::Interruption;
+use crate::admin::error::{Error, failed, usage};
+use crate::admin::operation::{Context, Operation};
+use crate::admin::pin::batch::pace_suffix;
+use crate::backends::BackendSpec;
+use crate::protocol::failure::ErrorCode;
+use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::operations::backend::membership::{EjectBackend, EjectedBackend};
+use crate::replication::{CatchUp, Ejection};
+use crate::types::{BackendId, Suggestion, counted, printable};
+use crate::volume::Volume;
+use crate::volume::lookup::unknown_backend;
+use crate::volume::safety::Assessor;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A wait fails after this long without progress.
+const STALL_TIMEOUT: Duration = Duration::from_mins(1);
+/// Each further pass copies what was written during the one before.
+const MAX_PASSES: usize = 3;
+
+impl Operation for EjectBackend {
+    fn run(
+        self,
+        Context { volume, client, progress, .. }: Context<'_>,
+    ) -> Result<EjectedBackend, Error> {
+        let spec = find_disk(volume, &self.id)?;
+        let id = &spec.id;
+        let path = spec.path().ok_or_else(|| {
+            let pause = Suggestion::cairn("queue pause --backend").arg(id);
+            usage(format!(
+                "backend \"{id}\" is not a directory on a disk\nhint: {pause} stops its uploads"
+            ))
+        })?;
+        let ejector = Ejector { volume, id, interruption: Interruption::of_client(volume, client) };
+        if self.undo || !self.force {
+            volume.registry.end_ejection(id);
+            volume.replicator.probe_disk(id);
+            ejector.require_reachable()?;
+        }
+        if !self.undo {
+            let is_writable = volume.registry.spec_of(id).is_some_and(|now| !now.is_read_only());
+            if is_writable && !self.force {
+                ejector.update(progress)?;
+            }
+            ejector.close(&path, is_writable && !self.force)?;
+        }
+        let backends = Assessor::new(volume).assess().backends;
+        let coverage = backends.iter().find(|one| one.id == id.as_str());
+        Ok(EjectedBackend {
+            id: id.clone(),
+            ejected: !self.undo,
+            removable: spec.is_removable(),
+            complete: coverage.is_some_and(|one| one.complete),
+            missing_files: coverage.map_or(0, |one| one.total_files.saturating_sub(one.files)),
+        })
+    }
+}
+
+/// Finds a backend by its id, or else by the name or path of its disk. Of disks that take turns at
+/// that path, the one that is plugged in is meant.
+fn find_disk(volume: &Volume, name: &str) -> Result<BackendSpec, Error> {
+    let specs = volume.registry.specs();
+    if let Some(spec) = specs.iter().find(|spec| spec.id.as_str() == name) {
+        return Ok(spec.clone());
+    }
+    let is_named = |spec: &&BackendSpec| {
+        spec.disk_name().is_some_and(|disk| disk.as_str() == name)
+            || (name.starts_with('/') && spec.path().is_some_and(|path| path.starts_with(name)))
+    };
+    let mut found: Vec<_> = specs.iter().filter(is_named).collect();
+    if found.is_empty() {
+        return Err(unknown_backend(name, specs.iter().map(|spec| spec.id.as_str())).into());
+    }
+    if found.len() > 1 {
+        found.retain(|spec| {
+            volume.replicator.probe_disk(&spec.id);
+            volume.registry.get(&spec.id).is_some() || volume.registry.ejection(&spec.id).is_some()
+        });
+    }
+    let name = printable(name);
+    match found.as_slice() {
+        [spec] => Ok((*spec).clone()),
+        [] => Err(Error::new(
+            ErrorCode::Degraded,
+            format!("no disk of this volume is plugged in at {name}"),
+        )),
+        several => {
+            let ids: Vec<_> = several.iter().map(|spec| spec.id.as_str()).collect();
+            Err(usage(format!("{name} has several backends; name one of {}", ids.join(", "))))
+        }
+    }
+}
+
+struct Ejector<'e> {
+    volume: &'e Volume,
+    id: &'e BackendId,
+    interruption: Interruption,
+}
+
+impl Ejector<'_> {
+    fn incomplete(&self, cause: &str) -> Error {
+        let id = self.id;
+        let force = Suggestion::cairn("backend eject").arg(id).words("--force");
+        let text = format!(
+            "cannot bring backend \"{id}\" up to date: {cause}\nhint: {force} ejects it as it is"
+        );
+        Error::new(ErrorCode::Degraded, text)
+    }
+
+    fn last_error(&self) -> Option<String> {
+        let status = self.volume.registry.statuses().into_iter().find(|one| one.id == *self.id);
+        status.map(|status| status.last_error).filter(|error| !error.is_empty())
+    }
+
+    fn require_reachable(&self) -> Result<(), Error> {
+        if self.volume.registry.get(self.id).is_some() {
+            return Ok(());
+        }
+        let cause = self.last_error().unwrap_or_else(|| "it is unreachable".to_owned());
+        if self.volume.registry.is_unplugged(self.id) {
+            return Err(Error::new(
+                ErrorCode::Degraded,
+                format!("backend \"{}\": {cause}", self.id),
+            ));
+        }
+        Err(self.incomplete(&cause))
+    }
+
+    fn pause(&self) -> Result<(), Error> {
+        if self.volume.shutdown.wait(POLL_INTERVAL) {
+            return Err(failed("the volume is being closed"));
+        }
+        self.interruption.stop("the ejection")
+    }
+
+    /// Stores everything on the disk that was written before the call.
+    fn update(&self, progress: Progress<'_>) -> Result<(), Error> {
+        let Self { volume, id, .. } = *self;
+        if !volume.checkpointer.await_backend(id) {
+            let cause = volume.registry.write_refusal().or_else(|| self.last_error());
+            return Err(self.incomplete(cause.as_deref().unwrap_or("it does not respond")));
+        }
+        while volume.registry.fleet().read().returned().contains(id) {
+            let what = format!("waiting: backend \"{id}\" is being checked after its absence");
+            progress(ProgressReport { what, done: 0, total: None });
+            self.require_reachable()?;
+            self.pause()?;
+        }
+        for _ in 0..MAX_PASSES {
+            let changes = volume.vfs.changes();
+            volume.vfs.commit_all().map_err(failed)?;
+            self.copy_files(progress)?;
+            self.copy_metadata()?;
+            if volume.vfs.changes() == changes {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn copy_files(&self, progress: Progress<'_>) -> Result<(), Error> {
+        let Self { volume, id, .. } = *self;
+        let mut pass = CatchUp::new(&volume.replicator, id);
+        let mut progressed_at = Instant::now();
+        while !pass.is_finished() {
+            let before = pass.done;
+            pass.step().map_err(failed)?;
+            self.require_reachable()?;
+            if pass.done > before || !volume.replicator.is_idle() {
+                progressed_at = Instant::now();
+            } else if progressed_at.elapsed() >= STALL_TIMEOUT {
+                return Err(self.incomplete("its uploads make no progress (see `cairn queue ls`)"));
+            }
+            if pass.is_waiting() {
+                let stats = volume.namespace.stats();
+                let stored = stats.backends.get(id).map_or(0, |(copies, _)| *copies);
+                let what = format!("files stored on {id}{}", pace_suffix(volume.replicator.pace()));
+                progress(ProgressReport {
+                    what,
+                    done: stored.min(stats.pins),
+                    total: Some(stats.pins),
+                });
+                self.pause()?;
+            }
+        }
+        if pass.failed == 0 {
+            return Ok(());
+        }
+        let obstacle = match volume.registry.places().get(id) {
+            Some(backend) if backend.paused => "its uploads are paused",
+            Some(backend) if !backend.available => "it accepts no writes",
+            _ => "it has too little space",
+        };
+        let cause = pass.error.or_else(|| self.last_error()).unwrap_or_else(|| obstacle.to_owned());
+        let files = counted(pass.failed, "file", "files");
+        Err(self.incomplete(&format!("it lacks {files} ({cause})")))
+    }
+
+    fn copy_metadata(&self) -> Result<(), Error> {
+        let checkpointer = &self.volume.checkpointer;
+        let sequence = checkpointer.write_local().map_err(failed)?;
+        let mut progressed_at = Instant::now();
+        while checkpointer.held_by(self.id) < sequence {
+            self.require_reachable()?;
+            if checkpointer.is_uploading_to(self.id) {
+                progressed_at = Instant::now();
+            } else if progressed_at.elapsed() >= STALL_TIMEOUT {
+                let cause = self.last_error();
+                return Err(self.incomplete(cause.as_deref().unwrap_or("it takes no checkpoint")));
+            }
+            self.pause()?;
+        }
+        Ok(())
+    }
+
+    fn close(&self, path: &Path, releases_claim: bool) -> Result<(), Error> {
+        let Self { volume, id, .. } = *self;
+        let marker = volume.registry.markers().get(id).copied();
+        volume.registry.eject(id, Ejection::new(path.to_owned(), marker), |backend| {
+            if releases_claim {
+                volume.checkpointer.release_claim(id, backend);
+            }
+        });
+        // The path of a disk that has failed cannot be resolved.
+        let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let start = Instant::now();
+        while has_open_files(&path).map_err(failed)? {
+            if start.elapsed() >= STALL_TIMEOUT {
+                let text = format!(
+                    "a call to backend \"{id}\" has not returned; check whether its disk is hung"
+                );
+                return Err(Error::new(ErrorCode::Busy, text));
+            }
+            self.pause()?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether this process has a descriptor below `dir`. Cancelled calls and the recovery check
+/// hold theirs apart from the registry's handle.
+fn has_open_files(dir: &Path) -> std::io::Result<bool> {
+    for entry in std::fs::read_dir("/proc/self/fd")? {
+        // The descriptor may have been closed since the listing.
+        if entry?.path().read_link().is_ok_and(|target| target.starts_with(dir)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

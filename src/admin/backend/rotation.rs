@@ -1,0 +1,98 @@
+//! Prepares a new disk that is mounted at the path of one of the volume's backends.
+//!
+//! Each disk is a backend of its own. The earlier ones are pinned to their markers before the new
+//! one gets its marker, so that none of them ever opens it.
+
+use std::path::Path;
+
+use url::Url;
+
+use crate::admin::error::{Error, failed, usage};
+use crate::backends::open::open_plain;
+use crate::backends::{
+    BackendSpec, Unplugged, disk_id, has_flag, marker_at, mount_point_of, pinned_disk,
+};
+use crate::config::Config;
+use crate::types::{BackendId, printable};
+use crate::volume::Volume;
+
+pub(super) struct NewDisk {
+    /// The URL to add, which inherits the settings that the user has not given.
+    pub url: String,
+    /// The backend whose settings it inherits.
+    pub earlier: BackendSpec,
+}
+
+/// Initializes the disk at `url` if its path, but not the disk, belongs to a backend of the volume.
+/// `replaced` is the backend that it will replace, if any.
+pub(super) fn prepare(
+    volume: &Volume,
+    url: &str,
+    replaced: Option<&BackendId>,
+) -> Result<Option<NewDisk>, Error> {
+    let wanted = BackendSpec::parse(url, &[]).map_err(usage)?;
+    let Some(path) = wanted.path().filter(|_| !has_flag(&wanted.url, "as_is")) else {
+        return Ok(None);
+    };
+    let _membership_lock = volume.registry.arrange();
+    let mut specs = volume.registry.specs();
+    let markers = volume.registry.markers();
+    let mut earlier = Vec::new();
+    for spec in specs.iter_mut().filter(|spec| spec.is_same_backend(&wanted)) {
+        if pinned_disk(&spec.url).is_none() {
+            let Some(marker) = markers.get(&spec.id) else { return Ok(None) };
+            *spec = spec.pinned(*marker);
+        }
+        earlier.push(spec.clone());
+    }
+    let model = earlier.iter().find(|spec| Some(&spec.id) == replaced).or(earlier.first());
+    let Some(model) = model else { return Ok(None) };
+    let is_new = match marker_at(&path).map_err(failed)? {
+        Some(found) => earlier.iter().all(|spec| pinned_disk(&spec.url) != Some(disk_id(found))),
+        // With blocks, it is the same disk, which has lost its marker.
+        None => !path.join("blocks").exists(),
+    };
+    if !is_new || volume.registry.write_refusal().is_some() {
+        return Ok(None);
+    }
+    require_mounted_disk(&path, &volume.dir, &model.id)?;
+    let taken: Vec<_> = specs.iter().map(|spec| spec.id.clone()).collect();
+    BackendSpec::parse(url, &taken).map_err(usage)?;
+    let mut inherited = model.unpinned().without("read_only");
+    if replaced != Some(&model.id) {
+        inherited = inherited.without("domain");
+    }
+    let new = inherited.moved_to(&wanted.unpinned());
+    if model.is_encrypted() && !new.mentions_encryption() {
+        return Err(usage(format!(
+            "backend \"{}\" is encrypted, and these settings rule that out",
+            model.id
+        )));
+    }
+    new.check_parent().map_err(usage)?;
+
+    Config::set_backends(&volume.dir, &specs).map_err(failed)?;
+    for spec in &earlier {
+        volume.registry.change(spec.clone(), Err(Unplugged::error("another disk is at its path")));
+    }
+    let marker = open_plain(&new, true).map_err(failed)?.backend.id();
+    let marker = marker.ok_or_else(|| failed("the new backend has no marker"))?;
+    let mut pinned = Url::parse(&new.pinned(marker).url).map_err(failed)?;
+    if let Some(id) = BackendSpec::given_id(url).map_err(usage)? {
+        pinned.query_pairs_mut().append_pair("id", id.as_str());
+    }
+    Ok(Some(NewDisk { url: pinned.into(), earlier: model.clone() }))
+}
+
+/// Refuses an empty mountpoint, which looks like a blank disk.
+fn require_mounted_disk(path: &Path, volume: &Path, known: &BackendId) -> Result<(), Error> {
+    let point = mount_point_of(path).map_err(failed)?;
+    if !volume.canonicalize().map_err(failed)?.starts_with(point) {
+        return Ok(());
+    }
+    Err(usage(format!(
+        "{} is already a backend of this volume, as \"{known}\", and no disk is mounted there\n\
+         hint: mount that disk or a new one, or choose another directory",
+        printable(&path.to_string_lossy())
+    )))
+}

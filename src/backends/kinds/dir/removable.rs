@@ -1,0 +1,112 @@
+//! The URL settings of a directory on a removable disk, and the check that the disk is plugged in.
+//!
+//! Several disks can take turns at one path. `disk=` holds the start of the ID in a backend's
+//! marker, so that its URL opens no other disk.
+
+use std::path::Path;
+use std::time::Duration;
+
+use url::Url;
+use uuid::Uuid;
+
+use super::root::marker_at;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::registry::setting::Setting;
+use crate::backends::settings::flag;
+use crate::types::input::duration::parse_duration;
+
+pub(crate) const REMOVABLE: Setting = Setting::new("removable", "Removable disk", "1")
+    .with_help("Set to 1 for a disk that is not always plugged in.");
+pub(crate) const MAX_AWAY: Setting = Setting::new("max_away", "Longest absence", "14d")
+    .with_help("How long a removable disk may be unplugged before an alarm is raised.")
+    .expert();
+pub(crate) const DISK: Setting = Setting::new("disk", "Disk ID", "5f0c2a9e")
+    .with_help("Leave empty. Cairn sets it to tell the disks at one path apart.")
+    .expert();
+
+const DEFAULT_MAX_AWAY: Duration = Duration::from_hours(14 * 24);
+const DISK_DIGITS: usize = 8;
+
+fn value_of(url: &str, key: &str) -> Option<String> {
+    let url = Url::parse(url).ok()?;
+    url.query_pairs().find(|(name, _)| name == key).map(|(_, value)| value.into())
+}
+
+/// The settings of a backend with `removable=1`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Removable {
+    pub max_away: Duration,
+    /// Whether it gets every file, which it does without `complete=0`.
+    pub is_complete: bool,
+}
+
+impl Removable {
+    /// Reads a URL that was validated when it was added.
+    pub fn of(url: &str) -> Option<Self> {
+        value_of(url, REMOVABLE.key).filter(|value| value == "1")?;
+        let max_away = value_of(url, MAX_AWAY.key).and_then(|text| parse_duration(&text).ok());
+        Some(Self {
+            max_away: max_away.unwrap_or(DEFAULT_MAX_AWAY),
+            is_complete: value_of(url, "complete").is_none_or(|value| value != "0"),
+        })
+    }
+}
+
+/// Returns the `disk=` of a directory's URL. A program's own kind may use that key otherwise.
+pub(crate) fn pinned_disk(url: &str) -> Option<String> {
+    let is_directory = ["file:", "car:", "parquet:"].iter().any(|scheme| url.starts_with(scheme));
+    value_of(url, DISK.key).filter(|_| is_directory)
+}
+
+/// Returns the value of `disk=` for the backend with this marker.
+pub(crate) fn disk_id(marker: Uuid) -> String {
+    marker.simple().to_string().chars().take(DISK_DIGITS).collect()
+}
+
+/// Validates a URL parameter. Returns `None` if `key` is not one of this module's.
+pub(super) fn check_setting(key: &str, value: &str) -> Option<Result<(), String>> {
+    if key == REMOVABLE.key {
+        Some(flag(key, value).map(drop))
+    } else if key == MAX_AWAY.key {
+        Some(parse_duration(value).map(drop).map_err(|error| format!("{key}: {error}")))
+    } else if key == DISK.key {
+        let is_valid = value.len() == DISK_DIGITS
+            && value.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+        let error = || "disk= is set by Cairn; to name the backend, use id=".to_owned();
+        Some(is_valid.then_some(()).ok_or_else(error))
+    } else {
+        None
+    }
+}
+
+/// The source of a [`BackendError`] that means a disk is absent, as opposed to failing.
+#[derive(Debug, thiserror::Error)]
+#[error("the disk is unplugged")]
+pub(crate) struct Unplugged;
+
+impl Unplugged {
+    pub fn error(message: impl Into<String>) -> BackendError {
+        BackendError::new(ErrorKind::Unavailable, message).caused_by(Self)
+    }
+
+    pub fn is_cause_of(error: &BackendError) -> bool {
+        error.source.as_ref().is_some_and(|source| source.is::<Self>())
+    }
+}
+
+/// Fails with [`Unplugged`] if `url` names a removable or pinned disk that is not at `path`. With
+/// `create`, a URL without `disk=` accepts a blank disk.
+pub(crate) fn require_plugged_in(url: &str, path: &Path, create: bool) -> Result<(), BackendError> {
+    let pinned = pinned_disk(url);
+    if pinned.is_none() && (create || Removable::of(url).is_none()) {
+        return Ok(());
+    }
+    let shown = path.display();
+    match marker_at(path)? {
+        None => Err(Unplugged::error(format!("its disk is not plugged in at {shown}"))),
+        Some(found) if pinned.is_some_and(|disk| disk != disk_id(found)) => {
+            Err(Unplugged::error(format!("another disk is plugged in at {shown}")))
+        }
+        Some(_) => Ok(()),
+    }
+}

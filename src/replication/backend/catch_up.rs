@@ -1,0 +1,145 @@
+//! Waits until one backend has the verified copies that it should have.
+//!
+//! A pass visits each content once, so it ends even while files are being written.
+
+use std::collections::HashMap;
+
+use crate::backends::Scrub;
+use crate::metadata::{ContentRecord, CopyState};
+use crate::replication::error::ReplicationError;
+use crate::replication::machine::{Job, Places, Plan};
+use crate::replication::replicator::Replicator;
+use crate::types::{BackendId, Cid};
+
+/// Number of contents that are waited for at a time.
+const WINDOW: usize = 512;
+/// A content that fails this often during the pass is not waited for any longer.
+const MAX_ATTEMPTS: u32 = 3;
+
+/// What a content still needs at the backend.
+enum Need {
+    Nothing,
+    Planned,
+    ReadBack,
+    /// The backend should have a copy, and cannot take one.
+    Blocked,
+}
+
+/// One pass over the contents.
+pub(crate) struct CatchUp<'c> {
+    replicator: &'c Replicator,
+    id: &'c BackendId,
+    after: Option<Cid>,
+    is_listed: bool,
+    /// The contents that are waited for, with their failed attempts before the wait.
+    window: HashMap<Cid, Option<u32>>,
+    /// Number of contents that need no more waiting.
+    pub done: u64,
+    /// How many of those the backend lacks, and the last error.
+    pub failed: u64,
+    pub error: Option<String>,
+}
+
+impl<'c> CatchUp<'c> {
+    pub fn new(replicator: &'c Replicator, id: &'c BackendId) -> Self {
+        replicator.look_at_all();
+        let window = HashMap::new();
+        Self {
+            replicator,
+            id,
+            after: None,
+            is_listed: false,
+            window,
+            done: 0,
+            failed: 0,
+            error: None,
+        }
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.is_listed && self.window.is_empty()
+    }
+
+    /// Returns whether the next step should follow a pause.
+    pub fn is_waiting(&self) -> bool {
+        self.window.len() >= if self.is_listed { 1 } else { WINDOW }
+    }
+
+    pub fn step(&mut self) -> Result<(), ReplicationError> {
+        let shared = &self.replicator.shared;
+        if !self.is_listed && self.window.len() < WINDOW {
+            let page = shared.namespace.contents_page(self.after.as_ref(), WINDOW)?;
+            self.after = page.last().map(|(root, _)| *root);
+            self.is_listed = page.is_empty();
+            let used = page.iter().filter(|(_, record)| record.refs > 0);
+            self.window.extend(used.map(|(root, _)| (*root, None)));
+        }
+        let places = shared.registry.places();
+        for (root, earlier) in std::mem::take(&mut self.window) {
+            match self.advance(&root, earlier, &places)? {
+                Some(earlier) => drop(self.window.insert(root, Some(earlier))),
+                None => self.done += 1,
+            }
+        }
+        self.replicator.flush_batches();
+        shared.wake_workers();
+        Ok(())
+    }
+
+    /// Returns the content's failed attempts before the wait, or `None` if the wait is over.
+    fn advance(
+        &mut self,
+        root: &Cid,
+        earlier: Option<u32>,
+        places: &Places,
+    ) -> Result<Option<u32>, ReplicationError> {
+        let shared = &self.replicator.shared;
+        let record = shared.namespace.content(root)?.filter(|record| record.refs > 0);
+        let Some(record) = record else { return Ok(None) };
+        let need = self.need(root, &record, places);
+        if matches!(need, Need::Nothing) {
+            return Ok(None);
+        }
+        let row = shared.namespace.queue_row(root)?;
+        let attempts =
+            row.as_ref().and_then(|row| row.tried(self.id)).map_or(0, |one| one.attempts);
+        let earlier = earlier.unwrap_or(attempts);
+        if matches!(need, Need::Blocked) || attempts.saturating_sub(earlier) >= MAX_ATTEMPTS {
+            self.failed += 1;
+            if let Some(tried) = row.as_ref().and_then(|row| row.tried(self.id)) {
+                self.error = Some(tried.error.clone());
+            }
+            return Ok(None);
+        }
+        if matches!(need, Need::ReadBack) {
+            let ids = std::slice::from_ref(self.id);
+            // If the content is busy or the queue is full, the next step asks again.
+            let _ = shared.machine.ask_for_proofs(ids, Job::Verify, (root, &record), false);
+        }
+        Ok(Some(earlier))
+    }
+
+    fn need(&self, root: &Cid, record: &ContentRecord, places: &Places) -> Need {
+        let machine = self.replicator.machine();
+        let Some(number) = places.number(self.id) else { return Need::Blocked };
+        let backend = &places.all[number];
+        let plan = machine.plan(root, record, &machine.moment(places)).plan;
+        let is_here = |(id, job): &(BackendId, Job)| id == self.id && *job != Job::Release;
+        if matches!(&plan, Plan::Act(jobs) if jobs.iter().any(is_here)) {
+            return Need::Planned;
+        }
+        if let Some(copy) = record.good_copies().find(|copy| copy.backend == *self.id) {
+            let is_read = backend.settings.scrub != Scrub::Audit && !backend.paused;
+            let is_due = is_read && copy.state == CopyState::Claimed;
+            return if is_due { Need::ReadBack } else { Need::Nothing };
+        }
+        let is_wanted = (places.complete.contains(&number) || matches!(plan, Plan::Stuck(_)))
+            && !backend.draining
+            && !machine.policy_of(record).exclude.contains(self.id);
+        if is_wanted && !backend.takes(record.stored_bytes()) {
+            Need::Blocked
+        } else {
+            Need::Nothing
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! One backend of the registry: its handle, and the wrappers around it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use tokio::sync::Semaphore;
+use uuid::Uuid;
+
+use super::ejection::Ejection;
+use super::write_gate::{GateState, WriteGate};
+use crate::backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
+use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, Unplugged, kind_named};
+use crate::replication::gc::tracker::Tracker;
+use crate::replication::machine::{Facts, Fleet};
+use crate::replication::send::throttle::Throttle;
+use crate::replication::send::upload_limit::UploadLimit;
+use crate::runtime::{Cancel, TransferWindow};
+use crate::types::Timestamp;
+
+/// The reads in flight from one backend should end within this time.
+const DOWNLOAD_TIME: Duration = Duration::from_secs(5);
+
+pub(super) struct Entry {
+    pub spec: BackendSpec,
+    /// The open backend, wrapped in the meter, read-only switch, write gate and GC tracker.
+    pub backend: Option<Arc<dyn Backend>>,
+    /// `backend` with the upload rate limit applied.
+    pub paced: Option<Arc<dyn Backend>>,
+    pub upload_limit: Arc<UploadLimit>,
+    pub tracker: Arc<Tracker>,
+    /// Counts billable usage.
+    pub meter: Arc<Meter>,
+    /// Cancelled when the backend goes down, and replaced when it recovers.
+    pub down: Cancel,
+    /// Set while the user has made the backend read-only.
+    pub closed: Arc<AtomicBool>,
+    /// Number of reads in flight.
+    pub busy: Arc<AtomicU32>,
+    /// Limits prefetches to half of the backend's concurrent calls (`wrap::standard`), so that
+    /// other calls need not queue behind them.
+    pub prefetch_permits: Arc<Semaphore>,
+    pub downloads: Arc<TransferWindow>,
+    pub gate: Arc<GateState>,
+    /// The id in the backend's marker when it was last open.
+    pub marker: Option<Uuid>,
+    /// Whether each write waits for a blockchain.
+    pub confirms_slowly: bool,
+    /// Cancelling this fails every further call through the current handle.
+    pub revoked: Cancel,
+    /// Present while the disk must not be opened.
+    pub ejection: Option<Arc<Ejection>>,
+}
+
+impl Entry {
+    pub fn new(spec: BackendSpec, is_read_only: bool, gate: Arc<GateState>) -> Self {
+        Self {
+            spec,
+            backend: None,
+            paced: None,
+            upload_limit: Arc::default(),
+            tracker: Arc::default(),
+            meter: Arc::default(),
+            down: Cancel::default(),
+            closed: Arc::new(AtomicBool::new(is_read_only)),
+            busy: Arc::default(),
+            prefetch_permits: Arc::new(Semaphore::new(1)),
+            downloads: TransferWindow::with_slow_start(DOWNLOAD_TIME),
+            gate,
+            marker: None,
+            confirms_slowly: false,
+            revoked: Cancel::default(),
+            ejection: None,
+        }
+    }
+
+    /// Records why the backend could not be opened. The handle of an absent disk is dropped, because
+    /// it would keep that disk's filesystem in use.
+    pub fn note_cause(&mut self, error: &BackendError, fleet: &mut Fleet, now: Timestamp) {
+        let is_absent = Unplugged::is_cause_of(error);
+        if is_absent {
+            self.backend = None;
+            self.paced = None;
+            self.down.cancel();
+        }
+        fleet.set_absent(&self.spec.id, is_absent, now);
+    }
+
+    /// Returns the spec to open the backend with, made read-only if writes are forbidden.
+    pub fn spec_now(&self) -> BackendSpec {
+        let closed = self.closed.load(Ordering::Acquire) || self.gate.refusal().is_some();
+        if closed { self.spec.read_only() } else { self.spec.clone() }
+    }
+
+    pub fn facts(&self, backend: &dyn Backend) -> Facts {
+        let capabilities = backend.capabilities();
+        // A session without ownership opens all backends read-only, which says nothing about them.
+        let forced = self.gate.refusal().is_some() && !self.spec.is_read_only();
+        Facts {
+            kind: backend.kind().to_owned(),
+            domain: capabilities.failure_domain,
+            durable: capabilities.durable,
+            read_only: capabilities.read_only && !forced,
+        }
+    }
+
+    /// Installs an opened backend, or records why it failed to open. `locked` is the caller's write
+    /// guard on `fleet`.
+    pub fn take(
+        &mut self,
+        backend: Result<Arc<dyn Backend>, BackendError>,
+        (fleet, locked): (&Arc<RwLock<Fleet>>, &mut Fleet),
+        now: Timestamp,
+    ) {
+        match backend {
+            Ok(backend) => {
+                locked.opened(&self.spec.id, self.facts(backend.as_ref()), now);
+                self.opened(backend, fleet);
+                // The backend has recovered, so new calls need an uncancelled token.
+                if self.down.is_cancelled() {
+                    self.down = Cancel::default();
+                }
+            }
+            Err(error) => {
+                locked.failed(&self.spec.id, &unreachable(&error), now);
+                self.note_cause(&error, locked, now);
+            }
+        }
+    }
+
+    pub fn opened(&mut self, backend: Arc<dyn Backend>, fleet: &Arc<RwLock<Fleet>>) {
+        let closed = Arc::clone(&self.closed);
+        self.confirms_slowly =
+            kind_named(backend.kind()).is_some_and(|kind| !kind.confirmation_time.is_zero());
+        // Three quarters of the calls that the backend's limiter admits.
+        let prefetches = backend.capabilities().parallel_puts.max(1) * 3 / 2;
+        self.prefetch_permits = Arc::new(Semaphore::new(prefetches));
+        let metered = Arc::new(Wrapped::new(backend, Spending::new(Arc::clone(&self.meter))));
+        let switched = Arc::new(Wrapped::new(metered, ReadOnly::new(closed)));
+        self.revoked = Cancel::default();
+        let gate = WriteGate { state: Arc::clone(&self.gate), revoked: self.revoked.clone() };
+        let gated = Arc::new(Wrapped::new(switched, gate));
+        self.marker = gated.id();
+        self.backend = Some(self.tracker.wrap(gated));
+        self.renew_paced(fleet);
+    }
+
+    /// Senders cache which subtrees a backend has per handle, so a new handle clears that cache.
+    pub fn renew_paced(&mut self, fleet: &Arc<RwLock<Fleet>>) {
+        self.paced = self.backend.as_ref().map(|backend| {
+            let limit = Arc::clone(&self.upload_limit);
+            let pace = Throttle::new(&self.spec, backend.as_ref(), Arc::clone(fleet), limit);
+            Arc::new(Wrapped::new(Arc::clone(backend), pace)) as Arc<dyn Backend>
+        });
+    }
+}
+
+/// Classifies a failure to open. Whatever the cause, such a backend cannot be read either.
+pub(super) fn unreachable(error: &BackendError) -> BackendError {
+    if Unplugged::is_cause_of(error) {
+        return Unplugged::error(&*error.message);
+    }
+    let readable = matches!(error.kind, ErrorKind::Denied | ErrorKind::ReadOnly | ErrorKind::Full);
+    BackendError::new(if readable { ErrorKind::Unavailable } else { error.kind }, &*error.message)
+}

@@ -1,0 +1,135 @@
+//! One entry of the backend table. Performs no I/O.
+
+use std::time::Duration;
+
+use super::health::Health;
+use super::monthly_usage::Spent;
+use crate::backends::{Micros, PlaceSettings, Removable, Usage, has_flag};
+use crate::metadata::BackendRecord;
+use crate::replication::backend::status::BackendState;
+use crate::replication::machine::time::since;
+use crate::types::Timestamp;
+
+/// Free bytes that a full backend needs before it accepts writes again (at most 5% of its
+/// capacity), so that its state does not flap with each block.
+const SPACE_AFTER_FULL: u64 = 64 << 20;
+
+/// Properties that an open backend reports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Facts {
+    /// Backend type, such as `dir` or `s3`.
+    pub kind: String,
+    /// Name of the backend's failure domain.
+    pub domain: String,
+    /// Whether acknowledged writes survive a crash of the backend.
+    pub durable: bool,
+    /// Whether the backend currently rejects all writes.
+    pub read_only: bool,
+}
+
+/// One entry of the backend table.
+#[derive(Debug, Clone)]
+pub struct Member {
+    /// URL with secrets removed.
+    pub url: String,
+    /// Tier, prices and limits.
+    pub settings: PlaceSettings,
+    /// State that persists across restarts.
+    pub record: BackendRecord,
+    /// Reachability and performance statistics.
+    pub health: Health,
+    /// Last reported space usage.
+    pub usage: Usage,
+    pub(super) facts: Facts,
+    pub(super) open: bool,
+    /// Whether the backend gets a copy of everything.
+    pub(super) complete: bool,
+    pub(super) removable: Option<Removable>,
+    /// The last attempt to open it found its disk absent, as opposed to failing.
+    pub(super) is_absent: bool,
+    /// Lowest free space seen since contents that did not fit were last rescheduled.
+    pub(super) least_free: Option<u64>,
+    /// Bytes of its replicas: currently (`held`) and at the last usage report (`held_then`).
+    pub(super) held: u64,
+    pub(super) held_then: u64,
+    /// Requests and egress in the current month.
+    pub(super) spent: Spent,
+}
+
+impl Member {
+    pub(super) fn set_url(&mut self, url: String) {
+        self.removable = Removable::of(&url);
+        self.complete =
+            has_flag(&url, "complete") || self.removable.is_some_and(|disk| disk.is_complete);
+        self.url = url;
+    }
+
+    pub(crate) fn is_absent(&self) -> bool {
+        self.is_absent
+    }
+
+    /// Returns `max_away=`, if this is a removable disk that is unplugged and expected to return.
+    pub(super) fn allowed_absence(&self) -> Option<Duration> {
+        let disk = self.removable.filter(|_| self.is_absent && !self.record.draining)?;
+        Some(disk.max_away)
+    }
+
+    /// Returns how long a removable disk has been unplugged, unless it is overdue.
+    pub(crate) fn unplugged_for(&self, now: Timestamp) -> Option<Duration> {
+        let elapsed = since(self.health.away_since?, now);
+        (elapsed < self.allowed_absence()?).then_some(elapsed)
+    }
+
+    /// Returns how long its replicas count in the current outage, where most backends get `usual`.
+    pub(super) fn grace(&self, usual: Duration) -> Duration {
+        if self.is_absent && self.record.draining {
+            // The user is replacing a disk that is gone.
+            return Duration::ZERO;
+        }
+        self.allowed_absence().map_or(usual, |allowed| allowed.max(usual))
+    }
+
+    pub(super) fn state(&self) -> BackendState {
+        let capacity = self.usage.capacity_bytes;
+        let enough = capacity.map_or(SPACE_AFTER_FULL, |all| SPACE_AFTER_FULL.min(all / 20));
+        let cramped = self.health.state == BackendState::Full
+            && self.usage.available_bytes.is_some_and(|free| free < enough);
+        match (self.facts.read_only || self.record.read_only, cramped) {
+            (true, _) => BackendState::ReadOnly,
+            (false, true) => BackendState::Full,
+            (false, false) => BackendState::Up,
+        }
+    }
+
+    /// Returns the bytes in use: last reported plus since added, or else our own count.
+    #[must_use]
+    pub fn used(&self) -> u64 {
+        let since = self.held.saturating_sub(self.held_then);
+        self.usage.used_bytes.map_or(self.held, |used| used.saturating_add(since))
+    }
+
+    /// Returns used plus free bytes at the last usage report. This includes released replicas that
+    /// are not yet deleted, so it does not vary while replicas migrate.
+    pub(super) fn room(&self) -> Option<u64> {
+        let used = self.usage.used_bytes.unwrap_or(self.held_then);
+        self.usage.available_bytes.map(|free| free.saturating_add(used))
+    }
+
+    /// Returns whether usage has reached the stop threshold, which blocks new replicas.
+    #[must_use]
+    pub fn stopped(&self) -> bool {
+        self.settings.stop_bytes.is_some_and(|stop| self.used() >= stop)
+    }
+
+    /// Returns the monthly storage cost of the replicas on this backend.
+    #[must_use]
+    pub fn cost(&self) -> Micros {
+        self.settings.price.of_month(self.held)
+    }
+
+    /// Returns the cost of egress and requests so far this month.
+    #[must_use]
+    pub fn used_up(&self) -> Micros {
+        self.spent.cost(&self.settings.price)
+    }
+}

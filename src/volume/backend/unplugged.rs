@@ -1,0 +1,49 @@
+//! Describes the removable disks that are away, and not overdue.
+
+use std::cmp::Reverse;
+
+use crate::backends::{BackendSpec, Removable};
+use crate::metadata::Namespace;
+use crate::protocol::operations::status::safety::UnpluggedDisk;
+use crate::replication::{Registry, rough};
+use crate::types::{Suggestion, counted, printable};
+
+/// Returns the disks, the longest absence first. Reads only counters.
+pub(crate) fn disks(registry: &Registry, namespace: &Namespace) -> Vec<UnpluggedDisk> {
+    let specs = registry.specs();
+    let mut disks: Vec<_> =
+        specs.iter().filter_map(|spec| describe(spec, registry, namespace)).collect();
+    disks.sort_by_key(|disk| Reverse(disk.away_s));
+    disks
+}
+
+fn describe(
+    spec: &BackendSpec,
+    registry: &Registry,
+    namespace: &Namespace,
+) -> Option<UnpluggedDisk> {
+    let id = &spec.id;
+    let away = registry.unplugged_for(id)?;
+    let missing =
+        namespace.coverage().files(|holders| holders.copies.iter().all(|copy| copy.id != *id));
+    let lacks = if missing > 0 && Removable::of(&spec.url)?.is_complete {
+        format!(" and lacks {}", counted(missing, "file", "files"))
+    } else {
+        String::new()
+    };
+    let (state, remedy) = if registry.ejection(id).is_some() {
+        let undo = Suggestion::cairn("backend eject").arg(id).words("--undo");
+        ("ejected", format!("Unplug disk \"{id}\" and plug it in again, or run {undo}."))
+    } else {
+        let path = printable(&spec.path()?.to_string_lossy());
+        ("unplugged", format!("Plug in disk \"{id}\" ({path}); a mounted volume then updates it."))
+    };
+    let detail = format!("Disk \"{id}\" has been {state} for {}{lacks}.", rough(away));
+    Some(UnpluggedDisk {
+        id: id.to_string(),
+        detail,
+        remedy,
+        away_s: away.as_secs(),
+        missing_files: missing,
+    })
+}
