@@ -1,7 +1,8 @@
-//! Streams the CAR archive that a request writes as an HTTP response body.
+//! Streams the archive or file that a request writes as an HTTP response body.
 
 use std::io::Read;
 use std::os::fd::AsRawFd;
+use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
@@ -12,23 +13,36 @@ use tokio::sync::mpsc;
 
 use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
+use crate::node::disposition_text;
 use crate::protocol::request::IntoMessage;
 
 /// Chunk size in bytes, and the number of chunks buffered for a slow client.
 const CHUNK_BYTES: usize = 128 << 10;
 const BUFFERED_CHUNKS: usize = 4;
+/// A response starts after this time even without data, because the request would time out.
+const FIRST_CHUNK_WAIT: Duration = Duration::from_secs(45);
 
 fn failed(error: &dyn std::fmt::Display) -> Problem {
     Problem::new(ProblemCode::Failed, error.to_string())
+}
+
+/// [`download`] for a CAR archive.
+pub(crate) async fn archive<R: IntoMessage>(
+    provider: &Provider,
+    name: &str,
+    request: impl FnOnce(i32) -> R,
+) -> Result<Response, Problem> {
+    download(provider, &format!("{name}.car"), "application/vnd.ipld.car", request).await
 }
 
 /// Runs `request` with the write end of a pipe and streams its output.
 ///
 /// A failure before the first byte is returned as a [`Problem`]. A later failure aborts the
 /// connection, so the client cannot mistake a truncated archive for a complete one.
-pub(crate) async fn archive<R: IntoMessage>(
+pub(crate) async fn download<R: IntoMessage>(
     provider: &Provider,
-    name: &str,
+    file_name: &str,
+    media_type: &'static str,
     request: impl FnOnce(i32) -> R,
 ) -> Result<Response, Problem> {
     let permit = provider.transfers()?;
@@ -61,10 +75,17 @@ pub(crate) async fn archive<R: IntoMessage>(
             }
         }
     });
-    let Some(first) = receiver.recv().await else {
-        let written = writing.await.map_err(|join_error| failed(&join_error))?;
-        return Err(written.err().map_or_else(|| failed(&"nothing was written"), Problem::from));
-    };
+    let file = disposition_text(true, file_name);
+    let headers = [
+        (CONTENT_TYPE, HeaderValue::from_static(media_type)),
+        (CONTENT_DISPOSITION, HeaderValue::from_str(&file).map_err(|error| failed(&error))?),
+    ];
+    let first = tokio::time::timeout(FIRST_CHUNK_WAIT, receiver.recv()).await;
+    if matches!(first, Ok(None)) {
+        writing.await.map_err(|join_error| failed(&join_error))??;
+        return Ok((headers, Body::empty()).into_response());
+    }
+    let first = first.ok().flatten();
     let rest = unfold((receiver, Some((writing, permit))), |(mut receiver, writing)| async move {
         if let Some(chunk) = receiver.recv().await {
             return Some((chunk, (receiver, writing)));
@@ -75,14 +96,9 @@ pub(crate) async fn archive<R: IntoMessage>(
             Ok(Err(failure)) => failure.to_string(),
             Err(join_error) => join_error.to_string(),
         };
-        tracing::warn!(%error, "archive export failed; aborting the HTTP response");
+        tracing::warn!(%error, "a download failed; aborting the HTTP response");
         Some((Err(std::io::Error::other(error)), (receiver, None)))
     });
-    let body = futures_util::StreamExt::chain(futures_util::stream::iter([first]), rest);
-    let file = format!("attachment; filename=\"{name}.car\"");
-    let headers = [
-        (CONTENT_TYPE, HeaderValue::from_static("application/vnd.ipld.car")),
-        (CONTENT_DISPOSITION, HeaderValue::from_str(&file).map_err(|error| failed(&error))?),
-    ];
+    let body = futures_util::StreamExt::chain(futures_util::stream::iter(first), rest);
     Ok((StatusCode::OK, headers, Body::from_stream(body)).into_response())
 }

@@ -94,7 +94,7 @@ impl<S: Send + Sync> FromRequestParts<S> for VolumePath {
     }
 }
 
-fn path_in(query: &str) -> Option<Vec<u8>> {
+pub(super) fn path_in(query: &str) -> Option<Vec<u8>> {
     let mut pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let (_, path) = pairs.find(|(name, _)| percent_decode_str(name).eq(*b"path"))?;
     Some(percent_decode_str(&path.replace('+', " ")).collect())

@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use super::auth::backup_keys::BackupKeys;
 use super::auth::rate_limit::RateLimiter;
 use super::auth::user_tokens::check_change;
 use super::auth::{Access, Auth, Caller};
@@ -87,6 +88,7 @@ impl Files {
 pub struct Provider {
     handler: Arc<dyn Handler>,
     pub(super) auth: Arc<Auth>,
+    pub(super) backup_keys: BackupKeys,
     pub(super) site: Site,
     pub(super) requests: Semaphore,
     commands: Arc<Semaphore>,
@@ -126,6 +128,7 @@ impl Provider {
         Self {
             handler,
             auth,
+            backup_keys: BackupKeys::default(),
             site,
             requests,
             commands,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::middleware::{from_fn, from_fn_with_state, map_request};
 
 use super::provider::Provider;
 
@@ -21,5 +21,8 @@ pub fn router(provider: Arc<Provider>) -> Router {
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(guard)
         .with_state(provider);
-    Router::new().fallback_service(routes).layer(from_fn(super::tus::routes::follow_protocol))
+    Router::new()
+        .fallback_service(routes)
+        .layer(from_fn(super::tus::routes::follow_protocol))
+        .layer(map_request(super::aliases::rewrite))
 }

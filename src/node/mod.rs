@@ -15,6 +15,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::gateway::response::disposition_text;
 pub use self::gateway::routes::files;
 pub use self::gateway::{Found, Gateway, Listed, Opened, Tree};
 pub(crate) use self::serve::serve_gateway_with;

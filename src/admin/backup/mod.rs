@@ -2,6 +2,7 @@
 
 pub(crate) mod car_import;
 pub(crate) mod create;
+pub(crate) mod folders;
 pub(crate) mod import;
 pub(crate) mod interruption;
 pub(crate) mod locks;

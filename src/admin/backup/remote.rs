@@ -1,10 +1,12 @@
-//! The backup commands for HTTP clients, which name a configured target and send no keys.
+//! The backup commands for HTTP clients, which name a configured target.
 
 use super::create::{create_backup, known_location};
 use super::log::BackupLog;
 use super::target::{Job, locate};
+use super::transfer::client_output;
 use crate::admin::error::{Error, usage};
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::archive::backup::browse::download::Download;
 use crate::archive::backup::browse::{Browser, ListedBackups};
 use crate::archive::backup::check::{Verified, verify};
 use crate::archive::backup::create::Created;
@@ -13,14 +15,17 @@ use crate::archive::backup::repository::Repository;
 use crate::archive::backup::restore::{Restored, drill};
 use crate::protocol::operations::backup::{
     BackupChange, BackupDirectory, BackupRecord, BrowseBackup, ChangeBackup, ChangedBackup,
-    CreateBackup, DrillBackup, ExportBackup, ListBackups, PruneBackups, VerifyBackups,
+    CreateBackup, DownloadBackup, DrillBackup, ExportBackup, ListBackups, PruneBackups,
+    VerifyBackups,
 };
+use crate::types::input::time::rfc3339;
 use crate::types::{FileKind, printable_path};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<ExportBackup>(),
     register::<ListBackups>(),
     register::<BrowseBackup>(),
+    register::<DownloadBackup>(),
     register::<VerifyBackups>(),
     register::<DrillBackup>(),
     register::<PruneBackups>(),
@@ -69,7 +74,31 @@ impl Operation for BrowseBackup {
         let more = entries.drain(self.limit.min(entries.len())..).count() > 0;
         let last = entries.last().and_then(|entry| entry.href.rsplit('/').next());
         let next = last.filter(|_| more).map(str::to_owned);
-        Ok(BackupDirectory { id: manifest.id, entries, next })
+        let created = rfc3339(manifest.created);
+        Ok(BackupDirectory { id: manifest.id, created, source: manifest.path, entries, next })
+    }
+}
+
+impl Operation for DownloadBackup {
+    fn run(self, context: Context<'_>) -> Result<(), Error> {
+        let mut job = Job::of(context);
+        let mut out = client_output(job.client, self.fd)?;
+        let target = job.open_named(&self.target)?;
+        let manifest = target.select(self.at.as_deref())?;
+        let mut browser = Browser::open(&target)?;
+        let top = browser.find(&manifest, &self.path)?;
+        if !self.as_tar && top.kind != FileKind::File {
+            return Err(usage(format!("/{} is not a regular file", printable_path(&self.path))));
+        }
+        let name = self.path.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());
+        job.run("the download", |progress| {
+            let download = Download::new(&mut browser, &mut out, progress)?;
+            if self.as_tar {
+                download.tar(name.unwrap_or(manifest.id.as_bytes()), top)
+            } else {
+                download.file(&top)
+            }
+        })
     }
 }
 

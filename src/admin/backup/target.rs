@@ -99,6 +99,7 @@ pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf, Error> 
 pub(super) fn locate(volume: &Volume, name: &TargetName) -> Result<(Location, Credentials), Error> {
     let settings = settings(volume)?;
     let location = match name {
+        TargetName::WithKey(name, key) => return Ok((locate(volume, name)?.0, key.credentials())),
         TargetName::Schedule(name) => find_schedule(&settings, name)?.location().map_err(usage)?,
         TargetName::Path(text) => Location::Directory(confine(&settings.backup.folders, text)?),
     };

@@ -42,7 +42,7 @@ pub(super) fn client_path(pid: i32, fd: i32) -> PathBuf {
     PathBuf::from(format!("/proc/{pid}/fd/{fd}"))
 }
 
-fn client_output(pid: i32, fd: i32) -> Result<File, Error> {
+pub(super) fn client_output(pid: i32, fd: i32) -> Result<File, Error> {
     let opened = File::options().write(true).open(client_path(pid, fd));
     opened.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))
 }

@@ -38,13 +38,13 @@ enum Directed {
 
 /// An entry's position in a listing. Directories come first in both directions.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct SortKey {
+pub(crate) struct SortKey {
     is_file: bool,
     fields: Directed,
 }
 
 impl SortKey {
-    fn new(order: FileOrder, is_file: bool, number: i128, name: Vec<u8>) -> Self {
+    pub fn new(order: FileOrder, is_file: bool, number: i128, name: Vec<u8>) -> Self {
         let fields = SortFields { number, collated: collate(&name), name };
         let fields = if order.descending {
             Directed::Descending(Reverse(fields))
@@ -59,12 +59,12 @@ impl SortKey {
         fields
     }
 
-    fn to_cursor(&self) -> String {
+    pub fn to_cursor(&self) -> String {
         let SortFields { number, name, .. } = self.fields();
         format!("{}{number}.{}", if self.is_file { 'f' } else { 's' }, path_in_url(name))
     }
 
-    fn from_cursor(order: FileOrder, cursor: &str) -> Option<Self> {
+    pub fn from_cursor(order: FileOrder, cursor: &str) -> Option<Self> {
         let (number, name) = cursor.strip_prefix(['f', 's'])?.split_once('.')?;
         let name = percent_decode_str(name).collect();
         Some(Self::new(order, cursor.starts_with('f'), number.parse().ok()?, name))

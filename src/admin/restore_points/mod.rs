@@ -1,8 +1,11 @@
 //! `cairn versions`, `cairn diff` and `cairn restore`: the earlier states of the tree.
 
+pub(crate) mod browse;
+pub(crate) mod deleted;
 pub(crate) mod diff;
 mod in_place;
 mod last_state;
+pub(crate) mod preview;
 pub(crate) mod restore;
 mod select;
 pub(crate) mod versions;

@@ -5,6 +5,7 @@
 //! [`authenticator::SESSION`], when its token becomes invalid, or when the daemon exits.
 
 pub(super) mod authenticator;
+pub(super) mod backup_keys;
 mod caller;
 pub(super) mod middleware;
 pub(super) mod rate_limit;

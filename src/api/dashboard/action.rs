@@ -65,6 +65,8 @@ actions! {
     RemoveSnapshot, Admin, "delete the snapshot";
     HoldSnapshot, Admin, "hold or release the snapshot";
     RestoreVersion, Admin, "restore the earlier version";
+    RestoreTrash, Admin, "restore the content from the trash";
+    RestoreTrashPath, Admin, "restore the file from the trash";
     SetSchedule, Admin, "save the schedule";
     RunSchedule, Operator, "run the schedule";
     RemoveSchedule, Admin, "delete the schedule";

@@ -10,6 +10,7 @@ use crate::protocol::operations::pins::Pin;
 use crate::protocol::operations::status::report::{Backend, VolumeState};
 use crate::protocol::operations::status::volume::Location;
 use crate::replication::BackendState;
+use crate::runtime::Mount;
 use crate::types::{ByteSize, Timestamp, grouped, path_in_url};
 
 /// Number of characters of a message shown before it is collapsed.
@@ -37,7 +38,7 @@ pub(super) fn moment(at: &str) -> Markup {
     html! { time datetime=(at) data-local { (moment_text(at)) } }
 }
 
-fn moment_text(at: &str) -> String {
+pub(super) fn moment_text(at: &str) -> String {
     format!("{} UTC", at.get(..19).unwrap_or(at).replace('T', " "))
 }
 
@@ -90,7 +91,7 @@ pub(super) fn capital(text: &str) -> String {
 /// Renders a hint as a sentence, with a capital letter and a full stop.
 pub(super) fn sentence(text: &str) -> Markup {
     // A leading backticked command keeps its case.
-    html! { (words(&capital(text))) @if !text.ends_with(['.', '?']) { "." } }
+    html! { (words(&capital(&text.replace("\nhint: ", "; ")))) @if !text.ends_with(['.', '?']) { "." } }
 }
 
 /// Renders a path from a response as a link to its page. A path with escapes or replacement
@@ -111,11 +112,38 @@ pub(super) fn pin_name(pin: &Pin) -> Markup {
     html! {
         @if let Some(path) = &pin.path {
             (file_link(path))
-            @if pin.files > 1 { span.quiet { " and " (grouped(pin.files - 1)) " more" } }
+            @if pin.files > 1 { span.quiet { " and identical files" } }
             " "
         }
         a.pin href={ "/pins/" (id) } { (cid(id)) }
     }
+}
+
+/// Describes a failure domain without device numbers and prefixes.
+fn domain_name(domain: &str, mounts: &[Mount]) -> String {
+    match domain.split_once(':') {
+        Some(("device", device)) => {
+            let own = mounts.iter().filter(|mount| mount.device == device);
+            match own.min_by_key(|mount| mount.point.as_os_str().len()) {
+                Some(mount) if mount.point.parent().is_none() => "System disk".to_owned(),
+                Some(mount) => format!("Disk at {}", mount.point.display()),
+                None => "A disk of this machine".to_owned(),
+            }
+        }
+        Some(("cairn", node)) => match node.split_once("/domain:") {
+            Some((host, name)) => format!("{name} on {host}"),
+            None => format!("A disk of {}", node.split('/').next().unwrap_or(node)),
+        },
+        Some(("host", host)) => format!("Server {host}"),
+        Some(("domain", name)) => name.to_owned(),
+        Some((kind, name)) => format!("{name} ({kind})"),
+        None => domain.to_owned(),
+    }
+}
+
+/// Renders whether backups are encrypted.
+pub(super) fn encryption_badge(is_encrypted: bool) -> Markup {
+    if is_encrypted { badge("good", "encrypted") } else { badge("warn", "not encrypted") }
 }
 
 /// Renders a backend's failure domain, with a warning if others in `all` share it.
@@ -125,8 +153,7 @@ pub(super) fn failure_domain(backend: &Backend, all: &[Backend]) -> Markup {
         all.iter().filter(|other| other.id != backend.id && other.domain == backend.domain);
     let others: Vec<&str> = others.map(|other| other.id.as_str()).collect();
     html! {
-        @if let Some(device) = domain.strip_prefix("device:") { "Disk " (device) }
-        @else { (domain.strip_prefix("domain:").unwrap_or(domain)) }
+        (domain_name(domain, &Mount::all().unwrap_or_default()))
         @if !others.is_empty() {
             small.warn { "Shared with " (others.join(", ")) ": their copies count as one." }
         }
@@ -225,7 +252,7 @@ pub(super) fn confirm_or_cancel(action: &str, words: &str, back: &str) -> Markup
 /// Returns the CSS class and label for a volume state.
 pub(super) fn volume_style(state: VolumeState) -> (&'static str, &'static str) {
     match state {
-        VolumeState::Ok => ("good", "Safe"),
+        VolumeState::Ok => ("good", "OK"),
         VolumeState::Degraded => ("warn", "Degraded"),
         VolumeState::AtRisk => ("bad", "At risk"),
     }
@@ -258,6 +285,8 @@ pub(super) fn privacy_badges(locations: &[Location], id: &str) -> Markup {
                 EncryptionState::Rotating => badge("warn", "rotating keys"),
                 EncryptionState::Locked => badge("bad", "locked"),
             })
+        } @else {
+            " " (badge("plain", "not encrypted"))
         }
         @if is_public { " " (badge(if encryption.is_some() { "plain" } else { "warn" }, "public")) }
     }
@@ -358,6 +387,14 @@ mod tests {
         let shown = [5, 130, 7200, 200_000].map(format_duration);
         assert_eq!(shown, ["5 s", "2 min", "2 h", "2 days"]);
         assert!(moment("2026-12-18T18:39:33.123Z").0.contains(">2026-12-18 18:39:33 UTC<"));
+    }
+
+    #[test]
+    fn domains_have_no_device_numbers() {
+        let mounts = Mount::parse_table("9 1 7:1 / /mnt/usb rw - ext4 /dev/sdb1 rw");
+        let shown = ["device:7:1", "cairn:nas/device:7:1", "domain:attic"]
+            .map(|one| domain_name(one, &mounts));
+        assert_eq!(shown, ["Disk at /mnt/usb", "A disk of nas", "attic"]);
     }
 
     #[test]

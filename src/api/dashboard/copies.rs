@@ -85,7 +85,11 @@ impl Outages {
                 class = "warn";
             }
         }
-        html! { span class=(class) { (have) " of " (pin.target) } }
+        html! {
+            span class=(class) {
+                @if have > pin.target { (have) " (target " (pin.target) ")" } @else { (have) " of " (pin.target) }
+            }
+        }
     }
 
     /// Renders each copy in detail, and the reason that any are missing.

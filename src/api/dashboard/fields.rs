@@ -76,6 +76,11 @@ impl Fields {
         parser(&self.some(name)?).map_err(|error| self.reject(name, error.to_string())).ok()
     }
 
+    /// Drops a value, so that the form does not show it again.
+    pub fn remove(&mut self, name: &str) {
+        self.values.retain(|(known, _)| known != name);
+    }
+
     /// Marks a field as invalid.
     pub fn reject(&mut self, name: &str, message: impl Into<String>) {
         self.errors.push((name.to_owned(), message.into()));

@@ -44,6 +44,16 @@ impl<'a> Input<'a> {
         self.input(fields, None)
     }
 
+    /// Renders a field for a secret, whose value is never sent back.
+    pub fn secret(self, fields: &Fields) -> Markup {
+        let name = self.name;
+        let control = html! {
+            input id=(name) name=(name) type="password" required[self.is_required] autocomplete="off"
+                aria-describedby=(self.described_by(fields)) aria-invalid=[fields.error(name).map(|_| "true")];
+        };
+        self.labelled(fields, &control)
+    }
+
     /// Renders a field for a number from 1 to `max`.
     pub fn count(self, fields: &Fields, max: u8) -> Markup {
         self.input(fields, Some(max))

@@ -19,6 +19,7 @@ use crate::protocol::operations::backend::membership::{
 use crate::protocol::operations::backend::migration::{DrainReport, RebalanceReport};
 use crate::protocol::operations::backup::{ChangedBackup, ImportedBackup};
 use crate::protocol::operations::files::EditedFiles;
+use crate::protocol::operations::gc::{RestoredFile, RestoredFiles};
 use crate::protocol::operations::pins::{PinsReplicated, PinsUnpinned, PinsVerified};
 use crate::protocol::operations::policy::{DefinedPolicy, PolicyChange, RemovedPolicy};
 use crate::protocol::operations::queue::{PinsCancelled, PinsRetried, QueuePauses};
@@ -30,7 +31,7 @@ use crate::protocol::operations::settings::ChangedSettings;
 use crate::protocol::operations::snapshot::{RemovedSnapshot, RestoredTree, Snapshot};
 use crate::protocol::operations::status::cluster::{Left, Promoted};
 use crate::replication::{BackendState, CheckpointStatus};
-use crate::types::grouped;
+use crate::types::{grouped, path_in_url};
 
 /// The result of a finished job, and its warnings.
 struct Outcome {
@@ -188,9 +189,9 @@ fn describe(job: &Job) -> Option<Outcome> {
         Action::CreateSnapshot => with(job, |done: &Snapshot| {
             format!("Created the snapshot {} with {}.", done.name, files(done.files))
         }),
-        Action::RestoreSnapshot => with(job, |done: &RestoredTree| {
-            format!("Restored {} ({}) to {}.", files(done.files), bytes(done.bytes), done.path)
-        }),
+        Action::RestoreSnapshot => {
+            with(job, |done: &RestoredTree| restored(done.files, done.bytes, &done.path))
+        }
         Action::RemoveSnapshot => {
             with(job, |done: &RemovedSnapshot| format!("Deleted the snapshot {}.", done.removed))
         }
@@ -198,6 +199,10 @@ fn describe(job: &Job) -> Option<Outcome> {
             format!("{} is {}.", done.name, if done.held { "held" } else { "released" })
         }),
         Action::RestoreVersion => with(job, restored_version),
+        Action::RestoreTrash => with(job, |done: &RestoredFile| restored(1, done.size, &done.path)),
+        Action::RestoreTrashPath => {
+            with(job, |done: &RestoredFiles| restored(done.files, done.bytes, &done.path))
+        }
         Action::SetSchedule => {
             with(job, |done: &ScheduleStatus| format!("Saved the schedule {}.", done.schedule.name))
         }
@@ -218,11 +223,20 @@ fn describe(job: &Job) -> Option<Outcome> {
     }
 }
 
+fn restored(count: u64, size: u64, path: &str) -> String {
+    format!("Restored {} ({}) to /{}.", files(count), bytes(size), path.trim_start_matches('/'))
+}
+
 fn restored_version(done: &RestoredPath) -> Outcome {
-    let undo = done.undo.as_ref().filter(|_| done.replaced > 0);
-    let undo = undo.map(|name| format!(" The replaced files are in {name}.")).unwrap_or_default();
-    let text =
-        format!("Restored {} ({}) to {}.{undo}", files(done.files), bytes(done.bytes), done.path);
+    let text = html! {
+        p.whole {
+            (restored(done.files, done.bytes, &done.path))
+            @if done.removed > 0 { " Deleted " (counted(done.removed, "newer entry", "newer entries")) "." }
+            @if let Some(name) = done.undo.as_ref().filter(|_| done.replaced + done.removed > 0) {
+                " The previous files are in " a href={ "/past?at=" (path_in_url(name.as_bytes())) } { (name) } "."
+            }
+        }
+    };
     let blocked = format!(
         "{} not restored, because a folder has the name.",
         counted(done.blocked, "file was", "files were")
@@ -239,7 +253,8 @@ fn restored_version(done: &RestoredPath) -> Outcome {
 
 fn backed_up(done: &Created) -> Outcome {
     let (files, written) = (files(done.files), bytes(done.written_bytes));
-    Outcome::from(format!("Backed up {files} as {}, and wrote {written}.", done.id))
+    let privacy = if done.encrypted { "encrypted" } else { "not encrypted" };
+    Outcome::from(format!("Backed up {files} as {}, and wrote {written}, {privacy}.", done.id))
         .with_problems("Not backed up:", &done.unreadable)
 }
 
@@ -262,7 +277,7 @@ fn drilled(done: &Restored) -> Outcome {
 }
 
 fn restored_backup(done: &ImportedBackup) -> Outcome {
-    let text = format!("Restored {} ({}) to {}.", files(done.files), bytes(done.bytes), done.path);
+    let text = restored(done.files, done.bytes, &done.path);
     Outcome::from(text).with_problems("Damaged:", &done.damaged).with_problems("At", &done.warnings)
 }
 

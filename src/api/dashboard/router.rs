@@ -7,7 +7,8 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 
-use super::pages::backups::{schedules, target, versions};
+use super::pages::backups::{create, schedules, target};
+use super::pages::past::{browse, deleted, restore, trash, versions};
 use super::pages::{
     activity, add_backend, backend, backends, cluster, drain, events, file, file_edits, files,
     overview, pin, pins, policies, reference, sign_in, snapshots, trends,
@@ -39,8 +40,14 @@ pub(crate) fn router() -> Router<Arc<Provider>> {
         .route("/pins/{cid}", get(pin::pin))
         .route("/snapshots", get(snapshots::snapshots).post(snapshots::change))
         .route("/backups", get(schedules::backups).post(schedules::change))
+        .route("/backups/new", get(create::ask).post(create::create))
+        .route("/backups/download", get(target::download))
         .route("/backups/target", get(target::target).post(target::change))
-        .route("/versions", get(versions::versions).post(versions::restore))
+        .route("/versions", get(versions::versions).post(restore::restore))
+        .route("/restore", get(restore::ask))
+        .route("/deleted", get(deleted::deleted))
+        .route("/past", get(browse::browse))
+        .route("/trash", get(trash::trash).post(trash::restore))
         .route("/cluster", get(cluster::cluster).post(cluster::change))
         .route("/backends", get(backends::backends).post(backends::change))
         .route("/backends/add", get(add_backend::choose).post(add_backend::add))

@@ -14,6 +14,8 @@ use super::components::unix_moment;
 use super::copies::Outages;
 use super::response::{ErrorPage, FormResult};
 use super::{assets, outcome};
+use crate::api::auth::backup_keys::Holder;
+use crate::api::auth::middleware::session_cookie;
 use crate::api::auth::user_tokens::check_route;
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
@@ -23,19 +25,24 @@ use crate::protocol::operations::status::report::ListBackends;
 use crate::protocol::request::{IntoMessage, Request};
 use crate::types::Timestamp;
 
-/// Path and title of each page in the navigation bar.
-const PAGES: &[(&str, &str)] = &[
-    ("/", "Overview"),
-    ("/files", "Files"),
-    ("/pins", "Pins"),
-    ("/snapshots", "Snapshots"),
-    ("/backups", "Backups"),
-    ("/backends", "Backends"),
-    ("/cluster", "Cluster"),
-    ("/policies", "Policies"),
-    ("/activity", "Activity"),
-    ("/trends", "Trends"),
+/// The tabs, each with the path and title of its pages. A tab leads to its first page.
+const TABS: &[(&str, &[(&str, &str)])] = &[
+    ("Overview", &[("/", "Overview")]),
+    ("Files", &[("/files", "Files"), ("/deleted", "Deleted files"), ("/trash", "Trash")]),
+    ("Backups", &[("/backups", "Backups"), ("/snapshots", "Snapshots")]),
+    (
+        "Storage",
+        &[
+            ("/backends", "Backends"),
+            ("/policies", "Policies"),
+            ("/pins", "Pins"),
+            ("/cluster", CLUSTER),
+        ],
+    ),
+    ("Activity", &[("/activity", "Queue and jobs"), ("/events", "Events"), ("/trends", "Trends")]),
 ];
+/// A page that most volumes have no use for. Other pages link to it if there is a cluster.
+const CLUSTER: &str = "Cluster";
 
 /// Maximum number of job results shown on one page.
 const MAX_NOTICES: usize = 64;
@@ -44,6 +51,7 @@ const MAX_NOTICES: usize = 64;
 pub(super) struct View {
     pub provider: Arc<Provider>,
     pub caller: Caller,
+    pub holder: Holder,
     /// The jobs named by `job` query parameters, whose results the page shows.
     jobs: Vec<Job>,
 }
@@ -65,7 +73,9 @@ impl FromRequestParts<Arc<Provider>> for View {
             .take(MAX_NOTICES)
             .filter_map(|id| provider.jobs.get_for(&caller, id).ok())
             .collect();
-        Ok(Self { provider: Arc::clone(provider), caller, jobs })
+        let holder =
+            Holder::of(&parts.headers, session_cookie(&parts.headers, &provider.site.cookie));
+        Ok(Self { provider: Arc::clone(provider), caller, holder, jobs })
     }
 }
 
@@ -164,10 +174,22 @@ pub(super) fn frame(title: &str, caller: Option<&Caller>, is_known: bool, body: 
 fn navigation(title: &str, caller: Option<&Caller>) -> Markup {
     let is_allowed =
         |path: &str| caller.is_none_or(|caller| check_route(caller, &Method::GET, path).is_ok());
+    let has_title = |pages: &[(&str, &str)]| pages.iter().any(|page| page.1 == title);
+    let siblings = TABS.iter().filter(|tab| has_title(tab.1)).flat_map(|tab| tab.1);
+    let siblings: Vec<_> = siblings
+        .filter(|page| is_allowed(page.0) && (page.1 != CLUSTER || title == CLUSTER))
+        .collect();
     html! {
-        nav aria-label="Pages" {
-            @for (path, name) in PAGES.iter().filter(|page| is_allowed(page.0)) {
-                a href=(path) aria-current=[(*name == title).then_some("page")] { (name) }
+        nav aria-label="Sections" {
+            @for (name, pages) in TABS.iter().filter(|tab| is_allowed(tab.1[0].0)) {
+                a href=(pages[0].0) aria-current=[has_title(pages).then_some("true")] { (name) }
+            }
+        }
+        @if siblings.len() > 1 {
+            nav.pages aria-label="Pages" {
+                @for (path, name) in siblings {
+                    a href=(path) aria-current=[(*name == title).then_some("page")] { (name) }
+                }
             }
         }
     }

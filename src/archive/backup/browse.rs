@@ -1,5 +1,7 @@
 //! Reads the names and blocks of a backup without restoring it to a directory.
 
+pub(crate) mod download;
+
 use rusqlite::params;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -29,6 +29,15 @@ pub(super) enum Piece {
     Leaf { cid: Cid, offset: u64, len: u64 },
 }
 
+/// The blocks of a file that are still to be visited, each with its offset, length and depth.
+pub(super) struct FileWalk(Vec<(Cid, u64, u64, usize)>);
+
+impl FileWalk {
+    pub fn new(root: Cid, size: u64) -> Self {
+        Self(vec![(root, 0, size, 0)])
+    }
+}
+
 /// Returns the file content that a leaf holds.
 pub(super) fn leaf_content(block: &Block) -> Result<Bytes, BackupError> {
     match parse_node(&block.cid, &block.data)? {
@@ -147,31 +156,36 @@ impl<'t> Reader<'t> {
         size: u64,
         visit: &mut dyn FnMut(&Index, Piece) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
-        let mut stack = vec![(root, 0, size, 0)];
-        while let Some((cid, offset, len, depth)) = stack.pop() {
-            let in_data_part = |number: &usize| self.index.parts[*number].kind == PartKind::Data;
-            if inline_block(&cid).is_none()
-                && (cid.codec() == cid::RAW || self.index.holders(&cid)?.iter().any(in_data_part))
-            {
-                visit(&self.index, Piece::Leaf { cid, offset, len })?;
-                continue;
-            }
-            let (data, links, size) = match parse_node(&cid, &self.block(&cid)?)? {
-                Node::Raw(data) => (data.clone(), Vec::new(), data.len() as u64),
-                Node::File { data, links, size, .. } if depth < MAX_DEPTH => (data, links, size),
-                _ => return Err(BackupError::Damaged(format!("{cid} is not a valid file"))),
-            };
-            if size != len {
-                return Err(BackupError::Damaged(format!("{cid} has {size} bytes, not {len}")));
-            }
-            visit(&self.index, Piece::Loaded { cid, offset, data })?;
-            let mut end = offset + len;
-            for link in links.iter().rev().filter(|link| link.size > 0) {
-                end -= link.size;
-                stack.push((link.cid, end, link.size, depth + 1));
-            }
+        let mut walk = FileWalk::new(root, size);
+        while let Some(piece) = self.next_piece(&mut walk)? {
+            visit(&self.index, piece)?;
         }
         Ok(())
+    }
+
+    /// Returns the next block in the order of [`Reader::pieces`].
+    pub fn next_piece(&mut self, walk: &mut FileWalk) -> Result<Option<Piece>, BackupError> {
+        let Some((cid, offset, len, depth)) = walk.0.pop() else { return Ok(None) };
+        let in_data_part = |number: &usize| self.index.parts[*number].kind == PartKind::Data;
+        if inline_block(&cid).is_none()
+            && (cid.codec() == cid::RAW || self.index.holders(&cid)?.iter().any(in_data_part))
+        {
+            return Ok(Some(Piece::Leaf { cid, offset, len }));
+        }
+        let (data, links, size) = match parse_node(&cid, &self.block(&cid)?)? {
+            Node::Raw(data) => (data.clone(), Vec::new(), data.len() as u64),
+            Node::File { data, links, size, .. } if depth < MAX_DEPTH => (data, links, size),
+            _ => return Err(BackupError::Damaged(format!("{cid} is not a valid file"))),
+        };
+        if size != len {
+            return Err(BackupError::Damaged(format!("{cid} has {size} bytes, not {len}")));
+        }
+        let mut end = offset + len;
+        for link in links.iter().rev().filter(|link| link.size > 0) {
+            end -= link.size;
+            walk.0.push((link.cid, end, link.size, depth + 1));
+        }
+        Ok(Some(Piece::Loaded { cid, offset, data }))
     }
 
     /// Opens the listing of a directory, and adds its blocks to the set `seen`.

@@ -33,7 +33,7 @@ const KEY_CHECK: &str = "config/check.age";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
-enum Encryption {
+pub(crate) enum Encryption {
     None,
     Passphrase,
     /// Only a hash of the recipients is stored. They are never read from the target, where whoever
@@ -128,12 +128,9 @@ impl Repository {
         if access == Access::Write && credentials.is_comment && !Self::exists(location)? {
             credentials.check_for_new_target()?;
         }
-        let store = location.open(access == Access::Write)?;
-        let location = location.clone();
-        let encryption = Encryption::None;
-        let mut target = Self { store, location, encryption, keys, wrapped_key: None };
-        if !has_config(target.store.as_ref(), CONFIG)? && target.head_objects()?.is_empty() {
-            let location = &target.location;
+        let mut target = Self::without_keys(location, access)?;
+        target.keys = keys;
+        let Some(encryption) = target.stored_encryption(access)? else {
             if access == Access::Read {
                 return Err(BackupError::NotFound(format!(
                     "{location} is not a backup target\nhint: name the directory or URL that \
@@ -142,11 +139,8 @@ impl Repository {
             }
             target.initialize(passphrase)?;
             return Ok(target);
-        }
-        target.encryption = match catch_damage(target.read_config())? {
-            Ok(config) => config.encryption,
-            Err(reason) => target.infer_encryption(&reason, access)?,
         };
+        target.encryption = encryption;
         target.unlock_keys(passphrase, access)?;
         Ok(target)
     }
@@ -159,6 +153,36 @@ impl Repository {
                 let store = store?;
                 Ok(!store.list(CONFIG_FOLDER)?.is_empty() || has_config(store.as_ref(), CONFIG)?)
             }
+        }
+    }
+
+    /// Returns how the target at `location` is encrypted, or `None` if there is none.
+    pub fn encryption_at(location: &Location) -> Result<Option<Encryption>, BackupError> {
+        let target = match Self::without_keys(location, Access::Read) {
+            Err(BackupError::NotFound(_)) => return Ok(None),
+            target => target?,
+        };
+        target.stored_encryption(Access::Read)
+    }
+
+    fn without_keys(location: &Location, access: Access) -> Result<Self, BackupError> {
+        Ok(Self {
+            store: location.open(access == Access::Write)?,
+            location: location.clone(),
+            encryption: Encryption::None,
+            keys: Keys::default(),
+            wrapped_key: None,
+        })
+    }
+
+    /// Returns `None` if the target has not been set up.
+    fn stored_encryption(&self, access: Access) -> Result<Option<Encryption>, BackupError> {
+        if !has_config(self.store.as_ref(), CONFIG)? && self.head_objects()?.is_empty() {
+            return Ok(None);
+        }
+        match catch_damage(self.read_config())? {
+            Ok(config) => Ok(Some(config.encryption)),
+            Err(reason) => self.infer_encryption(&reason, access).map(Some),
         }
     }
 

@@ -1,10 +1,10 @@
-//! Writes `[[schedules]]` entries, and the setting of a new volume, into `cairn.toml`.
+//! Writes `[[schedules]]` entries, the backup folders and the setting of a new volume into `cairn.toml`.
 
 use std::path::Path;
 
 use toml_edit::{ArrayOfTables, DocumentMut, Item};
 
-use super::sections::{NEW_VOLUME, RESTORE_POINTS};
+use super::sections::{BACKUP, NEW_VOLUME, RESTORE_POINTS};
 use crate::archive::backup::schedule::ScheduleSpec;
 use crate::config::error::ConfigError;
 use crate::config::sections::Config;
@@ -20,6 +20,16 @@ fn parse(volume: &Path, text: &str) -> Result<DocumentMut, ConfigError> {
 }
 
 impl Config {
+    /// Unlike [`Config::set`], it takes paths with spaces and commas.
+    pub(crate) fn set_backup_folders(volume: &Path, folders: &[String]) -> Result<(), ConfigError> {
+        Self::edit_checked(volume, |document| {
+            let folders: toml_edit::Array = folders.iter().map(String::as_str).collect();
+            document.entry(BACKUP).or_insert_with(toml_edit::table)["folders"] =
+                toml_edit::value(folders);
+            Ok(())
+        })
+    }
+
     /// Turns automatic restore points on.
     pub(crate) fn enable_restore_points(volume: &Path) -> Result<(), ConfigError> {
         let mut section = parse(volume, &format!("\n{NEW_VOLUME}"))?;

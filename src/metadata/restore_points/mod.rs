@@ -14,6 +14,7 @@ pub(super) mod browsing;
 mod capture;
 mod clock;
 mod create;
+mod deleted;
 pub(super) mod deltas;
 mod manage;
 pub(super) mod reader;

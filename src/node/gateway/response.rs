@@ -39,16 +39,20 @@ pub(super) fn header_value(text: &str) -> Result<HeaderValue, HttpError> {
     HeaderValue::from_str(text).map_err(|error| invalid(format!("invalid header value: {error}")))
 }
 
-/// Returns a `Content-Disposition` for any file name (RFC 6266).
 pub(super) fn disposition(is_attachment: bool, file: &str) -> Result<HeaderValue, HttpError> {
+    header_value(&disposition_text(is_attachment, file))
+}
+
+/// Returns a `Content-Disposition` for any file name (RFC 6266).
+pub(crate) fn disposition_text(is_attachment: bool, file: &str) -> String {
     let is_safe = |c: char| c == ' ' || c.is_ascii_graphic() && !"\"\\%".contains(c);
     let ascii: String = file.chars().map(|c| if is_safe(c) { c } else { '_' }).collect();
     let kind = if is_attachment { "attachment" } else { "inline" };
     if ascii == file {
-        return header_value(&format!("{kind}; filename=\"{ascii}\""));
+        return format!("{kind}; filename=\"{ascii}\"");
     }
     let encoded = path_in_url(file.as_bytes()).replace('/', "%2F");
-    header_value(&format!("{kind}; filename=\"{ascii}\"; filename*=UTF-8''{encoded}"))
+    format!("{kind}; filename=\"{ascii}\"; filename*=UTF-8''{encoded}")
 }
 
 /// Sets the headers of a response that is not a deserialized file.

@@ -13,6 +13,7 @@ use crate::archive::backup::keys::Credentials;
 use crate::archive::backup::manifest::Manifest;
 use crate::archive::backup::manifest::Problems;
 use crate::archive::backup::prune::Pruned;
+use crate::archive::backup::repository::Encryption;
 use crate::archive::backup::restore::Restored;
 use crate::archive::backup::retention::Retention;
 use crate::protocol::failure::{ErrorCode, Failure, usage};
@@ -57,6 +58,92 @@ pub(crate) enum TargetName {
     Schedule(String),
     /// A directory in `backup.folders`. A relative path starts at the first of them.
     Path(String),
+    /// One of the above, with a key that takes the place of those of its schedules.
+    WithKey(Box<TargetName>, TypedKey),
+}
+
+/// A key that was typed into the dashboard.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TypedKey {
+    Passphrase(String),
+    /// An `age` public key, which can only write.
+    Recipient(String),
+    /// An `age` private key.
+    Identity(String),
+}
+
+impl std::fmt::Debug for TypedKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("TypedKey(..)")
+    }
+}
+
+impl TypedKey {
+    pub fn credentials(&self) -> Credentials {
+        let mut credentials = Credentials::default();
+        match self.clone() {
+            Self::Passphrase(text) => credentials.passphrase = Some(text),
+            Self::Recipient(text) => credentials.recipients.push(text),
+            Self::Identity(text) => credentials.identities.push(text),
+        }
+        credentials
+    }
+}
+
+/// Adds a new or existing target to `backup.folders`. Only the volume's owner may send it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct AddBackupFolder {
+    pub path: String,
+}
+
+impl Request for AddBackupFolder {
+    const NAME: &'static str = "backup_add_folder";
+    type Response = ();
+}
+
+/// Describes a target without its keys.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DescribeTarget {
+    pub target: TargetName,
+}
+
+impl Request for DescribeTarget {
+    const NAME: &'static str = "backup_describe";
+    type Response = TargetDescription;
+}
+
+/// The response to [`DescribeTarget`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct TargetDescription {
+    /// Its path, or its URL without secrets.
+    pub location: String,
+    /// `None` before its first backup.
+    pub encryption: Option<Encryption>,
+    /// No schedule supplies a key that reads it.
+    pub needs_key: bool,
+    pub is_on_volume_disk: bool,
+    /// The targets directly inside a directory that is not one itself.
+    pub nested: Vec<String>,
+}
+
+/// Writes a file of a backup, or a tar archive of a path, to a file descriptor of the client.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DownloadBackup {
+    pub target: TargetName,
+    /// A backup's ID or a time (default: the newest).
+    pub at: Option<String>,
+    pub path: Vec<u8>,
+    pub as_tar: bool,
+    pub fd: i32,
+}
+
+impl Request for DownloadBackup {
+    const NAME: &'static str = "backup_download";
+    type Response = ();
 }
 
 /// Like [`CreateBackup`], for a configured target.
@@ -212,6 +299,10 @@ pub(crate) struct ChangedBackup {
 pub(crate) struct BackupDirectory {
     /// ID of the backup.
     pub id: String,
+    /// The moment that the backup shows (RFC 3339).
+    pub created: String,
+    /// The directory that was backed up.
+    pub source: String,
     pub entries: Vec<BackupFile>,
     /// The last name, percent-encoded, if more follow.
     pub next: Option<String>,

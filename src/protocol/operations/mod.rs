@@ -10,6 +10,7 @@ pub(crate) mod gc;
 pub(crate) mod http;
 pub(crate) mod info;
 pub(crate) mod maintenance;
+pub(crate) mod past;
 pub(crate) mod pin_requests;
 pub(crate) mod pins;
 pub(crate) mod policy;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
+use super::dashboard_restores::restore_point;
 use crate::support::{Chromium, HttpMount, VIEWPORTS, Volume, World, skip, wait_until};
 
 /// A file name too long for any column.
@@ -45,6 +46,8 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
     volume.cairn(&["snapshot", "create", "monday"]).ok();
     let pin = volume.cairn(&["--json", "pin", "ls"]).ok().json();
     let pin = format!("/pins/{}", pin["pins"][0]["cid"].as_str().unwrap());
+    restore_point(&volume, "daily");
+    fs::remove_file(site.mount.path("a/b/7.txt")).unwrap();
     enter(&browser, &volume);
     let file = format!("/file?path={}", LONG.replace(' ', "%20"));
     let pages = [
@@ -60,6 +63,10 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
         ("snapshots", "/snapshots"),
         ("backups", "/backups"),
         ("versions", "/versions?path=a"),
+        ("deleted", "/deleted"),
+        ("past", "/past?at=monday"),
+        ("restore", "/restore?path=a&at=monday"),
+        ("backup", "/backups/new"),
         ("drain", "/backends/b/drain"),
         ("pin", &pin),
         ("backends", "/backends"),
@@ -107,6 +114,42 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
         }
     }
     assert!(wrong.is_empty(), "{} faults:\n{}", wrong.len(), wrong.join("\n"));
+}
+
+#[test]
+fn deleted_file_is_restored_in_three_clicks() {
+    const TEST: &str = "browser::undelete";
+    let Some(world) = World::mountable(TEST) else { return };
+    let Some(browser) = Chromium::start(&world, TEST) else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    // The default, which the harness turns off.
+    volume.cairn(&["config", "set", "restore_points.quiet_s=2"]).ok();
+    let site = HttpMount::new(&volume);
+    let viewports = [VIEWPORTS[0], VIEWPORTS[2]];
+    let path = |name: &str| site.mount.path(&format!("work/thesis/{name}.tex"));
+    fs::create_dir_all(site.mount.path("work/thesis")).unwrap();
+    viewports.iter().for_each(|one| fs::write(path(one.name), one.name).unwrap());
+    viewports.iter().for_each(|one| fs::remove_file(path(one.name)).unwrap());
+    for viewport in viewports {
+        let name = viewport.name;
+        browser.set_viewport(viewport);
+        enter(&browser, &volume);
+        let rows = "return new Set([...document.querySelectorAll('header nav a')].map((tab) => tab.offsetTop)).size";
+        assert_eq!(browser.run(rows), 1, "the tabs should fit on one row");
+        browser.click("main a[href='/deleted']");
+        browser.wait_for(&format!("{name}.tex"));
+        browser.click(&format!("a[aria-label='Restore /work/thesis/{name}.tex']"));
+        browser.wait_for("Brought back: 1 file");
+        browser.click("button[value=restore]");
+        browser.wait_for("Restored 1 file");
+        assert_eq!(fs::read_to_string(path(name)).unwrap(), name);
+    }
+    browser.devtools("Emulation.setTimezoneOverride", &json!({ "timezoneId": "Asia/Kolkata" }));
+    browser.open(&format!("{}/files", site.url));
+    browser.wait_for("+05:30");
+    browser.click("#at option:last-child");
+    browser.click(".picker button");
+    browser.wait_for("This is the folder as of");
 }
 
 #[test]

@@ -11,23 +11,23 @@ use serde_json::Value;
 use crate::support::{HttpMount, HttpResponse, World, token, wait_until};
 
 /// A signed-in client.
-struct Browser<'s> {
-    site: &'s HttpMount<'s>,
-    cookie: String,
+pub struct Browser<'s> {
+    pub site: &'s HttpMount<'s>,
+    pub cookie: String,
 }
 
 impl Browser<'_> {
-    fn get(&self, path: &str) -> HttpResponse {
+    pub fn get(&self, path: &str) -> HttpResponse {
         self.site.ask(Method::GET, path, &[("cookie", &self.cookie)], "")
     }
 
-    fn page(&self, path: &str) -> String {
+    pub fn page(&self, path: &str) -> String {
         let got = self.get(path);
         assert_eq!(got.status, 200, "{path}: {}", got.body);
         got.body
     }
 
-    fn post(&self, path: &str, form: &str) -> HttpResponse {
+    pub fn post(&self, path: &str, form: &str) -> HttpResponse {
         let head = [
             ("cookie", self.cookie.as_str()),
             ("origin", self.site.url.as_str()),
@@ -37,10 +37,19 @@ impl Browser<'_> {
     }
 
     /// Submits a form and returns the page that it redirects to.
-    fn after(&self, path: &str, form: &str) -> String {
+    pub fn after(&self, path: &str, form: &str) -> String {
         let got = self.post(path, form);
         assert_eq!(got.status, 303, "{path} {form}: {}", got.body);
         self.page(got.head[LOCATION].to_str().unwrap())
+    }
+
+    /// Like [`Self::after`], once the job has ended.
+    pub fn finish(&self, path: &str, form: &str) -> String {
+        let got = self.post(path, form);
+        assert_eq!(got.status, 303, "{path} {form}: {}", got.body);
+        let page = || self.page(got.head[LOCATION].to_str().unwrap());
+        wait_until("the job has ended", || !page().contains("In progress:"));
+        page()
     }
 
     /// Uploads an empty file named `name`, as a browser without JavaScript does.
@@ -67,19 +76,19 @@ impl Browser<'_> {
 }
 
 /// Returns the text between `start` and the next quotation mark.
-fn quoted_after(text: &str, start: &str) -> Option<String> {
+pub fn quoted_after(text: &str, start: &str) -> Option<String> {
     Some(text.split_once(start)?.1.split_once('"')?.0.to_owned())
 }
 
 #[track_caller]
-fn assert_has(page: &str, text: &str) {
+pub fn assert_has(page: &str, text: &str) {
     let main = page.split_once("<main").map_or(page, |(_, main)| main);
     assert!(page.contains(text), "no `{text}` in {main}");
 }
 
 /// Asserts that the form came back with `value` in the field `name`, which is marked as invalid.
 #[track_caller]
-fn assert_marked(response: &HttpResponse, name: &str, value: &str) {
+pub fn assert_marked(response: &HttpResponse, name: &str, value: &str) {
     assert_eq!(response.status, 400, "{}", response.body);
     assert_has(&response.body, &format!("id=\"{name}-error\""));
     let input = response.body.split_once(&format!("<input id=\"{name}\"")).unwrap().1;
@@ -119,6 +128,8 @@ fn pages_render_without_scripts_and_respect_roles() {
         "/snapshots",
         "/backups",
         "/versions",
+        "/deleted",
+        "/trash",
         "/backends",
         "/backends/b",
         "/backends/local",
@@ -144,6 +155,7 @@ fn pages_render_without_scripts_and_respect_roles() {
         "/backends/add",
         "/backends/b/remove",
         "/backends/b/drain",
+        "/backups/new",
         "/files/folder",
         "/files/rename?path=d",
         "/files/delete?path=d",
@@ -161,6 +173,8 @@ fn pages_render_without_scripts_and_respect_roles() {
     assert!(!admin.page("/file?path=d").contains("block"));
     assert_has(&viewer.page("/"), "<dt>Replication efficiency</dt><dd>100%");
     volume.cairn(&["heal"]).ok();
+    wait_until("the state is that of the command", || viewer.page("/").contains(">OK<"));
+    assert_has(&viewer.page("/"), ">not encrypted<");
     assert_has(&viewer.page("/"), "Recovery check passed <time");
     // Pins are found by name and size, and link to their files.
     let link = format!("href=\"{file}\"");
@@ -210,11 +224,13 @@ fn forms_match_cli_and_report_outcome() {
     assert!(!has(other));
     let page = admin.after("/pins", &format!("back=/pins&cid={cid}&to={other}"));
     assert!(page.contains(&format!("1 pin has a copy on {other}.")) && has(other), "{page}");
+    assert!(!admin.page("/files").contains("3 of 2"));
+    assert_has(&admin.page("/backends/add?kind=file"), "<select id=\"encrypt\"");
     assert!(admin.after("/pins", &format!("cid={cid}&do=verify")).contains("Verified"));
     assert!(admin.post("/pins", "do=verify").body.contains("No pins selected"));
     // A snapshot does not rename a pin, and keeps its copies.
     admin.after("/snapshots", "do=create&name=held");
-    assert_has(&admin.page("/pins"), ">/file</a>");
+    assert_has(&admin.page("/pins"), ">/file</a> <a class=\"pin\"");
     let held = admin.post("/pins", &format!("cid={cid}&do=unpin")).body;
     assert!(held.contains("a snapshot") && !held.contains("Copies that will be"), "{held}");
     admin.after("/snapshots", "do=delete&snapshot=held");

@@ -1,10 +1,12 @@
 //! The HTTP API, the dashboard and the gateway.
 
+mod aliases;
 pub mod api;
 mod authorization;
 mod backups;
 mod browser;
 mod dashboard;
+mod dashboard_restores;
 pub mod gateway;
 mod heal;
 mod ipfs_kit;

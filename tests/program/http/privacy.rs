@@ -259,6 +259,8 @@ fn user_token_reveals_only_what_its_user_can_see() {
         "/api/jobs",
         "/files?path=closed",
         "/file?path=own",
+        "/files/own",
+        "/replication-queue",
     ] {
         assert_eq!(get(path).status, 403, "{path}");
     }
@@ -274,6 +276,13 @@ fn user_token_reveals_only_what_its_user_can_see() {
         "/file?path=open/small",
     ] {
         assert_eq!(get(path).status, 200, "{path}");
+    }
+    let bearer = format!("Bearer {user}");
+    let head = [("authorization", bearer.as_str()), ("accept", "text/html")];
+    for (path, status) in [("/files", 200), ("/files?path=closed", 403)] {
+        let page = site.ask(Method::GET, path, &head, "");
+        assert_eq!(page.status, status, "{path}");
+        assert!(!page.body.contains(SECRET) && hidden.iter().all(|cid| !page.body.contains(cid)));
     }
     let found = get("/api/tree?name=small").json();
     assert_eq!(found["entries"][0]["pin"]["cid"], cid(&site.mount, "open/small"), "{found}");

@@ -24,6 +24,9 @@ function localize(page) {
     if (time.hasAttribute('data-local')) time.textContent = localTime(date);
     else time.title = localTime(date);
   }
+  for (const option of page.querySelectorAll('option[data-time]')) {
+    option.textContent = option.textContent.replace(/^.*? UTC/, localTime(new Date(option.dataset.time)));
+  }
 }
 localize(document);
 

@@ -29,25 +29,13 @@ const QUEUED: u16 = 50;
 /// Number of jobs shown, newest first.
 const JOBS: usize = 50;
 
-/// Renders the links between the activity page and the event log.
-pub(super) fn tabs(here: &str) -> Markup {
-    html! {
-        nav.tabs aria-label="Activity" {
-            @for (path, name) in [("/activity", "Queue and jobs"), ("/events", "Events")] {
-                a href=(path) aria-current=[(here == path).then_some("page")] { (name) }
-            }
-        }
-    }
-}
-
 /// Serves `GET /activity`: the queue and recent jobs.
 pub(crate) async fn activity(view: View) -> Page {
     let queue = view.call(ListQueue { limit: QUEUED, after: None }).await?;
     let status = view.call(GetStatus {}).await?;
     let jobs = view.provider.jobs.list();
     let body = html! {
-        h1 { "Activity" }
-        (tabs("/activity"))
+        h1 { "Queue and jobs" }
         section aria-labelledby="waits" {
             h2 #waits { "Replication queue" }
             @if view.may(Role::Operator) { (tools(queue.paused.all)) }
@@ -58,7 +46,7 @@ pub(crate) async fn activity(view: View) -> Page {
             div #jobs data-live { (job_table(&jobs)) }
         }
     };
-    Ok(view.page("Activity", &body))
+    Ok(view.page("Queue and jobs", &body))
 }
 
 fn tools(is_paused: bool) -> Markup {

@@ -173,7 +173,17 @@ pub(crate) async fn choose(view: View, Query(params): Query<KindParams>) -> Page
     Ok(view.page("Backends", &body))
 }
 
+/// Returns the help for a drop-down list, if the setting is documented as `1` or `0`.
+fn flag_help(setting: &Setting) -> Option<String> {
+    let yes = setting.help.strip_prefix("Set to 1 ").map(|rest| format!("Choose Yes {rest}"));
+    yes.or_else(|| setting.help.strip_prefix("Set to 0 ").map(|rest| format!("Choose No {rest}")))
+}
+
 fn input(kind: &BackendKind, setting: &Setting, fields: &Fields) -> Markup {
+    if let Some(help) = flag_help(setting) {
+        let choices = [("", "Default"), ("1", "Yes"), ("0", "No")];
+        return Input::of(setting).help(&help).select(fields, &choices);
+    }
     if setting.key != Setting::AUTH.key {
         return Input::of(setting).text(fields);
     }

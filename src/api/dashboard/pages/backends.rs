@@ -4,7 +4,7 @@ use axum::response::IntoResponse;
 use maud::{Markup, html};
 
 use super::drain;
-use super::overview::{backend_state, moves};
+use super::overview::{backend_state, cluster_link, moves};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
@@ -31,6 +31,7 @@ pub(crate) async fn backends(view: View) -> Page {
         }
         div.tools {
             @if view.may(Role::Admin) { a.button.first href="/backends/add" { "Add a backend" } }
+            (cluster_link(&view, &status).await?)
             p.quiet {
                 "Copies can be spread over " (counted(status.places, "failure domain", "failure domains"))
                 "; the policy needs " (grouped(status.wanted_places)) "."

@@ -6,7 +6,6 @@ use std::time::SystemTime;
 use axum::response::IntoResponse;
 use maud::{Markup, html};
 
-use super::activity::tabs;
 use super::pins::{backend_choices, choice};
 use crate::api::dashboard::components::{
     ago, badge, capital, cell, cid, counted, detail, event_style, head, moment,
@@ -25,7 +24,7 @@ use crate::types::input::time::parse_time;
 use crate::types::{Cid, Timestamp, grouped};
 
 /// Number of events per page.
-const PAGE_SIZE: usize = 100;
+const PAGE_SIZE: usize = 25;
 /// Number of recent events whose full text is searched. Older ones are found by their subject.
 const TEXT_SEARCH_WINDOW: usize = 2000;
 
@@ -159,8 +158,7 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
         format!("/events?{}", fields.query(&["subject", "severity", "kind", "backend", "since"]));
     let export = fields.query(&["severity", "backend", "since"]);
     let body = html! {
-        h1 { "Activity" }
-        (tabs("/events"))
+        h1 { "Events" }
         form method="get" action="/events" role="search" {
             div.grid { (SUBJECT.text(&fields)) (SEVERITY.select(&fields, SEVERITIES)) }
             details open[!fields.query(&FOLDED).is_empty() || !fields.is_valid()] {
@@ -194,7 +192,7 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
             }
         }
     };
-    let page = view.page("Activity", &body);
+    let page = view.page("Events", &body);
     Ok(if fields.is_valid() { page.into_response() } else { rejected(page) })
 }
 
@@ -240,7 +238,7 @@ fn describe(event: &Event) -> Description {
 /// Renders events as a table, newest first.
 fn table(events: &[Event]) -> Markup {
     html! {
-        table.log {
+        table.log.compact {
             (head(&["Time", "Severity", "Event", "Subject", "Details"]))
             tbody {
                 @for event in events.iter().rev() {

@@ -2,8 +2,8 @@
 
 use maud::{Markup, html};
 
-use super::backups::versions;
 use super::files::{breadcrumbs, is_in_snapshots};
+use super::past::versions;
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
@@ -18,9 +18,9 @@ use crate::api::extract::VolumePath;
 use crate::protocol::operations::info::GetInfo;
 use crate::protocol::operations::pins::{GetPinStatus, Pin, ReplicatePins, VerifyPins, What};
 use crate::protocol::operations::policy::{ExplainPolicy, PolicyExplanation, SetPolicy};
-use crate::protocol::operations::status::report::{Backend, ListBackends};
-use crate::protocol::operations::status::volume::as_backends;
-use crate::replication::CopyStatus;
+use crate::protocol::operations::status::report::ListBackends;
+use crate::protocol::operations::status::volume::Location;
+use crate::replication::{BackendState, CopyStatus};
 use crate::types::path_in_url;
 
 const POLICY: Input = Input::new(
@@ -83,16 +83,17 @@ async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
     Ok(view.page("Files", &body))
 }
 
-/// Renders a public gateway link if a gateway is configured and an IPFS backend holds a replica.
+/// Renders a gateway link if a reachable backend offers the plain file to the IPFS network.
 async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<Markup, Problem> {
     let gateway = &view.provider.site.gateway;
     let is_stored = |state| matches!(state, CopyStatus::Claimed | CopyStatus::Verified);
     let good = pin.copies.iter().filter(|copy| is_stored(copy.state));
     let holders: Vec<&str> = good.filter_map(|copy| copy.backend.as_deref()).collect();
-    let all = as_backends(&view.call(ListBackends {}).await?);
-    let is_public = |one: &Backend| {
+    let all = view.call(ListBackends {}).await?;
+    let is_public = |one: &Location| {
         crate::backends::kind_named(&one.kind).is_some_and(|kind| kind.is_on_ipfs)
-            && !crate::backends::has_flag(&one.url, "encrypt")
+            && matches!(one.privacy(), (None, true))
+            && one.state != BackendState::Down
             && holders.contains(&one.id.as_str())
     };
     if gateway.is_empty() || !all.iter().any(is_public) {

@@ -6,6 +6,7 @@ use axum::http::HeaderMap;
 use maud::{Markup, html};
 use serde::Deserialize;
 
+use super::past::entries::{deleted_section, time_picker};
 use crate::admin::files::names::HOW_TO_REPLACE;
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{ago, bytes, cell, counted, number, pager, sentence};
@@ -55,7 +56,7 @@ pub(super) fn split(path: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (parts.join(&b'/'), name.to_vec())
 }
 
-fn components(path: &[u8]) -> Vec<&[u8]> {
+pub(super) fn components(path: &[u8]) -> Vec<&[u8]> {
     path.split(|byte| *byte == b'/').filter(|part| !part.is_empty()).collect()
 }
 
@@ -149,6 +150,8 @@ async fn page(
     let can_edit = view.may(Role::Admin) && !is_in_snapshots(path);
     let entries: Vec<Entry> = listing.entries.into_iter().map(Entry::from).collect();
     let title = String::from_utf8_lossy(&split(path).1).into_owned();
+    // Earlier states have no per-user permissions.
+    let has_past = view.caller.user.is_none() && !is_in_snapshots(path);
     let body = html! {
         (notice)
         @if !title.is_empty() { (breadcrumbs(path)) }
@@ -163,6 +166,7 @@ async fn page(
             @if can_edit { a.button href={ "/files/folder?path=" (href) } { "New folder" } }
             a.button href={ "/file?path=" (href) } { "Folder details" }
         }
+        @if has_past { (time_picker(view, path, None).await) }
         @if can_edit { (upload_form(path)) }
         div #entries data-live[is_live] {
             @if entries.is_empty() {
@@ -177,6 +181,11 @@ async fn page(
             }
         }
         (pager(params.after.as_ref().map(|_| here.as_str()), next.as_deref()))
+        @if has_past && order.is_some() {
+            section #deleted data-live[is_live] { (deleted_section(view, path).await) }
+        } @else if has_past {
+            p { a href={ "/deleted?name=" (term) } { "Search the deleted files" } }
+        }
     };
     Ok(view.page("Files", &body))
 }

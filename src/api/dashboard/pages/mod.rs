@@ -12,6 +12,7 @@ pub(super) mod file;
 pub(super) mod file_edits;
 pub(super) mod files;
 pub(super) mod overview;
+pub(super) mod past;
 pub(super) mod pin;
 pub(super) mod pins;
 pub(super) mod policies;

@@ -1,25 +1,32 @@
 //! The overview page, which summarizes whether the volume's data is safe.
 
+use std::time::Duration;
+
 use maud::{Markup, html};
 
 use super::events::{event_list, kinds_without_requests};
+use crate::api::auth::Role;
 use crate::api::dashboard::components::{
     ago, backend_style, badge, bytes, capital, cell, counted, detail, explained_fact, fact,
-    format_duration, head, number, progress, read_time, sentence, shares, used, volume_style,
-    words,
+    format_duration, head, number, privacy_badges, progress, read_time, sentence, shares, used,
+    volume_style, words,
 };
 use crate::api::dashboard::copies::Outages;
 use crate::api::dashboard::response::Page;
 use crate::api::dashboard::view::View;
+use crate::api::error::Problem;
 use crate::metadata::{EventQuery, Severity};
+use crate::protocol::operations::backup::BackupRecord;
+use crate::protocol::operations::status::cluster::GetCluster;
 use crate::protocol::operations::status::events::ListEvents;
 use crate::protocol::operations::status::report::{Alarm, Backend, GetStatus, Move, VolumeState};
 use crate::protocol::operations::status::safety::Safety;
-use crate::protocol::operations::status::volume::{VolumeStatus, as_backends};
+use crate::protocol::operations::status::volume::{Location, VolumeStatus, as_backends};
 use crate::types::grouped;
 
 /// Number of events shown on the overview.
 const RECENT_EVENTS: usize = 6;
+const CLUSTER_WAIT: Duration = Duration::from_secs(1);
 
 /// Serves `GET /`.
 pub(crate) async fn overview(view: View) -> Page {
@@ -54,16 +61,23 @@ pub(crate) async fn overview(view: View) -> Page {
             @if is_empty {
                 p { "Copy files into the mount, or " a href="/files" { "upload them here" } "." }
             }
-            (facts(&status))
+            (facts(&status, view.caller.user.is_none()))
+        }
+        @if view.caller.user.is_none() {
+            p.actions {
+                a.button href="/deleted" { "Find deleted files" }
+                @if view.may(Role::Admin) { a.button href="/backups/new" { "Back up now…" } }
+                (cluster_link(&view, &status).await?)
+            }
+        }
+        div #pins data-live {
             @if status.pins.total > 0 { (safety(&status)) }
             (moves(&status.moves))
         }
         section #places data-live aria-labelledby="backends" {
             h2 #backends { "Backends" }
-            (backends(&as_backends(&status.backends), recovery))
-            @if status.backends.len() > 1 {
-                p.help { "Restorable files include the versions in snapshots." }
-            } @else {
+            (backends(&status.backends, recovery))
+            @if status.backends.len() == 1 {
                 p { "All data is only on this disk. " a href="/backends/add" { "Add a backend" } " for a second copy." }
             }
         }
@@ -97,7 +111,31 @@ fn named(backends: &[String]) -> String {
     shown.join(", ") + &more
 }
 
-fn facts(status: &VolumeStatus) -> Markup {
+/// Renders a link to the Cluster page, unless the volume is mounted on its own.
+pub(super) async fn cluster_link(view: &View, status: &VolumeStatus) -> Result<Markup, Problem> {
+    let follows = status.safety.as_ref().is_some_and(|safety| safety.following.is_some());
+    let has_cluster = async {
+        // Only a cluster responds slowly, when it waits for a node that is down.
+        let response = tokio::time::timeout(CLUSTER_WAIT, view.call(GetCluster {})).await;
+        response.map_or(Ok(true), |cluster| cluster.map(|found| found.is_some()))
+    };
+    let is_shown = view.caller.user.is_none() && (follows || has_cluster.await?);
+    Ok(html! { @if is_shown { a.button href="/cluster" { "Cluster" } } })
+}
+
+/// The paths are left out unless `shows_paths`.
+fn last_backup(record: Option<&BackupRecord>, shows_paths: bool) -> Markup {
+    let Some(record) = record else { return html! { "none yet" } };
+    html! {
+        (ago(&record.time))
+        @if record.problems > 0 { " " (badge("warn", "incomplete")) }
+        @if shows_paths {
+            small.quiet { @if record.path == "/" { "All files" } @else { (record.path) } " to " a href="/backups" { (record.target) } }
+        }
+    }
+}
+
+fn facts(status: &VolumeStatus, shows_paths: bool) -> Markup {
     let checkpoint = &status.checkpoint;
     let queue = &status.queue;
     html! {
@@ -110,6 +148,7 @@ fn facts(status: &VolumeStatus) -> Markup {
                 @if queue.paused { " " (badge("warn", "paused")) }
                 @if !queue.automatic { " " a href="/policies#maintenance" { (badge("warn", "manual repair")) } }
             }))
+            (fact("Last backup", last_backup(status.last_backup.as_ref(), shows_paths)))
             (fact("Last checkpoint", if checkpoint.sequence == 0 {
                 html! { "none yet" }
             } else {
@@ -172,15 +211,16 @@ pub(crate) fn moves(all: &[Move]) -> Markup {
     }
 }
 
-fn backends(all: &[Backend], recovery: Option<&Safety>) -> Markup {
+fn backends(all: &[Location], recovery: Option<&Safety>) -> Markup {
     html! {
         table {
-            (head(&["Name", "State", "Can restore alone", "#Copies", "#Used", "#Read latency"]))
+            (head(&["Name", "State", "Privacy", "Can restore alone", "#Copies", "#Used", "#Read latency"]))
             tbody {
-                @for backend in all {
+                @for backend in &as_backends(all) {
                     tr {
                         th scope="row" { a href={ "/backends/" (backend.id) } { (backend.id) } }
                         (cell("State", backend_state(backend)))
+                        (cell("Privacy", privacy_badges(all, &backend.id)))
                         (cell("Can restore alone", html! {
                             @for coverage in recovery.iter().flat_map(|safety| &safety.backends).filter(|one| one.id == backend.id) {
                                 (coverage)

@@ -47,12 +47,12 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
         dl.facts {
             (fact("Size", bytes(pin.size)))
             (fact("Copies", outages.count(&pin)))
-            (fact("Used by", counted(pin.files, "file", "files")))
+            (fact("Used by", counted(pin.files, "file or saved version", "files and saved versions")))
         }
         @if !paths.is_empty() {
             ul.whole {
                 @for path in &paths { li { (file_link(path)) } }
-                @if unnamed > 0 { li { "and " (grouped(unnamed)) " more" } }
+                @if unnamed > 0 { li { "and " (grouped(unnamed)) " more, current or saved" } }
             }
         }
         @if view.may(Role::Operator) {

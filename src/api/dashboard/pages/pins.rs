@@ -120,12 +120,14 @@ fn is_cid_prefix(text: &str) -> bool {
     is_cid_reference(text) || is_base32 && (text.starts_with("bafk") || text.starts_with("bafy"))
 }
 
-/// Names a pin by a current file in preference to that file's versions in snapshots.
+/// Names a pin by a current file in preference to that file's versions in snapshots, and counts
+/// only the current files among its known paths.
 pub(super) fn with_current_path(mut pin: ListedPin) -> Pin {
     let is_current = |path: &&String| !files::is_in_snapshots(path.as_bytes());
     let paths = || pin.path.iter().chain(&pin.details.paths);
     let path = paths().find(is_current).or_else(|| paths().next()).cloned();
     pin.path = path;
+    pin.details.files = pin.details.paths.iter().filter(is_current).count() as u64;
     pin.into()
 }
 
@@ -158,7 +160,7 @@ async fn list_by_name(view: &View, name: &str, request: ListPins) -> Result<Foun
             match view.call(one).await {
                 // The file was deleted during the search.
                 Err(problem) if problem.code == ProblemCode::NotFound => {}
-                page => found.pins.extend(page?.pins.into_iter().map(Pin::from)),
+                page => found.pins.extend(page?.pins.into_iter().map(with_current_path)),
             }
         }
     }

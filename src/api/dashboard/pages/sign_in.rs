@@ -9,6 +9,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use crate::api::auth::authenticator::SESSION;
+use crate::api::auth::backup_keys::Holder;
 use crate::api::auth::middleware::session_cookie;
 use crate::api::dashboard::response::ErrorPage;
 use crate::api::dashboard::view::layout;
@@ -100,6 +101,7 @@ pub(crate) async fn end(
 ) -> Result<Response, ErrorPage> {
     if let Some(session) = session_cookie(&headers, &provider.site.cookie) {
         provider.auth.sign_out(session);
+        provider.backup_keys.forget(Holder::of(&headers, Some(session)));
     }
     let gone = cookie(&provider, "", 0)?;
     let to = HeaderValue::from_static("/sign-in");

@@ -14,6 +14,7 @@ use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::metadata::SNAPSHOTS_FOLDER;
+use crate::protocol::operations::past::SuggestDestination;
 use crate::protocol::operations::snapshot::{
     CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, Snapshot,
 };
@@ -45,7 +46,8 @@ async fn find(view: &View, name: &str) -> Result<Snapshot, Problem> {
 /// Serves `GET /snapshots`, or with `restore=NAME` or `delete=NAME` the form for that action.
 pub(crate) async fn snapshots(view: View, query: Fields) -> Page {
     if let Some(name) = query.raw("restore") {
-        let fields = Fields::of([("to", format!("/restored-{name}"))]);
+        let path = find(&view, name).await?.path.into_bytes();
+        let fields = Fields::of([("to", view.call(SuggestDestination { path }).await?.unused)]);
         return restore_page(&view, name, &fields).await;
     }
     if let Some(name) = query.raw("delete") {
@@ -84,7 +86,7 @@ fn table(all: &[Snapshot], can_change: bool) -> Markup {
                     @let encoded = path_in_url(name.as_bytes());
                     tr {
                         th scope="row" {
-                            @if snapshot.restore_point { (name) } @else {
+                            @if snapshot.restore_point { a href={ "/past?at=" (encoded) } { (name) } } @else {
                                 a href=(listing_url(&[SNAPSHOTS_FOLDER, b"/", name.as_bytes()].concat())) { (name) }
                             }
                             @if snapshot.held { " " (badge("plain", "held")) }

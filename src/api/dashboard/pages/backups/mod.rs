@@ -1,5 +1,6 @@
-//! The pages for schedules, backups and the earlier versions of files.
+//! The pages for schedules and backups.
 
+pub(in crate::api::dashboard) mod create;
 pub(in crate::api::dashboard) mod schedules;
 pub(in crate::api::dashboard) mod target;
-pub(in crate::api::dashboard) mod versions;
+mod unlock;

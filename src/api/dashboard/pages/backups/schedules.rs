@@ -2,12 +2,13 @@
 
 use maud::{Markup, html};
 
-use super::target::url_of;
+use super::create::{admit, recipient_in};
+use super::unlock::{Target, folder_links, url_of};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
-    badge, button, bytes, capital, cell, confirm_or_cancel, detail, format_duration, head, moment,
-    number, primary_button, progress, sentence,
+    badge, button, bytes, capital, cell, confirm_or_cancel, detail, encryption_badge,
+    format_duration, head, moment, number, primary_button, progress, sentence,
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
@@ -50,11 +51,21 @@ const KEEP: [Input; 6] = [
 ];
 const WITHIN: Input =
     Input::new("keep_within", "Keep within", "All up to this age.").example("30d");
-const OPEN: Input = Input::new("folder", "Open a target", "A path in a backup folder.").required();
+const OPEN: Input =
+    Input::new("folder", "Folder", "A folder with backups, also of another volume.").required();
+const ENCRYPT_TO: Input = Input::new(
+    "encrypt_to",
+    "Encrypt with public key",
+    "From `age-keygen`. If empty, backups are not encrypted, unless another schedule has the target's key.",
+).example("age1…");
 
 /// Serves `GET /backups`, or with `delete=NAME` the confirmation.
 pub(crate) async fn backups(view: View, query: Fields) -> Page {
-    let Some(name) = query.raw("delete") else { return page(&view, &Fields::default()).await };
+    let Some(name) = query.raw("delete") else {
+        // A backup that has just been started names its folder.
+        let notice = html! { @if query.some("folder").is_some() { (Target::of(&view, &query).await?.disk_warning()) } };
+        return page(&view, &Fields::default(), &notice).await;
+    };
     view.caller.need(Action::RemoveSchedule.role())?;
     let body = html! {
         h1 { "Delete the schedule " (name) "?" }
@@ -67,14 +78,22 @@ pub(crate) async fn backups(view: View, query: Fields) -> Page {
     Ok(view.page("Backups", &body))
 }
 
-async fn page(view: &View, fields: &Fields) -> Page {
+async fn page(view: &View, fields: &Fields, notice: &Markup) -> Page {
     let Schedules { schedules, folders } = view.call(ListSchedules {}).await?;
     let body = html! {
         h1 { "Backups" }
-        p.quiet {
-            "Schedules take snapshots, make backups and check them while the volume is mounted. "
-            a href="/versions" { "Restore points" } " keep the last hours."
+        (notice)
+        @if view.may(Role::Admin) { p.actions { a.button.first href="/backups/new" { "Back up now…" } } }
+        h2 { "Backup folders" }
+        @if folders.is_empty() { p.quiet { "The folder of your first backup will be listed here." } } @else { (folder_links(&folders)) }
+        @if view.may(Role::Admin) {
+            details open[fields.error("folder").is_some()] {
+                summary { "Open other backups" }
+                form.stack method="post" action="/backups" { (OPEN.text(fields)) p.actions { (button("open", "Open")) } }
+            }
         }
+        h2 { "Schedules" }
+        p.quiet { "Schedules take snapshots, make backups and check them while the volume is mounted." }
         div #schedules data-live {
             @for problem in schedules.iter().filter_map(|status| status.problem.as_ref()) {
                 p.notice.bad { (sentence(problem)) }
@@ -82,17 +101,9 @@ async fn page(view: &View, fields: &Fields) -> Page {
             @if schedules.is_empty() { p.empty { "No schedules yet." } } @else { (table(view, &schedules)) }
             (history(&schedules))
         }
-        h2 { "Backup folders" }
-        @if folders.is_empty() {
-            p { (sentence("to use other targets here, run `cairn config set backup.folders=/PATH` on the machine")) }
-        } @else {
-            p { @for folder in &folders { code.whole { (folder) } " " } }
-            form.stack method="get" action="/backups/target" {
-                (OPEN.text(&Fields::default()))
-                p.actions { button type="submit" { "Open" } }
-            }
+        @if view.may(Role::Admin) {
+            details open[fields.one("do") == "add"] { summary { "Add a schedule" } (form(fields)) }
         }
-        @if view.may(Role::Admin) { (form(fields)) }
     };
     Ok(view.page("Backups", &body))
 }
@@ -124,6 +135,7 @@ fn table(view: &View, schedules: &[ScheduleStatus]) -> Markup {
                         (cell("Target", html! {
                             @if let Ok(target) = spec.location() {
                                 a.whole href=(url_of(&TargetName::Schedule(spec.name.clone()))) { (target) }
+                                " " (encryption_badge(!spec.encrypt_to.is_empty() || spec.identity.is_some() || spec.passphrase_file.is_some()))
                             } @else { a href="/snapshots" { "Snapshots" } }
                         }))
                         (cell("Last run", html! {
@@ -189,11 +201,10 @@ fn form(fields: &Fields) -> Markup {
         ("drill", "Restore drill"),
     ];
     html! {
-        h2 { "New schedule" }
         form method="post" action="/backups" {
             div.grid {
                 (NAME.text(fields)) (TASK.select(fields, &tasks)) (EVERY.text(fields)) (AT.text(fields))
-                (TARGET.text(fields)) (PATH.text(fields)) (SAMPLE.text(fields))
+                (TARGET.text(fields)) (PATH.text(fields)) (ENCRYPT_TO.text(fields)) (SAMPLE.text(fields))
             }
             details open[fields.has_error_in(KEEP.iter().chain([&WITHIN]).map(|input| input.name))] {
                 summary { "Retention (default: keep everything)" }
@@ -216,6 +227,11 @@ fn parse_form(fields: &mut Fields) -> ScheduleSpec {
         at: fields.some("at"),
         path: fields.some("path"),
         target: fields.some("target"),
+        encrypt_to: fields
+            .some("encrypt_to")
+            .map(|_| recipient_in(fields, "encrypt_to"))
+            .into_iter()
+            .collect(),
         sample: fields.some("sample"),
         keep_last,
         keep_hourly,
@@ -234,6 +250,15 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
     match fields.one("do") {
         "run" => view.change(Action::RunSchedule, RunSchedule { name }, "/backups").await,
         "delete" => view.change(Action::RemoveSchedule, RemoveSchedule { name }, "/backups").await,
+        "open" => {
+            view.caller.need(Role::Admin)?;
+            let admitted = admit(&view, fields.one("folder")).await;
+            match admitted {
+                Ok((path, _)) => return Ok(View::redirect(&url_of(&TargetName::Path(path)), &[])),
+                Err(problem) => fields.reject("folder", problem.detail),
+            }
+            Ok(rejected(page(&view, &fields, &html! {}).await?))
+        }
         "add" => {
             view.caller.need(Action::SetSchedule.role())?;
             let schedule = parse_form(&mut fields);
@@ -250,7 +275,7 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
                     _ => fields.reject("target", &problem),
                 }
             }
-            Ok(rejected(page(&view, &fields).await?))
+            Ok(rejected(page(&view, &fields, &html! {}).await?))
         }
         _ => Err(fields.unknown()),
     }

@@ -1,56 +1,34 @@
-//! The page of a backup target: lists its backups, browses one, and restores from it.
+//! The page of a backup target: lists its backups, browses one, and restores or downloads from it.
 
 use maud::{Markup, html};
 
+use super::unlock::{Target, folder_links, hidden, query_of, url_of};
+use crate::api::archive_body;
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
-    badge, button, bytes, cell, detail, head, moment, number, pager, primary_button,
+    badge, button, bytes, cell, detail, encryption_badge, head, moment, number, pager,
+    primary_button,
 };
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::input::Input;
+use crate::api::dashboard::pages::files::{components, split};
+use crate::api::dashboard::pages::past::restore::{DESTINATION, show_result};
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
+use crate::api::error::ProblemCode;
+use crate::api::extract::VolumePath;
 use crate::archive::backup::browse::ListedBackup;
 use crate::archive::backup::create::Options;
+use crate::archive::backup::repository::Encryption;
 use crate::protocol::operations::backup::{
-    BackupChange, BrowseBackup, ChangeBackup, DrillBackup, ExportBackup, ImportBackup, ListBackups,
-    TargetName, VerifyBackups,
+    BackupChange, BrowseBackup, ChangeBackup, DownloadBackup, DrillBackup, ExportBackup,
+    ImportBackup, ListBackups, TargetName, VerifyBackups,
 };
+use crate::protocol::operations::past::SuggestDestination;
 use crate::types::{grouped, path_in_url, printable_path};
 
 /// Number of names per page.
 const PAGE: usize = 200;
-
-const DESTINATION: Input = Input::new(
-    "to",
-    "Restore to",
-    "A path in the volume that does not exist yet. Nothing is overwritten.",
-)
-.required();
-
-/// Returns the address of a target's page.
-pub(super) fn url_of(target: &TargetName) -> String {
-    let (key, value) = field_of(target);
-    format!("/backups/target?{key}={}", path_in_url(value.as_bytes()))
-}
-
-fn field_of(target: &TargetName) -> (&'static str, &str) {
-    match target {
-        TargetName::Schedule(name) => ("schedule", name),
-        TargetName::Path(path) => ("folder", path),
-    }
-}
-
-fn target_in(fields: &Fields) -> TargetName {
-    let folder = || TargetName::Path(fields.one("folder").to_owned());
-    fields.some("schedule").map_or_else(folder, TargetName::Schedule)
-}
-
-fn hidden(target: &TargetName) -> Markup {
-    let (key, value) = field_of(target);
-    html! { input type="hidden" name=(key) value=(value); }
-}
 
 /// Returns a query parameter that [`Fields::path`] decodes to the bytes that `href` encodes.
 fn parameter(name: &str, href: &str) -> String {
@@ -60,40 +38,65 @@ fn parameter(name: &str, href: &str) -> String {
 /// Serves `GET /backups/target`. With `backup=ID` it lists the directory `in`, or shows the form
 /// that restores the path `restore`.
 pub(crate) async fn target(view: View, query: Fields) -> Page {
-    let target = target_in(&query);
+    let target = Target::of(&view, &query).await?;
     match (query.some("backup"), query.raw("restore")) {
+        _ if target.is_locked() => Ok(target.unlock_page(&view, &query)),
         (None, _) => list_page(&view, &target).await,
-        (Some(id), None) => browse_page(&view, &target, &id, &query).await,
+        (Some(id), None) => browse_page(&view, &target.name, &id, &query).await,
         (Some(id), Some(_)) => {
-            let path = query.path("restore");
-            let name = path.rsplit(|byte| *byte == b'/').next().filter(|name| !name.is_empty());
-            let name = name.map_or_else(|| id.clone(), |name| String::from_utf8_lossy(name).into());
-            restore_page(
-                &view,
-                &target,
-                &id,
-                &path,
-                &Fields::of([("to", format!("/restored-{name}"))]),
-            )
+            restore_page(&view, &target.name, &id, &query.path("restore"), None).await
         }
     }
 }
 
-async fn list_page(view: &View, target: &TargetName) -> Page {
-    let backups = view.call(ListBackups { target: target.clone(), backend: None }).await?.backups;
+/// Serves `GET /backups/download?backup=&path=`: a file, or with `format=tar` any path.
+pub(crate) async fn download(
+    view: View,
+    VolumePath(path): VolumePath,
+    query: Fields,
+) -> FormResult {
+    view.caller.need_all_files()?;
+    let target = Target::of(&view, &query).await?;
+    if target.is_locked() {
+        return Ok(rejected(target.unlock_page(&view, &query)));
+    }
+    let path = path.unwrap_or_default();
+    let at = query.some("backup");
+    let as_tar = query.one("format") == "tar";
+    let mut name = String::from_utf8_lossy(&split(&path).1).into_owned();
+    if as_tar {
+        name = format!("{}.tar", if name.is_empty() { "backup" } else { name.as_str() });
+    }
+    let request = move |fd| DownloadBackup { target: target.name, at, path, as_tar, fd };
+    Ok(archive_body::download(&view.provider, &name, "application/octet-stream", request).await?)
+}
+
+async fn list_page(view: &View, opened: &Target) -> Page {
+    let Target { name: target, about } = opened;
+    let backups = match view.call(ListBackups { target: target.clone(), backend: None }).await {
+        // Another disk, with another key, is at that path now.
+        Err(problem) if about.needs_key && problem.code == ProblemCode::Usage => {
+            return Ok(opened.unlock_page(view, &Fields::default()));
+        }
+        listed => listed?.backups,
+    };
+    let query = query_of(target);
     let body = html! {
-        nav.way aria-label="Backups" { a href="/backups" { "All schedules" } }
-        h1 { "Backups of " (field_of(target).1) }
+        h1 { "Backups in " (about.location) }
+        @if let Some(encryption) = &about.encryption { p { (encryption_badge(*encryption != Encryption::None)) } }
+        (opened.disk_warning())
         @if view.may(Role::Operator) {
             form.actions method="post" action="/backups/target" {
                 (hidden(target))
-                @if view.may(Role::Admin) && matches!(target, TargetName::Path(_)) {
-                    (button("create", "Back up the volume"))
+                @if view.may(Role::Admin) && query.starts_with("folder=") {
+                    a.button href={ "/backups/new?" (query) } { "Back up now…" }
                 }
-                (button("verify", "Verify all"))
+                @if !backups.is_empty() { (button("verify", "Verify all")) }
+                @if about.needs_key { (button("lock", "Lock")) }
             }
         }
-        @if backups.is_empty() { p.empty { "No backups yet." } } @else {
+        @if !about.nested.is_empty() { (folder_links(&about.nested)) }
+        @else if backups.is_empty() { p.empty { "No backups yet." } } @else {
             table.files {
                 (head(&["Created", "Folder", "#Files", "#Size", "State", "#Actions"]))
                 tbody { @for backup in backups.iter().rev() { (row(view, target, backup)) } }
@@ -149,6 +152,8 @@ async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields)
     let link = |name: &str, path: &[u8]| format!("{top}{}", parameter(name, &path_in_url(path)));
     let next = directory.next.as_ref().map(|next| link("in", &path) + &parameter("after", next));
     let parent = path.iter().rposition(|byte| *byte == b'/').map_or(&[][..], |end| &path[..end]);
+    let download =
+        format!("/backups/download?{}&backup={}", query_of(target), path_in_url(id.as_bytes()));
     let can_restore = view.may(Role::Admin);
     let body = html! {
         nav.way aria-label="Backups" {
@@ -156,10 +161,15 @@ async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields)
             @if !path.is_empty() { " / " a href=(link("in", parent)) { "Parent folder" } }
         }
         h1.whole { "/" (printable_path(&path)) }
-        p.quiet { "In the backup " code.whole { (id) } }
-        @if can_restore { p.actions { a.button href=(link("restore", &path)) { "Restore this folder…" } } }
+        p.quiet { "In the backup of " span.whole { (directory.source) } " from " (moment(&directory.created)) }
+        @if can_restore {
+            p.actions {
+                a.button href=(link("restore", &path)) { "Restore this folder…" }
+                a.button href={ (download) "&format=tar&path=" (path_in_url(&path)) } { "Download as tar" }
+            }
+        }
         @if directory.entries.is_empty() { p.empty { "This folder is empty." } } @else {
-            table.files {
+            table.files.compact {
                 (head(&["Name", "#Size", "Modified", "#Actions"][..if can_restore { 4 } else { 3 }]))
                 tbody {
                     @for entry in &directory.entries {
@@ -170,11 +180,14 @@ async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields)
                                     a href={ (top) (parameter("in", &entry.href)) } { (name) "/" }
                                 } @else { (name) }
                             }
-                            (number("Size", if entry.kind == "file" { bytes(entry.size) } else { "–".into() }))
+                            (number("Size", if entry.kind == "file" { bytes(entry.size) } else { String::new() }))
                             (cell("Modified", moment(&entry.modified)))
                             @if can_restore {
                                 (number("", html! {
-                                    a href={ (top) (parameter("restore", &entry.href)) } aria-label={ "Restore " (name) } { "Restore" }
+                                    @if entry.kind == "file" {
+                                        a href={ (download) "&path=" (entry.href) } aria-label={ "Download " (name) } { "Download" }
+                                    }
+                                    a href={ (top) (parameter("restore", &entry.href)) } aria-label={ "Restore " (name) } { "Restore…" }
                                 }))
                             }
                         }
@@ -187,12 +200,31 @@ async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields)
     Ok(view.page("Backups", &body))
 }
 
-fn restore_page(view: &View, target: &TargetName, id: &str, path: &[u8], fields: &Fields) -> Page {
+/// Renders the form. `submitted` holds a destination that was rejected.
+async fn restore_page(
+    view: &View,
+    target: &TargetName,
+    id: &str,
+    path: &[u8],
+    submitted: Option<&Fields>,
+) -> Page {
     view.caller.need(Action::RestoreBackup.role())?;
+    let at = Some(id.to_owned());
+    let top =
+        BrowseBackup { target: target.clone(), at, path: Vec::new(), after: Vec::new(), limit: 0 };
+    let backup = view.call(top).await?;
+    let original = [backup.source.as_bytes(), b"/", path].concat();
+    let shown = printable_path(&components(&original).join(&b'/'));
+    let destination = view.call(SuggestDestination { path: original }).await?;
+    let suggested = Fields::of([("to", destination.unused)]);
+    let fields = submitted.unwrap_or(&suggested);
     let body = html! {
         nav.way aria-label="Backups" { a href=(url_of(target)) { "All backups" } }
-        h1.whole { "Restore /" (printable_path(path)) "?" }
-        p { "It is copied from the backup " code.whole { (id) } " into the volume." }
+        h1 { "Restore " @if shown.is_empty() { "all files" } @else { "/" (shown) } "?" }
+        p {
+            "The state of " strong { (moment(&backup.created)) } " is copied from the backup into the volume."
+            @if destination.is_taken { " The original path is in use, so the copy gets another." }
+        }
         form.stack method="post" action="/backups/target" {
             (hidden(target))
             input type="hidden" name="backup" value=(id);
@@ -206,9 +238,22 @@ fn restore_page(view: &View, target: &TargetName, id: &str, path: &[u8], fields:
 
 /// Handles `POST /backups/target`.
 pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
-    let (target, id) = (target_in(&fields), fields.one("backup").to_owned());
+    let target = Target::of(&view, &fields).await?;
+    if fields.one("do") == "unlock" {
+        return target.unlock(&view, fields).await;
+    }
+    // A schedule's public key suffices to add a backup.
+    if target.is_locked() && fields.one("do") != "create" {
+        return Ok(rejected(target.unlock_page(&view, &fields)));
+    }
+    let target = target.name;
+    let id = fields.one("backup").to_owned();
     let back = url_of(&target);
     match fields.one("do") {
+        "lock" => {
+            view.provider.backup_keys.forget(view.holder);
+            Ok(View::redirect(&back, &[]))
+        }
         "create" => {
             let request = ExportBackup {
                 target,
@@ -238,9 +283,11 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
                 backend: None,
             };
             let job = view.run(Action::RestoreBackup, request).await?;
-            let Some(problem) = job.problem else { return Ok(View::redirect(&back, &[job])) };
+            let Some(problem) = job.problem else {
+                return Ok(show_result(fields.one("to").as_bytes(), job));
+            };
             fields.reject("to", format!("cannot restore it: {problem}"));
-            Ok(rejected(restore_page(&view, &target, &id, &path, &fields)?))
+            Ok(rejected(restore_page(&view, &target, &id, &path, Some(&fields)).await?))
         }
         _ => Err(fields.unknown()),
     }

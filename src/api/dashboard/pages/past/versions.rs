@@ -1,29 +1,21 @@
-//! The earlier versions of a path, and the form that restores one.
+//! The earlier versions of a path.
 
 use maud::{Markup, html};
 
+use super::restore;
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
-use crate::api::dashboard::components::{
-    badge, bytes, cell, cid, head, moment, number, primary_button, sentence,
-};
+use crate::api::dashboard::components::{badge, bytes, cell, cid, head, moment, number, sentence};
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
-use crate::api::dashboard::response::{FormResult, Page, rejected};
+use crate::api::dashboard::response::Page;
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
 use crate::api::extract::VolumePath;
-use crate::protocol::operations::restore_points::{ListVersions, RestorePath, Versions};
-use crate::types::{path_in_url, printable_path};
+use crate::protocol::operations::restore_points::{ListVersions, Versions};
+use crate::types::path_in_url;
 
 const PATH: Input =
     Input::new("path", "File or folder", "It need not exist any more.").example("/thesis");
-const DESTINATION: Input = Input::new(
-    "to",
-    "Restore to",
-    "A path that does not exist yet. Leave empty to replace the current files; newer files are kept, \
-     and a restore point is created first.",
-);
 
 fn url_of(path: &[u8]) -> String {
     format!("/versions?path={}", path_in_url(path))
@@ -87,13 +79,10 @@ pub(crate) async fn section(
 pub(crate) async fn versions(view: View, VolumePath(path): VolumePath, query: Fields) -> Page {
     let path = path.unwrap_or_default();
     if let Some(at) = query.some("at") {
-        let to = format!("/{}", String::from_utf8_lossy(&path).trim_matches('/'));
-        let to = if to == "/" { format!("/restored-{at}") } else { format!("{to}.{at}") };
-        return restore_page(&view, &path, &at, &Fields::of([("to", to)]));
+        return restore::page(&view, &path, Some(at), None).await;
     }
     let found = view.call(ListVersions { path: path.clone() }).await?;
     let body = html! {
-        nav.way aria-label="Backups" { a href="/backups" { "Backups" } }
         h1.whole { "Versions of " (found.path) }
         (table(&view, &path, &found))
         form.stack method="get" action="/versions" {
@@ -101,33 +90,5 @@ pub(crate) async fn versions(view: View, VolumePath(path): VolumePath, query: Fi
             p.actions { button type="submit" { "Show versions" } }
         }
     };
-    Ok(view.page("Backups", &body))
-}
-
-fn restore_page(view: &View, path: &[u8], at: &str, fields: &Fields) -> Page {
-    view.caller.need(Action::RestoreVersion.role())?;
-    let body = html! {
-        h1.whole { "Restore /" (printable_path(path).trim_start_matches('/')) " as of " (at) "?" }
-        form.stack method="post" action="/versions" {
-            input type="hidden" name="path" value=(path_in_url(path));
-            input type="hidden" name="at" value=(at);
-            (DESTINATION.text(fields))
-            p.actions { (primary_button("restore", "Restore")) a.button href=(url_of(path)) { "Cancel" } }
-        }
-    };
-    Ok(view.page("Backups", &body))
-}
-
-/// Handles `POST /versions`.
-pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
-    if fields.one("do") != "restore" {
-        return Err(fields.unknown());
-    }
-    let (path, at) = (fields.path("path"), fields.one("at").to_owned());
-    let to = fields.some("to").map(String::into_bytes);
-    let request = RestorePath { path: path.clone(), at: Some(at.clone()), to, delete: false };
-    let job = view.run(Action::RestoreVersion, request).await?;
-    let Some(problem) = job.problem else { return Ok(View::redirect(&url_of(&path), &[job])) };
-    fields.reject("to", format!("cannot restore it: {problem}"));
-    Ok(rejected(restore_page(&view, &path, &at, &fields)?))
+    Ok(view.page("Files", &body))
 }

@@ -1,0 +1,107 @@
+//! Adds a backup folder, and describes the targets in one.
+
+use std::io::ErrorKind;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Component, Path, PathBuf};
+
+use super::target::{Job, locate, settings};
+use crate::admin::error::{Error, failed, usage};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::archive::backup::Location;
+use crate::archive::backup::repository::{Encryption, Repository};
+use crate::config::Config;
+use crate::metadata::EventKind;
+use crate::protocol::operations::backup::{AddBackupFolder, DescribeTarget, TargetDescription};
+use crate::volume::record_event;
+
+pub(crate) const OPERATIONS: &[Registered] =
+    &[register::<AddBackupFolder>(), register::<DescribeTarget>()];
+
+/// Number of entries of a folder that are examined for targets.
+const MAX_NESTED: usize = 1000;
+
+impl Operation for AddBackupFolder {
+    fn run(self, context: Context<'_>) -> Result<(), Error> {
+        let job = Job::of(context);
+        let path: PathBuf = Path::new(&self.path).components().collect();
+        if !path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
+            return Err(usage("enter an absolute path, like `/mnt/usb/backups`"));
+        }
+        let location = Location::Directory(path.clone());
+        job.refuse_own_directory(&location)?;
+        // Parents are never created: they may be the mountpoint of an absent disk.
+        if let Err(error) = std::fs::DirBuilder::new().mode(0o700).create(&path)
+            && error.kind() != ErrorKind::AlreadyExists
+        {
+            return Err(usage(format!(
+                "cannot create {location}: {error}\nhint: check the path, and that its disk is mounted"
+            )));
+        }
+        // Tokens may use everything below a backup folder, so it must hold nothing else.
+        let entries = path.read_dir();
+        let mut entries =
+            entries.map_err(|error| usage(format!("cannot read {location}: {error}")))?;
+        if entries.next().is_some() && Repository::encryption_at(&location)?.is_none() {
+            return Err(usage(format!(
+                "{location} is neither empty nor a backup target\nhint: name a new folder inside it"
+            )));
+        }
+        let mut folders = settings(job.volume)?.backup.folders;
+        if !folders.iter().any(|known| Path::new(known) == path) {
+            folders.push(path.to_string_lossy().into_owned());
+            Config::set_backup_folders(&job.volume.dir, &folders).map_err(failed)?;
+            record_event(
+                job.volume,
+                EventKind::SettingChanged,
+                "backup.folders",
+                &folders.join(", "),
+            );
+            job.volume.checkpointer.publish_settings();
+        }
+        Ok(())
+    }
+}
+
+fn nested_targets(folder: &Path) -> std::io::Result<Vec<String>> {
+    let mut found = Vec::new();
+    for entry in folder.read_dir()?.take(MAX_NESTED) {
+        let entry = entry?;
+        // A directory that cannot be read, such as `lost+found`, is no usable target.
+        if entry.file_type()?.is_dir()
+            && Repository::exists(&Location::Directory(entry.path())).unwrap_or(false)
+        {
+            found.extend(entry.path().to_str().map(str::to_owned));
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+impl Operation for DescribeTarget {
+    fn run(self, context: Context<'_>) -> Result<TargetDescription, Error> {
+        let job = Job::of(context);
+        let (location, credentials) = locate(job.volume, &self.target)?;
+        job.refuse_own_directory(&location)?;
+        let encryption = Repository::encryption_at(&location)?;
+        let mut found = TargetDescription {
+            location: location.to_string(),
+            needs_key: match encryption {
+                Some(Encryption::Passphrase) => credentials.passphrase.is_none(),
+                Some(Encryption::Recipients { .. }) => credentials.identities.is_empty(),
+                Some(Encryption::None) | None => false,
+            },
+            encryption,
+            is_on_volume_disk: false,
+            nested: Vec::new(),
+        };
+        if let Location::Directory(path) = &location {
+            let device =
+                |path: &Path| path.ancestors().find_map(|one| Some(one.metadata().ok()?.dev()));
+            found.is_on_volume_disk = device(path) == device(&job.volume.dir);
+            if found.encryption.is_none() && path.is_dir() {
+                found.nested = nested_targets(path).map_err(failed)?;
+            }
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,61 @@
+//! Suggests where a restored copy goes: to its own path if that is unused, or else beside it.
+
+use crate::admin::error::{Error, failed};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::metadata::TreeView;
+use crate::protocol::operations::past::{Destination, SuggestDestination};
+use crate::types::{FileKind, Ino, Name};
+use crate::volume::lookup::split_path;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<SuggestDestination>()];
+
+/// A longer suffix is not taken for an extension.
+const MAX_EXTENSION_BYTES: usize = 16;
+
+/// Returns a name as a text field can hold it.
+fn typable(name: &Name) -> String {
+    String::from_utf8_lossy(name.as_bytes()).replace(char::is_control, "_")
+}
+
+/// Returns the name of a copy, which keeps the extension and fits the length limit.
+fn copy_name(name: &str, attempt: u64) -> String {
+    let mark = match attempt {
+        0 => String::new(),
+        1 => "-restored".to_owned(),
+        _ => format!("-restored-{attempt}"),
+    };
+    let dot = name.rfind('.').filter(|dot| *dot > 0 && name.len() - dot <= MAX_EXTENSION_BYTES);
+    let (stem, extension) = name.split_at(dot.unwrap_or(name.len()));
+    let end = stem.floor_char_boundary(Name::MAX_LEN - mark.len() - extension.len());
+    format!("{}{mark}{extension}", &stem[..end])
+}
+
+impl Operation for SuggestDestination {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Destination, Error> {
+        let (mut names, _) = split_path(&self.path)?;
+        let view = TreeView::of(&volume.namespace).map_err(failed)?;
+        let is_taken = view.resolve(Ino::ROOT, &names).map_err(failed)?.is_some();
+        let name = names.pop().map_or_else(|| "volume".to_owned(), |name| typable(&name));
+        let mut directory = Ino::ROOT;
+        let mut path = String::from("/");
+        for parent in names {
+            let text = typable(&parent);
+            let is_exact = text.as_bytes() == parent.as_bytes();
+            let Some(ino) = view.resolve(directory, &[parent]).map_err(failed)? else { break };
+            if !is_exact || view.inode(ino).map_err(failed)?.kind != FileKind::Directory {
+                break;
+            }
+            directory = ino;
+            path.extend([text.as_str(), "/"]);
+        }
+        let mut attempt = u64::from(is_taken);
+        loop {
+            let copy = copy_name(&name, attempt);
+            let entry = Name::new(copy.as_bytes()).map_err(failed)?;
+            if view.resolve(directory, &[entry]).map_err(failed)?.is_none() {
+                return Ok(Destination { unused: format!("{path}{copy}"), is_taken });
+            }
+            attempt += 1;
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Lists the earlier states, and a directory in one of them.
+
+use std::collections::BTreeMap;
+
+use super::preview::{effect_of, is_hidden, state_of};
+use super::select::State;
+use crate::admin::error::{Error, failed};
+use crate::admin::files::sorted::SortKey;
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::admin::pin::cursor::cursor_error;
+use crate::metadata::{MetadataError, Namespace, TreeNode, TreeView};
+use crate::protocol::operations::files::{FileOrder, SortBy};
+use crate::protocol::operations::past::{BrowsePast, ListMoments, PastDirectory, PastEntry};
+use crate::protocol::operations::restore_points::Moment;
+use crate::types::input::time::rfc3339;
+use crate::types::{FileKind, Ino, Name};
+use crate::volume::lookup::split_path;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<ListMoments>(), register::<BrowsePast>()];
+
+const ORDER: FileOrder = FileOrder { by: SortBy::Name, descending: false };
+
+impl Operation for ListMoments {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<Moment>, Error> {
+        let (names, _) = split_path(&self.path)?;
+        let all = State::earlier(volume)?;
+        Ok(all.iter().filter(|state| state.scope(&names).is_some()).map(State::moment).collect())
+    }
+}
+
+pub(super) fn node_at(
+    view: &TreeView<'_>,
+    names: &[Name],
+) -> Result<Option<TreeNode>, MetadataError> {
+    view.resolve(Ino::ROOT, names)?.map(|ino| TreeNode::load(view, ino)).transpose()
+}
+
+/// Describes `old`, which was at the path `names`, in comparison with the `current` tree.
+pub(super) fn describe(
+    namespace: &Namespace,
+    current: &TreeView<'_>,
+    names: &[Name],
+    old: &TreeNode,
+) -> Result<PastEntry, MetadataError> {
+    Ok(PastEntry {
+        path: names.iter().map(Name::as_bytes).collect::<Vec<_>>().join(&b'/'),
+        kind: old.inode.kind,
+        size: old.inode.size,
+        modified: rfc3339(old.inode.mtime),
+        effect: effect_of(namespace, old, node_at(current, names)?.as_ref())?,
+    })
+}
+
+/// Returns the first `limit` entries that follow `after`, in the order of the file browser.
+fn first_entries(
+    view: &TreeView<'_>,
+    directory: Ino,
+    after: Option<&SortKey>,
+    limit: usize,
+) -> Result<BTreeMap<SortKey, (Name, Ino)>, MetadataError> {
+    let mut first = BTreeMap::new();
+    let mut last = None;
+    loop {
+        let page = view.dentries_after(directory, last.as_ref())?;
+        let Some((name, _)) = page.last() else { return Ok(first) };
+        last = Some(name.clone());
+        for (name, entry) in page {
+            let is_file = entry.kind != FileKind::Directory;
+            let key = SortKey::new(ORDER, is_file, 0, name.as_bytes().to_vec());
+            if !is_hidden(&name) && after.is_none_or(|after| key > *after) {
+                first.insert(key, (name, entry.ino));
+            }
+            if first.len() > limit {
+                first.pop_last();
+            }
+        }
+    }
+}
+
+impl Operation for BrowsePast {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<PastDirectory, Error> {
+        let (names, _) = split_path(&self.path)?;
+        let after =
+            self.after.map(|text| SortKey::from_cursor(ORDER, &text).ok_or_else(cursor_error));
+        let after = after.transpose()?;
+        let state = state_of(volume, &names, self.at.as_deref())?;
+        let (view, top) = state.open(volume, &names)?;
+        let top = top.map(|ino| TreeNode::load(&view, ino)).transpose().map_err(failed)?;
+        let current = TreeView::of(&volume.namespace).map_err(failed)?;
+        let mut found = PastDirectory {
+            at: state.moment(),
+            shown_at: None,
+            exists_now: node_at(&current, &names)
+                .map_err(failed)?
+                .is_some_and(|now| now.is_directory()),
+            entries: Vec::new(),
+            next: None,
+        };
+        let Some(top) = top.filter(TreeNode::is_directory) else { return Ok(found) };
+        found.shown_at = Some(state.browsable_path(&names));
+        let limit = usize::from(self.limit.max(1));
+        let mut page = first_entries(&view, top.ino, after.as_ref(), limit + 1).map_err(failed)?;
+        if page.len() > limit {
+            page.pop_last();
+            found.next = page.keys().next_back().map(SortKey::to_cursor);
+        }
+        for (name, ino) in page.into_values() {
+            let old = TreeNode::load(&view, ino).map_err(failed)?;
+            let path: Vec<Name> = names.iter().cloned().chain([name]).collect();
+            found.entries.push(describe(&volume.namespace, &current, &path, &old).map_err(failed)?);
+        }
+        Ok(found)
+    }
+}

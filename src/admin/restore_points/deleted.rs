@@ -1,0 +1,217 @@
+//! Lists the deleted paths that the restore points still have.
+//!
+//! A path counts as deleted if it does not exist now and its inode has lost a name. So a file that
+//! was renamed, replaced or already restored is not listed.
+
+use std::cmp::Reverse;
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use super::browse::{describe, node_at};
+use super::preview::is_hidden;
+use super::versions::history;
+use crate::admin::error::{Error, failed};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::metadata::{MetadataError, Namespace, RestorePoint, TreeView};
+use crate::protocol::operations::past::{DeletedPath, DeletedPaths, ListDeleted};
+use crate::types::input::time::rfc3339_rounded_up;
+use crate::types::{FileKind, Ino, Name};
+use crate::volume::lookup::split_path;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<ListDeleted>()];
+
+/// Number of directory names at which their cache is emptied.
+const CACHED_NAMES: usize = 100_000;
+/// Bounds the walk to the root in damaged metadata.
+const MAX_DEPTH: usize = 4096;
+
+/// The names of directories by restore point. An inode records only its parent, so without them
+/// each directory of a deleted tree would scan all of its ancestors.
+#[derive(Default)]
+struct DirectoryNames(HashMap<(u64, Ino), Name>);
+
+impl DirectoryNames {
+    fn name_in(
+        &mut self,
+        view: &TreeView<'_>,
+        point: u64,
+        parent: Ino,
+        ino: Ino,
+    ) -> Result<Option<Name>, MetadataError> {
+        let mut found = self.0.get(&(point, ino)).cloned();
+        if found.is_some() {
+            return Ok(found);
+        }
+        let mut last = None;
+        loop {
+            let page = view.dentries_after(parent, last.as_ref())?;
+            let Some((name, _)) = page.last() else { return Ok(found) };
+            last = Some(name.clone());
+            if self.0.len() >= CACHED_NAMES {
+                self.0.clear();
+            }
+            let directories =
+                page.into_iter().filter(|(_, entry)| entry.kind == FileKind::Directory);
+            self.0.extend(directories.map(|(name, entry)| ((point, entry.ino), name)));
+            found = found.or_else(|| self.0.get(&(point, ino)).cloned());
+        }
+    }
+
+    /// Returns the path of a directory at a point, unless it had no visible one.
+    fn path_of(
+        &mut self,
+        view: &TreeView<'_>,
+        point: u64,
+        mut ino: Ino,
+    ) -> Result<Option<Vec<Name>>, MetadataError> {
+        let mut names = Vec::new();
+        while ino != Ino::ROOT && names.len() < MAX_DEPTH {
+            let Some(inode) = view.find_inode(ino)? else { break };
+            let name = self.name_in(view, point, inode.parent, ino)?;
+            let Some(name) = name.filter(|name| !is_hidden(name)) else { break };
+            names.push(name);
+            ino = inode.parent;
+        }
+        names.reverse();
+        Ok((ino == Ino::ROOT).then_some(names))
+    }
+}
+
+/// Opens a restore point, unless it has just expired.
+fn open(namespace: &Namespace, point: u64) -> Result<Option<TreeView<'_>>, MetadataError> {
+    match TreeView::at(namespace, point) {
+        Err(MetadataError::NotFound) => Ok(None),
+        view => view.map(Some),
+    }
+}
+
+/// Collects the newest deletions.
+struct Search<'n> {
+    namespace: &'n Namespace,
+    current: TreeView<'n>,
+    /// In lower case.
+    term: Option<String>,
+    capacity: usize,
+    names: DirectoryNames,
+    /// The directory of the last entry.
+    directory: Ino,
+    /// Its path by point, or `None` if its entries are not listed.
+    paths: HashMap<u64, Option<Vec<Name>>>,
+    found: BTreeMap<(Reverse<u64>, Vec<Name>), DeletedPath>,
+    /// The point of each path in `found`.
+    points: HashMap<Vec<Name>, u64>,
+}
+
+impl Search<'_> {
+    /// Returns the path that `directory` had, if its deleted entries are listed.
+    fn listed_path(
+        &mut self,
+        point: u64,
+        directory: Ino,
+    ) -> Result<Option<Vec<Name>>, MetadataError> {
+        if std::mem::replace(&mut self.directory, directory) != directory {
+            self.paths.clear();
+        }
+        let unknown = match self.paths.entry(point) {
+            Entry::Occupied(known) => return Ok(known.get().clone()),
+            Entry::Vacant(unknown) => unknown,
+        };
+        let Some(view) = open(self.namespace, point)? else { return Ok(None) };
+        let mut path = self.names.path_of(&view, point, directory)?;
+        if let Some(names) = &path
+            && self.term.is_none()
+            && self.current.find_inode(directory)?.is_none_or(|inode| inode.nlink == 0)
+            && self.current.resolve(Ino::ROOT, names)?.is_none()
+        {
+            path = None;
+        }
+        Ok(unknown.insert(path).clone())
+    }
+
+    fn visit(
+        &mut self,
+        point: &RestorePoint,
+        directory: Ino,
+        name: Name,
+    ) -> Result<(), MetadataError> {
+        let number = point.number;
+        let matches =
+            |term: &str| String::from_utf8_lossy(name.as_bytes()).to_lowercase().contains(term);
+        if is_hidden(&name) || !self.term.as_deref().is_none_or(matches) {
+            return Ok(());
+        }
+        let is_full = self.found.len() >= self.capacity;
+        if is_full && self.found.keys().next_back().is_some_and(|(oldest, _)| number <= oldest.0) {
+            return Ok(());
+        }
+        let Some(mut path) = self.listed_path(number, directory)? else { return Ok(()) };
+        if self.current.resolve(directory, std::slice::from_ref(&name))?.is_some() {
+            return Ok(());
+        }
+        path.push(name);
+        if self.points.get(&path).is_some_and(|known| *known >= number)
+            || self.current.resolve(Ino::ROOT, &path)?.is_some()
+        {
+            return Ok(());
+        }
+        let Some(view) = open(self.namespace, number)? else { return Ok(()) };
+        let Some(old) = node_at(&view, &path)? else { return Ok(()) };
+        let links = if old.is_directory() { 1 } else { old.inode.nlink };
+        if self.current.find_inode(old.ino)?.is_some_and(|moved| moved.nlink >= links) {
+            return Ok(());
+        }
+        let entry = describe(self.namespace, &self.current, &path, &old)?;
+        if let Some(older) = self.points.insert(path.clone(), number) {
+            self.found.remove(&(Reverse(older), path.clone()));
+        }
+        let last_seen = rfc3339_rounded_up(point.created);
+        self.found.insert((Reverse(number), path), DeletedPath { entry, last_seen });
+        if self.found.len() > self.capacity
+            && let Some(((_, path), _)) = self.found.pop_last()
+        {
+            self.points.remove(&path);
+        }
+        Ok(())
+    }
+}
+
+impl Operation for ListDeleted {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<DeletedPaths, Error> {
+        volume.vfs.finish_restore_point().map_err(failed)?;
+        let current = TreeView::of(&volume.namespace).map_err(failed)?;
+        let directories: BTreeSet<Option<Ino>> = if let Some(path) = &self.directory {
+            // A directory that was deleted and created again has had several inodes.
+            let (names, _) = split_path(path)?;
+            let earlier = history(volume, &names)?.into_iter().filter_map(|(_, node)| node);
+            let now = node_at(&current, &names).map_err(failed)?;
+            earlier.chain(now).map(|node| Some(node.ino)).collect()
+        } else {
+            [None].into()
+        };
+        let limit = usize::from(self.limit);
+        let mut search = Search {
+            namespace: &volume.namespace,
+            current,
+            term: self.name.as_deref().map(str::to_lowercase),
+            capacity: limit + 1,
+            names: DirectoryNames::default(),
+            directory: Ino::ROOT,
+            paths: HashMap::new(),
+            found: BTreeMap::new(),
+            points: HashMap::new(),
+        };
+        for directory in directories {
+            volume
+                .namespace
+                .each_former_entry(directory, &mut |point, parent, name| {
+                    search.visit(point, parent, name)
+                })
+                .map_err(failed)?;
+        }
+        Ok(DeletedPaths {
+            has_more: search.found.len() > limit,
+            paths: search.found.into_values().take(limit).collect(),
+            is_recording: volume.restore_points.interval().is_some(),
+        })
+    }
+}

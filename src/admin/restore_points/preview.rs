@@ -1,0 +1,110 @@
+//! Reports what a restore in place would change, by the rules of `in_place`.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::last_state::last_state_with;
+use super::select::{State, path_of};
+use crate::admin::error::{Error, failed};
+use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::metadata::{Compared, Comparison, MetadataError, Namespace, TreeNode, TreeView};
+use crate::protocol::failure::ErrorCode;
+use crate::protocol::operations::past::{AffectedPaths, Effect, PreviewRestore, RestorePreview};
+use crate::types::{FileKind, Ino, Name};
+use crate::vfs::HIDDEN;
+use crate::volume::Volume;
+use crate::volume::lookup::split_path;
+
+pub(crate) const OPERATIONS: &[Registered] = &[register::<PreviewRestore>()];
+
+/// Number of paths that are named for each effect.
+const LISTED: usize = 10;
+/// The comparison stops after this time, so that a huge tree still gets its confirmation page.
+const TIME_LIMIT: Duration = Duration::from_secs(15);
+
+/// Returns the state that `at` selects, or the last one before the path was deleted.
+pub(super) fn state_of(volume: &Volume, names: &[Name], at: Option<&str>) -> Result<State, Error> {
+    at.map_or_else(|| last_state_with(volume, names), |at| State::select(volume, at))
+}
+
+/// Returns whether a name belongs to an import or upload that was in progress.
+pub(super) fn is_hidden(name: &Name) -> bool {
+    name.as_bytes().starts_with(HIDDEN.as_bytes())
+}
+
+/// Returns what restoring `old` does to a path that has `new` now.
+pub(super) fn effect_of(
+    namespace: &Namespace,
+    old: &TreeNode,
+    new: Option<&TreeNode>,
+) -> Result<Option<Effect>, MetadataError> {
+    if let Some(new) = new.filter(|new| old.has_content_of(new)) {
+        return Ok((!old.has_attributes_of(new)).then_some(Effect::Attributes));
+    }
+    let content = old.inode.content.filter(|_| old.inode.kind == FileKind::File);
+    Ok(Some(match new {
+        _ if !content.map_or(Ok(true), |root| namespace.is_stored(&root))? => Effect::Lost,
+        None => Effect::Recreated,
+        Some(new) if new.is_directory() => Effect::Blocked,
+        Some(_) => Effect::Replaced,
+    }))
+}
+
+fn count(affected: &mut AffectedPaths, node: &TreeNode, path: impl FnOnce() -> String) {
+    if node.is_directory() {
+        affected.directories += 1;
+    } else {
+        affected.files += 1;
+        affected.bytes += if node.inode.kind == FileKind::File { node.inode.size } else { 0 };
+    }
+    if affected.first.len() < LISTED {
+        let slash = if node.is_directory() { "/" } else { "" };
+        affected.first.push(format!("{}{slash}", path().trim_end_matches('/')));
+    }
+}
+
+impl Operation for PreviewRestore {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RestorePreview, Error> {
+        let (top, _) = split_path(&self.path)?;
+        let state = state_of(volume, &top, self.at.as_deref())?;
+        let (earlier, old_top) = state.open(volume, &top)?;
+        if old_top.is_none() {
+            let text = format!("{} did not exist at that time", path_of(&top));
+            return Err(Error::new(ErrorCode::NotFound, text));
+        }
+        let mut current = TreeView::of(&volume.namespace).map_err(failed)?;
+        if current.resolve(Ino::ROOT, &top).map_err(failed)?.is_some() {
+            // A restore also replaces what has been written to open files.
+            current = volume.vfs.cut(Ino::ROOT).map_err(failed)?.view;
+        }
+        let new_top = current.resolve(Ino::ROOT, &top).map_err(failed)?;
+        let mut walk = Comparison::new((&earlier, old_top), (&current, new_top)).map_err(failed)?;
+        let mut preview =
+            RestorePreview { from: state.moment(), effects: BTreeMap::new(), is_partial: false };
+        let start = Instant::now();
+        while let Some(step) = walk.step().map_err(failed)? {
+            let Compared::Entry(pair) = step else { continue };
+            if start.elapsed() > TIME_LIMIT {
+                preview.is_partial = true;
+                break;
+            }
+            if walk.names().last().is_some_and(is_hidden) {
+                continue;
+            }
+            let effect = match &pair.old {
+                Some(old) => {
+                    effect_of(&volume.namespace, old, pair.new.as_ref()).map_err(failed)?
+                }
+                None => Some(Effect::Newer),
+            };
+            if let Some((effect, node)) = effect.zip(pair.old.as_ref().or(pair.new.as_ref())) {
+                let path = || path_of(top.iter().chain(walk.names()));
+                count(preview.effects.entry(effect).or_default(), node, path);
+            }
+            if pair.old.iter().chain(&pair.new).any(TreeNode::is_directory) {
+                walk.enter(pair);
+            }
+        }
+        Ok(preview)
+    }
+}

@@ -1,0 +1,53 @@
+//! Serves the routes that storage-node clients expect at the root.
+//!
+//! The address is rewritten before authentication and routing, so an alias has exactly the checks
+//! and responses of its route below `/api`.
+
+use axum::extract::Request;
+use axum::http::Method;
+use axum::http::header::AUTHORIZATION;
+use axum::http::uri::Builder;
+
+use super::auth::middleware::wants_page;
+use super::error::{Problem, usage};
+use super::extract::path_in;
+use crate::types::path_in_url;
+
+/// The dashboard's forms below `/files/`.
+const FORMS: [&str; 3] = ["/files/folder", "/files/rename", "/files/delete"];
+
+/// Returns the path and query that a request is an alias of.
+fn canonical(request: &Request) -> Option<String> {
+    let path = request.uri().path();
+    let mut query = request.uri().query().unwrap_or_default().to_owned();
+    let is_post = request.method() == Method::POST;
+    let is_program =
+        request.headers().contains_key(AUTHORIZATION) && !wants_page(path, request.headers());
+    let route = match path {
+        "/replication-queue" => "/api/replication/queue".to_owned(),
+        _ if matches!(path, "/health" | "/nodes") || path.starts_with("/nodes/") => {
+            format!("/api{path}")
+        }
+        _ if !is_program || FORMS.contains(&path) && (is_post || path_in(&query).is_some()) => {
+            return None;
+        }
+        "/files" if is_post => {
+            let directory = path_in_url(&path_in(&query).unwrap_or_default());
+            let others: Vec<&str> =
+                query.split('&').filter(|pair| path_in(pair).is_none()).collect();
+            query = others.join("&");
+            format!("/api/files/{}", directory.trim_start_matches('/'))
+        }
+        "/files" => "/api/tree".to_owned(),
+        _ => format!("/api/files/{}", path.strip_prefix("/files/")?),
+    };
+    Some(if query.is_empty() { route } else { format!("{route}?{query}") })
+}
+
+pub(super) async fn rewrite(mut request: Request) -> Result<Request, Problem> {
+    if let Some(address) = canonical(&request) {
+        let uri = Builder::from(request.uri().clone()).path_and_query(address).build();
+        *request.uri_mut() = uri.map_err(|error| usage(format!("invalid address: {error}")))?;
+    }
+    Ok(request)
+}

@@ -1,0 +1,75 @@
+//! The keys of the backup targets that were unlocked in the dashboard. They are kept only in memory,
+//! and serve only the session or token that supplied them.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use axum::http::HeaderMap;
+use parking_lot::Mutex;
+
+use crate::node::auth::credentials::bearer_token;
+use crate::protocol::operations::backup::TypedKey;
+use crate::types::cid::sha256;
+
+/// A key expires when it has not been used for this time.
+const IDLE_LIMIT: Duration = Duration::from_mins(15);
+const CAPACITY: usize = 64;
+
+/// The digest of the token or session that authenticated a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Holder([u8; 32]);
+
+impl Holder {
+    pub fn of(headers: &HeaderMap, session: Option<&str>) -> Self {
+        Self(sha256(bearer_token(headers).or(session).unwrap_or_default().as_bytes()))
+    }
+}
+
+struct Unlocked {
+    holder: Holder,
+    location: String,
+    key: TypedKey,
+    used: Instant,
+}
+
+#[derive(Default)]
+pub(crate) struct BackupKeys(Mutex<VecDeque<Unlocked>>);
+
+impl BackupKeys {
+    pub fn get(&self, holder: Holder, location: &str, now: Instant) -> Option<TypedKey> {
+        let mut all = self.0.lock();
+        all.retain(|one| now.duration_since(one.used) < IDLE_LIMIT);
+        let found = all.iter_mut().find(|one| one.holder == holder && one.location == location)?;
+        found.used = now;
+        Some(found.key.clone())
+    }
+
+    pub fn insert(&self, holder: Holder, location: String, key: TypedKey, now: Instant) {
+        let mut all = self.0.lock();
+        all.retain(|one| one.holder != holder || one.location != location);
+        all.push_front(Unlocked { holder, location, key, used: now });
+        all.truncate(CAPACITY);
+    }
+
+    /// Forgets all keys of a holder.
+    pub fn forget(&self, holder: Holder) {
+        self.0.lock().retain(|one| one.holder != holder);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unused_key_expires() {
+        let keys = BackupKeys::default();
+        let holder = Holder([1; 32]);
+        let start = Instant::now();
+        keys.insert(holder, "/usb".into(), TypedKey::Passphrase("words".into()), start);
+        assert!(keys.get(holder, "/other", start).is_none());
+        assert!(keys.get(holder, "/usb", start + IDLE_LIMIT / 2).is_some());
+        assert!(keys.get(holder, "/usb", start + IDLE_LIMIT).is_some());
+        assert!(keys.get(holder, "/usb", start + IDLE_LIMIT * 2).is_none());
+    }
+}

@@ -1,0 +1,188 @@
+//! The form that makes one backup, without a schedule.
+
+use maud::html;
+
+use super::unlock::query_of;
+use crate::api::dashboard::action::Action;
+use crate::api::dashboard::components::primary_button;
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::input::Input;
+use crate::api::dashboard::response::{FormResult, Page, rejected};
+use crate::api::dashboard::view::View;
+use crate::api::error::{Problem, ProblemCode, usage};
+use crate::archive::backup::create::Options;
+use crate::archive::backup::repository::Encryption;
+use crate::protocol::operations::backup::{
+    AddBackupFolder, DescribeTarget, ExportBackup, TargetDescription, TargetName, TypedKey,
+};
+use crate::protocol::operations::files::ListFiles;
+use crate::protocol::operations::schedule::ListSchedules;
+use crate::types::input::path::parse_path;
+
+const FOLDER: Input = Input::new("folder", "Save to", "").example("/mnt/usb/backups").required();
+const PATH: Input = Input::new("path", "Folder to back up", "Leave empty for all files.");
+const ENCRYPTION: Input = Input::new(
+    "encryption",
+    "Encryption",
+    "The first backup in a folder decides this for all later ones.",
+);
+const PASSPHRASE: Input = Input::new(
+    "passphrase",
+    "Passphrase",
+    "Use several words, and write them down. Cairn does not save them, and nothing else opens the backup.",
+);
+const REPEATED: Input =
+    Input::new("repeated", "Passphrase again", "Only for the first backup in a folder.");
+const RECIPIENT: Input =
+    Input::new("recipient", "Public key", "From `age-keygen`. A restore needs its private key.")
+        .example("age1…");
+const CHOICES: [(&str, &str); 3] = [
+    ("passphrase", "With a passphrase"),
+    ("recipient", "With an age public key"),
+    ("none", "None: anyone with the disk can read it"),
+];
+
+/// Returns whether the caller signed in with `cairn open`, and so could also edit `cairn.toml`.
+fn is_owner(view: &View) -> bool {
+    view.caller.token_name().is_none()
+}
+
+fn choice_of(encryption: &Encryption) -> (&'static str, &'static str) {
+    match encryption {
+        Encryption::Passphrase => ("passphrase", "encrypted with a passphrase"),
+        Encryption::Recipients { .. } => ("recipient", "encrypted with a public key"),
+        Encryption::None => ("none", "not encrypted"),
+    }
+}
+
+/// Describes the target at a typed path. For the owner, a path outside the backup folders becomes one.
+pub(super) async fn admit(
+    view: &View,
+    typed: &str,
+) -> Result<(String, TargetDescription), Problem> {
+    let path = parse_path(typed).map_err(usage)?.to_string_lossy().into_owned();
+    let request = DescribeTarget { target: TargetName::Path(path.clone()) };
+    match view.call(request.clone()).await {
+        Err(problem) if problem.code == ProblemCode::Forbidden && is_owner(view) => {
+            view.call(AddBackupFolder { path: path.clone() }).await?;
+            Ok((path, view.call(request).await?))
+        }
+        about => Ok((path, about?)),
+    }
+}
+
+/// Serves `GET /backups/new?folder=`. It proposes the newest backup folder.
+pub(crate) async fn ask(view: View, query: Fields) -> Page {
+    view.caller.need(Action::CreateBackup.role())?;
+    let newest = view.call(ListSchedules {}).await?.folders.pop();
+    let Some(folder) = query.some("folder").or(newest) else {
+        return page(&view, &Fields::default()).await;
+    };
+    // Its disk may be absent now. Submitting the form reports that.
+    let about = view.call(DescribeTarget { target: TargetName::Path(folder.clone()) }).await.ok();
+    let encryption = about.and_then(|about| about.encryption).unwrap_or(Encryption::Passphrase);
+    page(
+        &view,
+        &Fields::of([("folder", folder), ("encryption", choice_of(&encryption).0.to_owned())]),
+    )
+    .await
+}
+
+async fn page(view: &View, fields: &Fields) -> Page {
+    let folders = view.call(ListSchedules {}).await?.folders;
+    let help = if is_owner(view) {
+        "A new folder on another disk of the volume's machine, or one with earlier backups."
+            .to_owned()
+    } else if folders.is_empty() {
+        "There is no backup folder yet. The volume's owner can add one here after `cairn open`."
+            .to_owned()
+    } else {
+        format!("A path in {}.", folders.join(" or "))
+    };
+    let body = html! {
+        h1 { "Back up now" }
+        p.quiet { "A backup can be restored without this volume. Later ones in the same folder store only what has changed." }
+        form.stack #backup method="post" action="/backups/new" {
+            (FOLDER.help(&help).text(fields))
+            (PATH.text(fields))
+            (ENCRYPTION.select(fields, &CHOICES))
+            div.passphrase { (PASSPHRASE.secret(fields)) (REPEATED.secret(fields)) }
+            div.recipient { (RECIPIENT.text(fields)) }
+            p.actions { (primary_button("create", "Back up")) a.button href="/backups" { "Cancel" } }
+        }
+    };
+    Ok(view.page("Backups", &body))
+}
+
+/// Returns the public key in a field. Anything else is removed, because it may be a private key.
+pub(super) fn recipient_in(fields: &mut Fields, name: &str) -> String {
+    let text = fields.one(name).to_owned();
+    if TypedKey::Recipient(text.clone()).credentials().check().is_err() {
+        fields.remove(name);
+        fields.reject(name, "enter an age public key, which starts with `age1`");
+    }
+    text
+}
+
+fn key_in(fields: &mut Fields) -> Option<TypedKey> {
+    match fields.one("encryption") {
+        "none" => None,
+        "recipient" => Some(TypedKey::Recipient(recipient_in(fields, "recipient"))),
+        _ => {
+            if fields.some("passphrase").is_none() {
+                fields.reject("passphrase", "enter a passphrase, or choose no encryption");
+            }
+            fields.raw("passphrase").map(|text| TypedKey::Passphrase(text.to_owned()))
+        }
+    }
+}
+
+/// Returns the request, or marks the invalid fields.
+async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
+    let key = key_in(fields);
+    let path: Vec<u8> = fields.one("path").into();
+    let listing = ListFiles { path: path.clone(), name: None, limit: 1, after: None, order: None };
+    if let Err(problem) = view.call(listing).await {
+        fields.reject("path", problem.detail);
+    }
+    if !fields.is_valid() {
+        return None;
+    }
+    let admitted = admit(view, fields.one("folder")).await;
+    let (folder, about) =
+        admitted.map_err(|problem| fields.reject("folder", problem.detail)).ok()?;
+    match about.encryption.as_ref().map(choice_of) {
+        Some((choice, words)) if choice != fields.one("encryption") => {
+            fields.reject(
+                "encryption",
+                format!("the backups there are {words}; choose that, or a new folder"),
+            );
+        }
+        None if matches!(key, Some(TypedKey::Passphrase(_)))
+            && fields.raw("passphrase") != fields.raw("repeated") =>
+        {
+            fields.reject("repeated", "the two passphrases differ");
+        }
+        _ => {}
+    }
+    let mut target = TargetName::Path(folder);
+    if let Some(key) = key {
+        target = TargetName::WithKey(Box::new(target), key);
+    }
+    fields.is_valid().then(|| ExportBackup {
+        target,
+        path,
+        backend: None,
+        options: Options::default(),
+    })
+}
+
+/// Handles `POST /backups/new`.
+pub(crate) async fn create(view: View, mut fields: Fields) -> FormResult {
+    view.caller.need(Action::CreateBackup.role())?;
+    let Some(request) = parse_form(&view, &mut fields).await else {
+        return Ok(rejected(page(&view, &fields).await?));
+    };
+    let back = format!("/backups?{}", query_of(&request.target));
+    view.change(Action::CreateBackup, request, &back).await
+}

@@ -1,0 +1,142 @@
+//! Names a backup target in addresses and forms, and asks for its key if no schedule has it.
+
+use std::time::Instant;
+
+use maud::{Markup, html};
+
+use crate::api::auth::Role;
+use crate::api::dashboard::components::primary_button;
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::input::Input;
+use crate::api::dashboard::response::{FormResult, rejected};
+use crate::api::dashboard::view::View;
+use crate::api::error::{Problem, ProblemCode};
+use crate::archive::backup::repository::Encryption;
+use crate::protocol::operations::backup::{
+    DescribeTarget, ListBackups, TargetDescription, TargetName, TypedKey,
+};
+use crate::types::path_in_url;
+
+const HELP: &str = "It is not saved. The backups stay unlocked for this session, until 15 minutes after their last use.";
+
+fn field_of(target: &TargetName) -> (&'static str, &str) {
+    match target {
+        TargetName::Schedule(name) => ("schedule", name),
+        TargetName::Path(path) => ("folder", path),
+        TargetName::WithKey(target, _) => field_of(target),
+    }
+}
+
+/// Returns the query parameter that names a target.
+pub(super) fn query_of(target: &TargetName) -> String {
+    let (key, value) = field_of(target);
+    format!("{key}={}", path_in_url(value.as_bytes()))
+}
+
+/// Returns the address of a target's page.
+pub(super) fn url_of(target: &TargetName) -> String {
+    format!("/backups/target?{}", query_of(target))
+}
+
+pub(super) fn hidden(target: &TargetName) -> Markup {
+    let (key, value) = field_of(target);
+    html! { input type="hidden" name=(key) value=(value); }
+}
+
+pub(super) fn target_in(fields: &Fields) -> TargetName {
+    let folder = || TargetName::Path(fields.one("folder").to_owned());
+    fields.some("schedule").map_or_else(folder, TargetName::Schedule)
+}
+
+pub(super) fn folder_links(folders: &[String]) -> Markup {
+    html! {
+        ul.whole { @for folder in folders { li { a href=(url_of(&TargetName::Path(folder.clone()))) { (folder) } } } }
+    }
+}
+
+/// The target that a request names.
+pub(super) struct Target {
+    /// With the caller's key, if it needs one and has been unlocked.
+    pub name: TargetName,
+    pub about: TargetDescription,
+}
+
+impl Target {
+    pub async fn of(view: &View, fields: &Fields) -> Result<Self, Problem> {
+        let mut name = target_in(fields);
+        let about = view.call(DescribeTarget { target: name.clone() }).await?;
+        let key = view.provider.backup_keys.get(view.holder, &about.location, Instant::now());
+        if let Some(key) = key.filter(|_| about.needs_key) {
+            name = TargetName::WithKey(Box::new(name), key);
+        }
+        Ok(Self { name, about })
+    }
+
+    pub fn is_locked(&self) -> bool {
+        self.about.needs_key && !matches!(self.name, TargetName::WithKey(..))
+    }
+
+    fn has_passphrase(&self) -> bool {
+        self.about.encryption == Some(Encryption::Passphrase)
+    }
+
+    pub fn disk_warning(&self) -> Markup {
+        html! {
+            @if self.about.is_on_volume_disk {
+                p.notice.warn.whole {
+                    (self.about.location) " is on the same disk as the volume, and would be lost with it. "
+                    "If it should be on another disk, check that this is mounted."
+                }
+            }
+        }
+    }
+
+    pub fn unlock_page(&self, view: &View, fields: &Fields) -> Markup {
+        let label =
+            if self.has_passphrase() { "Passphrase" } else { "Private key (AGE-SECRET-KEY-…)" };
+        let body = html! {
+            h1 { "Backups in " (self.about.location) }
+            p { "These backups are encrypted." @if !view.may(Role::Admin) { " An admin can unlock them." } }
+            @if view.may(Role::Admin) {
+                form.stack method="post" action="/backups/target" {
+                    (hidden(&self.name))
+                    (Input::new("key", label, HELP).required().secret(fields))
+                    p.actions { (primary_button("unlock", "Unlock")) }
+                }
+            }
+        };
+        view.page("Backups", &body)
+    }
+
+    /// Tries the submitted key, and keeps it if it opens the target.
+    pub async fn unlock(self, view: &View, mut fields: Fields) -> FormResult {
+        view.caller.need(Role::Admin)?;
+        let typed = fields.raw("key").unwrap_or_default();
+        let key = if self.has_passphrase() {
+            TypedKey::Passphrase(typed.to_owned())
+        } else {
+            // A pasted identity file starts with comments, and has lost its line ends.
+            TypedKey::Identity(
+                typed[typed.find("AGE-SECRET-KEY-").unwrap_or(0)..].trim().to_owned(),
+            )
+        };
+        let target = TargetName::WithKey(Box::new(target_in(&fields)), key.clone());
+        match view.call(ListBackups { target, backend: None }).await {
+            Ok(_) => {
+                view.provider.backup_keys.insert(
+                    view.holder,
+                    self.about.location,
+                    key,
+                    Instant::now(),
+                );
+                Ok(View::redirect(&url_of(&self.name), &[]))
+            }
+            Err(problem) if problem.code == ProblemCode::Usage => {
+                let what = if self.has_passphrase() { "passphrase" } else { "key" };
+                fields.reject("key", format!("this {what} does not open the backups"));
+                Ok(rejected(self.unlock_page(view, &fields)))
+            }
+            Err(problem) => Err(problem.into()),
+        }
+    }
+}

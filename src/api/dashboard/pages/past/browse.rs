@@ -1,0 +1,94 @@
+//! The file browser for a restore point or a snapshot.
+
+use axum::response::IntoResponse;
+use maud::{Markup, html};
+
+use super::entries::{address, name, restore_link, size, time_picker};
+use crate::api::auth::Role;
+use crate::api::dashboard::components::{badge, cell, head, moment, number, pager};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::pages::files::{components, listing_url, split};
+use crate::api::dashboard::response::FormResult;
+use crate::api::dashboard::view::View;
+use crate::api::extract::VolumePath;
+use crate::protocol::operations::past::{BrowsePast, Effect, PastEntry};
+use crate::types::{FileKind, path_in_url, printable_path};
+
+const PAGE_SIZE: u16 = 100;
+
+/// Serves `GET /past?path=&at=&after=`. The time picker sends the path as the hidden field `in`.
+pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fields) -> FormResult {
+    let path = path.unwrap_or_else(|| query.path("in"));
+    let request = BrowsePast {
+        path: path.clone(),
+        at: query.some("at"),
+        after: query.some("after"),
+        limit: PAGE_SIZE,
+    };
+    let found = view.call(request).await?;
+    if query.one("at") == "now" && found.exists_now {
+        return Ok(View::redirect(&listing_url(&path), &[]));
+    }
+    let at = Some(found.at.name.as_str());
+    let here = address("/past", &path, at);
+    let next =
+        found.next.as_ref().map(|next| format!("{here}&after={}", path_in_url(next.as_bytes())));
+    let parts = components(&path);
+    let body = html! {
+        @if let Some((own, parents)) = parts.split_last() {
+            nav.way aria-label="Folders" {
+                a href=(address("/past", b"", at)) { "All files" }
+                @for (depth, parent) in parents.iter().enumerate() {
+                    " / " a href=(address("/past", &parts[..=depth].join(&b'/'), at)) { (printable_path(parent)) }
+                }
+            }
+            h1 { (printable_path(own)) }
+        } @else {
+            h1 { "Files" }
+        }
+        (time_picker(&view, &path, at).await)
+        @if let Some(shown_at) = &found.shown_at {
+            p.notice.warn {
+                "This is the folder as of " (moment(&found.at.time)) ". "
+                @if found.exists_now { a href=(listing_url(&path)) { "Show the current files" } } @else { "It no longer exists." }
+            }
+            @if view.may(Role::Admin) { p.actions { a.button href=(address("/restore", &path, at)) { "Restore this folder…" } } }
+            @if found.entries.is_empty() { p.empty { "The folder was empty." } } @else {
+                table.files.compact {
+                    (head(&["Name", "#Size", "Modified", "#Actions"]))
+                    tbody { @for entry in &found.entries { (row(&view, entry, at, shown_at)) } }
+                }
+            }
+        } @else {
+            p.empty { "There is no such folder at this time." }
+        }
+        (pager(query.raw("after").map(|_| here.as_str()), next.as_deref()))
+    };
+    Ok(view.page("Files", &body).into_response())
+}
+
+fn row(view: &View, entry: &PastEntry, at: Option<&str>, shown_at: &[u8]) -> Markup {
+    let own = split(&entry.path).1;
+    let label = printable_path(&own);
+    html! {
+        tr {
+            th scope="row" {
+                (name(entry, &label, at)) " "
+                @match entry.effect {
+                    Some(Effect::Recreated) => (badge("bad", "deleted or moved")),
+                    Some(Effect::Replaced | Effect::Blocked) => (badge("warn", "changed since")),
+                    _ => {},
+                }
+            }
+            (size(entry))
+            (cell("Modified", moment(&entry.modified)))
+            (number("", html! {
+                @if view.may(Role::Operator) && entry.kind == FileKind::File && entry.effect != Some(Effect::Lost) {
+                    a href={ "/api/files/" (path_in_url(shown_at)) "/" (path_in_url(&own)) } download=(label)
+                        aria-label={ "Download " (label) } { "Download" }
+                }
+                (restore_link(view, entry, at))
+            }))
+        }
+    }
+}

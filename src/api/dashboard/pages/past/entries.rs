@@ -1,0 +1,123 @@
+//! The parts that the file browser shares with the pages of earlier states: the time picker and
+//! the table of deleted paths.
+
+use maud::{Markup, html};
+
+use crate::api::auth::Role;
+use crate::api::dashboard::components::{
+    ago, badge, bytes, cell, head, moment_text, number, sentence,
+};
+use crate::api::dashboard::view::View;
+use crate::api::error::Problem;
+use crate::metadata::AUTOMATIC;
+use crate::protocol::operations::past::{DeletedPath, Effect, ListDeleted, ListMoments, PastEntry};
+use crate::protocol::operations::restore_points::Moment;
+use crate::types::{FileKind, path_in_url, printable_path};
+
+/// The picker offers this many moments on each side of the chosen one, and as many of the rest.
+const NEARBY_MOMENTS: usize = 100;
+/// Number of deleted entries below a folder's listing.
+const DELETED_IN_FOLDER: u16 = 10;
+
+/// Returns the address of `page` for a path at a moment, or else at its last one.
+pub(super) fn address(page: &str, path: &[u8], at: Option<&str>) -> String {
+    let at = at.map(|at| format!("&at={}", path_in_url(at.as_bytes())));
+    format!("{page}?path={}{}", path_in_url(path), at.unwrap_or_default())
+}
+
+/// Stands in for a part that failed, so that the current files can still be browsed.
+fn unavailable(what: &str, problem: &Problem) -> Markup {
+    html! { p.notice.warn { (sentence(&format!("cannot list {what}: {}", problem.detail))) } }
+}
+
+/// Renders the control that shows a folder at another time than `at`, which defaults to now.
+pub(crate) async fn time_picker(view: &View, path: &[u8], at: Option<&str>) -> Markup {
+    match view.call(ListMoments { path: path.to_vec() }).await {
+        Ok(moments) if moments.is_empty() => html! {},
+        Ok(moments) => picker(&moments, path, at),
+        Err(problem) => unavailable("the restore points", &problem),
+    }
+}
+
+fn picker(moments: &[Moment], path: &[u8], at: Option<&str>) -> Markup {
+    let chosen =
+        moments.iter().position(|one| Some(one.name.as_str()) == at).unwrap_or(moments.len());
+    let stride = moments.len().div_ceil(NEARBY_MOMENTS);
+    let offered = moments.iter().enumerate().rev().filter(|(position, _)| {
+        position.abs_diff(chosen) <= NEARBY_MOMENTS || position.is_multiple_of(stride)
+    });
+    let later = moments.get(chosen + 1).map_or("now", |one| one.name.as_str());
+    html! {
+        form.actions.picker method="get" action="/past" {
+            input type="hidden" name="in" value=(path_in_url(path));
+            label for="at" { "As of" }
+            select #at name="at" {
+                option value="now" { "Now" }
+                @for (position, one) in offered {
+                    @let is_automatic = one.name.rsplit_once('-').is_some_and(|(kind, _)| kind == AUTOMATIC);
+                    option value=(one.name) data-time=(one.time) selected[position == chosen] {
+                        (moment_text(&one.time)) @if !is_automatic { " · " (one.name) }
+                    }
+                }
+            }
+            button type="submit" { "Show" }
+            @if let Some(one) = moments[..chosen].last() { a href=(address("/past", path, Some(&one.name))) { "← Earlier" } }
+            @if chosen < moments.len() { a href=(address("/past", path, Some(later))) { "Later →" } }
+        }
+    }
+}
+
+/// Renders an entry's `label`, which for a folder leads into it.
+pub(super) fn name(entry: &PastEntry, label: &str, at: Option<&str>) -> Markup {
+    html! {
+        @if entry.kind == FileKind::Directory { a href=(address("/past", &entry.path, at)) { (label) "/" } } @else { (label) }
+    }
+}
+
+pub(super) fn size(entry: &PastEntry) -> Markup {
+    number("Size", html! { @if entry.kind == FileKind::File { (bytes(entry.size)) } })
+}
+
+/// Renders the link to the preview of a restore, if that is allowed and could change something.
+pub(super) fn restore_link(view: &View, entry: &PastEntry, at: Option<&str>) -> Markup {
+    html! {
+        @if entry.effect == Some(Effect::Lost) {
+            (badge("bad", "no longer stored"))
+        } @else if view.may(Role::Admin) && (entry.effect.is_some() || entry.kind == FileKind::Directory) {
+            a href=(address("/restore", &entry.path, at)) aria-label={ "Restore /" (printable_path(&entry.path)) } { "Restore…" }
+        }
+    }
+}
+
+pub(super) fn deleted_table(view: &View, paths: &[DeletedPath]) -> Markup {
+    html! {
+        table.files.compact {
+            (head(&["Path", "#Size", "Last seen", "#Actions"]))
+            tbody {
+                @for DeletedPath { entry, last_seen } in paths {
+                    tr {
+                        th scope="row" { (name(entry, &format!("/{}", printable_path(&entry.path)), None)) }
+                        (size(entry))
+                        (cell("Last seen", ago(last_seen)))
+                        (number("", restore_link(view, entry, None)))
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Renders the entries that were last deleted from a folder.
+pub(crate) async fn deleted_section(view: &View, path: &[u8]) -> Markup {
+    let request =
+        ListDeleted { directory: Some(path.to_vec()), name: None, limit: DELETED_IN_FOLDER };
+    match view.call(request).await {
+        Ok(found) if found.paths.is_empty() => html! {},
+        Ok(found) => html! {
+            h2 { "Deleted from this folder" }
+            (deleted_table(view, &found.paths))
+            @if found.has_more { p { a href=(address("/deleted", path, None)) { "Show more" } } }
+        },
+        Err(problem) => unavailable("the deleted files", &problem),
+    }
+}

@@ -1,0 +1,137 @@
+//! The page that shows what a restore would change, and runs it in place or as a copy.
+
+use axum::response::Response;
+use maud::{Markup, html};
+
+use crate::api::dashboard::action::Action;
+use crate::api::dashboard::components::{ago, button, bytes, counted, moment, primary_button};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::input::Input;
+use crate::api::dashboard::pages::files::{listing_url, split};
+use crate::api::dashboard::response::{FormResult, Page, rejected};
+use crate::api::dashboard::view::View;
+use crate::api::extract::VolumePath;
+use crate::api::jobs::{Job, JobState};
+use crate::protocol::operations::past::{
+    AffectedPaths, Effect, PreviewRestore, SuggestDestination,
+};
+use crate::protocol::operations::restore_points::RestorePath;
+use crate::types::{grouped, path_in_url, printable_path};
+
+pub(crate) const DESTINATION: Input = Input::new(
+    "to",
+    "Restore to",
+    "A path in the volume that does not exist yet. Nothing is overwritten.",
+)
+.required();
+
+/// Redirects to the folder of a restored path. Until the job is done, that may not exist.
+pub(crate) fn show_result(path: &[u8], job: Job) -> Response {
+    let folder = if job.state == JobState::Done { split(path).0 } else { Vec::new() };
+    View::redirect(&listing_url(&folder), &[job])
+}
+
+/// Serves `GET /restore?path=&at=`.
+pub(crate) async fn ask(view: View, VolumePath(path): VolumePath, query: Fields) -> Page {
+    page(&view, &path.unwrap_or_default(), query.some("at"), None).await
+}
+
+fn describe(effect: Effect, paths: &AffectedPaths) -> Markup {
+    let (class, title) = match effect {
+        Effect::Lost => ("bad", "Not restored, because the content is no longer stored"),
+        Effect::Blocked => {
+            ("warn", "Not restored, unless the newer folder of that name is deleted")
+        }
+        Effect::Replaced => ("warn", "Replaced by the earlier version"),
+        Effect::Recreated => ("good", "Brought back"),
+        Effect::Attributes => ("plain", "Only permissions, times or other attributes are reset"),
+        Effect::Newer => ("plain", "Newer, and kept"),
+    };
+    let unnamed = (paths.files + paths.directories).saturating_sub(paths.first.len() as u64);
+    html! {
+        div class={ "notice " (class) } {
+            p {
+                strong { (title) ":" } " "
+                @if paths.files > 0 { (counted(paths.files, "file", "files")) " (" (bytes(paths.bytes)) ")" }
+                @if paths.files > 0 && paths.directories > 0 { " and " }
+                @if paths.directories > 0 { (counted(paths.directories, "folder", "folders")) }
+            }
+            ul.whole {
+                @for path in &paths.first { li { (path) } }
+                @if unnamed > 0 { li.quiet { "and " (grouped(unnamed)) " more" } }
+            }
+        }
+    }
+}
+
+/// Renders the preview. `submitted` holds a destination that was rejected.
+pub(super) async fn page(
+    view: &View,
+    path: &[u8],
+    at: Option<String>,
+    submitted: Option<&Fields>,
+) -> Page {
+    view.caller.need(Action::RestoreVersion.role())?;
+    let preview = view.call(PreviewRestore { path: path.to_vec(), at }).await?;
+    let destination = view.call(SuggestDestination { path: path.to_vec() }).await?;
+    let back = if destination.is_taken { listing_url(&split(path).0) } else { "/deleted".into() };
+    let suggested = Fields::of([("to", destination.unused)]);
+    let has = |effect: Effect| preview.effects.contains_key(&effect);
+    let changes = preview.is_partial || preview.effects.keys().any(|one| *one != Effect::Lost);
+    let shown = printable_path(path);
+    let shown = shown.trim_matches('/');
+    let source = html! {
+        input type="hidden" name="path" value=(path_in_url(path));
+        input type="hidden" name="at" value=(preview.from.name);
+    };
+    let body = html! {
+        h1 { "Restore " @if shown.is_empty() { "all files" } @else { "/" (shown) } "?" }
+        p { "The state as of " (preview.from.name) " is from " strong { (moment(&preview.from.time)) } ", " (ago(&preview.from.time)) "." }
+        @for (effect, paths) in &preview.effects { (describe(*effect, paths)) }
+        @if preview.is_partial {
+            p.notice.warn { "The folder is too large to compare here, so more may change. " code { "cairn diff" } " lists everything." }
+        } @else if preview.effects.is_empty() {
+            p.notice { "Nothing has changed since then." }
+        }
+        form method="post" action="/versions" {
+            (source)
+            @if has(Effect::Newer) || has(Effect::Blocked) {
+                label.choice { input type="checkbox" name="delete" value="1"; " Delete the newer files and folders instead of keeping them" }
+            }
+            @if changes && destination.is_taken { p.quiet { "The current state is saved as a restore point first, so you can go back to it." } }
+            p.actions {
+                @if changes { (primary_button("restore", if destination.is_taken { "Restore in place" } else { "Restore" })) }
+                a.button href=(back) { "Cancel" }
+            }
+        }
+        details open[submitted.is_some()] {
+            summary { "Restore a copy elsewhere" }
+            form.stack method="post" action="/versions" {
+                (source)
+                (DESTINATION.text(submitted.unwrap_or(&suggested)))
+                p.actions { (button("copy", "Restore a copy")) }
+            }
+        }
+    };
+    Ok(view.page("Files", &body))
+}
+
+/// Handles `POST /versions`.
+pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
+    let to = match fields.one("do") {
+        "restore" => fields.some("to"),
+        "copy" => Some(fields.one("to").to_owned()),
+        _ => return Err(fields.unknown()),
+    };
+    let to = to.map(String::into_bytes);
+    let path = fields.path("path");
+    let at = fields.some("at");
+    let delete = fields.one("delete") == "1";
+    let request = RestorePath { path: path.clone(), at: at.clone(), to: to.clone(), delete };
+    let job = view.run(Action::RestoreVersion, request).await?;
+    if let Some(problem) = job.problem.as_ref().filter(|_| to.is_some()) {
+        fields.reject("to", format!("cannot restore it: {problem}"));
+        return Ok(rejected(page(&view, &path, at, Some(&fields)).await?));
+    }
+    Ok(show_result(&to.unwrap_or(path), job))
+}

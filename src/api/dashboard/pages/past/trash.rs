@@ -1,0 +1,145 @@
+//! The trash: the content of deleted and overwritten files that has not been collected yet.
+
+use std::cmp::Reverse;
+
+use maud::{Markup, html};
+
+use super::restore::{DESTINATION, show_result};
+use crate::api::auth::Role;
+use crate::api::dashboard::action::Action;
+use crate::api::dashboard::components::{
+    button, bytes, cell, cid, head, number, pager, primary_button, unix_moment,
+};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::response::{FormResult, Page, rejected};
+use crate::api::dashboard::view::View;
+use crate::api::error::Problem;
+use crate::protocol::operations::gc::{ListTrash, RestoreTrash, RestoreTrashPath, TrashEntry};
+use crate::protocol::operations::past::SuggestDestination;
+use crate::types::path_in_url;
+
+const PAGE_SIZE: usize = 200;
+/// Maximum number of requests for one page. Each examines a bounded number of pins.
+const ROUNDS: usize = 10;
+
+/// Serves `GET /trash?name=&after=`, or with `cid=` and the last known path in `was=` the form that
+/// restores that content.
+pub(crate) async fn trash(view: View, query: Fields) -> Page {
+    if query.some("cid").is_some() {
+        return restore_page(&view, &query).await;
+    }
+    let body = html! {
+        h1 { "Trash" }
+        p.quiet {
+            "The content of deleted and overwritten files stays here until garbage collection removes it. "
+            a href="/deleted" { "Deleted files" } " also restores whole folders."
+        }
+        (section(&view, query.some("after"), query.one("name")).await?)
+    };
+    Ok(view.page("Trash", &body))
+}
+
+/// Renders a page of the entries whose paths contain `name`.
+pub(super) async fn section(
+    view: &View,
+    mut after: Option<String>,
+    name: &str,
+) -> Result<Markup, Problem> {
+    let here = format!("/trash?name={}", path_in_url(name.as_bytes()));
+    let first = after.as_ref().map(|_| here.as_str());
+    let term = name.to_lowercase();
+    let mut entries: Vec<TrashEntry> = Vec::new();
+    for _ in 0..ROUNDS {
+        let page = view.call(ListTrash { after, limit: PAGE_SIZE - entries.len() }).await?;
+        entries.extend(page.contents);
+        entries.retain(|entry| {
+            entry.path.as_deref().unwrap_or_default().to_lowercase().contains(&term)
+        });
+        after = page.next;
+        if after.is_none() || entries.len() >= PAGE_SIZE {
+            break;
+        }
+    }
+    entries.sort_by_key(|entry| Reverse(entry.deleted_s));
+    let next = after.map(|after| format!("{here}&after={after}"));
+    Ok(html! {
+        @if entries.is_empty() {
+            p.empty { @if next.is_some() { "Nothing so far. Continue on the next page." } @else { "Nothing was found in the trash." } }
+        } @else {
+            table.files.compact {
+                (head(&["Last known path", "#Size", "Deleted or overwritten", "#Actions"]))
+                tbody { @for entry in &entries { (row(view, entry)) } }
+            }
+        }
+        (pager(first, next.as_deref()))
+    })
+}
+
+fn row(view: &View, entry: &TrashEntry) -> Markup {
+    let was = entry.path.as_deref().unwrap_or(&entry.cid);
+    html! {
+        tr {
+            th scope="row" { @if entry.path.is_some() { (was) } @else { "Unknown " (cid(was)) } }
+            (number("Size", bytes(entry.size)))
+            (cell("Deleted", html! { @if entry.deleted_s > 0 { (unix_moment(entry.deleted_s)) } }))
+            (number("", html! {
+                @if view.may(Role::Admin) {
+                    a href={ "/trash?cid=" (entry.cid) "&was=" (path_in_url(was.as_bytes())) } aria-label={ "Restore " (was) } { "Restore…" }
+                }
+            }))
+        }
+    }
+}
+
+async fn restore_page(view: &View, fields: &Fields) -> Page {
+    view.caller.need(Action::RestoreTrash.role())?;
+    let was = fields.raw("was").unwrap_or_default();
+    // A partial or escaped path does not identify the file.
+    let is_exact = was.starts_with('/') && !was.contains(['\\', char::REPLACEMENT_CHARACTER]);
+    let path = if is_exact { was } else { fields.one("cid") };
+    let destination = view.call(SuggestDestination { path: path.into() }).await?;
+    let suggested = Fields::of([("to", destination.unused)]);
+    let source = html! {
+        input type="hidden" name="cid" value=(fields.one("cid"));
+        input type="hidden" name="was" value=(was);
+    };
+    let body = html! {
+        h1 { "Restore " (was) "?" }
+        @if is_exact && !destination.is_taken {
+            form method="post" action="/trash" {
+                (source)
+                p { "Its last version returns to that path, with its owner and permissions. Nothing is overwritten." }
+                p.actions { (primary_button("restore", "Restore")) }
+            }
+            h2 { "Restore a copy" }
+        }
+        form.stack method="post" action="/trash" {
+            (source)
+            p { "The chosen version becomes a new file, which only the volume's owner can read." }
+            (DESTINATION.text(if fields.is_valid() { &suggested } else { fields }))
+            p.actions { (button("copy", "Restore a copy")) a.button href="/trash" { "Cancel" } }
+        }
+    };
+    Ok(view.page("Trash", &body))
+}
+
+/// Handles `POST /trash`.
+pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
+    match (fields.one("do"), fields.raw("was")) {
+        ("restore", Some(was)) => {
+            let request = RestoreTrashPath { path: was.into(), to: None };
+            Ok(show_result(was.as_bytes(), view.run(Action::RestoreTrashPath, request).await?))
+        }
+        ("copy", _) => {
+            let request =
+                RestoreTrash { cid: fields.one("cid").into(), path: fields.one("to").into() };
+            let job = view.run(Action::RestoreTrash, request).await?;
+            let Some(problem) = &job.problem else {
+                return Ok(show_result(fields.one("to").as_bytes(), job));
+            };
+            fields.reject("to", format!("cannot restore it: {problem}"));
+            Ok(rejected(restore_page(&view, &fields).await?))
+        }
+        _ => Err(fields.unknown()),
+    }
+}

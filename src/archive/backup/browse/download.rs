@@ -1,0 +1,172 @@
+//! Streams a file of a backup, or a directory as a tar archive.
+//!
+//! A part can only be read from its start, and holds blocks in any order. So the output is
+//! assembled in a temporary file, one window at a time, and each window reads a part at most once.
+
+use std::collections::{BTreeSet, HashMap};
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{Read, Seek, Write};
+use std::ops::Range;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+
+use tar::{Builder, EntryType, Header};
+
+use super::{Browser, Visit, Walk};
+use crate::archive::backup::Progress;
+use crate::archive::backup::error::BackupError;
+use crate::archive::backup::manifest::Entry;
+use crate::archive::backup::reader::{FileWalk, Piece, leaf_content, missing};
+use crate::content::unescape_name;
+use crate::types::{Cid, FileKind, printable_path};
+
+/// A window ends at this size, or at this number of distinct leaves.
+const WINDOW_BYTES: u64 = 128 << 20;
+const WINDOW_LEAVES: usize = 32_768;
+const TAR_RECORD: usize = 512;
+
+/// Returns the tar records that precede an entry's data, or `None` for a special file.
+fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
+    let mut header = Header::new_gnu();
+    header.set_entry_type(match entry.kind {
+        FileKind::File => EntryType::Regular,
+        FileKind::Directory => EntryType::Directory,
+        FileKind::Symlink => EntryType::Symlink,
+        _ => return Ok(None),
+    });
+    header.set_mode(entry.mode & 0o7777);
+    header.set_uid(entry.uid.into());
+    header.set_gid(entry.gid.into());
+    header.set_mtime(entry.mtime.seconds.try_into().unwrap_or(0));
+    header.set_size(if entry.kind == FileKind::File { entry.size } else { 0 });
+    let path = OsStr::from_bytes(path);
+    let target = unescape_name(&entry.target);
+    let mut records = Builder::new(Vec::new());
+    // `append_link` normalises a target that fits the header, so it gets only the longer ones.
+    if header.set_link_name_literal(&target).is_ok() {
+        records.append_data(&mut header, path, std::io::empty())?;
+    } else {
+        records.append_link(&mut header, path, OsStr::from_bytes(&target))?;
+    }
+    Ok(Some(std::mem::take(records.get_mut())))
+}
+
+/// One download. Damage ends it with an error, so its output never has a gap.
+pub(crate) struct Download<'d, 't> {
+    browser: &'d mut Browser<'t>,
+    out: &'d mut dyn Write,
+    progress: Progress<'d>,
+    window: File,
+    window_bytes: u64,
+    /// The ranges of the window that each leaf has yet to fill.
+    gaps: HashMap<Cid, Vec<Range<u64>>>,
+    sent_bytes: u64,
+}
+
+impl<'d, 't> Download<'d, 't> {
+    pub fn new(
+        browser: &'d mut Browser<'t>,
+        out: &'d mut dyn Write,
+        progress: Progress<'d>,
+    ) -> Result<Self, BackupError> {
+        let window = tempfile::tempfile()?;
+        Ok(Self {
+            browser,
+            out,
+            progress,
+            window,
+            window_bytes: 0,
+            gaps: HashMap::new(),
+            sent_bytes: 0,
+        })
+    }
+
+    /// Writes the content of a regular file.
+    pub fn file(mut self, entry: &Entry) -> Result<(), BackupError> {
+        self.append_content(entry)?;
+        self.flush()
+    }
+
+    /// Writes an archive that has `top` under `name`.
+    pub fn tar(mut self, name: &[u8], top: Entry) -> Result<(), BackupError> {
+        let mut walk = Walk::new(name, top);
+        while let Some(visit) = walk.step(self.browser)? {
+            let entry = match visit {
+                Visit::Entry(_, entry) => entry,
+                Visit::Leave(_) => continue,
+                Visit::Damage(reason) => {
+                    let path = printable_path(&walk.path);
+                    return Err(BackupError::Damaged(format!("{path}: {reason}")));
+                }
+            };
+            let Some(header) = tar_header(&walk.path, &entry)? else { continue };
+            self.append(&header)?;
+            if entry.kind == FileKind::File {
+                self.append_content(&entry)?;
+                let padding = entry.size.next_multiple_of(TAR_RECORD as u64) - entry.size;
+                self.append(&[0; TAR_RECORD][..padding as usize])?;
+            }
+        }
+        self.append(&[0; 2 * TAR_RECORD])?;
+        self.flush()
+    }
+
+    fn append_content(&mut self, entry: &Entry) -> Result<(), BackupError> {
+        if entry.size == 0 {
+            return Ok(());
+        }
+        let mut walk = FileWalk::new(entry.node_cid()?, entry.size);
+        while let Some(piece) = self.browser.reader.next_piece(&mut walk)? {
+            match piece {
+                Piece::Loaded { data, .. } => self.append(&data)?,
+                Piece::Leaf { cid, len, .. } => {
+                    let start = self.window_bytes;
+                    self.gaps.entry(cid).or_default().push(start..start.saturating_add(len));
+                    self.advance(len)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, data: &[u8]) -> Result<(), BackupError> {
+        self.window.write_all_at(data, self.window_bytes)?;
+        self.advance(data.len() as u64)
+    }
+
+    fn advance(&mut self, bytes: u64) -> Result<(), BackupError> {
+        self.window_bytes = self.window_bytes.saturating_add(bytes);
+        if self.window_bytes >= WINDOW_BYTES || self.gaps.len() >= WINDOW_LEAVES {
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    /// Fills the gaps of the window, and sends it.
+    fn flush(&mut self) -> Result<(), BackupError> {
+        let reader = &mut self.browser.reader;
+        let mut read = BTreeSet::new();
+        while let Some(wanted) = self.gaps.keys().next().copied() {
+            let part = reader.index.holders(&wanted)?.into_iter().find(|part| read.insert(*part));
+            reader.read_part(part.ok_or_else(|| missing(&wanted))?, &mut |_, block| {
+                (self.progress)("bytes sent", self.sent_bytes, None)?;
+                let Some(ranges) = self.gaps.get(&block.cid) else { return Ok(()) };
+                let data = leaf_content(&block)?;
+                for range in ranges {
+                    if range.end - range.start != data.len() as u64 {
+                        let text = format!("block {} has the wrong length for its file", block.cid);
+                        return Err(BackupError::Failed(text));
+                    }
+                    self.window.write_all_at(&data, range.start)?;
+                }
+                self.gaps.remove(&block.cid);
+                Ok(())
+            })?;
+        }
+        self.window.rewind()?;
+        let bytes = std::mem::take(&mut self.window_bytes);
+        self.sent_bytes += std::io::copy(&mut (&self.window).take(bytes), self.out)?;
+        Ok(())
+    }
+}

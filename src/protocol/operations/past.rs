@@ -1,0 +1,184 @@
+//! Requests that find deleted files, browse earlier states and prepare a restore.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::restore_points::Moment;
+use crate::protocol::request::Request;
+use crate::types::FileKind;
+
+/// Lists the restore points and the snapshots that cover a path, oldest first.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListMoments {
+    pub path: Vec<u8>,
+}
+
+impl Request for ListMoments {
+    const NAME: &'static str = "list_moments";
+    type Response = Vec<Moment>;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Lists a directory as it was at a moment.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct BrowsePast {
+    pub path: Vec<u8>,
+    /// Defaults to the last state before the directory's deletion.
+    pub at: Option<String>,
+    pub after: Option<String>,
+    pub limit: u16,
+}
+
+impl Request for BrowsePast {
+    const NAME: &'static str = "browse_past";
+    type Response = PastDirectory;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Lists the deleted paths that a restore point has, newest first.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListDeleted {
+    /// List only the entries of this directory.
+    pub directory: Option<Vec<u8>>,
+    /// List the names that contain this text. Without it, a deleted directory stands for its entries.
+    pub name: Option<String>,
+    pub limit: u16,
+}
+
+impl Request for ListDeleted {
+    const NAME: &'static str = "list_deleted";
+    type Response = DeletedPaths;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Reports what a restore in place would change.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PreviewRestore {
+    pub path: Vec<u8>,
+    /// Defaults to the last state before the path's deletion.
+    pub at: Option<String>,
+}
+
+impl Request for PreviewRestore {
+    const NAME: &'static str = "preview_restore";
+    type Response = RestorePreview;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Finds an unused path for a restored copy, as close to `path` as possible.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SuggestDestination {
+    pub path: Vec<u8>,
+}
+
+impl Request for SuggestDestination {
+    const NAME: &'static str = "suggest_destination";
+    type Response = Destination;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// The response to [`SuggestDestination`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Destination {
+    /// A path in an existing directory, which a text field can hold.
+    pub unused: String,
+    /// The requested path exists.
+    pub is_taken: bool,
+}
+
+/// What a restore in place does to one path. The most serious come first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Effect {
+    /// The earlier content is no longer stored.
+    Lost,
+    /// A directory has the file's name now. It is replaced only if newer names are deleted.
+    Blocked,
+    Replaced,
+    Recreated,
+    /// Only the attributes differ.
+    Attributes,
+    /// The path did not exist then.
+    Newer,
+}
+
+/// A name in an earlier state.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PastEntry {
+    /// From the volume's root, without a leading slash.
+    pub path: Vec<u8>,
+    pub kind: FileKind,
+    pub size: u64,
+    /// Modification time (RFC 3339).
+    pub modified: String,
+    /// `None` if it is the same now. The entries of a directory are not compared.
+    pub effect: Option<Effect>,
+}
+
+/// The response to [`BrowsePast`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PastDirectory {
+    pub at: Moment,
+    /// Where the mount shows this state of it, or `None` if there was no such directory.
+    pub shown_at: Option<Vec<u8>>,
+    pub exists_now: bool,
+    pub entries: Vec<PastEntry>,
+    pub next: Option<String>,
+}
+
+/// A deleted path.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct DeletedPath {
+    pub entry: PastEntry,
+    /// The time of the last restore point that has it (RFC 3339).
+    pub last_seen: String,
+}
+
+/// The response to [`ListDeleted`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct DeletedPaths {
+    pub paths: Vec<DeletedPath>,
+    pub has_more: bool,
+    /// Automatic restore points are on.
+    pub is_recording: bool,
+}
+
+/// The paths on which a restore has one effect.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct AffectedPaths {
+    pub files: u64,
+    pub directories: u64,
+    pub bytes: u64,
+    /// The first printable paths. That of a directory ends with `/`.
+    pub first: Vec<String>,
+}
+
+/// The response to [`PreviewRestore`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct RestorePreview {
+    pub from: Moment,
+    pub effects: BTreeMap<Effect, AffectedPaths>,
+    /// The tree is too large to compare in one request, so the counts are lower bounds.
+    pub is_partial: bool,
+}
