@@ -20,6 +20,8 @@ impl Ino {
     pub const SNAPSHOTS: Self = Self(1 << SNAPSHOT_BITS);
     /// The directory that shows the restore points. No inode from here on is stored.
     pub(crate) const RESTORE_POINTS: Self = Self(1 << 63);
+    /// The directory that shows the same points under their times, for Samba.
+    pub(crate) const POINTS_BY_TIME: Self = Self(Self::RESTORE_POINTS.0 + 1);
     /// The number of ranges after [`Ino::RESTORE_POINTS`], each of which can show one point.
     pub(crate) const POINT_SLOTS: u64 = (Self::RESTORE_POINTS.0 >> SNAPSHOT_BITS) - 2;
 
@@ -30,6 +32,11 @@ impl Ino {
 
     pub(crate) const fn is_in_restore_points(self) -> bool {
         self.0 >= Self::RESTORE_POINTS.0
+    }
+
+    /// Returns whether the entries of this directory are restore points.
+    pub(crate) const fn lists_points(self) -> bool {
+        matches!(self, Self::RESTORE_POINTS | Self::POINTS_BY_TIME)
     }
 
     /// The inverse of [`Ino::in_point`].

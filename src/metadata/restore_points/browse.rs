@@ -3,10 +3,12 @@
 //! Nothing is stored for this. Each point that is visited gets a *slot*, a range of inode numbers
 //! like a snapshot's, and reads in that range are translated to reads at the point.
 
+use std::collections::HashSet;
 use std::ops::ControlFlow;
 
+use super::browsing::{BY_TIME_FOLDER, ShownPoint};
 use super::reader::PointReader;
-use super::records::Points;
+use super::records::{Points, RestorePoint};
 use crate::metadata::database::Namespace;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
@@ -35,13 +37,32 @@ fn with_ino(key: &[u8], ino: Ino) -> Vec<u8> {
     keys::under(key[0], ino, keys::rest_of(key).unwrap_or_default())
 }
 
-/// Moves the inode numbers in the value of the live row `key` into `slot`.
-fn translated(key: &[u8], value: &[u8], slot: u64) -> Result<Vec<u8>, MetadataError> {
+/// Returns the name of a point in `folder`. A time has the form that Samba's `shadow_copy2` expects.
+fn name_in(folder: Ino, point: &RestorePoint) -> String {
+    match jiff::Timestamp::from_second(point.created.seconds) {
+        Ok(time) if folder == Ino::POINTS_BY_TIME => {
+            time.strftime("@GMT-%Y.%m.%d-%H.%M.%S").to_string()
+        }
+        _ => point.name(),
+    }
+}
+
+/// Returns the points that `folder` lists. Of those that share a name, it has the first.
+fn points_in(folder: Ino, points: &Points) -> impl Iterator<Item = &RestorePoint> {
+    let mut seconds = HashSet::new();
+    points
+        .all
+        .iter()
+        .filter(move |point| folder == Ino::RESTORE_POINTS || seconds.insert(point.created.seconds))
+}
+
+/// Moves the inode numbers in the value of the live row `key` into `slot`, below `folder`.
+fn translated(key: &[u8], value: &[u8], slot: u64, folder: Ino) -> Result<Vec<u8>, MetadataError> {
     Ok(match key[0] {
         keys::INODE => {
             let inode: InodeRecord = decode(key, value)?;
             let is_root = keys::number_in(key) == Some(Ino::ROOT.0);
-            let parent = if is_root { Ino::RESTORE_POINTS } else { inode.parent.in_point(slot) };
+            let parent = if is_root { folder } else { inode.parent.in_point(slot) };
             encode(&InodeRecord { parent, ..inode })
         }
         keys::DENTRY => {
@@ -53,29 +74,29 @@ fn translated(key: &[u8], value: &[u8], slot: u64) -> Result<Vec<u8>, MetadataEr
 }
 
 impl BrowsingReader<'_> {
-    /// Returns the slot of a browsed inode and the rows of its point, unless that was removed.
-    fn point_of(&self, ino: Ino) -> Option<(u64, PointReader<&dyn Reader>)> {
+    /// Returns the slot, folder and rows of the point of a browsed inode, unless it was removed.
+    fn point_of(&self, ino: Ino) -> Option<(u64, Ino, PointReader<&dyn Reader>)> {
         let slot = ino.point_slot()?;
-        let number = self.tree.browsing.lock().point_in(slot)?;
+        let ShownPoint { folder, number } = self.tree.browsing.lock().point_in(slot)?;
         self.tree.restore_points().get(number)?;
-        Some((slot, PointReader { rows: self.rows.as_ref(), number }))
+        Some((slot, folder, PointReader { rows: self.rows.as_ref(), number }))
     }
 }
 
 impl Reader for BrowsingReader<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
         let Some(ino) = browsed_ino(key) else { return self.rows.get(key) };
-        if ino == Ino::RESTORE_POINTS {
+        if ino.lists_points() {
             let name = keys::rest_of(key).unwrap_or_default();
             return Ok(match key[0] {
-                keys::INODE => Some(encode(&self.tree.folder_of_points()?)),
-                keys::DENTRY => self.tree.entry_of_point(name).as_ref().map(encode),
+                keys::INODE => Some(encode(&self.tree.folder_of_points(ino)?)),
+                keys::DENTRY => self.tree.entry_of_point(ino, name).as_ref().map(encode),
                 _ => None,
             });
         }
-        let Some((slot, point)) = self.point_of(ino) else { return Ok(None) };
+        let Some((slot, folder, point)) = self.point_of(ino) else { return Ok(None) };
         let live = with_ino(key, ino.in_snapshot(0));
-        point.get(&live)?.map(|value| translated(&live, &value, slot)).transpose()
+        point.get(&live)?.map(|value| translated(&live, &value, slot, folder)).transpose()
     }
 
     /// A range of browsed rows must end with the last one of an inode.
@@ -86,17 +107,17 @@ impl Reader for BrowsingReader<'_> {
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), MetadataError> {
         let Some(ino) = browsed_ino(start) else { return self.rows.scan(start, end, visit) };
-        if ino == Ino::RESTORE_POINTS && start[0] == keys::DENTRY {
+        if ino.lists_points() && start[0] == keys::DENTRY {
             return Err(MetadataError::Invalid("name one of the restore points"));
         }
-        let Some((slot, point)) = self.point_of(ino) else {
-            return if ino == Ino::RESTORE_POINTS { Ok(()) } else { Err(MetadataError::NotFound) };
+        let Some((slot, folder, point)) = self.point_of(ino) else {
+            return if ino.lists_points() { Ok(()) } else { Err(MetadataError::NotFound) };
         };
         let live = ino.in_snapshot(0);
         let mut outcome = Ok(());
         let end = keys::end_of(&keys::number(start[0], live.0));
         point.scan(&with_ino(start, live), &end, &mut |key, value| {
-            translated(key, value, slot).map_or_else(
+            translated(key, value, slot, folder).map_or_else(
                 |error| {
                     outcome = Err(error);
                     ControlFlow::Break(())
@@ -135,7 +156,7 @@ impl Namespace {
 
     /// Only the user of the daemon may enter, because a point has the permissions of its time, and
     /// nobody chose to keep it.
-    fn folder_of_points(&self) -> Result<InodeRecord, MetadataError> {
+    fn folder_of_points(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
         let newest = self.restore_points().all.last().map(|point| point.created);
         let folder = new_inode(&NewNode {
             kind: FileKind::Directory,
@@ -147,27 +168,38 @@ impl Namespace {
             target: Vec::new(),
             now: newest.map_or_else(|| self.inode(Ino::ROOT).map(|root| root.ctime), Ok)?,
         });
+        let parent = if ino == Ino::POINTS_BY_TIME { Ino::RESTORE_POINTS } else { Ino::ROOT };
         // A link count of 1 tells `find` that the number of subdirectories is unknown.
-        Ok(InodeRecord { parent: Ino::ROOT, nlink: 1, ..folder })
+        Ok(InodeRecord { parent, nlink: 1, ..folder })
     }
 
-    fn entry_at(&self, number: u64, points: &Points) -> DentryRecord {
-        let ino = Ino::ROOT.in_point(self.browsing.lock().slot_of(number, points));
+    fn entry_at(&self, folder: Ino, number: u64, points: &Points) -> DentryRecord {
+        let ino =
+            Ino::ROOT.in_point(self.browsing.lock().slot_of(ShownPoint { folder, number }, points));
         DentryRecord { ino, kind: FileKind::Directory, cookie: FIRST_COOKIE + number }
     }
 
-    fn entry_of_point(&self, name: &[u8]) -> Option<DentryRecord> {
+    fn entry_of_point(&self, folder: Ino, name: &[u8]) -> Option<DentryRecord> {
+        if folder == Ino::RESTORE_POINTS && name == BY_TIME_FOLDER {
+            return Some(DentryRecord {
+                ino: Ino::POINTS_BY_TIME,
+                kind: FileKind::Directory,
+                cookie: 0,
+            });
+        }
         let points = self.restore_points();
-        let point = points.all.iter().find(|point| point.name().as_bytes() == name)?;
-        Some(self.entry_at(point.number, &points))
+        let point = points.all.iter().find(|point| name_in(folder, point).as_bytes() == name)?;
+        Some(self.entry_at(folder, point.number, &points))
     }
 
-    fn page_of_points(&self, after: u64, limit: usize) -> DirectoryPage {
+    fn page_of_points(&self, folder: Ino, after: u64, limit: usize) -> DirectoryPage {
         let points = self.restore_points();
-        let later = points.all.iter().filter(|point| FIRST_COOKIE + point.number > after);
-        let mut named = later.filter_map(|point| Some((Name::new(point.name()).ok()?, point)));
+        let later = points_in(folder, &points).filter(|point| FIRST_COOKIE + point.number > after);
+        let mut named =
+            later.filter_map(|point| Some((Name::new(name_in(folder, point)).ok()?, point)));
         let entries = named.by_ref().take(limit);
-        let entries = entries.map(|(name, point)| (name, self.entry_at(point.number, &points)));
+        let entries =
+            entries.map(|(name, point)| (name, self.entry_at(folder, point.number, &points)));
         DirectoryPage { entries: entries.collect(), last: named.next().is_none() }
     }
 
@@ -179,8 +211,8 @@ impl Namespace {
         after: u64,
         limit: usize,
     ) -> Result<DirectoryPage, MetadataError> {
-        if ino == Ino::RESTORE_POINTS {
-            return Ok(self.page_of_points(after, limit));
+        if ino.lists_points() {
+            return Ok(self.page_of_points(ino, after, limit));
         }
         let (mut cookie, mut name) = match self.browsing.lock().cursor_before(ino, after) {
             Some((cookie, name)) => (cookie, Some(name)),

@@ -7,30 +7,41 @@ use crate::types::{Ino, Name};
 
 /// The name of [`Ino::RESTORE_POINTS`] in the root directory.
 pub(crate) const RESTORE_POINTS_FOLDER: &[u8] = b".restore-points";
+/// The name of [`Ino::POINTS_BY_TIME`] in that directory, which does not list it.
+pub(super) const BY_TIME_FOLDER: &[u8] = b"by-time";
 /// Number of listings that can resume without starting over.
 const MAX_CURSORS: usize = 256;
 
+/// A point in one of the directories that list it. Each has its own slot, because the kernel
+/// allows a directory only one name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct ShownPoint {
+    pub folder: Ino,
+    pub number: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct Browsing {
-    /// The number of the point in each slot that is in use.
-    slots: HashMap<u64, u64>,
+    /// The point in each slot that is in use.
+    slots: HashMap<u64, ShownPoint>,
     /// A directory, and the cookie and name of one of its entries.
     cursors: VecDeque<(Ino, u64, Name)>,
 }
 
 impl Browsing {
-    pub(super) fn slot_of(&mut self, number: u64, points: &Points) -> u64 {
-        if self.slots.len() > 2 * points.all.len() {
-            self.slots.retain(|_, number| points.get(*number).is_some());
+    pub(super) fn slot_of(&mut self, shown: ShownPoint, points: &Points) -> u64 {
+        if self.slots.len() > 4 * points.all.len() {
+            self.slots.retain(|_, shown| points.get(shown.number).is_some());
         }
-        let mut slot = number % Ino::POINT_SLOTS;
-        while *self.slots.entry(slot).or_insert(number) != number {
+        let first = if shown.folder == Ino::POINTS_BY_TIME { Ino::POINT_SLOTS / 2 } else { 0 };
+        let mut slot = (first + shown.number) % Ino::POINT_SLOTS;
+        while *self.slots.entry(slot).or_insert(shown) != shown {
             slot = (slot + 1) % Ino::POINT_SLOTS;
         }
         slot
     }
 
-    pub(super) fn point_in(&self, slot: u64) -> Option<u64> {
+    pub(super) fn point_in(&self, slot: u64) -> Option<ShownPoint> {
         self.slots.get(&slot).copied()
     }
 

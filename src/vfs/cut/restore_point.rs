@@ -224,9 +224,11 @@ impl Vfs {
         Ok(self.namespace.save_mounted_time()?)
     }
 
-    /// Invalidates the cached attributes and listing of the directory of restore points.
+    /// Invalidates the cached attributes and listings of the directories of restore points.
     pub(crate) fn restore_points_changed(&self) {
-        self.inodes.invalidate(Ino::RESTORE_POINTS);
-        self.names_changed_behind(Ino::RESTORE_POINTS);
+        for folder in [Ino::RESTORE_POINTS, Ino::POINTS_BY_TIME] {
+            self.inodes.invalidate(folder);
+            self.names_changed_behind(folder);
+        }
     }
 }

@@ -182,6 +182,13 @@ fn points_can_be_browsed_and_restored_outside_the_volume() {
     assert_eq!(fs::read_dir(&mount.at).unwrap().count(), 0);
     assert_eq!(fs::metadata(mount.path(".restore-points")).unwrap().mode() & 0o777, 0o500);
 
+    let by_time = mount.path(".restore-points/by-time");
+    assert_eq!(fs::metadata(&by_time).unwrap().mode() & 0o777, 0o500);
+    let dated = fs::read_dir(&by_time).unwrap().next().unwrap().unwrap();
+    let time = dated.file_name().into_string().unwrap();
+    jiff::civil::DateTime::strptime("@GMT-%Y.%m.%d-%H.%M.%S", time).unwrap();
+    assert_eq!(difference(&expected, &snapshot(&dated.path().join("tree"))), [""; 0]);
+
     let restore = ["restore", &mount.text("tree"), "--to", "outside"];
     world.cairn(&restore).ok();
     assert_eq!(difference(&expected, &snapshot(&world.path("outside"))), [""; 0]);
