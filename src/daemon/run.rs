@@ -288,7 +288,7 @@ fn serve_mount(
             tracing::warn!(%error, "cannot notify the process that started the mount");
         }
     }
-    manager.ready(&request.mountpoint);
+    manager.ready(&daemon.state, &request.mountpoint);
     let is_unmounted = wait_for_end(session, &daemon.stop_signal)?;
     manager.stopping();
     if is_unmounted {

@@ -1,10 +1,27 @@
 //! Reports the state of a foreground mount to systemd (`Type=notify`).
 
 use std::path::Path;
+use std::time::Duration;
 
 use sd_notify::NotifyState;
 
+use super::state::DaemonState;
+use crate::admin::status::report::status_json;
+use crate::protocol::operations::status::volume::VolumeStatus;
+use crate::protocol::request::decode;
+use crate::runtime::Worker;
 use crate::types::printable;
+use crate::volume::Volume;
+
+/// How often the line that `systemctl status` shows is brought up to date.
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
+
+fn describe(volume: &Volume) -> String {
+    match decode::<VolumeStatus>(status_json(volume)) {
+        Ok(status) => format!("{}: {}", status.state.as_str(), status.summary),
+        Err(error) => format!("state unknown: {error}"),
+    }
+}
 
 /// The service manager that started this process, if any.
 #[derive(Clone, Copy)]
@@ -17,10 +34,36 @@ pub(super) enum ServiceManager {
 }
 
 impl ServiceManager {
-    pub fn ready(self, mountpoint: &Path) {
-        // A line break in the path would start another assignment.
-        let status = format!("Mounted at {}", printable(&mountpoint.to_string_lossy()));
-        self.notify(&[NotifyState::Ready, NotifyState::Status(&status)]);
+    /// Reports that the files are accessible, and from then on each change of the volume's state.
+    pub fn ready(self, state: &DaemonState, mountpoint: &Path) {
+        if matches!(self, Self::None) || std::env::var_os("NOTIFY_SOCKET").is_none() {
+            return;
+        }
+        // A line break would start another assignment.
+        let mounted = format!("Mounted at {}", printable(&mountpoint.to_string_lossy()));
+        self.notify(&[NotifyState::Ready, NotifyState::Status(&mounted)]);
+        let volume = state.volume_ref();
+        let stop = state.stop_signal.triggered.clone();
+        let started = Worker::new("cairn-notify").run(move || {
+            let mut reported = String::new();
+            loop {
+                let current = volume.upgrade().map(|volume| describe(&volume));
+                if let Some(text) = current.filter(|text| *text != reported && !stop.is_triggered())
+                {
+                    self.notify(&[NotifyState::Status(&format!(
+                        "{mounted}; {}",
+                        printable(&text)
+                    ))]);
+                    reported = text;
+                }
+                if stop.wait(STATUS_INTERVAL) {
+                    return;
+                }
+            }
+        });
+        if let Err(error) = started {
+            tracing::warn!(%error, "cannot report the volume's state to the service manager");
+        }
     }
 
     pub fn stopping(self) {
