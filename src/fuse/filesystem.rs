@@ -8,22 +8,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileAttr, FileHandle, Filesystem,
-    FopenFlags, Forget, INodeNo, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
-    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek,
-    ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxAttr, StatxMask,
-    TimeOrNow, WriteFlags,
+    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileAttr, FileHandle, Filesystem, Forget,
+    INodeNo, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl,
+    ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxAttr,
+    StatxMask, TimeOrNow, WriteFlags,
 };
 use parking_lot::RwLockReadGuard;
 
 use super::busy_poll::BusyPoll;
 use super::caller::{keeps_privileges, supplementary_groups};
 use super::decode::{create_options, name, open_options, rename_mode};
+use super::ioctl::Ioctl;
 use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::reply::{
-    GENERATION, NEGATIVE_ENTRY, attributes, file_type, is_cacheable, kind_of_mode, send_empty,
-    send_entry, send_opened, send_xattr, set_time,
+    GENERATION, NEGATIVE_ENTRY, attributes, file_type, is_cacheable, kind_of_mode, open_flags,
+    send_created, send_empty, send_entry, send_opened, send_statfs, send_xattr, set_time,
 };
 use super::requests::{Job, Requests, timed};
 use crate::metadata::{Created, InodeRecord};
@@ -87,29 +88,6 @@ impl CairnFs {
     fn revokes(&self, request: &Request, ino: Ino) -> bool {
         // The change itself reports any error.
         self.vfs().has_privileges(ino).unwrap_or(false) && !keeps_privileges(request)
-    }
-
-    /// Returns the flags for an open reply. The kernel sends FLUSH on close only if the close may
-    /// have to wait.
-    fn open_flags(&self, id: HandleId) -> FopenFlags {
-        let mut flags = FopenFlags::empty();
-        flags.set(FopenFlags::FOPEN_KEEP_CACHE, self.active.keeps_pages(id));
-        flags.set(FopenFlags::FOPEN_NOFLUSH, !self.vfs().close_waits(id));
-        flags
-    }
-
-    fn send_created(
-        &self,
-        reply: ReplyCreate,
-        result: Result<(Ino, InodeRecord, HandleId), Errno>,
-    ) {
-        match result {
-            Ok((ino, row, id)) => {
-                let (flags, ttl) = (self.open_flags(id), self.active.cache_times(true).entry);
-                reply.created(&ttl, &attributes(ino, &row), GENERATION, FileHandle(id.0), flags);
-            }
-            Err(error) => reply.error(error),
-        }
     }
 
     /// The attributes of an inode, and how long the kernel may cache them.
@@ -376,9 +354,9 @@ impl Filesystem for CairnFs {
         match timed("open", || self.vfs().open_file(Ino(ino.0), open_options(flags))) {
             Ok(id) => match &self.passthrough {
                 Some(files) => {
-                    files.open(&self.vfs(), (Ino(ino.0), id), self.open_flags(id), reply);
+                    files.open(&self.vfs(), (Ino(ino.0), id), open_flags(&self.active, id), reply);
                 }
-                None => reply.opened(FileHandle(id.0), self.open_flags(id)),
+                None => reply.opened(FileHandle(id.0), open_flags(&self.active, id)),
             },
             Err(error) => reply.error(error),
         }
@@ -406,7 +384,7 @@ impl Filesystem for CairnFs {
             });
             opened.map(|id| (ino, row, id))
         });
-        self.send_created(reply, opened);
+        send_created(reply, &self.active, opened);
     }
 
     fn tmpfile(
@@ -425,7 +403,7 @@ impl Filesystem for CairnFs {
         let linkable = flags & libc::O_EXCL == 0;
         let open =
             || self.vfs().open_unnamed(Ino(parent.0), (mode, umask), owner, options, linkable);
-        self.send_created(reply, timed("create", open));
+        send_created(reply, &self.active, timed("create", open));
     }
 
     fn read(
@@ -631,23 +609,32 @@ impl Filesystem for CairnFs {
     }
 
     fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        const BLOCK: u64 = 4096;
         let _guard = self.busy_poll.enter(request.pid());
-        match timed("statfs", || self.vfs().stat_fs(Ino(ino.0))) {
-            Ok(stat) => {
-                reply.statfs(
-                    stat.capacity / BLOCK,
-                    stat.free / BLOCK,
-                    stat.available / BLOCK,
-                    stat.inodes + stat.free_inodes,
-                    stat.free_inodes,
-                    4096,
-                    255,
-                    4096,
-                );
-            }
+        send_statfs(reply, timed("statfs", || self.vfs().stat_fs(Ino(ino.0))));
+    }
+
+    fn ioctl(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _: FileHandle,
+        _: IoctlFlags,
+        command: u32,
+        input: &[u8],
+        output_bytes: u32,
+        reply: ReplyIoctl,
+    ) {
+        let _guard = self.busy_poll.enter(request.pid());
+        let call = match Ioctl::decode(command, input, output_bytes) {
+            Ok(call) => call,
+            Err(error) => return reply.error(error),
+        };
+        let uid = request.uid();
+        let work = move |vfs: &Vfs| call.run(vfs, Ino(ino.0), uid);
+        self.serve("ioctl", request, work, |done| match done {
+            Ok(output) => reply.ioctl(0, &output),
             Err(error) => reply.error(error),
-        }
+        });
     }
 
     fn setxattr(
@@ -698,16 +685,9 @@ impl Filesystem for CairnFs {
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let _guard = self.busy_poll.enter(request.pid());
-        let listed = timed("listxattr", || self.vfs().list_xattrs(Ino(ino.0))).map(|names| {
-            names
-                .into_iter()
-                .flat_map(|mut name| {
-                    name.push(0);
-                    name
-                })
-                .collect()
-        });
-        send_xattr(reply, size, listed);
+        let names = timed("listxattr", || self.vfs().list_xattrs(Ino(ino.0)));
+        let terminated = |name: Vec<u8>| name.into_iter().chain([0]);
+        send_xattr(reply, size, names.map(|all| all.into_iter().flat_map(terminated).collect()));
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, key: &OsStr, reply: ReplyEmpty) {

@@ -10,6 +10,7 @@ mod caller;
 mod capabilities;
 mod decode;
 mod filesystem;
+mod ioctl;
 mod passthrough;
 mod readdirplus;
 mod reply;

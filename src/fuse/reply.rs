@@ -3,13 +3,13 @@
 use std::time::SystemTime;
 
 use fuser::{
-    Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyEmpty, ReplyEntry,
-    ReplyOpen, ReplyXattr, TimeOrNow,
+    Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyCreate,
+    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyXattr, TimeOrNow,
 };
 
 use crate::metadata::InodeRecord;
 use crate::types::{FileKind, Ino, Timestamp};
-use crate::vfs::{CacheTimes, HIDDEN, HandleId, VfsError};
+use crate::vfs::{ActiveVfs, CacheTimes, HIDDEN, HandleId, StatFs, VfsError};
 
 /// Inode numbers are never reused, so one generation is enough.
 pub(super) const GENERATION: Generation = Generation(0);
@@ -100,8 +100,53 @@ pub(super) fn set_time(time: Option<TimeOrNow>) -> Option<Option<Timestamp>> {
 /// Whether the kernel may cache a name. Imports, snapshots and restore points are removed without
 /// its knowledge.
 pub(super) fn is_cacheable(directory: Ino, name: &[u8]) -> bool {
-    !matches!(directory, Ino::SNAPSHOTS | Ino::RESTORE_POINTS)
+    !matches!(directory, Ino::SNAPSHOTS | Ino::RESTORE_POINTS | Ino::POINTS_BY_TIME)
         && !name.starts_with(HIDDEN.as_bytes())
+}
+
+/// Returns the flags for an open reply. The kernel sends FLUSH on close only if the close may have
+/// to wait.
+pub(super) fn open_flags(active: &ActiveVfs, id: HandleId) -> FopenFlags {
+    let mut flags = FopenFlags::empty();
+    flags.set(FopenFlags::FOPEN_KEEP_CACHE, active.keeps_pages(id));
+    let vfs = active.get();
+    flags.set(FopenFlags::FOPEN_NOFLUSH, !vfs.close_waits(id));
+    // This makes the kernel refuse a shared mapping, through which a program could overwrite.
+    flags.set(FopenFlags::FOPEN_DIRECT_IO, vfs.may_only_append(id));
+    flags
+}
+
+pub(super) fn send_created(
+    reply: ReplyCreate,
+    active: &ActiveVfs,
+    result: Result<(Ino, InodeRecord, HandleId), Errno>,
+) {
+    match result {
+        Ok((ino, row, id)) => {
+            let flags = open_flags(active, id);
+            let ttl = active.cache_times(true).entry;
+            reply.created(&ttl, &attributes(ino, &row), GENERATION, FileHandle(id.0), flags);
+        }
+        Err(error) => reply.error(error),
+    }
+}
+
+pub(super) fn send_statfs(reply: ReplyStatfs, result: Result<StatFs, Errno>) {
+    const BLOCK: u32 = 4096;
+    let blocks = |bytes| bytes / u64::from(BLOCK);
+    match result {
+        Ok(stat) => reply.statfs(
+            blocks(stat.capacity),
+            blocks(stat.free),
+            blocks(stat.available),
+            stat.inodes + stat.free_inodes,
+            stat.free_inodes,
+            BLOCK,
+            255,
+            BLOCK,
+        ),
+        Err(error) => reply.error(error),
+    }
 }
 
 /// The caller must have taken a kernel reference to the inode.

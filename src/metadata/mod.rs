@@ -58,6 +58,7 @@ pub(crate) use self::journal::tracker::JournalCover;
 pub(crate) use self::namespace::compare::{Compared, Comparison, Pair, TreeNode};
 pub use self::namespace::directory::DirectoryPage;
 pub use self::namespace::entries::{Created, NewNode, Removed};
+pub(crate) use self::namespace::flags::{InodeFlags, overriding_flags};
 pub use self::namespace::fsck::problem::Problem;
 pub use self::namespace::inodes::SetAttributes;
 pub use self::namespace::limits::SNAPSHOTS_FOLDER;

@@ -11,7 +11,7 @@ use super::journal::dirty_ranges::DirtyRanges;
 use super::write::leaf_hashes::LeafHashes;
 use super::write::pending::Pending;
 use crate::content::LeafSpan;
-use crate::metadata::{Chain, InodeRecord};
+use crate::metadata::{Chain, InodeFlags, InodeRecord};
 use crate::store::Staging;
 use crate::types::Ino;
 
@@ -132,6 +132,8 @@ pub(crate) struct NodeState {
     pub record: InodeRecord,
     /// The size in the stored record. Quotas count the difference from `record.size` as staged.
     pub stored_size: u64,
+    /// The flags, once a write has read them.
+    pub flags: Option<InodeFlags>,
     /// Uncommitted data.
     pub staging: Option<Staging>,
     /// The patches of `staging` that this session has journaled, and the changes after them.
@@ -167,6 +169,7 @@ impl NodeState {
     /// Applies a changed stored record, preserving the size and times of staged writes.
     pub fn apply_stored_record(&mut self, row: InodeRecord) {
         self.stored_size = row.size;
+        self.flags = None;
         if self.dirty {
             let (size, mtime) = (self.record.size, self.record.mtime);
             let ctime = row.ctime.max(self.record.ctime);
@@ -209,6 +212,7 @@ impl NodeTable {
         let state = NodeState {
             stored_size: record.size,
             record,
+            flags: None,
             staging: None,
             chain: None,
             unjournaled: DirtyRanges::default(),

@@ -3,7 +3,7 @@
 use rustix::io::Errno;
 
 use super::handle::Volume;
-use crate::metadata::MetadataError;
+use crate::metadata::{InodeFlags, MetadataError};
 use crate::protocol::failure::{ErrorCode, Failure, PathError};
 use crate::types::{BackendId, Ino, Name, printable, printable_path};
 use crate::vfs::VfsError;
@@ -31,6 +31,7 @@ pub(crate) fn vfs_failure(error: VfsError, what: &str) -> Failure {
     }
     let code = match &error {
         VfsError::Metadata(MetadataError::NotFound) => ErrorCode::NotFound,
+        VfsError::Metadata(MetadataError::NotPermitted(InodeFlags::REASON)) => ErrorCode::Denied,
         VfsError::Replication(crate::replication::ReplicationError::BelowLevel { .. }) => {
             ErrorCode::Degraded
         }

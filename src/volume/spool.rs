@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::handle::Volume;
 use super::lookup::vfs_failure;
-use crate::metadata::MetadataError;
+use crate::metadata::{MetadataError, overriding_flags};
 use crate::protocol::failure::{Failure, failed};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
@@ -97,7 +97,7 @@ impl Volume {
     /// Durably removes the tree of a failed import, so that no part of it reappears after a power
     /// failure.
     pub(crate) fn remove_import(&self, parent: Ino, name: &Name) -> Result<(), Failure> {
-        self.remove_tree(parent, name)?;
+        overriding_flags(|| self.remove_tree(parent, name))?;
         self.vfs.names_changed_behind(parent);
         self.namespace.engine().persist().map_err(failed)
     }

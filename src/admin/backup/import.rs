@@ -16,7 +16,7 @@ use crate::archive::backup::browse::{Browser, Visit, Walk};
 use crate::archive::backup::error::{BackupError, catch_damage};
 use crate::archive::backup::manifest::Entry;
 use crate::content::{ContentError, inline_block, measure_file, unescape_name};
-use crate::metadata::{NewNode, QuotaLimits, SetAttributes};
+use crate::metadata::{NewNode, QuotaLimits, SetAttributes, overriding_flags};
 use crate::protocol::operations::backup::{ImportBackup, ImportedBackup};
 use crate::protocol::operations::pins::What;
 use crate::store::PackTicket;
@@ -106,7 +106,9 @@ impl Builder<'_> {
             |error: VfsError| BackupError::Failed(format!("{}: {error}", printable_path(path)));
         let (volume, (parent, name)) = (self.volume, place);
         if let Some(known) = entry.link.and_then(|link| self.links.get(&link)) {
-            return volume.vfs.link(*known, parent, name).map(|_| *known).map_err(fail);
+            return overriding_flags(|| volume.vfs.link(*known, parent, name))
+                .map(|_| *known)
+                .map_err(fail);
         }
         let has_content = entry.kind == FileKind::File && entry.size > 0;
         let content = has_content.then(|| content_of(volume, entry)).transpose()?;

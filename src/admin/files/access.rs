@@ -93,12 +93,21 @@ pub(crate) fn may_replace(
     }
 }
 
-/// Checks that the caller may create, replace or remove an entry. Returns the uid and gid for a new
-/// file, or `None` for the daemon's own user.
+/// Checks that the caller may create, replace or remove an entry, and that no flag forbids it.
+/// Returns the uid and gid for a new file, or `None` for the daemon's own user.
 ///
 /// # Errors
 /// `Denied`, or `Failed` if the metadata cannot be read.
 pub(crate) fn may_change(
+    volume: &Volume,
+    access: &Access,
+    entry: &EntryPath,
+) -> Result<Option<(u32, u32)>, Failure> {
+    let owner = check_permissions(volume, access, entry)?;
+    entry.check_flags(volume).map(|()| owner)
+}
+
+fn check_permissions(
     volume: &Volume,
     access: &Access,
     entry: &EntryPath,

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, RenameFlags, ResolveFlags};
 use rustix::io::Errno;
 
-use crate::metadata::{InodeRecord, MetadataError, RenameMode};
+use crate::metadata::{InodeRecord, MetadataError, RenameMode, overriding_flags};
 use crate::node::Found;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Expected;
@@ -65,6 +65,12 @@ fn refused(errno: Errno, what: &str) -> Failure {
 }
 
 impl EntryPath {
+    /// Fails with `Denied` if an immutable or append-only flag forbids changing the entry.
+    pub fn check_flags(&self, volume: &Volume) -> Result<(), Failure> {
+        let permitted = volume.namespace.permit_entry_change(self.parent, &self.name);
+        permitted.map_err(|error| vfs_failure(error.into(), &self.what))
+    }
+
     /// Checks the entry against `expected`, and returns it if it exists.
     ///
     /// # Errors
@@ -146,17 +152,20 @@ impl NameEditor {
     pub fn publish(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<(), Failure> {
         let old = from.as_bytes();
         let new = entry.name.as_bytes();
-        if let Ok(Some(at)) = self.directory(entry)
+        entry.check_flags(volume)?;
+        if volume.namespace.permit_entry_change(entry.parent, from).is_ok()
+            && let Ok(Some(at)) = self.directory(entry)
             && rustix::fs::renameat_with(&at, old, &at, new, RenameFlags::NOREPLACE).is_ok()
         {
             return Ok(());
         }
-        // The mount also refuses a directory that is not writable or whose path is too long. Only
-        // the watchers lose by that.
+        // The mount also refuses a protected name, and a directory that is not writable or whose
+        // path is too long. Only the watchers lose by that.
         let _making = volume.vfs.begin_making(entry.parent, &entry.name);
         let from = (entry.parent, from);
         let to = (entry.parent, &entry.name);
-        volume.vfs.rename(from, to, RenameMode::NoReplace).map_err(|e| vfs_failure(e, &entry.what))
+        overriding_flags(|| volume.vfs.rename(from, to, RenameMode::NoReplace))
+            .map_err(|e| vfs_failure(e, &entry.what))
     }
 
     /// Moves `from` to `to`, which must not exist.

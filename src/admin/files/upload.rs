@@ -12,7 +12,7 @@ use super::info::{describe, sync};
 use super::names::{EntryPath, NameEditor, found};
 use crate::admin::backup::car_import::{Unpacking, import};
 use crate::admin::backup::transfer::resolve_new_entry;
-use crate::metadata::RenameMode;
+use crate::metadata::{RenameMode, overriding_flags};
 use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Expected, Upload, Written};
@@ -123,7 +123,8 @@ impl FileUpload {
         let is_new = existing.is_none();
         if is_new {
             let (from, to) = ((entry.parent, &self.hidden), (entry.parent, &entry.name));
-            if let Err(error) = vfs.rename(from, to, RenameMode::NoReplace) {
+            // An append-only directory accepts a new file.
+            if let Err(error) = overriding_flags(|| vfs.rename(from, to, RenameMode::NoReplace)) {
                 // A process may have created the name through the mount first.
                 entry.check(&self.volume, &Expected::Nothing)?;
                 return Err(vfs_failure(error, &entry.what));

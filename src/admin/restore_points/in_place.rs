@@ -1,15 +1,19 @@
 //! Makes a part of the current tree equal to an earlier state, changing only what differs.
 //!
 //! Each file is replaced atomically, but the tree is not. Running an interrupted restore again
-//! completes it.
+//! completes it. It restores immutable and append-only flags, but never removes or overrides one.
 
 use super::select::path_of;
 use crate::admin::error::{Error, failed};
 use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::files::staging::StagingName;
-use crate::metadata::{Compared, Comparison, Pair, Restoration, TreeCounts, TreeNode, TreeView};
+use crate::metadata::{
+    Compared, Comparison, InodeFlags, MetadataError, Pair, Restoration, TreeCounts, TreeNode,
+    TreeView,
+};
+use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::restore_points::RestoredPath;
-use crate::types::{Ino, Name};
+use crate::types::{Ino, Name, counted};
 use crate::vfs::HIDDEN;
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
@@ -25,6 +29,36 @@ impl Directory {
     fn new(ino: Ino) -> Self {
         Self { staging: StagingName::new(ino), is_changed: false }
     }
+}
+
+/// The paths that differ, and that a flag protects.
+#[derive(Default)]
+struct Protected {
+    count: u64,
+    first: Option<String>,
+}
+
+impl Protected {
+    fn add(&mut self, path: String) {
+        self.count += 1;
+        self.first.get_or_insert(path);
+    }
+
+    fn into_result(self, undo: &str) -> Result<(), Error> {
+        let Some(first) = self.first else { return Ok(()) };
+        let text = format!(
+            "{} not restored, beginning with {first}: {}\nhint: as root, remove the flag with \
+             `chattr -ia` and restore again, or restore a copy with --to; everything else was \
+             restored, and {undo} has the state before that",
+            counted(self.count, "path was", "paths were"),
+            InodeFlags::REASON
+        );
+        Err(Error::new(ErrorCode::Denied, text))
+    }
+}
+
+fn has_same_attributes(old: &TreeNode, new: &TreeNode) -> bool {
+    old.has_attributes_of(new) || old.without_flags().has_attributes_of(&new.without_flags())
 }
 
 /// One restore in place.
@@ -59,6 +93,7 @@ impl InPlace<'_, '_> {
         let mut walk =
             Comparison::new((self.view, Some(top)), (&current, existing)).map_err(failed)?;
         let (mut directory, mut ancestors) = (Directory::new(parent), Vec::new());
+        let mut protected = Protected::default();
         while let Some(step) = walk.step().map_err(failed)? {
             let names = path.iter().chain(walk.names());
             match step {
@@ -66,7 +101,7 @@ impl InPlace<'_, '_> {
                     (Some(old), Some(new)) if old.is_directory() && new.is_directory() => {
                         (self.progress)(self.report.files)?;
                         // First, so that the files below it are not replicated by another rule.
-                        if old.inode.policy != new.inode.policy {
+                        if old.inode.policy != new.inode.policy && new.flags().is_empty() {
                             let set = volume.vfs.set_policy_at(new.ino, &old.inode.policy);
                             set.map_err(|error| vfs_failure(error, &path_of(names)))?;
                         }
@@ -74,8 +109,16 @@ impl InPlace<'_, '_> {
                         walk.enter(pair);
                     }
                     (Some(old), Some(new))
-                        if old.has_content_of(new) && old.has_attributes_of(new) => {}
-                    _ => self.change(&pair, &mut directory, names.cloned().collect())?,
+                        if old.has_content_of(new) && has_same_attributes(old, new) =>
+                    {
+                        self.restore_flags(old, new)?;
+                    }
+                    _ => self.change(
+                        &pair,
+                        &mut directory,
+                        names.cloned().collect(),
+                        &mut protected,
+                    )?,
                 },
                 Compared::Leave(Pair { old, new }) => {
                     let Some(((old, new), above)) = old.zip(new).zip(ancestors.pop()) else {
@@ -83,15 +126,55 @@ impl InPlace<'_, '_> {
                     };
                     let left = std::mem::replace(&mut directory, above);
                     let has_old_time = !left.is_changed && old.inode.mtime == new.inode.mtime;
-                    if !has_old_time || !old.has_attributes_of(&new) {
+                    let is_same = has_same_attributes(&old, &new);
+                    if !new.flags().is_empty() {
+                        if !is_same {
+                            protected.add(path_of(names));
+                        }
+                    } else if !has_old_time || !is_same {
                         let restored = volume.vfs.restore_attributes(new.ino, &old);
                         restored.map_err(|error| vfs_failure(error, &path_of(names)))?;
                     }
+                    self.restore_flags(&old, &new)?;
                     left.staging.close(volume)?;
                 }
             }
         }
-        directory.staging.close(volume)
+        directory.staging.close(volume)?;
+        protected.into_result(self.report.undo.as_deref().unwrap_or_default())
+    }
+
+    fn restore_flags(&self, old: &TreeNode, new: &TreeNode) -> Result<(), Error> {
+        if old.flags().is_empty() || !new.flags().is_empty() {
+            return Ok(());
+        }
+        self.volume.vfs.set_flags(new.ino, old.flags()).map_err(failed)
+    }
+
+    /// Returns whether a flag forbids changing `entry`, or removing anything below it.
+    fn is_protected(
+        &self,
+        entry: &EntryPath,
+        new: Option<&TreeNode>,
+    ) -> Result<bool, MetadataError> {
+        match self.volume.namespace.permit_entry_change(entry.parent, &entry.name) {
+            Err(MetadataError::NotPermitted(_)) => return Ok(true),
+            permitted => permitted?,
+        }
+        let Some(top) = new.filter(|new| new.is_directory() && self.deletes) else {
+            return Ok(false);
+        };
+        let current = TreeView::of(&self.volume.namespace)?;
+        let mut walk = Comparison::new((&current, Some(top.ino)), (&current, None))?;
+        while let Some(step) = walk.step()? {
+            let Compared::Entry(pair) = step else { continue };
+            match &pair.old {
+                Some(node) if !node.flags().is_empty() => return Ok(true),
+                Some(node) if node.is_directory() => walk.enter(pair),
+                _ => {}
+            }
+        }
+        Ok(false)
     }
 
     /// Creates, replaces or removes one entry of `directory`.
@@ -100,6 +183,7 @@ impl InPlace<'_, '_> {
         pair: &Pair,
         directory: &mut Directory,
         mut parents: Vec<Name>,
+        protected: &mut Protected,
     ) -> Result<(), Error> {
         let (volume, what) = (self.volume, path_of(&parents));
         // A hidden name belongs to an import or upload that was in progress.
@@ -109,6 +193,12 @@ impl InPlace<'_, '_> {
         if let Some(old) = &pair.old
             && self.restoration.skips(&volume.namespace, old.ino, &old.inode).map_err(failed)?
         {
+            return Ok(());
+        }
+        if (pair.old.is_some() || self.deletes)
+            && self.is_protected(&entry, pair.new.as_ref()).map_err(failed)?
+        {
+            protected.add(entry.what);
             return Ok(());
         }
         match (&pair.old, &pair.new) {
@@ -128,7 +218,14 @@ impl InPlace<'_, '_> {
                     if old.is_directory() || new.is_directory() {
                         self.editor.remove_all(volume, &entry, new.inode.kind)?;
                     }
-                    Ok(self.editor.replace(volume, staged, &entry)?)
+                    // The mount renames no protected file.
+                    let ino = volume.namespace.lookup(entry.parent, staged).map_err(failed)?.ino;
+                    volume.vfs.set_flags(ino, InodeFlags::default()).map_err(failed)?;
+                    let replaced = self.editor.replace(volume, staged, &entry);
+                    if !old.flags().is_empty() {
+                        volume.vfs.set_flags(ino, old.flags()).map_err(failed)?;
+                    }
+                    Ok(replaced?)
                 })?;
                 self.report.replaced += 1;
             }

@@ -302,6 +302,7 @@ impl<'v> PathRestore<'v> {
     fn finish(self) -> Result<RestoredFiles, Error> {
         for (ino, old) in &self.directories {
             self.volume.vfs.restore_attributes(*ino, old).map_err(failed)?;
+            self.volume.vfs.set_flags(*ino, old.flags()).map_err(failed)?;
         }
         self.staging.close(self.volume).map(|()| self.report)
     }

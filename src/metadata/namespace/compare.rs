@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use super::flags::InodeFlags;
 use super::view::TreeView;
 use crate::metadata::error::MetadataError;
 use crate::metadata::records::InodeRecord;
@@ -12,7 +13,7 @@ use crate::types::{FileKind, Ino, Name};
 pub(crate) struct TreeNode {
     pub ino: Ino,
     pub inode: InodeRecord,
-    /// The extended attributes that users can see.
+    /// The extended attributes that users can see, and the one with the flags.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -25,6 +26,17 @@ impl TreeNode {
 
     pub fn is_directory(&self) -> bool {
         self.inode.kind == FileKind::Directory
+    }
+
+    pub fn flags(&self) -> InodeFlags {
+        let stored = self.xattrs.iter().find(|(name, _)| InodeFlags::is_attribute(name));
+        stored.map(|(_, letters)| InodeFlags::from_letters(letters)).unwrap_or_default()
+    }
+
+    pub fn without_flags(&self) -> Self {
+        let mut node = self.clone();
+        node.xattrs.retain(|(name, _)| !InodeFlags::is_attribute(name));
+        node
     }
 
     /// Compares the type and the data. The entries of directories are not examined.

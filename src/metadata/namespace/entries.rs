@@ -1,5 +1,6 @@
 //! Looks up, creates, links and removes directory entries.
 
+use super::flags::overriding_flags;
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
 use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::error::MetadataError;
@@ -88,6 +89,7 @@ pub(super) fn inherit(
     ino: Ino,
     node: &NewNode,
 ) -> Result<InodeRecord, MetadataError> {
+    tx.flags(parent, directory)?.permit_addition()?;
     let mut inode = new_inode(node);
     inode.parent = parent;
     if directory.mode & SETGID != 0 {
@@ -182,6 +184,7 @@ pub(super) fn unlink_inode(
     now: Timestamp,
 ) -> Result<Removed, MetadataError> {
     let mut inode = tx.inode(ino)?;
+    tx.flags(ino, &inode)?.permit_change()?;
     let stored = inode.clone();
     inode.ctime = now;
     if inode.kind == FileKind::Directory || inode.nlink <= 1 {
@@ -318,6 +321,8 @@ impl Namespace {
             if tx.get::<DentryRecord>(&dentry_key(parent, name))?.is_some() {
                 return Err(MetadataError::Exists);
             }
+            tx.flags(parent, &directory)?.permit_addition()?;
+            tx.flags(ino, &inode)?.permit_change()?;
             if inode.nlink >= MAX_LINKS {
                 return Err(MetadataError::TooManyLinks(ino));
             }
@@ -347,7 +352,8 @@ impl Namespace {
         })
     }
 
-    /// Removes a directory entry that does not refer to a directory.
+    /// Removes a directory entry that does not refer to a directory. Immutable and append-only flags
+    /// do not prevent this, so that a recovery can drop a lost file.
     ///
     /// # Errors
     /// Fails with `NotFound` or `IsADirectory`.
@@ -357,11 +363,13 @@ impl Namespace {
         name: &Name,
         now: Timestamp,
     ) -> Result<Removed, MetadataError> {
-        self.unlink_unused(parent, name, now, &mut |_| false).map(|(removed, _)| removed)
+        overriding_flags(|| self.unlink_unused(parent, name, now, &mut |_| false))
+            .map(|(removed, _)| removed)
     }
 
     /// Like [`Namespace::unlink`], but also reaps the inode if this was its last link and `unused`
-    /// returns true. The returned flag indicates whether it was reaped.
+    /// returns true. The returned flag indicates whether it was reaped. It respects the immutable and
+    /// append-only flags.
     ///
     /// The result of `unused` must stay valid until this returns. It may be called again after a
     /// conflict.
@@ -379,6 +387,7 @@ impl Namespace {
             let mut directory = tx.directory(parent)?;
             let dentry: DentryRecord =
                 tx.get(&dentry_key(parent, name))?.ok_or(MetadataError::NotFound)?;
+            tx.flags(parent, &directory)?.permit_change()?;
             if dentry.kind == FileKind::Directory {
                 return Err(MetadataError::IsADirectory(dentry.ino));
             }
@@ -408,7 +417,10 @@ impl Namespace {
             let mut directory = tx.directory(parent)?;
             let dentry: DentryRecord =
                 tx.get(&dentry_key(parent, name))?.ok_or(MetadataError::NotFound)?;
-            if tx.directory(dentry.ino)?.entries > 0 {
+            tx.flags(parent, &directory)?.permit_change()?;
+            let inode = tx.directory(dentry.ino)?;
+            tx.flags(dentry.ino, &inode)?.permit_change()?;
+            if inode.entries > 0 {
                 return Err(MetadataError::NotEmpty(dentry.ino));
             }
             remove_entry(tx, (parent, &mut directory), name, &dentry, now);

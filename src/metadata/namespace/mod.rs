@@ -7,6 +7,7 @@ pub(super) mod compare;
 mod cut;
 pub(super) mod directory;
 pub(super) mod entries;
+pub(super) mod flags;
 pub(super) mod fsck;
 pub(super) mod inodes;
 pub(super) mod limits;

@@ -86,6 +86,11 @@ impl Namespace {
                 (Some(existing), _) if existing.ino == source.ino => return Ok(None),
                 _ => {}
             }
+            tx.flags(from.0, &old)?.permit_change()?;
+            match target {
+                Some(_) => tx.flags(to.0, &new)?.permit_change()?,
+                None => tx.flags(to.0, &new)?.permit_addition()?,
+            }
             if from.0 != to.0 {
                 let directory = |kind| kind == FileKind::Directory;
                 if directory(source.kind) {
@@ -232,6 +237,7 @@ fn move_inode(
     replaced: Option<Cid>,
 ) -> Result<(), MetadataError> {
     let mut inode = tx.inode(ino)?;
+    tx.flags(ino, &inode)?.permit_change()?;
     inode.ctime = now;
     inode.former = inode.former.or(replaced);
     if from != to {

@@ -241,6 +241,7 @@ impl Namespace {
             if tx.get::<DentryRecord>(&dentry_key(parent, name))?.is_some() {
                 return Err(MetadataError::Exists);
             }
+            tx.flags(parent, &directory)?.permit_addition()?;
             let cookie = directory.next_cookie.max(FIRST_COOKIE);
             directory.next_cookie = cookie + 1;
             (directory.mtime, directory.ctime) = (now, now);

@@ -42,6 +42,14 @@ pub struct SetAttr {
     pub no_privileges: bool,
 }
 
+impl SetAttr {
+    /// Returns whether it changes no more than a write does, as `touch` without a date.
+    fn is_touch(&self) -> bool {
+        (self.mode, self.uid, self.gid, self.size) == (None, None, None, None)
+            && matches!((self.atime, self.mtime), (None, None) | (Some(None), Some(None)))
+    }
+}
+
 /// The result of `statfs`. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct StatFs {
@@ -118,6 +126,12 @@ impl Vfs {
     /// if the file cannot grow.
     pub fn set_attributes(&self, ino: Ino, set: &SetAttr) -> Result<InodeRecord, VfsError> {
         self.refuse_read_only(&[ino])?;
+        let flags = self.flags(ino)?;
+        if set.is_touch() {
+            flags.permit_addition()?;
+        } else {
+            flags.permit_change()?;
+        }
         if let Some(size) = set.size {
             let node = self.node(ino)?;
             match node.row().kind {

@@ -36,6 +36,12 @@ impl Vfs {
     pub fn open_file(&self, ino: Ino, options: OpenOptions) -> Result<HandleId, VfsError> {
         if options.write || options.truncate {
             self.refuse_read_only(&[ino])?;
+            let flags = self.flags(ino)?;
+            if options.append && !options.truncate {
+                flags.permit_addition()?;
+            } else {
+                flags.permit_change()?;
+            }
         }
         self.open_retaining(ino, options, self.rebuild_browsed(ino, &|| false)?)
     }
@@ -147,12 +153,15 @@ impl Vfs {
         let handle = self.handle(id)?;
         handle.deliver()?;
         self.refuse_fenced()?;
-        self.write_to(&handle, handle.options.append, offset, data)
+        let mut state = self.write_node(&handle.node)?;
+        self.flags_of_locked(&handle.node, &mut state)?.permit_addition()?;
+        let at = if handle.options.append { state.record.size } else { offset };
+        self.write_to(&handle, &mut state, at, data)
     }
 
     /// Writes back pages that were modified through a memory mapping. The kernel sends them on any
     /// mapped handle, so append mode is ignored, and a latched failure is left for a system call to
-    /// report.
+    /// report. The immutable flag is ignored too, because the pages may be older than it.
     ///
     /// # Errors
     /// `ENOSPC`, `EFBIG` or `EIO`.
@@ -161,19 +170,18 @@ impl Vfs {
         if handle.is_revoked {
             return Err(Errno::ROFS.into());
         }
-        self.write_to(&handle, false, offset, data)
+        let mut state = self.write_node(&handle.node)?;
+        self.write_to(&handle, &mut state, offset, data)
     }
 
     fn write_to(
         &self,
         handle: &Handle,
-        appends: bool,
-        offset: u64,
+        state: &mut NodeState,
+        at: u64,
         data: &[u8],
     ) -> Result<u64, VfsError> {
-        let mut state = self.write_node(&handle.node)?;
-        let at = if appends { state.record.size } else { offset };
-        let cost = self.cost_of(&state, at, data.len() as u64);
+        let cost = self.cost_of(state, at, data.len() as u64);
         self.refuse_until_evicted(cost)?;
         self.admit(cost)?;
         let end = at.saturating_add(data.len() as u64);
@@ -181,12 +189,10 @@ impl Vfs {
         if at < state.record.size && !state.dirty {
             self.cuts.bursts.note_loss(&self.namespace, handle.node.ino, &state.record);
         }
-        self.change(&handle.node, &mut state, len, |staging, base| {
-            staging.write_at(at, data, base)
-        })?;
+        self.change(&handle.node, state, len, |staging, base| staging.write_at(at, data, base))?;
         state.unjournaled.wrote(at..end);
         handle.node.pending.update(|changes| changes.written += data.len() as u64);
-        self.note_written(&handle.node, &mut state, (at, data.len() as u64));
+        self.note_written(&handle.node, state, (at, data.len() as u64));
         handle.note_write();
         Ok(state.record.size)
     }
@@ -346,9 +352,13 @@ impl Vfs {
         let keep = flags.contains(F::KEEP_SIZE);
         handle.deliver()?;
         let mut state = self.write_node(&handle.node)?;
+        let protection = self.flags_of_locked(&handle.node, &mut state)?;
         if (flags - F::KEEP_SIZE).is_empty() {
+            protection.permit_addition()?;
             let len = range.end.saturating_sub(range.start);
             self.admit(self.cost_of(&state, range.start, len))?;
+        } else {
+            protection.permit_change()?;
         }
         let size = state.record.size;
         let len = if keep || range.is_empty() { size } else { size.max(range.end) };
@@ -481,6 +491,7 @@ impl Vfs {
         let Some(content) = self.namespace.content(&root)? else { return Ok(None) };
         self.refuse_fenced()?;
         let mut state = self.write_node(target)?;
+        self.flags_of_locked(target, &mut state)?.permit_addition()?;
         if state.dirty || state.staging.is_some() || state.record.size > 0 {
             return Ok(None);
         }

@@ -6,6 +6,7 @@ pub(super) mod attr;
 pub(super) mod dir;
 mod directory_cid;
 mod file;
+mod flags;
 pub(super) mod graft;
 mod last_read;
 mod orphans;

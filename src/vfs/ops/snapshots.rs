@@ -60,9 +60,10 @@ impl Vfs {
     }
 
     /// Gives a directory the mode, owner, extended attributes, policy rule and modification time of
-    /// `old`.
+    /// `old`, but not its flags, which would keep its entries from being restored.
     pub(crate) fn restore_attributes(&self, ino: Ino, old: &TreeNode) -> Result<(), VfsError> {
         self.refuse_read_only(&[ino])?;
+        self.flags(ino)?.permit_change()?;
         if self.record(ino)?.policy != old.inode.policy {
             self.set_policy_at(ino, &old.inode.policy)?;
         }
@@ -72,7 +73,7 @@ impl Vfs {
                 namespace.remove_xattr(ino, &name, now)?;
             }
         }
-        for (name, value) in &old.xattrs {
+        for (name, value) in &old.without_flags().xattrs {
             namespace.set_xattr(ino, name, value, (false, false), now)?;
         }
         let attributes = SetAttributes {

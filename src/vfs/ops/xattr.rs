@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use crate::metadata::{PinState, Principal, TreeCheck};
+use crate::metadata::{InodeFlags, PinState, Principal, TreeCheck};
 use crate::runtime::{Step, User};
 use crate::types::{Acl, FileKind, Ino, acl};
 use crate::vfs::error::VfsError;
@@ -153,6 +153,7 @@ impl Vfs {
         (create, replace): (bool, bool),
     ) -> Result<(), VfsError> {
         self.refuse_read_only(&[ino])?;
+        self.flags(ino)?.permit_change()?;
         if value.len() > MAX_VALUE {
             return Err(Errno::TOOBIG.into());
         }
@@ -198,7 +199,9 @@ impl Vfs {
         if !self.record(ino)?.has_xattrs {
             return Ok(Vec::new());
         }
-        Ok(self.namespace.list_xattrs(ino)?)
+        let mut names = self.namespace.list_xattrs(ino)?;
+        names.retain(|name| !InodeFlags::is_attribute(name));
+        Ok(names)
     }
 
     /// Removes an extended attribute. Removing `user.cairn.policy` clears the inode's override.
@@ -207,6 +210,7 @@ impl Vfs {
     /// `NoAttribute`, or `EPERM` for another virtual attribute.
     pub fn remove_xattr(&self, ino: Ino, name: &[u8]) -> Result<(), VfsError> {
         self.refuse_read_only(&[ino])?;
+        self.flags(ino)?.permit_change()?;
         if name == b"user.cairn.policy" {
             return self.set_policy_text(ino, b"");
         }
@@ -231,6 +235,7 @@ impl Vfs {
         drop_setgid: bool,
     ) -> Result<(), VfsError> {
         self.refuse_read_only(&[ino])?;
+        self.flags(ino)?.permit_change()?;
         match self.record(ino)?.kind {
             FileKind::Symlink => return Err(Errno::OPNOTSUPP.into()),
             FileKind::Directory => {}

@@ -216,14 +216,14 @@ fn write_clears_file_capabilities() {
 }
 
 #[test]
-fn chattr_flags_are_enotty() {
+fn other_chattr_flags_are_refused() {
     let Some(world) = World::mountable("edge_cases::flags") else { return };
     let volume = single(&world);
     let mount = volume.mount();
     let file = File::create(mount.path("file")).unwrap();
-    assert_eq!(rustix::fs::ioctl_getflags(&file).unwrap_err(), Errno::NOTTY);
-    let flags = rustix::fs::IFlags::IMMUTABLE;
-    assert_eq!(rustix::fs::ioctl_setflags(&file, flags).unwrap_err(), Errno::NOTTY);
+    assert_eq!(rustix::fs::ioctl_getflags(&file), Ok(rustix::fs::IFlags::empty()));
+    let flags = rustix::fs::IFlags::NODUMP;
+    assert_eq!(rustix::fs::ioctl_setflags(&file, flags).unwrap_err(), Errno::OPNOTSUPP);
     drop(file);
     mount.umount().ok();
 }

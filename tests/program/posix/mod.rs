@@ -5,6 +5,7 @@ mod acl;
 mod attributes;
 mod edge_cases;
 mod files;
+mod flags;
 mod inode_lifetime;
 pub mod kernel;
 mod large_directories;

@@ -1,8 +1,8 @@
-//! Sets the owner, mode, extended attributes, policy and times of a restored name.
+//! Sets the owner, mode, extended attributes, policy, times and flags of a restored name.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{PermissionsExt, lchown};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, lchown};
 use std::path::Path;
 
 use data_encoding::BASE64;
@@ -10,6 +10,7 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags, lsetxattr, utim
 
 use super::job::{Options, Restored, Step};
 use crate::content::unescape_name;
+use crate::metadata::InodeFlags;
 use crate::types::{FileKind, Timestamp, printable};
 
 const SETUID_AND_SETGID: u32 = 0o6000;
@@ -35,7 +36,26 @@ pub(super) fn apply_policy(place: &Path, step: &Step, options: &Options, report:
     }
 }
 
-/// Sets everything but the policy. Failures are warnings, because the content is restored.
+/// Sets the immutable and append-only flags, after which nothing else can be set or linked.
+pub(super) fn apply_flags(step: &Step, options: &Options, report: &mut Restored) {
+    let stored = step.entry.xattrs.get(InodeFlags::ATTRIBUTE);
+    let Some(letters) = stored.filter(|_| options.attributes) else { return };
+    // The destination itself may be a symbolic link to a directory.
+    let place = options.place(if step.path.is_empty() { b"." } else { &step.path });
+    let set = BASE64.decode(letters.as_bytes()).map_err(io::Error::other).and_then(|letters| {
+        let file = File::options()
+            .read(true)
+            .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
+            .open(place)?;
+        InodeFlags::from_letters(&letters).add_to(&file)
+    });
+    if let Err(error) = set {
+        report.warnings.add(&step.path, format_args!("cannot set the chattr flags: {error}"));
+    }
+}
+
+/// Sets everything but the policy and the flags. Failures are warnings, because the content is
+/// restored.
 pub(super) fn apply(place: &Path, step: &Step, options: &Options, report: &mut Restored) {
     let entry = &step.entry;
     if !options.attributes {
@@ -61,7 +81,8 @@ pub(super) fn apply(place: &Path, step: &Step, options: &Options, report: &mut R
         check("the owner", owned);
     }
     // Setting an access ACL changes the mode, which may then forbid setting other attributes.
-    let mut xattrs: Vec<_> = entry.xattrs.iter().collect();
+    let mut xattrs: Vec<_> =
+        entry.xattrs.iter().filter(|(name, _)| *name != InodeFlags::ATTRIBUTE).collect();
     xattrs.sort_by_key(|(name, _)| name.starts_with("system."));
     for (name, value) in xattrs {
         let set = BASE64.decode(value.as_bytes()).map_err(io::Error::other).and_then(|value| {

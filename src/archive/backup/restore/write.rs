@@ -19,6 +19,7 @@ use crate::archive::backup::Progress;
 use crate::archive::backup::error::{BackupError, catch_damage};
 use crate::archive::backup::reader::{Reader, leaf_content, missing};
 use crate::content::{inline_block, unescape_name};
+use crate::metadata::InodeFlags;
 use crate::runtime::Writeback;
 use crate::types::{Block, Cid, FileKind, cid, printable};
 
@@ -371,5 +372,13 @@ pub(super) fn write(
     if is_fresh && marker.exists() {
         fs::remove_file(&marker).map_err(BackupError::at(&marker))?;
     }
+    let flagged = format!(
+        "kind IS NOT NULL AND instr(entry, '{}') AND path NOT IN (SELECT path FROM abandoned)",
+        InodeFlags::ATTRIBUTE
+    );
+    Step::each(db, &flagged, &mut |step| {
+        attributes::apply_flags(&step, options, writer.report);
+        Ok(())
+    })?;
     rustix::fs::syncfs(&directory).map_err(|errno| BackupError::at(top)(errno.into()))
 }

@@ -10,6 +10,7 @@ use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::namespace::entries::{NewNode, add_entry};
+use crate::metadata::namespace::flags::overriding_flags;
 use crate::metadata::records::{
     ContentRecord, DentryRecord, InodeRecord, QueueRecord, decode, encode,
 };
@@ -148,7 +149,7 @@ impl Namespace {
                     target: Vec::new(),
                     now: root.mtime,
                 };
-                self.create(Ino::ROOT, &folder_name, &node)?.ino
+                overriding_flags(|| self.create(Ino::ROOT, &folder_name, &node))?.ino
             }
             Err(error) => return Err(error),
         };

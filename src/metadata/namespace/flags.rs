@@ -1,0 +1,131 @@
+//! The immutable and append-only flags of chattr(1), and the rules for names that follow from them.
+//!
+//! The flags are an extended attribute, so checkpoints, the journal, snapshots and backups carry
+//! them, and an inode without attributes needs no lookup. The kernel does not enforce them for FUSE.
+
+use std::cell::Cell;
+use std::fs::File;
+
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+
+use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::InodeRecord;
+use crate::types::{Ino, Name};
+
+thread_local! {
+    static OVERRIDDEN: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `work`, in which this thread may change names regardless of flags. It is for repairs, and
+/// for building, naming and discarding the hidden copies of imports and restores.
+pub(crate) fn overriding_flags<T>(work: impl FnOnce() -> T) -> T {
+    struct Reset(bool);
+    impl Drop for Reset {
+        fn drop(&mut self) {
+            OVERRIDDEN.set(self.0);
+        }
+    }
+    let _reset = Reset(OVERRIDDEN.replace(true));
+    work()
+}
+
+/// The flags of a file or directory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct InodeFlags {
+    pub immutable: bool,
+    pub append_only: bool,
+}
+
+impl InodeFlags {
+    /// The attribute, whose value has chattr's letters. No release lets a program or an imported
+    /// archive set a name with this prefix.
+    pub const ATTRIBUTE: &str = "user.cairn.flags";
+    /// The reason of every refusal.
+    pub const REASON: &str = "it or its directory is immutable or append-only (see `lsattr`)";
+
+    pub fn is_attribute(name: &[u8]) -> bool {
+        name == Self::ATTRIBUTE.as_bytes()
+    }
+
+    pub fn from_letters(letters: &[u8]) -> Self {
+        Self { immutable: letters.contains(&b'i'), append_only: letters.contains(&b'a') }
+    }
+
+    pub fn letters(self) -> Vec<u8> {
+        self.immutable.then_some(b'i').into_iter().chain(self.append_only.then_some(b'a')).collect()
+    }
+
+    /// Reads the bits of `FS_IOC_GETFLAGS`, ignoring those of other flags.
+    pub fn from_bits(bits: u32) -> Self {
+        let bits = IFlags::from_bits_retain(bits);
+        Self {
+            immutable: bits.contains(IFlags::IMMUTABLE),
+            append_only: bits.contains(IFlags::APPEND),
+        }
+    }
+
+    pub fn bits(self) -> u32 {
+        let mut bits = IFlags::empty();
+        bits.set(IFlags::IMMUTABLE, self.immutable);
+        bits.set(IFlags::APPEND, self.append_only);
+        bits.bits()
+    }
+
+    pub fn is_empty(self) -> bool {
+        self == Self::default()
+    }
+
+    /// Adds these flags to a file or directory of any filesystem, which only root may do.
+    pub fn add_to(self, file: &File) -> std::io::Result<()> {
+        Ok(ioctl_setflags(file, ioctl_getflags(file)? | IFlags::from_bits_retain(self.bits()))?)
+    }
+
+    /// Checks a change that only adds: bytes at the end of a file, or a name in a directory.
+    pub fn permit_addition(self) -> Result<(), MetadataError> {
+        Self { append_only: false, ..self }.permit_change()
+    }
+
+    /// Checks any other change.
+    pub fn permit_change(self) -> Result<(), MetadataError> {
+        if self.is_empty() { Ok(()) } else { Err(MetadataError::NotPermitted(Self::REASON)) }
+    }
+}
+
+fn key(ino: Ino) -> Vec<u8> {
+    keys::under(keys::XATTR, ino, InodeFlags::ATTRIBUTE.as_bytes())
+}
+
+impl Tx<'_> {
+    /// Returns the flags that restrict this transaction.
+    #[inline]
+    pub(super) fn flags(&self, ino: Ino, inode: &InodeRecord) -> Result<InodeFlags, MetadataError> {
+        if !inode.has_xattrs || OVERRIDDEN.get() {
+            return Ok(InodeFlags::default());
+        }
+        Ok(InodeFlags::from_letters(&self.inner.get(&key(ino))?.unwrap_or_default()))
+    }
+}
+
+impl Namespace {
+    pub(crate) fn flags(&self, ino: Ino) -> Result<InodeFlags, MetadataError> {
+        Ok(InodeFlags::from_letters(&self.tree_row(&key(ino))?.unwrap_or_default()))
+    }
+
+    /// Checks ahead of time that flags allow removing or replacing a name, or creating it if it
+    /// does not exist.
+    pub(crate) fn permit_entry_change(
+        &self,
+        parent: Ino,
+        name: &Name,
+    ) -> Result<(), MetadataError> {
+        match self.lookup(parent, name) {
+            Err(MetadataError::NotFound) => self.flags(parent)?.permit_addition(),
+            entry => {
+                self.flags(parent)?.permit_change()?;
+                self.flags(entry?.ino)?.permit_change()
+            }
+        }
+    }
+}
