@@ -1,5 +1,6 @@
 //! Real applications running on a mount.
 
+mod guides;
 mod packages;
 mod postgres;
 mod programs;

@@ -1,0 +1,180 @@
+//! Follows the laptop, server and NAS guides from a plain folder to its recovery.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FlockOperation, flock};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::support::{
+    Entry, PATIENCE, S3Server, Sshd, World, detach, difference, run, snapshot, wait_until,
+};
+
+/// The `tested` blocks of a guide that have yet to run, and the folder that they protect.
+struct Guide<'w> {
+    world: &'w World,
+    blocks: VecDeque<String>,
+    folder: &'static str,
+}
+
+impl<'w> Guide<'w> {
+    /// Fills `folder` with files, and replaces the page's example addresses by those of the test.
+    fn new(
+        world: &'w World,
+        page: &str,
+        folder: &'static str,
+        addresses: &[(&str, String)],
+    ) -> Self {
+        world.make_sample_tree(&world.path(folder).join("holiday"));
+        let mut page = page.replace("cairn adopt ", "cairn adopt --yes ");
+        // All of a test's directories are on one disk, so each needs a named failure domain.
+        for disk in ["usb", "disk-b", "disk-c", "disk-d"] {
+            world.make_dir(&format!("mnt/{disk}"));
+            page = page.replace(&format!("?id={disk}"), &format!("?domain={disk}&id={disk}"));
+        }
+        for top in ["mnt", "srv"] {
+            page = page.replace(&format!("/{top}/"), &format!("\0{top}/"));
+        }
+        page = page.replace('\0', &world.text(""));
+        for (example, actual) in addresses {
+            page = page.replace(example, actual);
+        }
+        let blocks: VecDeque<String> = page
+            .split("<!-- tested -->\n```sh\n")
+            .skip(1)
+            .map(|rest| rest.split_once("```").unwrap().0.to_owned())
+            .collect();
+        for line in blocks.iter().flat_map(|block| block.lines()) {
+            assert!(!line.contains("://") || line.contains("127.0.0.1"), "not replaced: {line}");
+        }
+        Self { world, blocks, folder }
+    }
+
+    fn path(&self) -> PathBuf {
+        self.world.path(self.folder)
+    }
+
+    /// Runs the next block, which must contain `expected`.
+    #[track_caller]
+    fn step(&mut self, expected: &str) {
+        let block = self.blocks.pop_front().unwrap();
+        assert!(block.contains(expected), "{block}");
+        let bin = Path::new(env!("CARGO_BIN_EXE_cairn")).parent().unwrap();
+        let mut command = self.world.command("bash");
+        command
+            .args(["-euxc", &block])
+            .env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()))
+            .env("CAIRN_PASSPHRASE", "what the reader would type")
+            .env_remove("XDG_STATE_HOME");
+        run(command, PATIENCE * 3).ok();
+    }
+
+    #[track_caller]
+    fn wait_for_ok(&self) {
+        wait_until("the state is ok", || {
+            self.world.cairn(&["sync", self.folder]).code == 0
+                && self.world.cairn(&["status", self.folder, "--check"]).code == 0
+        });
+    }
+
+    /// Kills the daemon, and deletes the mountpoint and all local state.
+    fn lose_machine(&self) {
+        let arguments = ["--only-values", "-n", "user.cairn.volume", self.folder];
+        let volume = PathBuf::from(self.world.run_ok("getfattr", &arguments).trim());
+        let lock = fs::File::open(volume.join("lock")).unwrap();
+        let holder = std::io::read_to_string(&lock).unwrap();
+        let pid = holder.split_whitespace().next().unwrap().parse().unwrap();
+        kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
+        wait_until("the daemon is gone", || {
+            flock(&lock, FlockOperation::NonBlockingLockShared).is_ok()
+        });
+        detach(&self.path());
+        fs::remove_dir(self.path()).unwrap();
+        fs::remove_dir_all(volume).unwrap();
+        self.world.run_ok("rm", &["-rf", ".local"]);
+    }
+
+    fn files(&self) -> BTreeMap<PathBuf, Entry> {
+        snapshot(&self.path().join("holiday"))
+    }
+
+    #[track_caller]
+    fn assert_files(&self, expected: &BTreeMap<PathBuf, Entry>) {
+        assert_eq!(difference(expected, &self.files()), Vec::<String>::new());
+    }
+
+    fn finish(self) {
+        assert!(self.blocks.is_empty(), "not run: {:?}", self.blocks);
+        self.wait_for_ok();
+        self.world.cairn_ok(&["umount", self.folder]);
+    }
+}
+
+impl Drop for Guide<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.world.cairn(&["status", self.folder, "--verbose"]).stdout);
+        }
+        detach(&self.path());
+    }
+}
+
+#[test]
+fn laptop_guide_ends_in_a_recovery() {
+    let Some(world) = World::mountable("guides::laptop") else { return };
+    let page = include_str!("../../../src/docs/guide/laptop.md");
+    let mut guide = Guide::new(&world, page, "Pictures", &[]);
+    let files = guide.files();
+    guide.step("cairn adopt");
+    fs::remove_dir_all(guide.path().join("holiday")).unwrap();
+    guide.step("cairn restore");
+    guide.assert_files(&files);
+    guide.step("cairn schedule add");
+    guide.step("cairn backend eject");
+
+    guide.lose_machine();
+    guide.step("cairn recover");
+    guide.assert_files(&files);
+    guide.finish();
+}
+
+#[test]
+fn server_guide_ends_in_a_recovery() {
+    let Some(world) = World::mountable("guides::server") else { return };
+    let Some(server) = S3Server::start(&world, "guides::server") else { return };
+    let page = include_str!("../../../src/docs/guide/server.md");
+    let example = "s3://my-bucket/data?region=eu-central-1&auth=file:/etc/cairn/s3.keys";
+    let mut guide = Guide::new(&world, page, "srv/data", &[(example, server.url("data", ""))]);
+    let files = guide.files();
+    guide.step("cairn adopt");
+    fs::write(guide.path().join("later"), "later").unwrap();
+    guide.wait_for_ok();
+
+    guide.lose_machine();
+    guide.step("cairn recover");
+    guide.assert_files(&files);
+    assert_eq!(fs::read(guide.path().join("later")).unwrap(), b"later");
+    guide.finish();
+}
+
+#[test]
+fn nas_guide_ends_in_a_recovery() {
+    let Some(world) = World::mountable("guides::nas") else { return };
+    let Some(server) = Sshd::start(&world, "guides::nas") else { return };
+    let page = include_str!("../../../src/docs/guide/nas.md");
+    let offsite = format!("{}&domain=offsite&", server.url("offsite"));
+    let mut guide =
+        Guide::new(&world, page, "srv/share", &[("sftp://me@offsite/~/share?", offsite)]);
+    let files = guide.files();
+    guide.step("cairn adopt");
+    guide.step("cairn backend replace");
+    guide.wait_for_ok();
+
+    guide.lose_machine();
+    world.run_ok("rm", &["-r", "mnt/disk-b", "mnt/disk-c"]);
+    guide.step("cairn recover");
+    guide.assert_files(&files);
+    guide.step("cairn backend add");
+    guide.finish();
+}
