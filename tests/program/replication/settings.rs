@@ -6,7 +6,7 @@ use reqwest::Method;
 use serde_json::json;
 
 use crate::http::api::changed;
-use crate::support::{HttpMount, World, token, wait_until};
+use crate::support::{HttpMount, S3Server, World, token, wait_until};
 
 #[test]
 fn settings_apply_immediately_and_persist() {
@@ -151,7 +151,6 @@ fn backend_settings_change_while_in_use() {
     assert_eq!(volume.cairn(&["config", "show"]).ok().stdout, before);
     // A backend known to be offline can be reconfigured, and keeps its settings when it returns.
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
-    set(&["priority=7"]).fails(1, &["Nothing was changed"]);
     volume.cairn(&["config", "set", "replication.probe_interval_s=1"]).ok();
     wait_until("the backend is reported down", || at("b")["state"] == "down");
     set(&["priority=7"]).ok();
@@ -162,4 +161,20 @@ fn backend_settings_change_while_in_use() {
     assert!(text.contains("price_gb_month=1000&priority=7"), "{text}");
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("third")).unwrap(), vec![9; 300_000]);
+}
+
+#[test]
+fn setting_that_breaks_a_working_backend_changes_nothing() {
+    let test = "settings::breaking";
+    let Some(world) = World::mountable(test) else { return };
+    let Some(server) = S3Server::start(&world, test) else { return };
+    let volume = world.volume_on(&[server.url("data", "&id=b")], "min=2,target=2");
+    let mount = volume.mount();
+    wait_until("the backend is up", || volume.status()["backends"][1]["state"] == "up");
+    let before = volume.cairn(&["config", "show"]).ok().stdout;
+    let missing = format!("auth=file:{}", world.path("no-keys").display());
+    volume.cairn(&["backend", "set", "b", &missing]).fails(1, &["Nothing was changed"]);
+    assert_eq!(volume.cairn(&["config", "show"]).ok().stdout, before);
+    fs::write(mount.path("file"), b"data").unwrap();
+    volume.cairn(&["sync"]).ok();
 }
