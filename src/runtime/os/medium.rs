@@ -46,6 +46,12 @@ impl Medium {
     }
 }
 
+/// Returns whether a disk such as `sdb` is attached by USB.
+pub(crate) fn is_usb_disk(name: &str) -> bool {
+    let entry = Path::new("/sys/class/block").join(name).canonicalize();
+    entry.is_ok_and(|entry| entry.iter().any(|part| part.as_encoded_bytes().starts_with(b"usb")))
+}
+
 /// Returns the disks below a block device's entry in sysfs, or `None` if there is no such entry.
 fn disks_below(entry: &Path) -> Option<BTreeSet<String>> {
     let mut entry = entry.canonicalize().ok()?;

@@ -1,0 +1,125 @@
+//! Finds the processes that use a directory tree, through `/proc`.
+//!
+//! Only the processes that this user may inspect are seen, and they come and go during the scan, so
+//! an entry that cannot be read is skipped.
+
+use std::fmt;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use crate::types::printable;
+
+/// The most uses that a scan returns, apart from those for writing.
+const MAX_USES: usize = 4096;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum UseKind {
+    /// Open for writing, or in a shared mapping that is writable.
+    Writing,
+    /// The subject of an inotify watch.
+    Watching,
+    Reading,
+    WorkingDirectory,
+}
+
+/// One process's use of one path.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FileUse {
+    pub kind: UseKind,
+    pub pid: u32,
+    pub program: String,
+    pub path: PathBuf,
+}
+
+impl fmt::Display for FileUse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verb = match self.kind {
+            UseKind::Writing => "is writing to",
+            UseKind::Watching => "is watching",
+            UseKind::Reading => "is reading",
+            UseKind::WorkingDirectory => "has its working directory in",
+        };
+        let path = printable(&self.path.to_string_lossy());
+        write!(f, "{} (process {}) {verb} {path}", printable(&self.program), self.pid)
+    }
+}
+
+struct Process {
+    pid: u32,
+    dir: PathBuf,
+}
+
+impl Process {
+    fn others() -> impl Iterator<Item = Self> {
+        fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
+            let pid = entry.file_name().to_str()?.parse().ok()?;
+            (pid != std::process::id()).then(|| Self { pid, dir: entry.path() })
+        })
+    }
+
+    fn text(&self, name: impl AsRef<Path>) -> String {
+        String::from_utf8_lossy(&fs::read(self.dir.join(name)).unwrap_or_default()).into_owned()
+    }
+
+    /// Returns each descriptor's entry, with the path that it refers to.
+    fn descriptors(&self) -> impl Iterator<Item = (fs::DirEntry, PathBuf)> {
+        let entries = fs::read_dir(self.dir.join("fd")).into_iter().flatten().flatten();
+        entries.filter_map(|entry| fs::read_link(entry.path()).ok().map(|path| (entry, path)))
+    }
+
+    fn using(&self, kind: UseKind, path: PathBuf) -> FileUse {
+        FileUse { kind, pid: self.pid, program: self.text("comm").trim_end().to_owned(), path }
+    }
+
+    fn uses_below(&self, top: &Path) -> Vec<FileUse> {
+        let kind = |writes| if writes { UseKind::Writing } else { UseKind::Reading };
+        let mut uses = Vec::new();
+        for (entry, path) in self.descriptors().filter(|(_, path)| path.starts_with(top)) {
+            // The mode of the link is the access mode of the descriptor.
+            let writes = entry.metadata().is_ok_and(|link| link.mode() & 0o200 != 0);
+            uses.push(self.using(kind(writes), path));
+        }
+        for line in self.text("maps").lines() {
+            let path = Path::new(line.find('/').map_or("", |at| &line[at..]));
+            if path.starts_with(top) {
+                let access = line.split(' ').nth(1).unwrap_or_default();
+                let writes = access.contains('w') && access.ends_with('s');
+                uses.push(self.using(kind(writes), path.to_owned()));
+            }
+        }
+        let directory = fs::read_link(self.dir.join("cwd")).ok().filter(|at| at.starts_with(top));
+        uses.extend(directory.map(|path| self.using(UseKind::WorkingDirectory, path)));
+        uses
+    }
+}
+
+/// Returns how other processes use the canonical path `top` and the files below it, writers first.
+/// It does not access `top`.
+pub(crate) fn uses_below(top: &Path) -> Vec<FileUse> {
+    let mut uses = Vec::new();
+    for found in Process::others().flat_map(|process| process.uses_below(top)) {
+        if found.kind == UseKind::Writing || uses.len() < MAX_USES {
+            uses.push(found);
+        }
+    }
+    uses.sort();
+    uses.dedup();
+    uses
+}
+
+/// Returns the processes that have an inotify watch on `directory`.
+pub(crate) fn watchers_of(directory: &Path) -> std::io::Result<Vec<FileUse>> {
+    let found = fs::metadata(directory)?;
+    // The kernel's own encoding of a device number.
+    let device = rustix::fs::major(found.dev()) << 20 | rustix::fs::minor(found.dev());
+    let watch = format!(" ino:{:x} sdev:{device:x} ", found.ino());
+    let watches = |process: &Process| {
+        process.descriptors().any(|(entry, path)| {
+            path.as_os_str() == "anon_inode:inotify"
+                && process.text(Path::new("fdinfo").join(entry.file_name())).contains(&watch)
+        })
+    };
+    let watchers = Process::others().filter(watches);
+    Ok(watchers.map(|process| process.using(UseKind::Watching, directory.to_owned())).collect())
+}
