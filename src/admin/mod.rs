@@ -4,6 +4,7 @@
 //! table, where [`dispatch`] finds it. The same code serves the control socket, HTTP and offline
 //! commands.
 
+pub(crate) mod adopt;
 pub(crate) mod as_user;
 pub(crate) mod backend;
 pub(crate) mod backup;

@@ -4,6 +4,7 @@
 //! no process holds it. Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 degraded
 //! (fewer copies than required), 5 busy, 6 damaged.
 
+mod adopt;
 mod args;
 mod backend;
 mod backup;

@@ -68,6 +68,10 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
+    /// Protect an existing folder: turn it into a mount at the same path.
+    Adopt(super::adopt::command::Adopt),
+    /// Turn a mount into a plain folder again.
+    Leave(super::adopt::leave::Leave),
     /// Create a volume.
     Init(Init),
     /// Mount a volume and wait until it is ready.
@@ -366,13 +370,15 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
         }
     }
     let output = Output::new(arguments.json);
-    match arguments.verb {
+    let done = match arguments.verb {
+        Verb::Adopt(request) => super::adopt::command::adopt(&request, &output),
+        Verb::Leave(request) => super::adopt::leave::leave(&request, &output),
         Verb::Init(init) => super::volume::setup::init(&init, &output),
         Verb::Mount(request) => {
             super::mount::command::mount(&request, level, arguments.log_format, &output)
         }
         Verb::Umount { target, timeout, force, volume } => {
-            super::mount::command::umount(target, volume, timeout, force, &output)
+            super::mount::unmount::umount(target, volume, timeout, force, &output)
         }
         Verb::Status { target, check, verbose } => {
             super::status::command::status(target, check, verbose, &output)
@@ -436,5 +442,6 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
             super::help::generate::version(&output);
             Ok(())
         }
-    }
+    };
+    done.map_err(|failure| output.failure(&failure))
 }

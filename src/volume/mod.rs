@@ -32,6 +32,9 @@
 //! | `schedules.json` | history of the scheduled runs |
 //! | `tokens.json` | digests of the API tokens |
 //! | `disabled.json` | schedules, hooks and tokens that a recovery has not enabled |
+//! | `adopting`, `left` | markers of `cairn adopt` and `cairn leave`, with the folder's path |
+//! | `move.db` | the files that either of them still has to move |
+//! | `hidden.json` | count of the files that the mount hides |
 //! | `daemon.log` | the daemon's log |
 
 pub(crate) mod backend;
@@ -47,6 +50,7 @@ pub(crate) mod follow;
 mod handle;
 pub(crate) mod identity;
 pub(crate) mod lookup;
+pub(crate) mod mountpoint;
 pub(crate) mod open;
 mod options;
 pub(crate) mod rebuild;

@@ -13,6 +13,7 @@ use super::backend::disks::DiskWatcher;
 use super::folder_owner::FolderOwner;
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
+use super::mountpoint::transition::Transition;
 use super::options::VolumeMode;
 use super::rebuild;
 use super::schedule_log::ScheduleLog;
@@ -80,6 +81,9 @@ impl Volume {
         shutdown: Shutdown,
     ) -> Result<Self, Failure> {
         let (identity, handover) = (Identity::load(dir)?, start.handover());
+        if start.intent.writes() {
+            Transition::Left.refuse(dir)?;
+        }
         let mut folder_owner = None;
         let (lock, bridge) = if let Some(open) = handover {
             open.namespace.forget_strictest();

@@ -30,6 +30,12 @@ pub(crate) struct Mount {
     pub local: Local,
     #[command(flatten)]
     pub http: Http,
+    /// Mount the volume that was last mounted on this directory, even if the default volume exists.
+    #[arg(long)]
+    pub remembered: bool,
+    /// Create the mountpoint if it does not exist.
+    #[arg(long)]
+    pub mkdir: bool,
     /// Stay in the foreground.
     #[arg(long, short = 'f')]
     pub foreground: bool,

@@ -12,7 +12,10 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Everyday",
-        &["init", "mount", "umount", "status", "doctor", "info", "sync", "cid", "open", "events"],
+        &[
+            "adopt", "leave", "init", "mount", "umount", "status", "doctor", "info", "sync", "cid",
+            "open", "events",
+        ],
     ),
     (
         "Backends",

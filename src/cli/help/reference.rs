@@ -16,6 +16,8 @@ const INTRODUCTION: &str = "\
 `cairn help COMMAND` and `man cairn-COMMAND` show the same text. `ls` and `list`, `rm` and `remove`,
 and `umount` and `unmount` are interchangeable.
 
+INDEX
+
 ## Naming the volume
 
 A command uses the first of these that applies:
@@ -24,7 +26,8 @@ A command uses the first of these that applies:
    a mountpoint or a path in a mount. If both are given, they must name the same volume.
 2. `$CAIRN_VOLUME`.
 3. The mount that holds the working directory. `init`, `mount` and `recover` skip this step.
-4. `$XDG_DATA_HOME/cairn/default`, normally `~/.local/share/cairn/default`.
+4. `$XDG_DATA_HOME/cairn/default`, normally `~/.local/share/cairn/default`. If that does not exist,
+   `mount` uses the volume that was last mounted on its mountpoint.
 
 A command that takes a path finds the volume from the path. With `--volume`, the path starts at the
 volume's root, so the volume need not be mounted. A leading `~` is expanded even if it is quoted.
@@ -110,7 +113,13 @@ fn describe(command: &Command, level: usize, page: &mut Vec<String>) {
 fn page() -> String {
     let mut root = command();
     root.build();
-    let mut page = vec![INTRODUCTION.trim_end().to_owned(), "## Global options".into()];
+    let index = GROUPS.map(|(title, names)| {
+        let links: Vec<_> = names.iter().map(|name| format!("[{name}](#cairn-{name})")).collect();
+        format!("| {title} | {} |", links.join(" · "))
+    });
+    let index = format!("| Group | Commands |\n|---|---|\n{}", index.join("\n"));
+    let mut page =
+        vec![INTRODUCTION.trim_end().replace("INDEX", &index), "## Global options".into()];
     page.extend(argument_table(root.get_arguments()));
     page.extend(notes(EXAMPLES).into_iter().take(1));
     page.push("## Exit codes".into());

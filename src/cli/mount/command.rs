@@ -1,4 +1,4 @@
-//! `cairn mount` and `cairn umount`.
+//! `cairn mount`.
 //!
 //! A background mount spawns this program again with `--foreground`. The child reports notices, and
 //! then success or failure, to the parent through the `ready` pipe.
@@ -13,39 +13,37 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
+use super::choice::Choice;
 use super::options::Options;
 use super::sharing::{prepare_shared, sharing_of};
+use super::warnings::{warn_if_not_empty, warn_of_shared_devices, warn_of_unmet_policy};
 use crate::admin::backend::membership::add_to_unmounted;
 use crate::backends::encryption::passphrase::BACKEND_VARIABLE;
 use crate::cli::args::mount::Mount;
-use crate::cli::client::{Target, is_same_directory, mounts, volume_not_found};
+use crate::cli::client::{Target, mounts};
 use crate::cli::key::plaintext::warn_of_plaintext;
 use crate::cli::key::setup::ensure_keys;
 use crate::cli::output::{Output, print_stderr, shown};
-use crate::cli::volume::setup::{create_options, volume_dir};
-use crate::config::{Config, LocalChange, LocalRole};
+use crate::cli::volume::setup::create_options;
+use crate::config::{Config, LocalChange};
 use crate::daemon::{MountRequest, Sharing, log_file, run_mount_with};
 use crate::fuse::MountOptions;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
-use crate::protocol::operations::status::report::ListBackends;
-use crate::protocol::operations::status::volume::Location;
-use crate::protocol::request::{Message, decode};
+use crate::protocol::operations::daemon::Remount;
+use crate::protocol::request::Message;
 use crate::protocol::socket::send;
 use crate::runtime::Shutdown;
 use crate::runtime::Worker;
 use crate::telemetry::{LogFormat, init_logging};
-use crate::types::{BackendId, printable};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::{Identity, Lock};
+use crate::volume::mountpoint::hidden::HiddenFiles;
+use crate::volume::mountpoint::transition::Transition;
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{Volume, VolumeMode, check_local};
 
 /// How long a remount retries while files are open for writing.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an unmount waits for the daemon to exit.
-const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
-
 /// Prefix of an informational line in the `ready` pipe, after which the parent keeps waiting.
 const NOTICE: &str = "notice";
 /// Encodes a newline within a message in the `ready` pipe.
@@ -56,34 +54,6 @@ const LINE_BREAK: &str = "\u{1f}";
 struct Mounted {
     mountpoint: String,
     volume: String,
-}
-
-/// The output of `cairn umount`.
-#[derive(Serialize)]
-#[serde(untagged)]
-enum UnmountOutcome {
-    Unmounted(Unmounted),
-    /// The daemon was dead, so its mount was only detached.
-    Detached {
-        mountpoint: String,
-        pending: u64,
-        checkpoint: Option<u64>,
-    },
-}
-
-impl UnmountOutcome {
-    fn describe(&self, volume: &Path) -> String {
-        match self {
-            Self::Unmounted(Unmounted { mountpoint: Some(at), .. }) => {
-                format!("Unmounted {}.", printable(at))
-            }
-            Self::Unmounted(_) => format!("Stopped serving {}.", shown(volume)),
-            Self::Detached { mountpoint, .. } => format!(
-                "Unmounted {}. Its daemon had already exited; the next mount resumes its work.",
-                printable(mountpoint)
-            ),
-        }
-    }
 }
 
 fn usage(text: impl Into<String>) -> Failure {
@@ -126,7 +96,6 @@ fn mount_with_options(
     if options.remount {
         return remount(request, &options);
     }
-    let dir = volume_dir(request.volume.as_ref().or(options.volume.as_ref()))?;
     let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
     let sharing = sharing_of(request, &options)?;
     let mode = VolumeMode {
@@ -136,7 +105,16 @@ fn mount_with_options(
         ..VolumeMode::default()
     };
     crate::fuse::clear_dead(&mountpoint).map_err(failed)?;
+    if request.mkdir {
+        std::fs::create_dir_all(&mountpoint).map_err(cannot("create", &mountpoint))?;
+    }
+    let choice = Choice::of(request, &options, &mountpoint)?;
+    let dir = choice.volume.clone();
+    output.set_volume(&dir);
     check_mountpoint(&dir, &mountpoint)?;
+    if !mode.read_only && Identity::exists(&dir) {
+        Transition::Adopting.refuse(&dir)?;
+    }
     let intent = match (mode.read_only, request.take_over || options.take_over) {
         (true, _) => Intent::Follow,
         (false, true) => Intent::TakeOver,
@@ -146,10 +124,13 @@ fn mount_with_options(
         StartOptions { notify: notifier(request.ready.clone()), ..StartOptions::new(intent) };
     prepare(&dir, (request, &options), (&sharing, &start))?;
     if request.ready.is_none() && !options.nonempty {
-        warn_if_not_empty(&mountpoint);
+        warn_if_not_empty(&mountpoint, &dir);
     }
     if !request.foreground {
         spawn(&dir, &mountpoint, request, level, format)?;
+        if !mode.read_only {
+            choice.remember_at(&mountpoint);
+        }
         let mounted = Mounted {
             mountpoint: mountpoint.display().to_string(),
             volume: dir.display().to_string(),
@@ -162,11 +143,20 @@ fn mount_with_options(
         if !mode.read_only && (!request.quiet || !request.backends.is_empty()) {
             warn_of_shared_devices(&dir);
         }
+        if !mode.read_only && !request.quiet {
+            warn_of_unmet_policy(&dir, output);
+        }
         return Ok(());
     }
     let (config, _) = Config::load(&dir).map_err(|e| usage(e.to_string()))?;
     let filter = level.unwrap_or(&config.log.level);
     init_logging(filter, format.unwrap_or(config.log.format)).map_err(usage)?;
+    if request.ready.is_none() && !mode.read_only {
+        choice.remember_at(&mountpoint);
+    }
+    if let Err(error) = HiddenFiles::record(&dir, &mountpoint, options.nonempty) {
+        tracing::warn!(%error, "cannot record the files that the mount hides");
+    }
     let kernel = MountOptions {
         allow_other: options.allow_other.unwrap_or_else(|| rustix::process::geteuid().is_root()),
         kernel_options: options.kernel,
@@ -199,52 +189,6 @@ pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<(), F
     Err(failed(format!("cannot mount on {}: {reason}", mountpoint.display())))
 }
 
-fn warn_if_not_empty(mountpoint: &Path) {
-    if std::fs::read_dir(mountpoint).is_ok_and(|mut entries| entries.next().is_some()) {
-        print_stderr(format_args!(
-            "cairn: warning: {} is not empty; the mount hides its files until it is unmounted \
-             (-o nonempty turns this warning off)",
-            mountpoint.display()
-        ));
-    }
-}
-
-/// Warns about backends that share a failure domain. The daemon itself warns about those on the
-/// volume's disk.
-fn warn_of_shared_devices(dir: &Path) {
-    // The mount has succeeded, so a daemon that does not respond only costs the warning.
-    let response = Message::new(&ListBackends {})
-        .ok()
-        .and_then(|message| send(dir, &message, &mut |_| {}, &mut |_| true));
-    let Some(Ok(mut locations)) = response.map(|value| decode::<Vec<Location>>(value?)) else {
-        return;
-    };
-    if Config::load(dir).is_ok_and(|(config, _)| config.store.role == LocalRole::Cache) {
-        locations.retain(|location| location.id != BackendId::local().as_str());
-    }
-    for (index, location) in locations.iter().enumerate() {
-        let Some(domain) = &location.domain else { continue };
-        let Some(twin) = locations[..index].iter().find(|other| other.domain == location.domain)
-        else {
-            continue;
-        };
-        let is_device = domain.starts_with("device:");
-        if is_device && twin.id == BackendId::local().as_str() {
-            continue;
-        }
-        let (shared, other) = if is_device {
-            ("on the same device", "on another disk")
-        } else {
-            ("in the same failure domain", "elsewhere")
-        };
-        print_stderr(format_args!(
-            "cairn: warning: backend \"{}\" is {shared} as \"{}\", so their copies count as one; \
-             add a backend {other} with `cairn backend add`",
-            location.id, twin.id
-        ));
-    }
-}
-
 pub(crate) fn missing_volume(dir: &Path) -> Failure {
     let text = format!(
         "{} is not a cairn volume\nhint: if its disk is not mounted, mount it; if it is lost, \
@@ -272,6 +216,22 @@ pub(crate) fn mount_read_only(
     let request =
         Mount { mountpoint, volume, read_only: true, must_exist: true, ..Mount::default() };
     mount(&request, Some("error"), None, output)
+}
+
+/// Mounts an existing volume in the background, and prints only warnings.
+pub(crate) fn mount_existing(
+    volume: &Path,
+    mountpoint: &Path,
+    output: &Output,
+) -> Result<(), Failure> {
+    let request = Mount {
+        mountpoint: mountpoint.to_owned(),
+        volume: Some(volume.to_owned()),
+        must_exist: true,
+        quiet: true,
+        ..Mount::default()
+    };
+    mount(&request, None, None, output)
 }
 
 /// Encodes newlines, because the `ready` pipe carries one message per line.
@@ -390,7 +350,7 @@ fn prepare_volume(
         let spec =
             crate::backends::BackendSpec::parse(url, &[]).map_err(|e| usage(e.to_string()))?;
         match config.backends.iter().find(|known| known.is_same_backend(&spec)) {
-            Some(known) if known.url == spec.url => {}
+            Some(known) if known.url == spec.url || known.unpinned().url == spec.url => {}
             Some(known) => (start.notify)(&format!(
                 "{} is already attached as backend \"{}\"; keeping its settings",
                 spec.url, known.id
@@ -517,75 +477,4 @@ fn spawn(
         }
         ended = child.try_wait().map_err(failed)?;
     }
-}
-
-/// Returns the directory of the volume to unmount. As with umount(8), a path below the mountpoint
-/// is refused.
-fn volume_to_unmount(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<PathBuf, Failure> {
-    if let Some(path) = &path {
-        let is_root = |path: &Path| {
-            Target::try_of_path(path)
-                .is_ok_and(|found| found.is_some_and(|(_, inner)| inner.is_empty()))
-        };
-        if !is_root(path) && !path.canonicalize().is_ok_and(|path| is_root(&path)) {
-            if !Identity::exists(path) {
-                return Err(volume_not_found(&format!("{} is not a cairn mount", path.display())));
-            }
-            // A volume directory inside another mount does not stand for that mount.
-            if volume.is_none() {
-                return Ok(Target::of_volume(Some(path.clone()))?.volume().to_owned());
-            }
-        }
-    }
-    Ok(Target::of_volume_or_path(path, volume)?.volume().to_owned())
-}
-
-pub(crate) fn umount(
-    target: Option<PathBuf>,
-    volume: Option<PathBuf>,
-    timeout: Option<Duration>,
-    force: bool,
-    output: &Output,
-) -> Result<(), Failure> {
-    let dir = volume_to_unmount(target, volume)?;
-    // Rounded up, because a timeout of 0 does not wait at all.
-    let timeout_s =
-        timeout.map(|time| time.as_secs().saturating_add((time.subsec_nanos() > 0).into()));
-    let mut bar = output.progress();
-    let message = Message::new(&Unmount { force, timeout_s })?;
-    let response = send(&dir, &message, &mut |report| bar.show(&report), &mut |_| true);
-    bar.clear();
-    let outcome = if let Some(response) = response {
-        UnmountOutcome::Unmounted(decode(response?)?)
-    } else {
-        // The daemon is dead: its mount, if any, only needs to be detached.
-        let dead = mounts().into_iter().find(|mount| is_same_directory(&mount.volume, &dir));
-        let Some(dead) = dead else {
-            return Err(Failure::new(
-                ErrorCode::NotFound,
-                format!("the volume {} is not mounted", dir.display()),
-            ));
-        };
-        crate::fuse::unmount(&dead.mountpoint, true).map_err(failed)?;
-        UnmountOutcome::Detached {
-            mountpoint: dead.mountpoint.display().to_string(),
-            pending: 0,
-            checkpoint: None,
-        }
-    };
-    let (start, pause) = (Instant::now(), Shutdown::default());
-    while Lock::is_held(&dir) {
-        if start.elapsed() > UMOUNT_DEADLINE || pause.wait(Duration::from_millis(20)) {
-            return Err(Failure::new(
-                ErrorCode::Busy,
-                "the volume is unmounted, but the daemon is still writing; see daemon.log in the \
-                 volume",
-            ));
-        }
-    }
-    output.sentence(&outcome, &outcome.describe(&dir));
-    if let UnmountOutcome::Unmounted(Unmounted { note: Some(note), .. }) = &outcome {
-        output.note(note);
-    }
-    Ok(())
 }

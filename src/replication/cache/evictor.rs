@@ -31,7 +31,7 @@ use crate::replication::machine::{Content, Dirty};
 use crate::replication::replicator::Replicator;
 use crate::replication::shared::Shared;
 use crate::runtime::{Cancel, failpoint};
-use crate::store::{CollectReport, LocalStore, Location, Staging, StoreError};
+use crate::store::{CollectReport, Collection, LocalStore, Location, Staging, StoreError};
 use crate::telemetry;
 use crate::types::{BackendId, Cid, SegmentId, Timestamp, cid};
 
@@ -231,6 +231,62 @@ impl Evictor {
         }
     }
 
+    /// Drops the blocks of contents that have a complete copy outside the volume, if a backend
+    /// confirms that it has them too. Contents without a replica keep the blocks that they share.
+    pub(crate) fn discard(&self, roots: &HashSet<Cid>) -> Result<(), ReplicationError> {
+        let shared = &self.shared;
+        if roots.is_empty() || !shared.registry.is_local_cache() {
+            return Ok(());
+        }
+        let _exclusive = self.suspended.lock();
+        self.store.sync_kept()?;
+        let holders = |_: &Cid, record: &ContentRecord| {
+            record.good_copies().map(|copy| copy.backend.clone()).collect()
+        };
+        let mut confirmed = self.confirm(roots, holders)?;
+        confirmed.retain(|_, backends| !backends.is_empty());
+        let mut left: Vec<Cid> = confirmed.into_keys().collect();
+        while let Some(collection) = self.store.begin_collection() {
+            let mut victims = HashSet::new();
+            let kept = self.mark(|_, record| record.good_copies().next().is_none())?;
+            while victims.len() < BLOCKS_MAX
+                && let Some(root) = left.pop()
+            {
+                let mut held = self.held(&root)?;
+                let is_partial = held.leaves.len() > BLOCKS_MAX;
+                held.leaves.retain(|(_, id)| !kept.contains(id));
+                victims.extend(held.leaves.iter().map(|(_, id)| *id));
+                if is_partial && !held.leaves.is_empty() {
+                    left.push(root);
+                    break;
+                }
+                victims
+                    .extend(held.nodes.iter().map(|(_, id)| *id).filter(|id| !kept.contains(id)));
+            }
+            let report = self.collect(collection, &|id| !victims.contains(id))?;
+            if !report.more && (left.is_empty() || report.blocks_removed == 0) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn collect(
+        &self,
+        collection: Collection<'_>,
+        is_kept: &dyn Fn(&Cid) -> bool,
+    ) -> Result<CollectReport, ReplicationError> {
+        let live = |id: &Cid| self.shared.is_stopped() || is_kept(id);
+        let mut persist = || {
+            let persisted = self.shared.namespace.engine().persist();
+            persisted.map_err(|e| StoreError::Index(e.to_string()))
+        };
+        let named = || staged_files(&self.shared.namespace);
+        let report = collection.run(&live, &named, &mut persist)?;
+        self.store.recount()?;
+        Ok(report)
+    }
+
     /// Returns whether any leaf of a content is cached. Eviction leaves its inner nodes.
     pub(crate) fn has_data(&self, root: &Cid) -> Result<bool, ReplicationError> {
         Ok(!self.held(root)?.leaves.is_empty())
@@ -288,7 +344,7 @@ impl Evictor {
         // A follower has no data of its own, and no other collector for the blocks of deleted files.
         let is_following = self.shared.registry.is_following();
         if !chosen.victims.is_empty() || is_following {
-            let mut mark = self.mark(&chosen.roots)?;
+            let mut mark = self.mark(|root, _| !chosen.roots.contains(root))?;
             if !is_following {
                 let allowed = self.decide(&chosen.roots)?;
                 failpoint::reach("replication.evict.decided");
@@ -300,14 +356,7 @@ impl Evictor {
             let is_kept = |id: &Cid| {
                 if is_following { mark.contains(id) } else { !chosen.victims.contains(id) }
             };
-            let live = |id: &Cid| self.shared.is_stopped() || is_kept(id);
-            let mut persist = || {
-                let persisted = self.shared.namespace.engine().persist();
-                persisted.map_err(|e| StoreError::Index(e.to_string()))
-            };
-            let named = || staged_files(&self.shared.namespace);
-            report = collection.run(&live, &named, &mut persist)?;
-            self.store.recount()?;
+            report = self.collect(collection, &is_kept)?;
         }
         telemetry::metrics().store_cache_evicted_bytes.inc_by(report.bytes_removed);
         *self.whole.lock() = chosen.partly && report.bytes_removed < chosen.bytes / 2;
@@ -442,8 +491,8 @@ impl Evictor {
         Ok(held)
     }
 
-    /// Marks every block reachable from the pins outside `chosen`.
-    fn mark(&self, chosen: &HashSet<Cid>) -> Result<Mark, ReplicationError> {
+    /// Marks every block reachable from the pins that stay.
+    fn mark(&self, stays: impl Fn(&Cid, &ContentRecord) -> bool) -> Result<Mark, ReplicationError> {
         let namespace = &self.shared.namespace;
         let stats = namespace.stats();
         let mut mark = Mark::new(stats.pins.saturating_add(stats.bytes >> 18));
@@ -454,7 +503,7 @@ impl Evictor {
         }
         let mut outcome = Ok(());
         namespace.each_content(&mut |root, record| {
-            if record.refs > 0 && !chosen.contains(root) {
+            if record.refs > 0 && stays(root, record) {
                 // A pin with no other replica must be marked completely, or the pass fails.
                 let elsewhere = record.good_copies().next().is_some();
                 let partial = elsewhere || self.shared.registry.is_following();
@@ -490,12 +539,25 @@ impl Evictor {
         let shared = &self.shared;
         let places = shared.machine.places();
         let moment = shared.machine.moment(&places);
+        let witnesses = |root: &Cid, record: &ContentRecord| {
+            let policy = shared.machine.policy_of(record);
+            (Content { root, record, policy: &policy }).witnesses(&moment)
+        };
+        Ok(shared.machine.may_evict(&self.confirm(roots, witnesses)?)?)
+    }
+
+    /// Asks the `holders` of each content, and returns those that confirm their replica.
+    fn confirm(
+        &self,
+        roots: &HashSet<Cid>,
+        holders: impl Fn(&Cid, &ContentRecord) -> Vec<BackendId>,
+    ) -> Result<HashMap<Cid, Vec<BackendId>>, ReplicationError> {
+        let shared = &self.shared;
         let mut witnesses: HashMap<BackendId, Vec<Cid>> = HashMap::new();
         let mut confirmed: HashMap<Cid, Vec<BackendId>> = HashMap::new();
         for root in roots {
             let Some(record) = shared.namespace.content(root)? else { continue };
-            let policy = shared.machine.policy_of(&record);
-            for id in (Content { root, record: &record, policy: &policy }).witnesses(&moment) {
+            for id in holders(root, &record) {
                 witnesses.entry(id).or_default().push(*root);
             }
             confirmed.insert(*root, Vec::new());
@@ -522,7 +584,7 @@ impl Evictor {
                 }
             }
         }
-        Ok(shared.machine.may_evict(&confirmed)?)
+        Ok(confirmed)
     }
 
     /// Requests verification of the oldest pins, so that a later pass can evict them.

@@ -10,7 +10,7 @@ use crate::support::{Volume, World, detach, skip, wait_until};
 pub(super) const MIB: usize = 1 << 20;
 
 /// A dedicated ext4 filesystem, unmounted on drop.
-pub(super) struct Disk {
+pub(crate) struct Disk {
     pub at: PathBuf,
 }
 
@@ -36,6 +36,20 @@ impl Disk {
                 None
             }
         }
+    }
+
+    /// Loses everything that has not reached the disk, and mounts the rest again.
+    pub fn cut_power(&self) {
+        // EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH.
+        let shut_down = "import fcntl, os, struct, sys\n\
+            disk = os.open(sys.argv[1], os.O_RDONLY)\n\
+            assert os.major(os.fstat(disk).st_dev) == 7 and os.path.ismount(sys.argv[1])\n\
+            fcntl.ioctl(disk, 0x8004587D, struct.pack('I', 2))";
+        // A copy gets a new loop device, even if another mount namespace still holds the old one.
+        let script = r#"python3 -c "$1" "$0" && umount -l "$0" && cp "$0.img" "$0.new" &&
+            mv "$0.new" "$0.img" && mount -o loop "$0.img" "$0""#;
+        let done = Command::new("sh").args(["-c", script]).arg(&self.at).arg(shut_down).output();
+        assert!(done.as_ref().unwrap().status.success(), "{done:?}");
     }
 
     pub fn free(&self) -> u64 {

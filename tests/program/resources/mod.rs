@@ -1,7 +1,7 @@
 //! Limits on disk space, memory and file descriptors, and the cost of an idle mount.
 
 mod descriptors;
-mod full_disk;
+pub(crate) mod full_disk;
 mod idle;
 mod memory;
 mod quota;

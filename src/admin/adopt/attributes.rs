@@ -1,0 +1,227 @@
+//! Everything about an inode but its bytes and names, read from and applied to either side.
+
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
+use std::path::Path;
+use std::sync::Arc;
+
+use rustix::fs::{AtFlags, CWD, FileType, IFlags, StatxFlags, Timespec, Timestamps, XattrFlags};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use super::folder::open_for_reading;
+use crate::metadata::InodeFlags;
+use crate::types::{FileKind, Ino, Name, Timestamp, acl};
+use crate::vfs::{SetAttr, Vfs, VfsError};
+
+/// `chattr +i` and `+a`. `statx` reports them in the same bits.
+const FLAGS: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
+/// The longest value of an extended attribute, and the longest list of names.
+const MAX_XATTR_BYTES: usize = 64 << 10;
+const SETUID_AND_SETGID: u32 = 0o6000;
+const KINDS: [(FileType, FileKind); 7] = [
+    (FileType::RegularFile, FileKind::File),
+    (FileType::Directory, FileKind::Directory),
+    (FileType::Symlink, FileKind::Symlink),
+    (FileType::Fifo, FileKind::Fifo),
+    (FileType::Socket, FileKind::Socket),
+    (FileType::CharacterDevice, FileKind::CharDevice),
+    (FileType::BlockDevice, FileKind::BlockDevice),
+];
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Attributes {
+    pub kind: FileKind,
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+    pub rdev: u32,
+    /// 0 unless it is a regular file.
+    pub size: u64,
+    pub atime: Timestamp,
+    pub mtime: Timestamp,
+    /// The target of a symbolic link.
+    pub target: Vec<u8>,
+    pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub flags: u32,
+}
+
+/// Returns whether a volume can store the extended attribute `name`.
+pub(super) fn is_storable(name: &[u8]) -> bool {
+    let namespaces: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
+    name == acl::ACCESS
+        || name == acl::DEFAULT
+        || namespaces.iter().any(|one| name.starts_with(one)) && !name.starts_with(b"user.cairn.")
+}
+
+pub(super) fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
+    let mut list = Vec::with_capacity(MAX_XATTR_BYTES);
+    match rustix::fs::llistxattr(path, rustix::buffer::spare_capacity(&mut list)) {
+        Ok(_) | Err(Errno::OPNOTSUPP) => {}
+        Err(error) => return Err(error.into()),
+    }
+    Ok(list.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect())
+}
+
+pub(super) fn flags_of(path: &Path) -> io::Result<u32> {
+    let found = rustix::fs::statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
+    Ok(found.stx_attributes.bits() as u32 & FLAGS.bits())
+}
+
+pub(super) fn set_flags(path: &Path, flags: u32) -> io::Result<()> {
+    if flags_of(path)? == flags {
+        return Ok(());
+    }
+    let file = open_for_reading(path)?;
+    let others = rustix::fs::ioctl_getflags(&file)?.difference(FLAGS);
+    Ok(rustix::fs::ioctl_setflags(&file, others | IFlags::from_bits_retain(flags))?)
+}
+
+pub(super) fn inode_flags(vfs: &Vfs, ino: Ino) -> Result<u32, VfsError> {
+    Ok(vfs.flags(ino)?.bits())
+}
+
+pub(super) fn set_inode_flags(vfs: &Vfs, ino: Ino, flags: u32) -> Result<(), VfsError> {
+    if inode_flags(vfs, ino)? == flags {
+        Ok(())
+    } else {
+        vfs.set_flags(ino, InodeFlags::from_bits(flags))
+    }
+}
+
+/// Lets the owner add and remove the entries of a plain directory.
+pub(super) fn make_writable(directory: &Path) -> io::Result<()> {
+    set_flags(directory, 0)?;
+    let found = fs::metadata(directory)?;
+    if found.mode() & 0o700 == 0o700 || found.uid() != rustix::process::geteuid().as_raw() {
+        return Ok(());
+    }
+    fs::set_permissions(directory, Permissions::from_mode(found.mode() & 0o7777 | 0o700))
+}
+
+impl Attributes {
+    pub fn of_plain(path: &Path) -> io::Result<Self> {
+        let found = fs::symlink_metadata(path)?;
+        let file_type = FileType::from_raw_mode(found.mode());
+        let (_, kind) = *KINDS.iter().find(|(one, _)| *one == file_type).ok_or(Errno::INVAL)?;
+        let mut xattrs = BTreeMap::new();
+        for name in xattr_names(path)?.into_iter().filter(|name| is_storable(name)) {
+            let mut value = vec![0; MAX_XATTR_BYTES];
+            match rustix::fs::lgetxattr(path, name.as_slice(), &mut value[..]) {
+                Err(Errno::NODATA) => {}
+                len => drop(xattrs.insert(name, value[..len?].to_vec())),
+            }
+        }
+        let target = found.is_symlink().then(|| fs::read_link(path)).transpose()?;
+        let time = |seconds, nanoseconds: i64| Timestamp {
+            seconds,
+            nanoseconds: nanoseconds.cast_unsigned() as u32,
+        };
+        Ok(Self {
+            kind,
+            mode: found.mode() & 0o7777,
+            uid: found.uid(),
+            gid: found.gid(),
+            rdev: found.rdev() as u32,
+            size: if found.is_file() { found.len() } else { 0 },
+            atime: time(found.atime(), found.atime_nsec()),
+            mtime: time(found.mtime(), found.mtime_nsec()),
+            target: target.unwrap_or_default().into_os_string().into_vec(),
+            xattrs,
+            flags: flags_of(path)?,
+        })
+    }
+
+    pub fn of_inode(vfs: &Arc<Vfs>, ino: Ino) -> Result<Self, VfsError> {
+        let record = vfs.attributes(ino)?;
+        let mut xattrs = BTreeMap::new();
+        for name in vfs.list_xattrs(ino)? {
+            let value = vfs.get_xattr(ino, &name)?;
+            xattrs.insert(name, value);
+        }
+        Ok(Self {
+            kind: record.kind,
+            mode: record.mode,
+            uid: record.uid,
+            gid: record.gid,
+            rdev: record.rdev,
+            size: if record.kind == FileKind::File { record.size } else { 0 },
+            atime: record.atime,
+            mtime: record.mtime,
+            target: record.target,
+            xattrs,
+            flags: inode_flags(vfs, ino)?,
+        })
+    }
+
+    pub fn file_type(&self) -> FileType {
+        KINDS.iter().find(|(_, kind)| *kind == self.kind).map_or(FileType::Unknown, |found| found.0)
+    }
+
+    /// Compares everything that neither reading an entry nor moving it aside changes.
+    pub fn matches(&self, other: Self) -> bool {
+        *self == Self { atime: self.atime, flags: self.flags, ..other }
+    }
+
+    /// Creates an empty inode of this kind.
+    pub fn create(&self, vfs: &Vfs, parent: Ino, name: &Name) -> Result<Ino, VfsError> {
+        let owner = (self.uid, self.gid);
+        Ok(vfs.make(parent, name, self.kind, (self.mode, self.rdev), owner, &self.target)?.ino)
+    }
+
+    pub fn apply_to_inode(&self, vfs: &Vfs, ino: Ino) -> Result<(), VfsError> {
+        set_inode_flags(vfs, ino, 0)?;
+        for name in vfs.list_xattrs(ino)?.iter().filter(|name| !self.xattrs.contains_key(*name)) {
+            vfs.remove_xattr(ino, name)?;
+        }
+        for (name, value) in &self.xattrs {
+            vfs.set_xattr(ino, name, value, (false, false))?;
+        }
+        let set = SetAttr {
+            mode: Some(self.mode),
+            uid: Some(self.uid),
+            gid: Some(self.gid),
+            atime: Some(Some(self.atime)),
+            mtime: Some(Some(self.mtime)),
+            ..SetAttr::default()
+        };
+        vfs.set_attributes(ino, &set)?;
+        set_inode_flags(vfs, ino, self.flags)
+    }
+
+    /// Sets everything but the flags, which would prevent a rename. Returns what was refused.
+    pub fn apply_to_plain(&self, path: &Path) -> Vec<String> {
+        let mut refused = Vec::new();
+        let mut check = |what: &str, result: io::Result<()>| {
+            refused.extend(result.err().map(|error| format!("cannot set {what}: {error}")));
+        };
+        // Changing the owner clears the setuid bit and capabilities, so it comes first.
+        let owned = lchown(path, Some(self.uid), Some(self.gid));
+        let keeps_bits = owned.is_ok() || self.kind == FileKind::Directory;
+        let mode = if keeps_bits { self.mode } else { self.mode & !SETUID_AND_SETGID };
+        check("the owner", owned);
+        for inherited in [acl::ACCESS, acl::DEFAULT] {
+            match rustix::fs::lremovexattr(path, inherited) {
+                Err(Errno::NODATA | Errno::OPNOTSUPP) => {}
+                result => check("the ACL", result.map_err(Into::into)),
+            }
+        }
+        // In reverse order `user.*` precedes the ACL, which may take the right to set it.
+        for (name, value) in self.xattrs.iter().rev() {
+            let set = rustix::fs::lsetxattr(path, name.as_slice(), value, XattrFlags::empty());
+            check(&String::from_utf8_lossy(name), set.map_err(Into::into));
+        }
+        if self.kind != FileKind::Symlink {
+            check("the mode", fs::set_permissions(path, Permissions::from_mode(mode)));
+        }
+        let time = |at: Timestamp| Timespec { tv_sec: at.seconds, tv_nsec: at.nanoseconds.into() };
+        let times =
+            Timestamps { last_access: time(self.atime), last_modification: time(self.mtime) };
+        let set = rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW);
+        check("the times", set.map_err(Into::into));
+        refused
+    }
+}

@@ -1,0 +1,163 @@
+//! Copies and compares the bytes of a plain file and a file of the volume. Holes are not read.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::SeekFrom;
+use rustix::io::Errno;
+
+use crate::runtime::Writeback;
+use crate::types::Ino;
+use crate::vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
+
+/// The unit of a copy, which is also the smallest hole that a volume records.
+const CHUNK: u64 = 1 << 20;
+const PAGE: usize = 4096;
+static ZEROS: [u8; PAGE] = [0; PAGE];
+
+/// Returns the start of the first chunk with data, from `offset` on.
+fn next_plain_chunk(file: &File, offset: u64) -> io::Result<u64> {
+    match rustix::fs::seek(file, SeekFrom::Data(offset)) {
+        Err(Errno::NXIO) => Ok(u64::MAX),
+        found => Ok(found? / CHUNK * CHUNK),
+    }
+}
+
+/// Reads until `buffer` is full or the file ends.
+fn read_plain<'b>(file: &File, offset: u64, buffer: &'b mut [u8]) -> io::Result<&'b [u8]> {
+    let mut len = 0;
+    while len < buffer.len() {
+        match file.read_at(&mut buffer[len..], offset + len as u64)? {
+            0 => break,
+            read => len += read,
+        }
+    }
+    Ok(&buffer[..len])
+}
+
+/// Calls `visit` with the offset of each chunk that `next` finds below `size`, until it returns false.
+fn all_chunks(
+    size: u64,
+    next: impl Fn(u64) -> io::Result<u64>,
+    mut visit: impl FnMut(u64) -> io::Result<bool>,
+) -> io::Result<bool> {
+    let mut offset = 0;
+    while offset < size {
+        offset = next(offset)?;
+        if offset < size && !visit(offset)? {
+            return Ok(false);
+        }
+        offset = offset.saturating_add(CHUNK);
+    }
+    Ok(true)
+}
+
+/// Returns the space that a sparse file takes in a volume.
+pub(super) fn stored_bytes(file: &File, size: u64) -> io::Result<u64> {
+    let mut bytes = 0;
+    let count = |offset| {
+        bytes += CHUNK.min(size - offset);
+        Ok(true)
+    };
+    all_chunks(size, |offset| next_plain_chunk(file, offset), count)?;
+    Ok(bytes)
+}
+
+/// An open regular file of the volume.
+pub(super) struct VolumeFile<'v> {
+    vfs: &'v Vfs,
+    ino: Ino,
+    handle: HandleId,
+    size: u64,
+}
+
+impl<'v> VolumeFile<'v> {
+    pub fn open(vfs: &'v Vfs, ino: Ino) -> io::Result<Self> {
+        let size = vfs.attributes(ino).map_err(io::Error::other)?.size;
+        let options = OpenOptions { no_access_time: true, ..OpenOptions::default() };
+        Ok(Self { vfs, ino, handle: vfs.open_file(ino, options).map_err(io::Error::other)?, size })
+    }
+
+    /// Opens an empty file that is to have `size` bytes.
+    pub fn open_new(vfs: &'v Vfs, ino: Ino, size: u64) -> io::Result<Self> {
+        let options = OpenOptions { write: true, ..OpenOptions::default() };
+        Ok(Self { vfs, ino, handle: vfs.open_file(ino, options).map_err(io::Error::other)?, size })
+    }
+
+    fn buffer(&self) -> Vec<u8> {
+        vec![0; self.size.min(CHUNK) as usize]
+    }
+
+    fn next_chunk(&self, offset: u64) -> io::Result<u64> {
+        match self.vfs.seek(self.handle, offset, false) {
+            Err(VfsError::Posix(Errno::NXIO)) => Ok(u64::MAX),
+            found => Ok(found.map_err(io::Error::other)? / CHUNK * CHUNK),
+        }
+    }
+
+    fn read<'b>(&self, offset: u64, buffer: &'b mut [u8]) -> io::Result<&'b [u8]> {
+        let len = self.vfs.read(self.handle, offset, buffer).map_err(io::Error::other)?;
+        Ok(&buffer[..len])
+    }
+
+    pub fn copy_from(&self, plain: &File, copied: &mut dyn FnMut(u64)) -> io::Result<()> {
+        let mut buffer = self.buffer();
+        let mut end = 0;
+        let copy = |offset| {
+            let data = read_plain(plain, offset, &mut buffer)?;
+            end = self.vfs.write(self.handle, offset, data).map_err(io::Error::other)?;
+            copied(data.len() as u64);
+            Ok(true)
+        };
+        all_chunks(self.size, |offset| next_plain_chunk(plain, offset), copy)?;
+        if end != self.size {
+            let set = SetAttr { size: Some(self.size), ..SetAttr::default() };
+            self.vfs.set_attributes(self.ino, &set).map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+
+    /// Leaves each page of zeros as a hole, which restores those that are smaller than a chunk.
+    pub fn copy_to(&self, plain: &File, copied: &mut dyn FnMut(u64)) -> io::Result<()> {
+        let mut buffer = self.buffer();
+        let mut writeback = Writeback::default();
+        let copy = |offset| {
+            let data = self.read(offset, &mut buffer)?;
+            let mut start = 0;
+            for (index, page) in data.chunks(PAGE).enumerate() {
+                if *page == ZEROS[..page.len()] {
+                    plain.write_all_at(&data[start..index * PAGE], offset + start as u64)?;
+                    start = index * PAGE + page.len();
+                }
+            }
+            plain.write_all_at(&data[start..], offset + start as u64)?;
+            writeback.wrote(plain, offset, data.len());
+            copied(data.len() as u64);
+            Ok(true)
+        };
+        all_chunks(self.size, |offset| self.next_chunk(offset), copy)?;
+        plain.set_len(self.size)
+    }
+
+    pub fn equals(&self, plain: &File) -> io::Result<bool> {
+        let mut ours = self.buffer();
+        let mut theirs = self.buffer();
+        let next = |offset| match next_plain_chunk(plain, offset)? {
+            found if found == offset => Ok(found),
+            found => Ok(found.min(self.next_chunk(offset)?)),
+        };
+        let is_equal =
+            |offset| Ok(self.read(offset, &mut ours)? == read_plain(plain, offset, &mut theirs)?);
+        Ok(all_chunks(self.size, next, is_equal)? && plain.metadata()?.len() == self.size)
+    }
+}
+
+impl Drop for VolumeFile<'_> {
+    fn drop(&mut self) {
+        // This fails only for a file without a name. The commit reports its own errors.
+        if let Err(error) = self.vfs.release(self.handle) {
+            tracing::error!(%error, "cannot close a file of the volume");
+        }
+    }
+}

@@ -1,0 +1,358 @@
+//! The list of the entries that still have to move, in an SQLite database.
+//!
+//! It keeps memory independent of the number of files. Changes become durable at
+//! [`Ledger::commit`], and are otherwise rolled back.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use rusqlite::{Connection, Params, Row, params};
+
+use super::attributes::Attributes;
+use super::folder::if_present;
+use super::report::cannot;
+use crate::protocol::failure::{Failure, failed};
+use crate::types::Ino;
+
+const FILE: &str = "move.db";
+const SCHEMA: &str = "
+    PRAGMA synchronous = EXTRA;
+    BEGIN;
+    CREATE TABLE IF NOT EXISTS directories (id INTEGER PRIMARY KEY, parent INTEGER,
+        path BLOB UNIQUE, ino INTEGER, is_merged INTEGER DEFAULT 0, attributes BLOB);
+    CREATE TABLE IF NOT EXISTS links (id INTEGER PRIMARY KEY AUTOINCREMENT, directory INTEGER,
+        name BLOB, inode INTEGER, bytes INTEGER, state INTEGER DEFAULT 0, copy_name BLOB,
+        UNIQUE (directory, name));
+    CREATE INDEX IF NOT EXISTS links_by_inode ON links (inode, state) WHERE inode NOT NULL;
+    CREATE INDEX IF NOT EXISTS links_by_state ON links (state);";
+const LINKS: &str = "SELECT links.id, directory, path, ino, name, copy_name, inode, bytes
+    FROM links JOIN directories ON directories.id = directory";
+const DIRECTORIES: &str =
+    "SELECT own.id, own.path, own.ino, above.ino, own.is_merged, own.attributes
+    FROM directories own LEFT JOIN directories above ON above.id = own.parent";
+/// A batch ends at the first of these limits.
+const BATCH_LINKS: usize = 2048;
+const BATCH_BYTES: u64 = 512 << 20;
+/// Each file is charged this much more than its data, for its metadata and its last block.
+const FILE_OVERHEAD: u64 = 4096;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Found = 0,
+    /// The name of its copy is chosen, and the copy may be incomplete.
+    Copying = 1,
+    Copied = 2,
+    /// Copied by an earlier run. A source that is gone now was not necessarily meant to be deleted.
+    CopiedEarlier = 3,
+    /// The source may have been removed, so a file that has its name may be a new one.
+    Removing = 4,
+}
+
+pub(super) struct DirectoryRow {
+    pub id: i64,
+    pub path: PathBuf,
+    pub ino: Option<Ino>,
+    pub parent: Option<Ino>,
+    /// The volume had this directory before, and keeps its own attributes.
+    pub is_merged: bool,
+    /// Those of the plain directory before anything was removed from it.
+    attributes: Option<Vec<u8>>,
+}
+
+impl DirectoryRow {
+    pub fn attributes(&self) -> Result<Option<Attributes>, Failure> {
+        self.attributes.as_deref().map(postcard::from_bytes).transpose().map_err(failed)
+    }
+}
+
+/// One name of an inode that is not a directory.
+pub(super) struct Link {
+    pub id: i64,
+    pub directory_id: i64,
+    pub directory: PathBuf,
+    /// The directory in the volume.
+    pub parent: Ino,
+    pub name: OsString,
+    pub copy_name: OsString,
+    /// The number of the source inode, where it is needed.
+    pub inode: Option<u64>,
+    bytes: u64,
+}
+
+impl Link {
+    pub fn path(&self) -> PathBuf {
+        self.directory.join(&self.name)
+    }
+
+    /// Returns its name in the work directory.
+    pub fn work_name(&self) -> String {
+        self.id.to_string()
+    }
+}
+
+/// An inode with all its names, of which there is at least one. They move together, because only
+/// the removal of the last one frees space.
+pub(super) struct Item {
+    pub links: Vec<Link>,
+}
+
+impl Item {
+    pub fn first(&self) -> &Link {
+        &self.links[0]
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.first().bytes
+    }
+
+    /// Returns the disk space that a copy takes.
+    pub fn cost(&self) -> u64 {
+        self.bytes() + FILE_OVERHEAD
+    }
+}
+
+fn number(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<u64>> {
+    Ok(row.get::<_, Option<i64>>(column)?.map(i64::cast_unsigned))
+}
+
+fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<OsString> {
+    Ok(OsString::from_vec(row.get::<_, Option<Vec<u8>>>(column)?.unwrap_or_default()))
+}
+
+fn unusable(error: rusqlite::Error) -> Failure {
+    failed(format!("cannot use the list of the files to move: {error}"))
+}
+
+pub(super) struct Ledger(Connection);
+
+impl Ledger {
+    pub fn exists(volume: &Path) -> bool {
+        volume.join(FILE).exists()
+    }
+
+    pub fn open(volume: &Path) -> Result<Self, Failure> {
+        Self::at(&volume.join(FILE))
+    }
+
+    /// Opens a ledger that is deleted when it is dropped.
+    pub fn temporary() -> Result<Self, Failure> {
+        Self::at(Path::new(""))
+    }
+
+    fn at(path: &Path) -> Result<Self, Failure> {
+        let db = Connection::open(path).map_err(unusable)?;
+        db.execute_batch(SCHEMA).map_err(unusable)?;
+        Ok(Self(db))
+    }
+
+    pub fn delete(volume: &Path) -> Result<(), Failure> {
+        let path = volume.join(FILE);
+        if_present(std::fs::remove_file(&path)).map(drop).map_err(cannot("remove", &path))
+    }
+
+    pub fn commit(&self) -> Result<(), Failure> {
+        self.0.execute_batch("COMMIT; BEGIN").map_err(unusable)
+    }
+
+    fn execute(&self, sql: &str, values: impl Params) -> Result<(), Failure> {
+        let mut statement = self.0.prepare_cached(sql).map_err(unusable)?;
+        statement.execute(values).map(drop).map_err(unusable)
+    }
+
+    fn query<T>(
+        &self,
+        sql: &str,
+        values: impl Params,
+        read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> Result<Vec<T>, Failure> {
+        let mut statement = self.0.prepare_cached(sql).map_err(unusable)?;
+        statement.query_map(values, read).and_then(Iterator::collect).map_err(unusable)
+    }
+
+    fn count(&self, sql: &str, values: impl Params) -> Result<u64, Failure> {
+        Ok(self.query(sql, values, |row| number(row, 0))?.pop().flatten().unwrap_or(0))
+    }
+
+    /// Adds a directory, unless it is listed. The top has the empty path and no parent.
+    pub fn add_directory(
+        &self,
+        parent: Option<i64>,
+        path: &Path,
+        ino: Option<Ino>,
+    ) -> Result<(), Failure> {
+        let sql = "INSERT OR IGNORE INTO directories (parent, path, ino) VALUES (?, ?, ?)";
+        let ino = ino.map(|ino| ino.0.cast_signed());
+        self.execute(sql, params![parent, path.as_os_str().as_bytes(), ino])
+    }
+
+    fn find_directory(&self, condition: &str, id: i64) -> Result<Option<DirectoryRow>, Failure> {
+        let read = |row: &Row<'_>| {
+            Ok(DirectoryRow {
+                id: row.get(0)?,
+                path: text(row, 1)?.into(),
+                ino: number(row, 2)?.map(Ino),
+                parent: number(row, 3)?.map(Ino),
+                is_merged: row.get(4)?,
+                attributes: row.get(5)?,
+            })
+        };
+        Ok(self.query(&format!("{DIRECTORIES} WHERE {condition} LIMIT 1"), [id], read)?.pop())
+    }
+
+    pub fn directory(&self, id: i64) -> Result<Option<DirectoryRow>, Failure> {
+        self.find_directory("own.id = ?", id)
+    }
+
+    pub fn top(&self) -> Result<Option<DirectoryRow>, Failure> {
+        self.directory(1)
+    }
+
+    /// Visits parents before their children, including the directories that `visit` adds.
+    pub fn top_down(
+        &self,
+        mut visit: impl FnMut(DirectoryRow) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut last = 0;
+        while let Some(row) = self.find_directory("own.id > ? ORDER BY own.id", last)? {
+            last = row.id;
+            visit(row)?;
+        }
+        Ok(())
+    }
+
+    pub fn bottom_up(
+        &self,
+        mut visit: impl FnMut(DirectoryRow) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut last = i64::MAX;
+        while let Some(row) = self.find_directory("own.id < ? ORDER BY own.id DESC", last)? {
+            last = row.id;
+            visit(row)?;
+        }
+        Ok(())
+    }
+
+    pub fn set_directory_copy(&self, id: i64, ino: Ino, is_merged: bool) -> Result<(), Failure> {
+        let sql = "UPDATE directories SET ino = ?, is_merged = ? WHERE id = ?";
+        self.execute(sql, params![ino.0.cast_signed(), is_merged, id])
+    }
+
+    pub fn save_attributes(&self, id: i64, attributes: &Attributes) -> Result<(), Failure> {
+        let bytes = postcard::to_stdvec(attributes).map_err(failed)?;
+        self.execute("UPDATE directories SET attributes = ? WHERE id = ?", params![bytes, id])
+    }
+
+    pub fn forget_directory(&self, id: i64) -> Result<(), Failure> {
+        self.execute("DELETE FROM directories WHERE id = ?", [id])
+    }
+
+    /// Adds a name, unless it is listed. Names with the same `inode` form one item.
+    pub fn add_link(
+        &self,
+        directory: i64,
+        name: &OsStr,
+        inode: Option<u64>,
+        bytes: u64,
+    ) -> Result<(), Failure> {
+        let sql = "INSERT OR IGNORE INTO links (directory, name, inode, bytes) VALUES (?, ?, ?, ?)";
+        let inode = inode.map(u64::cast_signed);
+        self.execute(sql, params![directory, name.as_bytes(), inode, bytes.cast_signed()])
+    }
+
+    pub fn has_link(&self, directory: i64, name: &OsStr) -> Result<bool, Failure> {
+        let sql = "SELECT count(*) FROM links WHERE directory = ? AND name = ?";
+        Ok(self.count(sql, params![directory, name.as_bytes()])? > 0)
+    }
+
+    pub fn link_count(&self, inode: u64) -> Result<u64, Failure> {
+        self.count("SELECT count(*) FROM links WHERE inode = ?", [inode.cast_signed()])
+    }
+
+    /// Returns the size of the items in a state.
+    pub fn bytes(&self, state: State) -> Result<u64, Failure> {
+        let sql = "SELECT sum(bytes) FROM links one WHERE state = ?1 AND (inode IS NULL
+            OR id = (SELECT min(id) FROM links WHERE inode = one.inode AND state = ?1))";
+        self.count(sql, [state as u8])
+    }
+
+    fn links(&self, condition: &str, values: impl Params) -> Result<Vec<Link>, Failure> {
+        self.query(&format!("{LINKS} WHERE {condition}"), values, |row| {
+            Ok(Link {
+                id: row.get(0)?,
+                directory_id: row.get(1)?,
+                directory: text(row, 2)?.into(),
+                parent: Ino(row.get::<_, i64>(3)?.cast_unsigned()),
+                name: text(row, 4)?,
+                copy_name: text(row, 5)?,
+                inode: number(row, 6)?,
+                bytes: row.get::<_, i64>(7)?.cast_unsigned(),
+            })
+        })
+    }
+
+    /// Returns the next items in `state`, and advances `cursor`, which starts at 0. They cost at
+    /// most `space`, unless there is only one.
+    pub fn batch(&self, state: State, cursor: &mut i64, space: u64) -> Result<Vec<Item>, Failure> {
+        let next = "state = ?1 AND links.id > ?2 AND (inode IS NULL OR links.id = (SELECT min(id)
+            FROM links twin WHERE twin.inode = links.inode AND twin.state = ?1))
+            ORDER BY links.id LIMIT 1";
+        let twins = "inode = ? AND state = ? ORDER BY links.id";
+        let mut items = Vec::new();
+        let mut cost = 0;
+        let mut count = 0;
+        while count < BATCH_LINKS
+            && let Some(first) = self.links(next, params![state as u8, *cursor])?.pop()
+        {
+            let links = match first.inode {
+                Some(inode) => self.links(twins, params![inode.cast_signed(), state as u8])?,
+                None => vec![first],
+            };
+            let item = Item { links };
+            cost += item.cost();
+            if cost > space.min(BATCH_BYTES) && !items.is_empty() {
+                break;
+            }
+            count += item.links.len();
+            *cursor = item.first().id;
+            items.push(item);
+        }
+        Ok(items)
+    }
+
+    pub fn each_batch(
+        &self,
+        state: State,
+        mut visit: impl FnMut(&[Item]) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut cursor = 0;
+        loop {
+            let items = self.batch(state, &mut cursor, u64::MAX)?;
+            if items.is_empty() {
+                return Ok(());
+            }
+            visit(&items)?;
+        }
+    }
+
+    /// Stores the state of an item, and the names of its copy.
+    pub fn update(&self, item: &Item, state: State) -> Result<(), Failure> {
+        let sql = "UPDATE links SET state = ?, copy_name = ? WHERE id = ?";
+        item.links.iter().try_for_each(|link| {
+            self.execute(sql, params![state as u8, link.copy_name.as_bytes(), link.id])
+        })
+    }
+
+    pub fn update_all(&self, from: State, to: State) -> Result<(), Failure> {
+        self.execute("UPDATE links SET state = ? WHERE state = ?", [to as u8, from as u8])
+    }
+
+    pub fn forget(&self, item: &Item) -> Result<(), Failure> {
+        let forget = |link: &Link| self.execute("DELETE FROM links WHERE id = ?", [link.id]);
+        item.links.iter().try_for_each(forget)
+    }
+
+    pub fn forget_all(&self, state: State) -> Result<(), Failure> {
+        self.execute("DELETE FROM links WHERE state = ?", [state as u8])
+    }
+}

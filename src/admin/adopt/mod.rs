@@ -1,0 +1,17 @@
+//! Moves the files of a plain folder into a volume, and back, in little free space.
+//!
+//! Both directions work on an unmounted volume, in batches. They copy files, make the copies durable,
+//! compare them with their sources, and only then free the sources' space. A ledger in the volume
+//! directory records each step, so the same command resumes after a crash. Where the ledger cannot
+//! tell which of two versions of a name is wanted, both are kept.
+
+mod attributes;
+mod contents;
+pub(crate) mod folder;
+mod ledger;
+pub(crate) mod move_in;
+pub(crate) mod move_out;
+mod originals;
+mod protection;
+pub(crate) mod report;
+pub(crate) mod survey;

@@ -1,0 +1,423 @@
+//! `cairn adopt`: moves a folder's files into the volume, in passes until the folder is empty.
+//!
+//! Originals are removed as late as the free space allows, so with enough space the folder stays
+//! complete while its files are uploaded.
+
+use std::collections::HashSet;
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::Duration;
+
+use super::attributes::{Attributes, set_inode_flags};
+use super::contents::VolumeFile;
+use super::folder::{
+    Folder, WORK_DIRECTORY, conflict_name, if_present, open_for_reading, spare_bytes,
+};
+use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
+use super::originals::{Originals, find, volume_name};
+use super::protection::{await_contents, await_names};
+use super::report::{Findings, Meter, Moved, cannot};
+use super::survey::Survey;
+use crate::metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::Progress;
+use crate::runtime::failpoint;
+use crate::types::{FileKind, Ino};
+use crate::volume::Volume;
+use crate::volume::mountpoint::transition::Transition;
+
+/// The passes after which a folder that other programs keep changing is reported as busy.
+const MAX_PASSES: u32 = 8;
+/// How often, and how far apart, the folder is examined before a writer counts as lasting.
+const WRITER_CHECKS: u32 = 5;
+const WRITER_PAUSE: Duration = Duration::from_secs(1);
+/// The states of items that have both an original and a copy. Those of an earlier run come first.
+const DUPLICATED: [State; 3] = [State::Removing, State::CopiedEarlier, State::Copied];
+/// Uploading counts for this many parts of the progress, and copying, verifying and removing for one
+/// each.
+const UPLOAD_PARTS: u64 = 7;
+const ALL_PARTS: u64 = UPLOAD_PARTS + 3;
+
+/// Moves everything in the canonical path `folder` into the root of the volume, or continues to.
+pub(crate) fn adopt(
+    volume: &Volume,
+    folder: &Path,
+    progress: Progress<'_>,
+) -> Result<Moved, Failure> {
+    let opened = Folder::open(folder).map_err(cannot("open", folder))?;
+    if Transition::Adopting.folder(&volume.dir)?.is_none() {
+        Ledger::delete(&volume.dir)?;
+        Transition::Adopting.begin(&volume.dir, folder)?;
+    }
+    failpoint::reach("adopt.begun");
+    let ledger = Ledger::open(&volume.dir)?;
+    let mut adoption = Adoption::new(volume, &opened, &ledger, progress);
+    if let Err(failure) = adoption.run() {
+        if let Err(error) = adoption.originals.put_all_back() {
+            tracing::error!(%error, "some originals stay in {WORK_DIRECTORY} until the next run");
+        }
+        return Err(failure);
+    }
+    let moved = adoption.moved;
+    end(volume, &opened, ledger)?;
+    Ok(moved)
+}
+
+/// Ends an unfinished adoption, so that each file is either in the folder or in the volume.
+pub(super) fn abandon(volume: &Volume, folder: &Folder) -> Result<(), Failure> {
+    let ledger = Ledger::open(&volume.dir)?;
+    let mut silent = |_| {};
+    let adoption = Adoption::new(volume, folder, &ledger, &mut silent);
+    adoption.tidy()?;
+    let originals = &adoption.originals;
+    ledger.each_batch(State::CopiedEarlier, |items| {
+        for link in items.iter().flat_map(|item| &item.links) {
+            let look_up = |directory: &Path| directory.join(&link.name).symlink_metadata();
+            if originals.in_directory("read", &link.directory, look_up)?.is_some() {
+                originals.discard_copy(link)?;
+            }
+        }
+        Ok(())
+    })?;
+    adoption.finish_directories()?;
+    end(volume, folder, ledger)
+}
+
+fn end(volume: &Volume, folder: &Folder, ledger: Ledger) -> Result<(), Failure> {
+    let removed = folder.remove_work_directory().and_then(|()| folder.sync());
+    removed.map_err(cannot("remove", &folder.path.join(WORK_DIRECTORY)))?;
+    failpoint::reach("adopt.emptied");
+    drop(ledger);
+    Transition::Adopting.end(&volume.dir)?;
+    failpoint::reach("adopt.ended");
+    Ledger::delete(&volume.dir)
+}
+
+struct Adoption<'a> {
+    volume: &'a Volume,
+    ledger: &'a Ledger,
+    originals: Originals<'a>,
+    /// Its count is the sum of the bytes that were copied, verified and removed.
+    meter: Meter<'a>,
+    /// The bytes whose upload has ended, and the replicator's counter at that time.
+    uploaded: u64,
+    sent_before: u64,
+    moved: Moved,
+}
+
+impl<'a> Adoption<'a> {
+    fn new(
+        volume: &'a Volume,
+        folder: &'a Folder,
+        ledger: &'a Ledger,
+        progress: Progress<'a>,
+    ) -> Self {
+        Self {
+            volume,
+            ledger,
+            originals: Originals { volume, folder, ledger },
+            meter: Meter { progress, total: 0, done: 0 },
+            uploaded: 0,
+            sent_before: 0,
+            moved: Moved::default(),
+        }
+    }
+
+    fn run(&mut self) -> Result<(), Failure> {
+        self.tidy()?;
+        for state in DUPLICATED {
+            self.meter.total += self.ledger.bytes(state)?;
+        }
+        self.meter.done = self.meter.total;
+        for _ in 0..MAX_PASSES {
+            if self.survey()?.files == 0 && self.finish()? {
+                return Ok(());
+            }
+            self.meter.total += self.ledger.bytes(State::Found)?;
+            self.copy_all()?;
+            self.protect()?;
+            // A writer that came during a long upload stops the run while the folder is complete.
+            self.survey()?;
+            self.remove_originals()?;
+        }
+        self.survey()?;
+        let mut changing = Findings::default();
+        for item in self.ledger.batch(State::Found, &mut 0, u64::MAX)? {
+            changing.add_at(&self.originals.folder.path.join(item.first().path()), "changed again");
+        }
+        let text = format!("a program keeps changing the folder:{changing}\nhint: close it");
+        Err(Failure::new(ErrorCode::Busy, text))
+    }
+
+    /// Undoes the incomplete steps of an earlier run.
+    fn tidy(&self) -> Result<(), Failure> {
+        self.originals.put_all_back()?;
+        self.ledger.each_batch(State::Copying, |items| {
+            let mut links = items.iter().flat_map(|item| &item.links);
+            links.try_for_each(|link| self.originals.discard_copy(link))
+        })?;
+        self.ledger.forget_all(State::Copying)?;
+        self.ledger.update_all(State::Copied, State::CopiedEarlier)?;
+        self.commit()
+    }
+
+    /// Commits the volume first, so that the ledger never refers to a change that a crash undid.
+    fn commit(&self) -> Result<(), Failure> {
+        self.volume.vfs.commit_all().map_err(cannot("write to", &self.volume.dir))?;
+        failpoint::reach("adopt.committed");
+        self.ledger.commit()
+    }
+
+    /// Counts `bytes` as copied, verified or removed, and reports the progress.
+    fn advance(&mut self, bytes: u64) {
+        self.meter.done += bytes;
+        let local_copies = u64::from(!self.volume.registry.is_local_cache());
+        let copies = u64::from(self.volume.policy.read().target).saturating_sub(local_copies);
+        let sent =
+            (self.volume.replicator.progress().bytes_sent - self.sent_before) / copies.max(1);
+        self.meter.show((self.meter.done + (self.uploaded + sent) * UPLOAD_PARTS) / ALL_PARTS);
+    }
+
+    /// Lists the entries that are new, and creates their directories.
+    fn survey(&mut self) -> Result<Survey, Failure> {
+        let mut checks = 0;
+        let survey = loop {
+            self.ledger.forget_all(State::Found)?;
+            let survey = Survey::into_ledger(self.originals.folder, self.ledger, &mut |_| {})?;
+            survey.refuse_obstacles()?;
+            checks += 1;
+            match survey.refuse_writers() {
+                Ok(()) => break survey,
+                Err(_) if checks < WRITER_CHECKS && !self.volume.shutdown.wait(WRITER_PAUSE) => {}
+                Err(failure) => return Err(failure),
+            }
+        };
+        let ledger = self.ledger;
+        let is_merging = match ledger.top()?.filter(|top| top.ino.is_some()) {
+            Some(top) => top.is_merged,
+            None => self.volume.namespace.stats().files > 0,
+        };
+        ledger.top_down(|row| self.make_directory(&row, is_merging))?;
+        self.commit()?;
+        Ok(survey)
+    }
+
+    fn make_directory(&mut self, row: &DirectoryRow, is_merging: bool) -> Result<(), Failure> {
+        let vfs = &self.volume.vfs;
+        let shown = self.originals.folder.path.join(&row.path);
+        if let Some(ino) = row.ino {
+            // An earlier pass may have finished it.
+            let unlocked = if row.is_merged { Ok(()) } else { set_inode_flags(vfs, ino, 0) };
+            return unlocked.map_err(cannot("copy", &shown));
+        }
+        let attributes =
+            match self.originals.in_directory("read", &row.path, Attributes::of_plain)? {
+                Some(found) => Attributes { flags: 0, ..found },
+                // It has just vanished. Its copy is removed at the end.
+                None => Attributes::of_inode(vfs, Ino::ROOT).map_err(failed)?,
+            };
+        let mut ino = Ino::ROOT;
+        let mut is_merged = is_merging;
+        if let Some((parent, name)) = row.parent.zip(row.path.file_name()) {
+            let volume = self.volume;
+            let look_up = |name: &OsStr| find(volume, parent, name).map_err(cannot("copy", &shown));
+            let name = self.choose_name(parent, name, &shown, |name| {
+                Ok(look_up(name)?.is_none_or(|entry| entry.kind == FileKind::Directory))
+            })?;
+            ino = if let Some(existing) = look_up(&name)? {
+                existing.ino
+            } else {
+                is_merged = false;
+                let name = volume_name(&name).map_err(cannot("copy", &shown))?;
+                attributes.create(vfs, parent, &name).map_err(cannot("copy", &shown))?
+            };
+        }
+        if !is_merged {
+            attributes.apply_to_inode(vfs, ino).map_err(cannot("copy", &shown))?;
+        }
+        self.ledger.set_directory_copy(row.id, ino, is_merged)
+    }
+
+    /// Returns `name`, or else its first conflict name that is usable.
+    fn choose_name(
+        &mut self,
+        parent: Ino,
+        name: &OsStr,
+        shown: &Path,
+        mut is_usable: impl FnMut(&OsStr) -> Result<bool, Failure>,
+    ) -> Result<OsString, Failure> {
+        let is_reserved = [SNAPSHOTS_FOLDER, RESTORE_POINTS_FOLDER].contains(&name.as_bytes());
+        let mut number = u32::from(parent == Ino::ROOT && is_reserved);
+        while !is_usable(&conflict_name(name, number))? {
+            number += 1;
+        }
+        let chosen = conflict_name(name, number);
+        if number > 0 {
+            self.moved.renamed.add_at(shown, format_args!("now {}", chosen.display()));
+        }
+        Ok(chosen)
+    }
+
+    fn copy_all(&mut self) -> Result<(), Failure> {
+        let volume = self.volume;
+        let spare = || spare_bytes(&volume.dir).map_err(cannot("examine", &volume.dir));
+        let mut space = spare()?;
+        let mut cursor = 0;
+        loop {
+            let mut items = self.ledger.batch(State::Found, &mut cursor, space)?;
+            let cost: u64 = items.iter().map(Item::cost).sum();
+            if items.is_empty() {
+                return Ok(());
+            }
+            if cost > space {
+                self.protect()?;
+                self.remove_originals()?;
+                space = spare()?;
+            }
+            space = space.saturating_sub(cost);
+            self.reserve_names(&mut items)?;
+            for item in &items {
+                let copied = self.copy(item);
+                if self.originals.at("copy", item.first(), copied)? {
+                    self.ledger.update(item, State::Copied)?;
+                } else {
+                    self.ledger.forget(item)?;
+                }
+                failpoint::reach("adopt.copied");
+            }
+            self.commit()?;
+        }
+    }
+
+    /// Records the names that the copies will have, so that only those are ever discarded.
+    fn reserve_names(&mut self, items: &mut [Item]) -> Result<(), Failure> {
+        let volume = self.volume;
+        let ledger = self.ledger;
+        let mut reserved = HashSet::new();
+        for item in items {
+            for link in &mut item.links {
+                let shown = self.originals.folder.path.join(link.path());
+                link.copy_name = self.choose_name(link.parent, &link.name, &shown, |name| {
+                    Ok(find(volume, link.parent, name).map_err(cannot("copy", &shown))?.is_none()
+                        && (name == link.name || !ledger.has_link(link.directory_id, name)?)
+                        && reserved.insert((link.parent, name.to_owned())))
+                })?;
+            }
+            ledger.update(item, State::Copying)?;
+        }
+        ledger.commit()
+    }
+
+    /// Returns false if the original is gone.
+    fn copy(&mut self, item: &Item) -> io::Result<bool> {
+        let vfs = &self.volume.vfs;
+        let Link { directory, name, parent, copy_name, .. } = item.first();
+        let opened = self.originals.folder.directory(directory).and_then(|directory| {
+            let attributes = Attributes::of_plain(&directory.entry(name))?;
+            let has_data = attributes.size > 0;
+            Ok((
+                attributes,
+                has_data.then(|| open_for_reading(&directory.entry(name))).transpose()?,
+            ))
+        });
+        let found = if_present(opened)?.filter(|(found, _)| found.kind != FileKind::Directory);
+        let Some((attributes, plain)) = found else { return Ok(false) };
+        let ino = attributes.create(vfs, *parent, &volume_name(copy_name)?);
+        let ino = ino.map_err(io::Error::other)?;
+        for link in &item.links[1..] {
+            vfs.link(ino, link.parent, &volume_name(&link.copy_name)?).map_err(io::Error::other)?;
+        }
+        // Closing the copy starts its commit, for which a change of attributes would have to wait.
+        let mut copy = None;
+        if let Some(plain) = plain {
+            let copy = copy.insert(VolumeFile::open_new(vfs, ino, attributes.size)?);
+            copy.copy_from(&plain, &mut |bytes| self.advance(bytes))?;
+        }
+        attributes.apply_to_inode(vfs, ino).map_err(io::Error::other)?;
+        Ok(true)
+    }
+
+    /// Waits until a backend has every copy whose original still exists.
+    fn protect(&mut self) -> Result<(), Failure> {
+        let volume = self.volume;
+        let ledger = self.ledger;
+        // One backend suffices, so uploads that remain are no error.
+        volume.drain(None, &mut |_| self.advance(0))?;
+        self.sent_before = volume.replicator.progress().bytes_sent;
+        for state in DUPLICATED {
+            self.uploaded += ledger.bytes(state)?;
+        }
+        for state in DUPLICATED {
+            ledger.each_batch(state, |items| {
+                let mut roots = Vec::new();
+                for item in items {
+                    if let Some(copy) = self.originals.copy_of(item)? {
+                        roots.extend(volume.namespace.inode(copy).map_err(failed)?.content);
+                    }
+                }
+                await_contents(volume, &roots)?;
+                self.advance(items.iter().map(Item::bytes).sum());
+                Ok(())
+            })?;
+        }
+        await_names(volume)?;
+        failpoint::reach("adopt.protected");
+        Ok(())
+    }
+
+    /// Must follow [`Self::protect`], with no copying in between.
+    fn remove_originals(&mut self) -> Result<(), Failure> {
+        let ledger = self.ledger;
+        for state in DUPLICATED {
+            ledger.each_batch(state, |items| {
+                self.originals.remove(items, state)?;
+                self.advance(items.iter().map(Item::bytes).sum());
+                Ok(())
+            })?;
+        }
+        // An unmounted cache has no eviction thread.
+        while self.volume.evictor.pass().map_err(failed)?.is_some_and(|evicted| evicted.more) {}
+        Ok(())
+    }
+
+    /// Gives the directories of the volume their final attributes.
+    fn finish_directories(&self) -> Result<(), Failure> {
+        let vfs = &self.volume.vfs;
+        self.ledger.bottom_up(|row| {
+            let Some(ino) = row.ino.filter(|_| !row.is_merged) else { return Ok(()) };
+            let shown = self.originals.folder.path.join(&row.path);
+            match self.originals.directory_attributes(&row)? {
+                Some(found) => found.apply_to_inode(vfs, ino).map_err(cannot("copy", &shown)),
+                None => self.discard_if_empty(&row, ino),
+            }
+        })?;
+        self.commit()
+    }
+
+    /// Removes the copy of a directory that another program has removed or renamed.
+    fn discard_if_empty(&self, row: &DirectoryRow, ino: Ino) -> Result<(), Failure> {
+        let Some((parent, name)) = row.parent.zip(row.path.file_name()) else { return Ok(()) };
+        let entry = find(self.volume, parent, name).map_err(failed)?;
+        if entry.is_none_or(|entry| entry.ino != ino)
+            || self.volume.namespace.inode(ino).map_err(failed)?.entries > 0
+        {
+            return Ok(());
+        }
+        self.ledger.forget_directory(row.id)?;
+        self.ledger.commit()?;
+        self.volume
+            .vfs
+            .remove_directory(parent, &volume_name(name).map_err(failed)?)
+            .map_err(failed)
+    }
+
+    /// Moves the directories, once they have no files. Returns whether the folder is empty.
+    fn finish(&mut self) -> Result<bool, Failure> {
+        self.finish_directories()?;
+        let holder = await_names(self.volume)?;
+        self.volume.checkpointer.prove(&holder).map_err(failed)?;
+        self.originals.remove_directories()
+    }
+}

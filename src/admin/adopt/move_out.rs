@@ -1,0 +1,409 @@
+//! `cairn leave`: writes the volume's files into a plain folder, and frees their local blocks.
+//!
+//! Nothing is unlinked in the volume. Its local store becomes a cache, so the backends and the
+//! metadata stay as they are.
+
+use std::collections::HashSet;
+use std::ffi::OsStr;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink};
+use std::path::Path;
+
+use rustix::fs::{Advice, CWD, Mode};
+
+use super::attributes::{Attributes, make_writable, set_flags};
+use super::contents::VolumeFile;
+use super::folder::{
+    Directory, Folder, RESERVE_BYTES, WORK_DIRECTORY, if_present, open_for_reading, spare_bytes,
+};
+use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
+use super::protection::{await_contents, await_names};
+use super::report::{Findings, Meter, Moved, cannot};
+use crate::config::{Config, LocalChange, LocalRole};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::{Progress, ProgressReport};
+use crate::runtime::{Room, failpoint, has_writer, rename_new};
+use crate::types::{ByteSize, Cid, FileKind, Ino, Suggestion};
+use crate::volume::Volume;
+use crate::volume::mountpoint::transition::Transition;
+
+const PAGE_ENTRIES: usize = 1024;
+/// Contents whose blocks are dropped together, because each collection reads the whole block index.
+const DROPPED_AT_ONCE: usize = 65_536;
+
+/// Returns whether a volume that has left its folder still has files to write.
+pub(crate) fn is_unfinished(volume: &Path) -> bool {
+    Ledger::exists(volume)
+}
+
+/// Lists the files, checks that they fit, waits for the backends unless `force` is set, and makes
+/// the volume read-only. After a failure the volume can be mounted as before.
+pub(crate) fn prepare(
+    volume: &Volume,
+    folder: &Path,
+    force: bool,
+    progress: Progress<'_>,
+) -> Result<(), Failure> {
+    if Transition::Adopting.folder(&volume.dir)?.is_some() {
+        super::move_in::abandon(volume, &Folder::open(folder).map_err(cannot("open", folder))?)?;
+    }
+    volume.vfs.commit_all().map_err(failed)?;
+    Ledger::delete(&volume.dir)?;
+    let ledger = Ledger::open(&volume.dir)?;
+    let largest = list(volume, &ledger)?;
+    if !force {
+        check_space(volume, folder, ledger.bytes(State::Found)?, largest)?;
+        let total = volume.replicator.progress().pending;
+        volume.drain(None, &mut |now| {
+            let done = total.saturating_sub(now.pending);
+            progress(ProgressReport { what: "files replicated".into(), done, total: Some(total) });
+        })?;
+        await_names(volume)?;
+        ledger.each_batch(State::Found, |items| await_contents(volume, &roots(volume, items)?))?;
+    }
+    ledger.commit()?;
+    failpoint::reach("leave.listed");
+    Transition::Left.begin(&volume.dir, folder)?;
+    failpoint::reach("leave.begun");
+    Ok(())
+}
+
+/// Lets the next session drop local blocks without downloading them again.
+pub(crate) fn become_cache(volume: &Path) -> Result<(), Failure> {
+    let (config, _) = Config::load(volume).map_err(failed)?;
+    if config.backends.is_empty() || config.store.role == LocalRole::Cache {
+        return Ok(());
+    }
+    let change = LocalChange { role: Some(LocalRole::Cache), cache_bytes: None };
+    Config::set_local(volume, &change).map_err(failed)
+}
+
+/// Adds the live tree to the ledger. Returns the size of its largest file.
+fn list(volume: &Volume, ledger: &Ledger) -> Result<u64, Failure> {
+    let mut largest = 0;
+    ledger.add_directory(None, Path::new(""), Some(Ino::ROOT))?;
+    ledger.top_down(|row| {
+        let Some(ino) = row.ino else { return Ok(()) };
+        let mut after = 0;
+        loop {
+            let page = volume.namespace.read_directory(ino, after, PAGE_ENTRIES).map_err(failed)?;
+            for (name, entry) in &page.entries {
+                let name = OsStr::from_bytes(name.as_bytes());
+                after = entry.cookie;
+                if ino == Ino::ROOT && name == WORK_DIRECTORY {
+                    return Err(failed(format!(
+                        "the move needs the name /{WORK_DIRECTORY}; rename it"
+                    )));
+                } else if entry.kind == FileKind::Directory {
+                    ledger.add_directory(Some(row.id), &row.path.join(name), Some(entry.ino))?;
+                } else {
+                    let record = volume.namespace.inode(entry.ino).map_err(failed)?;
+                    let bytes = record.size.saturating_sub(record.holes);
+                    largest = largest.max(bytes);
+                    ledger.add_link(row.id, name, Some(entry.ino.0), bytes)?;
+                }
+            }
+            if page.last {
+                return Ok(());
+            }
+        }
+    })?;
+    Ok(largest)
+}
+
+fn check_space(volume: &Volume, folder: &Path, bytes: u64, largest: u64) -> Result<(), Failure> {
+    let device = |path: &Path| Ok(fs::metadata(path).map_err(cannot("examine", path))?.dev());
+    let devices: Result<HashSet<u64>, Failure> =
+        [folder, &volume.dir].map(device).into_iter().collect();
+    let stored = volume.store.usage().map_err(failed)?.used_bytes;
+    let freed = if devices?.len() == 1 { stored } else { 0 };
+    // The volume's own reserves and metadata have taken a part of the reserve of the adoption.
+    let needed = bytes.min(bytes.saturating_sub(freed) + largest) + RESERVE_BYTES / 4;
+    let available = Room::at(folder).map_err(cannot("examine", folder))?.available;
+    if needed <= available {
+        return Ok(());
+    }
+    Err(failed(format!(
+        "the plain files need {} of free space, and the folder's disk has {}",
+        ByteSize(needed),
+        ByteSize(available)
+    )))
+}
+
+fn inode_of(item: &Item) -> io::Result<Ino> {
+    item.first().inode.map(Ino).ok_or_else(|| io::Error::other("the ledger lacks an inode number"))
+}
+
+fn roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>, Failure> {
+    let mut roots = Vec::new();
+    for item in items {
+        let record = volume.namespace.inode(inode_of(item).map_err(failed)?).map_err(failed)?;
+        roots.extend(record.content);
+    }
+    Ok(roots)
+}
+
+/// Writes the files that [`prepare`] has listed, or continues to.
+pub(crate) fn leave(
+    volume: &Volume,
+    folder: &Path,
+    progress: Progress<'_>,
+) -> Result<Moved, Failure> {
+    let ledger = Ledger::open(&volume.dir)?;
+    make_writable(folder).map_err(cannot("change", folder))?;
+    let opened = Folder::open(folder).map_err(cannot("open", folder))?;
+    let resume = Suggestion::cairn("leave").path(folder).on(&volume.dir);
+    let mut departure = Departure {
+        volume,
+        ledger: &ledger,
+        work: opened.work_directory(&resume).map_err(cannot("write to", folder))?,
+        folder: opened,
+        meter: Meter { progress, total: ledger.bytes(State::Found)?, done: 0 },
+        failed: Findings::default(),
+        moved: Moved::default(),
+    };
+    departure.run()?;
+    let moved = departure.moved;
+    drop(ledger);
+    Ledger::delete(&volume.dir)?;
+    failpoint::reach("leave.ended");
+    Ok(moved)
+}
+
+struct Departure<'d> {
+    volume: &'d Volume,
+    ledger: &'d Ledger,
+    folder: Folder,
+    work: Directory,
+    meter: Meter<'d>,
+    /// Files that stay in the ledger, for the next run.
+    failed: Findings,
+    moved: Moved,
+}
+
+impl Departure<'_> {
+    fn run(&mut self) -> Result<(), Failure> {
+        let ledger = self.ledger;
+        let top = self.folder.path.clone();
+        self.clear_work_directory().map_err(cannot("clean up", &top))?;
+        ledger.top_down(|row| {
+            self.make_directory(&row.path).map_err(cannot("create", &top.join(&row.path)))
+        })?;
+        let mut space = 0;
+        let mut cursor = 0;
+        loop {
+            let items = ledger.batch(State::Found, &mut cursor, space)?;
+            let cost: u64 = items.iter().map(Item::cost).sum();
+            if cost > space || items.is_empty() {
+                self.drop_blocks()?;
+                space = spare_bytes(&top).map_err(cannot("examine", &top))?;
+            }
+            if items.is_empty() {
+                break;
+            }
+            space = space.saturating_sub(cost);
+            self.write_batch(&items)?;
+        }
+        if self.failed.is_empty() {
+            self.folder.remove_work_directory().map_err(cannot("clean up", &top))?;
+        }
+        ledger.bottom_up(|row| {
+            let finished = if_present(self.finish_directory(&row));
+            finished.map(drop).map_err(cannot("finish", &top.join(&row.path)))
+        })?;
+        self.sync()?;
+        if self.failed.is_empty() {
+            return Ok(());
+        }
+        let text = format!("these files are still only in the volume:{}", self.failed);
+        Err(Failure::new(ErrorCode::Damaged, text))
+    }
+
+    fn sync(&self) -> Result<(), Failure> {
+        self.folder.sync().map_err(cannot("sync", &self.folder.path))
+    }
+
+    /// Removes the temporary files, whose names are numbers.
+    fn clear_work_directory(&self) -> io::Result<()> {
+        for entry in fs::read_dir(self.work.itself())? {
+            let name = entry?.file_name();
+            if name.as_bytes().iter().all(u8::is_ascii_digit) {
+                fs::remove_file(self.work.entry(name))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Renames the entry that has the name `path`, which the volume needs.
+    fn displace(&mut self, directory: &Directory, path: &Path) -> io::Result<()> {
+        let name = path.file_name().unwrap_or_default();
+        let renamed = directory.receive(&directory.entry(name), name, 1)?;
+        let shown = self.folder.path.join(path);
+        self.moved.renamed.add_at(&shown, format_args!("now {}", renamed.display()));
+        Ok(())
+    }
+
+    fn make_directory(&mut self, path: &Path) -> io::Result<()> {
+        let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(()) };
+        if let Some(existing) = if_present(self.folder.directory(path))? {
+            return make_writable(&existing.itself());
+        }
+        let parent = self.folder.directory(parent)?;
+        if if_present(parent.entry(name).symlink_metadata())?.is_some() {
+            self.displace(&parent, path)?;
+        }
+        DirBuilder::new().mode(0o700).create(parent.entry(name))
+    }
+
+    fn finish_directory(&mut self, row: &DirectoryRow) -> io::Result<()> {
+        let Some(ino) = row.ino else { return Ok(()) };
+        let attributes = Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
+        let directory = self.folder.directory(&row.path)?;
+        self.warn(&row.path, attributes.apply_to_plain(&directory.itself()));
+        self.apply_flags(&row.path, &directory.itself(), &attributes);
+        failpoint::reach("leave.directory_finished");
+        Ok(())
+    }
+
+    fn warn(&mut self, path: &Path, warnings: impl IntoIterator<Item = String>) {
+        for warning in warnings {
+            self.moved.warnings.add_at(&self.folder.path.join(path), warning);
+        }
+    }
+
+    fn apply_flags(&mut self, shown: &Path, path: &Path, attributes: &Attributes) {
+        let refused = set_flags(path, attributes.flags).err();
+        self.warn(shown, refused.map(|error| format!("cannot set the chattr flags: {error}")));
+    }
+
+    /// Records the failure of one file, so that it does not keep the others in the volume. Returns
+    /// whether `result` is a success.
+    fn confine(&mut self, item: &Item, result: io::Result<()>) -> Result<bool, Failure> {
+        let Err(error) = result else { return Ok(true) };
+        let shown = self.folder.path.join(item.first().path());
+        if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
+            self.clear_work_directory().map_err(cannot("clean up", &self.folder.path))?;
+            return Err(cannot("write", &shown)(error));
+        }
+        self.failed.add_at(&shown, error);
+        Ok(false)
+    }
+
+    fn write_batch(&mut self, items: &[Item]) -> Result<(), Failure> {
+        let mut written = Vec::new();
+        for item in items {
+            let result = self.write(item);
+            written.extend(self.confine(item, result)?.then_some(item));
+            failpoint::reach("leave.written");
+        }
+        self.sync()?;
+        for item in written {
+            let result = self.publish(item);
+            if self.confine(item, result)? {
+                self.ledger.update(item, State::Copied)?;
+            }
+        }
+        self.clear_work_directory().map_err(cannot("clean up", &self.folder.path))?;
+        self.sync()?;
+        failpoint::reach("leave.synced");
+        self.ledger.commit()
+    }
+
+    /// Creates an item in the work directory.
+    fn write(&mut self, item: &Item) -> io::Result<()> {
+        let vfs = &self.volume.vfs;
+        let ino = inode_of(item)?;
+        let attributes = Attributes::of_inode(vfs, ino).map_err(io::Error::other)?;
+        let path = self.work.entry(item.first().work_name());
+        match attributes.kind {
+            FileKind::File => {
+                let plain = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+                VolumeFile::open(vfs, ino)?
+                    .copy_to(&plain, &mut |bytes| self.meter.advance(bytes))?;
+                // `syncfs` does not reach a FUSE filesystem, such as NTFS-3G.
+                if self.folder.is_fuse()? { plain.sync_all() } else { Ok(()) }
+            }
+            FileKind::Symlink => symlink(OsStr::from_bytes(&attributes.target), path),
+            _ => {
+                let mode = Mode::RUSR | Mode::WUSR;
+                let device = attributes.rdev.into();
+                Ok(rustix::fs::mknodat(CWD, path, attributes.file_type(), mode, device)?)
+            }
+        }
+    }
+
+    /// Returns whether the disk has the content of `ino` at `path`.
+    fn has_content(&self, path: &Path, ino: Ino, expected: &Attributes) -> io::Result<bool> {
+        let found = Attributes::of_plain(path)?;
+        if found.kind != FileKind::File || expected.kind != FileKind::File {
+            return Ok(found.kind == expected.kind
+                && found.target == expected.target
+                && found.rdev == expected.rdev);
+        }
+        let plain = open_for_reading(path)?;
+        rustix::fs::fadvise(&plain, 0, None, Advice::DontNeed)?;
+        VolumeFile::open(&self.volume.vfs, ino)?.equals(&plain)
+    }
+
+    /// Frees a link's name. An entry with the same content is from an earlier run, and is removed.
+    fn vacate(&mut self, link: &Link, ino: Ino, expected: &Attributes) -> io::Result<Directory> {
+        let directory = self.folder.directory(&link.directory)?;
+        let path = directory.entry(&link.name);
+        match if_present(self.has_content(&path, ino, expected)) {
+            Ok(None) => {}
+            Ok(Some(true)) if !is_written(&path, expected)? => {
+                set_flags(&path, 0)?;
+                fs::remove_file(&path)?;
+            }
+            // An entry that cannot be compared is kept too.
+            _ => self.displace(&directory, &link.path())?,
+        }
+        Ok(directory)
+    }
+
+    /// Verifies a synced item, and gives it its attributes and names.
+    fn publish(&mut self, item: &Item) -> io::Result<()> {
+        let ino = inode_of(item)?;
+        let attributes = Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
+        let first = item.first();
+        let temporary = self.work.entry(first.work_name());
+        if !self.has_content(&temporary, ino, &attributes)? {
+            return Err(io::Error::other("the disk returned other bytes than were written"));
+        }
+        self.warn(&first.path(), attributes.apply_to_plain(&temporary));
+        for link in &item.links[1..] {
+            let directory = self.vacate(link, ino, &attributes)?;
+            fs::hard_link(&temporary, directory.entry(&link.name))?;
+            failpoint::reach("leave.linked");
+        }
+        let directory = self.vacate(first, ino, &attributes)?;
+        rename_new(&temporary, &directory.entry(&first.name))?;
+        failpoint::reach("leave.named");
+        self.apply_flags(&first.path(), &directory.entry(&first.name), &attributes);
+        Ok(())
+    }
+
+    /// Frees the local blocks of the items whose plain copies are durable.
+    fn drop_blocks(&self) -> Result<(), Failure> {
+        let mut pending = HashSet::new();
+        let discard = |roots: HashSet<Cid>| self.volume.evictor.discard(&roots).map_err(failed);
+        self.ledger.each_batch(State::Copied, |items| {
+            pending.extend(roots(self.volume, items)?);
+            if pending.len() < DROPPED_AT_ONCE {
+                Ok(())
+            } else {
+                discard(std::mem::take(&mut pending))
+            }
+        })?;
+        discard(pending)?;
+        failpoint::reach("leave.dropped");
+        self.ledger.forget_all(State::Copied)?;
+        self.ledger.commit()
+    }
+}
+
+fn is_written(path: &Path, attributes: &Attributes) -> io::Result<bool> {
+    Ok(attributes.kind == FileKind::File && has_writer(&open_for_reading(path)?)? == Some(true))
+}

@@ -1,0 +1,287 @@
+//! Removes the originals whose copies are protected. No other code deletes a user's file.
+//!
+//! An original is first moved into the work directory, where no program looks for it. It is unlinked
+//! only if it then has no writer, and equals the volume's copy in every byte and attribute.
+//! Otherwise it is put back, and the next pass copies it again.
+
+use std::collections::{BTreeSet, HashSet};
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+use super::attributes::{Attributes, inode_flags, make_writable, set_flags, set_inode_flags};
+use super::contents::VolumeFile;
+use super::folder::{Directory, Folder, WORK_DIRECTORY, if_present, open_for_reading};
+use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
+use super::report::cannot;
+use super::survey::stays;
+use crate::metadata::{DentryRecord, MetadataError};
+use crate::protocol::failure::{Failure, failed};
+use crate::runtime::{UseKind, failpoint, has_writer, in_parallel, rename_new, uses_below};
+use crate::types::{FileKind, Ino, Name, Suggestion};
+use crate::vfs::Vfs;
+use crate::volume::Volume;
+
+/// Threads that compare files.
+const COMPARERS: usize = 2;
+
+pub(super) fn volume_name(name: &OsStr) -> io::Result<Name> {
+    Name::new(name.as_bytes()).map_err(io::Error::other)
+}
+
+pub(super) fn find(volume: &Volume, parent: Ino, name: &OsStr) -> io::Result<Option<DentryRecord>> {
+    match volume.namespace.lookup(parent, &volume_name(name)?) {
+        Err(MetadataError::NotFound) => Ok(None),
+        found => found.map(Some).map_err(io::Error::other),
+    }
+}
+
+/// An item whose remaining names are in the work directory.
+struct SetAside<'i> {
+    item: &'i Item,
+    moved: Vec<&'i Link>,
+    missing: Vec<&'i Link>,
+    copy: Option<Ino>,
+}
+
+/// Compares the files in the work directory with their copies.
+struct Comparison<'c> {
+    vfs: &'c Arc<Vfs>,
+    folder: &'c Folder,
+    work: &'c Directory,
+    /// The names that `/proc` shows as open for writing, for files that cannot have a lease.
+    written: OnceLock<HashSet<OsString>>,
+}
+
+impl Comparison<'_> {
+    fn is_written(&self, file: &File, aside: &SetAside<'_>) -> io::Result<bool> {
+        let scan = || {
+            let uses = uses_below(&self.folder.path.join(WORK_DIRECTORY)).into_iter();
+            let writers = uses.filter(|one| one.kind == UseKind::Writing);
+            writers.filter_map(|one| Some(one.path.file_name()?.to_owned())).collect()
+        };
+        let is_listed =
+            |link: &&Link| self.written.get_or_init(scan).contains(OsStr::new(&link.work_name()));
+        Ok(has_writer(file)?.unwrap_or_else(|| aside.moved.iter().any(is_listed)))
+    }
+
+    fn is_unchanged(&self, aside: &SetAside<'_>) -> io::Result<bool> {
+        let Some((first, copy)) = aside.moved.first().zip(aside.copy) else { return Ok(false) };
+        let path = self.work.entry(first.work_name());
+        let original = fs::symlink_metadata(&path)?;
+        for link in &aside.moved[1..] {
+            if fs::symlink_metadata(self.work.entry(link.work_name()))?.ino() != original.ino() {
+                return Ok(false);
+            }
+        }
+        let expected = Attributes::of_inode(self.vfs, copy).map_err(io::Error::other)?;
+        if original.is_file() && expected.kind == FileKind::File {
+            let file = open_for_reading(&path)?;
+            // An open that began before the move can end during the comparison.
+            if self.is_written(&file, aside)?
+                || !VolumeFile::open(self.vfs, copy)?.equals(&file)?
+                || self.is_written(&file, aside)?
+            {
+                return Ok(false);
+            }
+        }
+        Ok(expected.matches(Attributes::of_plain(&path)?))
+    }
+}
+
+pub(super) struct Originals<'o> {
+    pub volume: &'o Volume,
+    pub folder: &'o Folder,
+    pub ledger: &'o Ledger,
+}
+
+impl Originals<'_> {
+    /// Adds the action and the link's path to an error.
+    pub fn at<T>(&self, action: &str, link: &Link, result: io::Result<T>) -> Result<T, Failure> {
+        result.map_err(|error| cannot(action, &self.folder.path.join(link.path()))(error))
+    }
+
+    /// Returns the inode that has all the names of an item's copy.
+    pub fn copy_of(&self, item: &Item) -> Result<Option<Ino>, Failure> {
+        let mut inodes = BTreeSet::new();
+        for link in &item.links {
+            let found = find(self.volume, link.parent, &link.copy_name);
+            inodes.insert(self.at("find the copy of", link, found)?.map(|entry| entry.ino));
+        }
+        Ok(inodes.pop_first().flatten().filter(|_| inodes.is_empty()))
+    }
+
+    /// Unlinks a copy that is incomplete or out of date.
+    pub fn discard_copy(&self, link: &Link) -> Result<(), Failure> {
+        let vfs = &self.volume.vfs;
+        let discard = || {
+            let Some(copy) = find(self.volume, link.parent, &link.copy_name)? else {
+                return Ok(());
+            };
+            set_inode_flags(vfs, copy.ino, 0).map_err(io::Error::other)?;
+            vfs.unlink(link.parent, &volume_name(&link.copy_name)?).map_err(io::Error::other)
+        };
+        self.at("discard the copy of", link, discard())
+    }
+
+    /// Returns the attributes that a directory had before any removal changed them, and records
+    /// them on the first call. `None` means that another program has removed the directory.
+    pub fn directory_attributes(&self, row: &DirectoryRow) -> Result<Option<Attributes>, Failure> {
+        if let Some(saved) = row.attributes()? {
+            return Ok(Some(saved));
+        }
+        let found = self.in_directory("read", &row.path, Attributes::of_plain)?;
+        found.iter().try_for_each(|found| self.ledger.save_attributes(row.id, found))?;
+        Ok(found)
+    }
+
+    /// Calls `work` with a directory of the folder, unless it is gone.
+    pub fn in_directory<T>(
+        &self,
+        action: &str,
+        path: &Path,
+        work: impl FnOnce(&Path) -> io::Result<T>,
+    ) -> Result<Option<T>, Failure> {
+        if_present(self.folder.directory(path).and_then(|directory| work(&directory.itself())))
+            .map_err(cannot(action, &self.folder.path.join(path)))
+    }
+
+    /// Records that the items are being removed, and makes their directories writable.
+    fn begin_removal(&self, items: &[Item]) -> Result<Directory, Failure> {
+        let links = items.iter().flat_map(|item| &item.links);
+        let mut directories = Vec::from_iter(self.ledger.top()?);
+        for id in links.map(|link| link.directory_id).collect::<BTreeSet<_>>() {
+            directories.extend(self.ledger.directory(id)?);
+        }
+        directories.iter().try_for_each(|row| self.directory_attributes(row).map(drop))?;
+        items.iter().try_for_each(|item| self.ledger.update(item, State::Removing))?;
+        self.ledger.commit()?;
+        failpoint::reach("adopt.removing");
+        for row in &directories {
+            self.in_directory("change", &row.path, make_writable)?;
+        }
+        let resume = Suggestion::cairn("adopt").path(&self.folder.path).on(&self.volume.dir);
+        self.folder.work_directory(&resume).map_err(cannot("write to", &self.folder.path))
+    }
+
+    fn set_aside<'i>(&self, item: &'i Item, work: &Directory) -> Result<SetAside<'i>, Failure> {
+        let copy = self.copy_of(item)?;
+        let mut aside = SetAside { item, moved: Vec::new(), missing: Vec::new(), copy };
+        for link in &item.links {
+            let found = self.folder.directory(&link.directory).and_then(|directory| {
+                set_flags(&directory.entry(&link.name), 0).map(|()| directory)
+            });
+            let Some(directory) = self.at("move", link, if_present(found))? else {
+                aside.missing.push(link);
+                continue;
+            };
+            let moved = rename_new(&directory.entry(&link.name), &work.entry(link.work_name()));
+            match self.at("move", link, if_present(moved))? {
+                Some(()) => aside.moved.push(link),
+                None => aside.missing.push(link),
+            }
+            failpoint::reach("adopt.set_aside");
+        }
+        Ok(aside)
+    }
+
+    /// Returns the names of an item that are in the work directory to their directories.
+    fn put_back(&self, item: &Item, work: &Directory) -> Result<(), Failure> {
+        let mut returned = None;
+        for link in &item.links {
+            let from = work.entry(link.work_name());
+            if self.at("put back", link, if_present(from.symlink_metadata()))?.is_none() {
+                continue;
+            }
+            let mut ancestors = link.directory.ancestors().map(|path| self.folder.directory(path));
+            let nearest = ancestors.find_map(|directory| if_present(directory).transpose());
+            let moved = nearest.unwrap_or(Err(ErrorKind::NotFound.into())).and_then(|directory| {
+                directory.receive(&from, &link.name, 0).map(|name| (directory, name))
+            });
+            returned = Some(self.at("put back", link, moved)?);
+        }
+        let Some(((directory, name), copy)) = returned.zip(self.copy_of(item)?) else {
+            return Ok(());
+        };
+        let flags = inode_flags(&self.volume.vfs, copy).map_err(failed)?;
+        let restored = if_present(set_flags(&directory.entry(name), flags));
+        self.at("restore the flags of", item.first(), restored).map(drop)
+    }
+
+    /// Empties the work directory after an interruption or an error.
+    pub fn put_all_back(&self) -> Result<(), Failure> {
+        let work = if_present(self.folder.directory(Path::new(WORK_DIRECTORY)));
+        let Some(work) = work.map_err(cannot("read", &self.folder.path))? else { return Ok(()) };
+        self.ledger.each_batch(State::Removing, |items| {
+            items.iter().try_for_each(|item| self.put_back(item, &work))
+        })
+    }
+
+    /// Removes the unchanged originals of `items`, which were in `state`, and forgets all of them.
+    pub fn remove(&self, items: &[Item], state: State) -> Result<(), Failure> {
+        let work = self.begin_removal(items)?;
+        let aside = items.iter().map(|item| self.set_aside(item, &work));
+        let aside: Vec<SetAside<'_>> = aside.collect::<Result<_, _>>()?;
+        let comparison = Comparison {
+            vfs: &self.volume.vfs,
+            folder: self.folder,
+            work: &work,
+            written: OnceLock::new(),
+        };
+        let shares: Vec<_> = aside.chunks(aside.len().div_ceil(COMPARERS)).collect();
+        let verdicts = in_parallel(&shares, |share| {
+            share.iter().map(|one| comparison.is_unchanged(one)).collect::<Vec<_>>()
+        });
+        for (one, is_unchanged) in aside.iter().zip(verdicts.into_iter().flatten()) {
+            if self.at("compare", one.item.first(), is_unchanged)? {
+                for link in &one.moved {
+                    self.at("remove", link, fs::remove_file(work.entry(link.work_name())))?;
+                    failpoint::reach("adopt.unlinked");
+                }
+            } else {
+                self.put_back(one.item, &work)?;
+                if state != State::Removing {
+                    one.moved.iter().try_for_each(|link| self.discard_copy(link))?;
+                }
+            }
+            // Another program has deleted or renamed these during this run.
+            if state == State::Copied {
+                one.missing.iter().try_for_each(|link| self.discard_copy(link))?;
+            }
+            self.ledger.forget(one.item)?;
+        }
+        self.volume.vfs.commit_all().map_err(failed)?;
+        self.folder.sync().map_err(cannot("sync", &self.folder.path))?;
+        failpoint::reach("adopt.removed");
+        self.ledger.commit()
+    }
+
+    /// Removes the empty directories. Returns whether the folder is empty then.
+    pub fn remove_directories(&self) -> Result<bool, Failure> {
+        self.ledger
+            .top_down(|row| self.in_directory("change", &row.path, make_writable).map(drop))?;
+        self.ledger.bottom_up(|row| {
+            let Some((parent, name)) = row.path.parent().zip(row.path.file_name()) else {
+                return Ok(());
+            };
+            let remove = |parent: &Path| match fs::remove_dir(parent.join(name)) {
+                Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
+                result => result,
+            };
+            self.in_directory("remove a directory of", parent, remove)?;
+            failpoint::reach("adopt.directory_removed");
+            Ok(())
+        })?;
+        let top = &self.folder.path;
+        for entry in fs::read_dir(top).map_err(cannot("list", top))? {
+            if !stays(top, &entry.map_err(cannot("list", top))?.file_name()) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,115 @@
+//! Waits until a backend could give files back: it has their verified bytes and their names.
+
+use std::time::{Duration, Instant};
+
+use crate::admin::status::summary::Diagnosis;
+use crate::content::inline_block;
+use crate::metadata::CopyRecord;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::replication::machine::{Job, Places, Standing};
+use crate::replication::{Level, Patience, Policy};
+use crate::types::{BackendId, Cid};
+use crate::volume::Volume;
+use crate::volume::safety::{Assessor, same_disk_backends};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often one content is read back without becoming verified.
+const MAX_VERIFICATIONS: u32 = 3;
+
+/// Returns whether a backend is reachable, and would survive the loss of the volume's disk.
+fn protects(places: &Places, id: &BackendId) -> bool {
+    !id.is_local()
+        && places.get(id).is_some_and(|backend| backend.readable && backend.durable)
+        && same_disk_backends(places).all(|backend| backend.id != *id)
+}
+
+fn unprotected(volume: &Volume, what: &str) -> Failure {
+    let stats = volume.namespace.stats();
+    let backends = volume.registry.statuses();
+    let safety = Assessor::new(volume).assess();
+    let verdict = Diagnosis::new(volume, &stats, &backends).verdict(&safety, None);
+    let cause = verdict.next_step.map(|step| format!(". {}\nhint: {step}", verdict.summary));
+    let text =
+        format!("no reachable backend on another disk has {what}{}", cause.unwrap_or_default());
+    Failure::new(ErrorCode::Degraded, text)
+}
+
+struct Pending {
+    root: Cid,
+    verifications: u32,
+}
+
+impl Pending {
+    /// Returns whether a verified copy exists, and otherwise requests a verification.
+    fn advance(&mut self, volume: &Volume, places: &Places) -> Result<bool, Failure> {
+        let Some(record) = volume.namespace.content(&self.root).map_err(failed)? else {
+            return Ok(false);
+        };
+        let counts = |copy: &&CopyRecord| {
+            protects(places, &copy.backend)
+                && matches!(places.standing(copy), Some((_, Standing::Good | Standing::Stale)))
+        };
+        let is_verified = |copy: &CopyRecord| {
+            copy.is_proven() && matches!(places.standing(copy), Some((_, Standing::Good)))
+        };
+        if record.copies.iter().filter(counts).any(is_verified) {
+            return Ok(true);
+        }
+        let latency = |copy: &&CopyRecord| places.get(&copy.backend).map(|one| one.latency);
+        if let Some(copy) = record.copies.iter().filter(counts).min_by_key(latency)
+            && self.verifications < MAX_VERIFICATIONS
+        {
+            let backends = std::slice::from_ref(&copy.backend);
+            let machine = volume.replicator.machine();
+            let asked = machine.ask_for_proofs(backends, Job::Verify, (&self.root, &record), false);
+            self.verifications += u32::from(asked);
+        }
+        Ok(false)
+    }
+}
+
+/// Waits until each content has a verified copy on a backend. Gives up when no work on them has run
+/// for `replication.level_deadline_s`.
+pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<(), Failure> {
+    let stored = roots.iter().filter(|root| inline_block(root).is_none());
+    let mut pending: Vec<_> =
+        stored.map(|root| Pending { root: *root, verifications: 0 }).collect();
+    let patience = Duration::from_secs(volume.config.replication.level_deadline_s.max(1));
+    let machine = volume.replicator.machine();
+    let mut idle = Duration::ZERO;
+    loop {
+        let start = Instant::now();
+        let places = machine.places();
+        for mut content in std::mem::take(&mut pending) {
+            if content.advance(volume, &places)? {
+                idle = Duration::ZERO;
+            } else {
+                pending.push(content);
+            }
+        }
+        if pending.is_empty() {
+            return Ok(());
+        }
+        volume.replicator.flush_batches();
+        let is_reachable = places.all.iter().any(|backend| protects(&places, &backend.id));
+        let is_working = is_reachable && pending.iter().any(|one| machine.is_busy(&one.root));
+        if idle >= patience || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * 4)) {
+            return Err(unprotected(volume, "a verified copy of every file"));
+        }
+        if !is_working {
+            idle += start.elapsed();
+        }
+    }
+}
+
+/// Waits until a backend has a checkpoint of the present names and attributes. Returns that backend.
+pub(super) fn await_names(volume: &Volume) -> Result<BackendId, Failure> {
+    let checkpointer = &volume.checkpointer;
+    let sequence = checkpointer.write_local().map_err(failed)?;
+    let policy = Policy { level: Level::All, ..Policy::default() };
+    checkpointer.acknowledge_with(&policy, Patience::WhileUploading).map_err(failed)?;
+    let places = volume.replicator.machine().places();
+    let has_names = |id: &&BackendId| protects(&places, id) && checkpointer.held_by(id) >= sequence;
+    let holder = places.all.iter().map(|backend| &backend.id).find(has_names);
+    holder.cloned().ok_or_else(|| unprotected(volume, "the names of the files"))
+}

@@ -1,0 +1,84 @@
+//! The result of a move, and its errors.
+
+use std::fmt::{self, Display};
+use std::path::Path;
+
+use serde::Serialize;
+
+use crate::protocol::failure::{Failure, failed};
+use crate::protocol::handler::ProgressReport;
+use crate::types::{grouped, printable};
+
+const MAX_LISTED: usize = 10;
+
+/// A count of findings, with the first ones.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Findings {
+    pub count: u64,
+    first: Vec<String>,
+}
+
+impl Findings {
+    pub fn add(&mut self, finding: impl Display) {
+        self.count += 1;
+        if self.first.len() < MAX_LISTED {
+            self.first.push(finding.to_string());
+        }
+    }
+
+    pub fn add_at(&mut self, path: &Path, finding: impl Display) {
+        self.add(printable(&format!("{}: {finding}", path.display())));
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+}
+
+/// Starts an indented line for each finding.
+impl Display for Findings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.first.iter().try_for_each(|finding| write!(f, "\n  {finding}"))?;
+        match self.count - self.first.len() as u64 {
+            0 => Ok(()),
+            more => write!(f, "\n  and {} more", grouped(more)),
+        }
+    }
+}
+
+/// The exceptions of a move that has finished.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Moved {
+    /// Entries that have another name now, because both sides had theirs.
+    pub renamed: Findings,
+    /// Attributes that the destination refused.
+    pub warnings: Findings,
+}
+
+/// Reports the bytes that have moved.
+pub(super) struct Meter<'p> {
+    pub progress: &'p mut dyn FnMut(ProgressReport),
+    pub total: u64,
+    pub done: u64,
+}
+
+impl Meter<'_> {
+    pub fn advance(&mut self, bytes: u64) {
+        self.done += bytes;
+        self.show(self.done);
+    }
+
+    pub fn show(&mut self, done: u64) {
+        let done = done.min(self.total);
+        (self.progress)(ProgressReport {
+            what: "bytes moved".into(),
+            done,
+            total: Some(self.total),
+        });
+    }
+}
+
+/// Returns a function that says which action failed on which path.
+pub(super) fn cannot<E: Display>(action: &str, path: &Path) -> impl FnOnce(E) -> Failure {
+    move |error| failed(printable(&format!("cannot {action} {}: {error}", path.display())))
+}

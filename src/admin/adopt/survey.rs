@@ -1,0 +1,214 @@
+//! Lists a plain folder, and finds what would stop its adoption.
+
+use std::ffi::OsStr;
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::Access;
+
+use super::attributes::{flags_of, is_storable, xattr_names};
+use super::contents::stored_bytes;
+use super::folder::{Directory, Folder, WORK_DIRECTORY, if_present, open_for_reading};
+use super::ledger::{DirectoryRow, Ledger};
+use super::report::{Findings, cannot};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::{Progress, ProgressReport};
+use crate::runtime::{FileUse, Mount, UseKind, has_writer, uses_below};
+use crate::types::Name;
+
+const STICKY: u32 = 0o1000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    /// The names of everything but directories.
+    pub files: u64,
+    /// The space that the files take in a volume.
+    pub bytes: u64,
+    pub largest_bytes: u64,
+    /// The part of `bytes` that removing the originals does not free, because they are compressed,
+    /// have small holes, or have links elsewhere.
+    pub unfreed_bytes: u64,
+    /// Files that also have a name outside the folder.
+    pub linked_outside: u64,
+    /// Extended attributes that a volume cannot store.
+    pub dropped: Findings,
+    obstacles: Findings,
+    writers: Findings,
+}
+
+impl Survey {
+    /// Examines the canonical path `folder` without changing anything.
+    pub fn of(folder: &Path, progress: Progress<'_>) -> Result<Self, Failure> {
+        let folder = Folder::open(folder).map_err(cannot("open", folder))?;
+        Self::into_ledger(&folder, &Ledger::temporary()?, progress)
+    }
+
+    /// Adds the entries that the ledger lacks.
+    pub(super) fn into_ledger(
+        folder: &Folder,
+        ledger: &Ledger,
+        progress: Progress<'_>,
+    ) -> Result<Self, Failure> {
+        let mounts = Mount::all().map_err(failed)?.into_iter().map(|mount| mount.point);
+        let mut walk = Walk {
+            folder,
+            ledger,
+            mounts: mounts.filter(|point| point.starts_with(&folder.path)).collect(),
+            uses: uses_below(&folder.path),
+            survey: Self::default(),
+        };
+        walk.uses.retain(|one| one.kind == UseKind::Writing);
+        ledger.add_directory(None, Path::new(""), None)?;
+        ledger.top_down(|row| {
+            let done = walk.survey.files;
+            progress(ProgressReport { what: "files found".into(), done, total: None });
+            walk.list(&row)
+        })?;
+        Ok(walk.survey)
+    }
+
+    pub fn refuse_obstacles(&self) -> Result<(), Failure> {
+        if self.obstacles.is_empty() {
+            return Ok(());
+        }
+        Err(failed(format!(
+            "these entries cannot be moved:{}\nhint: correct that, or take them out of the folder",
+            self.obstacles
+        )))
+    }
+
+    pub fn refuse_writers(&self) -> Result<(), Failure> {
+        if self.writers.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "files of the folder are open for writing:{}\nhint: close these programs",
+            self.writers
+        );
+        Err(Failure::new(ErrorCode::Busy, text))
+    }
+}
+
+/// Returns whether a name at the top of the folder stays where it is.
+pub(super) fn stays(folder: &Path, name: &OsStr) -> bool {
+    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
+    name == WORK_DIRECTORY || name == "lost+found" && device(folder) != device(&folder.join(".."))
+}
+
+struct Walk<'w> {
+    folder: &'w Folder,
+    ledger: &'w Ledger,
+    mounts: Vec<PathBuf>,
+    uses: Vec<FileUse>,
+    survey: Survey,
+}
+
+/// An entry that can be moved.
+struct Entry {
+    metadata: Metadata,
+    bytes: u64,
+}
+
+impl Walk<'_> {
+    fn list(&mut self, row: &DirectoryRow) -> Result<(), Failure> {
+        let shown = self.folder.path.join(&row.path);
+        let opened = self.folder.directory(&row.path).and_then(|directory| {
+            Ok((fs::read_dir(directory.itself())?, fs::metadata(directory.itself())?, directory))
+        });
+        let Some((entries, parent, directory)) = self.unless_obstacle(&shown, opened) else {
+            return Ok(());
+        };
+        for entry in entries {
+            let name = entry.map_err(cannot("list", &shown))?.file_name();
+            if row.path.as_os_str().is_empty() && stays(&self.folder.path, &name) {
+                continue;
+            }
+            let shown = shown.join(&name);
+            let examined = self.examine(&directory, &parent, &name, &shown);
+            match self.unless_obstacle(&shown, examined) {
+                Some(entry) if entry.metadata.is_dir() => {
+                    self.ledger.add_directory(Some(row.id), &row.path.join(name), None)?;
+                }
+                Some(entry) => self.add(row.id, &name, &entry)?,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn unless_obstacle<T>(&mut self, shown: &Path, result: io::Result<T>) -> Option<T> {
+        if_present(result).unwrap_or_else(|error| {
+            self.survey.obstacles.add_at(shown, error);
+            None
+        })
+    }
+
+    fn examine(
+        &mut self,
+        directory: &Directory,
+        parent: &Metadata,
+        name: &OsStr,
+        shown: &Path,
+    ) -> io::Result<Entry> {
+        let refuse = |reason: &str| Err(io::Error::other(reason));
+        if self.mounts.iter().any(|point| point == shown) {
+            return refuse("another filesystem is mounted here");
+        }
+        let path = directory.entry(name);
+        let metadata = fs::symlink_metadata(&path)?;
+        if metadata.is_dir() && metadata.dev() != parent.dev() {
+            return refuse("it is a subvolume");
+        }
+        if name.len() > Name::MAX_LEN {
+            return refuse("its name is longer than 255 bytes");
+        }
+        let user = rustix::process::geteuid().as_raw();
+        if user != 0 && flags_of(&path)? != 0 {
+            return refuse("only root can move an immutable or append-only file");
+        }
+        if user != 0 && parent.uid() != user {
+            let is_protected = parent.mode() & STICKY != 0 && metadata.uid() != user;
+            if is_protected || rustix::fs::access(directory.itself(), Access::WRITE_OK).is_err() {
+                return refuse("its directory belongs to another user");
+            }
+        }
+        for name in xattr_names(&path)?.iter().filter(|name| !is_storable(name)) {
+            self.survey.dropped.add_at(shown, String::from_utf8_lossy(name));
+        }
+        if !metadata.is_file() {
+            return Ok(Entry { metadata, bytes: 0 });
+        }
+        let file = open_for_reading(&path)?;
+        if let Some(writer) = self.uses.iter().find(|one| one.path == shown) {
+            self.survey.writers.add(writer);
+        } else if has_writer(&file)? == Some(true) {
+            self.survey.writers.add_at(shown, "by another user, or through another path");
+        }
+        let is_dense = metadata.blocks() * 512 >= metadata.len();
+        let bytes = if is_dense { metadata.len() } else { stored_bytes(&file, metadata.len())? };
+        Ok(Entry { metadata, bytes })
+    }
+
+    fn add(&mut self, directory: i64, name: &OsStr, entry: &Entry) -> Result<(), Failure> {
+        let Entry { metadata, bytes } = entry;
+        let inode = (metadata.nlink() > 1).then(|| metadata.ino());
+        self.ledger.add_link(directory, name, inode, *bytes)?;
+        let seen = inode.map_or(Ok(1), |inode| self.ledger.link_count(inode))?;
+        let survey = &mut self.survey;
+        survey.files += 1;
+        if seen == 1 {
+            survey.bytes += bytes;
+            survey.largest_bytes = survey.largest_bytes.max(*bytes);
+            survey.unfreed_bytes += bytes;
+            survey.linked_outside += 1;
+        }
+        if seen == metadata.nlink() {
+            let freed = (metadata.blocks() * 512).min(*bytes);
+            survey.unfreed_bytes = survey.unfreed_bytes.saturating_sub(freed);
+            survey.linked_outside = survey.linked_outside.saturating_sub(1);
+        }
+        Ok(())
+    }
+}

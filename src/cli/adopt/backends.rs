@@ -1,0 +1,118 @@
+//! Judges the backends of an adoption from their URLs, before anything is created.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use url::Url;
+
+use crate::backends::BackendSpec;
+use crate::config::LocalRole;
+use crate::protocol::failure::{Failure, failed, usage};
+use crate::replication::Policy;
+use crate::runtime::{Medium, is_usb_disk};
+
+/// Returns `path`, or its nearest ancestor that exists.
+pub(super) fn existing(path: &Path) -> &Path {
+    path.ancestors().find(|path| path.exists()).unwrap_or(path)
+}
+
+/// Returns the filesystem that holds `path`, or will hold it.
+pub(super) fn device_of(path: &Path) -> Result<u64, Failure> {
+    let found = std::fs::metadata(existing(path));
+    Ok(found.map_err(|error| failed(format!("{}: {error}", path.display())))?.dev())
+}
+
+fn disks_at(path: &Path) -> Result<BTreeSet<String>, Failure> {
+    let device = device_of(path)?;
+    let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+    Ok(match Medium::of(&device, existing(path)).map_err(failed)? {
+        Medium::Disks(disks) => disks,
+        Medium::Memory => BTreeSet::new(),
+    })
+}
+
+fn setting(spec: &BackendSpec, key: &str) -> Option<String> {
+    let url = Url::parse(&spec.url).ok()?;
+    url.query_pairs().find(|(name, _)| name == key).map(|(_, value)| value.into_owned())
+}
+
+/// Returns the disks, the server or the bucket with which a backend would be lost.
+fn dependencies(spec: &BackendSpec) -> Result<BTreeSet<String>, Failure> {
+    if let Some(domain) = setting(spec, "domain") {
+        return Ok([format!("domain {domain}")].into());
+    }
+    if let Some(path) = spec.path() {
+        return disks_at(&path);
+    }
+    let url = Url::parse(&spec.url).map_err(usage)?;
+    let endpoint = setting(spec, "endpoint").unwrap_or_default();
+    Ok([format!("{} {endpoint}", url.host_str().unwrap_or(url.scheme()))].into())
+}
+
+/// Parses the URLs of the backends that are not `known` yet. `/mnt/usb/cairn` is called `usb`.
+pub(super) fn new_backends(
+    urls: &[String],
+    known: &[BackendSpec],
+) -> Result<Vec<BackendSpec>, Failure> {
+    let mut all = known.to_vec();
+    for url in urls {
+        let alone = BackendSpec::parse(url, &[]).map_err(usage)?;
+        if all.iter().any(|other| other.is_same_backend(&alone)) {
+            continue;
+        }
+        let taken: Vec<_> = all.iter().map(|other| other.id.clone()).collect();
+        let spec = BackendSpec::parse(url, &taken).map_err(usage)?;
+        spec.check_parent().map_err(usage)?;
+        let disk = spec.disk_name().filter(|name| !name.is_local() && !taken.contains(name));
+        let id = BackendSpec::given_id(url).map_err(usage)?.or(disk).unwrap_or(spec.id);
+        all.push(BackendSpec { id, url: spec.url });
+    }
+    Ok(all.split_off(known.len()))
+}
+
+pub(super) fn url_with_id(spec: &BackendSpec) -> String {
+    format!("{}{}id={}", spec.url, if spec.url.contains('?') { '&' } else { '?' }, spec.id)
+}
+
+/// Returns the default policy, lowered to the number of independent copies that are possible.
+pub(super) fn attainable_policy(
+    volume: &Path,
+    role: LocalRole,
+    backends: &[BackendSpec],
+) -> Result<Policy, Failure> {
+    let mut used = disks_at(volume)?;
+    let mut independent = 0u8;
+    for spec in backends.iter().filter(|spec| !spec.is_read_only()) {
+        let needed = dependencies(spec)?;
+        if !needed.is_empty() && used.is_disjoint(&needed) {
+            independent = independent.saturating_add(1);
+            used.extend(needed);
+        }
+    }
+    if independent == 0 {
+        return Err(usage(
+            "no backend is on another disk or machine than the volume, so nothing would protect the \
+             files\nhint: name one with --backend URL; if it is a USB disk, check that it is mounted",
+        ));
+    }
+    let usual = Policy::default();
+    let target = usual.target.min(independent.saturating_add((role != LocalRole::Cache).into()));
+    Ok(Policy { min: usual.min.min(target), target, ..usual })
+}
+
+/// Adds the settings that suit a new backend, unless its URL has them: `removable=1` on a USB disk,
+/// and a capacity alarm of at least `alarm_bytes`.
+pub(super) fn with_defaults(spec: &BackendSpec, alarm_bytes: u64) -> Result<BackendSpec, Failure> {
+    let mut settings = BTreeMap::new();
+    if let Some(path) = spec.path()
+        && disks_at(&path)?.iter().any(|disk| is_usb_disk(disk))
+    {
+        settings.insert("removable".to_owned(), "1".to_owned());
+    }
+    if spec.settings().alarm_bytes < alarm_bytes {
+        settings.insert("alarm".to_owned(), alarm_bytes.to_string());
+    }
+    settings.retain(|key, _| setting(spec, key).is_none());
+    if settings.is_empty() { Ok(spec.clone()) } else { spec.with(&settings).map_err(usage) }
+}

@@ -1,0 +1,106 @@
+//! The steps that `cairn adopt` and `cairn leave` share: the question, the session and the report.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use crate::admin::adopt::report::Moved;
+use crate::cli::args::path::expand_home;
+use crate::cli::client::Target;
+use crate::cli::output::{Output, ask, is_interactive, print_stderr, shown};
+use crate::daemon::has_joined;
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::handler::Progress;
+use crate::runtime::raise_descriptor_limit;
+use crate::types::Suggestion;
+use crate::volume::Volume;
+use crate::volume::startup::Intent;
+
+/// Returns the canonical path of the folder, after detaching a dead mount from it.
+pub(super) fn resolve_folder(typed: &Path) -> Result<PathBuf, Failure> {
+    let path =
+        std::path::absolute(expand_home(typed.to_owned()).map_err(usage)?).map_err(failed)?;
+    crate::fuse::clear_dead(&path).map_err(failed)?;
+    match path.canonicalize() {
+        Ok(folder) if folder.is_dir() => Ok(folder),
+        Ok(_) => Err(usage(format!("{} is not a directory", shown(&path)))),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            Err(Failure::new(ErrorCode::NotFound, format!("{} does not exist", shown(&path))))
+        }
+        Err(error) => Err(failed(format!("{}: {error}", shown(&path)))),
+    }
+}
+
+/// Returns the directory of the volume whose root is mounted at `folder`.
+pub(super) fn mounted_at(folder: &Path) -> Result<Option<PathBuf>, Failure> {
+    match Target::try_of_path(folder)? {
+        Some((target, inner)) if inner.is_empty() => Ok(Some(target.volume().to_owned())),
+        Some((target, _)) => Err(usage(format!(
+            "{} is a part of the volume {}, not its mountpoint",
+            shown(folder),
+            shown(target.volume())
+        ))),
+        None => Ok(None),
+    }
+}
+
+/// Refuses a volume that other machines write to.
+pub(super) fn refuse_shared(volume: &Path) -> Result<(), Failure> {
+    if !has_joined(volume) && !volume.join("follow").exists() {
+        return Ok(());
+    }
+    Err(usage(format!(
+        "{} is a follower or a node of a cluster, so other machines can change its files\n\
+         hint: copy the files through the mount, with `rsync -aHAX`",
+        shown(volume)
+    )))
+}
+
+/// Shows the plan, and fails unless the user agrees.
+pub(super) fn confirm(plan: &[String], yes: bool) -> Result<(), Failure> {
+    plan.iter().for_each(print_stderr);
+    if !yes && !is_interactive() {
+        Err(usage("nothing was changed; add --yes to carry out this plan"))
+    } else if yes || ask("Continue?").map_err(failed)? {
+        Ok(())
+    } else {
+        Err(failed("nothing was changed"))
+    }
+}
+
+/// Runs `work` on the volume in this process, with a progress display.
+pub(super) fn with_volume<T>(
+    dir: &Path,
+    intent: Intent,
+    output: &Output,
+    work: impl FnOnce(&Volume, Progress<'_>) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    raise_descriptor_limit();
+    let volume = Target::of_volume(Some(dir.to_owned()))?.open(intent)?;
+    let mut bar = output.progress();
+    let result = work(&volume, &mut |report| bar.show(&report));
+    let closed = volume.close();
+    result.and_then(|value| closed.map(|()| value))
+}
+
+pub(super) fn with_hint(failure: Failure, hint: &str) -> Failure {
+    Failure::new(failure.code, format!("{}\nhint: {hint}", failure.message))
+}
+
+pub(super) fn report_exceptions(moved: &Moved, output: &Output) {
+    if !moved.renamed.is_empty() {
+        output.note(&format!(
+            "the volume has other entries with these names, so both were kept:{}",
+            moved.renamed
+        ));
+    }
+    if !moved.warnings.is_empty() {
+        output.note(&format!("warning: some attributes were not set:{}", moved.warnings));
+    }
+}
+
+/// Returns a note for the shell that started this command inside the folder.
+pub(super) fn stale_directory_note(folder: &Path) -> Option<String> {
+    let current = std::env::current_dir().ok().filter(|at| at.starts_with(folder))?;
+    let command = Suggestion::program("cd").path(current);
+    Some(format!("this shell is still in the former directory; run {command} to see the files"))
+}

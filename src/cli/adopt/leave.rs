@@ -1,0 +1,151 @@
+//! `cairn leave`.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use serde::Serialize;
+
+use super::autostart::Unit;
+use super::dialogue::{
+    confirm, mounted_at, refuse_shared, report_exceptions, resolve_folder, with_hint, with_volume,
+};
+use crate::admin::adopt::move_out;
+use crate::admin::adopt::report::Moved;
+use crate::cli::client::Target;
+use crate::cli::mount::command::{check_mountpoint, mount_existing};
+use crate::cli::mount::unmount::unmount_volume;
+use crate::cli::output::{Output, shown};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::status::report::GetStatus;
+use crate::types::{ByteSize, Suggestion, counted};
+use crate::volume::mountpoint::memory::{forget, remember, remembered};
+use crate::volume::mountpoint::transition::Transition;
+use crate::volume::startup::Intent;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example:\n  cairn leave ~/Pictures\n\nThe same command continues after an interruption, and undoes an adoption that has not finished."
+)]
+pub(crate) struct Leave {
+    /// The mountpoint, which becomes a plain folder.
+    folder: PathBuf,
+    #[arg(from_global)]
+    volume: Option<PathBuf>,
+    /// Carry out the plan without asking.
+    #[arg(long, short)]
+    yes: bool,
+    /// Wait for no backend. Files that no reachable backend has keep their local blocks, so this
+    /// can need more space.
+    #[arg(long)]
+    force: bool,
+}
+
+/// The output of `cairn leave`.
+#[derive(Serialize)]
+struct Left {
+    folder: String,
+    volume: String,
+    files: u64,
+    bytes: u64,
+    #[serde(flatten)]
+    moved: Moved,
+}
+
+fn volume_of(request: &Leave, folder: &Path, is_mounted: bool) -> Result<Target, Failure> {
+    if is_mounted {
+        return Target::of_volume_or_path(Some(folder.to_owned()), request.volume.clone());
+    }
+    let Some(volume) = request.volume.clone().or_else(|| remembered(folder)) else {
+        let text = format!(
+            "{} is a plain folder\nhint: if it belongs to a volume that is not mounted, name that \
+             with --volume DIR",
+            shown(folder)
+        );
+        return Err(Failure::new(ErrorCode::NotFound, text));
+    };
+    Target::of_volume(Some(volume))
+}
+
+pub(crate) fn leave(request: &Leave, output: &Output) -> Result<(), Failure> {
+    let folder = &resolve_folder(&request.folder)?;
+    let is_mounted = mounted_at(folder)?.is_some();
+    let target = volume_of(request, folder, is_mounted)?;
+    let volume = target.volume();
+    output.set_volume(volume);
+    check_mountpoint(volume, folder)?;
+    refuse_shared(volume)?;
+    for transition in [Transition::Adopting, Transition::Left] {
+        if transition.folder(volume)?.is_some_and(|other| other != *folder) {
+            transition.refuse(volume)?;
+        }
+    }
+    let status = target.call(&GetStatus {}, output)?;
+    let size = format!("{}, {}", counted(status.files, "file", "files"), ByteSize(status.bytes));
+    let plan = [
+        format!("Make {} a plain folder: {size}.", shown(folder)),
+        "The folder is incomplete meanwhile, and later changes to it are not protected.".into(),
+        format!("The volume {} becomes read-only.", shown(volume)),
+        "Its backends keep every file, snapshot and restore point.".into(),
+    ];
+    confirm(&plan, request.yes)?;
+    std::env::set_current_dir("/").map_err(failed)?;
+    let cannot_record = |error| failed(format!("cannot record the folder's volume: {error}"));
+    remember(folder, volume).map_err(cannot_record)?;
+    if is_mounted {
+        unmount_volume(volume, folder)?;
+    }
+    if Transition::Left.folder(volume)?.is_none() {
+        prepare(request, folder, volume, is_mounted, output)?;
+    }
+    Unit::of(folder)
+        .and_then(|unit| unit.disable())
+        .map_err(|error| failed(format!("cannot disable the folder's systemd unit: {error}")))?;
+    let mut moved = Moved::default();
+    if move_out::is_unfinished(volume) {
+        move_out::become_cache(volume)?;
+        let again = Suggestion::cairn("leave").path(folder).on(volume);
+        moved = with_volume(volume, Intent::Inspect, output, |volume, progress| {
+            move_out::leave(volume, folder, progress)
+        })
+        .map_err(|failure| {
+            with_hint(failure, &format!("fix the cause, then continue with {again}"))
+        })?;
+    }
+    forget(folder).map_err(cannot_record)?;
+    report_exceptions(&moved, output);
+    let lines = [
+        format!("{} is a plain folder again.", shown(folder)),
+        format!("Delete {} and the backends when you no longer need their copies.", shown(volume)),
+    ];
+    let left = Left {
+        folder: folder.display().to_string(),
+        volume: volume.display().to_string(),
+        files: status.files,
+        bytes: status.bytes,
+        moved,
+    };
+    output.lines(&left, &lines);
+    Ok(())
+}
+
+/// Makes the volume read-only. If that is refused, a volume that was mounted is mounted again.
+fn prepare(
+    request: &Leave,
+    folder: &Path,
+    volume: &Path,
+    was_mounted: bool,
+    output: &Output,
+) -> Result<(), Failure> {
+    let prepared = with_volume(volume, Intent::Own, output, |volume, progress| {
+        move_out::prepare(volume, folder, request.force, progress)
+    });
+    let Err(failure) = prepared else { return Ok(()) };
+    if was_mounted && let Err(error) = mount_existing(volume, folder, output) {
+        output.note(&format!("cannot mount the volume again: {error}"));
+    }
+    if failure.code != ErrorCode::Degraded {
+        return Err(failure);
+    }
+    let forced = Suggestion::cairn("leave --force").path(folder).on(volume);
+    Err(with_hint(failure, &format!("to go on without the backends, run {forced}")))
+}

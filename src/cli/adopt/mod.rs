@@ -1,0 +1,8 @@
+//! `cairn adopt` and `cairn leave`, which turn a folder into a mount and back.
+
+mod autostart;
+mod backends;
+pub(super) mod command;
+mod dialogue;
+pub(super) mod leave;
+mod plan;

@@ -1,0 +1,244 @@
+//! The plan of `cairn adopt`: the volume, the policy, the space, and the reasons to refuse.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use super::backends::{attainable_policy, device_of, existing, new_backends, with_defaults};
+use super::dialogue::refuse_shared;
+use crate::admin::adopt::folder::{RESERVE_BYTES, WORK_DIRECTORY, spare_bytes};
+use crate::admin::adopt::report::Findings;
+use crate::admin::adopt::survey::Survey;
+use crate::backends::{BackendSpec, overlaps};
+use crate::cli::client::is_same_directory;
+use crate::cli::mount::command::check_mountpoint;
+use crate::cli::output::{Output, shown};
+use crate::config::{Config, LocalChange, LocalRole};
+use crate::protocol::failure::{Failure, failed, usage};
+use crate::replication::Policy;
+use crate::runtime::{Room, uses_below, watchers_of};
+use crate::types::{ByteSize, Suggestion, counted, printable, readable_url};
+use crate::volume::folder_check::check_folder;
+use crate::volume::identity::Identity;
+use crate::volume::mountpoint::memory::{base_directory, remembered};
+use crate::volume::mountpoint::transition::Transition;
+use crate::volume::recovery::existing_volumes;
+
+pub(super) struct Plan {
+    pub folder: PathBuf,
+    pub volume: PathBuf,
+    /// The backends that the volume does not have yet.
+    pub added: Vec<BackendSpec>,
+    pub policy: Policy,
+    pub survey: Survey,
+    is_resumed: bool,
+    backends: Vec<BackendSpec>,
+    needed_bytes: u64,
+}
+
+/// Returns the volume that the folder remembers, or else an unused path, if possible on the folder's
+/// filesystem, where the originals make room for it.
+pub(super) fn choose_volume(folder: &Path) -> Result<PathBuf, Failure> {
+    if let Some(known) = remembered(folder).filter(|known| known.is_dir()) {
+        return Ok(known);
+    }
+    let name = folder.file_name().ok_or_else(|| usage("the root directory cannot be adopted"))?;
+    let data = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
+    let in_home = data.join("cairn").join(name);
+    let beside =
+        folder.with_file_name(OsString::from_iter([".".as_ref(), name, ".cairn".as_ref()]));
+    let suits = |path: &Path| -> Result<bool, Failure> {
+        Ok(device_of(path)? == device_of(folder)?
+            && !overlaps(path, folder).map_err(failed)?
+            && rustix::fs::access(existing(path), rustix::fs::Access::WRITE_OK).is_ok())
+    };
+    let is_beside = !suits(&in_home)? && suits(&beside)? && check_folder(&beside).is_ok();
+    let first = if is_beside { beside } else { in_home };
+    let mut unused = first.clone();
+    let mut number = 1;
+    while unused.exists() {
+        number += 1;
+        unused.clone_from(&first);
+        unused.as_mut_os_string().push(format!("-{number}"));
+    }
+    Ok(unused)
+}
+
+/// Returns whether the volume has an unfinished adoption of this folder. Fails if either of them is
+/// in another move.
+fn is_resumed(folder: &Path, volume: &Path) -> Result<bool, Failure> {
+    Transition::Left.refuse(volume)?;
+    if Transition::Adopting.folder(volume)?.is_some_and(|other| other == folder) {
+        return Ok(true);
+    }
+    Transition::Adopting.refuse(volume)?;
+    if let Some(other) = remembered(folder).filter(|other| !is_same_directory(other, volume)) {
+        Transition::Adopting.refuse(&other)?;
+    }
+    let work = folder.join(WORK_DIRECTORY);
+    if work.symlink_metadata().is_ok() {
+        return Err(usage(format!(
+            "another move of this folder has not finished\nhint: see README.txt in {}",
+            shown(&work)
+        )));
+    }
+    Ok(false)
+}
+
+fn available(path: &Path) -> Result<u64, Failure> {
+    let room = Room::at(existing(path)).map_err(|e| failed(format!("{}: {e}", shown(path))))?;
+    Ok(room.available)
+}
+
+impl Plan {
+    pub fn new(
+        folder: PathBuf,
+        volume: PathBuf,
+        urls: &[String],
+        local: LocalChange,
+        output: &Output,
+    ) -> Result<Self, Failure> {
+        check_mountpoint(&volume, &folder)?;
+        crate::fuse::check_support()
+            .map_err(|missing| failed(format!("{}; {}", missing.cause, missing.fix)))?;
+        check_folder(&volume)?;
+        refuse_shared(&volume)?;
+        let is_resumed = is_resumed(&folder, &volume)?;
+        let config = Identity::exists(&volume).then(|| Config::load(&volume)).transpose();
+        let config = config.map_err(usage)?.map(|(config, _)| config);
+        let mut backends = config.as_ref().map(|one| one.backends.clone()).unwrap_or_default();
+        let added = new_backends(urls, &backends)?;
+        for path in backends.iter().chain(&added).filter_map(BackendSpec::path) {
+            if overlaps(&path, &folder).map_err(failed)? {
+                return Err(usage(format!(
+                    "the backend {} and the folder {} lie inside each other; choose a backend on \
+                     another disk",
+                    shown(&path),
+                    shown(&folder)
+                )));
+            }
+        }
+        let role = local.role.or(config.as_ref().map(|config| config.store.role));
+        let role = role.unwrap_or(LocalRole::Replica);
+        let policy = match config.as_ref().map(Config::policy) {
+            Some(own) if is_resumed || own != Policy::default() => own,
+            _ => attainable_policy(&volume, role, &[&backends[..], &added[..]].concat())?,
+        };
+        if config.is_none() {
+            refuse_used_backends(urls, &volume)?;
+        }
+        let mut bar = output.progress();
+        let survey = Survey::of(&folder, &mut |report| bar.show(&report))?;
+        survey.refuse_obstacles()?;
+        survey.refuse_writers()?;
+        let added = added.iter().map(|spec| with_defaults(spec, alarm_bytes(&survey)));
+        let added: Vec<BackendSpec> = added.collect::<Result<_, _>>()?;
+        backends.extend(added.iter().cloned());
+        let duplicated = if device_of(&volume)? == device_of(&folder)? {
+            survey.bytes.min(survey.largest_bytes + survey.unfreed_bytes)
+        } else if role == LocalRole::Cache {
+            survey.largest_bytes
+        } else {
+            survey.bytes
+        };
+        let needed_bytes = duplicated + RESERVE_BYTES;
+        let plan =
+            Self { folder, volume, added, policy, survey, is_resumed, backends, needed_bytes };
+        // A resumed adoption has copied some of the files that the survey counts.
+        if !is_resumed {
+            plan.check_space(role)?;
+        }
+        Ok(plan)
+    }
+
+    fn check_space(&self, role: LocalRole) -> Result<(), Failure> {
+        let free = available(&self.volume)?;
+        if free < self.needed_bytes {
+            return Err(failed(format!(
+                "the volume {} needs {} of free space, and its disk has {}\nhint: free some space, \
+                 or choose another disk with --volume DIR; with --local-role cache, that disk need \
+                 not hold all files",
+                shown(&self.volume),
+                ByteSize(self.needed_bytes),
+                ByteSize(free)
+            )));
+        }
+        let locations = self.backends.len() + usize::from(role != LocalRole::Cache);
+        let each_holds_all = locations <= self.policy.target.into();
+        for path in self.added.iter().filter(|_| each_holds_all).filter_map(BackendSpec::path) {
+            let free = available(&path)?;
+            if free < self.survey.bytes {
+                return Err(failed(format!(
+                    "the files take {}, and the backend {} has only {} free",
+                    ByteSize(self.survey.bytes),
+                    shown(&path),
+                    ByteSize(free)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn describe(&self) -> Result<Vec<String>, Failure> {
+        let Self { folder, volume, survey, policy, .. } = self;
+        let verb = if self.is_resumed { "Continue to adopt" } else { "Adopt" };
+        let age = if Identity::exists(volume) { "exists" } else { "new" };
+        let files = counted(survey.files, "file", "files");
+        let mut lines = vec![
+            format!("{verb} {}: {files}, {}.", shown(folder), ByteSize(survey.bytes)),
+            format!("  volume   {} ({age})", shown(volume)),
+        ];
+        lines.extend(self.backends.iter().map(|spec| {
+            let secrecy = if spec.is_encrypted() { "encrypted" } else { "not encrypted" };
+            format!("  backend  {} ({secrecy})", printable(&readable_url(&spec.without_auth().url)))
+        }));
+        let copies = counted(policy.target.into(), "copy", "copies");
+        let free = ByteSize(available(volume)?);
+        lines.extend([
+            format!(
+                "  policy   {copies} of each file (min={},target={})",
+                policy.min, policy.target
+            ),
+            format!("  space    needs {} of the {free} that are free", ByteSize(self.needed_bytes)),
+            "The files move into the volume, which is then mounted at the same path.".into(),
+            "An original is removed only after a backend has its verified copy.".into(),
+        ]);
+        if survey.bytes > spare_bytes(existing(volume)).map_err(failed)? {
+            lines.push(
+                "To save space they move in batches, so the folder is incomplete meanwhile.".into(),
+            );
+        }
+        if survey.linked_outside > 0 {
+            let files = counted(survey.linked_outside, "file has", "files have");
+            lines.push(format!(
+                "{files} hard links outside the folder, which become separate files."
+            ));
+        }
+        if !survey.dropped.is_empty() {
+            lines.push(format!("These extended attributes cannot be kept:{}", survey.dropped));
+        }
+        let mut users = Findings::default();
+        let watchers = watchers_of(folder).map_err(failed)?;
+        watchers.into_iter().chain(uses_below(folder)).for_each(|one| users.add(one));
+        if !users.is_empty() {
+            lines.push(format!(
+                "These programs will see the files disappear. Stop any that syncs the folder:{users}"
+            ));
+        }
+        Ok(lines)
+    }
+}
+
+/// Returns the lowest capacity alarm that leaves the folder room to grow.
+pub(super) fn alarm_bytes(survey: &Survey) -> u64 {
+    survey.bytes.saturating_mul(2)
+}
+
+fn refuse_used_backends(urls: &[String], volume: &Path) -> Result<(), Failure> {
+    let Some((url, _)) = existing_volumes(urls)?.pop() else { return Ok(()) };
+    Err(usage(format!(
+        "the backend {} already holds a volume\nhint: name a new directory or prefix as the \
+         backend, or get that volume back with {}",
+        printable(&readable_url(&url)),
+        Suggestion::cairn("recover --from").arg(&url).on(volume)
+    )))
+}

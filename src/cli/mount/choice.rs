@@ -1,0 +1,85 @@
+//! Chooses the volume of a mount that names none, with the help of the mountpoint's last volume.
+
+use std::path::{Path, PathBuf};
+
+use super::options::Options;
+use crate::cli::args::mount::Mount;
+use crate::cli::client::is_same_directory;
+use crate::cli::output::{print_stderr, shown};
+use crate::cli::volume::setup::volume_dir;
+use crate::protocol::failure::{ErrorCode, Failure, usage};
+use crate::types::Suggestion;
+use crate::volume::identity::Identity;
+use crate::volume::mountpoint::memory::{remember, remembered};
+
+pub(super) struct Choice {
+    pub volume: PathBuf,
+    /// The mountpoint belongs to another volume, and the user has not asked for this one by name.
+    is_guest: bool,
+}
+
+impl Choice {
+    pub fn of(request: &Mount, options: &Options, mountpoint: &Path) -> Result<Self, Failure> {
+        let chosen = |volume| Ok(Self { volume, is_guest: false });
+        let named = request.volume.as_ref().or(options.volume.as_ref());
+        let last = remembered(mountpoint);
+        if request.remembered {
+            return match last {
+                _ if named.is_some() => Err(usage("--remembered and --volume exclude each other")),
+                Some(last) if Identity::exists(&last) => chosen(last),
+                Some(last) => Err(missing(mountpoint, &last)),
+                None => Err(usage(format!(
+                    "{} remembers no volume\nhint: mount it once with --volume DIR",
+                    shown(mountpoint)
+                ))),
+            };
+        }
+        let usual = volume_dir(named)?;
+        let is_named = named.is_some()
+            || std::env::var_os("CAIRN_VOLUME").is_some_and(|dir| !dir.is_empty())
+            || [&request.follow, &request.cluster, &options.follow, &options.cluster]
+                .iter()
+                .any(|url| url.is_some());
+        let Some(last) = last.filter(|last| !is_named && !is_same_directory(last, &usual)) else {
+            return chosen(usual);
+        };
+        match (Identity::exists(&usual), Identity::exists(&last)) {
+            (true, true) => {
+                print_stderr(format_args!(
+                    "cairn: warning: mounting the default volume, but {} was last the mountpoint of \
+                     {}; for those files, unmount it and run {}",
+                    shown(mountpoint),
+                    shown(&last),
+                    Suggestion::cairn("mount").path(mountpoint).on(&last)
+                ));
+                Ok(Self { volume: usual, is_guest: true })
+            }
+            (false, true) => chosen(last),
+            (false, false) if request.backends.is_empty() && !options.create => {
+                Err(missing(mountpoint, &last))
+            }
+            (_, false) => chosen(usual),
+        }
+    }
+
+    /// Makes this the mountpoint's volume. The mount works without that, as for a service account
+    /// that has no home directory.
+    pub fn remember_at(&self, mountpoint: &Path) {
+        if !self.is_guest
+            && let Err(error) = remember(mountpoint, &self.volume)
+        {
+            tracing::debug!(%error, "cannot remember the mountpoint's volume");
+        }
+    }
+}
+
+fn missing(mountpoint: &Path, volume: &Path) -> Failure {
+    let text = format!(
+        "{} is the mountpoint of the volume {}, which is missing\nhint: if its disk is not mounted, \
+         mount it; if it is lost, run {}; to create an empty volume, use -o create",
+        shown(mountpoint),
+        shown(volume),
+        Suggestion::cairn("recover --from URL").on(volume)
+    );
+    Failure::new(ErrorCode::NotFound, text)
+}

@@ -1,0 +1,149 @@
+//! `cairn umount`.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use crate::admin::adopt::report::Findings;
+use crate::cli::client::{MountEntry, Target, is_same_directory, mounts, volume_not_found};
+use crate::cli::output::{Output, shown};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::daemon::{Unmount, Unmounted};
+use crate::protocol::request::{Message, decode};
+use crate::protocol::socket::send;
+use crate::runtime::{Shutdown, uses_below};
+use crate::types::printable;
+use crate::volume::identity::{Identity, Lock};
+
+/// How long an unmount waits for the daemon to exit.
+const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
+
+/// The output of `cairn umount`.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum UnmountOutcome {
+    Unmounted(Unmounted),
+    /// The daemon was dead, so its mount was only detached.
+    Detached {
+        mountpoint: String,
+        pending: u64,
+        checkpoint: Option<u64>,
+    },
+}
+
+impl UnmountOutcome {
+    fn describe(&self, volume: &Path) -> String {
+        match self {
+            Self::Unmounted(Unmounted { mountpoint: Some(at), .. }) => {
+                format!("Unmounted {}.", printable(at))
+            }
+            Self::Unmounted(_) => format!("Stopped serving {}.", shown(volume)),
+            Self::Detached { mountpoint, .. } => format!(
+                "Unmounted {}. Its daemon had already exited; the next mount resumes its work.",
+                printable(mountpoint)
+            ),
+        }
+    }
+}
+
+/// Returns the directory of the volume to unmount. As with umount(8), a path below the mountpoint
+/// is refused.
+fn volume_to_unmount(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<PathBuf, Failure> {
+    if let Some(path) = &path {
+        let is_root = |path: &Path| {
+            Target::try_of_path(path)
+                .is_ok_and(|found| found.is_some_and(|(_, inner)| inner.is_empty()))
+        };
+        if !is_root(path) && !path.canonicalize().is_ok_and(|path| is_root(&path)) {
+            if !Identity::exists(path) {
+                return Err(volume_not_found(&format!("{} is not a cairn mount", path.display())));
+            }
+            // A volume directory inside another mount does not stand for that mount.
+            if volume.is_none() {
+                return Ok(Target::of_volume(Some(path.clone()))?.volume().to_owned());
+            }
+        }
+    }
+    Ok(Target::of_volume_or_path(path, volume)?.volume().to_owned())
+}
+
+pub(crate) fn umount(
+    target: Option<PathBuf>,
+    volume: Option<PathBuf>,
+    timeout: Option<Duration>,
+    force: bool,
+    output: &Output,
+) -> Result<(), Failure> {
+    let dir = volume_to_unmount(target, volume)?;
+    output.set_volume(&dir);
+    // Otherwise this process itself could keep the mount busy.
+    std::env::set_current_dir("/").map_err(failed)?;
+    // Rounded up, because a timeout of 0 does not wait at all.
+    let timeout_s =
+        timeout.map(|time| time.as_secs().saturating_add((time.subsec_nanos() > 0).into()));
+    let mut bar = output.progress();
+    let message = Message::new(&Unmount { force, timeout_s })?;
+    let response = send(&dir, &message, &mut |report| bar.show(&report), &mut |_| true);
+    bar.clear();
+    let outcome = if let Some(response) = response {
+        UnmountOutcome::Unmounted(decode(response?)?)
+    } else {
+        // The daemon is dead: its mount, if any, only needs to be detached.
+        let dead = mounts().into_iter().find(|mount| is_same_directory(&mount.volume, &dir));
+        let Some(dead) = dead else {
+            return Err(Failure::new(
+                ErrorCode::NotFound,
+                format!("the volume {} is not mounted", dir.display()),
+            ));
+        };
+        crate::fuse::unmount(&dead.mountpoint, true).map_err(failed)?;
+        UnmountOutcome::Detached {
+            mountpoint: dead.mountpoint.display().to_string(),
+            pending: 0,
+            checkpoint: None,
+        }
+    };
+    await_exit(&dir)?;
+    output.sentence(&outcome, &outcome.describe(&dir));
+    if let UnmountOutcome::Unmounted(Unmounted { note: Some(note), .. }) = &outcome {
+        output.note(note);
+    }
+    Ok(())
+}
+
+fn await_exit(dir: &Path) -> Result<(), Failure> {
+    let start = Instant::now();
+    let pause = Shutdown::default();
+    while Lock::is_held(dir) {
+        if start.elapsed() > UMOUNT_DEADLINE || pause.wait(Duration::from_millis(20)) {
+            return Err(Failure::new(
+                ErrorCode::Busy,
+                "the volume is unmounted, but the daemon is still writing; see daemon.log in the \
+                 volume",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Unmounts a volume without waiting for its replication. Fails if a program uses the mount.
+pub(crate) fn unmount_volume(dir: &Path, mountpoint: &Path) -> Result<(), Failure> {
+    let busy = |text| Failure::new(ErrorCode::Busy, text);
+    let is_other = |mount: &MountEntry| {
+        mount.mountpoint != mountpoint && is_same_directory(&mount.volume, dir)
+    };
+    if let Some(other) = mounts().into_iter().find(is_other) {
+        let text = format!(
+            "the volume is also mounted at {}; unmount that first",
+            shown(&other.mountpoint)
+        );
+        return Err(busy(text));
+    }
+    crate::fuse::unmount(mountpoint, false).map_err(|error| {
+        let mut users = Findings::default();
+        uses_below(mountpoint).iter().for_each(|one| users.add(one));
+        busy(format!("{error}{users}"))
+    })?;
+    await_exit(dir)
+}

@@ -1,0 +1,80 @@
+//! The warnings of `cairn mount` about a set-up that protects less than it seems to.
+
+use std::path::Path;
+
+use crate::cli::output::{Output, print_stderr};
+use crate::config::{Config, LocalRole};
+use crate::protocol::operations::status::report::{GetStatus, ListBackends};
+use crate::protocol::operations::status::volume::{Location, VolumeStatus};
+use crate::protocol::request::{Message, decode};
+use crate::protocol::socket::send;
+use crate::types::{BackendId, Suggestion, counted};
+
+pub(super) fn warn_if_not_empty(mountpoint: &Path, volume: &Path) {
+    let mut entries = std::fs::read_dir(mountpoint).into_iter().flatten().flatten();
+    if entries.any(|entry| entry.file_name() != "lost+found") {
+        print_stderr(format_args!(
+            "cairn: warning: {} is not empty; the mount hides its files until it is unmounted \
+             (-o nonempty turns this warning off); to protect them, unmount it and run {}",
+            mountpoint.display(),
+            Suggestion::cairn("adopt").path(mountpoint).on(volume)
+        ));
+    }
+}
+
+/// Warns about backends that share a failure domain. The daemon itself warns about those on the
+/// volume's disk.
+pub(super) fn warn_of_shared_devices(dir: &Path) {
+    // The mount has succeeded, so a daemon that does not respond only costs the warning.
+    let response = Message::new(&ListBackends {})
+        .ok()
+        .and_then(|message| send(dir, &message, &mut |_| {}, &mut |_| true));
+    let Some(Ok(mut locations)) = response.map(|value| decode::<Vec<Location>>(value?)) else {
+        return;
+    };
+    if Config::load(dir).is_ok_and(|(config, _)| config.store.role == LocalRole::Cache) {
+        locations.retain(|location| location.id != BackendId::local().as_str());
+    }
+    for (index, location) in locations.iter().enumerate() {
+        let Some(domain) = &location.domain else { continue };
+        let Some(twin) = locations[..index].iter().find(|other| other.domain == location.domain)
+        else {
+            continue;
+        };
+        let is_device = domain.starts_with("device:");
+        if is_device && twin.id == BackendId::local().as_str() {
+            continue;
+        }
+        let (shared, other) = if is_device {
+            ("on the same device", "on another disk")
+        } else {
+            ("in the same failure domain", "elsewhere")
+        };
+        print_stderr(format_args!(
+            "cairn: warning: backend \"{}\" is {shared} as \"{}\", so their copies count as one; \
+             add a backend {other} with `cairn backend add`",
+            location.id, twin.id
+        ));
+    }
+}
+
+/// Warns if the volume has backends, but too few for its policy.
+pub(super) fn warn_of_unmet_policy(dir: &Path, output: &Output) {
+    let response = Message::new(&GetStatus {})
+        .ok()
+        .and_then(|message| send(dir, &message, &mut |_| {}, &mut |_| true));
+    let Some(Ok(status)) = response.map(|value| decode::<VolumeStatus>(value?)) else { return };
+    let is_cache = Config::load(dir).is_ok_and(|(config, _)| config.store.role == LocalRole::Cache);
+    let copies = status.places;
+    if copies < status.wanted_places && copies > u64::from(!is_cache) {
+        let policy = format!("min={},target={copies}", copies.min(2));
+        output.note(&format!(
+            "the policy asks for {} copies, and the backends allow {}; add one with {}, or accept \
+             that with {}",
+            status.wanted_places,
+            counted(copies, "copy", "copies"),
+            Suggestion::cairn("backend add URL").on(dir),
+            Suggestion::cairn("policy set").arg(policy).on(dir)
+        ));
+    }
+}

@@ -1,0 +1,72 @@
+//! Marks a volume whose files are moving from or to a plain folder.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use crate::protocol::failure::{Failure, failed, usage};
+use crate::runtime::replace_file;
+use crate::types::{Suggestion, printable};
+
+/// Each has a file in the volume directory, which holds the path of the folder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Transition {
+    /// `cairn adopt` has not finished. A writable mount would show only a part of the folder.
+    Adopting,
+    /// `cairn leave` has begun or finished. The volume is read-only.
+    Left,
+}
+
+impl Transition {
+    fn marker(self, volume: &Path) -> PathBuf {
+        volume.join(match self {
+            Self::Adopting => "adopting",
+            Self::Left => "left",
+        })
+    }
+
+    /// Returns the folder, if the volume is in this state.
+    pub fn folder(self, volume: &Path) -> Result<Option<PathBuf>, Failure> {
+        match fs::read(self.marker(volume)) {
+            Ok(path) => Ok(Some(OsString::from_vec(path).into())),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(self.failure(volume, &error)),
+        }
+    }
+
+    pub fn begin(self, volume: &Path, folder: &Path) -> Result<(), Failure> {
+        replace_file(&self.marker(volume), folder.as_os_str().as_bytes(), 0o644)
+            .map_err(|error| self.failure(volume, &error))
+    }
+
+    pub fn end(self, volume: &Path) -> Result<(), Failure> {
+        fs::remove_file(self.marker(volume))
+            .and_then(|()| fs::File::open(volume)?.sync_all())
+            .map_err(|error| self.failure(volume, &error))
+    }
+
+    fn failure(self, volume: &Path, error: &std::io::Error) -> Failure {
+        failed(format!("{}: {error}", self.marker(volume).display()))
+    }
+
+    /// Fails if the volume is in this state.
+    pub fn refuse(self, volume: &Path) -> Result<(), Failure> {
+        let Some(folder) = self.folder(volume)? else { return Ok(()) };
+        let shown = printable(&folder.to_string_lossy());
+        let leave = Suggestion::cairn("leave").path(&folder).on(volume);
+        Err(usage(match self {
+            Self::Adopting => format!(
+                "the adoption of {shown} has not finished\nhint: continue it with {}, or undo it \
+                 with {leave}",
+                Suggestion::cairn("adopt").path(&folder).on(volume)
+            ),
+            Self::Left => format!(
+                "this volume is read-only, because its files were moved to the plain folder \
+                 {shown}\nhint: if that was interrupted, continue with {leave}; to read the volume, \
+                 mount it with --read-only; for a writable one, recover it from a backend"
+            ),
+        }))
+    }
+}

@@ -1,0 +1,79 @@
+//! A mountpoint remembers its volume, and the files beneath it are reported.
+
+use std::fs;
+
+use crate::support::{Volume, World, wait_until};
+
+#[test]
+fn mountpoint_remembers_its_volume() {
+    let Some(world) = World::mountable("mountpoints::memory") else { return };
+    let volume = world.volume(&[], "min=1,target=1");
+    world.cairn(&["mount", "mnt", "--remembered"]).fails(2, &["remembers no volume"]);
+    volume.cairn(&["mount", "mnt", "--mkdir"]).ok();
+    fs::write(world.path("mnt/file"), b"kept").unwrap();
+    volume.mounted().umount().ok();
+    let shows_the_file = |words: &[&str]| {
+        world.cairn(words).ok();
+        let mount = volume.mounted();
+        assert_eq!(fs::read(mount.path("file")).unwrap(), b"kept");
+        mount.umount().ok();
+    };
+    shows_the_file(&["mount", "mnt"]);
+
+    let default = Volume { world: &world, dir: world.path(".local/share/cairn/default") };
+    fs::rename(&volume.dir, world.path("unplugged")).unwrap();
+    world.cairn(&["mount", "mnt"]).fails(3, &["which is missing"]);
+    assert!(!default.dir.exists());
+    fs::rename(world.path("unplugged"), &volume.dir).unwrap();
+
+    world.cairn(&["init"]).ok();
+    let warning = world.cairn(&["mount", "mnt"]).ok().stderr;
+    let mount = default.mounted();
+    assert!(warning.contains(&volume.text()) && !mount.path("file").exists(), "{warning}");
+    mount.umount().ok();
+    shows_the_file(&["mount", "mnt", "--remembered"]);
+}
+
+#[test]
+fn hidden_files_are_reported_and_the_advice_takes_them_in() {
+    let Some(world) = World::mountable("mountpoints::hidden") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    fs::write(mount.path("report"), b"in the volume").unwrap();
+    mount.umount().ok();
+    fs::write(world.path("mnt/report"), b"written while it was stopped").unwrap();
+    fs::write(world.make_dir("mnt/new").join("other"), b"other").unwrap();
+
+    let mount = volume.mount_with(&["-o", "nonempty"]);
+    wait_until("the state is ok", || volume.status()["state"] == "ok");
+    assert!(volume.cairn(&["status"]).ok().stdout.contains("hides 2 files"));
+    mount.umount().ok();
+
+    let mount = volume.mount();
+    let mut status = volume.status();
+    wait_until("the hidden files are the verdict", || {
+        status = volume.status();
+        status["summary"].as_str().unwrap().contains("hides 2 files")
+    });
+    assert_eq!(status["state"], "degraded");
+    assert!(volume.cairn(&["doctor"]).stdout.contains("hides 2 files"));
+    for command in status["next_step"].as_str().unwrap().split('`').skip(1).step_by(2) {
+        let mut words: Vec<&str> = command.split(' ').skip(1).collect();
+        words.extend((words[0] == "adopt").then_some("--yes"));
+        world.cairn(&words).ok();
+    }
+    assert!(!volume.cairn(&["status"]).ok().stdout.contains("hides"));
+    let read = |name| fs::read_to_string(mount.path(name)).unwrap();
+    assert_eq!(read("report"), "in the volume");
+    assert_eq!(read("report.cairn-conflict-1"), "written while it was stopped");
+    assert_eq!(read("new/other"), "other");
+}
+
+#[test]
+fn mount_says_when_its_backends_cannot_meet_the_policy() {
+    let Some(world) = World::mountable("mountpoints::policy") else { return };
+    let volume = world.volume(&["b"], "");
+    let note = volume.cairn(&["mount", "mnt", "--mkdir"]).ok().stderr;
+    let _mount = volume.mounted();
+    assert!(note.contains("`cairn policy set min=2,target=2 --volume"), "{note}");
+}
