@@ -25,7 +25,7 @@ def main() -> None:
     version = subprocess.run(["rustc", "-vV"], check=True, stdout=subprocess.PIPE, text=True).stdout
     host = version.split("host: ")[1].split()[0]
     users: dict[str, list[str]] = defaultdict(list)
-    print("\nThe binary also contains these crates:\n")
+    print("The binary contains these crates:\n")
     for package in json.loads(cargo("metadata", "--format-version", "1", "--filter-platform", host))["packages"]:
         name = f"{package['name']} v{package['version']}"
         if name in linked and package["source"]:

@@ -27,20 +27,27 @@ def command(key, **overrides):
     return shlex.split(line)
 
 
+def await_notification(start):
+    while not any(line.startswith(start) for line in listener.recv(4096).decode().split("\n")):
+        pass
+
+
 def start():
+    subprocess.run(command("ExecStartPre"), check=False, timeout=120)
     daemon = subprocess.Popen(command("ExecStart"), env={**os.environ, "NOTIFY_SOCKET": "/run/notify"})
-    assert b"READY=1" in listener.recv(4096).split(b"\n")
+    await_notification("READY=1")
     assert mountpoint.is_mount(), "the daemon reported readiness before it had mounted"
     return daemon
 
 
 def expect_clean_stop(daemon):
-    assert b"STOPPING=1" in listener.recv(4096).split(b"\n")
+    await_notification("STOPPING=1")
     assert daemon.wait(120) == 0
     assert not mountpoint.is_mount()
 
 
 daemon = start()
+await_notification(f"STATUS=Mounted at {mountpoint}; ")
 (mountpoint / "second").write_text("stopped by ExecStop")
 subprocess.run(command("ExecStop"), check=True, timeout=120)
 expect_clean_stop(daemon)
