@@ -105,13 +105,17 @@ fn filter_entry(
     Ok(Some(entry))
 }
 
-/// Redacts alarm details, which name files, and checkpoint CIDs, which give access to every name.
+/// Redacts alarm details and backup sources, which name files, and checkpoint CIDs, which give
+/// access to every name.
 fn redact_status(mut status: VolumeStatus) -> VolumeStatus {
     for alarm in &mut status.alarms {
         if !status.backends.iter().any(|backend| backend.id == alarm.subject) {
             alarm.subject = "volume".into();
         }
         alarm.detail = format!("{} (only the volume's owner sees the details)", alarm.alarm);
+    }
+    for record in status.last_backup.iter_mut().chain(&mut status.last_drill) {
+        record.path.clear();
     }
     status.checkpoint.cid = None;
     for conflict in status.safety.iter_mut().flat_map(|safety| &mut safety.conflicts) {
