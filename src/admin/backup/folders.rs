@@ -29,6 +29,11 @@ impl Operation for AddBackupFolder {
         }
         let location = Location::Directory(path.clone());
         job.refuse_own_directory(&location)?;
+        if self.must_exist && Repository::encryption_at(&location)?.is_none() {
+            return Err(usage(format!(
+                "there are no backups in {location}\nhint: check the path, and that its disk is mounted"
+            )));
+        }
         // Parents are never created: they may be the mountpoint of an absent disk.
         if let Err(error) = std::fs::DirBuilder::new().mode(0o700).create(&path)
             && error.kind() != ErrorKind::AlreadyExists

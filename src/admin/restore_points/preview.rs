@@ -20,7 +20,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<PreviewRestore>()];
 /// Number of paths that are named for each effect.
 const LISTED: usize = 10;
 /// The comparison stops after this time, so that a huge tree still gets its confirmation page.
-const TIME_LIMIT: Duration = Duration::from_secs(15);
+const TIME_LIMIT: Duration = Duration::from_secs(25);
 
 /// Returns the state that `at` selects, or the last one before the path was deleted.
 pub(super) fn state_of(volume: &Volume, names: &[Name], at: Option<&str>) -> Result<State, Error> {
@@ -45,6 +45,7 @@ pub(super) fn effect_of(
     Ok(Some(match new {
         _ if !content.map_or(Ok(true), |root| namespace.is_stored(&root))? => Effect::Lost,
         None => Effect::Recreated,
+        Some(new) if !new.flags().is_empty() => Effect::Protected,
         Some(new) if new.is_directory() => Effect::Blocked,
         Some(_) => Effect::Replaced,
     }))
@@ -65,6 +66,7 @@ fn count(affected: &mut AffectedPaths, node: &TreeNode, path: impl FnOnce() -> S
 
 impl Operation for PreviewRestore {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<RestorePreview, Error> {
+        let start = Instant::now();
         let (top, _) = split_path(&self.path)?;
         let state = state_of(volume, &top, self.at.as_deref())?;
         let (earlier, old_top) = state.open(volume, &top)?;
@@ -81,7 +83,6 @@ impl Operation for PreviewRestore {
         let mut walk = Comparison::new((&earlier, old_top), (&current, new_top)).map_err(failed)?;
         let mut preview =
             RestorePreview { from: state.moment(), effects: BTreeMap::new(), is_partial: false };
-        let start = Instant::now();
         while let Some(step) = walk.step().map_err(failed)? {
             let Compared::Entry(pair) = step else { continue };
             if start.elapsed() > TIME_LIMIT {

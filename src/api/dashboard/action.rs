@@ -48,6 +48,7 @@ actions! {
     AddBackend, Admin, "add the backend";
     SetBackend, Admin, "configure the backend";
     RecoverBackend, Operator, "reconnect the backend";
+    EjectBackend, Admin, "eject the disk or use it again";
     SetReadOnly, Admin, "change the read-only setting";
     Drain, Admin, "start or stop the drain";
     RemoveBackend, Admin, "remove the backend";

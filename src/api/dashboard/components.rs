@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use maud::{Markup, Render, html};
 
+use crate::backends::Removable;
 use crate::backends::encryption::state::EncryptionState;
 use crate::metadata::{PinState, Severity};
 use crate::protocol::operations::pins::Pin;
@@ -262,6 +263,7 @@ pub(super) fn volume_style(state: VolumeState) -> (&'static str, &'static str) {
 /// health, unless it is down.
 pub(super) fn backend_style(backend: &Backend) -> (&'static str, &'static str) {
     match backend.state {
+        BackendState::Down if Removable::of(&backend.url).is_some() => ("plain", "offline"),
         BackendState::Down => ("bad", "unreachable"),
         _ if backend.draining => ("warn", "draining"),
         _ if backend.paused => ("warn", "paused"),

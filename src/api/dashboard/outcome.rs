@@ -13,8 +13,8 @@ use crate::archive::backup::manifest::Problems;
 use crate::archive::backup::restore::Restored;
 use crate::protocol::operations::backend::heal::{HealReport, LossReport};
 use crate::protocol::operations::backend::membership::{
-    AddedBackend, BackendTestReport, ChangedBackend, ReadOnlyState, RecoveredBackend,
-    RemovedBackend,
+    AddedBackend, BackendTestReport, ChangedBackend, EjectedBackend, ReadOnlyState,
+    RecoveredBackend, RemovedBackend,
 };
 use crate::protocol::operations::backend::migration::{DrainReport, RebalanceReport};
 use crate::protocol::operations::backup::{ChangedBackup, ImportedBackup};
@@ -163,6 +163,7 @@ fn describe(job: &Job) -> Option<Outcome> {
             _ => format!("Saved the settings of {}.", done.id),
         }),
         Action::RecoverBackend => with(job, recovered),
+        Action::EjectBackend => with(job, ejected),
         Action::SetReadOnly => with(job, |done: &ReadOnlyState| {
             format!("{} is now {}.", done.id, if done.read_only { "read-only" } else { "writable" })
         }),
@@ -387,6 +388,16 @@ fn recovered(done: &RecoveredBackend) -> Outcome {
     let (verified, waiting) = (copies(done.proven), grouped(done.waiting));
     Outcome::from(format!("{id} is reachable: {verified} verified, {waiting} still to verify."))
         .warn((done.bad > 0).then(|| format!("{} failed verification.", copies(done.bad))))
+}
+
+fn ejected(done: &EjectedBackend) -> Outcome {
+    let id = &done.id;
+    if !done.ejected {
+        return format!("{id} is in use again.").into();
+    }
+    Outcome::from(format!("Ejected {id}. Its disk can be unmounted.")).warn(
+        (!done.complete).then(|| "it cannot restore every current file by itself.".to_owned()),
+    )
 }
 
 fn drained(done: &DrainReport) -> String {

@@ -96,6 +96,8 @@ impl TypedKey {
 #[serde(deny_unknown_fields)]
 pub(crate) struct AddBackupFolder {
     pub path: String,
+    /// Refuse a folder that has no backups.
+    pub must_exist: bool,
 }
 
 impl Request for AddBackupFolder {

@@ -113,6 +113,8 @@ pub(crate) struct Destination {
 pub(crate) enum Effect {
     /// The earlier content is no longer stored.
     Lost,
+    /// The current file is immutable or append-only.
+    Protected,
     /// A directory has the file's name now. It is replaced only if newer names are deleted.
     Blocked,
     Replaced,

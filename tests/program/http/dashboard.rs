@@ -8,7 +8,7 @@ use reqwest::Method;
 use reqwest::header::LOCATION;
 use serde_json::Value;
 
-use crate::support::{HttpMount, HttpResponse, World, token, wait_until};
+use crate::support::{HttpMount, HttpResponse, KuboDaemon, World, token, wait_until};
 
 /// A signed-in client.
 pub struct Browser<'s> {
@@ -36,20 +36,16 @@ impl Browser<'_> {
         self.site.ask(Method::POST, path, &head, form)
     }
 
-    /// Submits a form and returns the page that it redirects to.
+    /// Submits a form and returns the page that it redirects to, once its job has ended.
     pub fn after(&self, path: &str, form: &str) -> String {
         let got = self.post(path, form);
         assert_eq!(got.status, 303, "{path} {form}: {}", got.body);
-        self.page(got.head[LOCATION].to_str().unwrap())
-    }
-
-    /// Like [`Self::after`], once the job has ended.
-    pub fn finish(&self, path: &str, form: &str) -> String {
-        let got = self.post(path, form);
-        assert_eq!(got.status, 303, "{path} {form}: {}", got.body);
-        let page = || self.page(got.head[LOCATION].to_str().unwrap());
-        wait_until("the job has ended", || !page().contains("In progress:"));
-        page()
+        let mut page = String::new();
+        wait_until("the job has ended", || {
+            page = self.page(got.head[LOCATION].to_str().unwrap());
+            !page.contains("In progress:")
+        });
+        page
     }
 
     /// Uploads an empty file named `name`, as a browser without JavaScript does.
@@ -473,4 +469,31 @@ fn backups_are_scheduled_browsed_and_restored() {
     );
     assert_eq!(read("a%41 & b/<i>"), "first");
     assert_has(&admin.after("/snapshots", "do=hold&snapshot=daily-1"), "daily-1 is held");
+}
+
+#[test]
+fn private_kubo_gives_no_public_link() {
+    let Some(world) = World::mountable("dashboard::kubo") else { return };
+    let Some(kubo) = KuboDaemon::start(&world, "dashboard::kubo") else { return };
+    let volume = world.volume(&[], "min=2,target=2");
+    let site = HttpMount::new(&volume);
+    let viewer = Browser { site: &site, cookie: site.sign_in(&site.viewer) };
+    volume.cairn(&["backend", "add", &format!("{}?id=node&domain=node", kubo.url("private"))]).ok();
+    fs::write(site.mount.path("file"), "some text").unwrap();
+    volume.cairn(&["sync"]).ok();
+    wait_until("the node has a copy", || viewer.page("/file?path=file").contains("2 of 2"));
+    assert!(!viewer.page("/file?path=file").contains("Public link"));
+}
+
+#[test]
+fn removable_disk_is_ejected() {
+    let Some(world) = World::mountable("dashboard::eject") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    volume.cairn(&["backend", "set", "b", "removable=1"]).ok();
+    let site = HttpMount::new(&volume);
+    let admin = Browser { site: &site, cookie: site.sign_in(&token(&volume, "ann", "admin")) };
+    assert_has(&admin.page("/backends/b"), "value=\"eject\"");
+    assert_has(&admin.after("/backends/b", "do=eject"), "Ejected b.");
+    wait_until("the disk is offline", || admin.page("/backends").contains(">offline<"));
+    assert_has(&admin.after("/backends/b", "do=undo_eject"), "b is in use again.");
 }

@@ -106,11 +106,11 @@ fn deleted_paths_are_listed_browsed_and_restored() {
     }
 
     // Restoring one file recreates its folders, whose other entries are then listed.
-    admin.finish("/versions", &restore);
+    admin.after("/versions", &restore);
     assert_eq!(fs::read(at("d/tree/sub/two")).unwrap(), b"d/tree/sub/two");
     assert_eq!(offered(&admin.page("/files?path=d/tree")), ["/d/tree/one"]);
     assert_has(&admin.page("/restore?path=d/%FF"), "name=\"path\" value=\"d/%FF\"");
-    admin.finish("/versions", &format!("do=restore&path=d/%25FF&at={first}"));
+    admin.after("/versions", &format!("do=restore&path=d/%25FF&at={first}"));
     assert_eq!(fs::read(odd).unwrap(), b"odd");
 }
 
@@ -152,15 +152,15 @@ fn preview_matches_the_restore() {
     admin.post("/versions", &format!("do=copy&path=d&at={point}&to="));
     assert_eq!(fs::read(at("d/edited")).unwrap(), b"ruined");
     let restore = format!("do=restore&path=d&at={point}");
-    assert_has(&admin.finish("/versions", &restore), "Restored 2 files");
+    assert_has(&admin.after("/versions", &restore), "Restored 2 files");
     assert_eq!(fs::read(at("d/edited")).unwrap(), b"old");
-    assert_has(&admin.finish("/versions", &format!("{restore}&delete=1")), "Deleted 1 newer entry");
+    assert_has(&admin.after("/versions", &format!("{restore}&delete=1")), "Deleted 1 newer entry");
     assert!(!at("d/added").exists());
     for ending in ["-restored.txt", "-restored-2.txt"] {
         let form = admin.page(&format!("/restore?path={long}&at={point}"));
         let to = quoted_after(&form, "name=\"to\" value=\"/").unwrap();
         assert!(to.starts_with("d/é") && to.ends_with(ending), "{to}");
-        admin.finish("/versions", &format!("do=copy&path={long}&at={point}&to={to}"));
+        admin.after("/versions", &format!("do=copy&path={long}&at={point}&to={to}"));
         assert_eq!(fs::read(at(&to)).unwrap(), b"old");
     }
 }
@@ -178,8 +178,8 @@ fn trash_is_offered_without_restore_points() {
     wait_until("the file is in the trash", || offered(&admin.page("/deleted")) == ["/note"]);
     let form = admin.page(&link(&admin.page("/trash"), "aria-label=\"Restore /note"));
     let cid = quoted_after(&form, "name=\"cid\" value=\"").unwrap();
-    admin.finish("/trash", "do=restore&was=/note");
-    admin.finish("/trash", &format!("do=copy&cid={cid}&to=/copy"));
+    admin.after("/trash", "do=restore&was=/note");
+    admin.after("/trash", &format!("do=copy&cid={cid}&to=/copy"));
     for name in ["note", "copy"] {
         assert_eq!(fs::read(site.mount.path(name)).unwrap(), b"text");
     }
@@ -196,20 +196,23 @@ fn only_the_owner_adds_a_backup_folder() {
     let form = |folder: &str| format!("encryption=none&folder={folder}");
     assert_marked(&admin.post("/backups/new", &form(&folder)), "folder", &folder);
     assert_marked(&admin.post("/backups", &format!("do=open&folder={folder}")), "folder", &folder);
+    assert_marked(&owner.post("/backups", &format!("do=open&folder={folder}")), "folder", &folder);
     assert!(!world.path("My Disk, blue").exists());
     for wrong in ["relative".into(), world.text("absent/x"), world.text("b"), site.mount.text("x")]
     {
         assert_marked(&owner.post("/backups/new", &form(&wrong)), "folder", &wrong);
     }
     assert_has(&owner.page("/"), "<dt>Last backup</dt><dd>none yet");
-    let done = owner.finish("/backups/new", &form(&folder));
+    let done = owner.after("/backups/new", &form(&folder));
     assert_has(&done, ", not encrypted.");
     assert_has(&done, "on the same disk as the volume");
     assert_has(&owner.page("/"), "My Disk, blue");
-    assert_has(&admin.finish("/backups/new", &form(&folder)), "Backed up");
+    assert_has(&admin.after("/backups/new", &form(&folder)), "Backed up");
     let late =
         admin.post("/backups/new", &format!("encryption=passphrase&passphrase=x&folder={folder}"));
     assert_has(&late.body, "backups there are not encrypted");
+    let nightly = format!("do=add&name=n&task=backup&every=1d&target={}", world.text("nightly"));
+    assert_has(&owner.after("/backups", &nightly), ">not encrypted<");
 }
 
 #[test]
@@ -224,7 +227,7 @@ fn passphrase_of_a_backup_is_not_stored() {
     let mistyped = owner.post("/backups/new", &format!("{form}&repeated=six+herons"));
     assert!(mistyped.body.contains("passphrases differ") && !mistyped.body.contains("herons"));
     assert_has(
-        &owner.finish("/backups/new", &format!("{form}&repeated=seven+herons")),
+        &owner.after("/backups/new", &format!("{form}&repeated=seven+herons")),
         ", encrypted.",
     );
     assert_has(
@@ -268,7 +271,7 @@ fn encrypted_backup_is_unlocked_and_downloaded() {
     let folder = format!("folder={}", world.text("usb"));
     let form = |key: &str| format!("{folder}&path=/d&encryption=recipient&recipient={key}");
     assert_marked(&owner.post("/backups/new", &form(private)), "recipient", "");
-    assert_has(&owner.finish("/backups/new", &form(public)), ", encrypted.");
+    assert_has(&owner.after("/backups/new", &form(public)), ", encrypted.");
 
     let download = |query: &str| format!("/backups/download?{folder}&{query}");
     assert_has(
@@ -297,7 +300,9 @@ fn encrypted_backup_is_unlocked_and_downloaded() {
 
     assert_has(&client(&site, &volume, "admin").get(&letter).body, "These backups are encrypted");
     assert_eq!(client(&site, &volume, "operator").get(&letter).status, 403);
-    assert_eq!(bound(&site, &volume).get(&letter).status, 403);
+    let user = bound(&site, &volume);
+    assert_eq!(user.get(&letter).status, 403);
+    assert_eq!(user.get("/api/replication/status").json()["last_backup"]["path"], "");
     for part in fs::read_dir(world.path("usb/parts")).unwrap().map(|part| part.unwrap().path()) {
         if part.file_name().unwrap().to_str().unwrap().contains("-data.") {
             fs::write(part, "rot").unwrap();

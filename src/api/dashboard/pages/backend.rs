@@ -14,15 +14,17 @@ use crate::api::dashboard::view::View;
 use crate::api::dashboard::{backend_form, outcome, reports};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::PathParam;
+use crate::backends::Removable;
 use crate::protocol::operations::backend::heal::SimulateLoss;
 use crate::protocol::operations::backend::membership::{
-    RecoverBackend, RemoveBackend, SetBackend, SetReadOnly, TestBackend,
+    EjectBackend, RecoverBackend, RemoveBackend, SetBackend, SetReadOnly, TestBackend,
 };
 use crate::protocol::operations::backend::migration::DrainBackend;
 use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
 use crate::protocol::operations::status::report::{Backend, ListBackends};
 use crate::protocol::operations::status::volume::as_backends;
 use crate::protocol::request::IntoMessage;
+use crate::replication::BackendState;
 use crate::types::{grouped, readable_url};
 
 async fn find(view: &View, id: &str) -> Result<Backend, Problem> {
@@ -104,6 +106,9 @@ fn actions(view: &View, backend: &Backend) -> Markup {
             (button("recover", "Reconnect and verify"))
             (either(backend.paused, ("pause", "Pause"), ("resume", "Resume")))
             @if view.may(Role::Admin) {
+                @if Removable::of(&backend.url).is_some() {
+                    (either(backend.state == BackendState::Down, ("eject", "Eject"), ("undo_eject", "Use again")))
+                }
                 (either(backend.read_only, ("read_only", "Make read-only"), ("writable", "Make writable")))
                 @if backend.draining {
                     (button("stop_drain", "Stop draining"))
@@ -148,6 +153,10 @@ pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields)
         "resume" => (Action::Resume, ResumeQueue { backend: Some(id) }.into_message()),
         "read_only" => (Action::SetReadOnly, SetReadOnly { id, off: false }.into_message()),
         "writable" => (Action::SetReadOnly, SetReadOnly { id, off: true }.into_message()),
+        word @ ("eject" | "undo_eject") => (
+            Action::EjectBackend,
+            EjectBackend { id, force: false, undo: word != "eject" }.into_message(),
+        ),
         "stop_drain" => {
             (Action::Drain, DrainBackend { id, stop: true, wait: false }.into_message())
         }

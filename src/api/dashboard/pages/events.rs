@@ -23,8 +23,10 @@ use crate::types::input::number::parse_count;
 use crate::types::input::time::parse_time;
 use crate::types::{Cid, Timestamp, grouped};
 
-/// Number of events per page.
-const PAGE_SIZE: usize = 25;
+/// Maximum number of events per page.
+const PAGE_SIZE: usize = 100;
+/// The usual number, which a phone can still scroll through.
+const SHORT_PAGE: usize = 25;
 /// Number of recent events whose full text is searched. Older ones are found by their subject.
 const TEXT_SEARCH_WINDOW: usize = 2000;
 
@@ -62,6 +64,15 @@ fn title(kind: &str) -> String {
 struct Found {
     events: Vec<Event>,
     more: bool,
+}
+
+impl Found {
+    /// Keeps the newest events. Those of one instant stay together, because pages end at a time.
+    fn shortened(mut self) -> Self {
+        let Some(last) = self.events.iter().nth_back(SHORT_PAGE - 1) else { return self };
+        let older = self.events.iter().take_while(|event| event.time != last.time).count();
+        Self { events: self.events.split_off(older), more: self.more || older > 0 }
+    }
 }
 
 async fn list(view: &View, query: EventQuery) -> Result<Found, Problem> {
@@ -152,7 +163,7 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
             fields.reject("backend", problem.detail);
             Found::default()
         }
-        found => found?,
+        found => found?.shortened(),
     };
     let here =
         format!("/events?{}", fields.query(&["subject", "severity", "kind", "backend", "since"]));

@@ -43,7 +43,7 @@ const CHOICES: [(&str, &str); 3] = [
 ];
 
 /// Returns whether the caller signed in with `cairn open`, and so could also edit `cairn.toml`.
-fn is_owner(view: &View) -> bool {
+pub(super) fn is_owner(view: &View) -> bool {
     view.caller.token_name().is_none()
 }
 
@@ -59,12 +59,13 @@ fn choice_of(encryption: &Encryption) -> (&'static str, &'static str) {
 pub(super) async fn admit(
     view: &View,
     typed: &str,
+    must_exist: bool,
 ) -> Result<(String, TargetDescription), Problem> {
     let path = parse_path(typed).map_err(usage)?.to_string_lossy().into_owned();
     let request = DescribeTarget { target: TargetName::Path(path.clone()) };
     match view.call(request.clone()).await {
         Err(problem) if problem.code == ProblemCode::Forbidden && is_owner(view) => {
-            view.call(AddBackupFolder { path: path.clone() }).await?;
+            view.call(AddBackupFolder { path: path.clone(), must_exist }).await?;
             Ok((path, view.call(request).await?))
         }
         about => Ok((path, about?)),
@@ -148,7 +149,7 @@ async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
     if !fields.is_valid() {
         return None;
     }
-    let admitted = admit(view, fields.one("folder")).await;
+    let admitted = admit(view, fields.one("folder"), false).await;
     let (folder, about) =
         admitted.map_err(|problem| fields.reject("folder", problem.detail)).ok()?;
     match about.encryption.as_ref().map(choice_of) {

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use super::create::{admit, recipient_in};
+use super::create::{admit, is_owner, recipient_in};
 use super::unlock::{Target, folder_links, url_of};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
@@ -14,6 +14,7 @@ use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
+use crate::api::error::Problem;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::protocol::operations::backup::TargetName;
 use crate::protocol::operations::schedule::{
@@ -244,6 +245,23 @@ fn parse_form(fields: &mut Fields) -> ScheduleSpec {
     }
 }
 
+/// Makes the directory of a new backup schedule a backup folder, unless a schedule uses it already.
+async fn admit_target(
+    view: &View,
+    spec: &ScheduleSpec,
+    fields: &mut Fields,
+) -> Result<(), Problem> {
+    let known = view.call(ListSchedules {}).await?.schedules;
+    if let Some(target) = spec.target.as_ref().filter(|target| target.starts_with('/'))
+        && spec.task == ScheduleTask::Backup
+        && known.iter().all(|other| other.schedule.location() != spec.location())
+        && let Err(problem) = admit(view, target, false).await
+    {
+        fields.reject("target", problem.detail);
+    }
+    Ok(())
+}
+
 /// Handles `POST /backups`.
 pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
     let name = fields.one("schedule").to_owned();
@@ -252,7 +270,7 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
         "delete" => view.change(Action::RemoveSchedule, RemoveSchedule { name }, "/backups").await,
         "open" => {
             view.caller.need(Role::Admin)?;
-            let admitted = admit(&view, fields.one("folder")).await;
+            let admitted = admit(&view, fields.one("folder"), true).await;
             match admitted {
                 Ok((path, _)) => return Ok(View::redirect(&url_of(&TargetName::Path(path)), &[])),
                 Err(problem) => fields.reject("folder", problem.detail),
@@ -262,6 +280,9 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
         "add" => {
             view.caller.need(Action::SetSchedule.role())?;
             let schedule = parse_form(&mut fields);
+            if fields.is_valid() && is_owner(&view) {
+                admit_target(&view, &schedule, &mut fields).await?;
+            }
             if fields.is_valid() {
                 let job =
                     view.run(Action::SetSchedule, SetSchedule { schedule, replace: false }).await?;

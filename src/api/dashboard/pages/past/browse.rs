@@ -76,7 +76,7 @@ fn row(view: &View, entry: &PastEntry, at: Option<&str>, shown_at: &[u8]) -> Mar
                 (name(entry, &label, at)) " "
                 @match entry.effect {
                     Some(Effect::Recreated) => (badge("bad", "deleted or moved")),
-                    Some(Effect::Replaced | Effect::Blocked) => (badge("warn", "changed since")),
+                    Some(Effect::Replaced | Effect::Blocked | Effect::Protected) => (badge("warn", "changed since")),
                     _ => {},
                 }
             }

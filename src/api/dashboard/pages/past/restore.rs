@@ -39,6 +39,7 @@ pub(crate) async fn ask(view: View, VolumePath(path): VolumePath, query: Fields)
 fn describe(effect: Effect, paths: &AffectedPaths) -> Markup {
     let (class, title) = match effect {
         Effect::Lost => ("bad", "Not restored, because the content is no longer stored"),
+        Effect::Protected => ("bad", "Not replaced, because it is immutable or append-only"),
         Effect::Blocked => {
             ("warn", "Not restored, unless the newer folder of that name is deleted")
         }
@@ -86,7 +87,7 @@ pub(super) async fn page(
     };
     let body = html! {
         h1 { "Restore " @if shown.is_empty() { "all files" } @else { "/" (shown) } "?" }
-        p { "The state as of " (preview.from.name) " is from " strong { (moment(&preview.from.time)) } ", " (ago(&preview.from.time)) "." }
+        p { "This goes back to " strong { (moment(&preview.from.time)) } ", " (ago(&preview.from.time)) " (as of " (preview.from.name) ")." }
         @for (effect, paths) in &preview.effects { (describe(*effect, paths)) }
         @if preview.is_partial {
             p.notice.warn { "The folder is too large to compare here, so more may change. " code { "cairn diff" } " lists everything." }
