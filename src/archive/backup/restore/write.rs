@@ -9,8 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, symlink};
 use std::path::Path;
 
 use rusqlite::{Connection, OptionalExtension, params};
-use rustix::fs::{CWD, FileType, Mode, RenameFlags, mknodat, renameat_with};
-use rustix::io::Errno;
+use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 use super::attributes;
 use super::job::{Options, Restored, Step, StepKind, temporary};
@@ -20,7 +19,7 @@ use crate::archive::backup::error::{BackupError, catch_damage};
 use crate::archive::backup::reader::{Reader, leaf_content, missing};
 use crate::content::{inline_block, unescape_name};
 use crate::metadata::InodeFlags;
-use crate::runtime::Writeback;
+use crate::runtime::{Writeback, rename_new};
 use crate::types::{Block, Cid, FileKind, cid, printable};
 
 /// Exists in a destination that was empty, until its restore has finished. The name is one that no
@@ -49,15 +48,7 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
 
 /// Gives a finished temporary file its name. A name that has appeared since the plan is kept.
 fn publish(from: &Path, to: &Path, replace: bool) -> io::Result<()> {
-    if replace {
-        return fs::rename(from, to);
-    }
-    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-        // NFS and some FUSE filesystems lack the flag.
-        Err(Errno::INVAL) if to.symlink_metadata().is_ok() => Err(Errno::EXIST.into()),
-        Err(Errno::INVAL) => fs::rename(from, to),
-        result => Ok(result?),
-    }
+    if replace { fs::rename(from, to) } else { rename_new(from, to) }
 }
 
 struct Writer<'w, 'p> {
