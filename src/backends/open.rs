@@ -108,7 +108,11 @@ fn as_sftp_url(text: &str) -> Option<String> {
     let (login, path) = text.split_once(':')?;
     let is_login = login.chars().all(|c| c.is_ascii_alphanumeric() || "@._-".contains(c));
     // After `@` or `?`, the text may hold a secret.
-    if login.is_empty() || !is_login || path.starts_with("//") || path.contains(['@', '?']) {
+    if matches!(login, "" | "memory")
+        || !is_login
+        || path.starts_with("//")
+        || path.contains(['@', '?'])
+    {
         return None;
     }
     let home = if path.starts_with('/') { "" } else { "/~/" };
