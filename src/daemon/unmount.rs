@@ -10,8 +10,9 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
 use crate::replication::{BackendState, cause_and_hint};
+use crate::runtime::{UseKind, uses_below};
 use crate::types::input::duration::format_duration;
-use crate::types::{AccessTimes, ByteSize, Cid, FileKind, Ino, counted, printable};
+use crate::types::{AccessTimes, ByteSize, Cid, FileKind, Ino, Suggestion, counted, printable};
 use crate::volume::Volume;
 
 /// After this long without progress, the progress report includes the cause.
@@ -20,6 +21,8 @@ const STALL_REPORT_DELAY: Duration = Duration::from_secs(3);
 const FORCED_CHECKPOINT: Duration = Duration::from_secs(5);
 /// Maximum number of paths in a report. The remaining pins are only counted.
 const MAX_LISTED_FILES: usize = 20;
+/// Maximum number of processes that are named as keeping the mount busy.
+const MAX_LISTED_PROCESSES: usize = 10;
 /// Maximum number of queued pins whose paths are searched for.
 const MAX_SEARCHED_ROOTS: usize = 4096;
 /// The path search stops after this many entries or after `SEARCH_DEADLINE`.
@@ -146,6 +149,26 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>, Failure> {
     Ok(found)
 }
 
+/// Explains a refused unmount by the processes that use the mount, as far as they are visible.
+fn busy(volume: &Volume, mountpoint: &Path, error: &fuse::MountError) -> Failure {
+    let mut seen = HashSet::new();
+    let mut uses = uses_below(mountpoint);
+    uses.retain(|one| !matches!(one.kind, UseKind::Watching) && seen.insert(one.pid));
+    if uses.is_empty() {
+        return Failure::new(ErrorCode::Busy, error.to_string());
+    }
+    let mut lines = vec![format!("{} is busy:", printable(&mountpoint.to_string_lossy()))];
+    lines.extend(uses.iter().take(MAX_LISTED_PROCESSES).map(|one| format!("  {one}")));
+    if uses.len() > MAX_LISTED_PROCESSES {
+        lines.push(format!("  and {} more", uses.len() - MAX_LISTED_PROCESSES));
+    }
+    lines.push(format!(
+        "hint: close those files and leave those directories, then run {}",
+        Suggestion::cairn("umount").on(&volume.dir)
+    ));
+    Failure::new(ErrorCode::Busy, lines.join("\n"))
+}
+
 /// Drains the replication queue, then unmounts the volume if it is mounted. Without `force`, fails
 /// if replication cannot complete.
 pub(super) fn umount(
@@ -225,8 +248,7 @@ pub(super) fn umount(
         tracing::warn!(%error, "cannot write the final checkpoint; the next mount writes one");
     }
     if let Some(mountpoint) = mountpoint {
-        let busy = |e: fuse::MountError| Failure::new(ErrorCode::Busy, e.to_string());
-        fuse::unmount(mountpoint, force).map_err(busy)?;
+        fuse::unmount(mountpoint, force).map_err(|error| busy(volume, mountpoint, &error))?;
     }
     let note = (pending.contents > 0).then(|| {
         format!(
