@@ -123,7 +123,9 @@ impl Replicator {
         }
         if registry.get(id).is_none() {
             self.probe_now(id);
-            self.look_at_all();
+            if registry.get(id).is_some() {
+                self.look_at_all();
+            }
         }
     }
 

@@ -15,7 +15,7 @@ use super::options::VolumeMode;
 use super::rebuild::{self, Outcome};
 use super::settings::saved::SavedSettings;
 use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::{Backend, BackendError, BackendSpec, copy_indexes, wrap};
+use crate::backends::{Backend, BackendError, BackendSpec, Unplugged, copy_indexes, wrap};
 use crate::config::{Config, MemoryPlan};
 use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
@@ -387,7 +387,9 @@ impl Startup<'_> {
                 Some((primary, _)) => one.opened = Err(alias_error(&primary)),
                 None => {}
             }
-            if let Err(error) = &one.opened {
+            if let Err(error) = &one.opened
+                && !(one.spec.is_removable() && Unplugged::is_cause_of(error))
+            {
                 tracing::warn!(backend = %one.spec.id, %error, "a backend is unreachable");
             }
             kept.push(one);

@@ -115,6 +115,7 @@ pub(crate) fn sync(
     progress: Progress<'_>,
 ) -> Result<SyncedPath, Error> {
     let (ino, label) = resolve(volume, path)?;
+    volume.replicator.probe_removable_disks();
     let reached = sync_reporting(volume, ino, patience, progress)?;
     let reached = reached.map_err(|e| vfs_failure(e, &label))?;
     if matches!(reached, WriteResult::BelowQuorum | WriteResult::NoReplication) {

@@ -114,7 +114,8 @@ impl<'c> CatchUp<'c> {
         if matches!(need, Need::ReadBack) {
             let ids = std::slice::from_ref(self.id);
             // If the content is busy or the queue is full, the next step asks again.
-            let _ = shared.machine.ask_for_proofs(ids, Job::Verify, (root, &record), false);
+            let _is_queued =
+                shared.machine.ask_for_proofs(ids, Job::Verify, (root, &record), false);
         }
         Ok(Some(earlier))
     }

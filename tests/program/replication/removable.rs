@@ -112,6 +112,24 @@ fn strict_policy_fails_at_once_until_the_ejection_is_undone() {
 }
 
 #[test]
+fn sync_and_umount_find_a_disk_before_the_next_probe() {
+    let Some(world) = World::mountable("removable::sync") else { return };
+    let volume = world.volume_on(&[removable(&world)], TWO_COPIES);
+    volume.set(&["replication.retry_interval_s=300"]);
+    rename(&world, "usb", "drawer");
+    let mount = volume.mount();
+    write_files(&mount.at, 0..2);
+    rename(&world, "drawer", "usb");
+    volume.cairn(&["sync"]).ok();
+
+    rename(&world, "usb", "drawer");
+    write_files(&mount.at, 2..4);
+    rename(&world, "drawer", "usb");
+    mount.umount().ok();
+    assert_recovers(&world, "usb", &[], 4);
+}
+
+#[test]
 fn disk_that_cannot_catch_up_needs_force() {
     let Some(world) = World::mountable("removable::force") else { return };
     let volume = world.volume_on(&[removable(&world)], TWO_COPIES);
@@ -128,8 +146,8 @@ fn only_an_overdue_or_failing_disk_raises_an_alarm() {
     let Some(world) = World::mountable("removable::alarm") else { return };
     let volume = world.volume_on(&[world.backend_url("nas"), removable(&world)], TWO_COPIES);
     configure(&volume);
-    let mount = volume.mount();
     rename(&world, "usb", "safe");
+    let mount = volume.mount();
     assert!(!has_alarm(&status_after_grace(&volume)));
     write_files(&mount.at, 0..8);
     await_ok(&volume);
@@ -156,8 +174,8 @@ fn cache_and_gc_go_on_without_the_disk() {
     wait_until("every copy is verified", || volume.is_settled());
     rename(&world, "usb", "drawer");
     wait_until("the large file is evicted", || {
-        world.cairn(&["cache", "drop", &mount.text("f7")]);
-        volume.status()["backends"][0]["used_bytes"].as_u64().unwrap() < 1 << 20
+        let dropped = world.cairn(&["--json", "cache", "drop", &mount.text("f7")]);
+        dropped.code == 0 && dropped.json()["remaining_files"] == 0
     });
     volume.cairn(&["gc", "--run"]).ok();
     all_read(&mount.at, 8);
