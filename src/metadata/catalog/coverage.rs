@@ -44,10 +44,11 @@ impl Holders {
     }
 }
 
-/// File and hole counts. Signed, so that it can also describe one transaction's change.
+/// File, pin and hole counts. Signed, so that it can also describe one transaction's change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tally {
     files: i64,
+    pins: i64,
     pub(super) hole_bytes: i64,
 }
 
@@ -60,10 +61,12 @@ impl Coverage {
     pub(crate) fn count(&mut self, record: &ContentRecord, since: &TrustedSince, sign: i64) {
         let tally = Tally {
             files: sign * record.refs.cast_signed(),
+            pins: sign,
             hole_bytes: sign * record.holes.min(record.size).cast_signed(),
         };
         let row = self.0.entry(Holders::of(record, since)).or_default();
         row.files += tally.files;
+        row.pins += tally.pins;
         row.hole_bytes += tally.hole_bytes;
     }
 
@@ -75,6 +78,7 @@ impl Coverage {
             return;
         };
         row.files += change.files;
+        row.pins += change.pins;
         row.hole_bytes += change.hole_bytes;
         if *row == Tally::default() {
             self.0.remove(holders);
@@ -96,10 +100,31 @@ impl Coverage {
         }
     }
 
-    /// Returns the number of files whose holders match.
-    pub fn files(&self, matches: impl Fn(&Holders) -> bool) -> u64 {
+    fn sum(&self, matches: impl Fn(&Holders) -> bool, field: fn(&Tally) -> i64) -> u64 {
         let rows = self.0.iter().filter(|(holders, _)| matches(holders));
-        rows.map(|(_, tally)| tally.files).sum::<i64>().try_into().unwrap_or(0)
+        rows.map(|(_, tally)| field(tally)).sum::<i64>().try_into().unwrap_or(0)
+    }
+}
+
+/// The table at one moment, for counting files as a user counts them.
+pub(crate) struct FileCoverage {
+    pub(super) table: Coverage,
+    /// The files of the current tree, without those in snapshots.
+    pub(super) current_files: u64,
+}
+
+impl FileCoverage {
+    /// Returns the number of files whose holders match, which is 0 only if there is none.
+    ///
+    /// Each snapshot refers to its files again. Where that would inflate the number, files with
+    /// equal content count as one.
+    pub fn files(&self, matches: impl Fn(&Holders) -> bool) -> u64 {
+        if self.table.sum(|_| true, |tally| tally.files) <= self.current_files {
+            return self.table.sum(matches, |tally| tally.files);
+        }
+        let pins = self.table.sum(matches, |tally| tally.pins);
+        let is_all = pins == self.table.sum(|_| true, |tally| tally.pins);
+        if is_all { pins.max(self.current_files) } else { pins }
     }
 }
 

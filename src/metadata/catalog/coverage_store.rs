@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use serde::{Deserialize, Serialize};
 
 use super::backends;
-use super::coverage::{Coverage, Holders, Tally};
+use super::coverage::{Coverage, FileCoverage, Holders, Tally};
 use super::notes::Note;
 use super::stats::Stats;
 use crate::metadata::database::Namespace;
@@ -24,8 +24,12 @@ struct SavedCoverage {
 
 impl Namespace {
     /// Returns file counts by the set of locations that hold them.
-    pub(crate) fn coverage(&self) -> Coverage {
-        self.commit_state.lock().coverage.clone()
+    pub(crate) fn coverage(&self) -> FileCoverage {
+        let commit_state = self.commit_state.lock();
+        FileCoverage {
+            table: commit_state.coverage.clone(),
+            current_files: commit_state.stats.files,
+        }
     }
 
     /// Returns the replica count and occupied bytes of each location. Holes occupy no space.
