@@ -2,6 +2,7 @@
 
 mod fit;
 pub(super) mod unfinished;
+mod wrong_source;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -22,7 +23,7 @@ use super::startup::{Intent, StartOptions};
 use crate::backends::encryption::credential::Credential;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::state::StateFile;
-use crate::backends::{Backend, BackendSpec, Topic};
+use crate::backends::{Backend, BackendSpec, Topic, pinned_disk};
 use crate::config::{Config, LocalChange, LocalRole};
 use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
@@ -209,12 +210,26 @@ impl Discovered {
     pub fn from(dir: &Path, options: &RecoverOptions, ask: Ask<'_>) -> Result<Self, Failure> {
         let named = BackendSpec::parse(&options.from, &[]).map_err(usage)?;
         let named = unlock_source(named, dir, ask)?;
-        let backend = open_backend(&named.read_only(), dir, None, false)?.map_err(failed)?;
+        let backend = open_backend(&named.read_only(), dir, None, false)?.map_err(|error| {
+            failed(
+                wrong_source::explain_directory(&named, dir).unwrap_or_else(|| error.to_string()),
+            )
+        })?;
         let bridge = Bridge::start(2).map_err(failed)?;
         let source = RecoverSource { backend, volume: options.volume_id };
-        let volume = choose_volume(&source, &bridge).map_err(not_found)?;
+        let volume = choose_volume(&source, &bridge).map_err(|error| {
+            let is_empty =
+                volumes_on_backend(&source.backend, &bridge).is_ok_and(|all| all.is_empty());
+            let backups = is_empty.then(|| wrong_source::explain_backups(&options.from)).flatten();
+            not_found(backups.unwrap_or_else(|| error.to_string()))
+        })?;
         let first = Surveyed::read(named.id.clone(), Arc::clone(&source.backend), volume, &bridge);
         let mut survey = Survey { volume, bridge, backends: vec![first.map_err(not_found)?] };
+        // Disks that take turns at one path differ only in their markers.
+        let pins_disks = (survey.heads().iter())
+            .any(|head| head.manifest.backends.iter().any(|(_, url)| pinned_disk(url).is_some()));
+        let marker = source.backend.id().filter(|_| pins_disks && named.path().is_some());
+        let named = marker.map(|marker| named.pinned(marker)).unwrap_or(named);
         let addresses = discover(&mut survey, &named, dir, ask)?;
         let keys = KeyStore::of_volume(dir);
         let authenticates = |spec: &BackendSpec| {

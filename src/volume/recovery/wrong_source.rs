@@ -1,0 +1,76 @@
+//! Explains a source of a recovery that is no backend, by what is there or next to it.
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+
+use crate::archive::backup::Location;
+use crate::archive::backup::repository::Repository;
+use crate::backends::{BackendSpec, MARKER};
+use crate::types::{Suggestion, printable};
+
+/// Limits of the search below the named directory, which may be the root of a full disk.
+const MAX_DEPTH: usize = 2;
+const MAX_ENTRIES: usize = 2000;
+const MAX_SUGGESTIONS: usize = 5;
+
+/// Returns the error for a source that holds backups.
+pub(super) fn explain_backups(source: &str) -> Option<String> {
+    let location = Location::parse(source).ok().filter(holds_backups)?;
+    let restore = Suggestion::cairn("backup restore --from").arg(source).words("--to DIR");
+    Some(format!("{location} holds backups, and is not a volume's backend\nhint: run {restore}"))
+}
+
+/// Returns the error for a readable directory without a marker. `volume` is the folder to recover
+/// into.
+pub(super) fn explain_directory(source: &BackendSpec, volume: &Path) -> Option<String> {
+    let path = source.path().filter(|path| path.read_dir().is_ok() && !has_marker(path))?;
+    if let Some(text) = path.to_str().and_then(explain_backups) {
+        return Some(text);
+    }
+    let suggest = |dir: PathBuf| {
+        if holds_backups(&Location::Directory(dir.clone())) {
+            let restore = Suggestion::cairn("backup restore --from").path(dir).words("--to DIR");
+            return Some(format!("hint: there are backups nearby; run {restore}"));
+        }
+        let recover = Suggestion::cairn("recover --from").path(&dir).on(volume);
+        has_marker(&dir).then(|| format!("hint: there is a backend nearby; run {recover}"))
+    };
+    let above = path.ancestors().skip(1).take(MAX_DEPTH).map(Path::to_owned);
+    let nearby = above.chain(directories_below(&path));
+    let mut hints: Vec<String> = nearby.filter_map(suggest).take(MAX_SUGGESTIONS).collect();
+    if hints.is_empty() {
+        hints.push("hint: mount its disk, or name the directory that has this file".to_owned());
+    }
+    let shown = printable(&path.to_string_lossy());
+    Some(format!("{shown} is not a backend: it has no {MARKER}\n{}", hints.join("\n")))
+}
+
+fn has_marker(dir: &Path) -> bool {
+    dir.join(MARKER).exists()
+}
+
+fn holds_backups(location: &Location) -> bool {
+    match location {
+        // Many directories have a folder named `config`, which is enough for `Repository::exists`.
+        Location::Directory(dir) if !has_marker(dir) => dir.join("config/target.json").is_file(),
+        _ => Repository::exists(location).unwrap_or(false),
+    }
+}
+
+/// Lists directories breadth first. The result only feeds hints, so unreadable ones are skipped.
+fn directories_below(top: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    let mut queue = VecDeque::from([(top.to_owned(), 1)]);
+    let mut budget = MAX_ENTRIES;
+    while let Some((dir, depth)) = queue.pop_front() {
+        for entry in dir.read_dir().into_iter().flatten().flatten().take(budget) {
+            budget -= 1;
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                queue.extend((depth < MAX_DEPTH).then(|| (entry.path(), depth + 1)));
+                found.push(entry.path());
+            }
+        }
+    }
+    found.sort();
+    found
+}
