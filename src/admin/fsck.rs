@@ -89,12 +89,13 @@ pub(super) fn fsck(
 ) -> Result<FsckReport, Error> {
     let Fsck { repair, deep } = *request;
     if repair && volume.is_served() {
-        let text = "`cairn fsck --repair` cannot run on a mounted volume; unmount the volume first";
+        let text =
+            "a repair cannot run on a mounted volume; unmount the volume first (`cairn umount`)";
         return Err(Error::new(ErrorCode::Busy, text));
     }
     if volume.follower.is_some() {
         let text = "a follower's folder holds no data of its own, and lacks indexes that a writer has\n\
-                    hint: run `cairn fsck` on the writer; replace a damaged follower with a new folder";
+                    hint: run the check on the writer; replace a damaged follower with a new folder";
         return Err(Error::new(ErrorCode::Usage, text));
     }
     let mut report = Report::default();

@@ -19,7 +19,7 @@ use crate::protocol::operations::snapshot::{
     RestoredTree, ShowSnapshot, Snapshot, SnapshotDetails, Snapshots,
 };
 use crate::types::input::time::rfc3339_rounded_up;
-use crate::types::{Ino, Name, counted, printable};
+use crate::types::{Ino, Name, Suggestion, counted, printable};
 use crate::vfs::VfsError;
 use crate::volume::lookup::{resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
@@ -214,7 +214,8 @@ impl Operation for RemoveSnapshot {
             refuse_read_only(volume)?;
             if volume.namespace.remove_restore_points(&[point.number]).map_err(failed)? == 0 {
                 return Err(usage(format!(
-                    "snapshot `{text}` is held\nhint: run `cairn snapshot release {text}` first"
+                    "snapshot `{text}` is held\nhint: run {} first",
+                    Suggestion::cairn("snapshot release").arg(point.name()).on(&volume.dir)
                 )));
             }
             settle(volume)?;

@@ -18,7 +18,7 @@ use crate::protocol::operations::policy::{
 };
 use crate::replication::{ReplicationStatus, check_name};
 use crate::types::input::time::local_time;
-use crate::types::{ByteSize, Timestamp, grouped, printable};
+use crate::types::{ByteSize, Suggestion, Timestamp, grouped, printable};
 
 pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<(), Failure> {
     match verb {
@@ -154,8 +154,8 @@ fn set(
             output.lines(change, &[format!("Set the volume's policy: {}", change.policy)]);
             if let Some(policy) = &change.root_policy {
                 output.note(&format!(
-                    "a rule on / overrides it, so files get {policy}; remove that rule with `cairn \
-                     policy set '' MOUNTPOINT`"
+                    "a rule on / overrides it, so files get {policy}; remove that rule with {}",
+                    Suggestion::cairn("policy set '' /").on(target.volume())
                 ));
             }
         }
@@ -324,7 +324,7 @@ pub(super) enum PolicyVerb {
     /// Set the policy of a path or of the volume.
     #[command(
         after_long_help = POLICY_PARTS,
-        after_help = "Examples:\n  cairn policy set min=2,target=3 ~/volume       (the volume's policy)\n  cairn policy set min=3,target=4 ~/data/thesis\n  cairn policy set archive ~/data/old            (a named policy)\n  cairn policy set archive,min=3 ~/data/old/tax  (with overrides)\n  cairn policy set '' ~/data/thesis              (inherits again)\n  cairn policy set target=4 --dry-run            (previews the change)\n--help lists the parts."
+        after_help = "Examples:\n  cairn policy set min=2,target=3 ~/volume       (the volume's policy)\n  cairn policy set min=3,target=4 ~/data/thesis\n  cairn policy set archive ~/data/old            (a named policy)\n  cairn policy set archive,min=3 ~/data/old/tax  (with overrides)\n  cairn policy set '' ~/data/thesis              (inherits again)\n  cairn policy set target=4 --dry-run            (previews the change)\nThe parts are listed by --help, and in the manual (reference/policies)."
     )]
     Set {
         /// Policy text, or a policy NAME followed by overrides; empty to inherit.
@@ -343,7 +343,7 @@ pub(super) enum PolicyVerb {
     /// Create or update a named policy. Changes apply to every file that uses it.
     #[command(
         after_long_help = POLICY_PARTS,
-        after_help = "Example:\n  cairn policy define archive min=3,target=3,distinct=site ~/data\n\nOmitted parts are taken from the volume's policy. --help lists the parts."
+        after_help = "Example:\n  cairn policy define archive min=3,target=3,distinct=site ~/data\n\nOmitted parts are taken from the volume's policy. The parts are listed by --help, and in the manual (reference/policies)."
     )]
     Define {
         /// Policy name: a letter followed by a-z, 0-9, `-`, `_` or `.`.

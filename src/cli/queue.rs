@@ -23,7 +23,7 @@ use crate::protocol::operations::queue::{
 };
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::local_time;
-use crate::types::{ByteSize, grouped, printable};
+use crate::types::{ByteSize, Suggestion, grouped, printable};
 
 /// Maximum number of distinct reasons printed below the queue.
 const MAX_LISTED_REASONS: usize = 8;
@@ -97,8 +97,8 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
         QueueVerb::Pause { target, backend } => {
             let response = resolve(target)?.call(&PauseQueue { backend }, output)?;
             let (to, resume) = destination(&response);
-            let text = format!("Paused uploads to {to}. Run `{resume}` to continue.");
-            output.lines(&response, &[text]);
+            let text = format!("Paused uploads to {to}. Run {resume} to continue.");
+            output.sentence(&response, &text);
         }
         QueueVerb::Resume { target, backend } => {
             let response = resolve(target)?.call(&ResumeQueue { backend }, output)?;
@@ -107,7 +107,7 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
                 (Some(pauses), Some(id)) => format!("Lifted the pause on {id}, but {pauses}."),
                 (Some(pauses), None) => format!("Resumed the queue, but {pauses}."),
             };
-            output.lines(&response, &[text]);
+            output.sentence(&response, &text);
         }
         QueueVerb::Retry { named } => {
             let (target, mut all) = resolve_selectors(&named.of, named.volume)?;
@@ -121,7 +121,7 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
                 0 => "There is nothing to retry.".to_owned(),
                 count => format!("Retrying the replication of {} now.", files(count)),
             };
-            output.lines(&total, &[text]);
+            output.sentence(&total, &text);
         }
         QueueVerb::Cancel { named } => {
             let (target, all) = resolve_exact_selectors(named)?;
@@ -137,7 +137,7 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
                     files(count)
                 ),
             };
-            output.lines(&total, &[text]);
+            output.sentence(&total, &text);
         }
     }
     Ok(())
@@ -163,10 +163,12 @@ fn fetch_pages(
 }
 
 /// Returns the backends that a pause or resume applied to, and the command that resumes them.
-fn destination(response: &QueuePauses) -> (&str, String) {
+fn destination(response: &QueuePauses) -> (String, Suggestion) {
     match &response.backend {
-        Some(id) => (id, format!("cairn queue resume --backend {id}")),
-        None => ("all backends", "cairn queue resume".into()),
+        Some(id) => {
+            (format!("backend \"{id}\""), Suggestion::cairn("queue resume --backend").arg(id))
+        }
+        None => ("all backends".to_owned(), Suggestion::cairn("queue resume")),
     }
 }
 
@@ -188,7 +190,7 @@ pub(super) fn eta(row: &QueueRow) -> String {
 }
 
 fn print_listing(listing: &QueueListing, output: &Output) {
-    output.lines(listing, &listing_lines(&listing.items));
+    output.lines(listing, &listing_lines(&listing.items, output));
     if listing.pending == 0 {
         output.note("the replication queue is empty");
     }
@@ -202,7 +204,7 @@ fn print_listing(listing: &QueueListing, output: &Output) {
 }
 
 /// Formats the queue as a table, followed by each reason for waiting with its number of files.
-fn listing_lines(items: &[QueueItem]) -> Vec<String> {
+fn listing_lines(items: &[QueueItem], output: &Output) -> Vec<String> {
     if items.is_empty() {
         return Vec::new();
     }
@@ -229,7 +231,7 @@ fn listing_lines(items: &[QueueItem]) -> Vec<String> {
     let mut lines = table.lines();
     lines.push(String::new());
     for (reason, count) in reasons.iter().take(MAX_LISTED_REASONS) {
-        lines.push(format!("{}: {}", files(*count), printable(reason)));
+        lines.push(format!("{}: {}", files(*count), output.advice(&printable(reason))));
     }
     if reasons.len() > MAX_LISTED_REASONS {
         lines.push("Other files wait for other reasons; see `cairn pin status PATH`.".into());

@@ -11,16 +11,17 @@ use clap::Args;
 use super::args::path::expand_home;
 use super::args::time::check_time_zone;
 use super::client::Target;
-use super::output::{Output, or_dash, shell_word, shown};
+use super::output::{Output, or_dash, shown};
 use super::table::Table;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::operations::restore_points::{
     ChangeKind, ChangedPath, CompareTrees, ListVersions, LocateVersion, LocatedVersion,
     MAX_CHANGES, Moment, PathVersion, RestorePath, RestoredPath,
 };
+use crate::runtime::{Clock, SystemClock};
 use crate::types::input::duration::format_duration;
-use crate::types::input::time::{exact_local_time, local_time};
-use crate::types::{ByteSize, counted, grouped};
+use crate::types::input::time::{exact_local_time, local_time, parse_time};
+use crate::types::{ByteSize, Suggestion, counted, grouped};
 
 #[derive(Debug, Args)]
 #[command(
@@ -126,6 +127,21 @@ fn change_line(changed: &ChangedPath) -> String {
     format!("{mark} {}", changed.path)
 }
 
+/// Returns the name of the oldest saved state, if `text` is a time before it.
+fn oldest_state_after(
+    target: &Target,
+    text: &str,
+    output: &Output,
+) -> Result<Option<String>, Failure> {
+    let now = SystemClock.now();
+    let Ok(time) = parse_time(text, now) else { return Ok(None) };
+    let versions = target.call(&ListVersions { path: Vec::new() }, output)?.versions;
+    // The last version is the current tree.
+    let [oldest, _, ..] = versions.as_slice() else { return Ok(None) };
+    let is_later = parse_time(&oldest.at.time, now).is_ok_and(|oldest| oldest > time);
+    Ok(is_later.then(|| oldest.at.name.clone()))
+}
+
 pub(super) fn diff(arguments: Diff, output: &Output) -> Result<(), Failure> {
     let Diff { from, to, path, limit, volume } = arguments;
     // A snapshot may be named like a directory, so a bare name is a path only if nothing else
@@ -133,14 +149,22 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<(), Failure> {
     let is_path = || to.contains('/') || Target::of_volume(volume.clone()).is_err();
     if path.is_none() && Path::new(&to).exists() && is_path() {
         return Err(usage(format!(
-            "the second time is missing\nhint: run `cairn diff {} now {}`",
-            shell_word(&from),
-            shell_word(&to)
+            "the second time is missing\nhint: run {}",
+            Suggestion::cairn("diff").arg(&from).words("now").path(&to)
         )));
     }
     check_time_zone(Some(&from)).and(check_time_zone(Some(&to)))?;
     let (target, path) = locate(path.as_deref(), volume)?;
-    let found = target.call(&CompareTrees { from, to, path, limit }, output)?;
+    let request = CompareTrees { from, to, path, limit };
+    let found = match target.call(&request, output) {
+        Err(failure) if failure.code == ErrorCode::NotFound => {
+            let from = oldest_state_after(&target, &request.from, output)?.ok_or(failure)?;
+            let found = target.call(&CompareTrees { from, ..request }, output)?;
+            output.note("no restore point is that old, so the comparison starts at the oldest one");
+            found
+        }
+        found => found?,
+    };
     output.lines(&found, &found.changes.iter().map(change_line).collect::<Vec<_>>());
     let [added, removed, modified, attributes] =
         [found.added, found.removed, found.modified, found.attributes].map(grouped);
@@ -226,7 +250,10 @@ fn copy_out(
         )));
     }
     let mountpoint = target.mountpoint().ok_or_else(|| {
-        usage("a restore to a path outside the volume needs its root mounted\nhint: run `cairn mount`")
+        let mount = Suggestion::cairn("mount MOUNTPOINT").on(target.volume());
+        usage(format!(
+            "a restore to a path outside the volume needs its root mounted\nhint: run {mount}"
+        ))
     })?;
     let LocatedVersion { path, report } = target.call(request, output)?;
     let mut copy = Command::new("cp");
@@ -257,12 +284,10 @@ pub(super) fn restore(arguments: Restore, output: &Output) -> Result<(), Failure
     let done = target.call(&RestorePath { path, at, to, delete }, output)?;
     let mut lines = restored_lines(&done);
     if let Some(undo) = done.undo.as_ref().filter(|_| done.replaced + done.removed > 0) {
-        let word = |path: &Path| shell_word(&path.to_string_lossy());
-        let volume = volume.map(|dir| format!(" --volume {}", word(&dir))).unwrap_or_default();
-        lines.push(format!(
-            "To undo this: cairn restore {} --at {undo} --delete{volume}",
-            word(&typed)
-        ));
+        let undo =
+            Suggestion::cairn("restore").path(&typed).words("--at").arg(undo).words("--delete");
+        let undo = if volume.is_some() { undo.on(target.volume()) } else { undo };
+        lines.push(format!("To undo this: {}", undo.line()));
     }
     output.lines(&done, &lines);
     restore_outcome(&done)

@@ -37,6 +37,6 @@ pub(crate) fn sync(
             "it is saved on this disk, and the durability level waits for no other copy"
         }
     };
-    output.lines(&synced, &[format!("Synced {what}: {reached}.")]);
+    output.sentence(&synced, &format!("Synced {what}: {reached}."));
     Ok(())
 }

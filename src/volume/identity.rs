@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::folder_check::unsupported;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Shutdown;
-use crate::types::{Timestamp, VolumeId, WriterId};
+use crate::types::{Suggestion, Timestamp, VolumeId, WriterId};
 
 /// Marks the folder of a recovery that has not finished.
 pub(super) const RECOVERY_MARKER: &str = "recovering";
@@ -203,7 +203,8 @@ impl Lock {
             format!("{at} is still being closed by process {pid}; try again after it exits")
         } else {
             format!(
-                "{at} is in use by process {pid}; unmount it first (`cairn umount --volume {at}`)"
+                "{at} is in use by process {pid}; unmount it first ({})",
+                Suggestion::cairn("umount").on(volume)
             )
         };
         Failure::new(ErrorCode::Busy, text)

@@ -1,5 +1,9 @@
 //! `cairn restore`: brings back a path as it was at a restore point or snapshot. No data is copied.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
 use super::in_place::InPlace;
 use super::last_state::last_state_with;
 use super::select::{State, path_of};
@@ -19,7 +23,7 @@ use crate::protocol::operations::restore_points::{
     LocateVersion, LocatedVersion, RestorePath, RestoredPath,
 };
 use crate::types::input::time::exact_local_time;
-use crate::types::{FileKind, Ino, Name, printable};
+use crate::types::{FileKind, Ino, Name, Suggestion, printable};
 use crate::vfs::VfsError;
 use crate::volume::lookup::{split_path, vfs_failure};
 use crate::volume::spool::Spool;
@@ -27,6 +31,13 @@ use crate::volume::{Volume, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<RestorePath>(), register::<LocateVersion>()];
+
+/// Returns the command that lists the versions of a path.
+fn list_versions(volume: &Volume, names: &[Name]) -> Suggestion {
+    let mut path = PathBuf::from("/");
+    path.extend(names.iter().map(|name| OsStr::from_bytes(name.as_bytes())));
+    Suggestion::cairn("versions").path(path).on(&volume.dir)
+}
 
 /// Opens the state that `at` selects, or the last one with the path, and finds the path in it.
 fn open_source<'v>(
@@ -44,10 +55,11 @@ fn open_source<'v>(
     let (view, top) = state.open(volume, names)?;
     let top = top.ok_or_else(|| {
         let text = format!(
-            "{} did not exist at {} ({})\nhint: `cairn versions` shows when it did",
+            "{} did not exist at {} ({})\nhint: {} shows when it did",
             path_of(names),
             exact_local_time(&state.moment().time),
-            printable(&state.name)
+            printable(&state.name),
+            list_versions(volume, names)
         );
         Error::new(ErrorCode::NotFound, text)
     })?;
@@ -170,8 +182,9 @@ impl Operation for RestorePath {
         let _intended = volume.vfs.bursts().intend_losses();
         if self.at.is_none() && self.to.is_none() && volume.vfs.resolve(&names).is_ok() {
             return Err(usage(format!(
-                "{} exists, so --at must say which version to restore\nhint: `cairn versions` lists them",
-                path_of(&names)
+                "{} exists, so --at must say which version to restore\nhint: {} lists them",
+                path_of(&names),
+                list_versions(volume, &names)
             )));
         }
         let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
@@ -179,9 +192,10 @@ impl Operation for RestorePath {
         let inode = view.inode(top).map_err(failed)?;
         if restoration.skips(&volume.namespace, top, &inode).map_err(failed)? {
             let text = format!(
-                "the content of that version of {} is no longer stored\nhint: `cairn versions` \
+                "the content of that version of {} is no longer stored\nhint: {} \
                  shows which versions are; older ones may be in a backup",
-                path_of(&names)
+                path_of(&names),
+                list_versions(volume, &names)
             );
             return Err(Error::new(ErrorCode::NotFound, text));
         }

@@ -1,6 +1,7 @@
 //! Builds the report of `cairn status`.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -24,7 +25,9 @@ use crate::protocol::operations::status::volume::{
 };
 use crate::protocol::request::encode;
 use crate::replication::{AlarmKind, BackendState, BackendStatus};
-use crate::types::BackendId;
+use crate::types::{BackendId, name_volume};
+use crate::volume::mountpoint::hidden::HiddenFiles;
+use crate::volume::mountpoint::transition::Transition;
 use crate::volume::safety::{Assessor, advice, open_folder_warning};
 use crate::volume::settings::protections::Protections;
 use crate::volume::workers::eviction::over_budget_reason;
@@ -33,32 +36,58 @@ use crate::volume::{Volume, file_names};
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStatus>(), register::<ListBackends>()];
 
 impl Operation for GetStatus {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<VolumeStatus, Error> {
-        Ok(build_report(volume))
+    fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<VolumeStatus, Error> {
+        Ok(build_report(volume, mountpoint))
     }
 }
 
 impl Operation for ListBackends {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<Location>, Error> {
-        Ok(build_report(volume).backends)
+        Ok(build_report(volume, None).backends)
     }
 }
 
 /// Returns the response of `cairn status`. Its cost is independent of the number of files.
 #[must_use]
 pub fn status_json(volume: &Volume) -> Value {
-    encode(&build_report(volume)).unwrap_or_else(|error| {
+    encode(&build_report(volume, None)).unwrap_or_else(|error| {
         tracing::error!(%error, "cannot encode the status");
         Value::Null
     })
 }
 
-fn build_report(volume: &Volume) -> VolumeStatus {
+/// Returns the status, in which every suggested command names the volume.
+fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
+    let mut status = collect(volume, mountpoint);
+    if let Some(safety) = &mut status.safety
+        && let Some(hidden) = HiddenFiles::of(&volume.dir)
+        && hidden.problem() != status.summary
+    {
+        safety.warnings.insert(0, format!("{} {}", hidden.problem(), hidden.remedy(&volume.dir)));
+    }
+    let verdict = std::iter::once(&mut status.summary).chain(&mut status.next_step);
+    let alarms = status.alarms.iter_mut().flat_map(|alarm| [&mut alarm.detail, &mut alarm.advice]);
+    let warnings = status.safety.iter_mut().flat_map(|safety| {
+        safety.conditions.iter_mut().map(|one| &mut one.detail).chain(&mut safety.warnings)
+    });
+    let errors = status.backends.iter_mut().map(|backend| &mut backend.last_error);
+    for text in verdict.chain(alarms).chain(warnings).chain(errors) {
+        *text = name_volume(text, &volume.dir);
+    }
+    status
+}
+
+fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     // A backend that has just come back is usually checked within this time.
     volume.checkpointer.await_reconciled(Duration::from_millis(200));
     let assessor = Assessor::new(volume);
     let mut safety = assessor.assess();
     safety.warnings.splice(..0, Protections::warning(&volume.dir));
+    for transition in [Transition::Adopting, Transition::Left] {
+        if let Err(refusal) = transition.refuse(&volume.dir) {
+            safety.warnings.insert(0, refusal.message.replace("\nhint: ", "; "));
+        }
+    }
     safety.warnings.extend(open_folder_warning(&volume.dir));
     safety.locks.extend(LockedTargets::of(&volume.dir).expiries());
     safety.locks.sort();
@@ -76,8 +105,9 @@ fn build_report(volume: &Volume) -> VolumeStatus {
         vec![local_store(volume, &stats, upkeep.capacity.local_alarm_bytes.0, cache)];
     let statuses = volume.registry.statuses();
     backends.extend(statuses.iter().map(|status| backend(volume, &stats, status)));
-    let Verdict { state, summary, next_step } =
-        Diagnosis::new(volume, &stats, &statuses).verdict(&safety, over_budget.as_deref());
+    let Verdict { state, summary, next_step } = Diagnosis::new(volume, &stats, &statuses)
+        .mounted_at(mountpoint)
+        .verdict(&safety, over_budget.as_deref());
     let mut alarms = volume.events.alarms();
     // The stored detail is as old as the monitor's last check, or as the last mount.
     for alarm in alarms.iter_mut().filter(|alarm| alarm.kind == AlarmKind::BackendDown) {

@@ -14,6 +14,8 @@ use crate::volume::backend::disks::disks_of;
 pub(super) struct SharedDisks {
     pub files: u64,
     pub cause: String,
+    /// A backend that the cause names.
+    pub backend: BackendId,
 }
 
 /// A location's failure domain, and the disks that it depends on. A backend in memory has none.
@@ -24,7 +26,7 @@ struct Storage<'p> {
 
 pub(super) fn find(volume: &Volume, places: &Places, target: usize) -> Option<SharedDisks> {
     let storages = storages(volume, places);
-    let cause = describe(&storages)?;
+    let (backend, cause) = describe(&storages)?;
     let is_short = |holders: &Holders| {
         let held: Vec<_> =
             holders.copies.iter().filter_map(|copy| storages.get(&copy.id)).collect();
@@ -32,7 +34,7 @@ pub(super) fn find(volume: &Volume, places: &Places, target: usize) -> Option<Sh
         count_independent(&held) < domains.len().min(target)
     };
     let files = volume.namespace.coverage().files(is_short);
-    (files > 0).then_some(SharedDisks { files, cause })
+    (files > 0).then_some(SharedDisks { files, cause, backend })
 }
 
 fn storages<'p>(volume: &Volume, places: &'p Places) -> BTreeMap<&'p BackendId, Storage<'p>> {
@@ -50,15 +52,18 @@ fn storages<'p>(volume: &Volume, places: &'p Places) -> BTreeMap<&'p BackendId, 
     storages
 }
 
-fn describe(storages: &BTreeMap<&BackendId, Storage<'_>>) -> Option<String> {
-    storages.iter().find_map(|(id, storage)| {
+fn describe(storages: &BTreeMap<&BackendId, Storage<'_>>) -> Option<(BackendId, String)> {
+    storages.iter().filter(|(id, _)| !id.is_local()).find_map(|(id, storage)| {
         if storage.disks.is_empty() {
-            return Some(format!("Backend \"{id}\" is in memory, and is lost at a restart."));
+            let cause = format!("Backend \"{id}\" is in memory, and is lost at a restart.");
+            return Some(((*id).clone(), cause));
         }
         let mut others = storages.iter().filter(|(_, other)| other.domain != storage.domain);
         others.find_map(|(other_id, other)| {
             let disk = storage.disks.intersection(&other.disks).next()?;
-            Some(format!("\"{id}\" and \"{other_id}\" are on the same physical disk ({disk})."))
+            let cause =
+                format!("\"{id}\" and \"{other_id}\" are on the same physical disk ({disk}).");
+            Some(((*id).clone(), cause))
         })
     })
 }

@@ -4,21 +4,23 @@
 //! they cannot contradict each other. None of them names a file, because tokens that are bound to a
 //! user can read them.
 
+use std::path::Path;
 use std::sync::Arc;
 
+use crate::backends::Removable;
 use crate::metadata::Stats;
 use crate::protocol::operations::status::report::VolumeState;
 use crate::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
 use crate::replication::machine::{DomainSet, Places};
 use crate::replication::{BackendState, BackendStatus, Policy, cause_and_hint};
-use crate::types::{ByteSize, counted, grouped};
+use crate::types::{ByteSize, Ino, Suggestion, counted, grouped};
 use crate::volume::Volume;
+use crate::volume::backend::unplugged;
+use crate::volume::mountpoint::hidden::HiddenFiles;
 use crate::volume::safety::{Assessor, same_disk_backends};
 
-const ADD_BACKEND: &str = "Add a backend on another disk or machine with `cairn backend add URL`";
 const FOLLOWING: &str =
     "This mount follows the writer, whose status covers the copies of the files.";
-const WAIT: &str = "Run `cairn sync` to wait for replication.";
 
 /// The volume's state with its explanation.
 pub(crate) struct Verdict {
@@ -56,12 +58,64 @@ pub(crate) struct Diagnosis<'a> {
     backends: &'a [BackendStatus],
     places: Arc<Places>,
     policy: Policy,
+    mountpoint: Option<&'a Path>,
 }
 
 impl<'a> Diagnosis<'a> {
     pub fn new(volume: &'a Volume, stats: &'a Stats, backends: &'a [BackendStatus]) -> Self {
         let places = volume.registry.fleet().read().places();
-        Self { volume, stats, backends, places, policy: volume.policy_in_effect() }
+        Self {
+            volume,
+            stats,
+            backends,
+            places,
+            policy: volume.policy_in_effect(),
+            mountpoint: None,
+        }
+    }
+
+    /// Sets the mountpoint, for the advice to mount again.
+    pub fn mounted_at(self, mountpoint: Option<&'a Path>) -> Self {
+        Self { mountpoint, ..self }
+    }
+
+    /// Returns a command for this volume that takes no values.
+    fn command(&self, words: &'static str) -> Suggestion {
+        Suggestion::cairn(words).on(&self.volume.dir)
+    }
+
+    fn add_backend(&self) -> String {
+        format!("Add a backend on another disk or machine with {}", self.command("backend add URL"))
+    }
+
+    fn wait(&self) -> String {
+        format!("Run {} to wait for replication.", self.command("sync"))
+    }
+
+    fn remount(&self) -> String {
+        let mountpoint = self.mountpoint.unwrap_or(Path::new("MOUNTPOINT"));
+        let mount = Suggestion::cairn("mount").path(mountpoint).on(&self.volume.dir);
+        if self.volume.is_served() {
+            format!("Run {}, then {mount}", self.command("umount"))
+        } else {
+            format!("Run {mount}")
+        }
+    }
+
+    /// Returns the command that changes the number of copies of the policy in effect.
+    fn set_copies(&self, min: u8, target: u8) -> Suggestion {
+        let max = self.policy.max.max(target);
+        let command = Suggestion::cairn("policy set");
+        let command =
+            if self.volume.namespace.inode(Ino::ROOT).is_ok_and(|root| !root.policy.is_empty()) {
+                // A rule on the root would override a change of the volume's own policy.
+                command.arg(Policy { min, target, max, ..self.policy.clone() }).words("/")
+            } else if max > self.policy.max {
+                command.arg(format!("min={min},target={target},max={max}"))
+            } else {
+                command.arg(format!("min={min},target={target}"))
+            };
+        command.on(&self.volume.dir)
     }
 
     /// Returns the verdict for the most serious finding. Reads only counters.
@@ -70,20 +124,30 @@ impl<'a> Diagnosis<'a> {
         let is_writer = safety.following.is_none();
         let [below_min, below_target, ..] =
             self.stats.pins_by_state.map(|n| n * u64::from(is_writer));
+        // While a disk is unplugged, what matters is which files only this machine has.
+        let local_only = (safety.conditions.iter())
+            .find(|one| one.kind == ConditionKind::LocalOnlyFiles && !safety.unplugged.is_empty());
         let condition = |matches: fn(ConditionKind) -> bool| {
             let found = safety.conditions.iter().find(|condition| matches(condition.kind))?;
-            Some(self.explain(found).verdict(found.kind.state()))
+            let shown = local_only.filter(|_| found.kind == ConditionKind::CheckpointNotReplicated);
+            Some(self.explain(shown.unwrap_or(found)).verdict(found.kind.state()))
         };
         let degraded = |finding: Finding| finding.verdict(VolumeState::Degraded);
         let shortage = |pins: u64, limit: &str, needed: u8| {
-            let effect =
-                || format!("{} fewer copies than the policy's {limit}.", self.files_have(pins));
+            let effect = || match local_only {
+                Some(condition) => condition.detail.clone(),
+                None => {
+                    format!("{} fewer copies than the policy's {limit}.", self.files_have(pins))
+                }
+            };
             (pins > 0).then(|| self.shortage_cause(&self.policy, needed.into()).causing(&effect()))
         };
         let cache = || {
-            let problem = format!("The cache is over its budget: {}.", cache_over_budget?);
-            let remedy = "Run `cairn sync` so that cached data can be evicted, or raise \
-                          store.cache_bytes in cairn.toml.";
+            let problem = format!("Eviction is blocked: {}.", cache_over_budget?);
+            let remedy = format!(
+                "Run {} so that cached data can be evicted, or mount with a larger --cache-size.",
+                self.command("heal --wait")
+            );
             Some(Finding::new(problem, remedy))
         };
         condition(ConditionKind::needs_operator)
@@ -97,22 +161,24 @@ impl<'a> Diagnosis<'a> {
             .or_else(|| condition(|_| true))
             .or_else(|| self.suspect_copies().or_else(|| self.failures()).map(degraded))
             .or_else(|| self.shared_disks().or_else(cache).map(degraded))
-            .unwrap_or_else(|| Verdict {
-                state: VolumeState::Ok,
-                summary: if is_writer { self.healthy().sentence() } else { FOLLOWING.to_owned() },
-                next_step: None,
+            .or_else(|| self.hidden_files().map(degraded))
+            .unwrap_or_else(|| {
+                let mut sentences =
+                    vec![if is_writer { self.healthy().sentence() } else { FOLLOWING.to_owned() }];
+                sentences.extend(safety.unplugged.iter().map(|disk| disk.detail.clone()));
+                Verdict { state: VolumeState::Ok, summary: sentences.join(" "), next_step: None }
             })
     }
 
     /// Counts the files of `pins`. Files with equal content share a pin, so the number of pins is
-    /// sometimes only a lower bound.
+    /// sometimes only a lower bound. If all pins are meant, so are the empty files.
     fn files_have(&self, pins: u64) -> String {
         let files = self.volume.namespace.coverage().files(|_| true);
         let count = |number| counted(number, "file has", "files have");
-        if files <= self.stats.pins {
+        if pins == self.stats.pins {
+            count(self.stats.files.max(pins))
+        } else if files <= self.stats.pins {
             count(pins)
-        } else if pins == self.stats.pins {
-            count(files.min(self.stats.files).max(pins))
         } else {
             format!("At least {}", count(pins))
         }
@@ -125,66 +191,82 @@ impl<'a> Diagnosis<'a> {
             .or_else(|| self.too_few_domains(policy, needed))
             .or_else(|| self.pause())
             .or_else(|| self.backend_problem())
+            .or_else(|| self.unplugged())
             .or_else(|| self.failures());
         obstacle.unwrap_or_else(|| {
             if self.stats.queued > 0 && self.volume.is_served() {
-                Finding::new("Copies are being made.", WAIT)
+                let remedy = format!("Run {} to wait for them.", self.command("heal --wait"));
+                Finding::new("Copies are being made.", remedy)
             } else if self.stats.queued > 0 {
-                let remedy = "Mount the volume, or run `cairn sync`.";
+                let remedy = format!("Mount the volume, or run {}.", self.command("heal --wait"));
                 Finding::new("Copies are queued, but the volume is not mounted.", remedy)
             } else if self.stats.pins_by_state[..2] == [0, 0] {
-                Finding::new("A backend is still storing the latest metadata.", WAIT)
+                Finding::new("A backend is still storing the latest metadata.", self.wait())
             } else {
-                let remedy = "Find the files with `cairn pin ls`, then run `cairn policy explain \
-                              PATH` for the reason.";
+                let remedy = format!(
+                    "Find the files with {}, then run {} for the reason.",
+                    self.command("pin ls"),
+                    self.command("policy explain PATH")
+                );
                 Finding::new("No backend is left that their policy allows.", remedy)
             }
         })
     }
 
     fn explain(&self, condition: &Condition) -> Finding {
-        let own = |remedy: &str| Finding::new(&*condition.detail, remedy);
+        let own = |remedy: String| Finding::new(&*condition.detail, remedy);
         let cause = |finding: Option<Finding>| finding.map(|one| one.causing(&condition.detail));
         match condition.kind {
-            ConditionKind::Fenced => own(
-                "Run `cairn umount`, then mount again to load the newer changes or see the conflict.",
-            ),
-            ConditionKind::Conflict => own(
-                "Compare the two sides with `cairn conflict show`, then run `cairn conflict resolve`.",
-            ),
-            ConditionKind::UnreadableFiles => cause(self.outage()).unwrap_or_else(|| {
-                own("List the files with `cairn pin ls --state below_min`, then add a backend \
-                     that held them or restore them from their source.")
-            }),
+            ConditionKind::Fenced => {
+                own(format!("{} to load the newer changes or see the conflict.", self.remount()))
+            }
+            ConditionKind::Conflict => own(format!(
+                "Compare the two sides with {}, then run {}. SIDE is mine or, once unmounted, theirs.",
+                self.command("conflict show"),
+                self.command("conflict resolve --keep SIDE")
+            )),
+            ConditionKind::UnreadableFiles => cause(self.outage().or_else(|| self.unplugged()))
+                .unwrap_or_else(|| {
+                    own(format!(
+                        "List the files with {}, then add a backend that held them or restore them \
+                     from their source.",
+                        self.command("pin ls --state below_min")
+                    ))
+                }),
             ConditionKind::Behind if self.volume.vfs.is_frozen() => {
-                own("See `cairn cluster status`.")
+                own(format!("See {}.", self.command("cluster status")))
             }
-            ConditionKind::Behind if self.volume.follower.is_some() => {
-                own("Check the backends with `cairn doctor`, and the writer with `cairn status`.")
+            ConditionKind::Behind if self.volume.follower.is_some() => own(format!(
+                "Check the backends with {}, and the status of the writer.",
+                self.command("doctor")
+            )),
+            ConditionKind::Behind => own(format!("{}.", self.remount())),
+            ConditionKind::BackendUnchecked => {
+                own(format!("Run {} again in a few seconds.", self.command("status")))
             }
-            ConditionKind::Behind => own("Unmount the volume and mount it again."),
-            ConditionKind::BackendUnchecked => own("Run `cairn status` again in a few seconds."),
-            ConditionKind::RecoveryCheckFailed => own(
-                "Fix the cause and run `cairn heal`, or move the copies with `cairn backend replace \
-                 ID URL`.",
-            ),
+            ConditionKind::RecoveryCheckFailed => own(format!(
+                "Fix the cause and run {}, or move the copies with {}.",
+                self.command("heal"),
+                self.command("backend replace ID URL")
+            )),
             ConditionKind::RecoveryUnverified => {
-                own("Keep the volume mounted for writing until the check has finished.")
+                own("Keep the volume mounted for writing until the check has finished.".to_owned())
             }
             ConditionKind::LocalOnlyFiles if self.has_no_other_disk() => {
-                let finding =
-                    self.same_disk().map(|cause| Finding::new(cause, format!("{ADD_BACKEND}.")));
-                cause(finding).unwrap_or_else(|| own(&format!("{ADD_BACKEND}.")))
+                let remedy = format!("{}.", self.add_backend());
+                let finding = self.same_disk().map(|cause| Finding::new(cause, &remedy));
+                cause(finding).unwrap_or_else(|| own(remedy))
             }
             ConditionKind::LocalOnlyFiles if self.policy.target < 2 && self.stats.queued == 0 => {
-                own("Keep a second copy with `cairn policy set min=2,target=2`.")
+                own(format!("Keep a second copy with {}.", self.set_copies(2, 2)))
             }
             ConditionKind::CheckpointNotReplicated
             | ConditionKind::LocalOnlyFiles
             | ConditionKind::LocalSyncs
             | ConditionKind::OpenFilesOverdue => {
-                let obstacle = self.outage().or_else(|| self.pause());
-                cause(obstacle.or_else(|| self.backend_problem())).unwrap_or_else(|| own(WAIT))
+                let obstacle =
+                    self.outage().or_else(|| self.pause()).or_else(|| self.backend_problem());
+                cause(obstacle.or_else(|| self.unplugged())).unwrap_or_else(|| own(self.wait()))
             }
         }
     }
@@ -193,14 +275,35 @@ impl<'a> Diagnosis<'a> {
         let shared =
             super::shared_disks::find(self.volume, &self.places, self.policy.target.into())?;
         let files = counted(shared.files, "file has", "files have");
-        let remedy = "Move a backend to another disk with `cairn backend replace ID URL`. If it is \
-                      independent, say so with `cairn backend set ID domain=NAME`.";
+        let id = &shared.backend;
+        let remedy = format!(
+            "Move \"{id}\" to another disk with {}. If it is independent, say so with {}.",
+            Suggestion::cairn("backend replace").arg(id).words("URL").on(&self.volume.dir),
+            Suggestion::cairn("backend set")
+                .arg(id)
+                .arg(format!("domain={id}"))
+                .on(&self.volume.dir)
+        );
         let effect = format!("{files} fewer independent copies than the policy's target.");
         Some(Finding::new(shared.cause, remedy).causing(&effect))
     }
 
+    fn hidden_files(&self) -> Option<Finding> {
+        let hidden = HiddenFiles::of(&self.volume.dir).filter(|hidden| !hidden.accepted)?;
+        Some(Finding::new(hidden.problem(), hidden.remedy(&self.volume.dir)))
+    }
+
+    /// A removable disk that is away is no problem in itself, but can be the cause of one.
+    fn unplugged(&self) -> Option<Finding> {
+        let disks = unplugged::disks(&self.volume.registry, &self.volume.namespace);
+        disks.into_iter().next().map(|disk| Finding::new(disk.detail, disk.remedy))
+    }
+
     fn outage(&self) -> Option<Finding> {
-        let down = || self.backends.iter().filter(|one| one.state == BackendState::Down);
+        let is_out = |one: &&BackendStatus| {
+            one.state == BackendState::Down && !self.volume.registry.is_unplugged(&one.id)
+        };
+        let down = || self.backends.iter().filter(is_out);
         // Describe a backend that holds copies in preference to an empty one.
         let backend = down()
             .max_by_key(|one| self.stats.backends.get(&one.id).map_or(0, |(copies, _)| *copies))?;
@@ -210,7 +313,8 @@ impl<'a> Diagnosis<'a> {
             let others = counted(others, "other backend is", "other backends are");
             problem = format!("{problem} {others} unreachable too.");
         }
-        Some(Finding::new(problem, recover(backend, "Reconnect")))
+        let action = if Removable::of(&backend.url).is_some() { "Plug in" } else { "Reconnect" };
+        Some(Finding::new(problem, self.recover(backend, action)))
     }
 
     fn backend_problem(&self) -> Option<Finding> {
@@ -219,11 +323,15 @@ impl<'a> Diagnosis<'a> {
             match backend.state {
                 BackendState::Degraded => Some(Finding::new(
                     format!("Backend \"{id}\" is returning errors."),
-                    recover(backend, "Repair"),
+                    self.recover(backend, "Repair"),
                 )),
                 BackendState::Full => Some(Finding::new(
                     format!("Backend \"{id}\" is full."),
-                    "Free space with `cairn gc --run`, or add a backend with `cairn backend add URL`.",
+                    format!(
+                        "Free space with {}, or add a backend with {}.",
+                        self.command("gc --run"),
+                        self.command("backend add URL")
+                    ),
                 )),
                 BackendState::Up | BackendState::ReadOnly | BackendState::Down => None,
             }
@@ -235,12 +343,16 @@ impl<'a> Diagnosis<'a> {
             return None;
         }
         if self.volume.registry.fleet().read().is_paused() {
-            return Some(Finding::new("Replication is paused.", "Run `cairn queue resume`."));
+            let remedy = format!("Run {}.", self.command("queue resume"));
+            return Some(Finding::new("Replication is paused.", remedy));
         }
         let id = &self.backends.iter().find(|backend| backend.paused)?.id;
         Some(Finding::new(
             format!("Replication to backend \"{id}\" is paused."),
-            format!("Run `cairn queue resume --backend {id}`."),
+            format!(
+                "Run {}.",
+                Suggestion::cairn("queue resume --backend").arg(id).on(&self.volume.dir)
+            ),
         ))
     }
 
@@ -254,9 +366,10 @@ impl<'a> Diagnosis<'a> {
         if let Some(backend) = self.backends.iter().find(rejects) {
             let id = &backend.id;
             let remedy = if backend.read_only {
-                format!("Allow writes with `cairn backend read-only {id} --off`, or add a backend.")
+                let allow = Suggestion::cairn("backend read-only").arg(id).words("--off");
+                format!("Allow writes with {}, or add a backend.", allow.on(&self.volume.dir))
             } else {
-                recover(backend, "Allow writes to")
+                self.recover(backend, "Allow writes to")
             };
             return Some(Finding::new(format!("Backend \"{id}\" is read-only."), remedy));
         }
@@ -267,15 +380,17 @@ impl<'a> Diagnosis<'a> {
         if let Some(same_disk) = self.same_disk() {
             problem = format!("{problem} {same_disk}");
         }
-        // Never suggest a policy that keeps a single copy.
-        let remedy = if available < 2 {
-            format!("{ADD_BACKEND}.")
-        } else {
-            let min = usize::from(policy.min).min(available);
-            format!(
-                "{ADD_BACKEND}, or accept {available} copies with `cairn policy set \
-                 min={min},target={available}`."
-            )
+        let add = self.add_backend();
+        let copies = u8::try_from(available).unwrap_or(u8::MAX);
+        let accept = self.set_copies(policy.min.min(copies), copies);
+        let remedy = match copies {
+            2.. => format!("{add}, or accept {copies} copies with {accept}."),
+            // A single copy is suggested only if it survives the loss of this disk.
+            1 if self.places.is_local_cache() && !self.has_no_other_disk() => format!(
+                "{add}. The cache is not a copy, and grows until the policy is met; to keep \
+                 only the backend's copy, run {accept}."
+            ),
+            _ => format!("{add}."),
         };
         Some(Finding::new(problem, remedy))
     }
@@ -295,7 +410,11 @@ impl<'a> Diagnosis<'a> {
         (self.stats.failed > 0).then(|| {
             Finding::new(
                 format!("The replication of {files} is failing or blocked."),
-                "See the errors with `cairn queue ls`, then run `cairn heal`.",
+                format!(
+                    "See the errors with {}, then run {}.",
+                    self.command("queue ls"),
+                    self.command("heal --wait")
+                ),
             )
         })
     }
@@ -310,7 +429,7 @@ impl<'a> Diagnosis<'a> {
         });
         let count = counted(files, "file has", "files have");
         let problem = format!("{count} copies that must be verified again.");
-        (files > 0).then(|| Finding::new(problem, "Run `cairn heal --wait`."))
+        (files > 0).then(|| Finding::new(problem, format!("Run {}.", self.command("heal --wait"))))
     }
 
     fn healthy(&self) -> HealthySummary {
@@ -330,19 +449,31 @@ impl<'a> Diagnosis<'a> {
             writing: self.volume.vfs.uncommitted().bytes,
         }
     }
-}
 
-/// Returns the remedy for a failing backend, which starts with `action`.
-fn recover(backend: &BackendStatus, action: &str) -> String {
-    let id = &backend.id;
-    if backend.last_error.contains("`cairn key unlock`") {
-        return format!("This volume lacks a key of \"{id}\"; run `cairn key unlock`.");
+    /// Returns the remedy for a failing backend, which starts with `action`.
+    fn recover(&self, backend: &BackendStatus, action: &str) -> String {
+        let id = &backend.id;
+        if backend.last_error.contains("`cairn key unlock`") {
+            return format!(
+                "This volume lacks a key of \"{id}\"; run {}.",
+                self.command("key unlock")
+            );
+        }
+        let cause = match backend.last_error.as_str() {
+            "" => String::new(),
+            error => format!(" ({})", cause_and_hint(error)),
+        };
+        if backend.state == BackendState::Down {
+            let heal = self.command("heal");
+            return format!(
+                "{action} \"{id}\"{cause}, then wait for the next probe or run {heal}."
+            );
+        }
+        let recover = Suggestion::cairn("backend recover").arg(id).on(&self.volume.dir);
+        format!(
+            "{action} \"{id}\"{cause}, then run {recover}, which downloads its copies to verify them."
+        )
     }
-    let cause = match backend.last_error.as_str() {
-        "" => String::new(),
-        error => format!(" ({})", cause_and_hint(error)),
-    };
-    format!("{action} \"{id}\"{cause}, then run `cairn backend recover {id}`.")
 }
 
 /// Explains why `cairn sync` could not make the `needed` copies of the path `label`.

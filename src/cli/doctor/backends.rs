@@ -9,11 +9,12 @@ use super::host::CLOCK_FIX;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::open_with_keys;
 use crate::backends::{BackendError, BackendSpec, ErrorKind, Usage, public_warning};
+use crate::protocol::operations::status::safety::Safety;
 use crate::protocol::operations::status::volume::{Location, LocationDetails};
 use crate::replication::BackendState;
 use crate::runtime::progress::unless_stalled_blocking;
 use crate::runtime::{Bridge, in_parallel};
-use crate::types::ByteSize;
+use crate::types::{ByteSize, Suggestion};
 
 /// Deadline for opening and probing one backend.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -45,8 +46,10 @@ fn probe(spec: BackendSpec, keys: KeyStore) -> Result<Probed, BackendError> {
 
 fn fix_for(spec: &BackendSpec, error: &BackendError) -> String {
     let (id, is_directory) = (&spec.id, spec.path().is_some());
-    let retry = format!("then run `cairn backend recover {id}`");
-    let if_lost = format!("if it is lost, run `cairn backend replace {id} NEW_URL`");
+    let recover = Suggestion::cairn("backend recover").arg(id);
+    let replace = Suggestion::cairn("backend replace").arg(id).words("URL");
+    let retry = format!("then run {recover}, which downloads its copies to verify them");
+    let if_lost = format!("if it is lost, run {replace}");
     if error.message.contains("RequestTimeTooSkewed") {
         return CLOCK_FIX.to_owned();
     }
@@ -57,8 +60,11 @@ fn fix_for(spec: &BackendSpec, error: &BackendError) -> String {
         ErrorKind::Denied | ErrorKind::ReadOnly => {
             format!("check the credentials and that they allow writing, {retry}")
         }
-        ErrorKind::Full => format!("free space there, or run `cairn backend replace {id} NEW_URL`"),
-        ErrorKind::Throttled => format!("lower its rate with `cairn backend set {id} requests=N`"),
+        ErrorKind::Full => format!("free space there, or run {replace}"),
+        ErrorKind::Throttled => format!(
+            "lower its rate with {}",
+            Suggestion::cairn("backend set").arg(id).words("requests=N")
+        ),
         ErrorKind::Invalid | ErrorKind::Unsupported => format!("correct this, {retry}"),
         _ if is_directory => format!("connect and mount its disk; {if_lost}"),
         _ => format!("check the network and the server; {if_lost}"),
@@ -71,7 +77,7 @@ fn check_backend(
     known: Option<&Location>,
     (keys, is_mounted): (&KeyStore, bool),
 ) -> Finding {
-    let (id, name) = (&spec.id, format!("backend {}", spec.id));
+    let name = format!("backend {}", spec.id);
     let check = Check(&name);
     let is_marked = known.is_some_and(
         |known| matches!(&known.details, LocationDetails::Backend(details) if details.read_only),
@@ -87,8 +93,8 @@ fn check_backend(
         return check.problem(
             format!("reachable from here, but not from the mount: {}", daemon.last_error),
             format!(
-                "run `cairn backend recover {id}`; if it stays down, the mount's user or \
-                 environment lacks the credentials"
+                "run {}; if it stays down, the mount's user or environment lacks the credentials",
+                Suggestion::cairn("heal")
             ),
         );
     }
@@ -117,9 +123,11 @@ fn shared_domains(locations: &[Location]) -> Vec<Finding> {
         }
     }
     let warn = |(domain, ids): (&str, Vec<&str>)| {
+        let id = ids.iter().rfind(|id| **id != "local").unwrap_or(&"ID");
+        let replace = Suggestion::cairn("backend replace").arg(id).words("URL");
         Check("failure domains").warning(
             format!("{} share {domain}, so their copies count as one", ids.join(" and ")),
-            "put each backend on its own disk, machine or service (`cairn backend replace`)",
+            format!("put each backend on its own disk, machine or service ({replace})"),
         )
     };
     by_domain.into_iter().filter(|(_, ids)| ids.len() > 1).map(warn).collect()
@@ -129,13 +137,20 @@ fn shared_domains(locations: &[Location]) -> Vec<Finding> {
 pub(super) fn all(
     specs: &[BackendSpec],
     locations: &[Location],
+    safety: Option<&Safety>,
     (keys, is_mounted): (&KeyStore, bool),
 ) -> Vec<Finding> {
     if specs.is_empty() {
         let detail = "the volume has none, so its files exist only on this disk";
-        return vec![Check("backends").warning(detail, "cairn backend add URL")];
+        let fix = format!("run {}", Suggestion::cairn("backend add URL"));
+        return vec![Check("backends").warning(detail, fix)];
     }
     let mut findings = in_parallel(specs, |spec| {
+        // A probe would write to a disk that has been ejected.
+        let mut unplugged = safety.into_iter().flat_map(|safety| &safety.unplugged);
+        if let Some(disk) = unplugged.find(|disk| disk.id == spec.id.as_str()) {
+            return Check(&format!("backend {}", spec.id)).ok(&disk.detail);
+        }
         let known = locations.iter().find(|location| location.id == spec.id.as_str());
         check_backend(spec, known, (keys, is_mounted))
     });

@@ -19,7 +19,8 @@ use crate::protocol::operations::status::report::{GetStatus, VolumeState};
 use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::replication::newest_local_head;
 use crate::runtime::{Clock, SystemClock};
-use crate::types::{Timestamp, counted, printable};
+use crate::types::{Suggestion, Timestamp, counted};
+use crate::volume::file_names::printable_once;
 use crate::volume::identity::Lock;
 
 #[derive(Debug, Args)]
@@ -48,15 +49,19 @@ pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<(), Failure> 
     let last_written = target.as_ref().ok().and_then(|target| last_written(target.volume()));
     checks.push(host::clock(SystemClock.now(), last_written, host::is_clock_synchronised()));
     match (target, named) {
-        (Ok(target), _) => checks.extend(check_volume(&target, output)),
+        (Ok(target), _) => {
+            let findings = check_volume(&target, output).into_iter();
+            checks.extend(findings.map(|finding| finding.on(target.volume())));
+        }
         (Err(failure), None) if failure.code == ErrorCode::NotFound => {
             checks.push(Check("volume").ok("none was named, so only this machine was checked"));
         }
         (Err(failure), named) => {
             let unreadable = named.filter(|_| failure.code == ErrorCode::Failed);
             checks.extend(unreadable.as_deref().map(directory::permissions));
-            let fix = "if its disk is not mounted, mount it; if it is lost, run `cairn recover`";
-            checks.push(Check("volume").error(failure, fix));
+            let recover = Suggestion::cairn("recover --from URL --volume DIR");
+            let fix = format!("if its disk is not mounted, mount it; if it is lost, run {recover}");
+            checks.push(Check("volume").error(failure, &fix));
         }
     }
     let count = |outcome| checks.iter().filter(|check| check.outcome == outcome).count() as u64;
@@ -104,12 +109,17 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
     checks.extend(backends::all(
         &config.backends.iter().map(as_used).collect::<Vec<_>>(),
         locations,
+        status.as_ref().ok().and_then(|status| status.safety.as_ref()),
         (&KeyStore::of_volume(dir), is_mounted),
     ));
     checks.push(match &status {
         Ok(status) => replication(status),
         Err(failure) => Check("metadata").error(failure, "run `cairn fsck`"),
     });
+    // They may be the status's verdict already.
+    let is_new = |hidden: &Finding| checks.iter().all(|one| one.detail != hidden.detail);
+    let hidden = directory::hidden_files(dir).filter(is_new);
+    checks.extend(hidden);
     checks
 }
 
@@ -130,7 +140,7 @@ fn replication(status: &VolumeStatus) -> Finding {
 
 fn lines(report: &Report) -> Vec<String> {
     let width = report.checks.iter().map(|finding| finding.check.len()).max().unwrap_or(0);
-    let one_line = |text: &str| printable(&text.replace('\n', " "));
+    let one_line = |text: &str| printable_once(&text.replace('\n', " "));
     let mut lines = Vec::new();
     for Finding { check, outcome, detail, fix } in &report.checks {
         let label = match outcome {

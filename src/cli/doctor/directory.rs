@@ -7,9 +7,10 @@ use rustix::fs::Access;
 
 use super::finding::{Check, Finding};
 use crate::cli::client::mounts;
-use crate::types::ByteSize;
+use crate::types::{ByteSize, Suggestion};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Lock;
+use crate::volume::mountpoint::hidden::HiddenFiles;
 
 /// Free space below which writes fail, or are about to: the local store keeps 80 MiB in reserve.
 const EXHAUSTED_BYTES: u64 = 96 << 20;
@@ -34,14 +35,18 @@ pub(super) fn permissions(dir: &Path) -> Finding {
             Err(rustix::io::Errno::ROFS) => {
                 "its filesystem is read-only: check `dmesg` for disk errors, then remount it".into()
             }
-            Err(_) => format!("run cairn as its owner, or `sudo chown -R \"$USER\" {shown}`"),
+            Err(_) => format!(
+                "run cairn as its owner, or {}",
+                Suggestion::program("sudo chown -R \"$USER\"").path(dir)
+            ),
         };
         return check.problem(format!("this user cannot write to {}", path.display()), fix);
     }
     let mode = found.mode() & 0o777;
     if mode & 0o077 != 0 {
         let detail = format!("{shown} has mode {mode:o}, so other users may read the stored data");
-        return check.warning(detail, format!("chmod 700 {shown}"));
+        return check
+            .warning(detail, format!("run {}", Suggestion::program("chmod 700").path(dir)));
     }
     check.ok(format!("{shown} is writable and private"))
 }
@@ -91,6 +96,11 @@ pub(super) fn mount(dir: &Path) -> Finding {
     let log = dir.join("daemon.log");
     check.problem(
         format!("{shown} is mounted, but its daemon has exited; see {}", log.display()),
-        format!("cairn mount {shown} --volume {}", dir.display()),
+        format!("run {}", Suggestion::cairn("mount").path(&mount.mountpoint).on(dir)),
     )
+}
+
+pub(super) fn hidden_files(dir: &Path) -> Option<Finding> {
+    let hidden = HiddenFiles::of(dir)?;
+    Some(Check("mountpoint").warning(hidden.problem(), hidden.remedy(dir)))
 }

@@ -1,6 +1,10 @@
 //! The result of one check.
 
+use std::path::Path;
+
 use serde::Serialize;
+
+use crate::types::name_volume;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -19,6 +23,15 @@ pub(super) struct Finding {
     pub outcome: Outcome,
     pub detail: String,
     pub fix: Option<String>,
+}
+
+impl Finding {
+    /// Names `volume` in the commands that the finding suggests.
+    pub fn on(self, volume: &Path) -> Self {
+        let detail = name_volume(&self.detail, volume);
+        let fix = self.fix.as_deref().map(|fix| name_volume(fix, volume));
+        Self { detail, fix, ..self }
+    }
 }
 
 /// The name of a check, from which its findings are made.

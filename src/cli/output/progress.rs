@@ -76,6 +76,9 @@ impl Progress {
                 self.suspend(|| (self.print)(&report.what));
                 self.step("waiting");
             }
+        } else if report.done == 0 && report.total.is_none() {
+            // "0 files listed" would read like a result.
+            self.step("starting");
         } else if let Some(text) = self.update(report, Instant::now()) {
             if self.bar.is_some() { self.step(&text) } else { (self.print)(&text) }
         }

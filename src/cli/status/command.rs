@@ -1,6 +1,7 @@
 //! `cairn status`, and its exit code for monitoring.
 
 use std::io::IsTerminal;
+use std::path::Path;
 use std::time::Duration;
 
 use crate::cli::args::target::MountOrVolume;
@@ -14,11 +15,13 @@ use crate::protocol::operations::backup::BackupRecord;
 use crate::protocol::operations::status::report::{Alarm, Backend, GetStatus, VolumeState};
 use crate::protocol::operations::status::safety::{Safety, lag_text};
 use crate::protocol::operations::status::volume::{VolumeStatus, as_backends};
-use crate::replication::BackendState;
+use crate::replication::{BackendState, MASS_CHANGE};
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::local_time;
-use crate::types::{ByteSize, counted, grouped, printable};
+use crate::types::{ByteSize, Suggestion, counted, grouped, name_volume, printable};
 use crate::volume::file_names::printable_once;
+use crate::volume::safety::BACKUP_LOCK_ALARM;
+use crate::volume::schedule_log::ALARM_PREFIX;
 
 /// Width of the column of labels, including the gap after it.
 const LABEL_WIDTH: usize = 12;
@@ -37,7 +40,8 @@ pub(crate) fn status(
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let status = target.call(&GetStatus {}, output)?;
     if !output.printed_json(&status) {
-        Report { status: &status, verbose, wraps: std::io::stdout().is_terminal() }.print(&target);
+        let wraps = std::io::stdout().is_terminal();
+        Report { status: &status, dir: target.volume(), verbose, wraps }.print();
     }
     if !check || status.state == VolumeState::Ok {
         return Ok(());
@@ -50,18 +54,19 @@ pub(crate) fn status(
 /// The text form of a status: the verdict, what needs attention, counters, and backends.
 struct Report<'a> {
     status: &'a VolumeStatus,
+    dir: &'a Path,
     verbose: bool,
     wraps: bool,
 }
 
 impl Report<'_> {
-    fn print(&self, target: &Target) {
+    fn print(&self) {
         self.print_verdict();
         self.print_problems();
         line("");
         self.print_counters();
         if self.verbose {
-            self.print_details(target);
+            self.print_details();
         } else {
             self.print_backends();
         }
@@ -71,8 +76,12 @@ impl Report<'_> {
         self.status.safety.as_ref()
     }
 
+    fn unplugged(&self) -> impl Iterator<Item = &str> {
+        self.safety().into_iter().flat_map(|safety| &safety.unplugged).map(|disk| disk.id.as_str())
+    }
+
     fn field(&self, label: &str, text: &str) {
-        let text = printable_once(text);
+        let text = printable_once(&name_volume(text, self.dir));
         let rows = if self.wraps { wrap(&text, WRAP_WIDTH - LABEL_WIDTH) } else { vec![text] };
         for (number, row) in rows.iter().enumerate() {
             line(&format!("{:LABEL_WIDTH$}{row}", if number == 0 { label } else { "" }));
@@ -97,8 +106,11 @@ impl Report<'_> {
         let conditions = || self.safety().into_iter().flat_map(|safety| &safety.conditions);
         let serious = conditions().filter(|one| one.kind.state() == VolumeState::AtRisk);
         let names: Vec<String> = serious.map(|one| one.kind.as_str().to_uppercase()).collect();
-        let names =
-            if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
+        let names = if names.is_empty() || !self.verbose {
+            String::new()
+        } else {
+            format!(" ({})", names.join(", "))
+        };
         self.field("state", &format!("{}{names}", status.state.as_str()));
         self.field("", &status.summary);
         let others = conditions().filter(|one| !status.summary.contains(&one.detail));
@@ -117,7 +129,8 @@ impl Report<'_> {
         let undefined = status.undefined_policies.iter().map(|name| {
             format!(
                 "files use the policy {name}, which is not defined; their inherited policy \
-                 applies until you run `cairn policy define`"
+                 applies until you run {}",
+                Suggestion::cairn("policy define").arg(name).words("TEXT").on(self.dir)
             )
         });
         let is_advised = status.next_step.as_ref().is_some_and(|step| step.contains("backend add"));
@@ -139,12 +152,7 @@ impl Report<'_> {
         if self.verbose {
             return format!("{kind} {subject} since {since}: {detail}; {advice}");
         }
-        // A file's alarm has a CID as its subject, and its detail starts with the path.
-        let heading = if detail.starts_with('/') {
-            format!("{kind} since {since}")
-        } else {
-            format!("{kind} {subject} since {since}")
-        };
+        let heading = format!("{} (since {since})", alarm_title(alarm));
         let first_clause = detail.split([';', '(']).next().unwrap_or_default().trim();
         if !self.status.summary.contains(first_clause) {
             return format!("{heading}: {detail}");
@@ -218,11 +226,23 @@ impl Report<'_> {
         let counts: Vec<String> =
             counts.map(|(count, name)| format!("{} {name}", grouped(*count))).collect();
         if !counts.is_empty() {
-            self.field("pins", &format!("{} total: {}", grouped(pins.total), counts.join(", ")));
+            let is_counted_while_down = |backend: &Backend| {
+                backend.state == BackendState::Down && backend.copies_count && backend.copies > 0
+            };
+            let remark = if as_backends(&self.status.backends).iter().any(is_counted_while_down) {
+                ", counting unreachable copies"
+            } else {
+                ""
+            };
+            let total = counted(pins.total, "distinct file", "distinct files");
+            self.field("pins", &format!("{total}: {}{remark}", counts.join(", ")));
         }
 
         let mut parts = vec![match (queue.pending, queue.failed) {
             (0, 0) => "empty".to_owned(),
+            (pending, _) if self.unplugged().next().is_some() => {
+                format!("{} pending", grouped(pending))
+            }
             (pending, failed) => {
                 format!("{} pending, {} failed", grouped(pending), grouped(failed))
             }
@@ -235,11 +255,7 @@ impl Report<'_> {
             self.field("open files", &safety.unreplicated.to_string());
         }
         if let Some(ms) = self.safety().map(|safety| safety.lag_ms).filter(|ms| *ms >= 100) {
-            let age = lag_text(ms);
-            self.field(
-                "lag",
-                &format!("the oldest closed file or name on no backend is {age} old"),
-            );
+            self.field("lag", &format!("replication is {} behind", lag_text(ms)));
         }
         if let Some(count) = self.safety().map(|safety| safety.journal_files).filter(|n| *n > 0) {
             self.field("journal", &format!("holds changes to {}", counted(count, "file", "files")));
@@ -273,7 +289,7 @@ impl Report<'_> {
             let mut coverage = self.safety().into_iter().flat_map(|safety| &safety.backends);
             let mut row = vec![
                 printable(&backend.id),
-                state_of(backend),
+                state_of(backend, self.unplugged().any(|id| id == backend.id)),
                 grouped(backend.copies),
                 ByteSize(backend.used_bytes).to_string(),
                 or_dash(coverage.find(|one| one.id == backend.id)),
@@ -294,13 +310,13 @@ impl Report<'_> {
     fn explain_local_usage(&self) {
         let local = self.status.backends.iter().find(|backend| backend.id == "local");
         if local.is_some_and(|local| local.used_bytes / 2 > self.status.bytes) {
-            line("local reserves space in 8 MiB steps, and keeps deleted data until `cairn gc`.");
+            line("local reserves space in 8 MiB steps, and frees deleted data later.");
         }
     }
 
-    fn print_details(&self, target: &Target) {
+    fn print_details(&self) {
         let VolumeStatus { volume, checkpoint, memory, capacity, backends, .. } = self.status;
-        self.field("volume", &format!("{} ({volume})", target.volume().display()));
+        self.field("volume", &format!("{} ({volume})", self.dir.display()));
         let text = format!(
             "{} ({} old, {}) {}",
             checkpoint.sequence,
@@ -327,11 +343,40 @@ impl Report<'_> {
     }
 }
 
+/// Says what an alarm is about. Its kind does not, because several conditions share one.
+fn alarm_title(alarm: &Alarm) -> String {
+    let subject = alarm.subject.as_str();
+    if let Some(name) = subject.strip_prefix(ALARM_PREFIX) {
+        return format!("Schedule \"{name}\" needs attention");
+    }
+    let title = match (alarm.alarm.as_str(), subject) {
+        ("backend_down", id) => return format!("Backend \"{id}\" is unreachable"),
+        _ if subject.starts_with(MASS_CHANGE) => "Many files were changed at once",
+        _ if subject.starts_with(BACKUP_LOCK_ALARM) => "The locks of a backup were not renewed",
+        _ if subject.contains('/') => "A backend needs attention",
+        ("capacity", "volume") => "The volume has reached its size threshold",
+        ("capacity", "cache") => "The cache is over its limit",
+        ("capacity", id) => return format!("High space usage on \"{id}\""),
+        ("cost", _) => "Costs are above the ceiling",
+        ("below_min", "volume") => "Files have too few copies",
+        (_, "fenced") => "This mount no longer owns the volume",
+        (_, "conflict") => "Two machines changed this volume",
+        (_, "unreadable_files") => "Some files cannot be read",
+        (_, "checkpoint_not_replicated") => "No reachable backend is up to date",
+        (_, "recovery_check_failed") => "A recovery check failed",
+        // A file's alarm has a CID as its subject, and its detail starts with the path.
+        ("corrupt", _) if alarm.detail.starts_with('/') => "A file is damaged",
+        (kind, _) => return format!("{kind} {subject}"),
+    };
+    title.to_owned()
+}
+
 /// Returns a backend's health, followed by the modes that restrict it.
-fn state_of(backend: &Backend) -> String {
+fn state_of(backend: &Backend, is_unplugged: bool) -> String {
     let health = match backend.state {
         BackendState::Up => "up",
         BackendState::Degraded => "degraded",
+        BackendState::Down if is_unplugged => "unplugged",
         BackendState::Down => "down",
         BackendState::ReadOnly => "read_only",
         BackendState::Full => "full",

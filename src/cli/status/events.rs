@@ -14,7 +14,7 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::status::events::{Event, EventsResponse, ListEvents, TestHooks};
 use crate::types::input::time::{local_time, parse_time};
 use crate::types::input::word::keyword;
-use crate::types::{Cid, Timestamp, counted, printable};
+use crate::types::{Cid, Suggestion, Timestamp, counted, printable};
 use crate::volume::file_names::printable_once;
 
 /// Width of the backend column while following, when the ids to come are not known.
@@ -82,8 +82,9 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
         });
         let response = response.ok_or_else(|| {
             let text = format!(
-                "{} is not mounted; run `cairn mount`, or omit --follow",
-                target.volume().display()
+                "{} is not mounted; run {}, or omit --follow",
+                target.volume().display(),
+                Suggestion::cairn("mount MOUNTPOINT").on(target.volume())
             );
             Failure::new(ErrorCode::Usage, text)
         })?;

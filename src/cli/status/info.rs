@@ -1,25 +1,38 @@
 //! `cairn info`: the CID, size and replicas of one path.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::table::Table;
-use crate::metadata::PinState;
+use crate::metadata::{PinState, VerifyMethod};
 use crate::protocol::failure::Failure;
 use crate::protocol::operations::info::{GetInfo, Info};
 use crate::types::input::time::local_time;
-use crate::types::{ByteSize, counted, printable};
+use crate::types::{ByteSize, Suggestion, counted, printable};
 use crate::volume::file_names::printable_once;
 
 pub(crate) fn info(path: &Path, volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
     let (target, path) = Target::of_path_in(path, volume)?;
+    let from_root = Path::new("/").join(OsStr::from_bytes(&path));
     let info = target.call(&GetInfo { path }, output)?;
-    output.lines(&info, &describe(&info));
+    output.lines(&info, &describe(&info, &from_root, target.volume()));
     Ok(())
 }
 
-fn describe(info: &Info) -> Vec<String> {
+fn describe_method(method: VerifyMethod) -> &'static str {
+    match method {
+        VerifyMethod::None => "-",
+        VerifyMethod::Written => "hashed while written",
+        VerifyMethod::ReadBack => "read back",
+        VerifyMethod::Service => "checked by the backend",
+        VerifyMethod::Audit => "sample read back",
+    }
+}
+
+fn describe(info: &Info, from_root: &Path, volume: &Path) -> Vec<String> {
     let size = if info.kind == "directory" {
         format!("about {} with everything in it", ByteSize(info.dag_bytes))
     } else {
@@ -31,21 +44,22 @@ fn describe(info: &Info) -> Vec<String> {
         format!("cid     {}", printable(&info.cid)),
         format!("policy  {}", printable(&info.policy)),
     ];
-    lines.push(
-        match info.pin {
-            Some(PinState::BelowMin) => {
-                "copies  below the policy's minimum (`cairn policy explain`)"
-            }
-            Some(PinState::BelowTarget) => {
-                "copies  below the policy's target (`cairn policy explain`)"
-            }
-            Some(PinState::AtTarget) => "copies  at the policy's target",
-            Some(PinState::OverMax) => "copies  above the policy's maximum (`cairn trim`)",
-            None if info.kind == "directory" => "copies  kept per file (`cairn pin ls PATH`)",
-            None => "copies  none needed: it is stored in the metadata checkpoints",
+    let about = |verb| Suggestion::cairn(verb).path(from_root).on(volume);
+    let copies = match info.pin {
+        Some(PinState::BelowMin) => {
+            format!("below the policy's minimum ({})", about("policy explain"))
         }
-        .to_owned(),
-    );
+        Some(PinState::BelowTarget) => {
+            format!("below the policy's target ({})", about("policy explain"))
+        }
+        Some(PinState::AtTarget) => "at the policy's target".to_owned(),
+        Some(PinState::OverMax) => {
+            format!("above the policy's maximum ({})", Suggestion::cairn("trim").on(volume))
+        }
+        None if info.kind == "directory" => format!("kept per file ({})", about("pin ls")),
+        None => "none needed: it is stored in the metadata checkpoints".to_owned(),
+    };
+    lines.push(format!("copies  {copies}"));
     if info.copies.is_empty() {
         return lines;
     }
@@ -55,7 +69,7 @@ fn describe(info: &Info) -> Vec<String> {
             printable(&copy.backend),
             copy.state.as_str().to_owned(),
             printable(&local_time(&copy.time)),
-            copy.method.as_str().to_owned(),
+            describe_method(copy.method).to_owned(),
         ]);
     }
     lines.push(String::new());

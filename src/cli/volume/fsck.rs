@@ -5,7 +5,7 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::operations::maintenance::{Fsck, FsckReport};
-use crate::types::{ByteSize, counted};
+use crate::types::{ByteSize, Suggestion, counted};
 use crate::volume::identity::Lock;
 use crate::volume::rebuild::repair_metadata;
 use crate::volume::startup::Intent;
@@ -23,12 +23,12 @@ pub(crate) fn fsck(
     let rebuilt = if repair { rebuild_if_damaged(&target, output)? } else { None };
     let request = Fsck { repair, deep: deep || rebuilt.is_some() };
     let report = FsckReport { rebuilt, ..target.call(&request, output)? };
-    output.lines(&report, &describe(&report));
+    output.lines(&report, &describe(&report, &target));
     Ok(())
 }
 
 /// Describes a check that left no problem unrepaired.
-fn describe(report: &FsckReport) -> Vec<String> {
+fn describe(report: &FsckReport, target: &Target) -> Vec<String> {
     let mut lines = vec![match (report.problems, report.deep) {
         (0, true) => "No problems found. Every local block matches its hash.".to_owned(),
         (0, false) => "No problems found. Use --deep to also hash every local block.".to_owned(),
@@ -39,7 +39,8 @@ fn describe(report: &FsckReport) -> Vec<String> {
         lines.push(format!("  (only the first {SHOWN_PROBLEMS} are shown)"));
     }
     lines.extend(report.reclaimable_bytes.filter(|bytes| *bytes > 0).map(|bytes| {
-        format!("{} of local data is unreferenced; `cairn gc --run` frees it.", ByteSize(bytes))
+        let gc = Suggestion::cairn("gc --run").on(target.volume());
+        format!("{} of local data is unreferenced; {gc} frees it.", ByteSize(bytes))
     }));
     lines
 }

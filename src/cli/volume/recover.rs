@@ -11,17 +11,15 @@ use crate::backends::BackendSpec;
 use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
 use crate::cli::key::passphrase::UnlockOptions;
-use crate::cli::output::{
-    self, Output, is_interactive, line, print_repeats, print_stderr, shell_word, shown,
-};
+use crate::cli::output::{self, Output, is_interactive, line, print_repeats, print_stderr, shown};
 use crate::cli::restore_points::{restore_outcome, restored_lines};
-use crate::config::LocalRole;
+use crate::config::{LocalRole, RestorePointsConfig};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::operations::maintenance::{FetchAll, Fetched};
 use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
 use crate::replication::{NamedFiles, Unreadable, Unsent};
-use crate::types::VolumeId;
 use crate::types::{BackendId, ByteSize, counted, grouped, printable, readable_url};
+use crate::types::{Suggestion, VolumeId};
 use crate::volume::RecoverOptions;
 use crate::volume::recovery::{Recovery, existing_volumes};
 use crate::volume::startup::Intent;
@@ -138,11 +136,11 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
         output.lines(&summary, &std::iter::once(text).chain(changes).collect::<Vec<_>>());
     }
     report(&recovery, &dir, readable);
-    let mount = format!("cairn mount MOUNTPOINT --volume {}", shell_word(&dir.to_string_lossy()));
+    let mount = Suggestion::cairn("mount MOUNTPOINT").on(&dir);
     let fetched = fetched.map_err(|Failure { code, message }| {
         let text = format!(
             "the volume was recovered, but not all of its files were downloaded: {message}\n\
-             hint: to use the files that are readable, run `{mount}`"
+             hint: to use the files that are readable, run {mount}"
         );
         Failure::new(code, text)
     })?;
@@ -151,7 +149,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
             Some(_) => "All file data was downloaded. Next, mount the volume:",
             None => "File data stays on the backends until it is needed. Next, mount the volume:",
         });
-        line(&format!("  {mount}"));
+        line(&format!("  {}", mount.line()));
     }
     restored.as_ref().map_or(Ok(()), restore_outcome)?;
     if recovery.has_lost_data() {
@@ -168,11 +166,11 @@ fn go_back(dir: &Path, at: &str, output: &Output) -> Result<RestoredPath, Failur
     let restored =
         Target::of_volume(Some(dir.to_owned()))?.call_as(Intent::Inspect, &request, output);
     restored.map_err(|Failure { code, message }| {
-        let dir = shell_word(&dir.to_string_lossy());
         let text = format!(
             "the volume was recovered, but not taken back to that time: {message}\nhint: list the \
-             times with `cairn versions --volume {dir}`, then run `cairn restore / --at NAME \
-             --delete --volume {dir}`"
+             times with {}, then run {}",
+            Suggestion::cairn("versions").on(dir),
+            Suggestion::cairn("restore / --at NAME --delete").on(dir)
         );
         Failure::new(code, text)
     })
@@ -195,16 +193,18 @@ fn report(recovery: &Recovery, dir: &Path, readable: u64) {
     if let Some(notice) = &recovery.space_notice {
         print_stderr(format_args!("cairn: {notice}"));
     }
-    if !settings.restored.is_empty() {
-        print_stderr(format_args!("cairn: restored settings: {}", settings.restored.join(", ")));
+    let mut chosen = settings.restored.clone();
+    chosen.retain(|setting| !RestorePointsConfig::is_initial(setting));
+    if !chosen.is_empty() {
+        print_stderr(format_args!("cairn: restored settings: {}", chosen.join(", ")));
     }
     for item in &settings.not_restored {
         print_stderr(format_args!("cairn: not restored: {item}"));
     }
     if settings.disabled > 0 {
         print_stderr(format_args!(
-            "cairn: to review and enable them, run `cairn config confirm --volume {}`",
-            shell_word(&dir.to_string_lossy())
+            "cairn: to review and enable them, run {}",
+            Suggestion::cairn("config confirm").on(dir)
         ));
     }
     if let Some(NamedFiles { count, paths }) = &recovery.lost_changes {
@@ -230,7 +230,10 @@ fn report(recovery: &Recovery, dir: &Path, readable: u64) {
     }
     if *conflicts > 0 {
         let count = counted(*conflicts as u64, "conflict", "conflicts");
-        print_stderr(format_args!("cairn: the volume has {count}; see `cairn conflict ls`"));
+        print_stderr(format_args!(
+            "cairn: the volume has {count}; see {}",
+            Suggestion::cairn("conflict ls").on(dir)
+        ));
     }
     let NamedFiles { count, paths } = &recovered.unsent.earlier;
     if *count > 0 {
@@ -266,18 +269,19 @@ fn report(recovery: &Recovery, dir: &Path, readable: u64) {
         }
         for spec in unreachable {
             print_stderr(format_args!(
-                "cairn: if backend \"{0}\" is lost, run `cairn backend remove {0} --force --volume \
-                 {1}`; files that only it had then return in their previous version, if they have one",
+                "cairn: if backend \"{}\" is lost, run {}; files that only it had then return in \
+                 their previous version, if they have one",
                 spec.id,
-                shell_word(&dir.to_string_lossy())
+                Suggestion::cairn("backend remove").arg(&spec.id).words("--force").on(dir)
             ));
         }
     }
     if recovery.unchecked_files > 0 {
         print_stderr(format_args!(
             "cairn: for {}, only the first block was looked for; the mount checks the others, and \
-             `cairn status` shows the result",
-            counted(recovery.unchecked_files.min(readable), "large file", "large files")
+             {} shows the result",
+            counted(recovery.unchecked_files.min(readable), "large file", "large files"),
+            Suggestion::cairn("status").on(dir)
         ));
     }
     let total = grouped(recovered.manifest.files);
@@ -302,11 +306,14 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Re
              volume:  {volume}\n\
              Garbage collection stops on a backend that two volumes share. If the volume's disk is \
              not mounted, mount it. If it is lost, recover the volume into an empty directory:\n  \
-             cairn recover --from {} --volume-id {} --volume {}",
+             {}",
             printable(url),
-            shell_word(url),
-            volume.id,
-            shell_word(&dir.to_string_lossy()),
+            Suggestion::cairn("recover --from")
+                .arg(url)
+                .words("--volume-id")
+                .arg(volume.id)
+                .on(dir)
+                .line(),
         ));
     }
     if existing.is_empty()

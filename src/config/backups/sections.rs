@@ -33,6 +33,13 @@ impl Default for RestorePointsConfig {
 }
 
 impl RestorePointsConfig {
+    /// Returns whether every new volume has this `section.key = value`, so that no user chose it.
+    pub fn is_initial(setting: &str) -> bool {
+        setting.split_once('.').is_some_and(|(section, line)| {
+            section == RESTORE_POINTS && NEW_VOLUME.lines().any(|initial| initial == line)
+        })
+    }
+
     /// Returns the time between automatic restore points, or `None` if they are off.
     pub fn interval(self) -> Option<Duration> {
         (self.interval_s > 0).then(|| Duration::from_secs(self.interval_s))

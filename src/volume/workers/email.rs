@@ -23,7 +23,7 @@ use crate::config::{EmailConfig, SmtpTls};
 use crate::replication::AlarmKind;
 use crate::runtime::Worker;
 use crate::types::input::time::local_time;
-use crate::types::{Secret, Timestamp, counted};
+use crate::types::{Secret, Suggestion, Timestamp, counted};
 use crate::volume::file_names::printable_once;
 
 /// Maximum length of the alarm's text in the subject line, in characters.
@@ -126,7 +126,11 @@ fn body(alert: &Payload, host: &str) -> String {
         lines.extend(alert.paths.iter().map(|path| format!("  {path}")));
         lines.push(String::new());
     }
-    let advice = if is_cleared { "none; `cairn status` shows the state" } else { &alert.advice };
+    let advice = if is_cleared {
+        format!("none; {} shows the state", Suggestion::cairn("status").on(&alert.volume_dir))
+    } else {
+        alert.advice.clone()
+    };
     lines.extend([
         format!("Next step: {advice}"),
         String::new(),

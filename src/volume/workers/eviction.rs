@@ -123,7 +123,7 @@ pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> 
     }
     let mut why = Vec::new();
     for (bytes, what) in [
-        (state.waits_for_copies_bytes, "awaiting replication"),
+        (state.waits_for_copies_bytes, "with too few copies to be evicted"),
         (state.waits_for_proof_bytes, "awaiting verification on a backend"),
     ] {
         if bytes > 0 {

@@ -21,7 +21,7 @@ use crate::protocol::operations::status::events::{HookTest, HookTests};
 use crate::replication::{Alarm, AlarmKind, Events, Fire, Notice, RateLimit};
 use crate::runtime::{Bridge, Clock, Shutdown, Worker};
 use crate::telemetry::metrics;
-use crate::types::{Timestamp, VolumeId};
+use crate::types::{Timestamp, VolumeId, name_volume};
 use crate::volume::handle::Volume;
 use crate::volume::settings::active_hooks::ActiveHooks;
 
@@ -41,9 +41,9 @@ fn message(volume: &VolumeId, name: &str, notice: &Notice, finder: &PathFinder) 
     let paths = crate::volume::file_names::name_in_alarms(finder, &mut alarms).concat();
     let [alarm @ Alarm { kind, subject, detail, since, .. }] = &alarms;
     Payload {
-        advice: crate::volume::safety::advice(alarm),
+        advice: name_volume(&crate::volume::safety::advice(alarm), name.as_ref()),
         alarm: *kind,
-        detail: detail.clone(),
+        detail: name_volume(detail, name.as_ref()),
         held_back: notice.held_back,
         paths,
         since: humantime::format_rfc3339_seconds(since.to_system()).to_string(),

@@ -179,7 +179,8 @@ fn alarm_arrives_with_paths_that_add_no_header() {
     };
     let outage = with_subject("Backend \"b\" has been unreachable for");
     let body = outage["body"].as_str().unwrap();
-    assert!(body.contains("Next step: ") && body.contains("cairn backend recover b"), "{body}");
+    let heal = format!("`cairn heal --volume {}`", volume.text());
+    assert!(body.contains("Next step: ") && body.contains(&heal), "{body}");
     let shortage = with_subject("1 file has fewer copies");
     let escaped = r"/é\r\nBcc: x@example.org\r\n.\r\n";
     assert!(shortage["body"].as_str().unwrap().contains(escaped), "{shortage}");

@@ -181,7 +181,7 @@ fn offline_backend_alarm_notifies_once_and_clears() {
     assert_eq!((&alarm["alarm"], &alarm["subject"]), (&"backend_down".into(), &"b".into()));
     assert_eq!((&alarm["held_back"], &alarm["version"]), (&0.into(), &1.into()));
     let status = volume.cairn(&["status"]).ok().stdout;
-    assert!(status.contains("ALARM") && status.contains("backend_down b since"), "{status}");
+    assert!(status.contains("ALARM") && status.contains("\"b\" is unreachable (since"), "{status}");
     switch(&world, "b", true);
     wait_until("the hook reports the cleared alarm", || states() == ["raised", "cleared"]);
     assert_eq!(alarms(), 0);

@@ -1,9 +1,11 @@
 //! Tests of the commands, their output and their errors.
 
+mod advice;
 mod bad_input;
 mod doctor;
 mod email;
 mod events;
+mod first_steps;
 mod replication_verbs;
 mod snapshots;
 mod status;

@@ -23,7 +23,7 @@ fn verdict_names_the_cause_and_its_next_step_works() {
     assert_eq!(state, "degraded");
     assert!(summary.starts_with("2 files have fewer copies than the policy's target"), "{summary}");
     assert!(summary.contains("No backend is left"), "{summary}");
-    assert!(next_step.contains("`cairn policy set min=2,target=2`"), "{next_step}");
+    assert!(next_step.contains("`cairn policy set min=2,target=2 --volume "), "{next_step}");
     let text = volume.cairn(&["status"]).ok().stdout;
     assert!(text.starts_with("state       degraded\n") && text.contains("8 MiB steps"), "{text}");
     assert!(text.lines().count() <= 14 && !text.contains("memory"), "{text}");
@@ -37,12 +37,15 @@ fn verdict_names_the_cause_and_its_next_step_works() {
     wait_until("the alarm is raised", || volume.alarm("b").is_some());
     let [state, summary, next_step] = verdict(&volume);
     assert_ne!(state, "ok");
-    let effect = "2 files have 1 copy in reach; new copies start in 1";
+    let effect = "2 files have only 1 reachable copy; new copies start in 1";
     assert!(
         summary.contains("\"b\" has been unreachable") && summary.contains(effect),
         "{summary}"
     );
-    assert!(next_step.ends_with("run `cairn backend recover b`."), "{next_step}");
+    assert!(
+        next_step.ends_with(&format!("run `cairn heal --volume {}`.", volume.text())),
+        "{next_step}"
+    );
     let detail = volume.alarm("b").unwrap()["detail"].as_str().unwrap().to_owned();
     assert!(detail.starts_with("Backend \"b\" has been unreachable for "), "{detail}");
     assert!(detail.contains(effect) && !detail.contains("os error"), "{detail}");

@@ -62,7 +62,7 @@ fn an_open_log_reaches_the_backend() {
     wait_until("the write appears in the backlog", || {
         volume.status()["safety"]["backlog"]["bytes"] == 8
     });
-    assert!(volume.cairn(&["status"]).ok().stdout.contains("8 B waiting for copies"));
+    assert!(volume.cairn(&["status"]).ok().stdout.contains("8 B to upload"));
     volume.cairn(&["queue", "resume"]).ok();
     wait_until("the file is replicated", || volume.status()["queue"]["pending"] == 0);
     // Write only a checkpoint. Unlike `cairn sync`, this does not commit the file.

@@ -328,7 +328,7 @@ fn closed_files_are_recoverable_once_the_lag_is_zero() {
     volume.cairn(&["queue", "pause"]).ok();
     fs::write(mount.path("f0"), content(0)).unwrap();
     wait_until("the lag is shown", || lag() >= 2000);
-    assert!(volume.cairn(&["status"]).ok().stdout.contains("on no backend is"));
+    assert!(volume.cairn(&["status"]).ok().stdout.contains("replication is "));
     volume.cairn(&["queue", "resume"]).ok();
     fs::write(mount.path("f1"), content(1)).unwrap();
     wait_until("the lag is gone", || volume.copies_at("b") == 2 && lag() == 0);
