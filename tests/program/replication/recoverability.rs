@@ -72,7 +72,7 @@ fn an_outage_is_never_ok_and_its_alarms_name_files() {
     fs::File::open(&mount.at).unwrap().sync_all().unwrap();
     // Every file is replicated, but no backend has the new name.
     assert_eq!(volume.conditions()[0], "checkpoint_not_replicated");
-    volume.cairn(&["status", "--check"]).fails(4, &["No backend has the latest"]);
+    volume.cairn(&["status", "--check"]).fails(4, &["are on no backend yet"]);
     wait_until("the alarm is raised", || volume.alarm("checkpoint_not_replicated").is_some());
 
     write_files(&mount.at, 1..2);
