@@ -126,8 +126,8 @@ fn deleted_file_is_restored_in_three_clicks() {
     volume.cairn(&["config", "set", "restore_points.quiet_s=2"]).ok();
     let site = HttpMount::new(&volume);
     let viewports = [VIEWPORTS[0], VIEWPORTS[2]];
-    let path = |name: &str| site.mount.path(&format!("work/thesis/{name}.tex"));
-    fs::create_dir_all(site.mount.path("work/thesis")).unwrap();
+    let path = |name: &str| site.mount.path(&format!("docs/thesis/{name}.tex"));
+    fs::create_dir_all(site.mount.path("docs/thesis")).unwrap();
     viewports.iter().for_each(|one| fs::write(path(one.name), one.name).unwrap());
     viewports.iter().for_each(|one| fs::remove_file(path(one.name)).unwrap());
     for viewport in viewports {
@@ -138,7 +138,7 @@ fn deleted_file_is_restored_in_three_clicks() {
         assert_eq!(browser.run(rows), 1, "the tabs should fit on one row");
         browser.click("main a[href='/deleted']");
         browser.wait_for(&format!("{name}.tex"));
-        browser.click(&format!("a[aria-label='Restore /work/thesis/{name}.tex']"));
+        browser.click(&format!("a[aria-label='Restore /docs/thesis/{name}.tex']"));
         browser.wait_for("Brought back: 1 file");
         browser.click("button[value=restore]");
         browser.wait_for("Restored 1 file");
