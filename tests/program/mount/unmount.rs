@@ -69,9 +69,13 @@ fn checkpoint_without_now_waits_for_interval() {
     fs::write(mount.path("a"), b"a").unwrap();
     let first = volume.cairn(&["--json", "checkpoint"]).ok().json();
     assert!(first["sequence"].as_u64().unwrap() > 0);
-    // Nothing has changed, so the existing checkpoint is returned immediately.
-    let again = volume.cairn(&["--json", "checkpoint"]).ok().json();
-    assert_eq!(again["sequence"], first["sequence"]);
+    // The new mount and the file's commit still change rows in the background. After that, the
+    // existing checkpoint is returned.
+    let sequence = || volume.cairn(&["--json", "checkpoint"]).ok().json()["sequence"].clone();
+    wait_until("no further checkpoint is written", || {
+        let before = sequence();
+        sequence() == before
+    });
     mount.umount().ok();
     set(3600);
     let mount = volume.mount();
