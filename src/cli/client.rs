@@ -22,8 +22,10 @@ use crate::protocol::handler::Handler;
 use crate::protocol::request::{Message, Request, StreamRequest, decode};
 use crate::protocol::socket::send;
 use crate::runtime::Worker;
-use crate::types::printable;
+use crate::types::{Suggestion, printable};
 use crate::volume::identity::{Identity, Lock, default_volume};
+use crate::volume::mountpoint::memory::remembered;
+use crate::volume::mountpoint::transition::Transition;
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{Volume, VolumeMode};
 
@@ -72,6 +74,20 @@ fn not_permitted(path: &Path) -> Option<Failure> {
         );
         Failure::new(ErrorCode::NotFound, text)
     })
+}
+
+/// Returns the error for a mountpoint whose volume is not mounted.
+fn not_mounted(path: &Path) -> Option<Failure> {
+    let volume = remembered(path).filter(|volume| Identity::exists(volume))?;
+    let moving =
+        Transition::Adopting.refuse(&volume).and_then(|()| Transition::Left.refuse(&volume));
+    let mount = Suggestion::cairn("mount").path(path.canonicalize().ok()?).on(&volume);
+    let reason = match moving {
+        Ok(()) => format!("\nhint: mount its volume with {mount}, or name it with --volume DIR"),
+        Err(refusal) => format!(": {refusal}"),
+    };
+    let text = format!("{} is not in a cairn mount{reason}", printable(&path.to_string_lossy()));
+    Some(Failure::new(ErrorCode::NotFound, text))
 }
 
 /// Maximum number of mounts that an error lists.
@@ -131,7 +147,7 @@ impl Target {
         // A symlink outside any mount can only be meant as its target.
         let resolved = path.canonicalize().ok().map(|target| Self::try_of_path(&target));
         resolved.transpose()?.flatten().ok_or_else(|| {
-            not_permitted(&path).unwrap_or_else(|| {
+            not_permitted(&path).or_else(|| not_mounted(&path)).unwrap_or_else(|| {
                 volume_not_found(&format!("{} is not in a cairn mount", path.display()))
             })
         })

@@ -146,6 +146,7 @@ pub const NAMES: &[&str] = &[
     "follow.promoting",
     // Moving a folder. `tests/program/mount/adopt.rs` crashes at these.
     "adopt.remembered",
+    "adopt.configured",
     "adopt.begun",
     "adopt.committed",
     "adopt.copied",

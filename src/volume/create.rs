@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::backend::aliases;
-use super::backend::connect::{open_backend, parse_backends};
-use super::folder_check::{check_folder, unsupported};
+use super::backend::connect::{PACK_INDEX_DIR, open_backend, parse_backends};
+use super::folder_check::{SCRATCH_PREFIX, check_folder, unsupported};
 use super::handle::Volume;
 use super::identity::Identity;
 use super::options::{CreateOptions, check_local};
@@ -15,8 +15,20 @@ use crate::backends::{Backend, BackendSpec};
 use crate::config::{Config, LocalRole, TEMPLATE};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::Policy;
-use crate::runtime::{Bridge, Clock, SystemClock};
+use crate::runtime::{Bridge, Clock, SystemClock, failpoint};
 use crate::types::VolumeId;
+
+/// The entries that an interrupted creation may have left.
+const LEFTOVERS: [&str; 8] = [
+    "lock",
+    "cairn.toml",
+    "cairn.tmp",
+    "volume.tmp",
+    "daemon.log",
+    "keys",
+    PACK_INDEX_DIR,
+    "lost+found",
+];
 
 impl Volume {
     /// Creates a volume: its folder, identity and settings. Initializes its backends.
@@ -48,6 +60,7 @@ impl Volume {
         write_settings(dir, &specs, &options.policy, &BTreeMap::new())?;
         Config::set_local(dir, &options.local).map_err(failed)?;
         Config::enable_restore_points(dir).map_err(failed)?;
+        failpoint::reach("adopt.configured");
         identity.store(dir)?;
         Ok(identity)
     }
@@ -62,11 +75,8 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<(), Failure> {
     let io = |e| failed(format!("{}: {e}", dir.display()));
     std::fs::create_dir_all(dir).map_err(io)?;
     let occupied = std::fs::read_dir(dir).map_err(failed)?.filter_map(Result::ok).any(|entry| {
-        // A failed earlier attempt may have left these files.
-        !matches!(
-            entry.file_name().to_str(),
-            Some("lock" | "cairn.toml" | "daemon.log" | "keys" | "lost+found")
-        )
+        let name = entry.file_name().to_string_lossy().into_owned();
+        !LEFTOVERS.contains(&name.as_str()) && !name.starts_with(SCRATCH_PREFIX)
     });
     if occupied {
         let text = format!("{} is not empty; choose an empty or new folder", dir.display());

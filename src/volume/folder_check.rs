@@ -12,6 +12,9 @@ use rustix::fs::FlockOperation;
 
 use crate::protocol::failure::{ErrorCode, Failure};
 
+/// Starts the name of the temporary directory, which a power cut can leave behind.
+pub(super) const SCRATCH_PREFIX: &str = ".cairn-check-";
+
 /// Builds the error for a volume folder whose filesystem lacks `feature`.
 pub(crate) fn unsupported(volume: &Path, feature: &str, error: impl std::fmt::Display) -> Failure {
     let text = format!(
@@ -29,7 +32,7 @@ pub(crate) fn unsupported(volume: &Path, feature: &str, error: impl std::fmt::Di
 /// it more precisely.
 pub(crate) fn check_folder(volume: &Path) -> Result<(), Failure> {
     let existing = volume.ancestors().find(|path| path.is_dir()).unwrap_or(volume);
-    let Ok(scratch) = tempfile::Builder::new().prefix(".cairn-check-").tempdir_in(existing) else {
+    let Ok(scratch) = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(existing) else {
         return Ok(());
     };
     let is_full = |error: &io::Error| {

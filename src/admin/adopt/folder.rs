@@ -6,7 +6,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, Mode, OFlags, openat};
@@ -27,6 +27,23 @@ const DIRECTORY: OFlags =
 /// other half of its free space.
 pub(crate) fn spare_bytes(path: &Path) -> io::Result<u64> {
     Ok(Room::at(path)?.available.saturating_sub(RESERVE_BYTES) / 2)
+}
+
+/// Replaces the emptied folder with a new directory. A process that is still inside the old one then
+/// gets an error, instead of writing files that the mount hides.
+pub(crate) fn renew(folder: &Path) -> io::Result<()> {
+    let old = fs::metadata(folder)?;
+    let parent = folder.parent().unwrap_or(folder);
+    if fs::metadata(parent)?.dev() != old.dev() {
+        return Err(io::Error::other("it is the top of a filesystem"));
+    }
+    let mut new = tempfile::Builder::new().prefix(".cairn-").tempdir_in(parent)?;
+    let opened = open_for_reading(new.path())?;
+    std::os::unix::fs::fchown(&opened, Some(old.uid()), Some(old.gid()))?;
+    opened.set_permissions(old.permissions())?;
+    fs::rename(new.path(), folder)?;
+    new.disable_cleanup(true);
+    Ok(())
 }
 
 /// Turns the errors of a path that was removed or replaced into `None`.

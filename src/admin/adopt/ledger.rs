@@ -1,4 +1,4 @@
-//! The list of the entries that still have to move, in an SQLite database.
+//! The list of the entries that still have to move, in a database.
 //!
 //! It keeps memory independent of the number of files. Changes become durable at
 //! [`Ledger::commit`], and are otherwise rolled back.
@@ -42,11 +42,10 @@ pub(super) enum State {
     Found = 0,
     /// The name of its copy is chosen, and the copy may be incomplete.
     Copying = 1,
+    /// The source has not been touched, so its changes and its deletion apply to the copy.
     Copied = 2,
-    /// Copied by an earlier run. A source that is gone now was not necessarily meant to be deleted.
-    CopiedEarlier = 3,
     /// The source may have been removed, so a file that has its name may be a new one.
-    Removing = 4,
+    Removing = 3,
 }
 
 pub(super) struct DirectoryRow {
@@ -341,10 +340,6 @@ impl Ledger {
         item.links.iter().try_for_each(|link| {
             self.execute(sql, params![state as u8, link.copy_name.as_bytes(), link.id])
         })
-    }
-
-    pub fn update_all(&self, from: State, to: State) -> Result<(), Failure> {
-        self.execute("UPDATE links SET state = ? WHERE state = ?", [to as u8, from as u8])
     }
 
     pub fn forget(&self, item: &Item) -> Result<(), Failure> {

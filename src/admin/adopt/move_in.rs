@@ -24,7 +24,7 @@ use crate::metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Progress;
 use crate::runtime::failpoint;
-use crate::types::{FileKind, Ino};
+use crate::types::{FileKind, Ino, counted};
 use crate::volume::Volume;
 use crate::volume::mountpoint::transition::Transition;
 
@@ -33,8 +33,8 @@ const MAX_PASSES: u32 = 8;
 /// How often, and how far apart, the folder is examined before a writer counts as lasting.
 const WRITER_CHECKS: u32 = 5;
 const WRITER_PAUSE: Duration = Duration::from_secs(1);
-/// The states of items that have both an original and a copy. Those of an earlier run come first.
-const DUPLICATED: [State; 3] = [State::Removing, State::CopiedEarlier, State::Copied];
+/// The states of items that have both an original and a copy.
+const DUPLICATED: [State; 2] = [State::Removing, State::Copied];
 /// Uploading counts for this many parts of the progress, and copying, verifying and removing for one
 /// each.
 const UPLOAD_PARTS: u64 = 7;
@@ -51,6 +51,8 @@ pub(crate) fn adopt(
         Ledger::delete(&volume.dir)?;
         Transition::Adopting.begin(&volume.dir, folder)?;
     }
+    // The directories above a new volume must be durable too.
+    Folder::open(&volume.dir).and_then(|dir| dir.sync()).map_err(cannot("sync", &volume.dir))?;
     failpoint::reach("adopt.begun");
     let ledger = Ledger::open(&volume.dir)?;
     let mut adoption = Adoption::new(volume, &opened, &ledger, progress);
@@ -71,16 +73,7 @@ pub(super) fn abandon(volume: &Volume, folder: &Folder) -> Result<(), Failure> {
     let mut silent = |_| {};
     let adoption = Adoption::new(volume, folder, &ledger, &mut silent);
     adoption.tidy()?;
-    let originals = &adoption.originals;
-    ledger.each_batch(State::CopiedEarlier, |items| {
-        for link in items.iter().flat_map(|item| &item.links) {
-            let look_up = |directory: &Path| directory.join(&link.name).symlink_metadata();
-            if originals.in_directory("read", &link.directory, look_up)?.is_some() {
-                originals.discard_copy(link)?;
-            }
-        }
-        Ok(())
-    })?;
+    adoption.originals.discard_all(State::Copied)?;
     adoption.finish_directories()?;
     end(volume, folder, ledger)
 }
@@ -95,15 +88,23 @@ fn end(volume: &Volume, folder: &Folder, ledger: Ledger) -> Result<(), Failure> 
     Ledger::delete(&volume.dir)
 }
 
+/// The bytes that have passed each stage.
+#[derive(Default, Clone, Copy)]
+struct Stages {
+    copied: u64,
+    /// Counted when the uploads last ended, together with the replicator's `sent_before`.
+    uploaded: u64,
+    sent_before: u64,
+    verified: u64,
+    removed: u64,
+}
+
 struct Adoption<'a> {
     volume: &'a Volume,
     ledger: &'a Ledger,
     originals: Originals<'a>,
-    /// Its count is the sum of the bytes that were copied, verified and removed.
     meter: Meter<'a>,
-    /// The bytes whose upload has ended, and the replicator's counter at that time.
-    uploaded: u64,
-    sent_before: u64,
+    stages: Stages,
     moved: Moved,
 }
 
@@ -119,8 +120,7 @@ impl<'a> Adoption<'a> {
             ledger,
             originals: Originals { volume, folder, ledger },
             meter: Meter { progress, total: 0, done: 0 },
-            uploaded: 0,
-            sent_before: 0,
+            stages: Stages::default(),
             moved: Moved::default(),
         }
     }
@@ -128,21 +128,24 @@ impl<'a> Adoption<'a> {
     fn run(&mut self) -> Result<(), Failure> {
         self.tidy()?;
         for state in DUPLICATED {
-            self.meter.total += self.ledger.bytes(state)?;
-        }
-        self.meter.done = self.meter.total;
-        for _ in 0..MAX_PASSES {
-            if self.survey()?.files == 0 && self.finish()? {
-                return Ok(());
-            }
-            self.meter.total += self.ledger.bytes(State::Found)?;
-            self.copy_all()?;
-            self.protect()?;
-            // A writer that came during a long upload stops the run while the folder is complete.
-            self.survey()?;
-            self.remove_originals()?;
+            self.stages.copied += self.ledger.bytes(state)?;
         }
         self.survey()?;
+        for _ in 0..MAX_PASSES {
+            self.meter.total = self.stages.copied + self.ledger.bytes(State::Found)?;
+            self.copy_all()?;
+            self.protect()?;
+            // A program that keeps writing must stop the run while the folder is still complete.
+            self.originals.discard_outdated()?;
+            self.commit()?;
+            self.survey()?;
+            if self.ledger.batch(State::Found, &mut 0, 0)?.is_empty() {
+                self.remove_originals()?;
+                if self.survey()?.files == 0 && self.finish()? {
+                    return Ok(());
+                }
+            }
+        }
         let mut changing = Findings::default();
         for item in self.ledger.batch(State::Found, &mut 0, u64::MAX)? {
             changing.add_at(&self.originals.folder.path.join(item.first().path()), "changed again");
@@ -154,12 +157,23 @@ impl<'a> Adoption<'a> {
     /// Undoes the incomplete steps of an earlier run.
     fn tidy(&self) -> Result<(), Failure> {
         self.originals.put_all_back()?;
-        self.ledger.each_batch(State::Copying, |items| {
-            let mut links = items.iter().flat_map(|item| &item.links);
-            links.try_for_each(|link| self.originals.discard_copy(link))
-        })?;
-        self.ledger.forget_all(State::Copying)?;
-        self.ledger.update_all(State::Copied, State::CopiedEarlier)?;
+        self.originals.discard_all(State::Copying)?;
+        // A deleted file must not return: a stale journal would roll its database back. But its
+        // owner may have deleted it in the belief that the volume has it.
+        if let missing @ 1.. = self.originals.count_missing()? {
+            let now = self.volume.clock.now();
+            let name = format!("adopt-{}.{:09}", now.seconds, now.nanoseconds);
+            let snapshot = volume_name(name.as_ref()).map_err(failed)?;
+            self.volume
+                .vfs
+                .create_snapshot(&snapshot, Ino::ROOT, &mut |_| Ok(()))
+                .map_err(failed)?;
+            tracing::warn!(
+                "{} left the folder since the interruption; the snapshot {name} keeps the copies",
+                counted(missing, "file has", "files have")
+            );
+        }
+        self.originals.discard_outdated()?;
         self.commit()
     }
 
@@ -170,14 +184,14 @@ impl<'a> Adoption<'a> {
         self.ledger.commit()
     }
 
-    /// Counts `bytes` as copied, verified or removed, and reports the progress.
-    fn advance(&mut self, bytes: u64) {
-        self.meter.done += bytes;
+    fn report(&mut self) {
+        let Stages { copied, uploaded, sent_before, verified, removed } = self.stages;
         let local_copies = u64::from(!self.volume.registry.is_local_cache());
         let copies = u64::from(self.volume.policy.read().target).saturating_sub(local_copies);
-        let sent =
-            (self.volume.replicator.progress().bytes_sent - self.sent_before) / copies.max(1);
-        self.meter.show((self.meter.done + (self.uploaded + sent) * UPLOAD_PARTS) / ALL_PARTS);
+        let sent = (self.volume.replicator.progress().bytes_sent - sent_before) / copies.max(1);
+        let uploaded = copied.min(uploaded + sent);
+        self.meter
+            .show((copied + uploaded * UPLOAD_PARTS + verified.min(copied) + removed) / ALL_PARTS);
     }
 
     /// Lists the entries that are new, and creates their directories.
@@ -333,7 +347,10 @@ impl<'a> Adoption<'a> {
         let mut copy = None;
         if let Some(plain) = plain {
             let copy = copy.insert(VolumeFile::open_new(vfs, ino, attributes.size)?);
-            copy.copy_from(&plain, &mut |bytes| self.advance(bytes))?;
+            copy.copy_from(&plain, &mut |bytes| {
+                self.stages.copied += bytes;
+                self.report();
+            })?;
         }
         attributes.apply_to_inode(vfs, ino).map_err(io::Error::other)?;
         Ok(true)
@@ -344,11 +361,9 @@ impl<'a> Adoption<'a> {
         let volume = self.volume;
         let ledger = self.ledger;
         // One backend suffices, so uploads that remain are no error.
-        volume.drain(None, &mut |_| self.advance(0))?;
-        self.sent_before = volume.replicator.progress().bytes_sent;
-        for state in DUPLICATED {
-            self.uploaded += ledger.bytes(state)?;
-        }
+        volume.drain(None, &mut |_| self.report())?;
+        self.stages.sent_before = volume.replicator.progress().bytes_sent;
+        self.stages.uploaded = self.stages.copied;
         for state in DUPLICATED {
             ledger.each_batch(state, |items| {
                 let mut roots = Vec::new();
@@ -358,7 +373,8 @@ impl<'a> Adoption<'a> {
                     }
                 }
                 await_contents(volume, &roots)?;
-                self.advance(items.iter().map(Item::bytes).sum());
+                self.stages.verified += items.iter().map(Item::bytes).sum::<u64>();
+                self.report();
                 Ok(())
             })?;
         }
@@ -373,7 +389,8 @@ impl<'a> Adoption<'a> {
         for state in DUPLICATED {
             ledger.each_batch(state, |items| {
                 self.originals.remove(items, state)?;
-                self.advance(items.iter().map(Item::bytes).sum());
+                self.stages.removed += items.iter().map(Item::bytes).sum::<u64>();
+                self.report();
                 Ok(())
             })?;
         }

@@ -128,6 +128,49 @@ impl Originals<'_> {
         self.at("discard the copy of", link, discard())
     }
 
+    /// Discards the copies of all items in `state`.
+    pub fn discard_all(&self, state: State) -> Result<(), Failure> {
+        self.ledger.each_batch(state, |items| {
+            items.iter().flat_map(|item| &item.links).try_for_each(|link| self.discard_copy(link))
+        })?;
+        self.ledger.forget_all(state)
+    }
+
+    /// Counts the names that another program has deleted or renamed since they were copied.
+    pub fn count_missing(&self) -> Result<u64, Failure> {
+        let mut missing = 0;
+        self.ledger.each_batch(State::Copied, |items| {
+            for link in items.iter().flat_map(|item| &item.links) {
+                let look_up = |directory: &Path| directory.join(&link.name).symlink_metadata();
+                missing +=
+                    u64::from(self.in_directory("read", &link.directory, look_up)?.is_none());
+            }
+            Ok(())
+        })?;
+        Ok(missing)
+    }
+
+    /// Discards the copies whose originals have other attributes now, or are gone.
+    pub fn discard_outdated(&self) -> Result<(), Failure> {
+        let is_current = |item: &Item| -> Result<bool, Failure> {
+            let Some(copy) = self.copy_of(item)? else { return Ok(false) };
+            let expected = Attributes::of_inode(&self.volume.vfs, copy).map_err(failed)?;
+            let Link { directory, name, .. } = item.first();
+            let found =
+                self.in_directory("read", directory, |at| Attributes::of_plain(&at.join(name)))?;
+            Ok(found.is_some_and(|found| expected.matches(found)))
+        };
+        self.ledger.each_batch(State::Copied, |items| {
+            for item in items {
+                if !is_current(item)? {
+                    item.links.iter().try_for_each(|link| self.discard_copy(link))?;
+                    self.ledger.forget(item)?;
+                }
+            }
+            Ok(())
+        })
+    }
+
     /// Returns the attributes that a directory had before any removal changed them, and records
     /// them on the first call. `None` means that another program has removed the directory.
     pub fn directory_attributes(&self, row: &DirectoryRow) -> Result<Option<Attributes>, Failure> {
@@ -248,7 +291,7 @@ impl Originals<'_> {
                     one.moved.iter().try_for_each(|link| self.discard_copy(link))?;
                 }
             }
-            // Another program has deleted or renamed these during this run.
+            // Another program has deleted or renamed these.
             if state == State::Copied {
                 one.missing.iter().try_for_each(|link| self.discard_copy(link))?;
             }

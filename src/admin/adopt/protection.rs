@@ -1,5 +1,6 @@
 //! Waits until a backend could give files back: it has their verified bytes and their names.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use crate::admin::status::summary::Diagnosis;
@@ -8,7 +9,7 @@ use crate::metadata::CopyRecord;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::machine::{Job, Places, Standing};
 use crate::replication::{Level, Patience, Policy};
-use crate::types::{BackendId, Cid};
+use crate::types::{BackendId, Cid, Timestamp};
 use crate::volume::Volume;
 use crate::volume::safety::{Assessor, same_disk_backends};
 
@@ -36,6 +37,8 @@ fn unprotected(volume: &Volume, what: &str) -> Failure {
 
 struct Pending {
     root: Cid,
+    /// When no backend confirmed the content. Earlier verifications do not count.
+    absent_at: Option<Timestamp>,
     verifications: u32,
 }
 
@@ -50,7 +53,9 @@ impl Pending {
                 && matches!(places.standing(copy), Some((_, Standing::Good | Standing::Stale)))
         };
         let is_verified = |copy: &CopyRecord| {
-            copy.is_proven() && matches!(places.standing(copy), Some((_, Standing::Good)))
+            copy.is_proven()
+                && Some(copy.at) >= self.absent_at
+                && matches!(places.standing(copy), Some((_, Standing::Good)))
         };
         if record.copies.iter().filter(counts).any(is_verified) {
             return Ok(true);
@@ -71,9 +76,16 @@ impl Pending {
 /// Waits until each content has a verified copy on a backend. Gives up when no work on them has run
 /// for `replication.level_deadline_s`.
 pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<(), Failure> {
-    let stored = roots.iter().filter(|root| inline_block(root).is_none());
-    let mut pending: Vec<_> =
-        stored.map(|root| Pending { root: *root, verifications: 0 }).collect();
+    let stored: HashSet<Cid> =
+        roots.iter().filter(|root| inline_block(root).is_none()).copied().collect();
+    let now = volume.clock.now();
+    let confirmed = volume.evictor.on_backends(&stored).map_err(failed)?;
+    let wait_for = |root: Cid| Pending {
+        root,
+        absent_at: (!confirmed.contains(&root)).then_some(now),
+        verifications: 0,
+    };
+    let mut pending: Vec<_> = stored.into_iter().map(wait_for).collect();
     let patience = Duration::from_secs(volume.config.replication.level_deadline_s.max(1));
     let machine = volume.replicator.machine();
     let mut idle = Duration::ZERO;

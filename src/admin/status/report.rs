@@ -19,6 +19,7 @@ use crate::backends::{has_flag, is_public};
 use crate::metadata::Stats;
 use crate::protocol::operations::status::report::{
     Alarm, CacheUse, Capacity, Checkpoint, GetStatus, ListBackends, Month, PinCounts, QueueCounts,
+    VolumeState,
 };
 use crate::protocol::operations::status::volume::{
     BackendDetails, Location, LocationDetails, VolumeStatus,
@@ -83,11 +84,6 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     let assessor = Assessor::new(volume);
     let mut safety = assessor.assess();
     safety.warnings.splice(..0, Protections::warning(&volume.dir));
-    for transition in [Transition::Adopting, Transition::Left] {
-        if let Err(refusal) = transition.refuse(&volume.dir) {
-            safety.warnings.insert(0, refusal.message.replace("\nhint: ", "; "));
-        }
-    }
     safety.warnings.extend(open_folder_warning(&volume.dir));
     safety.locks.extend(LockedTargets::of(&volume.dir).expiries());
     safety.locks.sort();
@@ -105,9 +101,22 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         vec![local_store(volume, &stats, upkeep.capacity.local_alarm_bytes.0, cache)];
     let statuses = volume.registry.statuses();
     backends.extend(statuses.iter().map(|status| backend(volume, &stats, status)));
-    let Verdict { state, summary, next_step } = Diagnosis::new(volume, &stats, &statuses)
-        .mounted_at(mountpoint)
-        .verdict(&safety, over_budget.as_deref());
+    let Verdict { mut state, mut summary, mut next_step } =
+        Diagnosis::new(volume, &stats, &statuses)
+            .mounted_at(mountpoint)
+            .verdict(&safety, over_budget.as_deref());
+    // Files in the plain folder are not protected, and the usual remedies would be refused.
+    for transition in [Transition::Adopting, Transition::Left] {
+        match transition.folder(&volume.dir) {
+            Ok(None) => {}
+            Ok(Some(folder)) => {
+                state = VolumeState::AtRisk;
+                summary = as_sentence(&transition.problem(&folder));
+                next_step = Some(as_sentence(&transition.remedy(&volume.dir, &folder)));
+            }
+            Err(failure) => safety.warnings.push(failure.message),
+        }
+    }
     let mut alarms = volume.events.alarms();
     // The stored detail is as old as the monitor's last check, or as the last mount.
     for alarm in alarms.iter_mut().filter(|alarm| alarm.kind == AlarmKind::BackendDown) {

@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use crate::cli::mount::command::program_path;
 use crate::volume::mountpoint::memory::{base_directory, state_directory};
 
 const TEMPLATE: &str = include_str!("../../../scripts/packaging/cairn-folder@.service");
@@ -75,7 +76,7 @@ impl Unit {
     }
 
     pub fn enable(&self) -> io::Result<()> {
-        let program = word(&std::env::current_exe()?);
+        let program = word(&program_path()?);
         let service =
             format!("[Service]\nEnvironment=XDG_STATE_HOME={}", word(&state_directory()?));
         let text = TEMPLATE.replace(PACKAGED_PROGRAM, &program).replacen("[Service]", &service, 1);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use url::Url;
 
@@ -15,6 +15,14 @@ use crate::runtime::{Medium, is_usb_disk};
 /// Returns `path`, or its nearest ancestor that exists.
 pub(super) fn existing(path: &Path) -> &Path {
     path.ancestors().find(|path| path.exists()).unwrap_or(path)
+}
+
+/// Resolves the part of an absolute path that exists, so that it does not lead through the folder.
+pub(super) fn resolved(path: &Path) -> Result<PathBuf, Failure> {
+    let start = existing(path);
+    let mut canonical = start.canonicalize().map_err(failed)?;
+    canonical.extend(path.strip_prefix(start).map_err(failed)?);
+    Ok(canonical)
 }
 
 /// Returns the filesystem that holds `path`, or will hold it.

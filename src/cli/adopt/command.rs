@@ -8,12 +8,13 @@ use clap::Args;
 use serde::Serialize;
 
 use super::autostart::{Unit, has_systemd, occasion};
-use super::backends::url_with_id;
+use super::backends::{resolved, url_with_id};
 use super::dialogue::{
     confirm, mounted_at, report_exceptions, resolve_folder, stale_directory_note, with_hint,
     with_volume,
 };
 use super::plan::{Plan, alarm_bytes, choose_volume};
+use crate::admin::adopt::folder::renew;
 use crate::admin::adopt::move_in;
 use crate::admin::adopt::report::Moved;
 use crate::admin::backend::membership::add_to_unmounted;
@@ -30,7 +31,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::operations::settings::SetSettings;
 use crate::protocol::operations::status::report::{GetStatus, VolumeState};
 use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::runtime::{Shutdown, failpoint};
+use crate::runtime::{Shutdown, UseKind, failpoint, uses_below};
 use crate::types::{ByteSize, Suggestion, counted};
 use crate::volume::create::prepare_folder;
 use crate::volume::identity::Identity;
@@ -86,7 +87,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<(), Failure> {
         return conclude(request, &folder, &volume, &Moved::default(), output);
     }
     let volume = match &request.volume {
-        Some(named) => volume_dir(Some(named))?,
+        Some(named) => resolved(&volume_dir(Some(named))?)?,
         None => choose_volume(&folder)?,
     };
     output.set_volume(&volume);
@@ -105,6 +106,14 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<(), Failure> {
         move_in::adopt(volume, folder, progress).map_err(|failure| with_hint(failure, &hint))
     })?;
     report_exceptions(&moved, output);
+    if renew(folder).is_err() {
+        for user in uses_below(folder).iter().filter(|one| one.kind == UseKind::WorkingDirectory) {
+            output.note(&format!(
+                "warning: {user}; until it enters the folder again, its new files lie beneath the \
+                 mount, hidden and unprotected"
+            ));
+        }
+    }
     mount_existing(volume, folder, output).map_err(|failure| with_hint(failure, &hint))?;
     shell_note.iter().for_each(|note| output.note(note));
     conclude(request, folder, volume, &moved, output)
@@ -216,13 +225,13 @@ fn conclude(
     lines.extend((state == VolumeState::Ok).then(|| format!("Its state is ok. {summary}")));
     let (config, _) = Config::load(volume).map_err(usage)?;
     if let Some(backend) = config.backends.first() {
+        // Without `disk=`, the command also works with a disk that replaces this one.
+        let recover = Suggestion::cairn("recover --from").arg(backend.unpinned().url).on(volume);
+        let mount = Suggestion::cairn("mount --mkdir --take-over").path(folder).on(volume);
         lines.extend([
             "If you lose this machine, these commands bring the files back:".to_owned(),
-            format!(
-                "  {}",
-                Suggestion::cairn("recover --from").arg(&backend.url).on(volume).line()
-            ),
-            format!("  {}", Suggestion::cairn("mount --mkdir").path(folder).on(volume).line()),
+            format!("  {} &&", recover.line()),
+            format!("  {}", mount.line()),
         ]);
     }
     let mountpoint = folder.display().to_string();

@@ -207,6 +207,11 @@ impl Plan {
                 "To save space they move in batches, so the folder is incomplete meanwhile.".into(),
             );
         }
+        if !rustix::process::geteuid().is_root() {
+            lines.push(
+                "Only you can enter the mount; one that root makes is open to other users.".into(),
+            );
+        }
         if survey.linked_outside > 0 {
             let files = counted(survey.linked_outside, "file has", "files have");
             lines.push(format!(

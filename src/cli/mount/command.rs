@@ -379,6 +379,14 @@ fn ready_pipe() -> std::io::Result<(tempfile::TempDir, PathBuf, File)> {
     Ok((dir, path, reader))
 }
 
+/// Returns the path of this program, even if an upgrade has replaced it during a long command.
+pub(crate) fn program_path() -> std::io::Result<PathBuf> {
+    let path = std::env::current_exe()?;
+    let replaced =
+        path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
+    Ok(replaced.unwrap_or(path))
+}
+
 /// Starts the daemon and waits until it reports that the mount is ready.
 fn spawn(
     dir: &Path,
@@ -392,8 +400,7 @@ fn spawn(
     let temporary = std::env::temp_dir();
     let (_pipe_dir, ready, reader) =
         ready_pipe().map_err(cannot("create a pipe in the temporary directory", &temporary))?;
-    let binary =
-        std::env::current_exe().map_err(cannot("find this program in", Path::new("/proc")))?;
+    let binary = program_path().map_err(cannot("find this program in", Path::new("/proc")))?;
     let mut command = Process::new(&binary);
     // The binary may be installed as `mount.cairn`, and it dispatches on `argv[0]`.
     command.arg0("cairn").arg("mount").arg(mountpoint);

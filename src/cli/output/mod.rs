@@ -13,8 +13,8 @@ use serde_json::Value;
 pub(super) use self::progress::Progress;
 use crate::protocol::failure::Failure;
 use crate::telemetry::repeats::take_repeat_summaries;
-use crate::types::{name_volume, printable};
 pub(super) use crate::types::shell_word;
+use crate::types::{name_volume, printable};
 
 /// Prints responses as text or JSON.
 pub(super) struct Output {

@@ -231,6 +231,20 @@ impl Evictor {
         }
     }
 
+    /// Returns the contents whose replica a backend confirms now.
+    pub(crate) fn on_backends(
+        &self,
+        roots: &HashSet<Cid>,
+    ) -> Result<HashSet<Cid>, ReplicationError> {
+        let holders = |_: &Cid, record: &ContentRecord| {
+            let backends = record.good_copies().map(|copy| copy.backend.clone());
+            backends.filter(|id| !id.is_local()).collect()
+        };
+        let mut confirmed = self.confirm(roots, holders)?;
+        confirmed.retain(|_, backends| !backends.is_empty());
+        Ok(confirmed.into_keys().collect())
+    }
+
     /// Drops the blocks of contents that have a complete copy outside the volume, if a backend
     /// confirms that it has them too. Contents without a replica keep the blocks that they share.
     pub(crate) fn discard(&self, roots: &HashSet<Cid>) -> Result<(), ReplicationError> {
@@ -240,12 +254,7 @@ impl Evictor {
         }
         let _exclusive = self.suspended.lock();
         self.store.sync_kept()?;
-        let holders = |_: &Cid, record: &ContentRecord| {
-            record.good_copies().map(|copy| copy.backend.clone()).collect()
-        };
-        let mut confirmed = self.confirm(roots, holders)?;
-        confirmed.retain(|_, backends| !backends.is_empty());
-        let mut left: Vec<Cid> = confirmed.into_keys().collect();
+        let mut left = Vec::from_iter(self.on_backends(roots)?);
         while let Some(collection) = self.store.begin_collection() {
             let mut victims = HashSet::new();
             let kept = self.mark(|_, record| record.good_copies().next().is_none())?;

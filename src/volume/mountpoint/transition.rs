@@ -51,22 +51,32 @@ impl Transition {
         failed(format!("{}: {error}", self.marker(volume).display()))
     }
 
+    /// Describes the state, in a clause.
+    pub fn problem(self, folder: &Path) -> String {
+        let shown = printable(&folder.to_string_lossy());
+        match self {
+            Self::Adopting => format!("the adoption of {shown} has not finished"),
+            Self::Left => format!(
+                "this volume is read-only, because its files were moved to the plain folder {shown}"
+            ),
+        }
+    }
+
+    pub fn remedy(self, volume: &Path, folder: &Path) -> String {
+        let adopt = Suggestion::cairn("adopt").path(folder).on(volume);
+        let leave = Suggestion::cairn("leave").path(folder).on(volume);
+        match self {
+            Self::Adopting => format!("continue it with {adopt}, or undo it with {leave}"),
+            Self::Left => format!(
+                "if that was interrupted, continue with {leave}; to read the volume, mount it with \
+                 --read-only; for a writable one, recover it from a backend"
+            ),
+        }
+    }
+
     /// Fails if the volume is in this state.
     pub fn refuse(self, volume: &Path) -> Result<(), Failure> {
         let Some(folder) = self.folder(volume)? else { return Ok(()) };
-        let shown = printable(&folder.to_string_lossy());
-        let leave = Suggestion::cairn("leave").path(&folder).on(volume);
-        Err(usage(match self {
-            Self::Adopting => format!(
-                "the adoption of {shown} has not finished\nhint: continue it with {}, or undo it \
-                 with {leave}",
-                Suggestion::cairn("adopt").path(&folder).on(volume)
-            ),
-            Self::Left => format!(
-                "this volume is read-only, because its files were moved to the plain folder \
-                 {shown}\nhint: if that was interrupted, continue with {leave}; to read the volume, \
-                 mount it with --read-only; for a writable one, recover it from a backend"
-            ),
-        }))
+        Err(usage(format!("{}\nhint: {}", self.problem(&folder), self.remedy(volume, &folder))))
     }
 }

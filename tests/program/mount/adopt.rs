@@ -167,6 +167,7 @@ fn folder_larger_than_the_free_space_moves_both_ways() {
     let gone = before.iter().filter(|(path, _)| !site.folder.join(path).exists());
     assert_eq!(gone.inspect(|(path, entry)| assert_eq!(recovered[*path], **entry)).count(), 6);
     site.run("mount", "", &[]).fails(2, &["has not finished"]);
+    site.volume.cairn(&["status", "--check"]).fails(4, &["has not finished"]);
 
     site.adopt().ok();
     site.assert_has(&before);
@@ -264,6 +265,34 @@ fn changes_after_the_copy_are_not_lost() {
 }
 
 #[test]
+fn deletions_during_an_interruption_stay_deleted() {
+    let Some(world) = World::mountable("adopt::deletions") else { return };
+    for verb in ["adopt", "leave"] {
+        let site = Site::new(&world, verb);
+        site.sh("mkdir old; echo a >old/file; echo rows >db; echo stale >db-wal");
+        site.crash("adopt.protected");
+        world.cairn(&[Path::new("status"), &site.folder]).fails(3, &["has not finished"]);
+        site.sh("rm db-wal; echo more >>db; mv old new");
+        let changed = snapshot(&site.folder);
+        site.run(verb, "", &["--yes"]).ok();
+        site.assert_has(&changed);
+        if verb == "adopt" {
+            assert_eq!(site.sh("cat .snapshots/adopt-*/db-wal"), "stale\n");
+        }
+    }
+}
+
+#[test]
+fn shell_inside_the_folder_cannot_write_beneath_the_mount() {
+    let Some(world) = World::mountable("adopt::shell") else { return };
+    let site = Site::new(&world, "home");
+    let cairn = env!("CARGO_BIN_EXE_cairn");
+    let adopt = format!("'{cairn}' adopt . --backend '{}' --volume ../volume --yes", site.backend);
+    site.sh(&format!("echo a >file; {adopt}; ! touch note"));
+    assert_eq!(site.sh("ls"), "file\n");
+}
+
+#[test]
 fn name_that_returns_after_its_removal_keeps_both_files() {
     let Some(world) = World::mountable("adopt::recreated") else { return };
     for (number, point) in ["adopt.unlinked", "adopt.emptied"].into_iter().enumerate() {
@@ -307,6 +336,44 @@ fn originals_stay_until_a_backend_has_them() {
         snapshot(&site.volume.mount_with(&["--read-only"]).at) == before,
         "blocks were dropped"
     );
+}
+
+#[test]
+fn copies_that_the_backend_has_lost_are_made_again() {
+    let Some(world) = World::mountable("adopt::lost") else { return };
+    let site = Site::new(&world, "home");
+    site.write_photos(2, 2);
+    let before = snapshot(&site.folder);
+    let root = world.cairn(&["cid", "home/My Pictures/photo 0"]).ok().stdout;
+    let root = root.split_whitespace().next().unwrap();
+    site.crash("adopt.protected");
+    let deleted = site.sh(&format!(r#"find "$HOME/usb-home" -name '{root}*' -print -delete"#));
+    assert_eq!(deleted.lines().count(), 1);
+    site.crash("adopt.removed");
+    let recovered = site.recovered();
+    assert_eq!(recovered[Path::new("photo 0")], before[Path::new("photo 0")]);
+}
+
+#[test]
+fn no_line_of_a_running_writer_is_lost() {
+    let Some(world) = World::mountable("adopt::busy") else { return };
+    let site = Site::new(&world, "home");
+    site.sh("echo still >other");
+    site.crash("adopt.begun");
+    let script = r#"n=0; while [ ! -e "$HOME/stop" ]; do
+                        echo $((n += 1)) >>"$0/log"; sleep 0.02
+                    done; echo $n"#;
+    let mut writer = world.command("sh");
+    let writer = writer.args(["-ec", script]).arg(&site.folder).stdout(Stdio::piped()).spawn();
+    wait_until("the writer runs", || site.folder.join("log").exists());
+    // The adoption stops as busy, unless it finds a pause.
+    let first = site.run("adopt", "adopt.emptied", &["--yes"]);
+    fs::write(world.path("stop"), b"").unwrap();
+    let written = writer.unwrap().wait_with_output().unwrap().stdout;
+    assert!(matches!(first.code, 5 | -1), "{first:?}");
+    site.adopt().ok();
+    assert_eq!(site.sh("cat log* | wc -l").as_bytes(), written);
+    assert_eq!(site.sh("sort -u log* | wc -l").as_bytes(), written);
 }
 
 #[test]
