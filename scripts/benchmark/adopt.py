@@ -8,7 +8,16 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from .harness import MIB, Table, directory, in_turns, measure, positive, run, touch_free_memory
+from .harness import (
+    MIB,
+    Table,
+    directory,
+    in_turns,
+    measure,
+    positive,
+    run,
+    touch_free_memory,
+)
 
 PHOTO_MIB = 4
 ALBUM_PHOTOS = 100

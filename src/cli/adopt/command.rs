@@ -219,7 +219,7 @@ fn conclude(
     let mut lines = vec![format!(
         "{} is a Cairn mount with {} ({}).",
         shown(folder),
-        counted(files, "file", "files"),
+        counted(files, "regular file", "regular files"),
         ByteSize(bytes)
     )];
     lines.extend((state == VolumeState::Ok).then(|| format!("Its state is ok. {summary}")));

@@ -182,9 +182,9 @@ impl Plan {
         let Self { folder, volume, survey, policy, .. } = self;
         let verb = if self.is_resumed { "Continue to adopt" } else { "Adopt" };
         let age = if Identity::exists(volume) { "exists" } else { "new" };
-        let files = counted(survey.files, "file", "files");
+        let files = counted(survey.files, "file or link", "files and links");
         let mut lines = vec![
-            format!("{verb} {}: {files}, {}.", shown(folder), ByteSize(survey.bytes)),
+            format!("{verb} {}: {files}, {} of data.", shown(folder), ByteSize(survey.bytes)),
             format!("  volume   {} ({age})", shown(volume)),
         ];
         lines.extend(self.backends.iter().map(|spec| {
@@ -198,13 +198,27 @@ impl Plan {
                 "  policy   {copies} of each file (min={},target={})",
                 policy.min, policy.target
             ),
-            format!("  space    needs {} of the {free} that are free", ByteSize(self.needed_bytes)),
+            if self.is_resumed {
+                format!("  space    {free} free")
+            } else {
+                format!(
+                    "  space    needs {} of the {free} that are free",
+                    ByteSize(self.needed_bytes)
+                )
+            },
             "The files move into the volume, which is then mounted at the same path.".into(),
             "An original is removed only after a backend has its verified copy.".into(),
+            "If this is interrupted, the same command continues it.".into(),
         ]);
         if survey.bytes > spare_bytes(existing(volume)).map_err(failed)? {
             lines.push(
                 "To save space they move in batches, so the folder is incomplete meanwhile.".into(),
+            );
+        }
+        if device_of(volume)? != device_of(folder)? {
+            lines.push(
+                "The volume is on another filesystem, so the files leave their present disk."
+                    .into(),
             );
         }
         if !rustix::process::geteuid().is_root() {

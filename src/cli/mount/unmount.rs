@@ -143,7 +143,9 @@ pub(crate) fn unmount_volume(dir: &Path, mountpoint: &Path) -> Result<(), Failur
     crate::fuse::unmount(mountpoint, false).map_err(|error| {
         let mut users = Findings::default();
         uses_below(mountpoint).iter().for_each(|one| users.add(one));
-        busy(format!("{error}{users}"))
+        busy(format!(
+            "{error}{users}\nhint: close these programs, and change shells to another directory"
+        ))
     })?;
     await_exit(dir)
 }
