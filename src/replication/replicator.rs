@@ -271,7 +271,7 @@ impl Replicator {
             return self.progress().pending == 0;
         }
         let start = Instant::now();
-        // What a disk that was just plugged in lacks is queued by a sweep.
+        // A sweep queues the copies that a newly plugged-in disk lacks.
         let needs_sweep = deadline != Some(Duration::ZERO) && self.probe_removable_disks();
         shared.request_scan(true);
         let (mut last, mut moved) = (self.progress(), Instant::now());

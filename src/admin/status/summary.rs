@@ -293,7 +293,7 @@ impl<'a> Diagnosis<'a> {
         Some(Finding::new(hidden.problem(), hidden.remedy(&self.volume.dir)))
     }
 
-    /// A removable disk that is away is no problem in itself, but can be the cause of one.
+    /// An unplugged removable disk is no problem in itself, but can be the cause of one.
     fn unplugged(&self) -> Option<Finding> {
         let disks = unplugged::disks(&self.volume.registry, &self.volume.namespace);
         disks.into_iter().next().map(|disk| Finding::new(disk.detail, disk.remedy))

@@ -107,7 +107,7 @@ pub(crate) struct Destination {
     pub is_taken: bool,
 }
 
-/// What a restore in place does to one path. The most serious come first.
+/// The effect of a restore in place on one path. The most serious come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Effect {

@@ -16,7 +16,7 @@ const WINDOW: usize = 512;
 /// A content that fails this often during the pass is not waited for any longer.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// What a content still needs at the backend.
+/// The work that a content still needs at the backend.
 enum Need {
     Nothing,
     Planned,

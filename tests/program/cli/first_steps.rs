@@ -1,4 +1,4 @@
-//! What a new user tries first, and the likely mistakes.
+//! The first commands of a new user, and the likely mistakes.
 
 use std::fs;
 

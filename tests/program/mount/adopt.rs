@@ -161,7 +161,7 @@ fn folder_larger_than_the_free_space_moves_both_ways() {
     filler.set_len(filled - 8 * MIB as u64).unwrap();
     filler.sync_all().unwrap();
 
-    // What has left the folder is on the backend, even if this machine is lost now.
+    // Each removed original is on the backend, even if this machine is lost now.
     site.crash("adopt.removed:3");
     let recovered = site.recovered();
     let gone = before.iter().filter(|(path, _)| !site.folder.join(path).exists());
