@@ -4,12 +4,11 @@
 //! identified from the link alone, without loading or visiting anything below it.
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 
 use super::dag::{encode_inner, leaf};
 use super::link::Link;
 use super::profile::Profile;
-use crate::types::cid;
+use crate::types::{cid, sha256};
 
 /// Maximum levels precomputed above the leaves.
 const LEVELS: u32 = 6;
@@ -24,8 +23,6 @@ pub struct Zeros {
     nodes: Vec<Bytes>,
     /// The encoded all-zero leaf.
     leaf: Bytes,
-    /// Cached link of a short all-zero leaf, for the most recently queried length.
-    last: Mutex<Option<Link>>,
 }
 
 impl Zeros {
@@ -44,13 +41,7 @@ impl Zeros {
             full.push(link);
             nodes.push(block);
         }
-        Self {
-            profile: *profile,
-            full,
-            nodes,
-            leaf: block.unwrap_or_else(|| zeros.into()),
-            last: Mutex::default(),
-        }
+        Self { profile: *profile, full, nodes, leaf: block.unwrap_or_else(|| zeros.into()) }
     }
 
     /// Returns the link to a full all-zero subtree. Level 0 is a leaf.
@@ -81,10 +72,7 @@ impl Zeros {
         if link.size == 0 || link.size > chunk || link.cid.codec() != cid::RAW {
             return false;
         }
-        let mut last = self.last.lock();
-        if last.is_none_or(|known| known.size != link.size) {
-            *last = Some(leaf(&self.profile, &vec![0; link.size as usize]).0);
-        }
-        last.is_some_and(|known| known.cid == link.cid)
+        self.profile.raw_leaves
+            && link.cid == cid::v1(cid::RAW, &sha256::of_zeros(link.size as usize))
     }
 }

@@ -7,6 +7,9 @@ mod kernels;
 
 use std::sync::LazyLock;
 
+use parking_lot::Mutex;
+use ring::digest::{Context, SHA256};
+
 use self::kernels::Kernel;
 
 /// Selects a kernel, and disables the processor's SHA instructions. It exists for benchmarks.
@@ -71,7 +74,7 @@ impl Strategy {
             return Kernel::SCALAR.digests(&[message])[0];
         }
         let mut digest = [0; 32];
-        digest.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, message).as_ref());
+        digest.copy_from_slice(ring::digest::digest(&SHA256, message).as_ref());
         digest
     }
 
@@ -114,6 +117,28 @@ pub(crate) fn digests(messages: &[&[u8]]) -> Vec<[u8; 32]> {
     Strategy::current().digests(messages)
 }
 
+/// Returns the digest of `len` zero bytes. Up to the size of a block, it costs at most one step.
+pub(crate) fn of_zeros(len: usize) -> [u8; 32] {
+    static STEP: [u8; 2048] = [0; 2048];
+    /// The state after each number of steps.
+    static STATES: Mutex<Vec<Context>> = Mutex::new(Vec::new());
+    let steps = len.min(super::Block::MAX_LEN) / STEP.len();
+    let mut states = STATES.lock();
+    while states.len() <= steps {
+        let mut next = states.last().cloned();
+        next.iter_mut().for_each(|state| state.update(&STEP));
+        states.push(next.unwrap_or_else(|| Context::new(&SHA256)));
+    }
+    let mut state = states[steps].clone();
+    drop(states);
+    for done in (steps * STEP.len()..len).step_by(STEP.len()) {
+        state.update(&STEP[..STEP.len().min(len - done)]);
+    }
+    let mut digest = [0; 32];
+    digest.copy_from_slice(state.finish().as_ref());
+    digest
+}
+
 /// Returns how many messages of `len` bytes a caller should gather for [`digests`].
 pub(crate) fn batch_len(len: usize) -> usize {
     let kernel = Strategy::current().batches.filter(|_| len >= MIN_BATCHED_BYTES);
@@ -125,7 +150,7 @@ mod tests {
     use super::*;
 
     fn of_ring(message: &[u8]) -> [u8; 32] {
-        ring::digest::digest(&ring::digest::SHA256, message).as_ref().try_into().unwrap()
+        ring::digest::digest(&SHA256, message).as_ref().try_into().unwrap()
     }
 
     /// The strategies that this processor can run.
@@ -163,6 +188,13 @@ mod tests {
                 let expected: Vec<_> = messages.iter().map(|message| of_ring(message)).collect();
                 assert_eq!(strategy.digests(&messages), expected, "{strategy:?}, {count}");
             }
+        }
+    }
+
+    #[test]
+    fn digests_of_zeros_match_ring() {
+        for len in [5000, 0, 1, 2047, 2048, 2049, (1 << 20) - 1, 2 << 20, (2 << 20) + 4097] {
+            assert_eq!(of_zeros(len), of_ring(&vec![0; len]), "{len}");
         }
     }
 
