@@ -15,7 +15,7 @@ use super::policy::Policy;
 use super::policy::book::PolicyBook;
 use super::send::complete_nodes::CompleteNodes;
 use super::send::evidence::Evidence;
-use super::send::memory_budget::MemoryBudget;
+use super::send::memory_budget::{MemoryBudget, Share};
 use super::send::streaming::StreamingUploads;
 use super::send::waiters::Waiters;
 use crate::metadata::{CopyRecord, CopyState, Namespace, PinState};
@@ -87,6 +87,12 @@ impl Shared {
             memory_budget,
             streaming_uploads: StreamingUploads::default(),
         }
+    }
+
+    /// Returns one worker's share of the memory budget.
+    pub fn worker_memory(&self, is_large_upload: bool) -> Share<'_> {
+        let backends = self.registry.specs().len().max(1);
+        self.memory_budget.share((backends, self.options.parallel_rounds.max(2)), is_large_upload)
     }
 
     /// Stops all threads and tasks, and wakes all waiters.

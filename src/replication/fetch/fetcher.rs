@@ -249,6 +249,12 @@ impl Fetcher {
         self.verifier.is_intact(Block { cid: *id, data: data.clone() }, in_flight).await
     }
 
+    /// Returns whether all blocks match their CIDs. Waits briefly for other callers to fill the batch.
+    pub async fn are_intact(&self, blocks: Vec<Block>) -> bool {
+        let checks = blocks.into_iter().map(|block| self.verifier.is_intact(block, usize::MAX));
+        !futures_util::future::join_all(checks).await.contains(&false)
+    }
+
     async fn download(
         self: &Arc<Self>,
         wanted: Wanted,

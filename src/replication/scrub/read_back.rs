@@ -4,12 +4,18 @@ use std::cell::RefCell;
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::backends::{Backend, ErrorKind};
 use crate::content::{ContentError, walk_post_order};
 use crate::replication::backend::calls::BackendCalls;
 use crate::replication::dag_walk::{VisitedBlocks, stopped};
 use crate::replication::error::ReplicationError;
-use crate::types::{Cid, cid};
+use crate::replication::shared::Shared;
+use crate::types::{Block, Cid, cid, sha256};
+
+/// Fewer leaves do not repay the wait for those of other workers.
+const MIN_SHARED_BATCH: usize = 3;
 
 /// The result of verifying a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,25 +30,62 @@ pub(crate) enum Found {
     Missing,
 }
 
+/// Raw leaves that wait to be hashed in one batch. They have no links that the walk would follow.
+struct UnhashedLeaves<'a> {
+    shared: &'a Shared,
+    calls: &'a BackendCalls,
+    blocks: Vec<Block>,
+    max_bytes: usize,
+}
+
+impl<'a> UnhashedLeaves<'a> {
+    fn new(shared: &'a Shared, calls: &'a BackendCalls) -> Self {
+        Self { shared, calls, blocks: Vec::new(), max_bytes: shared.worker_memory(false).bytes }
+    }
+
+    /// Returns `data`, unless this block or an earlier one has been found corrupt.
+    fn check(&mut self, cid: &Cid, data: Bytes) -> Result<Option<Bytes>, ReplicationError> {
+        let batch_len = sha256::batch_len(data.len()).min(self.max_bytes / data.len().max(1));
+        let block = Block { cid: *cid, data: data.clone() };
+        if cid.codec() != cid::RAW || batch_len < 2 {
+            return Ok(block.is_intact().then_some(data));
+        }
+        self.blocks.push(block);
+        Ok((self.blocks.len() < batch_len || self.hash()?).then_some(data))
+    }
+
+    /// Empties the batch, and returns whether all of it was intact.
+    fn hash(&mut self) -> Result<bool, ReplicationError> {
+        let blocks = std::mem::take(&mut self.blocks);
+        if blocks.len() < MIN_SHARED_BATCH {
+            return Ok(blocks.iter().all(Block::is_intact));
+        }
+        self.calls.wait(async { Ok(self.shared.fetcher.are_intact(blocks).await) })
+    }
+}
+
 /// Downloads a replica and hashes every block, except the `verified` ones and their descendants.
 /// Returns the result and the number of bytes read.
-pub(crate) fn read_back(
+pub(in crate::replication) fn read_back(
+    shared: &Shared,
     backend: &Arc<dyn Backend>,
     calls: &BackendCalls,
     root: &Cid,
     verified: &HashSet<Cid>,
 ) -> Result<(Found, u64), ReplicationError> {
     let failure = RefCell::new(None);
-    let (mut bytes, mut met) = (0, VisitedBlocks::default());
+    let mut bytes = 0;
+    let mut met = VisitedBlocks::default();
+    let mut leaves = UnhashedLeaves::new(shared, calls);
     let walked = walk_post_order(
         root,
         &mut |id| Ok((id == root || !verified.contains(id)) && met.first(id)),
-        &mut |id| match calls.wait(backend.get(id, None)) {
-            Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => {
+        &mut |id| match calls.wait(backend.get(id, None)).and_then(|data| leaves.check(id, data)) {
+            Ok(Some(data)) => {
                 bytes += data.len() as u64;
                 Ok(data)
             }
-            Ok(_) => Err(ContentError::Mismatch(*id)),
+            Ok(None) => Err(ContentError::Mismatch(*id)),
             Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::Corrupt => {
                 Err(ContentError::Mismatch(*id))
             }
@@ -58,6 +101,9 @@ pub(crate) fn read_back(
     );
     match (failure.into_inner(), walked) {
         (Some(error), _) => Err(error),
+        (None, Ok(()) | Err(ContentError::Missing(_))) if !leaves.hash()? => {
+            Ok((Found::Wrong, bytes))
+        }
         (None, Ok(())) => Ok((Found::Good, bytes)),
         (None, Err(ContentError::Mismatch(_))) => Ok((Found::Wrong, bytes)),
         (None, Err(ContentError::Missing(_))) => Ok((Found::Missing, bytes)),

@@ -186,7 +186,7 @@ fn verify_remote(
     let Some(before) = current_copy(shared, id, root)? else { return Ok(Some((Vec::new(), 0))) };
     let looked = match depth(shared, id, root)? {
         Depth::Full => {
-            read_back(backend, &shared.calls, root, &verified_blocks(shared, root, &before))
+            read_back(shared, backend, &shared.calls, root, &verified_blocks(shared, root, &before))
         }
         Depth::Sample(leaves) => {
             audit_sample(backend, &shared.calls, root, leaves, &mut fastrand::Rng::new())

@@ -174,7 +174,13 @@ fn verify(
         let looked = if task.job == Job::Audit {
             audit(backend, &calls, &task.root, &mut fastrand::Rng::new())
         } else {
-            read_back(backend, &calls, &task.root, &verified_blocks(shared, &task.root, &before))
+            read_back(
+                shared,
+                backend,
+                &calls,
+                &task.root,
+                &verified_blocks(shared, &task.root, &before),
+            )
         };
         let outcome = match looked {
             Ok((found, _)) => match verifier::current_copy(shared, id, &task.root) {
@@ -410,12 +416,11 @@ fn send_batch(
     (id, backend, calls): (&BackendId, &Arc<dyn Backend>, &BackendCalls),
     tasks: &[Task],
 ) -> Vec<Result<Skipped, Failure>> {
-    let workers = (shared.registry.specs().len().max(1), shared.options.parallel_rounds.max(2));
     let most = backend.capabilities().parallel_puts.clamp(1, 4);
     // Each worker fills one batch while others are in flight. Lazily read leaves need no budget.
     let large =
         tasks.iter().any(|task| task.bytes > BATCH_BYTES as u64) && backend.leaves_from().is_none();
-    let lent = shared.memory_budget.share(workers, large);
+    let lent = shared.worker_memory(large);
     let share = lent.bytes;
     let in_flight = (share / BATCH_BYTES).saturating_sub(1).clamp(1, most);
     // A backend that keeps a record per batch prefers larger batches, if memory allows.
