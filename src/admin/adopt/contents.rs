@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
-use crate::runtime::Writeback;
+use crate::runtime::{Writeback, in_parallel};
 use crate::types::Ino;
 use crate::vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
 
@@ -15,6 +15,16 @@ use crate::vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
 const CHUNK: u64 = 1 << 20;
 const PAGE: usize = 4096;
 static ZEROS: [u8; PAGE] = [0; PAGE];
+
+/// Files that are copied or compared at once. More would make a spinning disk seek.
+const THREADS: usize = 2;
+
+/// Returns the results of `work` for a batch of files, in order.
+pub(super) fn map_files<T: Sync, R: Send>(files: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+    let shares: Vec<_> = files.chunks(files.len().div_ceil(THREADS).max(1)).collect();
+    let results = in_parallel(&shares, |share| share.iter().map(&work).collect::<Vec<_>>());
+    results.into_iter().flatten().collect()
+}
 
 /// Returns the start of the first chunk with data, from `offset` on.
 fn next_plain_chunk(file: &File, offset: u64) -> io::Result<u64> {
@@ -137,6 +147,9 @@ impl<'v> VolumeFile<'v> {
             Ok(true)
         };
         all_chunks(self.size, |offset| self.next_chunk(offset), copy)?;
+        if self.size >= CHUNK {
+            Writeback::all(plain);
+        }
         plain.set_len(self.size)
     }
 

@@ -4,6 +4,7 @@
 //! [`Ledger::commit`], and are otherwise rolled back.
 
 use std::ffi::{OsStr, OsString};
+use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
@@ -14,8 +15,8 @@ use super::folder::if_present;
 use super::report::cannot;
 use crate::protocol::failure::{Failure, failed};
 use crate::types::Ino;
+use crate::volume::mountpoint::transition::LEDGER_FILE;
 
-const FILE: &str = "move.db";
 const SCHEMA: &str = "
     PRAGMA synchronous = EXTRA;
     BEGIN;
@@ -101,6 +102,12 @@ impl Item {
         &self.links[0]
     }
 
+    /// Returns the inode of an item that leaves the volume.
+    pub fn inode(&self) -> io::Result<Ino> {
+        let number = self.first().inode;
+        number.map(Ino).ok_or_else(|| io::Error::other("the ledger lacks an inode number"))
+    }
+
     pub fn bytes(&self) -> u64 {
         self.first().bytes
     }
@@ -127,11 +134,11 @@ pub(super) struct Ledger(Connection);
 
 impl Ledger {
     pub fn exists(volume: &Path) -> bool {
-        volume.join(FILE).exists()
+        volume.join(LEDGER_FILE).exists()
     }
 
     pub fn open(volume: &Path) -> Result<Self, Failure> {
-        Self::at(&volume.join(FILE))
+        Self::at(&volume.join(LEDGER_FILE))
     }
 
     /// Opens a ledger that is deleted when it is dropped.
@@ -146,7 +153,7 @@ impl Ledger {
     }
 
     pub fn delete(volume: &Path) -> Result<(), Failure> {
-        let path = volume.join(FILE);
+        let path = volume.join(LEDGER_FILE);
         if_present(std::fs::remove_file(&path)).map(drop).map_err(cannot("remove", &path))
     }
 

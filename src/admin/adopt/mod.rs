@@ -12,6 +12,7 @@ mod ledger;
 pub(crate) mod move_in;
 pub(crate) mod move_out;
 mod originals;
+mod plain_files;
 mod protection;
 pub(crate) mod report;
 pub(crate) mod survey;

@@ -92,7 +92,7 @@ fn end(volume: &Volume, folder: &Folder, ledger: Ledger) -> Result<(), Failure> 
 #[derive(Default, Clone, Copy)]
 struct Stages {
     copied: u64,
-    /// Counted when the uploads last ended, together with the replicator's `sent_before`.
+    /// Counted when the uploads last ended, together with the registry's `sent_before`.
     uploaded: u64,
     sent_before: u64,
     verified: u64,
@@ -188,7 +188,8 @@ impl<'a> Adoption<'a> {
         let Stages { copied, uploaded, sent_before, verified, removed } = self.stages;
         let local_copies = u64::from(!self.volume.registry.is_local_cache());
         let copies = u64::from(self.volume.policy.read().target).saturating_sub(local_copies);
-        let sent = (self.volume.replicator.progress().bytes_sent - sent_before) / copies.max(1);
+        let sent =
+            self.volume.registry.uploaded_bytes().saturating_sub(sent_before) / copies.max(1);
         let uploaded = copied.min(uploaded + sent);
         self.meter
             .show((copied + uploaded * UPLOAD_PARTS + verified.min(copied) + removed) / ALL_PARTS);
@@ -362,7 +363,7 @@ impl<'a> Adoption<'a> {
         let ledger = self.ledger;
         // One backend suffices, so uploads that remain are no error.
         volume.drain(None, &mut |_| self.report())?;
-        self.stages.sent_before = volume.replicator.progress().bytes_sent;
+        self.stages.sent_before = volume.registry.uploaded_bytes();
         self.stages.uploaded = self.stages.copied;
         for state in DUPLICATED {
             ledger.each_batch(state, |items| {

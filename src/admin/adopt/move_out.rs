@@ -5,22 +5,23 @@
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
-
-use rustix::fs::{Advice, CWD, Mode};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::attributes::{Attributes, make_writable, set_flags};
-use super::contents::VolumeFile;
+use super::contents::map_files;
 use super::folder::{
     Directory, Folder, RESERVE_BYTES, WORK_DIRECTORY, if_present, open_for_reading, spare_bytes,
 };
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
+use super::plain_files::PlainFiles;
 use super::protection::{await_contents, await_names};
 use super::report::{Findings, Meter, Moved, cannot};
+use crate::admin::ticking::with_ticks;
 use crate::config::{Config, LocalChange, LocalRole};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Progress, ProgressReport};
@@ -132,14 +133,10 @@ fn check_space(volume: &Volume, folder: &Path, bytes: u64, largest: u64) -> Resu
     )))
 }
 
-fn inode_of(item: &Item) -> io::Result<Ino> {
-    item.first().inode.map(Ino).ok_or_else(|| io::Error::other("the ledger lacks an inode number"))
-}
-
 fn roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>, Failure> {
     let mut roots = Vec::new();
     for item in items {
-        let record = volume.namespace.inode(inode_of(item).map_err(failed)?).map_err(failed)?;
+        let record = volume.namespace.inode(item.inode().map_err(failed)?).map_err(failed)?;
         roots.extend(record.content);
     }
     Ok(roots)
@@ -158,8 +155,8 @@ pub(crate) fn leave(
     let mut departure = Departure {
         volume,
         ledger: &ledger,
-        work: opened.work_directory(&resume).map_err(cannot("write to", folder))?,
-        folder: opened,
+        work: &opened.work_directory(&resume).map_err(cannot("write to", folder))?,
+        folder: &opened,
         meter: Meter { progress, total: ledger.bytes(State::Found)?, done: 0 },
         failed: Findings::default(),
         moved: Moved::default(),
@@ -175,15 +172,15 @@ pub(crate) fn leave(
 struct Departure<'d> {
     volume: &'d Volume,
     ledger: &'d Ledger,
-    folder: Folder,
-    work: Directory,
+    folder: &'d Folder,
+    work: &'d Directory,
     meter: Meter<'d>,
     /// Files that stay in the ledger, for the next run.
     failed: Findings,
     moved: Moved,
 }
 
-impl Departure<'_> {
+impl<'d> Departure<'d> {
     fn run(&mut self) -> Result<(), Failure> {
         let ledger = self.ledger;
         let top = self.folder.path.clone();
@@ -291,16 +288,30 @@ impl Departure<'_> {
         Ok(false)
     }
 
+    fn plain_files(&self) -> PlainFiles<'d> {
+        PlainFiles { vfs: &self.volume.vfs, folder: self.folder, work: self.work }
+    }
+
     fn write_batch(&mut self, items: &[Item]) -> Result<(), Failure> {
-        let mut written = Vec::new();
-        for item in items {
-            let result = self.write(item);
-            written.extend(self.confine(item, result)?.then_some(item));
+        let plain = self.plain_files();
+        let done = AtomicU64::new(self.meter.done);
+        let write = |item: &Item| {
+            let result = plain.write(item, &mut |bytes| {
+                done.fetch_add(bytes, Ordering::Relaxed);
+            });
             failpoint::reach("leave.written");
+            result
+        };
+        let mut report = || self.meter.show(done.load(Ordering::Relaxed));
+        let results = with_ticks(|| map_files(items, write), &mut report)?;
+        report();
+        let mut written = Vec::new();
+        for (item, result) in items.iter().zip(results) {
+            written.extend(self.confine(item, result)?.then_some(item));
         }
         self.sync()?;
-        for item in written {
-            let result = self.publish(item);
+        for (item, verified) in written.iter().zip(map_files(&written, |item| plain.verify(item))) {
+            let result = verified.and_then(|()| self.publish(item));
             if self.confine(item, result)? {
                 self.ledger.update(item, State::Copied)?;
             }
@@ -311,47 +322,11 @@ impl Departure<'_> {
         self.ledger.commit()
     }
 
-    /// Creates an item in the work directory.
-    fn write(&mut self, item: &Item) -> io::Result<()> {
-        let vfs = &self.volume.vfs;
-        let ino = inode_of(item)?;
-        let attributes = Attributes::of_inode(vfs, ino).map_err(io::Error::other)?;
-        let path = self.work.entry(item.first().work_name());
-        match attributes.kind {
-            FileKind::File => {
-                let plain = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-                VolumeFile::open(vfs, ino)?
-                    .copy_to(&plain, &mut |bytes| self.meter.advance(bytes))?;
-                // `syncfs` does not reach a FUSE filesystem, such as NTFS-3G.
-                if self.folder.is_fuse()? { plain.sync_all() } else { Ok(()) }
-            }
-            FileKind::Symlink => symlink(OsStr::from_bytes(&attributes.target), path),
-            _ => {
-                let mode = Mode::RUSR | Mode::WUSR;
-                let device = attributes.rdev.into();
-                Ok(rustix::fs::mknodat(CWD, path, attributes.file_type(), mode, device)?)
-            }
-        }
-    }
-
-    /// Returns whether the disk has the content of `ino` at `path`.
-    fn has_content(&self, path: &Path, ino: Ino, expected: &Attributes) -> io::Result<bool> {
-        let found = Attributes::of_plain(path)?;
-        if found.kind != FileKind::File || expected.kind != FileKind::File {
-            return Ok(found.kind == expected.kind
-                && found.target == expected.target
-                && found.rdev == expected.rdev);
-        }
-        let plain = open_for_reading(path)?;
-        rustix::fs::fadvise(&plain, 0, None, Advice::DontNeed)?;
-        VolumeFile::open(&self.volume.vfs, ino)?.equals(&plain)
-    }
-
     /// Frees a link's name. An entry with the same content is from an earlier run, and is removed.
     fn vacate(&mut self, link: &Link, ino: Ino, expected: &Attributes) -> io::Result<Directory> {
         let directory = self.folder.directory(&link.directory)?;
         let path = directory.entry(&link.name);
-        match if_present(self.has_content(&path, ino, expected)) {
+        match if_present(self.plain_files().has_content(&path, ino, expected)) {
             Ok(None) => {}
             Ok(Some(true)) if !is_written(&path, expected)? => {
                 set_flags(&path, 0)?;
@@ -363,15 +338,12 @@ impl Departure<'_> {
         Ok(directory)
     }
 
-    /// Verifies a synced item, and gives it its attributes and names.
+    /// Gives a verified item its attributes and names.
     fn publish(&mut self, item: &Item) -> io::Result<()> {
-        let ino = inode_of(item)?;
+        let ino = item.inode()?;
         let attributes = Attributes::of_inode(&self.volume.vfs, ino).map_err(io::Error::other)?;
         let first = item.first();
         let temporary = self.work.entry(first.work_name());
-        if !self.has_content(&temporary, ino, &attributes)? {
-            return Err(io::Error::other("the disk returned other bytes than were written"));
-        }
         self.warn(&first.path(), attributes.apply_to_plain(&temporary));
         for link in &item.links[1..] {
             let directory = self.vacate(link, ino, &attributes)?;

@@ -14,20 +14,17 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use super::attributes::{Attributes, inode_flags, make_writable, set_flags, set_inode_flags};
-use super::contents::VolumeFile;
+use super::contents::{VolumeFile, map_files};
 use super::folder::{Directory, Folder, WORK_DIRECTORY, if_present, open_for_reading};
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::report::cannot;
 use super::survey::stays;
 use crate::metadata::{DentryRecord, MetadataError};
 use crate::protocol::failure::{Failure, failed};
-use crate::runtime::{UseKind, failpoint, has_writer, in_parallel, rename_new, uses_below};
+use crate::runtime::{UseKind, failpoint, has_writer, rename_new, uses_below};
 use crate::types::{FileKind, Ino, Name, Suggestion};
 use crate::vfs::Vfs;
 use crate::volume::Volume;
-
-/// Threads that compare files.
-const COMPARERS: usize = 2;
 
 pub(super) fn volume_name(name: &OsStr) -> io::Result<Name> {
     Name::new(name.as_bytes()).map_err(io::Error::other)
@@ -275,11 +272,8 @@ impl Originals<'_> {
             work: &work,
             written: OnceLock::new(),
         };
-        let shares: Vec<_> = aside.chunks(aside.len().div_ceil(COMPARERS)).collect();
-        let verdicts = in_parallel(&shares, |share| {
-            share.iter().map(|one| comparison.is_unchanged(one)).collect::<Vec<_>>()
-        });
-        for (one, is_unchanged) in aside.iter().zip(verdicts.into_iter().flatten()) {
+        let verdicts = map_files(&aside, |one| comparison.is_unchanged(one));
+        for (one, is_unchanged) in aside.iter().zip(verdicts) {
             if self.at("compare", one.item.first(), is_unchanged)? {
                 for link in &one.moved {
                     self.at("remove", link, fs::remove_file(work.entry(link.work_name())))?;

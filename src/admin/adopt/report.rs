@@ -63,12 +63,8 @@ pub(super) struct Meter<'p> {
 }
 
 impl Meter<'_> {
-    pub fn advance(&mut self, bytes: u64) {
-        self.done += bytes;
-        self.show(self.done);
-    }
-
     pub fn show(&mut self, done: u64) {
+        self.done = done;
         let done = done.min(self.total);
         (self.progress)(ProgressReport {
             what: "bytes moved".into(),

@@ -217,7 +217,7 @@ fn conclude(
     let VolumeStatus { state, files, bytes, summary, next_step, .. } =
         settled_status(volume, output)?;
     let mut lines = vec![format!(
-        "{} is a Cairn mount with {} ({}).",
+        "{} is a Cairn mount with {} ({}), not counting links.",
         shown(folder),
         counted(files, "regular file", "regular files"),
         ByteSize(bytes)

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::cli::client::is_same_directory;
 use crate::cli::output::{Output, print_stderr};
 use crate::config::{Config, LocalRole};
 use crate::protocol::operations::status::report::{GetStatus, ListBackends};
@@ -9,8 +10,14 @@ use crate::protocol::operations::status::volume::{Location, VolumeStatus};
 use crate::protocol::request::{Message, decode};
 use crate::protocol::socket::send;
 use crate::types::{BackendId, Suggestion, counted};
+use crate::volume::mountpoint::transition::Transition;
 
 pub(super) fn warn_if_not_empty(mountpoint: &Path, volume: &Path) {
+    // The files of a folder that has left its volume cannot be adopted into it again.
+    if matches!(Transition::Left.folder(volume), Ok(Some(left)) if is_same_directory(&left, mountpoint))
+    {
+        return;
+    }
     let mut entries = std::fs::read_dir(mountpoint).into_iter().flatten().flatten();
     if entries.any(|entry| entry.file_name() != "lost+found") {
         print_stderr(format_args!(
@@ -52,7 +59,7 @@ pub(super) fn warn_of_shared_devices(dir: &Path) {
         };
         print_stderr(format_args!(
             "cairn: warning: backend \"{}\" is {shared} as \"{}\", so their copies count as one; \
-             add a backend {other} with `cairn backend add`",
+             add a backend {other} with `cairn backend add URL`",
             location.id, twin.id
         ));
     }

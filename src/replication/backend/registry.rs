@@ -476,6 +476,12 @@ impl Registry {
         self.entries.read().get(id).filter(|entry| entry.upload_limit.is_set())?.paced.clone()
     }
 
+    /// Returns the file data uploaded since the start, including parts of unfinished files.
+    pub(crate) fn uploaded_bytes(&self) -> u64 {
+        let uploaded = |entry: &Entry| entry.upload_limit.uploaded.load(Ordering::Relaxed);
+        self.entries.read().values().map(uploaded).sum()
+    }
+
     /// See [`Backend::stored_bytes`]. A backend that is down answers too.
     pub(crate) fn stored_bytes(&self, id: &BackendId, estimate: u64) -> u64 {
         let backend = self.entries.read().get(id).and_then(|entry| entry.backend.clone());

@@ -1,6 +1,7 @@
 //! Limits and measures the rate at which file data is uploaded to a backend.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use async_trait::async_trait;
@@ -117,6 +118,7 @@ impl Around for Throttle {
         let result = attempt().await;
         if result.is_ok() {
             put.stored = bytes;
+            self.limit.uploaded.fetch_add(bytes, Ordering::Relaxed);
         }
         result
     }

@@ -1,5 +1,6 @@
 //! The upload limit of one backend. A change also reaches the uploads that are under way.
 
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -15,6 +16,8 @@ pub(crate) struct UploadLimit {
     timetable: RwLock<Timetable>,
     bulk: VariableRate,
     urgent: VariableRate,
+    /// The bytes of the bulk puts that have succeeded.
+    pub uploaded: AtomicU64,
 }
 
 impl UploadLimit {

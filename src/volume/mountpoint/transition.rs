@@ -10,6 +10,9 @@ use crate::protocol::failure::{Failure, failed, usage};
 use crate::runtime::replace_file;
 use crate::types::{Suggestion, printable};
 
+/// Lists the files that still have to move. It is deleted at the end.
+pub(crate) const LEDGER_FILE: &str = "move.db";
+
 /// Each has a file in the volume directory, which holds the path of the folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transition {
@@ -67,10 +70,14 @@ impl Transition {
         let leave = Suggestion::cairn("leave").path(folder).on(volume);
         match self {
             Self::Adopting => format!("continue it with {adopt}, or undo it with {leave}"),
-            Self::Left => format!(
-                "if that was interrupted, continue with {leave}; to read the volume, mount it with \
-                 --read-only; for a writable one, recover it from a backend"
+            Self::Left if volume.join(LEDGER_FILE).exists() => format!(
+                "the move has not finished, so that folder is incomplete; continue it with {leave}"
             ),
+            Self::Left => {
+                "to read the volume, mount it with --read-only; for a writable one, recover \
+                it from a backend"
+                    .to_owned()
+            }
         }
     }
 

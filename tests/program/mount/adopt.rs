@@ -229,6 +229,30 @@ fn moves_resume_after_a_power_cut_at_any_point() {
 }
 
 #[test]
+fn progress_advances_while_one_file_uploads() {
+    let Some(world) = World::mountable("adopt::progress") else { return };
+    let mut site = Site::new(&world, "home");
+    site.backend += "&bandwidth=1MB/s";
+    site.write_photos(1, 32);
+    let report = site.adopt().ok().stderr;
+    // Copying accounts for the first tenth, and the upload for the next seven.
+    assert!((15..79).any(|percent| report.contains(&format!("({percent}%)"))), "{report}");
+}
+
+#[test]
+fn unfinished_departure_has_one_advice() {
+    let Some(world) = World::mountable("adopt::unfinished_leave") else { return };
+    let site = Site::new(&world, "home");
+    site.write_photos(2, 1);
+    site.adopt().ok();
+    site.crash("leave.named");
+    let refused = site.run("mount", "", &[]).fails(2, &["is incomplete", "cairn leave"]);
+    assert!(!refused.stderr.contains("cairn adopt"), "{refused:?}");
+    site.leave().ok();
+    assert!(!site.run("mount", "", &[]).fails(2, &["read-only"]).stderr.contains("cairn leave"));
+}
+
+#[test]
 fn leave_undoes_an_unfinished_adoption() {
     let Some(world) = World::mountable("adopt::undo") else { return };
     let points =

@@ -1,0 +1,72 @@
+//! Writes files of the volume into the work directory of a plain folder, and reads them back.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{OpenOptionsExt, symlink};
+use std::path::Path;
+use std::sync::Arc;
+
+use rustix::fs::{Advice, CWD, Mode};
+
+use super::attributes::Attributes;
+use super::contents::VolumeFile;
+use super::folder::{Directory, Folder, open_for_reading};
+use super::ledger::Item;
+use crate::types::{FileKind, Ino};
+use crate::vfs::Vfs;
+
+#[derive(Clone, Copy)]
+pub(super) struct PlainFiles<'p> {
+    pub vfs: &'p Arc<Vfs>,
+    pub folder: &'p Folder,
+    pub work: &'p Directory,
+}
+
+impl PlainFiles<'_> {
+    /// Creates an item in the work directory.
+    pub fn write(&self, item: &Item, copied: &mut dyn FnMut(u64)) -> io::Result<()> {
+        let vfs = self.vfs;
+        let ino = item.inode()?;
+        let attributes = Attributes::of_inode(vfs, ino).map_err(io::Error::other)?;
+        let path = self.work.entry(item.first().work_name());
+        match attributes.kind {
+            FileKind::File => {
+                let plain = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+                VolumeFile::open(vfs, ino)?.copy_to(&plain, copied)?;
+                // `syncfs` does not reach a FUSE filesystem, such as NTFS-3G.
+                if self.folder.is_fuse()? { plain.sync_all() } else { Ok(()) }
+            }
+            FileKind::Symlink => symlink(OsStr::from_bytes(&attributes.target), path),
+            _ => {
+                let mode = Mode::RUSR | Mode::WUSR;
+                let device = attributes.rdev.into();
+                Ok(rustix::fs::mknodat(CWD, path, attributes.file_type(), mode, device)?)
+            }
+        }
+    }
+
+    /// Returns whether the disk has the content of `ino` at `path`.
+    pub fn has_content(&self, path: &Path, ino: Ino, expected: &Attributes) -> io::Result<bool> {
+        let found = Attributes::of_plain(path)?;
+        if found.kind != FileKind::File || expected.kind != FileKind::File {
+            return Ok(found.kind == expected.kind
+                && found.target == expected.target
+                && found.rdev == expected.rdev);
+        }
+        let plain = open_for_reading(path)?;
+        rustix::fs::fadvise(&plain, 0, None, Advice::DontNeed)?;
+        VolumeFile::open(self.vfs, ino)?.equals(&plain)
+    }
+
+    /// Reads a synced item back from the disk.
+    pub fn verify(&self, item: &Item) -> io::Result<()> {
+        let ino = item.inode()?;
+        let attributes = Attributes::of_inode(self.vfs, ino).map_err(io::Error::other)?;
+        if self.has_content(&self.work.entry(item.first().work_name()), ino, &attributes)? {
+            return Ok(());
+        }
+        Err(io::Error::other("the disk returned other bytes than were written"))
+    }
+}
