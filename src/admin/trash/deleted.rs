@@ -135,17 +135,95 @@ fn paths_of(files: &[PathBuf], inodes: Vec<(Cid, Ino, InodeRecord)>) -> HashMap<
             entries.entry(entry.ino).or_insert((parent, name));
         }
     }
-    let locate = |(root, mut ino, inode): (Cid, Ino, InodeRecord)| {
-        let mut names = Vec::new();
-        while let Some((parent, name)) = entries.get(&ino).filter(|_| names.len() < MAX_DEPTH) {
-            names.push(name.clone());
-            ino = *parent;
-        }
-        names.reverse();
-        let is_rooted = ino == Ino::ROOT;
+    let locate = |(root, ino, inode): (Cid, Ino, InodeRecord)| {
+        let (names, is_rooted) = path_of(&entries, ino);
         (!names.is_empty()).then_some((root, DeletedFile { names, is_rooted, inode }))
     };
     inodes.into_iter().filter_map(locate).collect()
+}
+
+/// Returns the deleted inodes of every kind that the checkpoints last saw at or below `top`, and the
+/// deleted directories above it, by their whole paths. Stops after more than `limit` paths.
+pub(super) fn deleted_along(
+    volume: &Volume,
+    top: &[Name],
+    limit: usize,
+) -> Result<BTreeMap<Vec<Name>, InodeRecord>, MetadataError> {
+    let files = checkpoints_newest_first(&volume.dir.join("checkpoints"));
+    let entries = || {
+        rows_of(&files, Table::Dentries).filter_map(|row| match row {
+            Change::Dentry(parent, name, Some(entry)) => Some((parent, name, entry)),
+            _ => None,
+        })
+    };
+    let mut directories = HashMap::new();
+    for (parent, name, entry) in entries() {
+        if entry.kind == FileKind::Directory && directories.len() < MAX_DIRECTORIES {
+            directories.entry(entry.ino).or_insert((parent, name));
+        }
+    }
+    // Rows come newest first, so each inode gets its last name, and each path its last inode.
+    let mut seen = HashSet::new();
+    let mut inodes = BTreeMap::new();
+    for (parent, name, entry) in entries().filter(|(.., entry)| seen.insert(entry.ino)) {
+        let (mut names, is_rooted) = path_of(&directories, parent);
+        names.push(name);
+        if !is_rooted || names.iter().zip(top).any(|(own, wanted)| own != wanted) {
+            continue;
+        }
+        if volume.namespace.linked_inode(entry.ino)?.is_none() {
+            inodes.entry(names).or_insert(entry.ino);
+        }
+        if inodes.len() > limit {
+            break;
+        }
+    }
+    let mut paths: HashMap<_, _> = inodes.into_iter().map(|(names, ino)| (ino, names)).collect();
+    let last_state = |row| match row {
+        Change::Inode(ino, Some(inode)) => Some((paths.remove(&ino)?, inode)),
+        _ => None,
+    };
+    let states = rows_of(&files, Table::Inodes).filter_map(last_state);
+    // A checkpoint shows a file as empty until its first commit.
+    Ok(states.filter(|(_, inode)| inode.kind != FileKind::File || inode.size > 0).collect())
+}
+
+/// Like [`deleted_along`] for a restore point, without the directories above `top`.
+pub(super) fn deleted_since(
+    volume: &Volume,
+    point: &TreeView<'_>,
+    top: &[Name],
+    limit: usize,
+) -> Result<Vec<(Vec<Name>, InodeRecord)>, MetadataError> {
+    let mut deleted = Vec::new();
+    let mut unvisited =
+        Vec::from_iter(point.resolve(Ino::ROOT, top)?.map(|ino| (top.to_vec(), ino)));
+    while deleted.len() <= limit
+        && let Some((names, ino)) = unvisited.pop()
+    {
+        let inode = point.inode(ino)?;
+        if inode.kind == FileKind::Directory {
+            point.each_entry(ino, &mut |name, child| {
+                unvisited.push((names.iter().chain([name]).cloned().collect(), child));
+                ControlFlow::Continue(())
+            })?;
+        }
+        if volume.namespace.linked_inode(ino)?.is_none() {
+            deleted.push((names, inode));
+        }
+    }
+    Ok(deleted)
+}
+
+/// Returns the known names that lead to `ino`, and whether they start at the root.
+fn path_of(entries: &HashMap<Ino, (Ino, Name)>, mut ino: Ino) -> (Vec<Name>, bool) {
+    let mut names = Vec::new();
+    while let Some((parent, name)) = entries.get(&ino).filter(|_| names.len() < MAX_DEPTH) {
+        names.push(name.clone());
+        ino = *parent;
+    }
+    names.reverse();
+    (names, ino == Ino::ROOT)
 }
 
 /// Lists the directories of the bases and the files of the deltas.

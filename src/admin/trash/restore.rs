@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::deleted::{deleted_along, deleted_since};
 use super::list::{Batch, parse_cid};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::backup::transfer::create_atomically;
@@ -51,10 +52,50 @@ fn private_node(volume: &Volume, kind: FileKind, owner: Option<&InodeRecord>) ->
     }
 }
 
+fn attributes_of(old: Option<&InodeRecord>) -> SetAttributes {
+    SetAttributes {
+        // An ACL is not restored, and without it the mode could grant more than it did.
+        mode: old.map(|old| old.mode & if old.has_xattrs { 0o700 } else { 0o1777 }),
+        mtime: old.map(|old| old.mtime),
+        ..SetAttributes::default()
+    }
+}
+
+/// Creates an inode that has no content, as a checkpoint describes it.
+fn create_empty(
+    volume: &Volume,
+    parent: Ino,
+    name: &Name,
+    old: &InodeRecord,
+) -> Result<Ino, VfsError> {
+    let private = private_node(volume, old.kind, Some(old));
+    let node = NewNode { rdev: old.rdev, target: old.target.clone(), ..private };
+    let making = volume.vfs.begin_making(parent, name);
+    let ino = making.graft(parent, name, &node, &attributes_of(Some(old)), &[], None)?;
+    if !old.policy.is_empty() {
+        making.set_policy(ino, &old.policy)?;
+    }
+    Ok(ino)
+}
+
+fn check_count(files: usize) -> Result<(), Error> {
+    if files <= MAX_FILES {
+        return Ok(());
+    }
+    Err(usage(format!(
+        "the trash has more than {MAX_FILES} files there\nhint: use `cairn restore`, or restore one \
+         subdirectory at a time"
+    )))
+}
+
 /// Returns the record of content that can be restored.
-fn restorable(volume: &Volume, root: &Cid) -> Result<ContentRecord, Error> {
+fn stored(volume: &Volume, root: &Cid) -> Result<Option<ContentRecord>, Error> {
     let record = volume.namespace.content(root).map_err(failed)?;
-    record.filter(|record| record.good_copies().next().is_some()).ok_or_else(|| {
+    Ok(record.filter(|record| record.good_copies().next().is_some()))
+}
+
+fn restorable(volume: &Volume, root: &Cid) -> Result<ContentRecord, Error> {
+    stored(volume, root)?.ok_or_else(|| {
         let text = format!(
             "{root} is unknown or was already collected; `cairn trash ls` lists what can be restored"
         );
@@ -85,12 +126,7 @@ fn create_file(
         blocks: record.blocks,
         profile: if is_own_profile { String::new() } else { record.profile.clone() },
     };
-    let attributes = SetAttributes {
-        // An ACL is not restored, and without it the mode could grant more than it did.
-        mode: old.map(|old| old.mode & if old.has_xattrs { 0o700 } else { 0o777 }),
-        mtime: old.map(|old| old.mtime),
-        ..SetAttributes::default()
-    };
+    let attributes = attributes_of(old);
     let node = private_node(volume, FileKind::File, old);
     let making = volume.vfs.begin_making(parent, name);
     let own = old.map_or("", |old| old.policy.as_str());
@@ -129,29 +165,26 @@ impl Operation for RestoreTrash {
     }
 }
 
+/// Orders the states of a path by age.
+fn changed(inode: &InodeRecord) -> impl Ord {
+    (inode.ctime.as_nanos(), inode.version)
+}
+
 /// Returns the newest trashed file of each path at or below `top`, by its path below `top`.
-fn files_below(
-    volume: &Volume,
-    top: &[Name],
-) -> Result<BTreeMap<Vec<Name>, (Cid, InodeRecord)>, Error> {
-    let (mut found, mut after) = (BTreeMap::<_, (Cid, InodeRecord)>::new(), None);
+fn files_below(volume: &Volume, top: &[Name]) -> Result<BTreeMap<Vec<Name>, InodeRecord>, Error> {
+    let mut found = BTreeMap::<_, InodeRecord>::new();
+    let mut after = None;
     loop {
         let batch = Batch::read(volume, after, SEARCH_BATCH, usize::MAX)?;
-        for (root, file) in batch.deleted.files {
+        for file in batch.deleted.files.into_values() {
             let Some(below) = file.names.strip_prefix(top).filter(|_| file.is_rooted) else {
                 continue;
             };
-            let changed = |inode: &InodeRecord| (inode.ctime.as_nanos(), inode.version);
-            if found.get(below).is_none_or(|(_, known)| changed(known) < changed(&file.inode)) {
-                found.insert(below.to_vec(), (root, file.inode));
+            if found.get(below).is_none_or(|known| changed(known) < changed(&file.inode)) {
+                found.insert(below.to_vec(), file.inode);
             }
         }
-        if found.len() > MAX_FILES {
-            return Err(usage(format!(
-                "the trash has more than {MAX_FILES} files there\nhint: use `cairn restore`, or \
-                 restore one subdirectory at a time"
-            )));
-        }
+        check_count(found.len())?;
         after = batch.next;
         if after.is_none() {
             return Ok(found);
@@ -167,6 +200,8 @@ struct PathRestore<'v> {
     destination: Vec<Name>,
     /// The newest restore points that have `source`. They know the attributes that the trash lacks.
     points: Vec<TreeView<'v>>,
+    /// The deleted inodes that the checkpoints know, by their paths.
+    deleted: &'v BTreeMap<Vec<Name>, InodeRecord>,
     staging: StagingName,
     /// The directories that were created as they were, whose times are set last.
     directories: Vec<(Ino, TreeNode)>,
@@ -191,17 +226,21 @@ impl<'v> PathRestore<'v> {
         Ok(views)
     }
 
+    /// Returns the former path of the entry that is restored to `names`.
+    fn source_of(&self, names: &[Name]) -> Option<Vec<Name>> {
+        match names.strip_prefix(self.destination.as_slice()) {
+            Some(below) => Some([self.source.as_slice(), below].concat()),
+            None => self.source.starts_with(names).then(|| names.to_vec()),
+        }
+    }
+
     /// Finds what is restored to `names` in the newest point in which it `fits`.
     fn saved(
         &self,
         names: &[Name],
         fits: impl Fn(&InodeRecord) -> bool,
     ) -> Result<Option<(usize, TreeNode)>, MetadataError> {
-        let path = match names.strip_prefix(self.destination.as_slice()) {
-            Some(below) => [self.source.as_slice(), below].concat(),
-            None if self.source.starts_with(names) => names.to_vec(),
-            None => return Ok(None),
-        };
+        let Some(path) = self.source_of(names) else { return Ok(None) };
         for (position, view) in self.points.iter().enumerate() {
             let node = view.resolve(Ino::ROOT, &path)?.map(|ino| TreeNode::load(view, ino));
             if let Some(node) = node.transpose()?.filter(|node| fits(&node.inode)) {
@@ -244,9 +283,12 @@ impl<'v> PathRestore<'v> {
             let entry = self.enter(at, &names[..=depth])?;
             let saved = self.saved(&names[..=depth], |inode| inode.kind == FileKind::Directory);
             let saved = saved.map_err(failed)?.map(|(_, node)| node);
+            let deleted = self.source_of(&names[..=depth]).and_then(|path| self.deleted.get(&path));
             at = self.staging.create(volume, &self.editor, &entry, |hidden| {
                 let created = if let Some(old) = &saved {
                     create_directory(volume, (at, hidden), old)
+                } else if let Some(old) = deleted.filter(|old| old.kind == FileKind::Directory) {
+                    create_empty(volume, at, hidden, old)
                 } else {
                     let node = private_node(volume, FileKind::Directory, Some(owner));
                     let making = volume.vfs.begin_making(at, hidden);
@@ -260,9 +302,12 @@ impl<'v> PathRestore<'v> {
         Ok(Some(at))
     }
 
-    fn restore_file(&mut self, below: &[Name], root: Cid, old: &InodeRecord) -> Result<(), Error> {
+    fn restore(&mut self, below: &[Name], old: &InodeRecord) -> Result<(), Error> {
         let volume = self.volume;
         let names = [self.destination.as_slice(), below].concat();
+        if old.kind == FileKind::Directory {
+            return self.ensure_directory(&names, old).map(drop);
+        }
         let Some((name, parents)) = names.split_last() else { return Ok(()) };
         let parent = self.ensure_directory(parents, old)?;
         let Some(parent) = parent.filter(|at| volume.vfs.lookup(*at, name).is_err()) else {
@@ -270,6 +315,14 @@ impl<'v> PathRestore<'v> {
             return Ok(());
         };
         let entry = self.enter(parent, &names)?;
+        let Some(root) = old.content.filter(|_| old.size > 0) else {
+            self.staging.create(volume, &self.editor, &entry, |hidden| {
+                let created = create_empty(volume, parent, hidden, old);
+                Ok(created.map_err(|error| vfs_failure(error, &entry.what))?)
+            })?;
+            self.report.files += 1;
+            return Ok(());
+        };
         let record = restorable(volume, &root)?;
         fetch(volume, root, &entry.what)?;
         let saved = self.saved(&names, |inode| inode.content == Some(root)).map_err(failed)?;
@@ -317,7 +370,27 @@ impl Operation for RestoreTrashPath {
         let (destination, path) = split_path(self.to.as_ref().unwrap_or(&self.path))?;
         let _hold = volume.store.hold();
         volume.vfs.finish_restore_point().map_err(failed)?;
-        let files = files_below(volume, &top)?;
+        let mut files = files_below(volume, &top)?;
+        // The trash knows one path of each content, and no entry that lacks content of its own.
+        let deleted = deleted_along(volume, &top, MAX_FILES).map_err(failed)?;
+        let points = PathRestore::points_with(volume, &top).map_err(failed)?;
+        let saved = points.first().map(|newest| deleted_since(volume, newest, &top, MAX_FILES));
+        let saved = saved.transpose().map_err(failed)?.unwrap_or_default();
+        check_count(deleted.len().max(saved.len()))?;
+        for (names, old) in saved.iter().map(|(names, old)| (names, old)).chain(&deleted) {
+            let Some(below) = names.strip_prefix(top.as_slice()) else { continue };
+            let known = files.get(below);
+            let is_better = match old.content.filter(|_| old.size > 0) {
+                Some(root) => {
+                    known.is_none_or(|known| changed(known) < changed(old))
+                        && stored(volume, &root)?.is_some()
+                }
+                None => known.is_none() && (old.kind != FileKind::File || old.size == 0),
+            };
+            if is_better {
+                files.insert(below.to_vec(), old.clone());
+            }
+        }
         if files.is_empty() {
             let text = format!(
                 "the trash has no file whose last known path is at or below {source}\nhint: `cairn \
@@ -328,7 +401,8 @@ impl Operation for RestoreTrashPath {
         let mut restore = PathRestore {
             volume,
             editor: NameEditor::new(mountpoint.map(Into::into)),
-            points: PathRestore::points_with(volume, &top).map_err(failed)?,
+            points,
+            deleted: &deleted,
             source: top,
             destination,
             staging: StagingName::new(Ino::ROOT),
@@ -337,14 +411,13 @@ impl Operation for RestoreTrashPath {
         };
         let interruption = Interruption::of_client(volume, client);
         let total = Some(files.len() as u64);
-        for (below, (root, old)) in files {
+        for (done, (below, old)) in (0..).zip(files) {
             interruption.stop("the restore")?;
-            let done = restore.report.files;
             progress(ProgressReport { what: "files restored".into(), done, total });
-            restore.restore_file(&below, root, &old)?;
+            restore.restore(&below, &old)?;
         }
         let report = restore.finish()?;
-        if report.files == 0 {
+        if report.files == 0 && report.directories == 0 {
             return Err(usage(format!(
                 "nothing was restored, because {} exists and is not replaced\nhint: add a new path \
                  as the destination",

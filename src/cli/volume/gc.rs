@@ -202,13 +202,17 @@ fn restore_path(
     let mut lines = vec![format!("Restored {files} ({}) to /{path}.", ByteSize(done.bytes))];
     if done.directories > 0 {
         let directories = counted(done.directories, "directory", "directories");
-        lines.push(format!("Created {directories} with mode 700; the trash keeps only files."));
+        lines.push(format!("Created {directories}."));
     }
     if done.existing > 0 {
         let files = counted(done.existing, "file exists and was", "files exist and were");
         lines.push(format!("{files} not replaced."));
     }
     output.lines(&done, &lines);
+    if done.directories > 0 {
+        output.note("the trash may lack the latest changes, and has files that were deleted earlier, such as \
+             lock files; `cairn versions PATH` lists the states of one moment");
+    }
     Ok(())
 }
 
@@ -226,7 +230,9 @@ pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<(), Failure> {
                     output.note(&format!("there may be more results: use --after {next}"));
                 }
                 None if !lines.is_empty() => {}
-                None if is_first => output.note("the trash is empty"),
+                None if is_first => output.note(
+                    "the trash is empty; `cairn restore PATH` brings back what a restore point has",
+                ),
                 None => output.note("there are no more deleted files"),
             }
         }

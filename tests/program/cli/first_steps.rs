@@ -78,3 +78,48 @@ fn status_counts_each_file_once() {
     drop(mount);
     shows(" 4 of 6 files");
 }
+
+#[test]
+fn trash_undoes_rm_rf_before_the_first_restore_point() {
+    let Some(world) = World::mountable("first_steps::trash") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    volume.set(&["restore_points.interval_s=0"]);
+    let mount = volume.mount();
+    let sh =
+        |script: &str| world.run_ok("sh", &["-ec", &format!("cd {}; {script}", mount.text(""))]);
+    sh("mkdir -p code/src code/none; chmod 751 code/src; seq 900 | tee code/a > code/src/twin
+        seq 700 | tee kept > code/shared; ln -s a code/link; echo x > code/old");
+    let save = || [&["sync"][..], &["checkpoint", "--now"]].map(|words| volume.cairn(words).ok());
+    save();
+    sh("mv code/old code/renamed");
+    save();
+    let list = "find code -printf '%p %y %m %l\\n' -type f -exec cksum {} + | sort";
+    let before = sh(list);
+    // The checkpoint has this file without its data.
+    sh(": > code/late");
+    save();
+    sh("cat kept > code/late; rm -rf code");
+    volume.cairn(&["trash", "restore", "code"]).ok();
+    sh("test ! -e code/late || cmp kept code/late; rm -f code/late");
+    assert_eq!(sh(list), before);
+}
+
+#[test]
+fn trash_takes_what_it_lacks_from_the_newest_restore_point() {
+    let Some(world) = World::mountable("first_steps::trash_point") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    volume.set(&["restore_points.interval_s=1"]);
+    let mount = volume.mount();
+    world.run_ok(
+        "sh",
+        &["-ec", "mkdir -p code/none; cd code; seq 900 | tee a > b; : > c; ln -s a d"],
+    );
+    world.run_ok("cp", &["-a", "code", &mount.text("")]);
+    wait_until("a restore point has every entry", || {
+        let newest = "diff -r --no-dereference code $(ls -dv mnt/.restore-points/* | tail -1)/code";
+        paste(&world, newest).code == 0
+    });
+    fs::remove_dir_all(mount.path("code")).unwrap();
+    volume.cairn(&["trash", "restore", "code"]).fails(0, &["cairn versions"]);
+    world.run_ok("diff", &["-r", "--no-dereference", "code", &mount.text("code")]);
+}
