@@ -11,6 +11,8 @@ cairn() { qemu-aarch64 -L /usr/aarch64-linux-gnu "$scratch/built" "$@"; }
 # start VOLUME [OPTIONS]
 start() {
     rm -f "$1/control.sock"
+    # Further threads need FUSE_DEV_IOC_CLONE, which qemu-user lacks.
+    cairn config set mount.threads=1 --volume "$1"
     cairn mount mnt --foreground --volume "$@" &
     wait_until test -S "$1/control.sock"
 }
