@@ -54,7 +54,7 @@ impl Marker {
         let damaged = |what: String| {
             let message = format!(
                 "{MARKER} in {place} is damaged ({what}): if the rest is sound, remove it and \
-                 run `cairn backend add`"
+                 run `cairn backend add URL`"
             );
             BackendError::new(ErrorKind::Invalid, message)
         };

@@ -59,7 +59,7 @@ impl VerificationTally {
         if self.bad.count > 0 {
             let text = format!(
                 "{} bad and cannot be repaired now: {}. Data that is readable elsewhere is kept; \
-                 run `cairn pin status PATH` to see what is missing, or `cairn backend add` to \
+                 run `cairn pin status PATH` to see what is missing, or `cairn backend add URL` to \
                  add a backend for new copies",
                 counted(self.bad.count, "copy is", "copies are"),
                 self.bad.text()

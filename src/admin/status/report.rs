@@ -66,6 +66,12 @@ fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     {
         safety.warnings.insert(0, format!("{} {}", hidden.problem(), hidden.remedy(&volume.dir)));
     }
+    if volume.follower.is_some() {
+        // Only the writer can heal or replace a backend.
+        for alarm in status.alarms.iter_mut().filter(|alarm| alarm.alarm == "backend_down") {
+            "reconnect the backend, then wait for the next probe".clone_into(&mut alarm.advice);
+        }
+    }
     let verdict = std::iter::once(&mut status.summary).chain(&mut status.next_step);
     let alarms = status.alarms.iter_mut().flat_map(|alarm| [&mut alarm.detail, &mut alarm.advice]);
     let warnings = status.safety.iter_mut().flat_map(|safety| {

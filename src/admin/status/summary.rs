@@ -8,17 +8,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::backends::Removable;
-use crate::metadata::Stats;
+use crate::metadata::{MetadataError, Stats};
 use crate::protocol::operations::status::report::VolumeState;
 use crate::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
 use crate::replication::machine::{DomainSet, Places};
 use crate::replication::{BackendState, BackendStatus, Policy, cause_and_hint};
-use crate::types::{ByteSize, Ino, Suggestion, counted, grouped};
+use crate::types::{BackendId, ByteSize, Ino, Suggestion, counted, grouped};
 use crate::volume::Volume;
 use crate::volume::backend::unplugged;
 use crate::volume::mountpoint::hidden::HiddenFiles;
 use crate::volume::safety::{Assessor, same_disk_backends};
 
+/// The queued files that are examined for the cause of a blocked queue.
+const QUEUE_SAMPLE: usize = 64;
 const FOLLOWING: &str =
     "This mount follows the writer, whose status covers the copies of the files.";
 
@@ -118,7 +120,7 @@ impl<'a> Diagnosis<'a> {
         command.on(&self.volume.dir)
     }
 
-    /// Returns the verdict for the most serious finding. Reads only counters.
+    /// Returns the verdict for the most serious finding. Reads only counters and a few queue rows.
     pub fn verdict(&self, safety: &Safety, cache_over_budget: Option<&str>) -> Verdict {
         // A follower neither makes copies nor knows which are being made.
         let is_writer = safety.following.is_none();
@@ -325,17 +327,40 @@ impl<'a> Diagnosis<'a> {
                     format!("Backend \"{id}\" is returning errors."),
                     self.recover(backend, "Repair"),
                 )),
-                BackendState::Full => Some(Finding::new(
-                    format!("Backend \"{id}\" is full."),
-                    format!(
-                        "Free space with {}, or add a backend with {}.",
-                        self.command("gc --run"),
-                        self.command("backend add URL")
-                    ),
-                )),
+                BackendState::Full => {
+                    Some(Finding::new(format!("Backend \"{id}\" is full."), self.make_space(id)))
+                }
                 BackendState::Up | BackendState::ReadOnly | BackendState::Down => None,
             }
         })
+    }
+
+    fn make_space(&self, id: &BackendId) -> String {
+        let replace =
+            Suggestion::cairn("backend replace").arg(id).words("URL").on(&self.volume.dir);
+        format!(
+            "Free space with {}, or move to a larger backend with {replace}.",
+            self.command("gc --run")
+        )
+    }
+
+    /// Finds a backend that is not full, but has less free space than a queued file needs.
+    fn too_little_space(&self) -> Result<Option<Finding>, MetadataError> {
+        let namespace = &self.volume.namespace;
+        for (root, _) in namespace.queue_page(None, QUEUE_SAMPLE)? {
+            let Some(record) = namespace.content(&root)? else { continue };
+            for backend in self.places.all.iter().filter(|one| !one.id.is_local() && one.takes(0)) {
+                let id = &backend.id;
+                if !backend.takes(record.stored_bytes())
+                    && record.good_copies().all(|copy| copy.backend != *id)
+                {
+                    let size = ByteSize(record.stored_bytes());
+                    let problem = format!("Backend \"{id}\" has no space for a file of {size}.");
+                    return Ok(Some(Finding::new(problem, self.make_space(id))));
+                }
+            }
+        }
+        Ok(None)
     }
 
     fn pause(&self) -> Option<Finding> {
@@ -408,6 +433,10 @@ impl<'a> Diagnosis<'a> {
     fn failures(&self) -> Option<Finding> {
         let files = counted(self.stats.failed, "file", "files");
         (self.stats.failed > 0).then(|| {
+            // `queue ls` reports a queue that cannot be read.
+            if let Ok(Some(finding)) = self.too_little_space() {
+                return finding;
+            }
             Finding::new(
                 format!("The replication of {files} is failing or blocked."),
                 format!(
@@ -463,6 +492,12 @@ impl<'a> Diagnosis<'a> {
             "" => String::new(),
             error => format!(" ({})", cause_and_hint(error)),
         };
+        if self.volume.follower.is_some() {
+            let list = self.command("backend ls");
+            return format!(
+                "{action} \"{id}\"{cause}; {list} shows when this follower has noticed."
+            );
+        }
         if backend.state == BackendState::Down {
             let heal = self.command("heal");
             return format!(

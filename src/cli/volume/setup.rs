@@ -151,7 +151,7 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
         output.note(&format!(
             "The policy requires at least {min} copies, and a cache does not count as one. With \
              {backends} backends no file can reach that minimum, so nothing is evicted from the \
-             cache. Add backends (`cairn backend add`), or set a lower min (`cairn policy set`)."
+             cache. Add backends (`cairn backend add URL`), or set a lower min (`cairn policy set`)."
         ));
     }
     Ok(())

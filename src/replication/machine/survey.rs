@@ -82,7 +82,7 @@ impl Ailing {
             }
             Plan::Stuck(reason) => reason,
             Plan::Satisfied if short => {
-                "every eligible location has a copy: add a backend (`cairn backend add`), or set a lower target"
+                "every eligible location has a copy: add a backend (`cairn backend add URL`), or set a lower target"
             }
             Plan::Satisfied => return,
         };

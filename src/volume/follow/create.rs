@@ -84,7 +84,7 @@ pub(crate) fn set_credentials<'u>(
                 return Err(usage(format!(
                     "{} is not a backend of the volume in {}\n\
                      hint: for a new address of one of its backends ({}), put id=ID in the URL; add \
-                     a backend with `cairn backend add`",
+                     a backend with `cairn backend add URL`",
                     given.url,
                     dir.display(),
                     ids.join(", ")

@@ -137,7 +137,7 @@ fn azure_errors_are_reported_without_secrets() {
     let Some(cloud) = Cloud::start(&world, CloudKind::Azure, "azure_gcs::refused") else { return };
     let says = |url: &str, hint: &str| assert_refused(&world, url, hint);
     let url = cloud.url("x", "");
-    says(&url, "create a new backend there with `cairn backend add`");
+    says(&url, "create a new backend there with `cairn backend add URL`");
     says(&url.replace("//bucket/", "//other/"), "no such container");
     says(url.split("&auth=").next().unwrap(), "AZURE_STORAGE_ACCOUNT_KEY");
     drop(opened(&url, true));
@@ -157,7 +157,7 @@ fn gcs_errors_are_reported_without_secrets() {
     let Some(cloud) = Cloud::start(&world, CloudKind::Google, "azure_gcs::refused") else { return };
     let says = |url: &str, hint: &str| assert_refused(&world, url, hint);
     let url = cloud.url("x", "");
-    says(&url, "create a new backend there with `cairn backend add`");
+    says(&url, "create a new backend there with `cairn backend add URL`");
     says(&url.replace("&anonymous=1", ""), "anonymous=1");
     fs::write(world.path("cloud-key"), "{}").unwrap();
     let keyed = format!("&auth=file:{}", world.path("cloud-key").display());

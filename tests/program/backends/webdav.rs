@@ -162,7 +162,7 @@ fn volume_survives_webdav_outage_and_recovers_from_it() {
         let run = world.cairn(&["backend", "test", url]).fails(1, &[hint]);
         assert!(!format!("{run:?}").contains(DAV_SECRET), "{run:?}");
     };
-    says(&url, "create a new backend there with `cairn backend add`");
+    says(&url, "create a new backend there with `cairn backend add URL`");
     says(url.split("&auth=").next().unwrap(), "check the auth= credentials");
     let volume = Volume { world: &world, dir: world.path("volume") };
     let text = volume.text();

@@ -5,8 +5,10 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use crate::resources::full_disk::Disk;
 use crate::support::{
-    Mount, Mounted, PATIENCE, Run, Volume, World, run, skip, wait_until, write_files,
+    IDENTITY, Mount, Mounted, PATIENCE, Random, Run, Volume, World, run, skip, wait_until,
+    write_files,
 };
 
 const VOLUME: &str = "Ann's $volume (1)";
@@ -321,4 +323,83 @@ fn hints_of_errors_and_notes() {
     drop(open);
     paste(&world, &command_in(&busy, "umount")).ok();
     mount.forget();
+}
+
+#[test]
+fn full_backend() {
+    let Some(world) = World::mountable("advice::full") else { return };
+    let Some(disk) = Disk::new("advice::full", &world, "b", 96) else { return };
+    fs::remove_dir(disk.at.join("lost+found")).unwrap();
+    let site = Site::new(&world, &["b"], "min=2,target=2");
+    fs::write(disk.at.join("ballast"), vec![7; disk.free() as usize - (8 << 20)]).unwrap();
+    let mount = site.mount_with_file();
+    fs::write(mount.path("large"), Random::new(1).bytes(24 << 20)).unwrap();
+    paste(&world, &site.next_step("gc --run")).ok();
+    site.cured_by(&site.with_url(&site.next_step("backend replace b"), "c"));
+}
+
+#[test]
+fn cost_above_the_ceiling() {
+    let Some(world) = World::mountable("advice::cost") else { return };
+    let site = Site::new(&world, &["b"], "min=2,target=2");
+    site.volume.cairn(&["backend", "set", "b", "price_gb_month=1000"]).ok();
+    site.volume.set(&["capacity.cost_ceiling=0.01"]);
+    let mount = site.mount_with_file();
+    fs::write(mount.path("large"), Random::new(1).bytes(1 << 20)).unwrap();
+    site.cured_by(&site.alarm("cost_ceiling").replacen("AMOUNT", "500", 1));
+}
+
+#[test]
+fn missing_key() {
+    let Some(world) = World::mountable("advice::key") else { return };
+    let volume = world.encrypted_volume(&[world.backend_url("b")], "min=2,target=2");
+    let site = Site { world: &world, volume };
+    site.mount_with_file().umount().ok();
+    fs::remove_dir_all(site.volume.dir.join("keys")).unwrap();
+    let _mount = site.volume.mount_apart(&[]);
+    site.cured_by(&format!("{} --identity {IDENTITY}", site.next_step("key unlock")));
+}
+
+#[test]
+fn failed_recovery_check() {
+    let Some(world) = World::mountable("advice::recovery_check") else { return };
+    let site = Site::new(&world, &["b"], "min=2,target=2");
+    let _mount = site.mount_with_file();
+    site.wait_until_ok();
+    let newer_format = r#"cp b/packs/head intact; line='{"format":99}'
+        { echo "$line"; printf %s "$line" | sha256sum | cut -c-64; } > b/packs/head"#;
+    world.run_ok("sh", &["-ec", newer_format]);
+    site.volume.cairn(&["heal"]);
+    let heal = site.suggested(&["status"], "Fix the cause", "heal");
+    fs::copy(world.path("intact"), world.path("b/packs/head")).unwrap();
+    site.cured_by(&heal);
+}
+
+#[test]
+fn unreadable_files() {
+    let Some(world) = World::mountable("advice::unreadable") else { return };
+    let site = Site::new(&world, &["b", "c"], "min=2,target=2,exclude=c");
+    site.mount_with_file().umount().ok();
+    fs::rename(world.path("b"), world.path("unplugged")).unwrap();
+    let site = Site { world: &world, volume: world.recover("c", "new volume").0 };
+    let (mount, _) = site.volume.mount_apart(&[]);
+    let heal = site.suggested(&["status"], "Reconnect", "heal");
+    assert!(site.volume.conditions().contains(&"unreadable_files".to_owned()));
+    fs::rename(world.path("unplugged"), world.path("b")).unwrap();
+    site.cured_by(&heal);
+    mount.assert_files(&[0]);
+}
+
+#[test]
+fn follower_that_is_behind() {
+    let Some(world) = World::mountable("advice::follower") else { return };
+    let site = Site::new(&world, &["b"], "min=2,target=2");
+    site.mount_with_file().umount().ok();
+    let site = Site { world: &world, volume: world.folder("the follower") };
+    let _mount = site.volume.mount_apart(&["--follow", &world.backend_url("b"), "--poll", "100ms"]);
+    fs::rename(world.path("b"), world.path("unplugged")).unwrap();
+    wait_until("it is behind", || site.volume.conditions().contains(&"behind".to_owned()));
+    let advice = site.next_step("cairn");
+    fs::rename(world.path("unplugged"), world.path("b")).unwrap();
+    site.cured_by(&advice);
 }

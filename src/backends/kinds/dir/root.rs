@@ -112,7 +112,7 @@ impl Root {
             None => {
                 let message = format!(
                     "{} has no {MARKER}: mount its disk if it is not mounted, or create a new \
-                     backend there with `cairn backend add`",
+                     backend there with `cairn backend add URL`",
                     path.display()
                 );
                 return Err(BackendError::new(ErrorKind::Unavailable, message));

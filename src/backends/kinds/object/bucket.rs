@@ -33,7 +33,7 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, 
         };
         let message = format!(
             "{location} has no {MARKER}: check the {}, or create a new backend there with `cairn \
-             backend add`{locked}",
+             backend add URL`{locked}",
             store.about.container
         );
         return Err(BackendError::new(ErrorKind::Unavailable, message));

@@ -85,7 +85,7 @@ pub(super) async fn open_or_create(
         None => {
             let message = format!(
                 "{at} has no {MARKER}: mount its disk on the server if it is not mounted, or \
-                 create a new backend there with `cairn backend add`"
+                 create a new backend there with `cairn backend add URL`"
             );
             return Err(BackendError::new(ErrorKind::Unavailable, message));
         }
