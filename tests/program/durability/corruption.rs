@@ -474,3 +474,23 @@ fn damage_in_the_mount_that_wrote_a_file_is_not_served() {
     drop(file);
     mount.umount().ok();
 }
+
+/// Leaves are hashed in batches, and the last batch is not full.
+#[test]
+fn verification_finds_damage_in_any_leaf() {
+    let Some(world) = World::mountable("corruption::any_leaf") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2,max=2");
+    let mount = volume.mount();
+    let data = crate::support::Random::new(1).bytes(39 << 19);
+    fs::write(mount.path("large"), &data).unwrap();
+    volume.cairn(&["sync"]).ok();
+    for index in [0, 7, 17, 19] {
+        let leaf = data.chunks(1 << 20).nth(index).unwrap();
+        let is_leaf = |path: &PathBuf| fs::read(path).is_ok_and(|bytes| bytes == leaf);
+        volume.cairn(&["heal", "--wait"]).ok();
+        let block = files(&world.path("b/blocks")).into_iter().find(is_leaf).unwrap();
+        flip_at(&block, 100);
+        world.cairn(&["pin", "verify", &mount.text("large"), "--wait"]);
+        wait_until("the leaf is repaired", || is_leaf(&block));
+    }
+}
