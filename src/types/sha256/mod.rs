@@ -119,10 +119,11 @@ pub(crate) fn digests(messages: &[&[u8]]) -> Vec<[u8; 32]> {
 
 /// Returns the digest of `len` zero bytes. Up to the size of a block, it costs at most one step.
 pub(crate) fn of_zeros(len: usize) -> [u8; 32] {
+    const MAX_STEPS: usize = 1024;
     static STEP: [u8; 2048] = [0; 2048];
     /// The state after each number of steps.
     static STATES: Mutex<Vec<Context>> = Mutex::new(Vec::new());
-    let steps = len.min(super::Block::MAX_LEN) / STEP.len();
+    let steps = (len / STEP.len()).min(MAX_STEPS);
     let mut states = STATES.lock();
     while states.len() <= steps {
         let mut next = states.last().cloned();
