@@ -54,7 +54,7 @@ pub(crate) fn gc(
     }
     let _reclaiming = run.then(|| volume.namespace.engine().reclaiming());
     // A point that is being created suspends the collection.
-    volume.vfs.finish_restore_point().map_err(failed)?;
+    volume.vfs.restore_points.finish().map_err(failed)?;
     let keeper = RestorePointKeeper::new(volume);
     let removed_restore_points = if request.no_grace { keeper.remove_all()? } else { 0 };
     if run {

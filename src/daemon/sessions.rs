@@ -34,7 +34,7 @@ pub(super) fn start_workers(
     Hooks::start(volume).map_err(no_thread)?;
     // Read-only mounts need eviction too, because reads fill the cache.
     eviction::EvictionWorker::new(volume).start().map_err(no_thread)?;
-    if !volume.vfs.is_read_only() && !volume.vfs.is_frozen() {
+    if !volume.vfs.is_read_only() && !volume.vfs.base.access.is_frozen() {
         Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
         MigrationWorker::new(volume).start().map_err(no_thread)?;
         backend_gc::start(volume).map_err(no_thread)?;

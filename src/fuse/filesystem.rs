@@ -62,7 +62,7 @@ impl CairnFs {
         let bits = (mode, umask, rdev);
         let made = || self.vfs().make_masked(Ino(parent.0), &wanted, kind, bits, owner, target);
         let Created { ino, inode, .. } = timed("create", made)?;
-        self.vfs().add_reference(ino);
+        self.vfs().orphans.add_reference(ino);
         Ok((ino, inode))
     }
 
@@ -102,7 +102,7 @@ impl CairnFs {
     /// Finds an inode by its number, for `open_by_handle_at` and NFS servers
     /// (Documentation/filesystems/nfs/exporting.rst).
     fn lookup_number(&self, ino: Ino) -> Result<(Ino, InodeRecord), VfsError> {
-        Ok((ino, self.vfs().reference(ino)?.ok_or(rustix::io::Errno::NOENT)?))
+        Ok((ino, self.vfs().orphans.reference(ino)?.ok_or(rustix::io::Errno::NOENT)?))
     }
 }
 
@@ -114,17 +114,17 @@ impl Filesystem for CairnFs {
     }
 
     fn destroy(&self) {
-        self.vfs().forget_all();
+        self.vfs().orphans.forget_all();
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, references: u64) {
         let _guard = self.busy_poll.enter(0);
-        self.vfs().forget(Ino(ino.0), references);
+        self.vfs().orphans.forget(Ino(ino.0), references);
     }
 
     fn batch_forget(&self, _: &Request, inodes: &[Forget]) {
         let _guard = self.busy_poll.enter(0);
-        inodes.iter().for_each(|one| self.vfs().forget(Ino(one.ino().0), one.nlookup()));
+        inodes.iter().for_each(|one| self.vfs().orphans.forget(Ino(one.ino().0), one.nlookup()));
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEntry) {
@@ -133,8 +133,9 @@ impl Filesystem for CairnFs {
         let found = match wanted.as_bytes() {
             b"." => timed("lookup", || self.lookup_number(ino)),
             b".." => timed("lookup", || self.lookup_number(self.vfs().by_number(ino)?.1.parent)),
-            _ => name(wanted)
-                .and_then(|wanted| timed("lookup", || self.vfs().lookup_referenced(ino, &wanted))),
+            _ => name(wanted).and_then(|wanted| {
+                timed("lookup", || self.vfs().orphans.lookup_referenced(ino, &wanted))
+            }),
         };
         if found.as_ref().is_err_and(|error| *error == Errno::ENOENT)
             && is_cacheable(ino, wanted.as_bytes())
@@ -334,7 +335,7 @@ impl Filesystem for CairnFs {
         let times = self.active.cache_times(true);
         let work = move |vfs: &Vfs| {
             let row = vfs.link(ino, parent, &wanted)?;
-            vfs.add_reference(ino);
+            vfs.orphans.add_reference(ino);
             Ok((times.only_if(vfs.may_keep(ino, seen)), row))
         };
         self.serve("link", request, work, move |linked| match linked {
@@ -345,8 +346,8 @@ impl Filesystem for CairnFs {
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let _guard = self.busy_poll.enter(request.pid());
-        if self.vfs().opens_by_rebuilding(Ino(ino.0)) {
-            let steps = self.vfs().open_rebuilt_steps(Ino(ino.0), open_options(flags));
+        if self.vfs().deltas.opens_by_rebuilding(Ino(ino.0)) {
+            let steps = self.vfs().files.open_rebuilt_steps(Ino(ino.0), open_options(flags));
             return self
                 .requests
                 .run(Job::new("open", request, steps, |id| send_opened(reply, id)));
@@ -379,7 +380,7 @@ impl Filesystem for CairnFs {
         let opened = made.and_then(|(ino, row)| {
             // This open is not a request of its own, so it is counted only if it fails.
             let opened = self.vfs().open_file(ino, create_options(flags)).or_else(|error| {
-                self.vfs().forget(ino, 1);
+                self.vfs().orphans.forget(ino, 1);
                 timed("open", || Err(error))
             });
             opened.map(|id| (ino, row, id))
@@ -401,8 +402,9 @@ impl Filesystem for CairnFs {
         let _guard = self.busy_poll.enter(request.pid());
         let (owner, options) = ((owner.uid, owner.gid), create_options(flags));
         let linkable = flags & libc::O_EXCL == 0;
-        let open =
-            || self.vfs().open_unnamed(Ino(parent.0), (mode, umask), owner, options, linkable);
+        let open = || {
+            self.vfs().files.open_unnamed(Ino(parent.0), (mode, umask), owner, options, linkable)
+        };
         send_created(reply, &self.active, timed("create", open));
     }
 
@@ -581,7 +583,7 @@ impl Filesystem for CairnFs {
             let row = if is_dot {
                 self.vfs().attributes(entry.ino).map(Some)
             } else {
-                self.vfs().reference(entry.ino)
+                self.vfs().orphans.reference(entry.ino)
             };
             // Skip an entry that was removed after the page was read; the next lookup reports it.
             let Ok(Some(row)) = row else { return false };
@@ -594,7 +596,7 @@ impl Filesystem for CairnFs {
                 reply.add(INodeNo(entry.ino.0), entry.cookie, wanted, ttl, &attr, GENERATION);
             match (is_dot, full) {
                 (true, _) => {}
-                (false, true) => self.vfs().forget(entry.ino, 1),
+                (false, true) => self.vfs().orphans.forget(entry.ino, 1),
                 (false, false) => referenced.push(entry.ino),
             }
             full
@@ -602,7 +604,7 @@ impl Filesystem for CairnFs {
         match timed("readdirplus", || self.vfs().list_until(Ino(ino.0), offset, add)) {
             Ok(()) => reply.ok(),
             Err(error) => {
-                referenced.into_iter().for_each(|ino| self.vfs().forget(ino, 1));
+                referenced.into_iter().for_each(|ino| self.vfs().orphans.forget(ino, 1));
                 reply.error(error);
             }
         }
@@ -678,7 +680,7 @@ impl Filesystem for CairnFs {
         let groups = move || gid.into_iter().chain(supplementary_groups(pid)).collect();
         // Only an idmapped mount, which is not negotiated, hides the uid.
         let uid = request.uid().unwrap_or(u32::MAX);
-        let steps = self.vfs().get_xattr_steps_as(ino, key, (uid, groups));
+        let steps = self.vfs().xattrs.get_xattr_steps_as(ino, key, (uid, groups));
         let send = move |value| send_xattr(reply, size, value);
         self.requests.begin(Job::new("getxattr", request, steps, send));
     }

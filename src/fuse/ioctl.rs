@@ -45,7 +45,7 @@ impl Ioctl {
 
     /// Returns the output of the call.
     pub fn run(&self, vfs: &Vfs, ino: Ino, uid: Option<u32>) -> Result<Vec<u8>, VfsError> {
-        let current = vfs.flags(ino)?;
+        let current = vfs.base.inodes.flags(ino)?;
         match *self {
             Self::GetFlags { shift, bytes } => {
                 let mut output = (current.bits() >> shift).to_ne_bytes().to_vec();
@@ -55,7 +55,7 @@ impl Ioctl {
             Self::SetFlags(flags) if flags == current => Ok(Vec::new()),
             // Before Linux 5.13, the kernel checks nothing.
             Self::SetFlags(_) if uid != Some(0) => Err(Errno::PERM.into()),
-            Self::SetFlags(flags) => vfs.set_flags(ino, flags).map(|()| Vec::new()),
+            Self::SetFlags(flags) => vfs.attributes.set_flags(ino, flags).map(|()| Vec::new()),
         }
     }
 }

@@ -112,7 +112,7 @@ pub(super) fn open_flags(active: &ActiveVfs, id: HandleId) -> FopenFlags {
     let vfs = active.get();
     flags.set(FopenFlags::FOPEN_NOFLUSH, !vfs.close_waits(id));
     // This makes the kernel refuse a shared mapping, through which a program could overwrite.
-    flags.set(FopenFlags::FOPEN_DIRECT_IO, vfs.may_only_append(id));
+    flags.set(FopenFlags::FOPEN_DIRECT_IO, vfs.files.may_only_append(id));
     flags
 }
 

@@ -184,7 +184,11 @@ pub fn mount(
     mountpoint: &Path,
     options: &MountOptions,
 ) -> Result<Session, MountError> {
-    mount_active(&ActiveVfs::new(Arc::clone(vfs), vfs.is_following()), mountpoint, options)
+    mount_active(
+        &ActiveVfs::new(Arc::clone(vfs), vfs.base.following.is_following()),
+        mountpoint,
+        options,
+    )
 }
 
 /// Like [`mount`], for a filesystem that may be replaced while it is mounted.

@@ -7,6 +7,7 @@ pub mod acl;
 mod block;
 mod checksum;
 pub mod cid;
+pub(crate) mod forward;
 pub(crate) mod hash;
 mod ids;
 mod inode;

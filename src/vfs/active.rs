@@ -2,16 +2,13 @@
 //! the kernel keeps its inodes and open files.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::{RwLock, RwLockReadGuard};
 use quick_cache::sync::Cache;
 
-use super::error::VfsError;
 use super::filesystem::Vfs;
-use super::handle::{Handle, HandleId, OpenOptions};
-use crate::metadata::{InodeRecord, MetadataError};
+use super::handle::HandleId;
 use crate::types::{Ino, Timestamp};
 
 /// The only writer notifies the kernel of the changes that bypass it.
@@ -20,8 +17,6 @@ const EXCLUSIVE_TTL: Duration = Duration::from_hours(1);
 pub(crate) const SHARED_TTL: Duration = Duration::from_secs(1);
 /// Number of files whose pages the kernel may keep from one open to the next.
 const CACHED_FILES: usize = 65_536;
-/// Skipped at a replacement, because a late caller may still open files in the old filesystem.
-const HANDLE_GAP: u64 = 1 << 32;
 
 /// How long the kernel may cache a reply.
 #[derive(Debug, Clone, Copy, Default)]
@@ -71,15 +66,17 @@ impl ActiveVfs {
     }
 
     pub fn may_cache_names(&self) -> bool {
-        !self.is_shared() || self.get().refuse_fenced().is_ok()
+        !self.is_shared() || self.get().base.access.refuse_fenced().is_ok()
     }
 
     /// Returns whether the pages that the kernel has of a file are valid for this new handle.
     pub fn keeps_pages(&self, id: HandleId) -> bool {
         let Some(opened) = &self.opened else { return true };
         let vfs = self.get();
-        let Ok(ino) = vfs.handle(id).map(|handle| handle.node.ino) else { return false };
-        let Ok(record) = vfs.attributes(ino) else { return false };
+        let Ok(ino) = vfs.shared.handles.get(id).map(|handle| handle.node.ino) else {
+            return false;
+        };
+        let Ok(record) = vfs.attributes.get(ino) else { return false };
         let before = opened.get(&ino);
         opened.insert(ino, (record.version, record.ctime));
         before == Some((record.version, record.ctime))
@@ -89,47 +86,6 @@ impl ActiveVfs {
     pub fn replace(&self, new: Arc<Vfs>) {
         let mut current = self.current.write();
         new.take_over_from(&current);
-        std::mem::replace(&mut *current, new).wake_readers();
-    }
-}
-
-impl Vfs {
-    fn take_over_from(&self, old: &Self) {
-        self.references.take_from(&old.references);
-        if let Some(kernel) = old.kernel_cache() {
-            self.set_kernel_cache(kernel);
-        }
-        let next = old.next_handle.load(Ordering::Relaxed) + HANDLE_GAP;
-        self.next_handle.fetch_max(next, Ordering::Relaxed);
-        let handles: Vec<_> =
-            old.handles.read().iter().map(|(id, one)| (*id, Arc::clone(one))).collect();
-        for (id, handle) in handles {
-            match self.reopen(old, &handle) {
-                Ok(handle) => drop(self.handles.write().insert(id, Arc::new(handle))),
-                Err(error) => {
-                    tracing::warn!(ino = %handle.node.ino, %error, "an open file has become invalid");
-                }
-            }
-        }
-    }
-
-    /// Opens the file of another filesystem's handle for reading. Another machine may write the file
-    /// before this one leads again, so a writer must reopen it.
-    fn reopen(&self, old: &Self, handle: &Handle) -> Result<Handle, VfsError> {
-        let ino = handle.node.ino;
-        let load = || match self.namespace.inode(ino) {
-            // The data of a deleted file survives only if it is in blocks.
-            Err(MetadataError::NotFound)
-                if !handle.node.state.read().dirty && old.patched(ino).is_none() =>
-            {
-                Ok(InodeRecord { nlink: 0, ..handle.node.row() })
-            }
-            record => Ok(record?),
-        };
-        let node = self.nodes.get_or_load(ino, load)?;
-        node.opens.fetch_add(1, Ordering::AcqRel);
-        let mut reopened = Handle::new(node, OpenOptions { write: false, ..handle.options });
-        reopened.is_revoked = handle.options.write || handle.is_revoked;
-        Ok(reopened)
+        std::mem::replace(&mut *current, new).base.locks.wake_readers();
     }
 }

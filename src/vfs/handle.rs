@@ -1,13 +1,17 @@
 //! Open file handles, and the state that each keeps between requests.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::RwLock;
 
 use super::cache::pending_reads::ReadThrottle;
 use super::error::VfsError;
 use super::node::Node;
 use super::read::readahead::Readahead;
 use crate::store::RetainedBlocks;
+use crate::types::Ino;
 
 /// Identifies an open file handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -98,5 +102,54 @@ impl Handle {
     /// Marks all failures so far as reported to this handle.
     pub fn mark_reported(&self) {
         self.node.failures.lock().mark_reported(&self.failures_seen);
+    }
+}
+
+/// Skipped at a replacement, because a late caller may still open files in the old filesystem.
+const HANDLE_GAP: u64 = 1 << 32;
+
+/// The open handles. A number is never used twice.
+#[derive(Default)]
+pub(crate) struct HandleTable {
+    open: RwLock<HashMap<HandleId, Arc<Handle>>>,
+    last_id: AtomicU64,
+}
+
+impl HandleTable {
+    pub fn get(&self, id: HandleId) -> Result<Arc<Handle>, VfsError> {
+        self.open.read().get(&id).cloned().ok_or_else(|| rustix::io::Errno::BADF.into())
+    }
+
+    pub fn insert(&self, handle: Arc<Handle>) -> HandleId {
+        let id = HandleId(self.last_id.fetch_add(1, Ordering::Relaxed) + 1);
+        self.open.write().insert(id, handle);
+        id
+    }
+
+    pub fn remove(&self, id: HandleId) -> Option<Arc<Handle>> {
+        self.open.write().remove(&id)
+    }
+
+    pub fn count(&self) -> u64 {
+        self.open.read().len() as u64
+    }
+
+    pub fn has_inode(&self, matches: impl Fn(&Ino) -> bool) -> bool {
+        self.open.read().values().any(|handle| matches(&handle.node.ino))
+    }
+
+    /// Reopens the handles of `old` under the same numbers.
+    pub fn take_over(&self, old: &Self, reopen: impl Fn(&Handle) -> Result<Handle, VfsError>) {
+        let last_id = old.last_id.load(Ordering::Relaxed) + HANDLE_GAP;
+        self.last_id.fetch_max(last_id, Ordering::Relaxed);
+        let handles = old.open.read().clone();
+        for (id, handle) in handles {
+            match reopen(&handle) {
+                Ok(handle) => drop(self.open.write().insert(id, Arc::new(handle))),
+                Err(error) => {
+                    tracing::warn!(ino = %handle.node.ino, %error, "an open file has become invalid");
+                }
+            }
+        }
     }
 }

@@ -10,22 +10,23 @@
 //!
 //! Lock order: a directory's stripe, then one inode's state. Only the committer holds the states of
 //! several inodes, and it locks them in inode order. A request holds neither a lock nor a thread
-//! while it waits for a backend; see `read::demand_fetch` and `ops::steps`.
+//! while it waits for a backend; see `read::demand_fetch` and `ops::sync`.
 
 mod active;
+mod base;
 mod block_index;
 mod cache;
 mod cut;
 mod error;
 mod filesystem;
-mod follow;
 mod handle;
 mod journal;
 mod node;
 mod ops;
 mod options;
-mod policy_walker;
 mod read;
+mod released;
+mod shared;
 mod write;
 
 pub(crate) use self::active::{ActiveVfs, CacheTimes, SHARED_TTL};
@@ -37,11 +38,12 @@ pub use self::filesystem::{FileInfo, Vfs};
 pub use self::handle::{HandleId, OpenOptions};
 pub use self::ops::attr::{SetAttr, StatFs};
 pub use self::ops::dir::DirEntry;
-pub use self::ops::graft::{GraftContent, HIDDEN, Making};
-pub(crate) use self::ops::rollback::Rollback;
+pub use self::ops::graft::{HIDDEN, Making};
 pub use self::options::{VfsOptions, VfsParts};
-pub use self::read::fetched_blocks::Brought;
+pub use self::read::fetched_blocks::FetchedBlocks as Brought;
 pub(crate) use self::write::commit_timer::CommitIntervals;
+pub use self::write::content_builder::GraftContent;
+pub(crate) use self::write::crash_recovery::Rollback;
 
 #[cfg(test)]
 mod tests;

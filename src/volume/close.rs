@@ -67,7 +67,7 @@ impl Volume {
 
     /// Stops the background threads and closes the files without committing.
     pub(crate) fn stop(self) {
-        self.vfs.stop_commit_timer();
+        self.vfs.write.interval.stop();
         self.vfs.journal().stop();
         self.shutdown.trigger();
         self.reads_shutdown.trigger();

@@ -261,12 +261,12 @@ impl Volume {
             },
         })
         .map_err(failed)?;
-        vfs.set_frozen(is_standby);
+        vfs.base.access.set_frozen(is_standby);
         let intervals =
             CommitIntervals { local: commit.interval(), replication: commit.replicate_open() };
-        vfs.start_commit_timer(intervals).map_err(failed)?;
+        vfs.write.interval.start(intervals).map_err(failed)?;
         if start.intent.writes() {
-            vfs.start_sealer(shutdown.clone()).map_err(failed)?;
+            vfs.write.sealer.start(shutdown.clone()).map_err(failed)?;
         }
         let event_log_worker = EventLogWorker {
             events: events.clone(),

@@ -229,7 +229,7 @@ impl Assessor {
         if unreadable > 0 {
             let detail = format!("{} no reachable copy.", files(unreadable));
             add(ConditionKind::UnreadableFiles, detail);
-        } else if let held @ 1.. = self.vfs.held_files().len() as u64 {
+        } else if let held @ 1.. = self.vfs.write.recovery.held_files().len() as u64 {
             let detail = "damaged data that only the journal of a backend can repair.";
             add(ConditionKind::UnreadableFiles, format!("{} {detail}", files(held)));
         }
@@ -260,7 +260,7 @@ impl Assessor {
             let detail = "The volume has no backend outside this disk.".to_owned();
             add(ConditionKind::LocalOnlyFiles, detail);
         }
-        let open = self.vfs.uncommitted();
+        let open = self.vfs.write.interval.uncommitted();
         let local_syncs = metadata.local_syncs || open.acknowledged || self.has_stranded_bytes();
         if local_syncs && has_remote && !is_empty {
             let detail = "Some synced changes are only on this disk so far.".to_owned();
@@ -283,7 +283,7 @@ impl Assessor {
                 format!("This mount may lack the writer's changes: {problem}."),
             );
         }
-        if self.vfs.is_frozen() {
+        if self.vfs.base.access.is_frozen() {
             let detail = "This node is not its cluster's leader, and does not follow one yet.";
             add(ConditionKind::Behind, detail.to_owned());
         }
@@ -405,7 +405,8 @@ impl Assessor {
                 false
             })
         };
-        self.registry.is_unplugged(id) && (self.vfs.uncommitted().files > 0 || !has_every_change())
+        self.registry.is_unplugged(id)
+            && (self.vfs.write.interval.uncommitted().files > 0 || !has_every_change())
     }
 
     fn is_every_backend_unplugged(&self, places: &Places) -> bool {
@@ -424,7 +425,8 @@ impl Assessor {
             _ if places.unplugged.is_empty() => false,
             ConditionKind::CheckpointNotReplicated => self.is_every_backend_unplugged(&places),
             ConditionKind::UnreadableFiles => {
-                self.vfs.held_files().is_empty() && self.namespace.coverage().files(is_lost) == 0
+                self.vfs.write.recovery.held_files().is_empty()
+                    && self.namespace.coverage().files(is_lost) == 0
             }
             _ => false,
         }
@@ -446,7 +448,7 @@ impl Assessor {
     }
 
     fn has_stranded_bytes(&self) -> bool {
-        self.vfs.has_stranded_bytes().unwrap_or_else(|error| {
+        self.vfs.write.recovery.has_stranded_bytes().unwrap_or_else(|error| {
             tracing::error!(%error, "cannot read the staged files");
             true
         })

@@ -238,7 +238,7 @@ impl Startup<'_> {
         let mut session = self.session(config, registry, &namespace)?;
         let mut backends = self.attach_backends(&namespace)?;
         if writes {
-            let reader = running.map(|(_, vfs)| vfs.as_ref() as &dyn TreeReader);
+            let reader = running.map(|(_, vfs)| vfs.base.following.as_ref() as &dyn TreeReader);
             // A backend that the last checkpoint adds may hold still newer changes.
             while !self.promote((&follower, reader), &mut session, &namespace, &backends)? {
                 backends = self.attach_backends(&namespace)?;

@@ -50,8 +50,8 @@ pub(super) fn client_output(pid: i32, fd: i32) -> Result<File, Error> {
 /// Takes a cut of an inode, and returns it with the inode's CID. The cut keeps all its blocks
 /// readable.
 fn cut_of<'v>(volume: &'v Volume, ino: Ino, label: &str) -> Result<(Cut<'v>, WideCid), Error> {
-    let cut = volume.vfs.cut(ino).map_err(|e| vfs_failure(e, label))?;
-    let root = volume.vfs.cid_at(&cut, ino).map_err(|e| vfs_failure(e, label))?;
+    let cut = volume.vfs.cuts.cut(ino).map_err(|e| vfs_failure(e, label))?;
+    let root = volume.vfs.cids.cid_at(&cut, ino).map_err(|e| vfs_failure(e, label))?;
     Ok((cut, root))
 }
 

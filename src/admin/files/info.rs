@@ -30,7 +30,7 @@ impl Operation for GetCid {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<PathCid, Error> {
         let (ino, label) = resolve(volume, &self.path)?;
         let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &label))?;
-        Ok(PathCid { cid: volume.vfs.public_cid(ino, &link).map_err(failed)?.to_string() })
+        Ok(PathCid { cid: volume.vfs.cids.public_cid(ino, &link).map_err(failed)?.to_string() })
     }
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info, Error> {
         path: label,
         inode: ino.0,
         kind: info.inode.kind.as_str().to_owned(),
-        cid: volume.vfs.public_cid(ino, &info.link).map_err(failed)?.to_string(),
+        cid: volume.vfs.cids.public_cid(ino, &info.link).map_err(failed)?.to_string(),
         size: info.inode.size,
         blocks: info.content.as_ref().map_or(u64::from(!directory), |content| content.blocks),
         dag_bytes: info.link.tsize,
@@ -88,7 +88,7 @@ fn sync_reporting(
     let done = AtomicU64::new(0);
     let total = AtomicU64::new(1);
     let work = || {
-        volume.vfs.sync_with(ino, patience, &mut |synced, found| {
+        volume.vfs.syncs.sync_with(ino, patience, &mut |synced, found| {
             // The last one is complete only with the metadata.
             done.store(synced.min(found - 1), Ordering::Relaxed);
             total.store(found, Ordering::Relaxed);

@@ -177,7 +177,7 @@ impl Search<'_> {
 
 impl Operation for ListDeleted {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<DeletedPaths, Error> {
-        volume.vfs.finish_restore_point().map_err(failed)?;
+        volume.vfs.restore_points.finish().map_err(failed)?;
         let current = TreeView::of(&volume.namespace).map_err(failed)?;
         let directories: BTreeSet<Option<Ino>> = if let Some(path) = &self.directory {
             // A directory that was deleted and created again has had several inodes.

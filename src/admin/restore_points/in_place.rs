@@ -81,7 +81,7 @@ impl InPlace<'_, '_> {
         let restored = self.walk(top, parent, path);
         // Links that were added later are missing from the cached attributes.
         for ino in self.restoration.links.values() {
-            self.volume.vfs.invalidate_attributes(*ino).map_err(failed)?;
+            self.volume.vfs.base.inodes.invalidate_attributes(*ino).map_err(failed)?;
         }
         restored
     }
@@ -132,7 +132,7 @@ impl InPlace<'_, '_> {
                             protected.add(path_of(names));
                         }
                     } else if !has_old_time || !is_same {
-                        let restored = volume.vfs.restore_attributes(new.ino, &old);
+                        let restored = volume.vfs.attributes.restore_attributes(new.ino, &old);
                         restored.map_err(|error| vfs_failure(error, &path_of(names)))?;
                     }
                     self.restore_flags(&old, &new)?;
@@ -148,7 +148,7 @@ impl InPlace<'_, '_> {
         if old.flags().is_empty() || !new.flags().is_empty() {
             return Ok(());
         }
-        self.volume.vfs.set_flags(new.ino, old.flags()).map_err(failed)
+        self.volume.vfs.attributes.set_flags(new.ino, old.flags()).map_err(failed)
     }
 
     /// Returns whether a flag forbids changing `entry`, or removing anything below it.
@@ -220,10 +220,10 @@ impl InPlace<'_, '_> {
                     }
                     // The mount renames no protected file.
                     let ino = volume.namespace.lookup(entry.parent, staged).map_err(failed)?.ino;
-                    volume.vfs.set_flags(ino, InodeFlags::default()).map_err(failed)?;
+                    volume.vfs.attributes.set_flags(ino, InodeFlags::default()).map_err(failed)?;
                     let replaced = self.editor.replace(volume, staged, &entry);
                     if !old.flags().is_empty() {
-                        volume.vfs.set_flags(ino, old.flags()).map_err(failed)?;
+                        volume.vfs.attributes.set_flags(ino, old.flags()).map_err(failed)?;
                     }
                     Ok(replaced?)
                 })?;

@@ -156,17 +156,17 @@ pub(crate) fn create_directory(
     };
     let making = volume.vfs.begin_making(parent, name);
     let ino = making.graft(parent, name, &node, &SetAttributes::default(), &[], None)?;
-    volume.vfs.restore_attributes(ino, old).map(|()| ino)
+    volume.vfs.attributes.restore_attributes(ino, old).map(|()| ino)
 }
 
 /// Returns the name of a restore point that has the current tree.
 fn point_of_now(volume: &Volume) -> Result<String, Error> {
-    if volume.vfs.unchanged_state().map_err(failed)?.is_some()
+    if volume.vfs.restore_points.unchanged_state().map_err(failed)?.is_some()
         && let Some(newest) = volume.namespace.restore_points().all.last()
     {
         return Ok(newest.name());
     }
-    let point = volume.vfs.create_restore_point(PointKind::BeforeBurst);
+    let point = volume.vfs.restore_points.create(PointKind::BeforeBurst);
     Ok(point.map_err(|error| vfs_failure(error, "restore"))?.name())
 }
 
@@ -201,7 +201,7 @@ impl Operation for RestorePath {
         }
         let interruption = Interruption::of_client(volume, client);
         let is_cancelled = || interruption.stop("the restore").is_err();
-        let rebuilt = volume.vfs.rebuild_for_restore(&view, top, &is_cancelled);
+        let rebuilt = volume.vfs.deltas.rebuild_for_restore(&view, top, &is_cancelled);
         rebuilt.map_err(|error| vfs_failure(error, &path_of(&names)))?;
         let mut report_files = |done: u64| {
             progress(ProgressReport { what: "files restored".into(), done, total: None });
@@ -212,8 +212,9 @@ impl Operation for RestorePath {
             let spool = Spool::new(&volume.dir).map_err(failed)?;
             let (counts, _) =
                 create_atomically(volume, mountpoint, to, spool, |making, destination| {
-                    let saved = volume.vfs.policy_in(&view, top).map_err(failed)?;
-                    let rule = volume.vfs.rule_to_keep(&saved, destination.0, &inode.policy);
+                    let saved = volume.vfs.base.policies.policy_in(&view, top).map_err(failed)?;
+                    let rule =
+                        volume.vfs.base.policies.rule_to_keep(&saved, destination.0, &inode.policy);
                     restoration.top_rule = rule.map_err(failed)?;
                     let mut on_page = |counts: &TreeCounts| {
                         report_files(counts.files)

@@ -277,7 +277,7 @@ impl Elector {
         volume: &Volume,
         successor: &Successor,
     ) -> Result<(), Failure> {
-        volume.vfs.set_frozen(true);
+        volume.vfs.base.access.set_frozen(true);
         progress.frozen = Some(Instant::now());
         self.node.term.lock().take();
         volume.registry.fence(format!("node \"{}\" takes over as the leader", successor.node));
@@ -326,7 +326,7 @@ impl Elector {
 
     pub(super) fn accepts_changes(&self) -> bool {
         self.node.leading_epoch().is_some()
-            && self.state.volume().is_ok_and(|volume| !volume.vfs.is_frozen())
+            && self.state.volume().is_ok_and(|volume| !volume.vfs.base.access.is_frozen())
     }
 
     pub(super) fn check_candidate(&self, force: bool) -> Result<(), Failure> {

@@ -1,15 +1,84 @@
 //! The interface through which the kernel's caches are invalidated.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::RwLock;
+
+use super::external_creates::{CreateScope, ExternalCreates};
+use crate::metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
 use crate::types::Ino;
 
 /// Invalidates the kernel's caches after changes that bypass it, such as imports.
 ///
 /// Directory entries are never invalidated: `fuse_reverse_inval_entry` waits for the directory's
 /// lock, which may be held by a process that is waiting for this daemon. New names are created
-/// through [`begin_making`](crate::vfs::Vfs::begin_making) instead.
+/// through [`begin_making`](crate::vfs::Grafts::begin_making) instead.
 pub trait KernelCache: Send + Sync {
     /// Invalidates the attributes of an inode whose data has not changed.
     fn invalidate_attributes(&self, ino: Ino);
     /// Invalidates the listing of a directory whose entries have changed.
     fn invalidate_listing(&self, directory: Ino);
+}
+
+/// Decides what the kernel may cache, and invalidates it.
+pub(crate) struct KernelCaches {
+    kernel: RwLock<Option<Arc<dyn KernelCache>>>,
+    external_creates: ExternalCreates,
+}
+
+impl KernelCaches {
+    pub fn new() -> Arc<Self> {
+        Arc::new(Self { kernel: RwLock::default(), external_creates: ExternalCreates::default() })
+    }
+
+    pub fn kernel_cache(&self) -> Option<Arc<dyn KernelCache>> {
+        self.kernel.read().clone()
+    }
+
+    pub fn set_kernel_cache(&self, cache: Arc<dyn KernelCache>) {
+        *self.kernel.write() = Some(cache);
+    }
+
+    /// Invalidates the attributes that the kernel has cached for `ino`.
+    pub fn invalidate_attributes(&self, ino: Ino) {
+        if let Some(kernel) = self.kernel.read().as_ref() {
+            kernel.invalidate_attributes(ino);
+        }
+    }
+
+    /// Invalidates the listing that the kernel has cached for `directory`.
+    pub fn invalidate_listing(&self, directory: Ino) {
+        if let Some(kernel) = self.kernel.read().as_ref() {
+            kernel.invalidate_listing(directory);
+        }
+    }
+
+    /// Returns how long the kernel may still deny that `name` exists.
+    pub fn begin_create(&self, scope: CreateScope, name: &[u8]) -> Duration {
+        self.external_creates.begin(scope, name)
+    }
+
+    pub fn end_create(&self, scope: CreateScope) {
+        self.external_creates.end(scope);
+    }
+
+    /// Returns the version to take before reading attributes that the kernel may cache.
+    pub fn version(&self) -> u64 {
+        self.external_creates.version()
+    }
+
+    /// Returns whether the kernel may cache attributes that were read after version `seen`.
+    pub fn may_cache(&self, ino: Ino, seen: u64) -> bool {
+        self.external_creates.may_cache(ino, seen)
+    }
+
+    /// Returns how long the kernel may cache a lookup that failed after version `seen`, if at all.
+    pub fn negative_lease(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
+        // These appear with the first snapshot or restore point.
+        if directory == Ino::ROOT && [SNAPSHOTS_FOLDER, RESTORE_POINTS_FOLDER].contains(&name) {
+            return None;
+        }
+        self.external_creates.negative_lease(directory, name, seen)
+    }
 }

@@ -10,24 +10,19 @@
 //! whatever an included change depends on is included too, as after a power cut.
 
 pub(super) mod bursts;
-mod capture;
-mod delta;
-mod restore_point;
-mod seal;
-pub(super) mod state;
+pub(super) mod capture;
+pub(super) mod delta;
+pub(super) mod restore_point;
+pub(super) mod seal;
+mod state;
 
 use std::collections::HashSet;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-pub(crate) use self::bursts::{BurstSign, MassChange};
-use self::capture::{Capture, CapturedFile};
 use crate::metadata::{ContentCommit, InodeRecord, MetadataError, TreeView};
 use crate::store::Hold;
 use crate::types::{Cid, Ino, Timestamp};
-use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::node::Node;
+
+pub(crate) use self::bursts::{BurstSign, MassChange};
 
 /// A directory tree, or one file, at one moment.
 pub(crate) struct Cut<'v> {
@@ -77,74 +72,4 @@ fn record_below(
     };
     let is_below = ino == top || record.nlink > 1 || view.is_at_or_below(record.parent, top)?;
     Ok(is_below.then_some(record))
-}
-
-impl Vfs {
-    /// Freezes the files that have not changed since the cut, and returns all that were dirty.
-    fn end_capture(&self, capture: Capture) -> Vec<(Ino, CapturedFile)> {
-        for node in self.nodes.all() {
-            // The lock also waits for a change that began before the cut.
-            self.cuts.captures.before_change(node.ino, &mut node.state.write());
-            self.nodes.retire(&node);
-        }
-        capture.into_files()
-    }
-
-    /// Takes a cut of `top` and everything below it. It has every change that ended before the call.
-    pub(crate) fn cut(&self, top: Ino) -> Result<Cut<'_>, VfsError> {
-        self.commit_closed_files();
-        self.cut_now(top)
-    }
-
-    /// Like [`Vfs::cut`], after the caller has called [`Vfs::commit_closed_files`].
-    pub(super) fn cut_now(&self, top: Ino) -> Result<Cut<'_>, VfsError> {
-        self.stranded.refuse_held(None)?;
-        let hold = self.store.hold();
-        let capture = Capture::new(&self.cuts.captures);
-        let mut time = self.now();
-        let view = self.namespace.view_at_cut(|| {
-            capture.begin(self.namespace.numbers_from());
-            time = self.now();
-        })?;
-        let mut sealed = Vec::new();
-        for (ino, file) in self.end_capture(capture) {
-            if let Some(record) = record_below(&view, ino, top)? {
-                let file = self.seal(&view, ino, &record, file).map_err(|error| {
-                    let text = format!("cannot read {}: {error}", self.event_subject(ino));
-                    VfsError::Latched(error.errno(), text)
-                })?;
-                sealed.push(file.commit);
-            }
-        }
-        if top.is_in_restore_points() {
-            sealed.extend(self.rebuild_below(&view, top, &|| false)?);
-        }
-        Ok(Cut { view: view.with_contents(&sealed)?, time, sealed, hold })
-    }
-
-    /// Makes the content that a cut has sealed durable and known, so that files can refer to it.
-    pub(super) fn keep_sealed(&self, cut: &Cut<'_>) -> Result<Vec<Cid>, VfsError> {
-        self.sync_sealed(&cut.sealed)?;
-        self.namespace.note_contents(&cut.sealed)?;
-        Ok(roots_of(&cut.sealed))
-    }
-
-    /// Commits the dirty files that are not open, which copies less than freezing them does. One
-    /// that fails stays dirty, and is frozen like an open one.
-    pub(super) fn commit_closed_files(&self) {
-        let is_closed = |node: &&Arc<Node>| {
-            node.opens.load(Ordering::Acquire) == 0
-                && node.pending.get().is_some()
-                && node.row().nlink > 0
-        };
-        let nodes = self.nodes.all();
-        let waits: Vec<_> =
-            nodes.iter().filter(is_closed).map(|node| self.begin_commit(node)).collect();
-        drop(nodes);
-        for wait in waits {
-            if let Err(error) = self.replicator.block_on(wait) {
-                tracing::debug!(%error, "cannot commit a closed file before a cut");
-            }
-        }
-    }
 }

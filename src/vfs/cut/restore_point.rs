@@ -1,17 +1,34 @@
 //! Makes a cut permanent as a restore point.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::capture::Capture;
-use super::delta::DeltaWriter;
-use super::seal::SealedFile;
+use parking_lot::Mutex;
+
+use super::bursts::{BurstSign, Bursts};
+use super::capture::{Capture, Captures};
+use super::delta::{DeltaWriter, Deltas};
+use super::seal::{Cuts, SealedFile};
 use super::state::{BegunPoint, ChainTips, PointState};
-use super::{BurstSign, record_below, roots_of};
+use super::{record_below, roots_of};
 use crate::content::Link;
-use crate::metadata::{ContentCommit, InodeRecord, PointKind, RestorePoint, TreeView};
+use crate::metadata::{ContentCommit, InodeRecord, Namespace, PointKind, RestorePoint, TreeView};
+use crate::replication::Replicator;
+use crate::runtime::Clock;
+use crate::store::LocalStore;
 use crate::types::{Ino, Name, cid};
+use crate::vfs::base::Base;
+use crate::vfs::base::access::WriteAccess;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::cache::inodes::InodeCache;
+use crate::vfs::cache::kernel::KernelCaches;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
+use crate::vfs::node::NodeTable;
+use crate::vfs::options::VfsOptions;
+use crate::vfs::shared::Shared;
+use crate::vfs::write::WritePath;
+use crate::vfs::write::commit::Committer;
+use crate::vfs::write::content_builder::ContentBuilder;
 
 /// The most uncommitted data for whose sealing a request waits.
 const QUICK_FILES: u32 = 64;
@@ -25,46 +42,93 @@ fn without_replicas(mut commit: ContentCommit) -> ContentCommit {
     ContentCommit { enqueue: false, ..commit }
 }
 
-impl Vfs {
+/// Creates restore points, one at a time.
+pub(crate) struct PointMaker {
+    /// Locked while a restore point is created.
+    point: Mutex<PointState>,
+    namespace: Arc<Namespace>,
+    store: Arc<LocalStore>,
+    replicator: Arc<Replicator>,
+    clock: Arc<dyn Clock>,
+    options: Arc<VfsOptions>,
+    nodes: Arc<NodeTable>,
+    inode_cache: Arc<InodeCache>,
+    captures: Arc<Captures>,
+    bursts: Arc<Bursts>,
+    kernel: Arc<KernelCaches>,
+    access: Arc<WriteAccess>,
+    inodes: Arc<Inodes>,
+    builder: Arc<ContentBuilder>,
+    committer: Arc<Committer>,
+    deltas: Arc<Deltas>,
+    cuts: Arc<Cuts>,
+}
+
+impl PointMaker {
+    pub fn new(
+        shared: &Shared,
+        base: &Base,
+        write: &WritePath,
+        deltas: &Arc<Deltas>,
+        cuts: &Arc<Cuts>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            point: Mutex::default(),
+            namespace: Arc::clone(&shared.namespace),
+            store: Arc::clone(&shared.store),
+            replicator: Arc::clone(&shared.replicator),
+            clock: Arc::clone(&shared.clock),
+            options: Arc::clone(&shared.options),
+            nodes: Arc::clone(&shared.nodes),
+            inode_cache: Arc::clone(&shared.inode_cache),
+            captures: Arc::clone(&shared.captures),
+            bursts: Arc::clone(&shared.bursts),
+            kernel: Arc::clone(&base.kernel),
+            access: Arc::clone(&base.access),
+            inodes: Arc::clone(&base.inodes),
+            builder: Arc::clone(&write.builder),
+            committer: Arc::clone(&write.committer),
+            deltas: Arc::clone(deltas),
+            cuts: Arc::clone(cuts),
+        })
+    }
+
     /// Creates a restore point that has every change that ended before the call, and makes it
     /// durable locally.
-    pub(crate) fn create_restore_point(
-        &self,
-        kind: PointKind<'_>,
-    ) -> Result<RestorePoint, VfsError> {
+    pub fn create(&self, kind: PointKind<'_>) -> Result<RestorePoint, VfsError> {
         if self.options.read_only {
             return Err(rustix::io::Errno::ROFS.into());
         }
-        self.refuse_fenced()?;
-        self.commit_closed_files();
-        let mut state = self.cuts.point.lock();
+        self.access.refuse_fenced()?;
+        self.committer.commit_closed_files();
+        let mut state = self.point.lock();
         self.finish_begun(&mut state)?;
         let begun = self.begin_point(kind)?;
         self.finish_point(&mut state, begun)
     }
 
     /// Returns the [`RestorePoint::state`] of the newest point, if nothing has changed since.
-    pub(crate) fn unchanged_state(&self) -> Result<Option<u64>, VfsError> {
-        let mut state = self.cuts.point.lock();
+    pub fn unchanged_state(&self) -> Result<Option<u64>, VfsError> {
+        let mut state = self.point.lock();
         self.finish_begun(&mut state)?;
-        let is_written = state.writes != self.cuts.bursts.writes();
+        let is_written = state.writes != self.bursts.writes();
         Ok(self.namespace.unchanged_state()?.filter(|_| !is_written))
     }
 
     /// Completes the point that a request has begun, if any.
-    pub(crate) fn finish_restore_point(&self) -> Result<(), VfsError> {
-        self.finish_begun(&mut self.cuts.point.lock())
+    pub fn finish(&self) -> Result<(), VfsError> {
+        self.finish_begun(&mut self.point.lock())
     }
 
     /// Must be called with no lock held, before a file loses a name or is truncated. If that starts
     /// a burst, it fixes the moment of a restore point, which takes one small transaction.
-    pub(in crate::vfs) fn before_removal(&self, record: &InodeRecord) {
-        self.before_burst(self.cuts.bursts.note_removal(record, self.now()));
+    pub fn before_removal(&self, record: &InodeRecord) {
+        self.before_burst(self.bursts.note_removal(record, self.clock.now()));
     }
 
-    /// [`Vfs::before_removal`] for a file that is opened to be written in place.
-    pub(in crate::vfs) fn before_overwrite(&self, record: &InodeRecord) {
-        self.before_burst(self.cuts.bursts.note_overwrite(record, self.now()));
+    /// [`Self::before_removal`] for a file that is opened to be written in place.
+    pub fn before_overwrite(&self, record: &InodeRecord) {
+        self.before_burst(self.bursts.note_overwrite(record, self.clock.now()));
     }
 
     fn before_burst(&self, sign: Option<BurstSign>) {
@@ -73,16 +137,16 @@ impl Vfs {
         }
     }
 
-    /// [`Vfs::before_removal`] for whatever has `name`, which is about to be unlinked or replaced.
-    pub(in crate::vfs) fn before_unlink(&self, parent: Ino, name: &Name) {
-        if !self.cuts.bursts.is_enabled() {
+    /// [`Self::before_removal`] for whatever has `name`, which is about to be unlinked or replaced.
+    pub fn before_unlink(&self, parent: Ino, name: &Name) {
+        if !self.bursts.is_enabled() {
             return;
         }
         // The request itself reports a name that cannot be read.
         let Ok(entry) = self.namespace.lookup(parent, name) else { return };
-        let Ok(record) = self.record(entry.ino) else { return };
+        let Ok(record) = self.inodes.record(entry.ino) else { return };
         self.before_removal(&record);
-        self.cuts.bursts.note_loss(&self.namespace, entry.ino, &record);
+        self.bursts.note_loss(&self.namespace, entry.ino, &record);
     }
 
     /// Returns whether so little is uncommitted that a request may wait while it is sealed.
@@ -98,8 +162,8 @@ impl Vfs {
     /// Only one point can be in progress. Unless the previous one is quickly finished, it has to
     /// serve for this burst too.
     fn begin_point_before_burst(&self, sign: BurstSign) -> Result<(), VfsError> {
-        let bursts = &self.cuts.bursts;
-        let point = &self.cuts.point;
+        let bursts = &self.bursts;
+        let point = &self.point;
         if !bursts.has_permit(sign) {
             return Ok(());
         }
@@ -122,16 +186,16 @@ impl Vfs {
 
     fn begin_point(&self, kind: PointKind<'_>) -> Result<BegunPoint, VfsError> {
         let hold = self.store.hold();
-        let writes = self.cuts.bursts.writes();
-        let capture = Capture::new(&self.cuts.captures);
+        let writes = self.bursts.writes();
+        let capture = Capture::new(&self.captures);
         let at_cut = || capture.begin(self.namespace.numbers_from());
-        let point = self.namespace.begin_restore_point(kind, self.now(), at_cut)?;
+        let point = self.namespace.begin_restore_point(kind, self.clock.now(), at_cut)?;
         Ok(BegunPoint { point, capture, writes, hold })
     }
 
     fn finish_begun(&self, state: &mut PointState) -> Result<(), VfsError> {
         let Some(begun) = state.begun.take() else { return Ok(()) };
-        self.commit_closed_files();
+        self.committer.commit_closed_files();
         self.finish_point(state, begun).map(drop)
     }
 
@@ -141,7 +205,7 @@ impl Vfs {
         BegunPoint { point, capture, writes, hold }: BegunPoint,
     ) -> Result<RestorePoint, VfsError> {
         let finished = self.seal_point(&point, capture, &mut state.deltas).and_then(|sealed| {
-            self.sync_sealed(&sealed)?;
+            self.cuts.sync_sealed(&sealed)?;
             let point = self.namespace.finish_restore_point(point, &sealed)?;
             self.replicator.submit(&roots_of(&sealed));
             Ok(point)
@@ -152,7 +216,7 @@ impl Vfs {
             return finished;
         };
         state.writes = writes;
-        self.restore_points_changed();
+        self.invalidate_listings();
         self.namespace.engine().persist()?;
         Ok(point)
     }
@@ -163,14 +227,14 @@ impl Vfs {
         capture: Capture,
         tips: &mut ChainTips,
     ) -> Result<Vec<ContentCommit>, VfsError> {
-        let files = self.end_capture(capture);
+        let files = self.cuts.end_capture(capture);
         let view = TreeView::at(&self.namespace, point.number)?;
         let mut sealed = Vec::new();
         let earlier = if point.is_pinned() { ChainTips::new() } else { std::mem::take(tips) };
-        let mut deltas = DeltaWriter::new(self, earlier);
+        let mut deltas = DeltaWriter::new(&self.deltas, earlier);
         for (ino, file) in files {
             let Some(row) = record_below(&view, ino, Ino::ROOT)? else { continue };
-            sealed.push(match self.seal(&view, ino, &row, file) {
+            sealed.push(match self.cuts.seal(&view, ino, &row, file) {
                 Ok(SealedFile { commit, .. }) if point.is_pinned() => commit,
                 // The file's own commit has queued its content.
                 Ok(SealedFile { commit, edit: None }) => ContentCommit { enqueue: false, ..commit },
@@ -179,7 +243,7 @@ impl Vfs {
                         Ok(true) => without_replicas(commit),
                         Ok(false) => commit,
                         Err(error) => {
-                            let file = self.event_subject(ino);
+                            let file = self.inodes.event_subject(ino);
                             tracing::warn!(file, %error, "cannot store a delta; uploading whole blocks");
                             commit
                         }
@@ -187,7 +251,7 @@ impl Vfs {
                 }
                 // One such file must not leave all others without restore points.
                 Err(error) if !point.is_pinned() => {
-                    let file = self.event_subject(ino);
+                    let file = self.inodes.event_subject(ino);
                     tracing::warn!(file, %error, "a restore point lacks the content of an open file");
                     self.lost_content(ino, &row)
                 }
@@ -207,7 +271,7 @@ impl Vfs {
             ino,
             version: row.version,
             root: Some(link.cid),
-            record: self.new_record(Vec::new(), &link, (0, false), ""),
+            record: self.builder.new_record(Vec::new(), &link, 0, false, ""),
             shared: false,
             enqueue: false,
             size: row.size,
@@ -216,19 +280,19 @@ impl Vfs {
     }
 
     /// Completes a begun point, and stores the time for which the volume was mounted.
-    pub(in crate::vfs) fn close_restore_points(&self) -> Result<(), VfsError> {
-        if !self.cuts.bursts.is_enabled() {
+    pub fn close(&self) -> Result<(), VfsError> {
+        if !self.bursts.is_enabled() {
             return Ok(());
         }
-        self.finish_restore_point()?;
+        self.finish()?;
         Ok(self.namespace.save_mounted_time()?)
     }
 
     /// Invalidates the cached attributes and listings of the directories of restore points.
-    pub(crate) fn restore_points_changed(&self) {
+    pub fn invalidate_listings(&self) {
         for folder in [Ino::RESTORE_POINTS, Ino::POINTS_BY_TIME] {
-            self.inodes.invalidate(folder);
-            self.names_changed_behind(folder);
+            self.inode_cache.invalidate(folder);
+            self.kernel.invalidate_listing(folder);
         }
     }
 }

@@ -1,18 +1,29 @@
-//! Turns the frozen data of a file into blocks, while its writer continues.
+//! Takes cuts, and turns the frozen data of each file into blocks while its writer continues.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use bytes::Bytes;
-
-use super::capture::{CapturedFile, FrozenData};
-use crate::content::{Changed, Link, leaf};
-use crate::metadata::{ContentCommit, InodeRecord, TreeView};
-use crate::store::StagedLeaves;
-use crate::types::{Block, Ino};
+use super::capture::{Capture, CapturedFile, Captures, FrozenData};
+use super::delta::Deltas;
+use super::{Cut, record_below, roots_of};
+use crate::content::{Changed, Link};
+use crate::metadata::{ContentCommit, InodeRecord, Namespace, TreeView};
+use crate::runtime::Clock;
+use crate::store::{LocalStore, StagedLeaves};
+use crate::types::{Cid, Ino};
+use crate::vfs::base::Base;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::base::policies::Policies;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::write::commit::Rebuild;
+use crate::vfs::node::NodeTable;
+use crate::vfs::options::VfsOptions;
+use crate::vfs::read::content::ContentReader;
+use crate::vfs::shared::Shared;
+use crate::vfs::write::WritePath;
+use crate::vfs::write::commit::Committer;
+use crate::vfs::write::content_builder::{ContentBuilder, Rebuild};
 use crate::vfs::write::leaf_hashes::LeafHash;
+use crate::vfs::write::stranded::StrandedFiles;
 
 /// Minimum number of leaves that are worth a thread.
 const LEAVES_PER_THREAD: usize = 4;
@@ -30,9 +41,44 @@ pub(super) struct SealedFile {
     pub edit: Option<SealedEdit>,
 }
 
-impl Vfs {
+/// Takes cuts of the tree. Several may be in progress.
+pub(crate) struct Cuts {
+    namespace: Arc<Namespace>,
+    store: Arc<LocalStore>,
+    clock: Arc<dyn Clock>,
+    options: Arc<VfsOptions>,
+    nodes: Arc<NodeTable>,
+    captures: Arc<Captures>,
+    stranded: Arc<StrandedFiles>,
+    inodes: Arc<Inodes>,
+    policies: Arc<Policies>,
+    reader: Arc<ContentReader>,
+    builder: Arc<ContentBuilder>,
+    committer: Arc<Committer>,
+    deltas: Arc<Deltas>,
+}
+
+impl Cuts {
+    pub fn new(shared: &Shared, base: &Base, write: &WritePath, deltas: &Arc<Deltas>) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: Arc::clone(&shared.namespace),
+            store: Arc::clone(&shared.store),
+            clock: Arc::clone(&shared.clock),
+            options: Arc::clone(&shared.options),
+            nodes: Arc::clone(&shared.nodes),
+            captures: Arc::clone(&shared.captures),
+            stranded: Arc::clone(&shared.stranded),
+            inodes: Arc::clone(&base.inodes),
+            policies: Arc::clone(&base.policies),
+            reader: Arc::clone(&base.reader),
+            builder: Arc::clone(&write.builder),
+            committer: Arc::clone(&write.committer),
+            deltas: Arc::clone(deltas),
+        })
+    }
+
     /// Returns the content that a file had at a cut. `row` is its record in `view`. The blocks are
-    /// readable, and become durable with [`Vfs::sync_sealed`].
+    /// readable, and become durable with [`Self::sync_sealed`].
     pub(super) fn seal(
         &self,
         view: &TreeView<'_>,
@@ -41,16 +87,16 @@ impl Vfs {
         file: CapturedFile,
     ) -> Result<SealedFile, VfsError> {
         // The file may have been moved or deleted since.
-        let numbers = self.policy_numbers_in(view, ino, row)?;
+        let numbers = self.policies.policy_numbers_in(view, ino, row)?;
         match file {
             CapturedFile::Committed(commit) => {
-                Ok(SealedFile { commit: self.with_policy(*commit, numbers), edit: None })
+                Ok(SealedFile { commit: self.builder.with_policy(*commit, numbers), edit: None })
             }
             CapturedFile::Frozen(data) => self.seal_frozen(ino, numbers, *data),
         }
     }
 
-    pub(super) fn sync_sealed(&self, sealed: &[ContentCommit]) -> Result<(), VfsError> {
+    pub fn sync_sealed(&self, sealed: &[ContentCommit]) -> Result<(), VfsError> {
         if sealed.is_empty() {
             return Ok(());
         }
@@ -104,31 +150,9 @@ impl Vfs {
             }
         }
         let rebuild = Rebuild { ino, record: &record, original_size, size, changes: &changes };
-        let commit = self.store_nodes(&rebuild, numbers)?;
+        let commit = self.builder.store_nodes(&rebuild, numbers)?;
         let edit = SealedEdit { base: record, base_size: original_size, changes };
         Ok(SealedFile { commit, edit: Some(edit) })
-    }
-
-    /// Returns the commit of a changed file, and its new blocks apart from the changed leaves.
-    pub(super) fn changed_nodes(
-        &self,
-        rebuild: &Rebuild<'_>,
-        numbers: Vec<u32>,
-    ) -> Result<(ContentCommit, Vec<Block>), VfsError> {
-        let (commit, mut nodes) = self.rebuild_content(rebuild, numbers)?;
-        let zero_leaf = self.zeros.full(0).filter(|_| !rebuild.changes.zeros.is_empty());
-        nodes.extend(zero_leaf.map(|link| Block { cid: link.cid, data: self.zeros.leaf_block() }));
-        Ok((commit, nodes))
-    }
-
-    pub(super) fn store_nodes(
-        &self,
-        rebuild: &Rebuild<'_>,
-        numbers: Vec<u32>,
-    ) -> Result<ContentCommit, VfsError> {
-        let (commit, nodes) = self.changed_nodes(rebuild, numbers)?;
-        self.store.append(&nodes)?;
-        Ok(commit)
     }
 
     fn store_frozen_leaf(&self, data: &FrozenData, index: u64) -> Result<Link, VfsError> {
@@ -137,20 +161,56 @@ impl Vfs {
         {
             return Ok(*link);
         }
-        let base = self.base_of(&data.record, data.staging.original_size());
-        self.store_leaf(data.staging.read_leaf(index, &base)?)
+        let base = self.reader.base_of(&data.record, data.staging.original_size());
+        self.builder.store_leaf(data.staging.read_leaf(index, &base)?)
     }
 
-    pub(super) fn store_leaf(&self, bytes: Vec<u8>) -> Result<Link, VfsError> {
-        self.store.admit(bytes.len() as u64, self.owed_bytes())?;
-        self.count_hashed(bytes.len() as u64);
-        let (link, block) = leaf(&self.options.profile, &bytes);
-        let data = block.unwrap_or_else(|| Bytes::from(bytes));
-        self.store.append(&[Block { cid: link.cid, data }])?;
-        Ok(link)
+    /// Freezes the files that have not changed since the cut, and returns all that were dirty.
+    pub(super) fn end_capture(&self, capture: Capture) -> Vec<(Ino, CapturedFile)> {
+        for node in self.nodes.all() {
+            // The lock also waits for a change that began before the cut.
+            self.captures.before_change(node.ino, &mut node.state.write());
+            self.nodes.retire(&node);
+        }
+        capture.into_files()
     }
 
-    fn owed_bytes(&self) -> u64 {
-        self.owed_bytes.load(std::sync::atomic::Ordering::Relaxed)
+    /// Takes a cut of `top` and everything below it. It has every change that ended before the call.
+    pub fn cut(&self, top: Ino) -> Result<Cut<'_>, VfsError> {
+        self.committer.commit_closed_files();
+        self.cut_now(top)
+    }
+
+    /// Like [`Self::cut`], after the caller has called [`Committer::commit_closed_files`].
+    pub fn cut_now(&self, top: Ino) -> Result<Cut<'_>, VfsError> {
+        self.stranded.refuse_held(None)?;
+        let hold = self.store.hold();
+        let capture = Capture::new(&self.captures);
+        let mut time = self.clock.now();
+        let view = self.namespace.view_at_cut(|| {
+            capture.begin(self.namespace.numbers_from());
+            time = self.clock.now();
+        })?;
+        let mut sealed = Vec::new();
+        for (ino, file) in self.end_capture(capture) {
+            if let Some(record) = record_below(&view, ino, top)? {
+                let file = self.seal(&view, ino, &record, file).map_err(|error| {
+                    let text = format!("cannot read {}: {error}", self.inodes.event_subject(ino));
+                    VfsError::Latched(error.errno(), text)
+                })?;
+                sealed.push(file.commit);
+            }
+        }
+        if top.is_in_restore_points() {
+            sealed.extend(self.deltas.rebuild_below(&view, top, &|| false)?);
+        }
+        Ok(Cut { view: view.with_contents(&sealed)?, time, sealed, hold })
+    }
+
+    /// Makes the content that a cut has sealed durable and known, so that files can refer to it.
+    pub fn keep_sealed(&self, cut: &Cut<'_>) -> Result<Vec<Cid>, VfsError> {
+        self.sync_sealed(&cut.sealed)?;
+        self.namespace.note_contents(&cut.sealed)?;
+        Ok(roots_of(&cut.sealed))
     }
 }

@@ -1,31 +1,18 @@
-//! The state that the cuts of one volume share.
+//! The state that one restore point leaves to the next.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 
-use parking_lot::Mutex;
-
-use super::bursts::Bursts;
-use super::capture::{Capture, Captures};
+use super::capture::Capture;
 use crate::content::Link;
 use crate::metadata::RestorePoint;
 use crate::store::{Hold, RetainedBlocks};
 use crate::types::{Cid, Ino};
 
-/// The cuts in progress, and what decides on automatic ones.
-#[derive(Default)]
-pub(crate) struct Cuts {
-    pub(in crate::vfs) captures: Arc<Captures>,
-    /// Locked while a restore point is created.
-    pub(super) point: Mutex<PointState>,
-    pub(in crate::vfs) bursts: Bursts,
-}
-
 /// A point whose moment is fixed, and whose dirty files are still to be sealed.
 pub(super) struct BegunPoint {
     pub point: RestorePoint,
     pub capture: Capture,
-    /// [`Bursts::writes`] before that moment.
+    /// `Bursts::writes` before that moment.
     pub writes: u64,
     pub hold: Hold,
 }
@@ -35,7 +22,7 @@ pub(super) struct PointState {
     pub begun: Option<BegunPoint>,
     /// So little was uncommitted at the moment of `begun` that a request may finish it.
     pub is_quick: bool,
-    /// [`Bursts::writes`] before the newest point.
+    /// `Bursts::writes` before the newest point.
     pub writes: u64,
     /// The deltas of the newest automatic point.
     pub deltas: ChainTips,

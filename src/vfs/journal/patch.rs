@@ -1,14 +1,27 @@
 //! Puts a file's uncommitted changes into the journal.
+//!
+//! Leaves the changes of an open file in the journal until sealing them is worth its bytes
+//! (decision 0050). Sealing uploads every leaf that a write has touched.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::dirty_ranges::DirtyRanges;
-use crate::metadata::Chain;
-use crate::replication::{Edit, Quorum};
+use crate::metadata::{Chain, Namespace};
+use crate::replication::{Edit, Journal, Quorum, Replicator};
 use crate::runtime::failpoint;
 use crate::store::Staging;
+use crate::vfs::base::Base;
+use crate::vfs::base::budget::DirtyBudget;
+use crate::vfs::base::policies::Policies;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::Handle;
 use crate::vfs::node::{Node, NodeState};
+use crate::vfs::options::VfsOptions;
+use crate::vfs::read::content::ContentReader;
+use crate::vfs::shared::Shared;
+use crate::vfs::write::pending::Changes;
+use crate::vfs::write::staged::Flusher;
 
 /// Journaled bytes are uploaded twice, so a larger change is committed instead.
 const SMALL_PATCH_BYTES: u64 = 1 << 20;
@@ -26,14 +39,39 @@ pub(crate) enum Patched {
     Unsuitable,
 }
 
-impl Vfs {
+/// Extends the journal chains of files.
+pub(crate) struct Patcher {
+    namespace: Arc<Namespace>,
+    replicator: Arc<Replicator>,
+    journal: Arc<Journal>,
+    options: Arc<VfsOptions>,
+    budget: Arc<DirtyBudget>,
+    policies: Arc<Policies>,
+    reader: Arc<ContentReader>,
+    flusher: Arc<Flusher>,
+}
+
+impl Patcher {
+    pub fn new(shared: &Shared, base: &Base, flusher: &Arc<Flusher>) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: Arc::clone(&shared.namespace),
+            replicator: Arc::clone(&shared.replicator),
+            journal: Arc::clone(&shared.journal),
+            options: Arc::clone(&shared.options),
+            budget: Arc::clone(&base.budget),
+            policies: Arc::clone(&base.policies),
+            reader: Arc::clone(&base.reader),
+            flusher: Arc::clone(flusher),
+        })
+    }
+
     /// Records the file's changes on the local disk, and adds them to the next journal record.
-    pub(crate) fn patch(&self, handle: &Handle, quorum: &Quorum) -> Result<Patched, VfsError> {
-        self.patch_node(&handle.node, quorum, |state| self.sync_bytes_of(handle, state))
+    pub fn patch(&self, handle: &Handle, quorum: &Quorum) -> Result<Patched, VfsError> {
+        self.patch_node(&handle.node, quorum, |state| self.flusher.sync_bytes_of(handle, state))
     }
 
     /// `sync` makes the staging file durable.
-    pub(super) fn patch_node(
+    fn patch_node(
         &self,
         node: &Node,
         quorum: &Quorum,
@@ -61,7 +99,7 @@ impl Vfs {
         if let Some(chain) = state.chain.as_ref().filter(|_| node.pending.is_journaled()) {
             return Ok(Patched::Added(chain.clone()));
         }
-        let base = self.base_of(&state.record, staging.original_size());
+        let base = self.reader.base_of(&state.record, staging.original_size());
         let mut data = vec![0; edit.bytes() as usize];
         let mut rest = data.as_mut_slice();
         for range in &edit.ranges {
@@ -73,8 +111,8 @@ impl Vfs {
         if !state.staging.as_ref().is_some_and(Staging::fits_record) {
             sync(state)?;
         }
-        self.record_staged(node, state)?;
-        self.account_dirty_bytes(state);
+        self.flusher.record_staged(node, state)?;
+        self.budget.account_dirty_bytes(state);
         failpoint::reach("journal.patch.staged");
         let chain =
             self.journal.add_patch((node.ino, &state.record), state.chain.clone(), edit, &data)?;
@@ -98,4 +136,55 @@ impl Vfs {
         let leaf_bytes = touched.sum::<u64>().max(if has_chain { leaf } else { 0 });
         is_small && self.journal.takes_data(quorum, bytes, leaf_bytes)
     }
+
+    /// Puts all changes of a file that is due for replication into the journal, if that is much
+    /// cheaper or faster than a commit. Returns false if the file must be committed. One that is
+    /// being synced stays due, and is looked at again in the next tick.
+    pub fn defer_seal(
+        &self,
+        node: &Node,
+        changes: &Changes,
+        now: Instant,
+    ) -> Result<bool, VfsError> {
+        let is_old = now.saturating_duration_since(changes.dirty_since) >= MAX_AGE;
+        if is_old || changes.closed.is_some() {
+            return Ok(false);
+        }
+        let quorum = Quorum { policy: self.policies.policy_of(node.ino)?, with_metadata: false };
+        if !self.journal.serves(&quorum) {
+            return Ok(false);
+        }
+        let Some(state) = node.state.try_read_for(LOCK_WAIT) else { return Ok(true) };
+        let Some(staging) = &state.staging else { return Ok(false) };
+        let leaves = staging.leaves_to_commit(!state.record.profile.is_empty())?.data.len() as u64;
+        drop(state);
+        let leaf_bytes = leaves * u64::from(self.options.profile.chunk_size);
+        // After a commit, the file's next `fsync` waits until the new content has been uploaded.
+        let would_block =
+            self.namespace.chain(node.ino).is_some() && self.replicator.is_backlogged();
+        if !would_block && !is_costly_to_upload(leaf_bytes, changes.written) {
+            return Ok(false);
+        }
+        let patched =
+            self.patch_node(node, &quorum, |state| self.flusher.sync_staging(node, state))?;
+        let Patched::Added(chain) = patched else { return Ok(matches!(patched, Patched::Busy)) };
+        self.flusher.persisting(|| Ok(self.journal.flush(Some(&chain))?))?;
+        if !self.journal.reaches_every_backend(&chain) {
+            return Ok(false);
+        }
+        node.pending.update(|changes| changes.uncommitted_since = now);
+        Ok(true)
+    }
+}
+
+/// A file is sealed if that uploads at most this many times the bytes written, or `CHEAP_BYTES`.
+const MAX_AMPLIFICATION: u64 = 2;
+const CHEAP_BYTES: u64 = 4 << 20;
+/// The scrub does not read the journal, so no change stays there for longer.
+const MAX_AGE: Duration = Duration::from_hours(6);
+const LOCK_WAIT: Duration = Duration::from_millis(100);
+
+/// Returns whether the leaves that writes have touched are far larger than those writes.
+pub(in crate::vfs) fn is_costly_to_upload(leaf_bytes: u64, written: u64) -> bool {
+    leaf_bytes > written.saturating_mul(MAX_AMPLIFICATION).max(CHEAP_BYTES)
 }

@@ -6,15 +6,21 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::metadata::Chain;
+use crate::metadata::{Chain, Namespace};
+use crate::replication::{Checkpointer, Journal, Replicator};
 use crate::runtime::{Shutdown, Worker, failpoint};
 use crate::types::Ino;
+use crate::vfs::base::Base;
+use crate::vfs::base::locks::FileLocks;
+use crate::vfs::base::policies::Policies;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::node::Node;
+use crate::vfs::node::{Node, NodeTable};
+use crate::vfs::shared::Shared;
+use crate::vfs::write::commit::Committer;
+use crate::vfs::write::commit_queue::CommitQueue;
 
 const TICK: Duration = Duration::from_millis(250);
 /// Closed files are sealed when none has been closed for `QUIET`, or when they reach a limit.
@@ -27,18 +33,51 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long an admin request waits for closed files to be sealed and replicated.
 const SETTLE_DEADLINE: Duration = Duration::from_secs(5);
 
-impl Vfs {
+/// Ends the journal chains of files.
+pub(crate) struct Sealer {
+    /// A wait for the sealing of closed files has timed out.
+    sealing_is_slow: AtomicBool,
+    namespace: Arc<Namespace>,
+    replicator: Arc<Replicator>,
+    checkpointer: Arc<Checkpointer>,
+    journal: Arc<Journal>,
+    nodes: Arc<NodeTable>,
+    commit_queue: Arc<CommitQueue>,
+    locks: Arc<FileLocks>,
+    policies: Arc<Policies>,
+    committer: Arc<Committer>,
+}
+
+impl Sealer {
+    pub fn new(shared: &Shared, base: &Base, committer: &Arc<Committer>) -> Arc<Self> {
+        Arc::new(Self {
+            sealing_is_slow: AtomicBool::default(),
+            namespace: Arc::clone(&shared.namespace),
+            replicator: Arc::clone(&shared.replicator),
+            checkpointer: Arc::clone(&shared.checkpointer),
+            journal: Arc::clone(&shared.journal),
+            nodes: Arc::clone(&shared.nodes),
+            commit_queue: Arc::clone(&shared.commit_queue),
+            locks: Arc::clone(&base.locks),
+            policies: Arc::clone(&base.policies),
+            committer: Arc::clone(committer),
+        })
+    }
+
     /// Starts the thread, which ends on `shutdown`.
-    pub(crate) fn start_sealer(self: &Arc<Self>, shutdown: Shutdown) -> std::io::Result<()> {
-        let (weak, activity) =
-            (Arc::downgrade(self), self.replicator.registry().activity().clone());
+    pub fn start(self: &Arc<Self>, shutdown: Shutdown) -> std::io::Result<()> {
+        let weak = Arc::downgrade(self);
+        let activity = self.replicator.registry().activity().clone();
         Worker::new("cairn-seal").run(move || {
-            let (mut checkpointed, mut failing) = (Instant::now(), false);
+            let mut checkpointed = Instant::now();
+            let mut failing = false;
             while !activity.pause(&shutdown, TICK) {
-                let Some(vfs) = weak.upgrade().filter(|vfs| !vfs.committer.is_stopped()) else {
+                let Some(sealer) =
+                    weak.upgrade().filter(|sealer| !sealer.commit_queue.is_stopped())
+                else {
                     return;
                 };
-                let result = vfs.seal_tick(&mut checkpointed);
+                let result = sealer.seal_tick(&mut checkpointed);
                 if let (Err(error), false) = (&result, failing) {
                     tracing::error!(%error, "cannot update the journal; retrying");
                 }
@@ -60,7 +99,7 @@ impl Vfs {
         if seal_all || is_batch_due(&nodes) {
             for node in &nodes {
                 node.pending.update(|changes| changes.commit_queued = true);
-                self.commit_later(node);
+                self.committer.commit_later(node);
             }
         }
         if chains.is_empty() {
@@ -90,12 +129,12 @@ impl Vfs {
     fn record_in_background(&self) -> Result<(), VfsError> {
         let mut nodes = self.nodes.all();
         nodes.retain(|node| node.queued.load(Ordering::Acquire) && !node.pending.is_journaled());
-        let mut ended = self.commits_ended.subscribe();
-        self.committer.expedite();
+        let mut ended = self.locks.watch_commits();
+        self.commit_queue.expedite();
         let committed = async {
             ended.wait_for(|_| nodes.iter().all(|node| node.pending.get().is_none())).await.is_ok()
         };
-        if self.bridge().wait(TICK, committed).is_err() {
+        if self.replicator.bridge().wait(TICK, committed).is_err() {
             tracing::debug!("some closed files are left to the next journal record");
         }
         Ok(self.journal.flush(None).map(drop)?)
@@ -105,7 +144,7 @@ impl Vfs {
     ///
     /// A chain stays until every reachable backend has the copy that is due to it. But before newer
     /// content is acknowledged (`acknowledging`), it must go, or a recovery might return to it.
-    pub(crate) fn release_chains(
+    pub fn release_chains(
         &self,
         chains: impl IntoIterator<Item = (Ino, Chain)>,
         acknowledging: bool,
@@ -128,7 +167,7 @@ impl Vfs {
         let Some(root) = inode.content.filter(|_| chain.is_sealed(&inode)) else {
             return Ok(chain.is_sealed(&inode));
         };
-        let policy = self.policy_of_locked(&inode)?;
+        let policy = self.policies.policy_of_locked(&inode)?;
         let Some(at) = self.journal.progress(&root, &policy)? else { return Ok(false) };
         let is_outdated = acknowledging && !chain.ends_at(inode.size, inode.mtime);
         Ok(at.have >= at.want && (is_outdated || at.held >= at.reachable.min(policy.target.into())))
@@ -136,7 +175,7 @@ impl Vfs {
 
     /// Seals the closed files in the journal, and waits briefly until their blocks reach the policy's
     /// level. After one timeout it does not wait again until the backends have caught up.
-    pub(crate) fn seal_closed_files(&self) {
+    pub fn seal_closed_files(&self) {
         let registry = self.replicator.registry();
         if self.namespace.chain_count() == 0
             || registry.write_refusal().is_some()
@@ -148,19 +187,21 @@ impl Vfs {
         let nodes = chains.keys().filter_map(|ino| self.nodes.get(*ino));
         let closed =
             nodes.filter(|node| node.pending.get().is_some_and(|one| one.closed.is_some()));
-        let commits: Vec<_> = closed.map(|node| self.begin_commit(&node)).collect();
+        let commits: Vec<_> = closed.map(|node| self.committer.begin_commit(&node)).collect();
         let settle = async {
             futures_util::future::try_join_all(commits).await?;
             for (ino, chain) in &chains {
                 let inode =
                     self.namespace.linked_inode(*ino)?.filter(|inode| chain.is_sealed(inode));
                 if let Some((root, inode)) = inode.and_then(|inode| Some((inode.content?, inode))) {
-                    self.replicator.level_of_write(&root, &self.policy_of_locked(&inode)?).await?;
+                    self.replicator
+                        .level_of_write(&root, &self.policies.policy_of_locked(&inode)?)
+                        .await?;
                 }
             }
             self.release_chains(chains, false)
         };
-        match self.bridge().wait(SETTLE_DEADLINE, settle) {
+        match self.replicator.bridge().wait(SETTLE_DEADLINE, settle) {
             Ok(Ok(())) => {}
             // The file keeps the failure, and the status reports missing replicas.
             Ok(Err(error)) => tracing::debug!(%error, "cannot seal a journaled file yet"),

@@ -1,13 +1,34 @@
-//! Attribute operations: `getattr`, `setattr` and `statfs`.
+//! Attribute operations: `getattr`, `setattr`, `statfs`, the flags of chattr(1), and quotas.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::metadata::{InodeRecord, MetadataError};
+use super::write::FileWriter;
+use crate::metadata::{
+    InodeFlags, InodeRecord, MetadataError, Namespace, QuotaLimits, QuotaUsage, SetAttributes,
+    TreeNode,
+};
+use crate::replication::Replicator;
+use crate::runtime::Clock;
+use crate::store::LocalStore;
 use crate::types::{FileKind, Ino, Timestamp};
+use crate::vfs::base::Base;
+use crate::vfs::base::access::WriteAccess;
+use crate::vfs::base::budget::DirtyBudget;
+use crate::vfs::base::following::FollowedTree;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::base::locks::FileLocks;
+use crate::vfs::base::policies::Policies;
+use crate::vfs::base::read_times::ReadTimes;
+use crate::vfs::cache::inodes::InodeCache;
+use crate::vfs::cache::kernel::KernelCaches;
 use crate::vfs::cache::pending_atimes::overlay_atime;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::handle::HandleId;
+use crate::vfs::handle::{HandleId, HandleTable};
+use crate::vfs::node::NodeTable;
+use crate::vfs::shared::Shared;
+use crate::vfs::write::WritePath;
+use crate::vfs::write::commit::Committer;
 
 const SETUID: u32 = 0o4000;
 const SETGID: u32 = 0o2000;
@@ -65,21 +86,66 @@ pub struct StatFs {
     pub free_inodes: u64,
 }
 
-impl Vfs {
+/// Reads and changes the attributes of inodes.
+pub(crate) struct Attributes {
+    namespace: Arc<Namespace>,
+    store: Arc<LocalStore>,
+    replicator: Arc<Replicator>,
+    clock: Arc<dyn Clock>,
+    nodes: Arc<NodeTable>,
+    handles: Arc<HandleTable>,
+    inode_cache: Arc<InodeCache>,
+    kernel: Arc<KernelCaches>,
+    budget: Arc<DirtyBudget>,
+    locks: Arc<FileLocks>,
+    following: Arc<FollowedTree>,
+    access: Arc<WriteAccess>,
+    inodes: Arc<Inodes>,
+    read_times: Arc<ReadTimes>,
+    policies: Arc<Policies>,
+    committer: Arc<Committer>,
+    writer: Arc<FileWriter>,
+}
+
+impl Attributes {
+    pub fn new(
+        shared: &Shared,
+        base: &Base,
+        write: &WritePath,
+        writer: &Arc<FileWriter>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: Arc::clone(&shared.namespace),
+            store: Arc::clone(&shared.store),
+            replicator: Arc::clone(&shared.replicator),
+            clock: Arc::clone(&shared.clock),
+            nodes: Arc::clone(&shared.nodes),
+            handles: Arc::clone(&shared.handles),
+            inode_cache: Arc::clone(&shared.inode_cache),
+            kernel: Arc::clone(&base.kernel),
+            budget: Arc::clone(&base.budget),
+            locks: Arc::clone(&base.locks),
+            following: Arc::clone(&base.following),
+            access: Arc::clone(&base.access),
+            inodes: Arc::clone(&base.inodes),
+            read_times: Arc::clone(&base.read_times),
+            policies: Arc::clone(&base.policies),
+            committer: Arc::clone(&write.committer),
+            writer: Arc::clone(writer),
+        })
+    }
+
     /// Returns the attributes as readers see them, including uncommitted changes.
-    ///
-    /// # Errors
-    /// `NotFound` if the inode does not exist.
-    pub fn attributes(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
-        let Some(_view) = self.stable_view() else { return self.own_attributes(ino) };
+    pub fn get(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
+        let Some(_view) = self.following.stable_view() else { return self.own_attributes(ino) };
         let mut record = self.own_attributes(ino)?;
-        self.apply_patches(ino, &mut record);
+        self.following.apply_patches(ino, &mut record);
         Ok(record)
     }
 
     fn own_attributes(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
         // Fetch the pending atime first: if it is written in between, the record has it.
-        let waiting = self.pending_atimes.get(ino);
+        let waiting = self.read_times.pending_atime(ino);
         if let Some(node) = self.nodes.get(ino) {
             let mut record = match node.read_or_snapshot() {
                 Ok(state) => {
@@ -101,55 +167,40 @@ impl Vfs {
             overlay_atime(waiting, &mut record);
             return Ok(record);
         }
-        let mut record = self.record(ino)?;
+        let mut record = self.inodes.record(ino)?;
         overlay_atime(waiting, &mut record);
         Ok(record)
     }
 
-    /// Looks up a linked inode by its number.
-    ///
-    /// # Errors
-    /// `NotFound` if the inode does not exist or has been unlinked.
-    pub fn by_number(&self, ino: Ino) -> Result<(Ino, InodeRecord), VfsError> {
-        let record = self.record(ino)?;
-        if record.nlink == 0 {
-            return Err(MetadataError::NotFound.into());
-        }
-        Ok((ino, record))
-    }
-
     /// Implements `chmod`, `chown`, `truncate` and `utimens`. The kernel has already checked
     /// permissions.
-    ///
-    /// # Errors
-    /// `EISDIR` or `EINVAL` for a size change of anything but a regular file; `ENOSPC` or `EFBIG`
-    /// if the file cannot grow.
     pub fn set_attributes(&self, ino: Ino, set: &SetAttr) -> Result<InodeRecord, VfsError> {
-        self.refuse_read_only(&[ino])?;
-        let flags = self.flags(ino)?;
+        self.access.refuse_read_only(&[ino])?;
+        let flags = self.inodes.flags(ino)?;
         if set.is_touch() {
             flags.permit_addition()?;
         } else {
             flags.permit_change()?;
         }
         if let Some(size) = set.size {
-            let node = self.node(ino)?;
+            let node = self.inodes.node(ino)?;
             match node.row().kind {
                 FileKind::File => {}
                 FileKind::Directory => return Err(rustix::io::Errno::ISDIR.into()),
                 _ => return Err(rustix::io::Errno::INVAL.into()),
             }
-            self.truncate_node(&node, size, None)?;
+            self.writer.truncate_node(&node, size, None)?;
             if let Some(id) = set.handle {
-                self.handle(id)?.note_write();
+                self.handles.get(id)?.note_write();
             }
             if node.opens.load(Ordering::Acquire) == 0 {
-                self.commit_later(&node);
+                self.committer.commit_later(&node);
             }
         }
-        let now = self.now();
+        let now = self.clock.now();
         let time = |time: Option<Option<Timestamp>>| time.map(|time| time.unwrap_or(now));
-        let (atime, mtime) = (time(set.atime), time(set.mtime));
+        let atime = time(set.atime);
+        let mtime = time(set.mtime);
         let owner_changes = set.uid.is_some() || set.gid.is_some();
         let rows = set.mode.is_some()
             || owner_changes
@@ -157,14 +208,14 @@ impl Vfs {
             || atime.is_some()
             || mtime.is_some();
         if !rows {
-            return self.attributes(ino);
+            return self.get(ino);
         }
         // Hold the state lock. A concurrent commit would overwrite this mtime, and its content
         // would be missing from the record applied below.
         let node = self.nodes.get(ino);
-        let mut state = node.as_ref().map(|node| self.write_node(node)).transpose()?;
+        let mut state = node.as_ref().map(|node| self.locks.write_node(node)).transpose()?;
         if atime.is_some() {
-            self.pending_atimes.forget(ino);
+            self.read_times.forget_atime(ino);
         }
         let row = self.namespace.update_inode(ino, &mut |inode| {
             if let Some(mode) = set.mode {
@@ -182,7 +233,7 @@ impl Vfs {
             inode.ctime = now;
             Ok(())
         })?;
-        self.inodes.invalidate(ino);
+        self.inode_cache.invalidate(ino);
         if let (Some(node), Some(mut state)) = (&node, state.take()) {
             state.apply_stored_record(row);
             if let Some(mtime) = mtime {
@@ -196,15 +247,11 @@ impl Vfs {
             }
         } else {
             // It may have been opened meanwhile.
-            self.reload(&[ino])?;
+            self.inodes.reload(&[ino])?;
         }
-        self.attributes(ino)
+        self.get(ino)
     }
 
-    /// Returns whether a write or a change of owner would clear setuid or setgid.
-    ///
-    /// # Errors
-    /// `NotFound` if the inode does not exist.
     pub fn has_privileges(&self, ino: Ino) -> Result<bool, VfsError> {
         let file = |row: &InodeRecord| row.kind == FileKind::File && privileges(row.mode) != 0;
         if let Some(node) = self.nodes.get(ino) {
@@ -212,32 +259,26 @@ impl Vfs {
                 .read_or_snapshot()
                 .map_or_else(|snapshot| file(&snapshot), |state| file(&state.record)));
         }
-        Ok(file(&self.record(ino)?))
+        Ok(file(&self.inodes.record(ino)?))
     }
 
     /// Clears setuid and setgid before an unprivileged write, and invalidates the kernel's cached
     /// attributes.
-    ///
-    /// # Errors
-    /// Fails if the metadata cannot be updated.
     pub fn revoke_privileges(&self, ino: Ino) -> Result<(), VfsError> {
         if self.has_privileges(ino)? {
             self.set_attributes(ino, &SetAttr { no_privileges: true, ..SetAttr::default() })?;
-            self.changed_behind(ino);
+            self.kernel.invalidate_attributes(ino);
         }
         Ok(())
     }
 
     /// Returns the space at an inode: that of the local disk, or of the smallest enclosing quota if
     /// that is smaller. Never contacts a backend.
-    ///
-    /// # Errors
-    /// `EIO` if the usage cannot be read.
     pub fn stat_fs(&self, ino: Ino) -> Result<StatFs, VfsError> {
         let usage = self.store.usage()?;
         let stats = self.namespace.stats();
         // Dirty data in memory will need disk space too.
-        let owed = self.owed_bytes.load(std::sync::atomic::Ordering::Relaxed);
+        let owed = self.budget.owed_bytes();
         let available = usage.available_bytes.saturating_sub(owed);
         let places = self.replicator.registry().places();
         let on_backends = places.storable_bytes(self.replicator.policies().base().min);
@@ -270,5 +311,91 @@ impl Vfs {
             }
         }
         Ok(stat)
+    }
+
+    /// Replaces the flags. The caller has checked the privilege.
+    pub fn set_flags(&self, ino: Ino, flags: InodeFlags) -> Result<(), VfsError> {
+        if self.inodes.flags(ino)? == flags {
+            return Ok(());
+        }
+        self.access.refuse_read_only(&[ino])?;
+        self.locks.refuse_busy(ino)?;
+        let name = InodeFlags::ATTRIBUTE.as_bytes();
+        if flags.is_empty() {
+            self.namespace.remove_xattr(ino, name, self.clock.now())?;
+        } else {
+            self.namespace.set_xattr(
+                ino,
+                name,
+                &flags.letters(),
+                (false, false),
+                self.clock.now(),
+            )?;
+        }
+        self.inodes.invalidate_attributes(ino)
+    }
+
+    /// Sets a directory's quota. Returns its usage, including uncommitted writes, once the quota is
+    /// enforced.
+    pub fn set_quota(&self, ino: Ino, limits: QuotaLimits) -> Result<QuotaUsage, VfsError> {
+        self.access.refuse_read_only(&[ino])?;
+        self.namespace.set_quota(ino, limits, self.clock.now(), &mut || {
+            for node in self.nodes.all() {
+                let state = node.state.write();
+                let growth = state.record.size.cast_signed() - state.stored_size.cast_signed();
+                if state.dirty && growth != 0 {
+                    self.namespace.stage_growth(node.ino, growth, true)?;
+                }
+            }
+            Ok(())
+        })?;
+        self.inodes.reload(&[ino])?;
+        let quotas = self.namespace.quotas_at(ino)?;
+        let own = quotas.into_iter().find(|quota| quota.ino == ino);
+        own.ok_or_else(|| MetadataError::NotFound.into())
+    }
+
+    pub fn remove_quota(&self, ino: Ino) -> Result<(), VfsError> {
+        self.access.refuse_read_only(&[ino])?;
+        self.namespace.remove_quota(ino, self.clock.now())?;
+        self.inodes.reload(&[ino])
+    }
+
+    /// Sets the times of a directory that an import has filled, and invalidates the kernel's
+    /// listing of it.
+    pub fn set_times(&self, ino: Ino, times: &SetAttributes) -> Result<(), VfsError> {
+        self.namespace.set_attributes(ino, times)?;
+        self.kernel.invalidate_listing(ino);
+        self.inodes.reload(&[ino])
+    }
+
+    /// Gives a directory the mode, owner, extended attributes, policy rule and modification time of
+    /// `old`, but not its flags, which would keep its entries from being restored.
+    pub fn restore_attributes(&self, ino: Ino, old: &TreeNode) -> Result<(), VfsError> {
+        self.access.refuse_read_only(&[ino])?;
+        self.inodes.flags(ino)?.permit_change()?;
+        if self.inodes.record(ino)?.policy != old.inode.policy {
+            self.policies.set_policy_at(ino, &old.inode.policy)?;
+        }
+        let namespace = &self.namespace;
+        let now = self.clock.now();
+        for name in namespace.list_xattrs(ino)? {
+            if old.xattrs.iter().all(|(kept, _)| *kept != name) {
+                namespace.remove_xattr(ino, &name, now)?;
+            }
+        }
+        for (name, value) in &old.without_flags().xattrs {
+            namespace.set_xattr(ino, name, value, (false, false), now)?;
+        }
+        let attributes = SetAttributes {
+            mode: Some(old.inode.mode),
+            uid: Some(old.inode.uid),
+            gid: Some(old.inode.gid),
+            mtime: Some(old.inode.mtime),
+            ctime: Some(now),
+            ..SetAttributes::default()
+        };
+        namespace.set_attributes(ino, &attributes)?;
+        self.inodes.invalidate_attributes(ino)
     }
 }

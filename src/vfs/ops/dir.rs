@@ -1,11 +1,31 @@
 //! Directory operations: lookup, create, link, unlink, rename and listing.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::metadata::{Created, DentryRecord, InodeRecord, MetadataError, NewNode, RenameMode};
+use super::attr::Attributes;
+use super::orphans::Orphans;
+use crate::metadata::{
+    Created, DentryRecord, InodeRecord, MetadataError, Namespace, NewNode, RenameMode,
+};
+use crate::replication::Replicator;
+use crate::runtime::Clock;
 use crate::types::{FileKind, Ino, Name};
+use crate::vfs::base::Base;
+use crate::vfs::base::access::WriteAccess;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::base::locks::FileLocks;
+use crate::vfs::base::policies::Policies;
+use crate::vfs::base::read_times::ReadTimes;
+use crate::vfs::cache::directory_cids::DirectoryCidCache;
+use crate::vfs::cache::inodes::InodeCache;
+use crate::vfs::cut::bursts::Bursts;
+use crate::vfs::cut::restore_point::PointMaker;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
+use crate::vfs::node::NodeTable;
+use crate::vfs::shared::Shared;
+use crate::vfs::write::WritePath;
+use crate::vfs::write::commit::Committer;
 
 /// Cookies of `.` and `..`; real entries start at 16.
 const DOT: u64 = 1;
@@ -29,46 +49,82 @@ pub struct DirEntry {
     pub cookie: u64,
 }
 
-impl Vfs {
-    /// Looks up `name` in `parent`, and returns its inode number and attributes.
-    ///
-    /// # Errors
-    /// `NotFound` if there is no such entry.
-    pub fn lookup(&self, parent: Ino, name: &Name) -> Result<(Ino, InodeRecord), VfsError> {
-        let dentry = self.namespace.lookup(parent, name)?;
-        Ok((dentry.ino, self.attributes(dentry.ino)?))
+/// Changes names, each under its directory's lock.
+pub(crate) struct Directories {
+    namespace: Arc<Namespace>,
+    replicator: Arc<Replicator>,
+    clock: Arc<dyn Clock>,
+    nodes: Arc<NodeTable>,
+    inode_cache: Arc<InodeCache>,
+    directory_cids: Arc<DirectoryCidCache>,
+    bursts: Arc<Bursts>,
+    locks: Arc<FileLocks>,
+    access: Arc<WriteAccess>,
+    inodes: Arc<Inodes>,
+    read_times: Arc<ReadTimes>,
+    policies: Arc<Policies>,
+    committer: Arc<Committer>,
+    restore_points: Arc<PointMaker>,
+    attributes: Arc<Attributes>,
+    orphans: Arc<Orphans>,
+}
+
+impl Directories {
+    pub fn new(
+        shared: &Shared,
+        base: &Base,
+        write: &WritePath,
+        restore_points: &Arc<PointMaker>,
+        attributes: &Arc<Attributes>,
+        orphans: &Arc<Orphans>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: Arc::clone(&shared.namespace),
+            replicator: Arc::clone(&shared.replicator),
+            clock: Arc::clone(&shared.clock),
+            nodes: Arc::clone(&shared.nodes),
+            inode_cache: Arc::clone(&shared.inode_cache),
+            directory_cids: Arc::clone(&shared.directory_cids),
+            bursts: Arc::clone(&shared.bursts),
+            locks: Arc::clone(&base.locks),
+            access: Arc::clone(&base.access),
+            inodes: Arc::clone(&base.inodes),
+            read_times: Arc::clone(&base.read_times),
+            policies: Arc::clone(&base.policies),
+            committer: Arc::clone(&write.committer),
+            restore_points: Arc::clone(restore_points),
+            attributes: Arc::clone(attributes),
+            orphans: Arc::clone(orphans),
+        })
     }
 
-    /// Creates a file, directory, symlink or special file.
-    ///
-    /// # Errors
-    /// `Exists` if the name is taken, `NotFound` if the parent is missing, `EROFS` or `ENOSPC`.
+    pub fn lookup(&self, parent: Ino, name: &Name) -> Result<(Ino, InodeRecord), VfsError> {
+        let dentry = self.namespace.lookup(parent, name)?;
+        Ok((dentry.ino, self.attributes.get(dentry.ino)?))
+    }
+
     pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created, VfsError> {
-        self.refuse_read_only(&[parent])?;
-        let _stripe = self.stripe(parent);
+        self.access.refuse_read_only(&[parent])?;
+        let _stripe = self.inodes.stripe(parent);
         let ino = self.namespace.next_ino()?;
-        let [seen, child_seen] = [parent, ino].map(|ino| self.inodes.version(ino));
+        let [seen, child_seen] = [parent, ino].map(|ino| self.inode_cache.version(ino));
         let created = self.namespace.create_as(ino, parent, name, node)?;
         if node.kind == FileKind::File {
-            self.cuts.bursts.note_new_file();
+            self.bursts.note_new_file();
             // Cache the record, because an open usually follows.
-            self.inodes.insert(ino, created.inode.clone(), child_seen);
+            self.inode_cache.insert(ino, created.inode.clone(), child_seen);
         }
         match &created.directory {
             // The kernel requests the directory's attributes next.
             Some(row) if self.nodes.get(parent).is_none() => {
-                self.inodes.replace(parent, row.clone(), seen);
+                self.inode_cache.replace(parent, row.clone(), seen);
             }
-            _ => self.reload(&[parent])?,
+            _ => self.inodes.reload(&[parent])?,
         }
-        self.invalidate_directory_cids(parent)?;
+        self.inodes.invalidate_directory_cids(parent)?;
         Ok(created)
     }
 
-    /// Creates an inode with the current time and exactly the given mode.
-    ///
-    /// # Errors
-    /// See [`Vfs::create`].
     pub fn make(
         &self,
         parent: Ino,
@@ -79,16 +135,13 @@ impl Vfs {
         target: &[u8],
     ) -> Result<Created, VfsError> {
         let target = target.to_vec();
-        let now = self.now();
+        let now = self.clock.now();
         let node = NewNode { kind, mode, umask: None, uid, gid, rdev, target, now };
         self.create(parent, name, &node)
     }
 
     /// Creates an inode on behalf of a process, restricting the mode by its umask or by the
     /// directory's default ACL.
-    ///
-    /// # Errors
-    /// See [`Vfs::create`].
     pub fn make_masked(
         &self,
         parent: Ino,
@@ -98,115 +151,97 @@ impl Vfs {
         (uid, gid): (u32, u32),
         target: &[u8],
     ) -> Result<Created, VfsError> {
-        let (umask, target, now) = (Some(umask), target.to_vec(), self.now());
+        let umask = Some(umask);
+        let target = target.to_vec();
+        let now = self.clock.now();
         let node = NewNode { kind, mode, umask, uid, gid, rdev, target, now };
         self.create(parent, name, &node)
     }
 
-    /// Returns the target of a symlink.
-    ///
-    /// # Errors
-    /// `EINVAL` if the inode is not a symlink.
     pub fn read_link(&self, ino: Ino) -> Result<Vec<u8>, VfsError> {
-        let record = self.record(ino)?;
+        let record = self.inodes.record(ino)?;
         match record.kind {
             FileKind::Symlink => {
-                self.note_access(ino, &record);
+                self.read_times.note_access(ino, &record);
                 Ok(record.target)
             }
             _ => Err(rustix::io::Errno::INVAL.into()),
         }
     }
 
-    /// Creates a hard link.
-    ///
-    /// # Errors
-    /// `Exists`, `NotPermitted` or `TooManyLinks`.
     pub fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord, VfsError> {
-        self.refuse_read_only(&[ino, parent])?;
-        self.refuse_busy(ino)?;
-        let _stripe = self.stripe(parent);
-        let other = self.record(ino)?.parent;
-        self.namespace.link(ino, parent, name, self.now())?;
-        self.reload(&[ino, parent])?;
+        self.access.refuse_read_only(&[ino, parent])?;
+        self.locks.refuse_busy(ino)?;
+        let _stripe = self.inodes.stripe(parent);
+        let other = self.inodes.record(ino)?.parent;
+        self.namespace.link(ino, parent, name, self.clock.now())?;
+        self.inodes.reload(&[ino, parent])?;
         // A file from `O_TMPFILE` that was closed without a name has not been committed.
         if let Some(node) = self.nodes.get(ino)
             && node.linkable.swap(false, Ordering::AcqRel)
             && node.opens.load(Ordering::Acquire) == 0
         {
-            self.commit_later(&node);
+            self.committer.commit_later(&node);
         }
-        self.reapply_policy_after_move(&[ino], (other, parent), false)?;
-        self.invalidate_directory_cids(parent)?;
-        self.attributes(ino)
+        self.policies.reapply_policy_after_move(&[ino], (other, parent), false)?;
+        self.inodes.invalidate_directory_cids(parent)?;
+        self.attributes.get(ino)
     }
 
-    /// Removes a directory entry that is not a directory.
-    ///
-    /// # Errors
-    /// `NotFound` or `IsADirectory`.
     pub fn unlink(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
-        self.refuse_read_only(&[parent])?;
-        self.refuse_busy_name(parent, name)?;
-        self.make_room_for_removal();
-        self.before_unlink(parent, name);
-        let _stripe = self.stripe(parent);
+        self.access.refuse_read_only(&[parent])?;
+        self.locks.refuse_busy_name(parent, name)?;
+        self.orphans.release_reserve_if_full();
+        self.restore_points.before_unlink(parent, name);
+        let _stripe = self.inodes.stripe(parent);
         // Hold the version lock, so that a concurrent open sees the change and reloads the record.
         let mut held = None;
         let unused = &mut |ino| {
             held = None;
-            held = Some(self.inodes.lock(ino));
-            self.nodes.get(ino).is_none() && !self.references.in_use()
+            held = Some(self.inode_cache.lock(ino));
+            self.nodes.get(ino).is_none() && !self.orphans.has_references()
         };
-        let unlinked = self.namespace.unlink_unused(parent, name, self.now(), unused);
+        let unlinked = self.namespace.unlink_unused(parent, name, self.clock.now(), unused);
         if let (Some(mut guard), Ok((removed, _))) = (held, &unlinked) {
             guard.invalidate(removed.ino);
         }
         let (removed, reaped) = unlinked?;
-        self.reload(&[parent])?;
-        self.invalidate_directory_cids(parent)?;
+        self.inodes.reload(&[parent])?;
+        self.inodes.invalidate_directory_cids(parent)?;
         if reaped {
             return Ok(());
         }
-        self.after_unlink(removed)
+        self.orphans.after_unlink(removed)
     }
 
-    /// Removes an empty directory.
-    ///
-    /// # Errors
-    /// `NotFound`, `NotADirectory`, `NotEmpty`.
     pub fn remove_directory(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
-        self.refuse_read_only(&[parent])?;
-        self.make_room_for_removal();
-        self.before_unlink(parent, name);
-        let _stripe = self.stripe(parent);
-        let removed = self.namespace.rmdir(parent, name, self.now())?;
-        self.reload(&[parent])?;
-        self.invalidate_directory_cids(parent)?;
+        self.access.refuse_read_only(&[parent])?;
+        self.orphans.release_reserve_if_full();
+        self.restore_points.before_unlink(parent, name);
+        let _stripe = self.inodes.stripe(parent);
+        let removed = self.namespace.rmdir(parent, name, self.clock.now())?;
+        self.inodes.reload(&[parent])?;
+        self.inodes.invalidate_directory_cids(parent)?;
         self.directory_cids.remove(removed.ino);
-        self.after_unlink(removed)
+        self.orphans.after_unlink(removed)
     }
 
-    /// Implements `renameat2`.
-    ///
-    /// # Errors
-    /// The POSIX errors of [`crate::metadata::Namespace::rename`].
     pub fn rename(
         &self,
         from: (Ino, &Name),
         to: (Ino, &Name),
         mode: RenameMode,
     ) -> Result<(), VfsError> {
-        self.refuse_read_only(&[from.0, to.0])?;
-        self.refuse_busy_name(from.0, from.1)?;
-        self.refuse_busy_name(to.0, to.1)?;
+        self.access.refuse_read_only(&[from.0, to.0])?;
+        self.locks.refuse_busy_name(from.0, from.1)?;
+        self.locks.refuse_busy_name(to.0, to.1)?;
         if matches!(mode, RenameMode::Replace) {
             self.commit_replacement(from, to)?;
-            self.before_unlink(to.0, to.1);
+            self.restore_points.before_unlink(to.0, to.1);
         }
-        let _stripes = self.two_stripes(from.0, to.0);
-        let walk = self.have_different_rules(from.0, to.0)?;
-        let removed = self.namespace.rename_and_walk(from, to, mode, self.now(), walk)?;
+        let _stripes = self.inodes.two_stripes(from.0, to.0);
+        let walk = self.policies.have_different_rules(from.0, to.0)?;
+        let removed = self.namespace.rename_and_walk(from, to, mode, self.clock.now(), walk)?;
         let mut changed = vec![from.0, to.0];
         for (parent, name) in [from, to] {
             match self.namespace.lookup(parent, name) {
@@ -214,12 +249,12 @@ impl Vfs {
                 dentry => changed.push(dentry?.ino),
             }
         }
-        self.reload(&changed)?;
-        self.reapply_policy_after_move(&changed[2..], (from.0, to.0), walk)?;
-        self.invalidate_directory_cids(from.0)?;
-        self.invalidate_directory_cids(to.0)?;
+        self.inodes.reload(&changed)?;
+        self.policies.reapply_policy_after_move(&changed[2..], (from.0, to.0), walk)?;
+        self.inodes.invalidate_directory_cids(from.0)?;
+        self.inodes.invalidate_directory_cids(to.0)?;
         match removed {
-            Some(removed) => self.after_unlink(removed),
+            Some(removed) => self.orphans.after_unlink(removed),
             None => Ok(()),
         }
     }
@@ -239,17 +274,13 @@ impl Vfs {
             return Ok(());
         }
         match ino(to)? {
-            Some(target) if self.record(target)?.size > 0 => {
-                self.replicator.block_on(self.begin_commit(&node))
+            Some(target) if self.inodes.record(target)?.size > 0 => {
+                self.replicator.block_on(self.committer.begin_commit(&node))
             }
             _ => Ok(()),
         }
     }
 
-    /// Passes the entries after `cookie` to `is_full` until it returns true or the directory ends.
-    ///
-    /// # Errors
-    /// `NotADirectory` if `ino` is not a directory.
     pub fn list_until(
         &self,
         ino: Ino,
@@ -267,10 +298,6 @@ impl Vfs {
         }
     }
 
-    /// Returns up to `limit` entries after `cookie`. An empty page marks the end of the directory.
-    ///
-    /// # Errors
-    /// `NotADirectory` if `ino` is not a directory.
     pub fn read_directory(
         &self,
         ino: Ino,
@@ -279,11 +306,11 @@ impl Vfs {
     ) -> Result<Vec<DirEntry>, VfsError> {
         let mut entries = Vec::new();
         if cookie < DOT_DOT {
-            let record = self.record(ino)?;
+            let record = self.inodes.record(ino)?;
             if record.kind != FileKind::Directory {
                 return Err(rustix::io::Errno::NOTDIR.into());
             }
-            self.note_access(ino, &record);
+            self.read_times.note_access(ino, &record);
             let kind = FileKind::Directory;
             if cookie < DOT {
                 entries.push(DirEntry { name: b".".to_vec(), ino, kind, cookie: DOT });
@@ -305,5 +332,25 @@ impl Vfs {
             },
         ));
         Ok(entries)
+    }
+
+    pub fn resolve(&self, path: &[Name]) -> Result<Ino, VfsError> {
+        let mut at = Ino::ROOT;
+        for name in path {
+            at = self.namespace.lookup(at, name)?.ino;
+        }
+        Ok(at)
+    }
+
+    /// Removes a file or an empty directory without the kernel's knowledge. The kernel would keep
+    /// its references until it needs the memory, so they do not keep the inode alive.
+    pub fn remove_unannounced(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
+        let entry = self.namespace.lookup(parent, name)?;
+        match entry.kind {
+            FileKind::Directory => self.remove_directory(parent, name)?,
+            _ => self.unlink(parent, name)?,
+        }
+        self.orphans.forget(entry.ino, u64::MAX);
+        Ok(())
     }
 }

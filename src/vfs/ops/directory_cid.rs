@@ -12,12 +12,25 @@ use tokio::sync::oneshot;
 use crate::content::{
     DirectoryEntry, Link, build_directory, escape_name, inline_block, leaf, symlink, unescape_name,
 };
-use crate::metadata::{DentryRecord, EntriesDigest, InodeRecord, MetadataError, Origin, TreeView};
+use crate::metadata::{
+    DentryRecord, EntriesDigest, InodeRecord, MetadataError, Namespace, Origin, TreeView,
+};
 use crate::runtime::{Step, Worker};
+use crate::store::LocalStore;
 use crate::types::{Block, FileKind, Ino, Name, WideCid};
+use crate::vfs::base::Base;
+use crate::vfs::base::following::FollowedTree;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cut::Cut;
+use crate::vfs::cut::seal::Cuts;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
+use crate::vfs::node::NodeTable;
+use crate::vfs::options::VfsOptions;
+use crate::vfs::shared::Shared;
+use crate::vfs::write::WritePath;
+use crate::vfs::write::commit::Committer;
+use crate::vfs::write::staged::Flusher;
 
 /// A partly processed directory.
 struct Frame {
@@ -52,36 +65,54 @@ struct CacheScope {
     excluded: HashSet<Ino>,
 }
 
-impl Vfs {
-    /// Returns the CID of the content at one moment, which is after everything written before the
-    /// call. Directory nodes are written to the store. Devices, pipes and sockets are not part of
-    /// the `UnixFS` view.
-    ///
-    /// # Errors
-    /// Fails if a commit fails, or with `EINVAL` if `ino` is itself a special file.
-    pub fn link_of(self: &Arc<Self>, ino: Ino) -> Result<Link, VfsError> {
-        self.finish(self.link_steps(ino))
+/// Computes CIDs, and fills the cache of directory CIDs.
+pub(crate) struct CidCalculator {
+    namespace: Arc<Namespace>,
+    store: Arc<LocalStore>,
+    options: Arc<VfsOptions>,
+    nodes: Arc<NodeTable>,
+    directory_cids: Arc<DirectoryCidCache>,
+    following: Arc<FollowedTree>,
+    inodes: Arc<Inodes>,
+    flusher: Arc<Flusher>,
+    committer: Arc<Committer>,
+    cuts: Arc<Cuts>,
+}
+
+impl CidCalculator {
+    pub fn new(shared: &Shared, base: &Base, write: &WritePath, cuts: &Arc<Cuts>) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: Arc::clone(&shared.namespace),
+            store: Arc::clone(&shared.store),
+            options: Arc::clone(&shared.options),
+            nodes: Arc::clone(&shared.nodes),
+            directory_cids: Arc::clone(&shared.directory_cids),
+            following: Arc::clone(&base.following),
+            inodes: Arc::clone(&base.inodes),
+            flusher: Arc::clone(&write.flusher),
+            committer: Arc::clone(&write.committer),
+            cuts: Arc::clone(cuts),
+        })
     }
 
-    /// The non-blocking steps of [`Vfs::link_of`].
     pub fn link_steps(
         self: &Arc<Self>,
         ino: Ino,
     ) -> impl FnMut() -> Result<Step<Link, VfsError>, VfsError> + Send + use<> {
-        let vfs = Arc::clone(self);
+        let cids = Arc::clone(self);
         let walked = Arc::new(Mutex::new(None));
         let mut is_committed = self.options.read_only;
         move || {
             if let Some(link) = walked.lock().take() {
                 return Ok(Step::Done(link));
             }
-            if vfs.record(ino)?.kind == FileKind::Directory {
-                if let Some(link) = vfs.directory_cids.get(ino)
-                    && vfs.nodes.dirty_count() == 0
+            if cids.inodes.record(ino)?.kind == FileKind::Directory {
+                if let Some(link) = cids.directory_cids.get(ino)
+                    && cids.nodes.dirty_count() == 0
                 {
                     return Ok(Step::Done(link));
                 }
-                let walk = vfs.walk_on_thread(ino);
+                let walk = cids.walk_on_thread(ino);
                 let walked = Arc::clone(&walked);
                 return Ok(Step::wait(async move {
                     let link = walk.await?;
@@ -90,13 +121,13 @@ impl Vfs {
                 }));
             }
             if !std::mem::replace(&mut is_committed, true)
-                && let Some(node) = vfs.nodes.get(ino)
+                && let Some(node) = cids.nodes.get(ino)
             {
-                return Ok(Step::wait(vfs.begin_commit(&node)));
+                return Ok(Step::wait(cids.committer.begin_commit(&node)));
             }
-            let view = TreeView::of(&vfs.namespace)?;
-            let record = view.find_inode(ino)?.map_or_else(|| vfs.record(ino), Ok)?;
-            let link = vfs.leaf_link(&view, ino, &record)?;
+            let view = TreeView::of(&cids.namespace)?;
+            let record = view.find_inode(ino)?.map_or_else(|| cids.inodes.record(ino), Ok)?;
+            let link = cids.leaf_link(&view, ino, &record)?;
             link.map(Step::Done).ok_or_else(|| Errno::INVAL.into())
         }
     }
@@ -106,14 +137,14 @@ impl Vfs {
         self: &Arc<Self>,
         ino: Ino,
     ) -> impl Future<Output = Result<Link, VfsError>> + Send + use<> {
-        let vfs = Arc::clone(self);
+        let cids = Arc::clone(self);
         let permit = self.directory_cids.walk_permit();
         async move {
             let permit = permit.await.map_err(|_| Errno::SHUTDOWN)?;
             let (done, ended) = oneshot::channel();
             let walk = move || {
-                let link = vfs.cached_link(ino, &|| done.is_closed());
-                drop((vfs, permit));
+                let link = cids.cached_link(ino, &|| done.is_closed());
+                drop((cids, permit));
                 // The caller may have been interrupted.
                 drop(done.send(link));
             };
@@ -123,21 +154,21 @@ impl Vfs {
     }
 
     fn cached_link(&self, ino: Ino, is_cancelled: &dyn Fn() -> bool) -> Result<Link, VfsError> {
-        self.commit_closed_files();
+        self.committer.commit_closed_files();
         let version = self.directory_cids.version();
-        let cut = self.cut_now(ino)?;
+        let cut = self.cuts.cut_now(ino)?;
         // A change before the cut may not have invalidated its directories yet.
-        self.await_directory_changes();
+        self.inodes.await_directory_changes();
         let scope = cut.uncommitted_directories()?.map(|excluded| CacheScope { version, excluded });
         if !self.options.read_only {
-            self.persist()?;
+            self.flusher.persist()?;
         }
         self.walk_tree(&cut.view, ino, scope.as_ref(), is_cancelled)
     }
 
     /// Returns the CID to show for `ino` at a cut, with all nodes that lead to its files in the
     /// store.
-    pub(crate) fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid, VfsError> {
+    pub fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid, VfsError> {
         let record = cut.view.find_inode(ino)?.ok_or(MetadataError::NotFound)?;
         let link = match record.kind {
             FileKind::Directory => self.walk_tree(&cut.view, ino, None, &|| false)?,
@@ -147,8 +178,8 @@ impl Vfs {
     }
 
     /// Returns the CID to show for an inode's current `link`.
-    pub(crate) fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid, VfsError> {
-        Ok(shown_cid(self.namespace.origin(ino, &self.record(ino)?)?.as_ref(), link))
+    pub fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid, VfsError> {
+        Ok(shown_cid(self.namespace.origin(ino, &self.inodes.record(ino)?)?.as_ref(), link))
     }
 
     /// Returns the link to the content of a file or symlink, or `None` for a special file.
@@ -158,7 +189,7 @@ impl Vfs {
         ino: Ino,
         record: &InodeRecord,
     ) -> Result<Option<Link>, VfsError> {
-        if self.patched(ino).is_some_and(|file| !file.is_sealed) {
+        if self.following.patched(ino).is_some_and(|file| !file.is_sealed) {
             let text = "the writer has not computed the CID of a changed file yet; try again";
             return Err(VfsError::Latched(crate::vfs::error::Errno(libc::EAGAIN), text.to_owned()));
         }

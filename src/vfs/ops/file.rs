@@ -1,22 +1,38 @@
-//! Operations on regular files: open, read, write, allocate, seek, copy and close.
+//! Operations on regular files: open, read, seek, copy and close.
 
-use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
+use tokio::sync::oneshot;
 
+use super::orphans::Orphans;
+use super::write::FileWriter;
 use crate::content::Link;
-use crate::metadata::{ContentCommit, ContentRecord};
-use crate::replication::{Policy, WaitOn};
-use crate::store::{RetainedBlocks, Staging, StagingOptions};
+use crate::metadata::{InodeRecord, MetadataError, Namespace, NewNode};
+use crate::runtime::{Clock, Step, Worker};
+use crate::store::RetainedBlocks;
 use crate::types::{FileKind, Ino};
+use crate::vfs::base::Base;
+use crate::vfs::base::access::WriteAccess;
+use crate::vfs::base::following::FollowedTree;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::base::locks::FileLocks;
+use crate::vfs::base::read_times::ReadTimes;
+use crate::vfs::cache::kernel::KernelCaches;
+use crate::vfs::cut::delta::Deltas;
+use crate::vfs::cut::restore_point::PointMaker;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::handle::{Handle, HandleId, OpenOptions};
-use crate::vfs::node::{Node, NodeState};
-use crate::vfs::read::content::BaseContent;
-use crate::vfs::read::prefetch::PrefetchSource;
+use crate::vfs::handle::{Handle, HandleId, HandleTable, OpenOptions};
+use crate::vfs::node::{NodeState, NodeTable};
+use crate::vfs::read::content::{ContentReader, PrefetchSource};
+use crate::vfs::read::demand_fetch::DemandFetch;
+use crate::vfs::read::fetched_blocks::FetchedBlocks;
+use crate::vfs::shared::Shared;
+use crate::vfs::write::WritePath;
+use crate::vfs::write::commit::Committer;
+use crate::vfs::write::stranded::StrandedFiles;
 
 /// Buffer size for a copy between files.
 const COPY_BUFFER_BYTES: usize = 1 << 20;
@@ -24,54 +40,98 @@ const COPY_BUFFER_BYTES: usize = 1 << 20;
 /// another for the remainder.
 const MAX_COPY_BYTES: u64 = 32 << 20;
 
-impl Vfs {
-    pub(crate) fn handle(&self, id: HandleId) -> Result<Arc<Handle>, VfsError> {
-        self.handles.read().get(&id.0).cloned().ok_or_else(|| Errno::BADF.into())
+/// Opens and releases handles, and reads through them.
+pub(crate) struct OpenFiles {
+    namespace: Arc<Namespace>,
+    clock: Arc<dyn Clock>,
+    nodes: Arc<NodeTable>,
+    handles: Arc<HandleTable>,
+    stranded: Arc<StrandedFiles>,
+    kernel: Arc<KernelCaches>,
+    locks: Arc<FileLocks>,
+    following: Arc<FollowedTree>,
+    access: Arc<WriteAccess>,
+    inodes: Arc<Inodes>,
+    read_times: Arc<ReadTimes>,
+    fetch: Arc<DemandFetch>,
+    reader: Arc<ContentReader>,
+    committer: Arc<Committer>,
+    deltas: Arc<Deltas>,
+    restore_points: Arc<PointMaker>,
+    writer: Arc<FileWriter>,
+    orphans: Arc<Orphans>,
+}
+
+impl OpenFiles {
+    pub fn new(
+        shared: &Shared,
+        base: &Base,
+        write: &WritePath,
+        deltas: &Arc<Deltas>,
+        restore_points: &Arc<PointMaker>,
+        writer: &Arc<FileWriter>,
+        orphans: &Arc<Orphans>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: Arc::clone(&shared.namespace),
+            clock: Arc::clone(&shared.clock),
+            nodes: Arc::clone(&shared.nodes),
+            handles: Arc::clone(&shared.handles),
+            stranded: Arc::clone(&shared.stranded),
+            kernel: Arc::clone(&base.kernel),
+            locks: Arc::clone(&base.locks),
+            following: Arc::clone(&base.following),
+            access: Arc::clone(&base.access),
+            inodes: Arc::clone(&base.inodes),
+            read_times: Arc::clone(&base.read_times),
+            fetch: Arc::clone(&base.fetch),
+            reader: Arc::clone(&base.reader),
+            committer: Arc::clone(&write.committer),
+            deltas: Arc::clone(deltas),
+            restore_points: Arc::clone(restore_points),
+            writer: Arc::clone(writer),
+            orphans: Arc::clone(orphans),
+        })
     }
 
-    /// Opens a regular file.
-    ///
-    /// # Errors
-    /// `NotFound`; EISDIR, EROFS.
     pub fn open_file(&self, ino: Ino, options: OpenOptions) -> Result<HandleId, VfsError> {
         if options.write || options.truncate {
-            self.refuse_read_only(&[ino])?;
-            let flags = self.flags(ino)?;
+            self.access.refuse_read_only(&[ino])?;
+            let flags = self.inodes.flags(ino)?;
             if options.append && !options.truncate {
                 flags.permit_addition()?;
             } else {
                 flags.permit_change()?;
             }
         }
-        self.open_retaining(ino, options, self.rebuild_browsed(ino, &|| false)?)
+        self.open_retaining(ino, options, self.deltas.rebuild_browsed(ino, &|| false)?)
     }
 
-    pub(in crate::vfs) fn open_retaining(
+    fn open_retaining(
         &self,
         ino: Ino,
         options: OpenOptions,
         rebuilt: Option<RetainedBlocks>,
     ) -> Result<HandleId, VfsError> {
         self.stranded.refuse_held(Some(ino))?;
-        let view = self.stable_view();
-        let node = self.node(ino)?;
+        let view = self.following.stable_view();
+        let node = self.inodes.node(ino)?;
         drop(view);
         if options.write && !options.append && !options.truncate {
             let record = node.row();
-            self.before_overwrite(&record);
+            self.restore_points.before_overwrite(&record);
         }
         if options.write && self.namespace.has_quotas() && node.row().nlink == 0 {
             // The orphan was released from its quotas while no handle was open.
             self.namespace.charge_orphan(ino, true)?;
         }
         node.opens.fetch_add(1, Ordering::AcqRel);
-        let id = HandleId(self.next_handle.fetch_add(1, Ordering::Relaxed));
         let mut handle = Handle::new(node, options);
         handle.rebuilt = rebuilt;
         let handle = Arc::new(handle);
-        self.handles.write().insert(id.0, Arc::clone(&handle));
+        let id = self.handles.insert(Arc::clone(&handle));
         if options.truncate {
-            let cut = self.truncate_node(&handle.node, 0, Some(&handle.failures_seen));
+            let cut = self.writer.truncate_node(&handle.node, 0, Some(&handle.failures_seen));
             if cut.is_err() {
                 self.release(id)?;
             }
@@ -81,40 +141,37 @@ impl Vfs {
         // Reads from the page cache never reach the daemon, so the open counts as a read. The
         // kernel must then be notified that its cached atime is stale.
         if !options.write && !options.no_access_time {
-            let moved = self.note_access(ino, &handle.node.row());
+            let moved = self.read_times.note_access(ino, &handle.node.row());
             if moved {
-                self.changed_behind(ino);
+                self.kernel.invalidate_attributes(ino);
             }
         }
         if !options.write
             && let Ok(state) = handle.node.read_or_snapshot()
         {
-            self.note_content_read(&handle.read_throttle, &state);
+            self.read_times.note_content_read(&handle.read_throttle, &state);
         }
         Ok(id)
     }
 
     /// Reads up to `buf.len()` bytes and returns the count, which is smaller at the end of the
     /// file.
-    ///
-    /// # Errors
-    /// `EIO` if no intact replica is available.
     pub fn read(&self, id: HandleId, offset: u64, buf: &mut [u8]) -> Result<usize, VfsError> {
-        let handle = self.handle(id)?;
-        if self.is_following()
-            && let Some(len) = self.read_patched(handle.node.ino, offset, buf)?
+        let handle = self.handles.get(id)?;
+        if self.following.is_following()
+            && let Some(len) = self.reader.read_patched(handle.node.ino, offset, buf)?
         {
             return Ok(len);
         }
-        let state = self.read_node(&handle.node)?;
+        let state = self.locks.read_node(&handle.node)?;
         if !handle.options.no_access_time {
-            self.note_access(handle.node.ino, &state.record);
+            self.read_times.note_access(handle.node.ino, &state.record);
         }
-        self.note_content_read(&handle.read_throttle, &state);
+        self.read_times.note_content_read(&handle.read_throttle, &state);
         if state.may_list() {
             let record = state.record.clone();
             drop(state);
-            let leaves = self.leaves_of(&record)?;
+            let leaves = self.reader.leaves_of(&record)?;
             let mut writable = handle.node.state.write();
             if writable.record.content == record.content {
                 writable.leaves = leaves;
@@ -134,277 +191,34 @@ impl Vfs {
         buf: &mut [u8],
     ) -> Result<usize, VfsError> {
         let at = offset..offset.saturating_add(buf.len() as u64).min(state.record.size);
-        let result = self.read_state(state, offset, buf);
+        let result = self.reader.read_state(state, offset, buf);
         if let (None, Some(root)) = (&state.staging, state.record.content) {
             let leaves = state.leaves.as_ref().map(|leaves| leaves.as_slice());
             let source = PrefetchSource { root, size: state.record.size, leaves };
-            let missed = result.is_err() && Self::has_missing_blocks();
-            self.read_ahead(&handle.readahead, &source, &at, missed);
+            let missed = result.is_err() && DemandFetch::has_missing_blocks();
+            self.reader.read_ahead(&handle.readahead, &source, &at, missed);
         }
         result
     }
 
-    /// Writes `data` at `offset`, or at the end if the handle is in append mode. Returns the new
-    /// file size.
-    ///
-    /// # Errors
-    /// `ENOSPC`, `EFBIG` or `EIO`. The failure of an earlier commit is reported once.
-    pub fn write(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError> {
-        let handle = self.handle(id)?;
-        handle.deliver()?;
-        self.refuse_fenced()?;
-        let mut state = self.write_node(&handle.node)?;
-        self.flags_of_locked(&handle.node, &mut state)?.permit_addition()?;
-        let at = if handle.options.append { state.record.size } else { offset };
-        self.write_to(&handle, &mut state, at, data)
-    }
-
-    /// Writes back pages that were modified through a memory mapping. The kernel sends them on any
-    /// mapped handle, so append mode is ignored, and a latched failure is left for a system call to
-    /// report. The immutable flag is ignored too, because the pages may be older than it.
-    ///
-    /// # Errors
-    /// `ENOSPC`, `EFBIG` or `EIO`.
-    pub fn write_mapped(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError> {
-        let handle = self.handle(id)?;
-        if handle.is_revoked {
-            return Err(Errno::ROFS.into());
-        }
-        let mut state = self.write_node(&handle.node)?;
-        self.write_to(&handle, &mut state, offset, data)
-    }
-
-    fn write_to(
-        &self,
-        handle: &Handle,
-        state: &mut NodeState,
-        at: u64,
-        data: &[u8],
-    ) -> Result<u64, VfsError> {
-        let cost = self.cost_of(state, at, data.len() as u64);
-        self.refuse_until_evicted(cost)?;
-        self.admit(cost)?;
-        let end = at.saturating_add(data.len() as u64);
-        let len = end.max(state.record.size);
-        if at < state.record.size && !state.dirty {
-            self.cuts.bursts.note_loss(&self.namespace, handle.node.ino, &state.record);
-        }
-        self.change(&handle.node, state, len, |staging, base| staging.write_at(at, data, base))?;
-        state.unjournaled.wrote(at..end);
-        handle.node.pending.update(|changes| changes.written += data.len() as u64);
-        self.note_written(&handle.node, state, (at, data.len() as u64));
-        handle.note_write();
-        Ok(state.record.size)
-    }
-
-    /// Updates the dirty-memory and disk-space totals from the file's staging.
-    pub(crate) fn account_dirty_bytes(&self, state: &mut NodeState) {
-        let held = state.staging.as_ref().map_or(0, Staging::memory_bytes);
-        self.memory_bytes.fetch_add(held.wrapping_sub(state.charged), Ordering::Relaxed);
-        state.charged = held;
-        let owed = state.staging.as_ref().map_or(0, Staging::owed_bytes);
-        self.owed_bytes.fetch_add(owed.wrapping_sub(state.owed), Ordering::Relaxed);
-        state.owed = owed;
-        self.changes.fetch_add(1, Ordering::Release);
-    }
-
-    /// Returns the disk space that a write and its commit need.
-    fn cost_of(&self, state: &NodeState, offset: u64, len: u64) -> u64 {
-        match &state.staging {
-            Some(staging) => staging.cost_of(offset, len),
-            None => Staging::first_cost(state.record.size, &self.staging_options(), offset, len),
-        }
-    }
-
-    fn admit(&self, cost: u64) -> Result<(), VfsError> {
-        Ok(self.store.admit(cost, self.owed_bytes.load(Ordering::Relaxed))?)
-    }
-
-    pub(crate) fn staging_options(&self) -> StagingOptions {
-        StagingOptions {
-            memory_limit: self
-                .options
-                .memory_file_bytes
-                .min(u64::from(self.options.profile.chunk_size)),
-            leaf_size: u64::from(self.options.profile.chunk_size),
-        }
-    }
-
-    /// Charges quotas for a file that is, or is about to be, `len` bytes long.
-    pub(crate) fn count_growth(
-        &self,
-        ino: Ino,
-        state: &NodeState,
-        len: u64,
-        forced: bool,
-    ) -> Result<(), VfsError> {
-        // The staging itself rejects a length above its maximum.
-        let growth = len.min(Staging::MAX_LEN).cast_signed() - state.stored_size.cast_signed();
-        Ok(self.namespace.stage_growth(ino, growth, forced)?)
-    }
-
-    /// Applies a change that makes the staged file `len` bytes long, creating the staging if
-    /// needed. Maintains the size, times, quotas and memory budget.
-    fn change(
-        &self,
-        node: &Arc<Node>,
-        state: &mut NodeState,
-        len: u64,
-        apply: impl FnOnce(&mut Staging, &BaseContent<'_>) -> Result<(), crate::store::StoreError>,
-    ) -> Result<(), VfsError> {
-        if state.record.kind != FileKind::File {
-            return Err(Errno::INVAL.into());
-        }
-        self.cuts.bursts.note_write();
-        let record = state.record.clone();
-        let resized = len != record.size;
-        if resized {
-            self.count_growth(node.ino, state, len, false)?;
-        }
-        let fresh = state.staging.is_none();
-        let staging = state
-            .staging
-            .get_or_insert_with(|| self.store.stage(node.ino, record.size, self.staging_options()));
-        let base = self.base_of(&record, staging.original_size());
-        // Spill first: a failure after the change would leave it partly applied.
-        let in_memory =
-            self.memory_bytes.load(Ordering::Relaxed) + self.hash_queue.retained.bytes();
-        let over = in_memory > self.options.dirty_bytes;
-        let spilled = if over { staging.spill() } else { Ok(()) };
-        let result = spilled.and_then(|()| apply(staging, &base));
-        let size = staging.len();
-        if let Err(error) = result {
-            if fresh && let Some(staging) = state.staging.take() {
-                // Nothing changed, so the committed content is still complete.
-                staging.discard()?;
-            } else {
-                state.unjournaled.invalidate();
-                self.undo_growth(state);
-                if state.dirty {
-                    node.pending.changed();
-                }
-            }
-            if resized {
-                self.count_growth(node.ino, state, state.record.size, true)?;
-            }
-            self.account_dirty_bytes(state);
-            return Err(error.into());
-        }
-        self.account_dirty_bytes(state);
-        let now = self.now();
-        state.record.size = size;
-        state.record.mtime = now;
-        state.record.ctime = now;
-        state.dirty = true;
-        node.pending.changed();
-        Ok(())
-    }
-
-    /// Truncates the staging back to the recorded size after a failed change. If that fails too,
-    /// the record takes the staging's size.
-    fn undo_growth(&self, state: &mut NodeState) {
-        let Some(staging) = &mut state.staging else { return };
-        if staging.len() > state.record.size {
-            let base = self.base_of(&state.record, staging.original_size());
-            if let Err(error) = staging.set_len(state.record.size, &base) {
-                tracing::warn!(%error, "cannot undo a failed write; the file keeps its new size");
-                (state.record.size, state.dirty) = (staging.len(), true);
-            }
-        }
-    }
-
-    /// Truncates or extends a file, which need not be open.
-    pub(crate) fn truncate_node(
-        &self,
-        node: &Arc<Node>,
-        size: u64,
-        seen: Option<&AtomicU64>,
-    ) -> Result<(), VfsError> {
-        node.failures.lock().deliver(seen)?;
-        let before = node.row();
-        if size < before.size {
-            self.before_removal(&before);
-        }
-        let mut state = self.write_node(node)?;
-        if size < state.record.size && !state.dirty {
-            self.cuts.bursts.note_loss(&self.namespace, node.ino, &state.record);
-        }
-        if state.record.size == size && state.staging.is_none() && state.record.content.is_none() {
-            return Ok(());
-        }
-        self.change(node, &mut state, size, |staging, base| staging.set_len(size, base))?;
-        state.unjournaled.truncated(size);
-        Ok(())
-    }
-
-    /// Implements `fallocate`: preallocates, punches a hole (keeping the size) or zeroes a range.
-    ///
-    /// # Errors
-    /// `EOPNOTSUPP` for other modes, `ENOSPC` or `EFBIG`.
-    pub fn fallocate(&self, id: HandleId, range: Range<u64>, mode: i32) -> Result<(), VfsError> {
-        use rustix::fs::FallocateFlags as F;
-        let flags = F::from_bits_retain(mode.cast_unsigned());
-        let handle = self.handle(id)?;
-        if !handle.options.write {
-            return Err(Errno::BADF.into());
-        }
-        self.refuse_fenced()?;
-        let keep = flags.contains(F::KEEP_SIZE);
-        handle.deliver()?;
-        let mut state = self.write_node(&handle.node)?;
-        let protection = self.flags_of_locked(&handle.node, &mut state)?;
-        if (flags - F::KEEP_SIZE).is_empty() {
-            protection.permit_addition()?;
-            let len = range.end.saturating_sub(range.start);
-            self.admit(self.cost_of(&state, range.start, len))?;
-        } else {
-            protection.permit_change()?;
-        }
-        let size = state.record.size;
-        let len = if keep || range.is_empty() { size } else { size.max(range.end) };
-        let node = &handle.node;
-        let changed = match flags - F::KEEP_SIZE {
-            f if f.is_empty() => {
-                self.change(node, &mut state, len, |s, base| s.allocate(range, keep, base))
-            }
-            F::PUNCH_HOLE if keep => {
-                self.change(node, &mut state, len, |s, base| s.zero_range(range, true, base))
-            }
-            F::ZERO_RANGE => {
-                self.change(node, &mut state, len, |s, base| s.zero_range(range, keep, base))
-            }
-            _ => Err(Errno::OPNOTSUPP.into()),
-        };
-        if changed.is_ok() && !(flags - F::KEEP_SIZE).is_empty() {
-            // A patch cannot describe a hole.
-            state.unjournaled.invalidate();
-        }
-        handle.changed();
-        changed
-    }
-
-    /// Implements `lseek` with `SEEK_DATA` or `SEEK_HOLE`.
-    ///
-    /// # Errors
-    /// `ENXIO` if `offset` is past the end, or if no data follows it.
     pub fn seek(&self, id: HandleId, offset: u64, hole: bool) -> Result<u64, VfsError> {
-        let handle = self.handle(id)?;
-        if let Some(size) = self.patched(handle.node.ino).map(|file| file.chain.size) {
+        let handle = self.handles.get(id)?;
+        if let Some(size) = self.following.patched(handle.node.ino).map(|file| file.chain.size) {
             let found = (offset < size).then_some(if hole { size } else { offset });
             return found.ok_or_else(|| Errno::NXIO.into());
         }
-        let state = self.read_node(&handle.node)?;
+        let state = self.locks.read_node(&handle.node)?;
         let size = state.record.size;
         let found = match &state.staging {
             Some(staging) => {
-                let base = self.base_of(&state.record, staging.original_size());
+                let base = self.reader.base_of(&state.record, staging.original_size());
                 staging.seek(offset, hole, &base)?
             }
             None => match &state.record.content {
                 _ if offset >= size => None,
                 Some(root) => {
                     let link = Link { cid: *root, size, tsize: 0 };
-                    self.seek_content(&link, offset, hole)?
+                    self.reader.seek_content(&link, offset, hole)?
                 }
                 None => hole.then_some(offset),
             },
@@ -412,30 +226,16 @@ impl Vfs {
         found.ok_or_else(|| Errno::NXIO.into())
     }
 
-    /// Implements `copy_file_range`. Copying a whole clean file into an empty one shares the
-    /// content and copies no data.
-    ///
-    /// # Errors
-    /// `EBADF` if the target is not open for writing or is in append mode, or any read or write
-    /// error.
-    pub fn copy_range(
-        self: &Arc<Self>,
-        from: (HandleId, u64),
-        to: (HandleId, u64),
-        len: u64,
-    ) -> Result<u64, VfsError> {
-        self.finish(self.copy_steps(from, to, len))
-    }
-
     /// Copies up to [`MAX_COPY_BYTES`]. An error or a missing block after the first chunk causes a
     /// short copy, and the caller's next request encounters it.
-    pub(crate) fn copy_part(
+    fn copy_part(
         &self,
         (from, from_offset): (HandleId, u64),
         (to, to_offset): (HandleId, u64),
         len: u64,
     ) -> Result<u64, VfsError> {
-        let (source, target) = (self.handle(from)?, self.handle(to)?);
+        let source = self.handles.get(from)?;
+        let target = self.handles.get(to)?;
         if !target.options.write || target.options.append {
             return Err(Errno::BADF.into());
         }
@@ -445,7 +245,7 @@ impl Vfs {
         if source.node.ino != target.node.ino
             && from_offset == 0
             && to_offset == 0
-            && let Some(copied) = self.share_content(&source.node, &target.node, len)?
+            && let Some(copied) = self.writer.share_content(&source.node, &target.node, len)?
         {
             target.changed();
             return Ok(copied);
@@ -458,7 +258,7 @@ impl Vfs {
             let part = buffer.len().min((len - done) as usize);
             let copied = self.read(from, from_offset + done, &mut buffer[..part]).and_then(|n| {
                 if n > 0 {
-                    self.write(to, to_offset + done, &buffer[..n])?;
+                    self.writer.write(to, to_offset + done, &buffer[..n])?;
                 }
                 Ok(n as u64)
             });
@@ -474,87 +274,8 @@ impl Vfs {
         Ok(done)
     }
 
-    fn share_content(
-        &self,
-        source: &Arc<Node>,
-        target: &Arc<Node>,
-        len: u64,
-    ) -> Result<Option<u64>, VfsError> {
-        let record = {
-            let state = self.read_node(source)?;
-            if state.dirty || state.record.size > len {
-                return Ok(None);
-            }
-            state.record.clone()
-        };
-        let Some(root) = record.content else { return Ok(None) };
-        let Some(content) = self.namespace.content(&root)? else { return Ok(None) };
-        self.refuse_fenced()?;
-        let mut state = self.write_node(target)?;
-        self.flags_of_locked(target, &mut state)?.permit_addition()?;
-        if state.dirty || state.staging.is_some() || state.record.size > 0 {
-            return Ok(None);
-        }
-        // The replica limits come from the destination's policy.
-        let policy = self.policy_of_locked(&state.record)?;
-        let pin = self.replicator.judge(&policy, &content.copies);
-        let (min, target_copies, max) = (policy.min, policy.target, policy.max);
-        let commit = ContentCommit {
-            shared: true,
-            ino: target.ino,
-            version: state.record.version,
-            root: Some(root),
-            record: ContentRecord { min, target: target_copies, max, pin, ..content },
-            enqueue: self.replicator.wants_copies(&policy),
-            size: record.size,
-            mtime: self.now(),
-        };
-        let enqueued = commit.enqueue;
-        if self.namespace.commit_contents(&[commit])? != [true] {
-            return Ok(None);
-        }
-        state.apply_stored_record(self.namespace.inode(target.ino)?);
-        drop(state);
-        self.inodes.invalidate(target.ino);
-        if enqueued {
-            self.replicator.submit(&[root]);
-        }
-        self.content_changed(target.ino)?;
-        Ok(Some(record.size))
-    }
-
-    /// Returns whether closing this handle may have to wait or report an error.
-    pub fn close_waits(&self, id: HandleId) -> bool {
-        self.handle(id).is_ok_and(|handle| {
-            let waits = |policy: Policy| policy.wait_on == WaitOn::Close;
-            handle.options.write && self.policy_of(handle.node.ino).map_or(true, waits)
-        })
-    }
-
-    /// Whether [`Vfs::flush`] may have to wait for a disk or a backend.
-    pub fn flush_waits(&self, id: HandleId) -> bool {
-        self.handle(id).is_ok_and(|handle| {
-            handle.unflushed().is_some()
-                && self.policy_of(handle.node.ino).is_ok_and(|p| p.wait_on == WaitOn::Close)
-        })
-    }
-
-    /// Handles close(2) of one descriptor: commits its writes and, if the policy waits on close,
-    /// waits for the required replicas.
-    ///
-    /// # Errors
-    /// `ENOSPC` or `EIO` if the commit fails. `EIO` if the durability level is not reached and the
-    /// policy says to fail.
-    pub fn flush(self: &Arc<Self>, id: HandleId) -> Result<(), VfsError> {
-        self.finish(self.flush_steps(id))
-    }
-
-    /// Releases a handle after its last descriptor is closed.
-    ///
-    /// # Errors
-    /// Fails if an unlinked file cannot be deleted.
     pub fn release(&self, id: HandleId) -> Result<(), VfsError> {
-        let Some(handle) = self.handles.write().remove(&id.0) else { return Ok(()) };
+        let Some(handle) = self.handles.remove(id) else { return Ok(()) };
         let node = Arc::clone(&handle.node);
         drop(handle);
         let last = node.opens.fetch_sub(1, Ordering::AcqRel) == 1;
@@ -566,32 +287,114 @@ impl Vfs {
             // The file is busy. The committer retires it once no work is left.
             Err(snapshot) => (snapshot.nlink == 0, true),
         };
-        if gone && !self.is_following() {
-            return self.release_orphan(node.ino);
+        if gone && !self.following.is_following() {
+            return self.orphans.release_orphan(node.ino);
         }
         if dirty {
-            self.commit_closed(&node);
+            self.committer.commit_closed(&node);
         } else {
             self.nodes.retire(&node);
         }
         Ok(())
     }
 
-    /// Implements `fsync`: makes the file's data and name as durable as the policy's level
-    /// requires.
-    ///
-    /// # Errors
-    /// `ENOSPC` or `EIO`. The failure of an earlier commit is reported once.
-    pub fn fsync(self: &Arc<Self>, id: HandleId) -> Result<(), VfsError> {
-        self.finish(self.fsync_steps(id))
+    /// Opens the file of another filesystem's handle for reading. Another machine may write the file
+    /// before this one leads again, so a writer must reopen it.
+    pub fn reopen(&self, old: &Self, handle: &Handle) -> Result<Handle, VfsError> {
+        let ino = handle.node.ino;
+        let load = || match self.namespace.inode(ino) {
+            // The data of a deleted file survives only if it is in blocks.
+            Err(MetadataError::NotFound)
+                if !handle.node.state.read().dirty && old.following.patched(ino).is_none() =>
+            {
+                Ok(InodeRecord { nlink: 0, ..handle.node.row() })
+            }
+            record => Ok(record?),
+        };
+        let node = self.nodes.get_or_load(ino, load)?;
+        node.opens.fetch_add(1, Ordering::AcqRel);
+        let mut reopened = Handle::new(node, OpenOptions { write: false, ..handle.options });
+        reopened.is_revoked = handle.options.write || handle.is_revoked;
+        Ok(reopened)
     }
 
-    /// Implements `fsyncdir`, which makes the names of the whole filesystem durable.
-    ///
-    /// # Errors
-    /// Fails if the metadata cannot be flushed, or with `EIO` if the durability level is not
-    /// reached and the policy says to fail.
-    pub fn sync_directory(self: &Arc<Self>, ino: Ino) -> Result<(), VfsError> {
-        self.finish(self.sync_directory_steps(ino))
+    /// The steps of [`Self::open_file`] for a file that [`Deltas::opens_by_rebuilding`].
+    pub fn open_rebuilt_steps(
+        self: &Arc<Self>,
+        ino: Ino,
+        options: OpenOptions,
+    ) -> impl FnMut() -> Result<Step<HandleId, VfsError>, VfsError> + Send + use<> {
+        let files = Arc::clone(self);
+        let rebuilt = Arc::new(Mutex::new(None));
+        move || {
+            if let Some(retained) = rebuilt.lock().take() {
+                return files.open_retaining(ino, options, retained).map(Step::Done);
+            }
+            if options.write || options.truncate {
+                files.access.refuse_read_only(&[ino])?;
+            }
+            let (done, ended) = oneshot::channel();
+            let files = Arc::clone(&files);
+            let rebuild = move || {
+                let retained = files.deltas.rebuild_browsed(ino, &|| done.is_closed());
+                drop(files);
+                // The caller may have been interrupted.
+                drop(done.send(retained));
+            };
+            Worker::new("cairn-rebuild").run(rebuild).map_err(|e| VfsError::Content(e.into()))?;
+            let rebuilt = Arc::clone(&rebuilt);
+            Ok(Step::wait(async move {
+                let retained = ended.await.map_err(|_| Errno::IO)??;
+                *rebuilt.lock() = Some(retained);
+                Ok(())
+            }))
+        }
+    }
+
+    /// Returns whether the handle appends to a file that permits nothing else.
+    pub fn may_only_append(&self, id: HandleId) -> bool {
+        self.handles.get(id).is_ok_and(|handle| {
+            handle.options.write
+                && handle.options.append
+                && self.inodes.flags(handle.node.ino).map_or(true, |flags| flags.append_only)
+        })
+    }
+
+    /// Creates and opens a file without a name (`O_TMPFILE`), with one kernel reference.
+    pub fn open_unnamed(
+        &self,
+        parent: Ino,
+        (mode, umask): (u32, u32),
+        (uid, gid): (u32, u32),
+        options: OpenOptions,
+        linkable: bool,
+    ) -> Result<(Ino, InodeRecord, HandleId), VfsError> {
+        self.access.refuse_read_only(&[parent])?;
+        let kind = FileKind::File;
+        let umask = Some(umask);
+        let now = self.clock.now();
+        let node = NewNode { kind, mode, umask, uid, gid, rdev: 0, target: Vec::new(), now };
+        let created = self.namespace.create_unnamed(parent, &node)?;
+        let ino = created.ino;
+        let id =
+            self.open_file(ino, options).inspect_err(|_| self.orphans.release_forgotten(ino))?;
+        self.handles.get(id)?.node.linkable.store(linkable, Ordering::Release);
+        self.orphans.add_reference(ino);
+        Ok((ino, created.inode, id))
+    }
+
+    pub fn copy_steps(
+        self: &Arc<Self>,
+        (from, from_offset): (HandleId, u64),
+        (to, to_offset): (HandleId, u64),
+        len: u64,
+    ) -> impl FnMut() -> Result<Step<u64, VfsError>, VfsError> + Send + use<> {
+        let files = Arc::clone(self);
+        let fetched = FetchedBlocks::default();
+        move || {
+            let from = (from, from_offset);
+            let to = (to, to_offset);
+            files.fetch.with_fetched(&fetched, || files.copy_part(from, to, len))
+        }
     }
 }

@@ -6,28 +6,25 @@
 //! attributes.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use crate::content::Link;
+use super::snapshots::Progress;
 use crate::metadata::{
-    Created, DIRECTORY_PROFILE, InodeRecord, NewNode, Origin, RESTORE_POINTS_FOLDER,
-    SNAPSHOTS_FOLDER, SetAttributes,
+    Created, DIRECTORY_PROFILE, InodeRecord, Namespace, NewNode, Origin, Restoration,
+    SetAttributes, TreeCounts, TreeView,
 };
+use crate::replication::Replicator;
+use crate::runtime::Clock;
 use crate::types::{FileKind, Ino, Name};
+use crate::vfs::base::Base;
+use crate::vfs::base::access::WriteAccess;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::base::policies::Policies;
 use crate::vfs::cache::external_creates::CreateScope;
+use crate::vfs::cache::kernel::KernelCaches;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
-
-/// File content that an import has already written to the store.
-#[derive(Debug, Clone)]
-pub struct GraftContent {
-    /// The root CID, file size and total DAG size.
-    pub link: Link,
-    /// Number of blocks in the DAG.
-    pub blocks: u64,
-    /// The name of the content profile, or empty for the volume's own.
-    pub profile: String,
-}
+use crate::vfs::shared::Shared;
+use crate::vfs::write::WritePath;
+use crate::vfs::write::content_builder::{ContentBuilder, GraftContent};
 
 /// Name prefix of an incomplete import. The kernel must not cache such names, because they are
 /// removed without its knowledge.
@@ -35,14 +32,14 @@ pub const HIDDEN: &str = ".cairn-import-";
 
 /// A guard for a creation that bypasses the kernel. Dropping it ends the creation.
 pub struct Making {
-    pub(crate) vfs: Arc<Vfs>,
+    grafts: Arc<Grafts>,
     scope: CreateScope,
 }
 
 impl Drop for Making {
     fn drop(&mut self) {
-        self.vfs.external_creates.end(self.scope);
-        self.vfs.names_changed_behind(self.scope.parent);
+        self.grafts.kernel.end_create(self.scope);
+        self.grafts.kernel.invalidate_listing(self.scope.parent);
     }
 }
 
@@ -61,23 +58,23 @@ impl Making {
         xattrs: &[(Vec<u8>, Vec<u8>)],
         content: Option<GraftContent>,
     ) -> Result<Ino, VfsError> {
-        let vfs = &self.vfs;
-        vfs.refuse_read_only(&[parent])?;
-        let created = vfs.namespace.create(parent, name, node)?;
-        let filled = vfs.fill_graft(&created, node, xattrs, content);
+        let grafts = &self.grafts;
+        grafts.access.refuse_read_only(&[parent])?;
+        let created = grafts.namespace.create(parent, name, node)?;
+        let filled = grafts.fill_graft(&created, node, xattrs, content);
         if let Err(error) = filled {
             let removed = match node.kind {
-                FileKind::Directory => vfs.namespace.rmdir(parent, name, node.now)?,
-                _ => vfs.namespace.unlink(parent, name, node.now)?,
+                FileKind::Directory => grafts.namespace.rmdir(parent, name, node.now)?,
+                _ => grafts.namespace.unlink(parent, name, node.now)?,
             };
-            vfs.namespace.reap(removed.ino)?;
-            vfs.reload(&[parent, created.ino])?;
+            grafts.namespace.reap(removed.ino)?;
+            grafts.inodes.reload(&[parent, created.ino])?;
             return Err(error);
         }
-        vfs.namespace.set_attributes(created.ino, times)?;
+        grafts.namespace.set_attributes(created.ino, times)?;
         // A concurrent lookup may have cached the inode without its content.
-        vfs.reload(&[parent, created.ino])?;
-        vfs.invalidate_directory_cids(parent)?;
+        grafts.inodes.reload(&[parent, created.ino])?;
+        grafts.inodes.invalidate_directory_cids(parent)?;
         Ok(created.ino)
     }
 
@@ -89,17 +86,22 @@ impl Making {
         origin: &Origin,
         blocks: Option<GraftContent>,
     ) -> Result<(), VfsError> {
-        let vfs = &self.vfs;
+        let grafts = &self.grafts;
         if let Some(blocks) = blocks {
             let blocks = GraftContent { profile: DIRECTORY_PROFILE.to_owned(), ..blocks };
-            let commit = vfs.content_commit(ino, &vfs.namespace.inode(ino)?, &blocks, vfs.now())?;
-            vfs.namespace.set_directory_blocks(ino, Some(&commit))?;
-            vfs.replicator.submit(&[blocks.link.cid]);
+            let commit = grafts.builder.content_commit(
+                ino,
+                &grafts.namespace.inode(ino)?,
+                &blocks,
+                grafts.clock.now(),
+            )?;
+            grafts.namespace.set_directory_blocks(ino, Some(&commit))?;
+            grafts.replicator.submit(&[blocks.link.cid]);
         }
-        vfs.namespace.set_origin(ino, origin)?;
-        vfs.reload(&[ino])?;
-        let inode = vfs.namespace.inode(ino)?;
-        vfs.invalidate_directory_cids(if inode.kind == FileKind::Directory {
+        grafts.namespace.set_origin(ino, origin)?;
+        grafts.inodes.reload(&[ino])?;
+        let inode = grafts.namespace.inode(ino)?;
+        grafts.inodes.invalidate_directory_cids(if inode.kind == FileKind::Directory {
             ino
         } else {
             inode.parent
@@ -108,7 +110,7 @@ impl Making {
 
     /// Sets the policy of a new inode, from its text form.
     pub(crate) fn set_policy(&self, ino: Ino, policy: &str) -> Result<(), VfsError> {
-        self.vfs.set_policy_text(ino, policy.as_bytes())
+        self.grafts.policies.set_policy_text(ino, policy.as_bytes())
     }
 
     /// Gives content to a file that was grafted without, and then sets its attributes.
@@ -118,12 +120,17 @@ impl Making {
         content: &GraftContent,
         times: &SetAttributes,
     ) -> Result<(), VfsError> {
-        let vfs = &self.vfs;
-        let commit = vfs.content_commit(ino, &vfs.namespace.inode(ino)?, content, vfs.now())?;
-        vfs.namespace.commit_contents(&[commit])?;
-        vfs.replicator.submit(&[content.link.cid]);
-        vfs.namespace.set_attributes(ino, times)?;
-        vfs.reload(&[ino])
+        let grafts = &self.grafts;
+        let commit = grafts.builder.content_commit(
+            ino,
+            &grafts.namespace.inode(ino)?,
+            content,
+            grafts.clock.now(),
+        )?;
+        grafts.namespace.commit_contents(&[commit])?;
+        grafts.replicator.submit(&[content.link.cid]);
+        grafts.namespace.set_attributes(ino, times)?;
+        grafts.inodes.reload(&[ino])
     }
 
     /// Copies the owner, mode and extended attributes of `old` to the new inode that will replace
@@ -132,11 +139,11 @@ impl Making {
     /// # Errors
     /// Fails if the metadata cannot be read or updated.
     pub fn dress(&self, new: Ino, old: (Ino, &InodeRecord)) -> Result<(), VfsError> {
-        let (vfs, (old, row)) = (&self.vfs, old);
-        let now = vfs.clock.now();
-        for name in vfs.namespace.list_xattrs(old)? {
-            let value = vfs.namespace.get_xattr(old, &name)?;
-            vfs.namespace.set_xattr(new, &name, &value, (false, false), now)?;
+        let (grafts, (old, row)) = (&self.grafts, old);
+        let now = grafts.clock.now();
+        for name in grafts.namespace.list_xattrs(old)? {
+            let value = grafts.namespace.get_xattr(old, &name)?;
+            grafts.namespace.set_xattr(new, &name, &value, (false, false), now)?;
         }
         let like = SetAttributes {
             mode: Some(row.mode),
@@ -144,12 +151,37 @@ impl Making {
             gid: Some(row.gid),
             ..SetAttributes::default()
         };
-        vfs.namespace.set_attributes(new, &like)?;
-        vfs.reload(&[new])
+        grafts.namespace.set_attributes(new, &like)?;
+        grafts.inodes.reload(&[new])
     }
 }
 
-impl Vfs {
+/// Starts creations that bypass the kernel.
+pub(crate) struct Grafts {
+    namespace: Arc<Namespace>,
+    replicator: Arc<Replicator>,
+    clock: Arc<dyn Clock>,
+    kernel: Arc<KernelCaches>,
+    access: Arc<WriteAccess>,
+    inodes: Arc<Inodes>,
+    policies: Arc<Policies>,
+    builder: Arc<ContentBuilder>,
+}
+
+impl Grafts {
+    pub fn new(shared: &Shared, base: &Base, write: &WritePath) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: Arc::clone(&shared.namespace),
+            replicator: Arc::clone(&shared.replicator),
+            clock: Arc::clone(&shared.clock),
+            kernel: Arc::clone(&base.kernel),
+            access: Arc::clone(&base.access),
+            inodes: Arc::clone(&base.inodes),
+            policies: Arc::clone(&base.policies),
+            builder: Arc::clone(&write.builder),
+        })
+    }
+
     /// Begins creating `name` in `parent` without a kernel request. Blocks for up to 1.5 s, until
     /// any negative dentry for the name has expired.
     #[expect(
@@ -158,27 +190,8 @@ impl Vfs {
     )]
     pub fn begin_making(self: &Arc<Self>, parent: Ino, name: &Name) -> Making {
         let scope = CreateScope { parent, first_ino: self.namespace.numbers_from() };
-        std::thread::sleep(self.external_creates.begin(scope, name.as_bytes()));
-        Making { vfs: Arc::clone(self), scope }
-    }
-
-    /// Returns the version to take before reading attributes that the kernel may cache.
-    pub fn seen(&self) -> u64 {
-        self.external_creates.version()
-    }
-
-    /// Returns whether the kernel may cache attributes that were read after version `seen`.
-    pub fn may_keep(&self, ino: Ino, seen: u64) -> bool {
-        self.external_creates.may_cache(ino, seen)
-    }
-
-    /// Returns how long the kernel may cache a lookup that failed after version `seen`, if at all.
-    pub fn lease_absence(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
-        // These appear with the first snapshot or restore point.
-        if directory == Ino::ROOT && [SNAPSHOTS_FOLDER, RESTORE_POINTS_FOLDER].contains(&name) {
-            return None;
-        }
-        self.external_creates.negative_lease(directory, name, seen)
+        std::thread::sleep(self.kernel.begin_create(scope, name.as_bytes()));
+        Making { grafts: Arc::clone(self), scope }
     }
 
     fn fill_graft(
@@ -192,11 +205,48 @@ impl Vfs {
             self.namespace.set_xattr(created.ino, key, value, (false, false), node.now)?;
         }
         if let Some(content) = content.filter(|content| content.link.size > 0) {
-            let commit = self.content_commit(created.ino, &created.inode, &content, node.now)?;
+            let commit =
+                self.builder.content_commit(created.ino, &created.inode, &content, node.now)?;
             let root = commit.root;
             self.namespace.commit_contents(&[commit])?;
             self.replicator.submit(root.as_slice());
         }
         Ok(())
+    }
+}
+
+impl Making {
+    /// Copies the tree at `top` into the live tree. Names and attributes are copied; content is
+    /// shared by reference and follows the destination's policies.
+    ///
+    /// # Errors
+    /// `Exists` if the name is taken. A quota or metadata error may leave a partial copy.
+    pub fn copy_tree(
+        &self,
+        top: Ino,
+        (parent, name): (Ino, &Name),
+        progress: Progress<'_>,
+    ) -> Result<TreeCounts, VfsError> {
+        let view = TreeView::of(&self.grafts.namespace)?;
+        self.copy_from((&view, top), (parent, name), &mut Restoration::default(), progress)
+    }
+
+    /// Like [`Making::copy_tree`], from any view.
+    pub(crate) fn copy_from(
+        &self,
+        source: (&TreeView<'_>, Ino),
+        (parent, name): (Ino, &Name),
+        restoration: &mut Restoration,
+        progress: Progress<'_>,
+    ) -> Result<TreeCounts, VfsError> {
+        let grafts = &self.grafts;
+        grafts.access.refuse_read_only(&[parent])?;
+        let now = grafts.clock.now();
+        let copied = grafts.namespace.copy_from(source, (parent, name), restoration, now, progress);
+        grafts.inodes.reload(&[parent])?;
+        grafts.inodes.invalidate_directory_cids(parent)?;
+        let (ino, counts) = copied?;
+        grafts.policies.follow_policies(std::iter::once(ino));
+        Ok(counts)
     }
 }

@@ -1,19 +1,12 @@
-//! The filesystem operations: the methods of `Vfs` that FUSE and the admin layer call.
+//! The filesystem operations that FUSE and the admin layer call.
 
-mod acknowledge;
-mod atime;
 pub(super) mod attr;
 pub(super) mod dir;
-mod directory_cid;
-mod file;
-mod flags;
+pub(super) mod directory_cid;
+pub(super) mod file;
 pub(super) mod graft;
-mod last_read;
-mod orphans;
-mod policy;
-mod quota;
-pub(super) mod rollback;
-mod snapshots;
-mod steps;
-mod sync;
-mod xattr;
+pub(super) mod orphans;
+pub(super) mod snapshots;
+pub(super) mod sync;
+pub(super) mod write;
+pub(super) mod xattr;

@@ -8,20 +8,34 @@
 //! meanwhile, the sync waits for the new one, because the metadata that it makes durable refers to
 //! the newest content.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use rustix::io::Errno;
 
-use super::acknowledge::{NameSync, Next, RecordWait};
-use crate::replication::{Level, Quorum, Receipt, ReplicationError, WaitOn};
+use crate::metadata::{Chain, Namespace};
+use crate::replication::{
+    Checkpointer, Journal, Level, Patience, Policy, Quorum, Receipt, ReplicationError, Replicator,
+    WaitOn, WriteResult,
+};
 use crate::runtime::{Step, failpoint};
-use crate::types::Cid;
+use crate::store::Staging;
+use crate::types::{Cid, FileKind, Ino};
+use crate::vfs::base::Base;
+use crate::vfs::base::budget::DirtyBudget;
+use crate::vfs::base::following::FollowedTree;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::base::locks::FileLocks;
+use crate::vfs::base::policies::Policies;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::handle::{Handle, HandleId};
-use crate::vfs::journal::patch::Patched;
+use crate::vfs::handle::{Handle, HandleId, HandleTable};
+use crate::vfs::journal::patch::{Patched, Patcher};
+use crate::vfs::journal::sealer::Sealer;
+use crate::vfs::shared::Shared;
+use crate::vfs::write::WritePath;
+use crate::vfs::write::commit::Committer;
+use crate::vfs::write::staged::Flusher;
 
 /// Maximum number of times that a sync waits for content that other writers keep replacing, or for
 /// a file that they keep busy.
@@ -40,7 +54,7 @@ enum Stage {
 
 /// A `close` or `fsync` in progress.
 struct SyncRequest {
-    vfs: Arc<Vfs>,
+    syncs: Arc<Syncs>,
     handle: Arc<Handle>,
     quorum: Quorum,
     stage: Stage,
@@ -50,8 +64,44 @@ struct SyncRequest {
     busy_waits: u32,
 }
 
-impl Vfs {
-    /// The steps of [`Vfs::flush`].
+/// Makes files and names as durable as their policies require.
+pub(crate) struct Syncs {
+    namespace: Arc<Namespace>,
+    replicator: Arc<Replicator>,
+    checkpointer: Arc<Checkpointer>,
+    journal: Arc<Journal>,
+    handles: Arc<HandleTable>,
+    budget: Arc<DirtyBudget>,
+    locks: Arc<FileLocks>,
+    following: Arc<FollowedTree>,
+    inodes: Arc<Inodes>,
+    policies: Arc<Policies>,
+    flusher: Arc<Flusher>,
+    committer: Arc<Committer>,
+    patcher: Arc<Patcher>,
+    sealer: Arc<Sealer>,
+}
+
+impl Syncs {
+    pub fn new(shared: &Shared, base: &Base, write: &WritePath) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: Arc::clone(&shared.namespace),
+            replicator: Arc::clone(&shared.replicator),
+            checkpointer: Arc::clone(&shared.checkpointer),
+            journal: Arc::clone(&shared.journal),
+            handles: Arc::clone(&shared.handles),
+            budget: Arc::clone(&base.budget),
+            locks: Arc::clone(&base.locks),
+            following: Arc::clone(&base.following),
+            inodes: Arc::clone(&base.inodes),
+            policies: Arc::clone(&base.policies),
+            flusher: Arc::clone(&write.flusher),
+            committer: Arc::clone(&write.committer),
+            patcher: Arc::clone(&write.patcher),
+            sealer: Arc::clone(&write.sealer),
+        })
+    }
+
     pub fn flush_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
         // Later writes through a duplicate descriptor are left to that descriptor's close.
         self.sync_steps(id, Handle::unflushed, |syncing, changes| {
@@ -64,7 +114,6 @@ impl Vfs {
         })
     }
 
-    /// The steps of [`Vfs::fsync`].
     pub fn fsync_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
         self.sync_steps(id, |_| Some(()), |syncing, ()| syncing.fsync())
     }
@@ -76,16 +125,17 @@ impl Vfs {
         wanted: fn(&Handle) -> Option<T>,
         step: fn(&mut SyncRequest, T) -> Next,
     ) -> impl FnMut() -> Next + Send + use<T> {
-        let (vfs, mut in_progress) = (Arc::clone(self), None);
+        let syncs = Arc::clone(self);
+        let mut in_progress = None;
         move || {
             if let Some((syncing, wanted)) = &mut in_progress {
                 return step(syncing, *wanted);
             }
-            let handle = vfs.handle(id)?;
+            let handle = syncs.handles.get(id)?;
             handle.deliver()?;
-            let wanted = wanted(&handle).filter(|_| !vfs.is_following());
+            let wanted = wanted(&handle).filter(|_| !syncs.following.is_following());
             let Some(wanted) = wanted else { return Ok(Step::Done(())) };
-            let (syncing, _) = in_progress.insert((SyncRequest::new(&vfs, handle)?, wanted));
+            let (syncing, _) = in_progress.insert((SyncRequest::new(&syncs, handle)?, wanted));
             step(syncing, wanted)
         }
     }
@@ -93,19 +143,120 @@ impl Vfs {
     /// Records that a signal interrupted a wait on this handle. Its next close returns `EINTR`
     /// instead of waiting.
     pub fn interrupted(&self, id: HandleId) {
-        if let Ok(handle) = self.handle(id) {
+        if let Ok(handle) = self.handles.get(id) {
             handle.interrupted.store(true, Ordering::Release);
             handle.changed();
         }
     }
+
+    pub fn sync_directory_steps(
+        self: &Arc<Self>,
+        ino: Ino,
+    ) -> impl FnMut() -> Result<Step<(), VfsError>, VfsError> + Send + use<> {
+        let syncs = Arc::clone(self);
+        let mut names = NameSync::Begin;
+        let mut quorum = None;
+        move || {
+            if syncs.following.is_following() {
+                return Ok(Step::Done(()));
+            }
+            let quorum = match &mut quorum {
+                Some(quorum) => quorum,
+                none => none
+                    .insert(Quorum { policy: syncs.policies.policy_of(ino)?, with_metadata: true }),
+            };
+            names.step(&syncs, quorum)
+        }
+    }
+
+    pub fn sync_with(
+        &self,
+        ino: Ino,
+        patience: Patience,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<WriteResult, VfsError> {
+        self.committer.commit_all()?;
+        let mut worst = WriteResult::TargetAchieved;
+        let mut stack = vec![ino];
+        let mut done = 0;
+        while let Some(at) = stack.pop() {
+            let inode = self.inodes.record(at)?;
+            if inode.kind == FileKind::Directory {
+                let mut after = 0;
+                loop {
+                    let page = self.namespace.read_directory(at, after, 1024)?;
+                    stack.extend(page.entries.iter().map(|(_, dentry)| dentry.ino));
+                    after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
+                    if page.last {
+                        break;
+                    }
+                }
+            }
+            if let Some(root) = &inode.content {
+                let level =
+                    self.replicator.level_with(root, &self.policies.policy_of(at)?, patience);
+                worst = worst.max(self.replicator.block_on(level)?);
+            }
+            done += 1;
+            progress(done, done + stack.len() as u64);
+        }
+        self.sealer.release_chains(self.namespace.chains(), true)?;
+        Ok(worst.max(self.checkpointer.acknowledge_with(&self.policies.policy_of(ino)?, patience)?))
+    }
+
+    pub fn close_waits(&self, id: HandleId) -> bool {
+        self.handles.get(id).is_ok_and(|handle| {
+            let waits = |policy: Policy| policy.wait_on == WaitOn::Close;
+            handle.options.write && self.policies.policy_of(handle.node.ino).map_or(true, waits)
+        })
+    }
+
+    pub fn flush_waits(&self, id: HandleId) -> bool {
+        self.handles.get(id).is_ok_and(|handle| {
+            handle.unflushed().is_some()
+                && self
+                    .policies
+                    .policy_of(handle.node.ino)
+                    .is_ok_and(|p| p.wait_on == WaitOn::Close)
+        })
+    }
+
+    /// Records staged data without hashing it. A small file or append is stored in the record;
+    /// other data is synced and the record points to it.
+    ///
+    /// Returns false if the data is in memory and the file was not synced before. Most such files
+    /// are written once, and a batched commit is cheaper than a staging file of their own.
+    fn sync_staged(&self, handle: &Handle) -> Result<bool, VfsError> {
+        let node = &handle.node;
+        let mut state = node.state.write();
+        let again = std::mem::replace(&mut state.synced, true);
+        let is_row = state.staging.as_ref().is_some_and(Staging::is_row);
+        if !state.staging.as_ref().is_some_and(Staging::fits_record) {
+            if state.staging.as_ref().is_none_or(|s| !again && s.is_in_memory()) {
+                return Ok(false);
+            }
+            self.flusher.sync_bytes_of(handle, &mut state)?;
+            failpoint::reach("vfs.fsync.staged");
+        }
+        self.flusher.record_staged(node, &mut state)?;
+        node.pending.update(|changes| changes.acknowledged = true);
+        failpoint::reach("vfs.fsync.recorded");
+        self.budget.account_dirty_bytes(&mut state);
+        drop(state);
+        if is_row && !again {
+            self.committer.commit_later(node);
+        }
+        Ok(true)
+    }
 }
 
 impl SyncRequest {
-    fn new(vfs: &Arc<Vfs>, handle: Arc<Handle>) -> Result<Self, VfsError> {
-        let quorum = Quorum { policy: vfs.policy_of(handle.node.ino)?, with_metadata: false };
-        let vfs = Arc::clone(vfs);
+    fn new(syncs: &Arc<Syncs>, handle: Arc<Handle>) -> Result<Self, VfsError> {
+        let quorum =
+            Quorum { policy: syncs.policies.policy_of(handle.node.ino)?, with_metadata: false };
+        let syncs = Arc::clone(syncs);
         Ok(Self {
-            vfs,
+            syncs,
             handle,
             quorum,
             stage: Stage::Begin,
@@ -121,12 +272,12 @@ impl SyncRequest {
                 return Ok(Step::Done(()));
             }
             if self.quorum.policy.wait_on == WaitOn::Fsync {
-                self.vfs.commit_closed(&self.handle.node);
+                self.syncs.committer.commit_closed(&self.handle.node);
                 return Ok(Step::Done(()));
             }
             if self.handle.interrupted.load(Ordering::Acquire) {
                 // The process was signalled, so do not hold it up with a second wait.
-                self.vfs.commit_later(&self.handle.node);
+                self.syncs.committer.commit_later(&self.handle.node);
                 return Err(Errno::INTR.into());
             }
         }
@@ -143,12 +294,12 @@ impl SyncRequest {
             if self.has_no_name() && !self.is_linkable() {
                 // An unlinked file's data survives anything but a crash, synced or not. Only the
                 // unlink needs to be made durable.
-                self.vfs.persist()?;
+                self.syncs.flusher.persist()?;
                 return Ok(Step::Done(()));
             }
-            if self.is_local() && self.vfs.sync_staged(&self.handle)? {
-                self.vfs.persist()?;
-                self.vfs.checkpointer.note_local_sync();
+            if self.is_local() && self.syncs.sync_staged(&self.handle)? {
+                self.syncs.flusher.persist()?;
+                self.syncs.checkpointer.note_local_sync();
                 return self.synced();
             }
         }
@@ -167,7 +318,7 @@ impl SyncRequest {
                 Stage::Journaled(wait) => {
                     match wait.receipt() {
                         Receipt::Stored => {}
-                        Receipt::Late => self.vfs.commit_later(&self.handle.node),
+                        Receipt::Late => self.syncs.committer.commit_later(&self.handle.node),
                         Receipt::Refused => return Ok(self.commit()),
                     }
                     return Ok(Step::Done(()));
@@ -176,23 +327,23 @@ impl SyncRequest {
                     if let Some(wait) = self.copies()? {
                         return Ok(wait);
                     }
-                    self.vfs.release_chains(
-                        self.vfs.namespace.chain(ino).map(|one| (ino, one)),
+                    self.syncs.sealer.release_chains(
+                        self.syncs.namespace.chain(ino).map(|one| (ino, one)),
                         true,
                     )?;
                     // Without a journal, a checkpoint for each `close` would cost too much.
-                    if !self.quorum.with_metadata && !self.vfs.journal.serves(&self.quorum) {
+                    if !self.quorum.with_metadata && !self.syncs.journal.serves(&self.quorum) {
                         if self.is_local() {
-                            self.vfs.persist()?;
+                            self.syncs.flusher.persist()?;
                         }
                         return Ok(Step::Done(()));
                     }
                     if self.copied.is_none() && self.quorum.with_metadata && !self.is_local() {
-                        self.vfs.namespace.settle_empty(ino)?;
+                        self.syncs.namespace.settle_empty(ino)?;
                     }
                     self.stage = Stage::Naming(NameSync::Begin);
                 }
-                Stage::Naming(names) => match names.step(&self.vfs, &self.quorum)? {
+                Stage::Naming(names) => match names.step(&self.syncs, &self.quorum)? {
                     Step::Done(()) if self.is_replaced() => self.stage = Stage::Committed,
                     next => return Ok(next),
                 },
@@ -201,15 +352,15 @@ impl SyncRequest {
     }
 
     fn journal_or_commit(&mut self) -> Next {
-        if self.is_local() || !self.vfs.journal.serves(&self.quorum) {
+        if self.is_local() || !self.syncs.journal.serves(&self.quorum) {
             return Ok(self.commit());
         }
-        let mut ended = self.vfs.commits_ended.subscribe();
-        match self.vfs.patch(&self.handle, &self.quorum)? {
+        let mut ended = self.syncs.locks.watch_commits();
+        match self.syncs.patcher.patch(&self.handle, &self.quorum)? {
             Patched::Added(chain) => {
                 let wait = RecordWait::default();
                 self.stage = Stage::Journaled(wait.clone());
-                wait.begin(&self.vfs, &self.quorum, Some(&chain))
+                wait.begin(&self.syncs, &self.quorum, Some(&chain))
             }
             Patched::NeedsBase => Ok(self.copies()?.unwrap_or_else(|| self.commit())),
             // A commit would upload every leaf that the journal has changes of.
@@ -241,7 +392,7 @@ impl SyncRequest {
 
     /// Completes a sync. Later closes need not report an earlier interruption.
     fn synced(&self) -> Next {
-        self.vfs.replicator.registry().refuse_if_fenced().map_err(ReplicationError::from)?;
+        self.syncs.replicator.registry().refuse_if_fenced().map_err(ReplicationError::from)?;
         self.handle.interrupted.store(false, Ordering::Release);
         Ok(Step::Done(()))
     }
@@ -249,7 +400,7 @@ impl SyncRequest {
     fn commit(&mut self) -> Step<(), VfsError> {
         self.stage = Stage::Committed;
         let handle = Arc::clone(&self.handle);
-        let committed = self.vfs.begin_commit(&handle.node);
+        let committed = self.syncs.committer.begin_commit(&handle.node);
         Step::wait(async move {
             committed.await.inspect_err(|_| handle.mark_reported())?;
             failpoint::reach("vfs.fsync.committed");
@@ -278,17 +429,75 @@ impl SyncRequest {
         self.rounds += 1;
         if self.rounds > MAX_ROUNDS {
             let text = "concurrent writers replace the file faster than it can be replicated";
-            let waiter = self.vfs.replicator.registry().waiter(&self.quorum.policy, false, true);
+            let waiter = self.syncs.replicator.registry().waiter(&self.quorum.policy, false, true);
             if waiter.accepts_degraded() {
                 return Ok(None);
             }
             return Err(ReplicationError::Io(std::io::Error::other(text)).into());
         }
-        let level = self.vfs.replicator.level_of_write(&root, &self.quorum.policy);
+        let level = self.syncs.replicator.level_of_write(&root, &self.quorum.policy);
         Ok(Some(Step::wait(async move {
             level.await?;
             failpoint::reach("vfs.fsync.replicated");
             Ok(())
         })))
     }
+}
+
+pub(crate) type Next = Result<Step<(), VfsError>, VfsError>;
+
+/// The outcome of a wait for a record, for the step that follows it.
+#[derive(Clone, Default)]
+struct RecordWait(Arc<OnceLock<Receipt>>);
+
+impl RecordWait {
+    /// Writes a record of all changes so far, and returns the wait for it and for `chain`.
+    pub fn begin(&self, syncs: &Syncs, quorum: &Quorum, chain: Option<&Chain>) -> Next {
+        let ticket = syncs.flusher.persisting(|| Ok(syncs.journal.flush(chain)?))?;
+        let journal = Arc::clone(&syncs.journal);
+        let quorum = quorum.clone();
+        let outcome = self.clone();
+        Ok(Step::wait(async move {
+            let receipt = journal.wait(ticket, &quorum).await?;
+            outcome.0.get_or_init(|| receipt);
+            Ok(())
+        }))
+    }
+
+    pub fn receipt(&self) -> Receipt {
+        self.0.get().copied().unwrap_or(Receipt::Refused)
+    }
+}
+
+/// Makes the metadata as durable as a quorum requires: with a record, or else with a checkpoint.
+enum NameSync {
+    Begin,
+    Journaled(RecordWait),
+    Done,
+}
+
+impl NameSync {
+    pub fn step(&mut self, syncs: &Syncs, quorum: &Quorum) -> Next {
+        match std::mem::replace(self, Self::Done) {
+            Self::Begin if syncs.journal.serves(quorum) => {
+                let wait = RecordWait::default();
+                *self = Self::Journaled(wait.clone());
+                wait.begin(syncs, quorum, None)
+            }
+            Self::Journaled(wait) if wait.receipt() != Receipt::Refused => Ok(Step::Done(())),
+            Self::Begin | Self::Journaled(_) => checkpoint(syncs, quorum),
+            Self::Done => Ok(Step::Done(())),
+        }
+    }
+}
+
+fn checkpoint(syncs: &Syncs, quorum: &Quorum) -> Next {
+    let Some(sequence) =
+        syncs.flusher.persisting(|| Ok(syncs.checkpointer.record(&quorum.policy)?))?
+    else {
+        return Ok(Step::Done(()));
+    };
+    let reached = syncs.checkpointer.reached(sequence, &quorum.policy);
+    // A checkpoint that is only queued is reported through the volume's status.
+    Ok(Step::wait(async move { Ok(reached.await.map(drop)?) }))
 }

@@ -4,13 +4,22 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use crate::metadata::{InodeFlags, PinState, Principal, TreeCheck};
-use crate::runtime::{Step, User};
+use super::directory_cid::CidCalculator;
+use crate::metadata::{InodeFlags, Namespace, PinState, Principal, TreeCheck};
+use crate::replication::Replicator;
+use crate::runtime::{Clock, Step, User};
 use crate::types::{Acl, FileKind, Ino, acl};
+use crate::vfs::base::Base;
+use crate::vfs::base::access::WriteAccess;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::base::locks::FileLocks;
+use crate::vfs::base::policies::Policies;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
+use crate::vfs::node::NodeTable;
+use crate::vfs::options::VfsOptions;
+use crate::vfs::shared::Shared;
 
-const PREFIX: &[u8] = b"user.cairn.";
+pub(crate) const VIRTUAL_PREFIX: &[u8] = b"user.cairn.";
 /// The supported attribute namespaces.
 const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
 /// Largest value (Linux `XATTR_SIZE_MAX`).
@@ -18,72 +27,87 @@ const MAX_VALUE: usize = 65_536;
 /// Longest name (Linux `XATTR_NAME_MAX`).
 const MAX_NAME: usize = 255;
 
-impl Vfs {
-    /// Returns the value of an extended attribute. Virtual attributes can be read by name but are
-    /// not listed.
-    ///
-    /// # Errors
-    /// `NoAttribute` (`ENODATA`) if there is no such attribute.
-    pub fn get_xattr(self: &Arc<Self>, ino: Ino, name: &[u8]) -> Result<Vec<u8>, VfsError> {
-        if name.starts_with(PREFIX) {
-            return self.finish(self.get_xattr_steps(ino, name));
-        }
-        if !self.record(ino)?.has_xattrs {
-            return Err(Errno::NODATA.into());
-        }
-        Ok(self.namespace.get_xattr(ino, name)?)
+/// Reads and changes extended attributes.
+pub(crate) struct Xattrs {
+    namespace: Arc<Namespace>,
+    replicator: Arc<Replicator>,
+    clock: Arc<dyn Clock>,
+    options: Arc<VfsOptions>,
+    nodes: Arc<NodeTable>,
+    locks: Arc<FileLocks>,
+    access: Arc<WriteAccess>,
+    inodes: Arc<Inodes>,
+    policies: Arc<Policies>,
+    cids: Arc<CidCalculator>,
+}
+
+impl Xattrs {
+    pub fn new(shared: &Shared, base: &Base, cids: &Arc<CidCalculator>) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: Arc::clone(&shared.namespace),
+            replicator: Arc::clone(&shared.replicator),
+            clock: Arc::clone(&shared.clock),
+            options: Arc::clone(&shared.options),
+            nodes: Arc::clone(&shared.nodes),
+            locks: Arc::clone(&base.locks),
+            access: Arc::clone(&base.access),
+            inodes: Arc::clone(&base.inodes),
+            policies: Arc::clone(&base.policies),
+            cids: Arc::clone(cids),
+        })
     }
 
-    /// The steps that read a virtual attribute. Some attributes commit dirty data first.
     pub fn get_xattr_steps(
         self: &Arc<Self>,
         ino: Ino,
         name: &[u8],
     ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>, VfsError> + Send + use<> {
-        let (vfs, mut link) = (Arc::clone(self), self.link_steps(ino));
-        let name = name.strip_prefix(PREFIX).unwrap_or_default().to_vec();
+        let xattrs = Arc::clone(self);
+        let mut link = self.cids.link_steps(ino);
+        let name = name.strip_prefix(VIRTUAL_PREFIX).unwrap_or_default().to_vec();
         move || {
             let content = match name.as_slice() {
                 b"cid" => true,
                 // A directory has no replicas of its own.
-                b"copies" => vfs.record(ino)?.kind != FileKind::Directory,
+                b"copies" => xattrs.inodes.record(ino)?.kind != FileKind::Directory,
                 _ => false,
             };
             if !content {
-                return vfs.virtual_xattr(ino, &name).map(Step::Done);
+                return xattrs.virtual_xattr(ino, &name).map(Step::Done);
             }
             match link()? {
                 Step::Wait(wait) => Ok(Step::Wait(wait)),
                 Step::Done(link) if name == b"cid" => {
-                    Ok(Step::Done(vfs.public_cid(ino, &link)?.to_string().into_bytes()))
+                    Ok(Step::Done(xattrs.cids.public_cid(ino, &link)?.to_string().into_bytes()))
                 }
-                Step::Done(_) => vfs.virtual_xattr(ino, &name).map(Step::Done),
+                Step::Done(_) => xattrs.virtual_xattr(ino, &name).map(Step::Done),
             }
         }
     }
 
-    /// [`Vfs::get_xattr_steps`] for a process with this uid and these groups.
+    /// [`Self::get_xattr_steps`] for a process with this uid and these groups.
     ///
     /// The kernel checks only the inode itself, but a directory's CID is derived from everything
     /// below it. It is refused with EACCES unless the process can read all of that.
-    pub(crate) fn get_xattr_steps_as<G: Fn() -> Vec<u32> + Send>(
+    pub fn get_xattr_steps_as<G: Fn() -> Vec<u32> + Send>(
         self: &Arc<Self>,
         ino: Ino,
         name: &[u8],
         (uid, groups): (u32, G),
     ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>, VfsError> + Send + use<G> {
-        let (vfs, mut steps) = (Arc::clone(self), self.get_xattr_steps(ino, name));
+        let xattrs = Arc::clone(self);
+        let mut steps = self.get_xattr_steps(ino, name);
         let is_owner = uid == 0 || uid == rustix::process::geteuid().as_raw();
         let mut check = (!is_owner && name == b"user.cairn.cid").then(|| TreeCheck::new(ino));
         let mut user = None;
         move || {
             if let Some(tree) = &mut check
-                && vfs.record(ino)?.kind == FileKind::Directory
+                && xattrs.inodes.record(ino)?.kind == FileKind::Directory
             {
                 let user = user.get_or_insert_with(|| {
                     Principal::User(Arc::new(User { uid, groups: groups() }))
                 });
-                match tree.step(&vfs.namespace, user)? {
+                match tree.step(&xattrs.namespace, user)? {
                     Some(true) => check = None,
                     Some(false) => return Err(Errno::ACCESS.into()),
                     None => {
@@ -100,9 +124,9 @@ impl Vfs {
 
     fn virtual_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>, VfsError> {
         match name {
-            b"policy" => Ok(self.policy_of(ino)?.to_string().into_bytes()),
+            b"policy" => Ok(self.policies.policy_of(ino)?.to_string().into_bytes()),
             b"copies" => {
-                let content = match &self.record(ino)?.content {
+                let content = match &self.inodes.record(ino)?.content {
                     Some(root) => self.namespace.content(root)?,
                     None => None,
                 };
@@ -127,7 +151,7 @@ impl Vfs {
                 () => "clean",
             }
         });
-        let Some(root) = self.record(ino)?.content else { return Ok(local.to_owned()) };
+        let Some(root) = self.inodes.record(ino)?.content else { return Ok(local.to_owned()) };
         let Some(content) = self.namespace.content(&root)? else { return Ok(local.to_owned()) };
         let pin = match content.pin {
             PinState::BelowMin => "below_min",
@@ -140,11 +164,6 @@ impl Vfs {
         Ok(format!("{local} {pin} {status}"))
     }
 
-    /// Sets an extended attribute.
-    ///
-    /// # Errors
-    /// `EPERM` for a read-only virtual attribute, `EINVAL` for an invalid policy, `E2BIG` or
-    /// `ERANGE` for a bad length, and `Exists` or `NoAttribute` depending on the flags.
     pub fn set_xattr(
         &self,
         ino: Ino,
@@ -152,8 +171,8 @@ impl Vfs {
         value: &[u8],
         (create, replace): (bool, bool),
     ) -> Result<(), VfsError> {
-        self.refuse_read_only(&[ino])?;
-        self.flags(ino)?.permit_change()?;
+        self.access.refuse_read_only(&[ino])?;
+        self.inodes.flags(ino)?.permit_change()?;
         if value.len() > MAX_VALUE {
             return Err(Errno::TOOBIG.into());
         }
@@ -169,34 +188,20 @@ impl Vfs {
             return Err(Errno::OPNOTSUPP.into());
         }
         if name == b"user.cairn.policy" {
-            return self.set_policy_text(ino, value);
+            return self.policies.set_policy_text(ino, value);
         }
-        if name.starts_with(PREFIX) {
+        if name.starts_with(VIRTUAL_PREFIX) {
             return Err(Errno::PERM.into());
         }
-        self.refuse_busy(ino)?;
-        self.namespace.set_xattr(ino, name, value, (create, replace), self.now())?;
-        self.reload(&[ino])
-    }
-
-    pub(super) fn set_policy_text(&self, ino: Ino, value: &[u8]) -> Result<(), VfsError> {
-        let text = std::str::from_utf8(value).map_err(|_| Errno::INVAL)?;
-        // C programs often count the terminator, and a value read from a file may have a BOM.
-        let text = text.trim_matches(['\0', '\u{feff}']).trim();
-        let set = self.set_policy_at(ino, text);
-        if let Err(error @ VfsError::InvalidPolicy(_)) = &set {
-            tracing::info!(%error, %ino, "rejected an invalid policy");
-        }
-        set
+        self.locks.refuse_busy(ino)?;
+        self.namespace.set_xattr(ino, name, value, (create, replace), self.clock.now())?;
+        self.inodes.reload(&[ino])
     }
 
     /// Returns the names of the stored attributes. Virtual attributes are omitted, so that copy
     /// tools do not carry them along.
-    ///
-    /// # Errors
-    /// `NotFound` if the inode does not exist.
     pub fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, VfsError> {
-        if !self.record(ino)?.has_xattrs {
+        if !self.inodes.record(ino)?.has_xattrs {
             return Ok(Vec::new());
         }
         let mut names = self.namespace.list_xattrs(ino)?;
@@ -204,29 +209,22 @@ impl Vfs {
         Ok(names)
     }
 
-    /// Removes an extended attribute. Removing `user.cairn.policy` clears the inode's override.
-    ///
-    /// # Errors
-    /// `NoAttribute`, or `EPERM` for another virtual attribute.
     pub fn remove_xattr(&self, ino: Ino, name: &[u8]) -> Result<(), VfsError> {
-        self.refuse_read_only(&[ino])?;
-        self.flags(ino)?.permit_change()?;
+        self.access.refuse_read_only(&[ino])?;
+        self.inodes.flags(ino)?.permit_change()?;
         if name == b"user.cairn.policy" {
-            return self.set_policy_text(ino, b"");
+            return self.policies.set_policy_text(ino, b"");
         }
-        if name.starts_with(PREFIX) {
+        if name.starts_with(VIRTUAL_PREFIX) {
             return Err(Errno::PERM.into());
         }
-        self.refuse_busy(ino)?;
-        self.namespace.remove_xattr(ino, name, self.now())?;
-        self.reload(&[ino])
+        self.locks.refuse_busy(ino)?;
+        self.namespace.remove_xattr(ino, name, self.clock.now())?;
+        self.inodes.reload(&[ino])
     }
 
     /// Sets the ACL called `name`, either [`acl::ACCESS`] or [`acl::DEFAULT`]. An empty list
     /// removes it. `drop_setgid` says that the caller may not keep the setgid bit.
-    ///
-    /// # Errors
-    /// `EACCES` for a default ACL on a non-directory, or `EOPNOTSUPP` for a symlink.
     pub fn set_acl(
         &self,
         ino: Ino,
@@ -234,16 +232,16 @@ impl Vfs {
         list: &Acl,
         drop_setgid: bool,
     ) -> Result<(), VfsError> {
-        self.refuse_read_only(&[ino])?;
-        self.flags(ino)?.permit_change()?;
-        match self.record(ino)?.kind {
+        self.access.refuse_read_only(&[ino])?;
+        self.inodes.flags(ino)?.permit_change()?;
+        match self.inodes.record(ino)?.kind {
             FileKind::Symlink => return Err(Errno::OPNOTSUPP.into()),
             FileKind::Directory => {}
             _ if name == acl::DEFAULT && !list.is_empty() => return Err(Errno::ACCESS.into()),
             _ => {}
         }
-        self.refuse_busy(ino)?;
-        self.namespace.set_acl(ino, name, list, drop_setgid, self.now())?;
-        self.reload(&[ino])
+        self.locks.refuse_busy(ino)?;
+        self.namespace.set_acl(ino, name, list, drop_setgid, self.clock.now())?;
+        self.inodes.reload(&[ino])
     }
 }

@@ -1,18 +1,32 @@
-//! Reads committed content, directly or as the base beneath staged changes.
+//! Reads committed content, directly or as the base beneath staged changes, and prefetches it.
 
 use std::fs::File;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::slice::from_ref;
 use std::sync::Arc;
+use std::time::Duration;
 
-use crate::content::{ContentError, LeafSpan, Link, Node as DagNode, Run, parse_node, runs, seek};
+use rustix::io::Errno;
+
+use super::demand_fetch::DemandFetch;
+use super::readahead::Readahead;
+use crate::content::{
+    ContentError, LeafSpan, Link, Node as DagNode, Run, Zeros, parse_node, runs, seek,
+};
 use crate::metadata::InodeRecord;
-use crate::store::{BaseReader, SealedLeaf, StoreError};
+use crate::replication::{ReplicationError, Replicator, Wanted, Whereabouts};
+use crate::store::{BaseReader, LocalStore, SealedLeaf, StoreError};
 use crate::types::{Cid, Ino, cid};
+use crate::vfs::base::following::FollowedTree;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::base::locks::FileLocks;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::NodeState;
+use crate::vfs::options::VfsOptions;
+use crate::vfs::shared::Shared;
 
+/// How long a read waits for patches that are on no backend yet.
+const PATCH_WAIT: Duration = Duration::from_mins(1);
 /// Open files with at most this many leaves cache their leaf list (80 bytes per leaf: 5 MiB for 64
 /// GiB).
 const MAX_LISTED_LEAVES: u64 = 65_536;
@@ -22,9 +36,9 @@ const MAX_LISTED_HOLES: u64 = 4 * MAX_LISTED_LEAVES;
 
 /// Reads the committed content beneath a staging.
 pub(crate) struct BaseContent<'v> {
-    pub vfs: &'v Vfs,
-    pub root: Option<Cid>,
-    pub size: u64,
+    reader: &'v ContentReader,
+    root: Option<Cid>,
+    size: u64,
 }
 
 impl BaseReader for BaseContent<'_> {
@@ -34,7 +48,7 @@ impl BaseReader for BaseContent<'_> {
             return Ok(());
         };
         let link = Link { cid: root, size: self.size, tsize: 0 };
-        self.vfs.read_content(&link, None, offset, buf).map_err(to_store_error)
+        self.reader.read_content(&link, None, offset, buf).map_err(to_store_error)
     }
 
     fn seek(&self, offset: u64, hole: bool) -> Result<Option<u64>, StoreError> {
@@ -42,7 +56,7 @@ impl BaseReader for BaseContent<'_> {
             return Ok((hole && offset < self.size).then_some(offset));
         };
         let link = Link { cid: root, size: self.size, tsize: 0 };
-        self.vfs.seek_content(&link, offset, hole).map_err(to_store_error)
+        self.reader.seek_content(&link, offset, hole).map_err(to_store_error)
     }
 }
 
@@ -56,14 +70,45 @@ fn to_store_error(error: VfsError) -> StoreError {
     }
 }
 
-impl Vfs {
-    pub(crate) fn base_of<'v>(&'v self, record: &InodeRecord, size: u64) -> BaseContent<'v> {
-        BaseContent { vfs: self, root: record.content, size }
+/// Reads the bytes of files. It changes no file.
+pub(crate) struct ContentReader {
+    store: Arc<LocalStore>,
+    replicator: Arc<Replicator>,
+    options: Arc<VfsOptions>,
+    zeros: Arc<Zeros>,
+    locks: Arc<FileLocks>,
+    following: Arc<FollowedTree>,
+    inodes: Arc<Inodes>,
+    fetch: Arc<DemandFetch>,
+}
+
+impl ContentReader {
+    pub fn new(
+        shared: &Shared,
+        locks: &Arc<FileLocks>,
+        following: &Arc<FollowedTree>,
+        inodes: &Arc<Inodes>,
+        fetch: &Arc<DemandFetch>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            store: Arc::clone(&shared.store),
+            replicator: Arc::clone(&shared.replicator),
+            options: Arc::clone(&shared.options),
+            zeros: Arc::clone(&shared.zeros),
+            locks: Arc::clone(locks),
+            following: Arc::clone(following),
+            inodes: Arc::clone(inodes),
+            fetch: Arc::clone(fetch),
+        })
     }
 
-    /// Reads a range that must be within the committed content. Inside [`Vfs::near`], starts
-    /// fetching all missing blocks of the range.
-    pub(crate) fn read_content(
+    pub fn base_of<'v>(&'v self, record: &InodeRecord, size: u64) -> BaseContent<'v> {
+        self.content_of(record.content, size)
+    }
+
+    /// Reads a range that must be within the committed content. Inside
+    /// [`DemandFetch::with_fetched`], starts fetching all missing blocks of the range.
+    pub fn read_content(
         &self,
         root: &Link,
         listed: Option<&[LeafSpan]>,
@@ -71,8 +116,8 @@ impl Vfs {
         buf: &mut [u8],
     ) -> Result<(), VfsError> {
         let read = self.read_local(root, listed, offset, buf);
-        if read.is_err() && Self::has_missing_blocks() {
-            self.fetch_missing(&self.locations_of(&root.cid));
+        if read.is_err() && DemandFetch::has_missing_blocks() {
+            self.fetch.fetch_missing(&self.locations_of(&root.cid));
         }
         read
     }
@@ -105,7 +150,7 @@ impl Vfs {
             // Read backwards, because the preceding request may still be verifying the first leaf.
             for span in listed().rev() {
                 match self.read_span(span, offset, buf) {
-                    Err(error) if Self::can_collect_more(&error) => {
+                    Err(error) if DemandFetch::can_collect_more(&error) => {
                         missing = missing.and(Err(error));
                     }
                     read => read?,
@@ -113,30 +158,33 @@ impl Vfs {
             }
             return missing;
         }
-        let (mut failure, mut missing) = (None, Ok(()));
-        let zeros = Some(&self.zeros);
+        let mut failure = None;
+        let mut missing = Ok(());
+        let zeros = Some(&*self.zeros);
         let range = offset..end;
-        let walked = runs(root, from_ref(&range), zeros, &mut |id| self.load(id), &mut |run| {
-            let read = match &run {
-                Run::Leaf(span) => self.read_span(span, offset, buf),
-                Run::Hole(hole) => {
-                    let (from, to) = (hole.start.max(offset), hole.end.min(end));
-                    buf[(from - offset) as usize..(to - offset) as usize].fill(0);
-                    Ok(())
+        let walked =
+            runs(root, from_ref(&range), zeros, &mut |id| self.fetch.load(id), &mut |run| {
+                let read = match &run {
+                    Run::Leaf(span) => self.read_span(span, offset, buf),
+                    Run::Hole(hole) => {
+                        let from = hole.start.max(offset);
+                        let to = hole.end.min(end);
+                        buf[(from - offset) as usize..(to - offset) as usize].fill(0);
+                        Ok(())
+                    }
+                };
+                match read {
+                    Ok(()) => Ok(ControlFlow::Continue(())),
+                    Err(error) if DemandFetch::can_collect_more(&error) => {
+                        missing = std::mem::replace(&mut missing, Ok(())).and(Err(error));
+                        Ok(ControlFlow::Continue(()))
+                    }
+                    Err(error) => {
+                        failure = Some(error);
+                        Err(ContentError::Missing(root.cid))
+                    }
                 }
-            };
-            match read {
-                Ok(()) => Ok(ControlFlow::Continue(())),
-                Err(error) if Self::can_collect_more(&error) => {
-                    missing = std::mem::replace(&mut missing, Ok(())).and(Err(error));
-                    Ok(ControlFlow::Continue(()))
-                }
-                Err(error) => {
-                    failure = Some(error);
-                    Err(ContentError::Missing(root.cid))
-                }
-            }
-        });
+            });
         match failure {
             Some(error) => Err(error),
             None => Ok(walked?).and(missing),
@@ -146,19 +194,20 @@ impl Vfs {
     /// Reads the part of a leaf that overlaps `buf`, which starts at file offset `offset`.
     fn read_span(&self, span: &LeafSpan, offset: u64, buf: &mut [u8]) -> Result<(), VfsError> {
         let end = offset + buf.len() as u64;
-        let (from, to) = (span.offset.max(offset), (span.offset + span.len).min(end));
+        let from = span.offset.max(offset);
+        let to = (span.offset + span.len).min(end);
         let target = &mut buf[(from - offset) as usize..(to - offset) as usize];
         self.read_leaf(&span.cid, from - span.offset, target)
     }
 
     /// Returns the offset of the next data or hole in committed content.
-    pub(crate) fn seek_content(
+    pub fn seek_content(
         &self,
         root: &Link,
         offset: u64,
         hole: bool,
     ) -> Result<Option<u64>, VfsError> {
-        Ok(seek(root, offset, hole, &self.zeros, &mut |id| self.load(id))?)
+        Ok(seek(root, offset, hole, &self.zeros, &mut |id| self.fetch.load(id))?)
     }
 
     /// Reads the data of one leaf, starting at `offset` within it.
@@ -171,7 +220,7 @@ impl Vfs {
                 Err(error) => tracing::warn!(%error, "cannot read a local block; trying a replica"),
             }
         }
-        let block = self.load(id)?;
+        let block = self.fetch.load(id)?;
         let (DagNode::Raw(data) | DagNode::File { data, .. }) = parse_node(id, &block)? else {
             return Err(rustix::io::Errno::IO.into());
         };
@@ -188,10 +237,7 @@ impl Vfs {
     /// Returns the list of a file's non-zero leaves, to be cached while the file is open. Returns
     /// `None` while DAG nodes are missing locally, so that a partial read of a large file waits
     /// only for the nodes on its path.
-    pub(crate) fn leaves_of(
-        &self,
-        record: &InodeRecord,
-    ) -> Result<Option<Arc<Vec<LeafSpan>>>, VfsError> {
+    pub fn leaves_of(&self, record: &InodeRecord) -> Result<Option<Arc<Vec<LeafSpan>>>, VfsError> {
         let Some(root) = record.content.filter(|root| root.codec() != cid::RAW) else {
             return Ok(None);
         };
@@ -202,7 +248,7 @@ impl Vfs {
         }
         let link = Link { cid: root, size: record.size, tsize: 0 };
         let mut list = Vec::new();
-        let zeros = Some(&self.zeros);
+        let zeros = Some(&*self.zeros);
         let all = 0..record.size;
         let mut absent = false;
         let load = &mut |id: &Cid| {
@@ -211,7 +257,8 @@ impl Vfs {
             absent |= here.is_none();
             here.ok_or(ContentError::Missing(*id))
         };
-        let (mut holes, mut too_many) = (0, false);
+        let mut holes = 0;
+        let mut too_many = false;
         let walked = runs(&link, from_ref(&all), zeros, load, &mut |run| {
             match run {
                 Run::Leaf(span) => list.push(span),
@@ -231,9 +278,6 @@ impl Vfs {
     /// Passes `accept` a local file with the same bytes, unverified, for FUSE passthrough. Returns
     /// `None` if the file could be written to (decision 0022), is small or sparse, or is not stored
     /// in a single local file.
-    ///
-    /// # Errors
-    /// Fails if the metadata or the store cannot be read, or if `accept` fails.
     pub fn lend<T>(
         &self,
         ino: Ino,
@@ -242,7 +286,7 @@ impl Vfs {
         if !self.options.read_only && !ino.is_frozen() {
             return Ok(None);
         }
-        let record = self.record(ino)?;
+        let record = self.inodes.record(ino)?;
         let Some(spans) = self.leaves_of(&record)? else { return Ok(None) };
         let leaf = |span: &LeafSpan| {
             let len = span.len.try_into().ok().filter(|_| span.cid.codec() == cid::RAW)?;
@@ -255,7 +299,7 @@ impl Vfs {
     }
 
     /// Reads the file's current data, including staged writes, up to the end of the file.
-    pub(crate) fn read_state(
+    pub fn read_state(
         &self,
         state: &NodeState,
         offset: u64,
@@ -278,4 +322,130 @@ impl Vfs {
         }
         Ok(want)
     }
+
+    /// Records an attempted read of `at`, and prefetches the range that is likely to be read next.
+    pub fn read_ahead(
+        &self,
+        readahead: &Readahead,
+        source: &PrefetchSource<'_>,
+        at: &Range<u64>,
+        missed: bool,
+    ) {
+        let leaf = u64::from(self.options.profile.chunk_size);
+        let Some(batch) = readahead.next_batch(at, source.size, leaf, missed) else { return };
+        let replica_locations =
+            readahead.locations(source.root, || self.locations_of(&source.root));
+        let (until, sent) = self.prefetch_batch(source, &batch, &replica_locations);
+        readahead.record_prefetch(&batch, until, sent);
+    }
+
+    /// Returns the known replica locations of `root`.
+    fn locations_of(&self, root: &Cid) -> Whereabouts {
+        self.replicator.whereabouts(root).unwrap_or_else(|error| {
+            tracing::debug!(%error, cid = %root, "cannot look up replica locations");
+            Whereabouts::default()
+        })
+    }
+
+    /// Prefetches the missing leaves that start in `batch`. Returns the offset reached, and whether
+    /// any leaf was missing.
+    fn prefetch_batch(
+        &self,
+        source: &PrefetchSource<'_>,
+        batch: &Range<u64>,
+        replica_locations: &Whereabouts,
+    ) -> (u64, bool) {
+        let mut sent = false;
+        let mut send = |wanted: Wanted| {
+            // Leave local disk errors for the read itself to report.
+            if self.replicator.is_here(&wanted.cid).unwrap_or(true) {
+                return true;
+            }
+            sent = true;
+            self.replicator.ahead(&wanted, false)
+        };
+        let wanted =
+            |cid: Cid| Wanted { whereabouts: replica_locations.clone(), ..Wanted::new(cid) };
+        let mut until = batch.end;
+        let mut span = |span: &LeafSpan| {
+            let wanted = Wanted { bytes: span.len, ..wanted(span.cid) };
+            if span.offset < batch.start || send(wanted) {
+                return ControlFlow::Continue(());
+            }
+            until = span.offset;
+            ControlFlow::Break(())
+        };
+        if let Some(leaves) = source.leaves {
+            let first = leaves.partition_point(|span| span.offset < batch.start);
+            for leaf in leaves[first..].iter().take_while(|span| span.offset < batch.end) {
+                if span(leaf).is_break() {
+                    break;
+                }
+            }
+            return (until, sent);
+        }
+        let link = Link { cid: source.root, size: source.size, tsize: 0 };
+        let mut node = None;
+        let mut load = |id: &Cid| {
+            if let Ok(Some(data)) = self.replicator.here(id) {
+                return Ok(data);
+            }
+            node = Some(*id);
+            Err(ContentError::Missing(*id))
+        };
+        let walked = runs(&link, from_ref(batch), Some(&self.zeros), &mut load, &mut |run| {
+            Ok(match run {
+                Run::Leaf(leaf) => span(&leaf),
+                Run::Hole(_) => ControlFlow::Continue(()),
+            })
+        });
+        if let (Err(_), Some(node)) = (walked, node) {
+            // The node's children are unknown until the node itself is fetched.
+            send(wanted(node));
+            until = batch.start;
+        }
+        (until, sent)
+    }
+
+    /// Reads a follower's file from its patches. Returns `None` if it has none.
+    pub fn read_patched(
+        &self,
+        ino: Ino,
+        offset: u64,
+        buf: &mut [u8],
+    ) -> Result<Option<usize>, VfsError> {
+        let file = loop {
+            let updated = self.locks.watch_commits();
+            drop(self.following.stable_view());
+            let Some(file) = self.following.patched(ino) else { return Ok(None) };
+            match file.missing_since {
+                None => break file,
+                Some(since) if since.elapsed() >= PATCH_WAIT => return Err(Errno::IO.into()),
+                Some(_) => self.locks.await_commit(updated)?,
+            }
+        };
+        let len = file.chain.size.saturating_sub(offset).min(buf.len() as u64) as usize;
+        let buf = &mut buf[..len];
+        let kept = file.kept.saturating_sub(offset).min(len as u64);
+        buf.fill(0);
+        if let Some(cid) = file.base() {
+            let base = Link { cid, size: file.base_size, tsize: 0 };
+            self.store.note_read(&cid);
+            self.read_content(&base, None, offset, &mut buf[..kept as usize])?;
+        }
+        file.overlay(offset, buf).map_err(ReplicationError::from)?;
+        Ok(Some(len))
+    }
+
+    pub fn content_of(&self, root: Option<Cid>, size: u64) -> BaseContent<'_> {
+        BaseContent { reader: self, root, size }
+    }
+}
+
+/// The file content to prefetch from.
+pub(crate) struct PrefetchSource<'r> {
+    pub root: Cid,
+    pub size: u64,
+    /// The leaf list, if it is cached.
+    pub leaves: Option<&'r [LeafSpan]>,
 }

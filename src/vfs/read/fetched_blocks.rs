@@ -17,7 +17,7 @@ const MAX_KEPT_BYTES: usize = 8 << 20;
 /// The blocks that a request has fetched for its next attempt. Each is either in the store or kept
 /// here.
 #[derive(Clone, Default)]
-pub struct Brought(Arc<Mutex<State>>);
+pub struct FetchedBlocks(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
@@ -28,7 +28,7 @@ struct State {
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Brought {
+impl FetchedBlocks {
     pub(super) fn get(&self, id: &Cid) -> Option<Bytes> {
         let blocks = self.0.lock();
         blocks.kept.iter().find(|(kept, _)| kept == id).map(|(_, data)| data.clone())

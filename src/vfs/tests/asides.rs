@@ -87,7 +87,7 @@ fn recorded_staging_file_survives_gc() {
     let (vfs, namespace) = (world.vfs(), world.namespace());
     let named = || crate::replication::staged_files(namespace);
     let mut persist = || namespace.engine().persist().map_err(|e| StoreError::Index(e.to_string()));
-    let collection = vfs.store.begin_collection().unwrap();
+    let collection = vfs.shared.store.begin_collection().unwrap();
     collection.run(&|_| true, &named, &mut persist).unwrap();
     world.kill();
     let id = world.vfs().open_file(ino, WRITE).unwrap();

@@ -87,7 +87,7 @@ fn atimes_are_deferred_and_survive_clean_shutdown() {
     read(&world, one, false);
     let was = stored(&world, one).atime;
     assert!(was < at, "a read commits no transaction");
-    world.vfs().write_access_times(1).unwrap();
+    world.vfs().base.read_times.write_access_times(1).unwrap();
     assert_at(shown(&world, one), at);
     assert_eq!(stored(&world, one).atime, shown(&world, one));
     assert_eq!(world.namespace().mark_count().unwrap(), token, "no row is marked dirty");
@@ -97,7 +97,7 @@ fn atimes_are_deferred_and_survive_clean_shutdown() {
     world.vfs().write(id, 0, b"bytes").unwrap();
     let at = pass(&world, 1);
     read(&world, two, false);
-    world.vfs().write_access_times(1).unwrap();
+    world.vfs().base.read_times.write_access_times(1).unwrap();
     assert_at(shown(&world, two), at);
     world.vfs().flush(id).unwrap();
     world.vfs().release(id).unwrap();
@@ -121,10 +121,10 @@ fn pending_atimes_are_bounded_and_skip_deleted_files() {
         read(&world, *ino, false);
     }
     world.vfs().unlink(Ino::ROOT, &Name::new("f7").unwrap()).unwrap();
-    world.vfs().write_access_times(2).unwrap();
+    world.vfs().base.read_times.write_access_times(2).unwrap();
     let stored_now = || inos.iter().filter(|ino| row_time(&world, **ino) >= Some(at)).count();
     assert!((1023..=1024).contains(&stored_now()), "{} atimes are stored", stored_now());
-    world.vfs().write_access_times(usize::MAX).unwrap();
+    world.vfs().base.read_times.write_access_times(usize::MAX).unwrap();
     assert_eq!(stored_now(), 1499);
 }
 
@@ -152,7 +152,7 @@ fn link_limit_is_65000() {
             Ok(())
         };
         world.namespace().update_inode(ino, set).unwrap();
-        vfs.reload(&[ino]).unwrap();
+        vfs.base.inodes.reload(&[ino]).unwrap();
     }
     assert_eq!(vfs.link(file, Ino::ROOT, &name("last")).unwrap().nlink, 65_000);
     let emlink = rustix::io::Errno::MLINK.raw_os_error();

@@ -26,7 +26,7 @@ fn large_blocks(world: &TestVolume) -> [Cid; 3] {
     vfs.link_of(ino).unwrap();
     vfs.release(id).unwrap();
     let packed = Block::raw(vec![7; MIB].into());
-    vfs.store.sync(vfs.store.append(std::slice::from_ref(&packed)).unwrap()).unwrap();
+    vfs.shared.store.sync(vfs.shared.store.append(std::slice::from_ref(&packed)).unwrap()).unwrap();
     [cid::of_raw(&bytes[..MIB]), cid::of_raw(&bytes[MIB..]), packed.cid]
 }
 
@@ -39,7 +39,7 @@ fn damage(store: &LocalStore, id: &Cid) {
 #[test]
 fn block_that_rots_after_its_commit_is_not_served_or_uploaded() {
     let world = volume();
-    let store = &world.vfs().store;
+    let store = &world.vfs().shared.store;
     for id in large_blocks(&world) {
         // An upload has read it intact.
         store.get(&id).unwrap().unwrap();
@@ -52,7 +52,7 @@ fn block_that_rots_after_its_commit_is_not_served_or_uploaded() {
 #[test]
 fn whole_read_checks_a_block_that_was_read_before() {
     let world = volume();
-    let store = &world.vfs().store;
+    let store = &world.vfs().shared.store;
     for id in large_blocks(&world) {
         assert!(store.read(&id, 0, &mut [0; 10]).unwrap());
         damage(store, &id);
@@ -65,7 +65,7 @@ fn checksums_survive_a_remount() {
     let mut world = volume();
     let ids = large_blocks(&world);
     world.reopen();
-    let store = &world.vfs().store;
+    let store = &world.vfs().shared.store;
     for id in ids {
         let data = store.get(&id).unwrap().unwrap();
         assert_eq!(store.checksum_of(&id).unwrap(), Some(crate::types::Checksum::of(&data)));
@@ -77,11 +77,11 @@ fn read_trusts_the_checksum_and_scrub_hashes() {
     let mut world = volume();
     // Only a caller that breaks the contract of `append` can tell the two checks apart.
     let forged = Block { cid: cid::of_raw(b"other"), data: vec![7; MIB].into() };
-    let store = &world.vfs().store;
+    let store = &world.vfs().shared.store;
     store.sync(store.append(std::slice::from_ref(&forged)).unwrap()).unwrap();
-    world.vfs().persist().unwrap();
+    world.vfs().write.flusher.persist().unwrap();
     world.reopen();
-    let store = &world.vfs().store;
+    let store = &world.vfs().shared.store;
     assert_eq!(store.get(&forged.cid).unwrap(), Some(forged.data));
     assert!(matches!(store.reread(&forged.cid), Err(StoreError::Corrupt { .. })));
     let mut problems = Vec::new();

@@ -33,7 +33,7 @@ fn read(vfs: &Vfs, ino: Ino) -> Vec<u8> {
 }
 
 fn tick_after(vfs: &Vfs, delay: Duration) {
-    vfs.commit_tick(INTERVALS, Instant::now() + delay).unwrap();
+    vfs.write.interval.commit_tick(INTERVALS, Instant::now() + delay).unwrap();
 }
 
 /// Ticks at the latest moment at which a flush must start.
@@ -109,14 +109,14 @@ fn young_and_unchanged_files_are_not_flushed() {
     assert!(world.namespace().staged().unwrap().is_empty());
     tick_when_due(vfs);
     assert_eq!(world.namespace().staged().unwrap().len(), 1);
-    assert!(!vfs.uncommitted().acknowledged);
+    assert!(!vfs.write.interval.uncommitted().acknowledged);
     let syncs = world.disk().unwrap().syncs();
     // Without a backend, the replication interval commits nothing either.
     tick_after(vfs, INTERVALS.replication * 3);
     assert_eq!(world.disk().unwrap().syncs(), syncs + 1, "only the simulated log is flushed");
-    assert_eq!(vfs.uncommitted().bytes, 20_000);
+    assert_eq!(vfs.write.interval.uncommitted().bytes, 20_000);
     vfs.fsync(id).unwrap();
-    assert!(vfs.uncommitted().acknowledged);
+    assert!(vfs.write.interval.uncommitted().acknowledged);
 }
 
 #[test]
@@ -130,12 +130,12 @@ fn replicating_an_open_file_hashes_only_what_changed() {
     let bytes: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(1 << 20).collect();
     let hashed_by_timed_commit = || {
         let late = Instant::now() + INTERVALS.replication * 3;
-        assert_eq!(vfs.uncommitted_at(late, Some(&INTERVALS)).overdue, 1);
-        let (before, mut commits) = (vfs.hashed_bytes(), vfs.commits_ended.subscribe());
+        assert_eq!(vfs.write.interval.uncommitted_at(late, Some(&INTERVALS)).overdue, 1);
+        let (before, mut commits) = (vfs.hashed_bytes(), vfs.base.locks.watch_commits());
         tick_after(vfs, INTERVALS.replication);
-        while vfs.uncommitted().files > 0 {
+        while vfs.write.interval.uncommitted().files > 0 {
             let ended = async { Ok::<_, crate::vfs::VfsError>(commits.changed().await.is_ok()) };
-            assert!(vfs.replicator.block_on(ended).unwrap());
+            assert!(vfs.shared.replicator.block_on(ended).unwrap());
         }
         vfs.hashed_bytes() - before
     };

@@ -42,13 +42,13 @@ fn read_updates_last_read_time() {
     let written = recorded(&world, ino);
     pass(&world, 180);
     read(&world, ino);
-    world.vfs().write_reads().unwrap();
+    world.vfs().base.read_times.write_reads().unwrap();
     let first = recorded(&world, ino);
     assert!((180 * 60..180 * 60 + 60).contains(&(first - written)), "{first} after {written}");
     // The time is updated at most once an hour, across all readers.
     pass(&world, 50);
     read(&world, ino);
-    world.vfs().write_reads().unwrap();
+    world.vfs().base.read_times.write_reads().unwrap();
     assert_eq!(recorded(&world, ino), first);
     // A handle that stays open reports again, and shutdown writes the pending time.
     let id = world.vfs().open_file(ino, OpenOptions::default()).unwrap();

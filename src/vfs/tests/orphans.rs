@@ -9,14 +9,14 @@ fn reference_survives_unlink_not_removal_or_unmount() {
     let (vfs, name) = (world.vfs(), Name::new("file").unwrap());
     let referenced = || {
         vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
-        vfs.lookup_referenced(Ino::ROOT, &name).unwrap().0
+        vfs.orphans.lookup_referenced(Ino::ROOT, &name).unwrap().0
     };
     let unlinked = referenced();
     vfs.unlink(Ino::ROOT, &name).unwrap();
     referenced();
-    vfs.remove_unannounced(Ino::ROOT, &name).unwrap();
+    vfs.directories.remove_unannounced(Ino::ROOT, &name).unwrap();
     assert_eq!(world.namespace().orphans().unwrap(), [unlinked]);
     assert_eq!(vfs.attributes(unlinked).unwrap().nlink, 0);
-    vfs.forget_all();
+    vfs.orphans.forget_all();
     assert_eq!(world.namespace().orphans().unwrap(), []);
 }

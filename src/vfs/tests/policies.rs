@@ -31,7 +31,7 @@ fn write(vfs: &Vfs, ino: Ino, data: &[u8]) {
 fn requested_policy(vfs: &Vfs, ino: Ino) -> (u8, Vec<String>) {
     let root = vfs.namespace().inode(ino).unwrap().content.unwrap();
     let record = vfs.namespace().content(&root).unwrap().unwrap();
-    let policy_table = vfs.replicator.policies();
+    let policy_table = vfs.shared.replicator.policies();
     let rules = record.policies.iter().map(|n| policy_table.expression_of(*n).unwrap()).collect();
     assert_eq!(record.target, policy_table.of(&record.policies).target);
     (record.target, rules)

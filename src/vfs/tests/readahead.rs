@@ -13,7 +13,7 @@ use crate::metadata::{CopyRecord, CopyState};
 use crate::runtime::{Shutdown, Step};
 use crate::store::IndexChange;
 use crate::types::{Cid, FileKind, Ino, Name, cid};
-use crate::vfs::read::fetched_blocks::Brought;
+use crate::vfs::read::fetched_blocks::FetchedBlocks;
 use crate::vfs::{HandleId, OpenOptions, VfsError};
 
 const LEAF: usize = 16_384;
@@ -60,7 +60,7 @@ impl Cold {
             let verified = |copy: &CopyRecord| copy.state == CopyState::Verified;
             record.good_copies().any(|copy| !copy.backend.is_local() && verified(copy))
         };
-        while !(copied() && world.vfs().replicator.is_idle()) {
+        while !(copied() && world.vfs().shared.replicator.is_idle()) {
             assert!(
                 start.elapsed() < super::support::volume::TIMEOUT,
                 "timed out waiting for replication"
@@ -72,7 +72,7 @@ impl Cold {
         // Reopen to drop cached blocks too.
         cold.world.reopen();
         // Opening reads the backend's manifest.
-        cold.world.vfs().checkpointer.await_reconciled(super::support::volume::TIMEOUT);
+        cold.world.vfs().shared.checkpointer.await_reconciled(super::support::volume::TIMEOUT);
         cold.watch.all.store(0, Ordering::SeqCst);
         cold.watch.most.store(0, Ordering::SeqCst);
         *cold.watch.delay.lock() = delay;
@@ -95,7 +95,7 @@ impl Cold {
     }
 
     fn try_read(&self, id: HandleId, at: usize, len: usize) -> (Result<Vec<u8>, VfsError>, usize) {
-        let (vfs, fetched, mut waits) = (self.world.vfs(), Brought::default(), 0);
+        let (vfs, fetched, mut waits) = (self.world.vfs(), FetchedBlocks::default(), 0);
         loop {
             let stepped = vfs.near(&fetched, || {
                 let mut buffer = vec![0; len];
@@ -118,7 +118,7 @@ impl Cold {
 
 /// Removes a DAG's blocks from the local store, and returns its numbers of nodes and leaves.
 fn lose(world: &TestVolume, root: &Cid) -> (usize, usize) {
-    let store = &world.vfs().store;
+    let store = &world.vfs().shared.store;
     let (mut nodes, mut leaves) = (Vec::new(), Vec::new());
     walk_post_order(
         root,
@@ -185,7 +185,7 @@ fn cold_read_does_not_wait_for_the_local_write() {
         let reader = scope.spawn(|| cold.read(id, 0, cold.data.len()));
         wait_until(|| reader.is_finished());
     });
-    wait_until(|| cold.world.vfs().store.contains(&leaf).unwrap());
+    wait_until(|| cold.world.vfs().shared.store.contains(&leaf).unwrap());
     assert_eq!(cold.gets(), 1);
 }
 
@@ -218,7 +218,7 @@ fn seek_and_close_cancel_readahead() {
     cold.world.vfs().release(id).unwrap();
     let pace = Shutdown::default();
     let wait_for_prefetch = || {
-        while cold.world.vfs().replicator.is_bringing() {
+        while cold.world.vfs().shared.replicator.is_bringing() {
             assert!(!pace.wait(Duration::from_millis(1)));
         }
     };

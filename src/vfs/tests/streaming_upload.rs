@@ -140,7 +140,7 @@ fn retained_leaves_are_uploaded_from_memory_within_the_budget() {
     // Half of this may be retained.
     fixture.world.options.dirty_bytes = 2 * ONE * LEAF;
     fixture.world.reopen();
-    let retained = || fixture.world.vfs().hash_queue.retained.bytes();
+    let retained = || fixture.world.vfs().shared.hash_queue.retained.bytes();
     fixture.backend.around().open.send_replace(false);
     let file = fixture.make("stream");
     fixture.stream(file.1, 0, 0..2 * ONE);

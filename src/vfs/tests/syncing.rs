@@ -13,7 +13,7 @@ use crate::metadata::RenameMode;
 use crate::replication::ReplicationError;
 use crate::runtime::{Shutdown, Step};
 use crate::types::{FileKind, Ino, Name, cid};
-use crate::vfs::read::fetched_blocks::Brought;
+use crate::vfs::read::fetched_blocks::FetchedBlocks;
 use crate::vfs::{HandleId, OpenOptions, SetAttr, VfsError};
 
 const WRITE: OpenOptions =
@@ -125,13 +125,13 @@ fn stat_does_not_block_during_commit() {
     let vfs = world.vfs();
     let (ino, id) = make(&world);
     vfs.write(id, 0, b"bytes").unwrap();
-    let node = vfs.nodes.get(ino).unwrap();
+    let node = vfs.shared.nodes.get(ino).unwrap();
     let state = node.state.write();
-    vfs.mark_busy(&node, &state);
+    vfs.base.locks.mark_busy(&node, &state);
     assert_eq!(vfs.attributes(ino).unwrap().size, 5);
     let (name, other) = (Name::new("file").unwrap(), Name::new("other").unwrap());
     assert_eq!(vfs.lookup(Ino::ROOT, &name).unwrap().1.size, 5);
-    let fetched = Brought::default();
+    let fetched = FetchedBlocks::default();
     let mut read = [0; 9];
     let wait = |work: &mut dyn FnMut() -> Result<usize, VfsError>| {
         let Step::Wait(wait) = vfs.near(&fetched, work).unwrap() else {
@@ -163,9 +163,9 @@ fn stat_does_not_block_during_commit() {
     // An open and a close do not block meanwhile.
     let again = vfs.open_file(ino, OpenOptions::default()).unwrap();
     vfs.release(again).unwrap();
-    vfs.clear_busy(&node);
+    vfs.base.locks.clear_busy(&node);
     drop(state);
-    vfs.commits_ended.send_modify(|count| *count += 1);
+    vfs.base.locks.wake_readers();
     for wait in waits {
         vfs.bridge().block_on(wait).unwrap();
     }
@@ -205,7 +205,7 @@ fn replicated_fsync_waits_for_names_and_contents() {
     world.vfs().write(id, 0, &bytes).unwrap();
     let refused = world.vfs().fsync(id).unwrap_err();
     assert!(matches!(refused, VfsError::Replication(ReplicationError::BelowLevel { .. })));
-    let root = world.vfs().nodes.get(ino).unwrap().row().content.unwrap();
+    let root = world.vfs().shared.nodes.get(ino).unwrap().row().content.unwrap();
     assert!(!below.contains(&root));
     backend.around().0.store(false, Ordering::SeqCst);
     let (start, pace) = (Instant::now(), Shutdown::default());
@@ -230,17 +230,17 @@ fn released_node_is_evicted_by_next_sweep() {
     let vfs = world.vfs();
     let (ino, id) = make(&world);
     vfs.write(id, 0, b"bytes").unwrap();
-    let node = vfs.nodes.get(ino).unwrap();
+    let node = vfs.shared.nodes.get(ino).unwrap();
     vfs.fsync(id).unwrap();
     vfs.release(id).unwrap();
     vfs.commit_all().unwrap();
-    vfs.nodes.sweep();
-    assert_eq!(vfs.nodes.count(), 1, "the node is in use");
+    vfs.shared.nodes.sweep();
+    assert_eq!(vfs.shared.nodes.count(), 1, "the node is in use");
     drop(node);
     // The committer may still hold a reference.
     let pause = Shutdown::default();
-    while vfs.nodes.count() > 0 {
+    while vfs.shared.nodes.count() > 0 {
         assert!(!pause.wait(std::time::Duration::from_millis(1)));
-        vfs.nodes.sweep();
+        vfs.shared.nodes.sweep();
     }
 }

@@ -5,14 +5,25 @@
 //! once the work that was queued at its start is done and the evictor has looked again. After several
 //! rounds that freed nothing, writes go on until the disk is full.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::commit::Committer;
+use super::commit_queue::CommitQueue;
+use crate::metadata::Namespace;
+use crate::replication::Replicator;
+use crate::store::{LocalStore, StoreError};
 use crate::types::Cid;
+use crate::vfs::base::Base;
+use crate::vfs::base::budget::DirtyBudget;
+use crate::vfs::base::locks::FileLocks;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
+use crate::vfs::node::NodeTable;
+use crate::vfs::read::demand_fetch::{Missing, can_defer, defer};
+use crate::vfs::shared::Shared;
 
 /// Enough to commit, upload, request a verification, verify and evict.
 const MAX_ROUNDS: u32 = 6;
@@ -22,12 +33,6 @@ const EVICTOR_DEADLINE: Duration = Duration::from_mins(2);
 const STALL_PAUSE: Duration = Duration::from_secs(30);
 /// How long writes wait for uploads that fail, once in each outage.
 const OUTAGE_PATIENCE: Duration = Duration::from_mins(1);
-
-#[derive(Default)]
-pub(crate) struct Backpressure {
-    is_waiting: AtomicBool,
-    state: Mutex<State>,
-}
 
 #[derive(Default)]
 struct State {
@@ -54,18 +59,46 @@ struct Round {
     passes: u64,
 }
 
-impl Vfs {
+/// The wait for eviction, which all writers share.
+pub(crate) struct Backpressure {
+    is_waiting: AtomicBool,
+    state: Mutex<State>,
+    namespace: Arc<Namespace>,
+    store: Arc<LocalStore>,
+    replicator: Arc<Replicator>,
+    nodes: Arc<NodeTable>,
+    commit_queue: Arc<CommitQueue>,
+    budget: Arc<DirtyBudget>,
+    locks: Arc<FileLocks>,
+    committer: Arc<Committer>,
+}
+
+impl Backpressure {
+    pub fn new(shared: &Shared, base: &Base, committer: &Arc<Committer>) -> Arc<Self> {
+        Arc::new(Self {
+            is_waiting: AtomicBool::default(),
+            state: Mutex::default(),
+            namespace: Arc::clone(&shared.namespace),
+            store: Arc::clone(&shared.store),
+            replicator: Arc::clone(&shared.replicator),
+            nodes: Arc::clone(&shared.nodes),
+            commit_queue: Arc::clone(&shared.commit_queue),
+            budget: Arc::clone(&base.budget),
+            locks: Arc::clone(&base.locks),
+            committer: Arc::clone(committer),
+        })
+    }
+
     /// Returns whether a write of `bytes` should wait for eviction, and advances that wait.
-    pub(in crate::vfs) fn awaits_eviction(&self, bytes: u64) -> Result<bool, VfsError> {
-        let backpressure = &self.backpressure;
-        if !self.store.is_short_of_disk(bytes, self.owed_bytes.load(Ordering::Relaxed))? {
-            if bytes > 0 && backpressure.is_waiting.swap(false, Ordering::Relaxed) {
-                backpressure.state.lock().round = None;
+    fn awaits_eviction(&self, bytes: u64) -> Result<bool, VfsError> {
+        if !self.store.is_short_of_disk(bytes, self.budget.owed_bytes())? {
+            if bytes > 0 && self.is_waiting.swap(false, Ordering::Relaxed) {
+                self.state.lock().round = None;
             }
             return Ok(false);
         }
-        backpressure.is_waiting.store(true, Ordering::Relaxed);
-        let mut state = backpressure.state.lock();
+        self.is_waiting.store(true, Ordering::Relaxed);
+        let mut state = self.state.lock();
         let bytes_sent = self.replicator.progress().bytes_sent;
         let persists =
             |stall: &Stall| stall.at.elapsed() < STALL_PAUSE && stall.bytes_sent == bytes_sent;
@@ -82,7 +115,7 @@ impl Vfs {
             let queues = queues.lock();
             while round.queued.pop_if(|root| !queues.is_busy(root)).is_some() {}
             drop(queues);
-            if !round.queued.is_empty() || self.busy_nodes.load(Ordering::Acquire) > 0 {
+            if !round.queued.is_empty() || self.locks.has_busy_files() {
                 round.busy_at = Instant::now();
                 round.passes = passes;
             }
@@ -113,9 +146,19 @@ impl Vfs {
             Some(Round { number, least_used, shrank_at, queued, busy_at: Instant::now(), passes });
         drop(state);
         for node in self.nodes.all().iter().filter(|node| node.pending.get().is_some()) {
-            self.commit_later(node);
+            self.committer.commit_later(node);
         }
-        self.committer.expedite();
+        self.commit_queue.expedite();
         Ok(true)
+    }
+
+    /// Inside `DemandFetch::with_fetched`, aborts the work while a write of `bytes` should wait for
+    /// eviction.
+    pub fn refuse_until_evicted(&self, bytes: u64) -> Result<(), VfsError> {
+        if !can_defer() || !self.awaits_eviction(bytes)? {
+            return Ok(());
+        }
+        defer(Missing::Space);
+        Err(StoreError::NoSpace.into())
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::committer::CommitWaiter;
+use super::commit_queue::CommitWaiter;
 use crate::types::Ino;
 
 /// Maximum number of files whose blocks are fetched concurrently.

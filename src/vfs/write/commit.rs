@@ -7,31 +7,47 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
-use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use parking_lot::RwLockWriteGuard;
 use tokio::sync::oneshot;
 
-use super::committer::{CommitRequest, Committer, notify_waiters};
+use super::blocked_commits::BlockedCommits;
+use super::commit_queue::{CommitQueue, CommitRequest, notify_waiters};
+use super::content_builder::{ContentBuilder, Rebuild};
+use super::hash_queue::HashQueue;
 use super::leaf_hashes::LeafHashes;
-use super::write_behind::HashedLeaf;
-use crate::content::{Changed, ContentError, Link, holes, rebuild};
-use crate::metadata::{
-    ContentCommit, ContentRecord, CopyRecord, CopyState, InodeRecord, MetadataError, VerifyMethod,
-};
+use super::retry_schedule::RetrySchedule;
+use super::staged::Flusher;
+use super::write_behind::{HashedLeaf, LeafHasher};
+use crate::content::{Changed, Link, Zeros};
+use crate::metadata::{ContentCommit, MetadataError, Namespace};
+use crate::replication::Replicator;
 use crate::runtime::{Step, failpoint};
-use crate::store::{PackTicket, SealedLeaf, StagedLeaves, Staging};
+use crate::store::{LocalStore, PackTicket, SealedLeaf, StagedLeaves, Staging};
 use crate::telemetry;
-use crate::types::{BackendId, Block, Checksum, Cid, Ino, Timestamp};
+use crate::types::{Block, Checksum, Cid, Ino};
+use crate::vfs::base::Base;
+use crate::vfs::base::budget::DirtyBudget;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::base::locks::FileLocks;
+use crate::vfs::base::policies::Policies;
+use crate::vfs::base::read_times::ReadTimes;
+use crate::vfs::cache::directory_cids::DirectoryCidCache;
+use crate::vfs::cache::inodes::InodeCache;
+use crate::vfs::cache::kernel::KernelCaches;
+use crate::vfs::cut::capture::Captures;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
 use crate::vfs::journal::dirty_ranges::DirtyRanges;
-use crate::vfs::node::{Node, NodeState};
-use crate::vfs::ops::graft::GraftContent;
+use crate::vfs::node::{Node, NodeState, NodeTable};
+use crate::vfs::options::VfsOptions;
+use crate::vfs::read::content::ContentReader;
+use crate::vfs::read::demand_fetch::DemandFetch;
+use crate::vfs::shared::Shared;
 
 /// The result of hashing one file.
 struct HashedFile {
@@ -46,66 +62,119 @@ struct HashedFile {
     appended: PackTicket,
 }
 
-/// A file whose changed leaves are hashed.
-pub(in crate::vfs) struct Rebuild<'r> {
-    pub ino: Ino,
-    /// Has the base content and the new modification time.
-    pub record: &'r InodeRecord,
-    /// The size of the base.
-    pub original_size: u64,
-    pub size: u64,
-    pub changes: &'r Changed,
-}
-
-fn run_committer(weak: &Weak<Vfs>) {
+fn run_committer(weak: &Weak<Committer>) {
     loop {
-        let Some(vfs) = weak.upgrade() else { return };
-        vfs.write_due_access_times();
-        vfs.write_due_reads();
-        vfs.retry_due();
-        vfs.sweep_due();
-        match vfs.committer.take(Committer::batch_bytes(vfs.options.commit_bytes)) {
-            Some(batch) => vfs.commit_batch(batch),
-            None if vfs.committer.is_stopped() => return,
+        let Some(committer) = weak.upgrade() else { return };
+        committer.read_times.write_due_access_times();
+        committer.read_times.write_due_reads();
+        committer.retry_due();
+        committer.sweep_due();
+        match committer.commit_queue.take(CommitQueue::batch_bytes(committer.options.commit_bytes))
+        {
+            Some(batch) => committer.commit_batch(batch),
+            None if committer.commit_queue.is_stopped() => return,
             None => {}
         }
     }
 }
 
-impl Vfs {
+/// Commits dirty files, and retries those that fail.
+pub(crate) struct Committer {
+    retries: RetrySchedule,
+    blocked_commits: BlockedCommits,
+    namespace: Arc<Namespace>,
+    store: Arc<LocalStore>,
+    replicator: Arc<Replicator>,
+    options: Arc<VfsOptions>,
+    zeros: Arc<Zeros>,
+    nodes: Arc<NodeTable>,
+    inode_cache: Arc<InodeCache>,
+    directory_cids: Arc<DirectoryCidCache>,
+    captures: Arc<Captures>,
+    hash_queue: Arc<HashQueue>,
+    commit_queue: Arc<CommitQueue>,
+    kernel: Arc<KernelCaches>,
+    budget: Arc<DirtyBudget>,
+    locks: Arc<FileLocks>,
+    inodes: Arc<Inodes>,
+    read_times: Arc<ReadTimes>,
+    policies: Arc<Policies>,
+    fetch: Arc<DemandFetch>,
+    reader: Arc<ContentReader>,
+    builder: Arc<ContentBuilder>,
+    hasher: Arc<LeafHasher>,
+    flusher: Arc<Flusher>,
+}
+
+impl Committer {
+    pub fn new(
+        shared: &Shared,
+        base: &Base,
+        builder: &Arc<ContentBuilder>,
+        hasher: &Arc<LeafHasher>,
+        flusher: &Arc<Flusher>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            retries: RetrySchedule::default(),
+            blocked_commits: BlockedCommits::default(),
+            namespace: Arc::clone(&shared.namespace),
+            store: Arc::clone(&shared.store),
+            replicator: Arc::clone(&shared.replicator),
+            options: Arc::clone(&shared.options),
+            zeros: Arc::clone(&shared.zeros),
+            nodes: Arc::clone(&shared.nodes),
+            inode_cache: Arc::clone(&shared.inode_cache),
+            directory_cids: Arc::clone(&shared.directory_cids),
+            captures: Arc::clone(&shared.captures),
+            hash_queue: Arc::clone(&shared.hash_queue),
+            commit_queue: Arc::clone(&shared.commit_queue),
+            kernel: Arc::clone(&base.kernel),
+            budget: Arc::clone(&base.budget),
+            locks: Arc::clone(&base.locks),
+            inodes: Arc::clone(&base.inodes),
+            read_times: Arc::clone(&base.read_times),
+            policies: Arc::clone(&base.policies),
+            fetch: Arc::clone(&base.fetch),
+            reader: Arc::clone(&base.reader),
+            builder: Arc::clone(builder),
+            hasher: Arc::clone(hasher),
+            flusher: Arc::clone(flusher),
+        })
+    }
+
     /// Starts the commit threads, which end when the filesystem is closed or dropped.
-    pub(crate) fn start_committer(self: &Arc<Self>) -> Result<(), VfsError> {
+    pub fn start(self: &Arc<Self>) -> Result<(), VfsError> {
         let weak = Arc::downgrade(self);
-        self.committer
+        self.commit_queue
             .start(move || run_committer(&weak))
             .map_err(|e| VfsError::Replication(e.into()))
     }
 
     /// Queues a file for commit without waiting for the result.
-    pub(crate) fn commit_later(&self, node: &Arc<Node>) {
-        self.committer.push(node, None);
-        if self.memory_bytes.load(Ordering::Relaxed) > self.options.dirty_bytes / 2 {
-            self.committer.expedite();
+    pub fn commit_later(&self, node: &Arc<Node>) {
+        self.commit_queue.push(node, None);
+        if self.budget.memory_bytes() > self.options.dirty_bytes / 2 {
+            self.commit_queue.expedite();
         }
     }
 
     /// Queues a closed file for commit, or leaves it to the sealer if the journal has its changes.
-    pub(crate) fn commit_closed(&self, node: &Arc<Node>) {
+    pub fn commit_closed(&self, node: &Arc<Node>) {
         node.pending.update(|changes| changes.closed = Some(Instant::now()));
-        let is_short = self.memory_bytes.load(Ordering::Relaxed) > self.options.dirty_bytes / 2;
+        let is_short = self.budget.memory_bytes() > self.options.dirty_bytes / 2;
         if is_short || !node.pending.is_journaled() {
             self.commit_later(node);
         }
     }
 
     /// Queues a dirty file for commit. The future resolves when the file is durable locally.
-    pub(crate) fn begin_commit(
+    pub fn begin_commit(
         &self,
         node: &Arc<Node>,
     ) -> impl Future<Output = Result<(), VfsError>> + Send + use<> {
         let begun = node.state.read().dirty.then(|| {
             let (done, ended) = oneshot::channel();
-            self.committer.push(node, Some(done));
+            self.commit_queue.push(node, Some(done));
             ended
         });
         async move {
@@ -119,10 +188,6 @@ impl Vfs {
         }
     }
 
-    /// Commits all dirty files, and makes their data and metadata durable locally.
-    ///
-    /// # Errors
-    /// Returns the first failure.
     pub fn commit_all(&self) -> Result<(), VfsError> {
         let mut first = Ok(());
         let named = self.nodes.all().into_iter().filter(|node| node.state.read().record.nlink > 0);
@@ -132,7 +197,7 @@ impl Vfs {
             first = first.and(ended);
         }
         first?;
-        self.persist()
+        self.flusher.persist()
     }
 
     fn commit_batch(self: &Arc<Self>, requests: Vec<CommitRequest>) {
@@ -146,7 +211,7 @@ impl Vfs {
         }
         // Write-behind keeps uploading while it hashes, and does not block the files' writers.
         self.hash_queue.finish(|node| nodes.contains_key(&node));
-        let policies = self.policy_changes();
+        let policies = self.policies.policy_changes();
         // Protects the blocks from garbage collection until their records are written.
         let commit = self.store.begin_commit();
         // Lock in inode order, so that two batches cannot deadlock.
@@ -154,7 +219,7 @@ impl Vfs {
         let mut locked: Vec<(&Arc<Node>, RwLockWriteGuard<'_, NodeState>)> =
             batch.iter().map(|node| (node, node.state.write())).collect();
         for (node, state) in &locked {
-            self.mark_busy(node, state);
+            self.locks.mark_busy(node, state);
         }
         let mut failures: BTreeMap<Ino, VfsError> = BTreeMap::new();
         let mut hashed: BTreeMap<Ino, HashedFile> = BTreeMap::new();
@@ -166,7 +231,7 @@ impl Vfs {
             if !state.dirty || (state.record.nlink == 0 && !wanted) {
                 continue;
             }
-            match self.near(&request.fetched, || self.hash(node, state)) {
+            match self.fetch.with_fetched(&request.fetched, || self.hash(node, state)) {
                 Ok(Step::Done(result)) => match Self::sync_unsealed(state, &result) {
                     Ok(()) => drop(hashed.insert(node.ino, result)),
                     Err(error) => drop(failures.insert(node.ino, error)),
@@ -215,7 +280,8 @@ impl Vfs {
                 }
             }
             Err(error) => {
-                let (errno, text) = (error.errno(), error.to_string());
+                let errno = error.errno();
+                let text = error.to_string();
                 for ino in hashed.keys() {
                     failures.insert(*ino, VfsError::Latched(errno, text.clone()));
                 }
@@ -230,20 +296,20 @@ impl Vfs {
         }
         // Invalidate directory CIDs before other threads can see the files as clean.
         for ino in hashed.keys() {
-            if let Err(error) = self.content_changed(*ino) {
+            if let Err(error) = self.inodes.content_changed(*ino) {
                 tracing::warn!(%error, %ino, "cannot invalidate a file's parent CIDs; clearing the cache");
                 self.directory_cids.clear();
             }
         }
         for (node, _) in &locked {
-            self.clear_busy(node);
+            self.locks.clear_busy(node);
         }
         drop(locked);
-        self.commits_ended.send_modify(|count| *count += 1);
+        self.locks.wake_readers();
         drop(batch);
         drop(commit);
-        if self.policy_changes() != policies {
-            self.follow_policies(hashed.keys().copied());
+        if self.policies.policy_changes() != policies {
+            self.policies.follow_policies(hashed.keys().copied());
         }
         self.replicator.submit(&roots);
         for request in nodes.values() {
@@ -263,7 +329,7 @@ impl Vfs {
         let wrong = reported_holes != u64::MAX
             && node.state.try_read().is_none_or(|state| state.record.holes != reported_holes);
         if wrong {
-            self.changed_behind(node.ino);
+            self.kernel.invalidate_attributes(node.ino);
         }
     }
 
@@ -332,10 +398,10 @@ impl Vfs {
         commit: &ContentCommit,
         kept: bool,
     ) -> Result<(), VfsError> {
-        self.cuts.captures.committed(commit);
+        self.captures.committed(commit);
         (state.chain, state.unjournaled) = (None, DirtyRanges::default());
         if let Some(staging) = state.staging.take() {
-            self.account_dirty_bytes(state);
+            self.budget.account_dirty_bytes(state);
             staging.discard_unless_sealed()?;
         }
         failpoint::reach("vfs.commit.settled");
@@ -344,7 +410,7 @@ impl Vfs {
         *state.unlisted_reads.get_mut() = 0;
         state.dirty = false;
         state.recorded = false;
-        self.inodes.invalidate(commit.ino);
+        self.inode_cache.invalidate(commit.ino);
         if kept {
             if let Some((old, new)) = state.record.content.zip(commit.root) {
                 self.replicator.note_edit(old, new);
@@ -379,7 +445,7 @@ impl Vfs {
         hashes: &mut LeafHashes,
     ) -> Result<HashedFile, VfsError> {
         let record = state.record.clone();
-        let numbers = self.policy_numbers(node.ino, &record)?;
+        let numbers = self.policies.policy_numbers(node.ino, &record)?;
         let Some(staging) = state.staging.as_mut() else {
             // Only times changed.
             let content = match &record.content {
@@ -388,7 +454,7 @@ impl Vfs {
             };
             let link =
                 Link { cid: record.content.unwrap_or_default(), size: record.size, tsize: 0 };
-            let fallback = self.new_record(numbers, &link, (1, true), &record.profile);
+            let fallback = self.builder.new_record(numbers, &link, 1, true, &record.profile);
             let commit = ContentCommit {
                 shared: false,
                 ino: node.ino,
@@ -411,7 +477,7 @@ impl Vfs {
         let mut blocks = Vec::new();
         let mut sealed = Vec::new();
         let mut checksums = Vec::new();
-        let base = self.base_of(&record, staging.original_size());
+        let base = self.reader.base_of(&record, staging.original_size());
         let foreign = !record.profile.is_empty();
         let leaf_size = u64::from(profile.chunk_size);
         // After a failed sync, the data read back may differ from the data written.
@@ -436,13 +502,15 @@ impl Vfs {
         // Leaves that do not stay in the staging file are appended to the pack in chunks, which
         // bounds memory use for a file of any size.
         let leaves_per_append =
-            (Committer::batch_bytes(self.options.commit_bytes) / leaf_size).max(1);
+            (CommitQueue::batch_bytes(self.options.commit_bytes) / leaf_size).max(1);
         let leaves_per_append = if in_file { dirty.len() } else { leaves_per_append as usize };
         for part in dirty.chunks(leaves_per_append.max(1)) {
             if !blocks.is_empty() {
                 appended = self.store.append(&std::mem::take(&mut blocks))?.max(appended);
             }
-            for HashedLeaf { index, hash, block } in self.hash_leaves(staging, part, known)? {
+            for HashedLeaf { index, hash, block } in
+                self.hasher.hash_leaves(staging, part, known)?
+            {
                 let link = hash.link;
                 if seen.insert(link.cid) {
                     match block {
@@ -453,7 +521,8 @@ impl Vfs {
                             checksums.extend(
                                 hash.checksum.filter(|_| is_kept).map(|sum| (link.cid, sum)),
                             );
-                            let (offset, len) = (index * leaf_size, link.size as u32);
+                            let offset = index * leaf_size;
+                            let len = link.size as u32;
                             sealed.push(SealedLeaf { cid: link.cid, offset, len });
                         }
                         None => {
@@ -471,85 +540,9 @@ impl Vfs {
         let size = staging.len();
         let rebuild =
             Rebuild { ino: node.ino, record: &record, original_size, size, changes: &changes };
-        let (commit, nodes) = self.rebuild_content(&rebuild, numbers)?;
+        let (commit, nodes) = self.builder.rebuild_content(&rebuild, numbers)?;
         blocks.extend(nodes);
         Ok(HashedFile { commit, blocks, sealed, checksums, appended })
-    }
-
-    /// Builds the DAG of a changed file. Returns its commit and the new interior nodes.
-    pub(in crate::vfs) fn rebuild_content(
-        &self,
-        &Rebuild { ino, record, original_size, size, changes }: &Rebuild<'_>,
-        numbers: Vec<u32>,
-    ) -> Result<(ContentCommit, Vec<Block>), VfsError> {
-        let profile = self.options.profile;
-        let base = match &record.content {
-            Some(root) if record.profile.is_empty() => {
-                self.namespace.content(root)?.map(|base| (*root, base))
-            }
-            _ => None,
-        };
-        // The unchanged parts are local only if the base content was.
-        let whole = base.as_ref().is_none_or(|(_, base)| base.is_here());
-        let old =
-            base.map(|(root, base)| Link { cid: root, size: original_size, tsize: base.tsize });
-        let metrics = telemetry::metrics();
-        metrics.vfs_leaves_hashed.inc_by(changes.leaves.len() as u64);
-        let mut nodes = Vec::new();
-        let (root, count, holes) = if size == 0 {
-            (None, 0, 0)
-        } else {
-            let rebuilt = rebuild(
-                &profile,
-                old.as_ref(),
-                size,
-                (changes, &self.zeros),
-                &mut |id| self.load(id),
-                &mut |cid, data| {
-                    self.count_hashed(data.len() as u64);
-                    nodes.push(Block { cid, data });
-                    Ok::<(), ContentError>(())
-                },
-            )?;
-            metrics.vfs_nodes_hashed.inc_by(rebuilt.nodes_hashed);
-            let holes = self.holes_after(record.holes, old.as_ref(), changes, size)?;
-            (Some(rebuilt.root), rebuilt.blocks, holes)
-        };
-        let link = root.unwrap_or(Link { cid: Cid::default(), size: 0, tsize: 0 });
-        let commit = ContentCommit {
-            shared: false,
-            ino,
-            version: record.version,
-            root: root.map(|root| root.cid),
-            // Content that is not fully local has no replica yet.
-            enqueue: self.wants_copies(&numbers) || !whole,
-            record: ContentRecord { holes, ..self.new_record(numbers, &link, (count, whole), "") },
-            size,
-            mtime: record.mtime,
-        };
-        Ok((commit, nodes))
-    }
-
-    /// Returns `commit` under the policies `numbers`.
-    pub(in crate::vfs) fn with_policy(
-        &self,
-        commit: ContentCommit,
-        numbers: Vec<u32>,
-    ) -> ContentCommit {
-        let policy = self.replicator.policies().of(&numbers);
-        let record = ContentRecord {
-            min: policy.min,
-            target: policy.target,
-            max: policy.max,
-            pin: self.replicator.judge(&policy, &commit.record.copies),
-            policies: numbers,
-            ..commit.record
-        };
-        ContentCommit {
-            record,
-            enqueue: commit.enqueue || self.replicator.wants_copies(&policy),
-            ..commit
-        }
     }
 
     /// Frees the space of zero leaves, preallocated or written, before the staging file becomes a
@@ -560,100 +553,98 @@ impl Vfs {
         Ok(staging.give_back(data.map(|(at, link)| at * chunk..at * chunk + link.size))?)
     }
 
-    /// Returns the hole bytes of a changed file: the old total, minus the holes in changed leaves,
-    /// plus the new holes. The cost is proportional to the change.
-    fn holes_after(
-        &self,
-        before: u64,
-        old: Option<&Link>,
-        changes: &Changed,
-        size: u64,
-    ) -> Result<u64, VfsError> {
-        let chunk = u64::from(self.options.profile.chunk_size);
-        let of_leaves = changes.leaves.values().filter(|link| self.zeros.covers(link));
-        let of_runs = changes.zeros.iter().map(|run| (run.end - run.start) * chunk);
-        let new: u64 = of_leaves.map(|link| link.size).sum::<u64>() + of_runs.sum::<u64>();
-        let Some(old) = old.filter(|_| before > 0) else { return Ok(new) };
-        let mut leaves: Vec<Range<u64>> = changes.leaves.keys().map(|at| *at..at + 1).collect();
-        leaves.extend(changes.zeros.iter().cloned());
-        leaves.sort_by_key(|run| run.start);
-        let mut ranges: Vec<Range<u64>> = Vec::new();
-        let cut = size.min(old.size)..old.size;
-        for range in leaves.iter().map(|run| run.start * chunk..run.end * chunk).chain([cut]) {
-            match ranges.last_mut() {
-                Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
-                _ => ranges.push(range),
+    /// Periodically drops unused nodes.
+    fn sweep_due(&self) {
+        self.retries.sweep_if_due(|| self.nodes.sweep());
+    }
+
+    /// Latches a commit failure for the file's open handles and schedules a retry. The caller
+    /// notifies the waiters directly.
+    fn commit_failed(&self, node: &Node, error: &VfsError) {
+        tracing::error!(ino = %node.ino, %error, "cannot commit a file; keeping its data and retrying");
+        node.failures.lock().add(error.errno(), error.to_string());
+        self.retries.failed(node.ino);
+    }
+
+    fn retry_due(&self) {
+        for ino in self.retries.due() {
+            match self.nodes.get(ino) {
+                Some(node) => self.commit_later(&node),
+                None => self.retries.ended(ino),
             }
         }
-        let gone = holes(old, &ranges, &self.zeros, &mut |id| self.load(id))?;
-        Ok(before.saturating_sub(gone) + new)
     }
 
-    fn wants_copies(&self, numbers: &[u32]) -> bool {
-        self.replicator.wants_copies(&self.replicator.policies().of(numbers))
-    }
-
-    pub(in crate::vfs) fn new_record(
-        &self,
-        numbers: Vec<u32>,
-        link: &Link,
-        (blocks, whole): (u64, bool),
-        profile: &str,
-    ) -> ContentRecord {
-        let policy = self.replicator.policies().of(&numbers);
-        let now: Timestamp = self.now();
-        let local = CopyRecord {
-            backend: BackendId::local(),
-            state: CopyState::Verified,
-            at: now,
-            method: VerifyMethod::Written,
-        };
-        // Data in a local cache does not count as a replica.
-        let counts = whole && !self.replicator.registry().is_local_cache();
-        let copies = if counts { vec![local] } else { Vec::new() };
-        ContentRecord {
-            size: link.size,
-            tsize: link.tsize,
-            blocks,
-            refs: 0,
-            profile: profile.to_owned(),
-            min: policy.min,
-            target: policy.target,
-            max: policy.max,
-            pin: self.replicator.judge(&policy, &copies),
-            copies,
-            holes: 0,
-            policies: numbers,
-            created_s: now.seconds,
-            accessed_s: now.seconds,
+    /// Syncs and records the staged data that could not be committed at shutdown.
+    ///
+    /// # Errors
+    /// Returns the first failure, after trying every file.
+    pub fn record_uncommitted(&self) -> Result<(), VfsError> {
+        let mut first = Ok(());
+        for node in self.nodes.all() {
+            let kept = self.record_node(&node);
+            if let Err(error) = &kept {
+                tracing::error!(ino = %node.ino, %error, "cannot save a file at shutdown; its uncommitted writes are lost");
+            }
+            first = first.and(kept);
         }
+        first
     }
 
-    /// Builds the commit that attaches content already in the store to a new inode.
-    pub(crate) fn content_commit(
-        &self,
-        ino: Ino,
-        record: &InodeRecord,
-        content: &GraftContent,
-        mtime: Timestamp,
-    ) -> Result<ContentCommit, VfsError> {
-        let numbers = self.policy_numbers(ino, record)?;
-        // If the holes cannot be counted, assume none; the figure may be too low.
-        let all = 0..content.link.size;
-        let counted = holes(&content.link, &[all], &self.zeros, &mut |id| self.load(id));
-        let holes = counted.unwrap_or_default();
-        let enqueue = self.wants_copies(&numbers);
-        let blocks = (content.blocks, true);
-        let counted = self.new_record(numbers, &content.link, blocks, &content.profile);
-        Ok(ContentCommit {
-            shared: false,
-            ino,
-            version: record.version,
-            root: Some(content.link.cid),
-            record: ContentRecord { holes, ..counted },
-            enqueue,
-            size: content.link.size,
-            mtime,
-        })
+    fn record_node(&self, node: &Arc<Node>) -> Result<(), VfsError> {
+        let mut state = node.state.write();
+        if !state.dirty || state.record.nlink == 0 {
+            return Ok(());
+        }
+        let Some(staging) = &mut state.staging else { return Ok(()) };
+        staging.sync()?;
+        self.flusher.record_staged(node, &mut state)?;
+        tracing::warn!(ino = %node.ino, "cannot commit a file; the next mount will retry");
+        Ok(())
+    }
+
+    /// Fetches the blocks that a file's commit is missing, then queues the commit again. Other
+    /// files are committed meanwhile.
+    fn commit_after_fetch(
+        self: &Arc<Self>,
+        wait: BoxFuture<'static, Result<(), VfsError>>,
+        mut request: CommitRequest,
+    ) {
+        let ino = request.node.ino;
+        if !self.blocked_commits.register(ino, &mut request.waiters) {
+            return;
+        }
+        let committer = Arc::downgrade(self);
+        let permits = self.blocked_commits.permits();
+        self.replicator.bridge().spawn(async move {
+            let permit = permits.acquire().await;
+            let fetched = wait.await;
+            drop(permit);
+            // If the volume is gone, the waiters see their channels close.
+            let Some(committer) = committer.upgrade() else { return };
+            request.waiters = committer.blocked_commits.take_waiters(ino);
+            let Err(error) = fetched else { return committer.commit_queue.push_request(request) };
+            committer.commit_failed(&request.node, &error);
+            notify_waiters(request.waiters, &Err((error.errno(), error.to_string())));
+        });
+    }
+
+    /// Commits the dirty files that are not open, which copies less than freezing them does. One
+    /// that fails stays dirty, and is frozen like an open one.
+    pub fn commit_closed_files(&self) {
+        let is_closed = |node: &&Arc<Node>| {
+            node.opens.load(Ordering::Acquire) == 0
+                && node.pending.get().is_some()
+                && node.row().nlink > 0
+        };
+        let nodes = self.nodes.all();
+        let waits: Vec<_> =
+            nodes.iter().filter(is_closed).map(|node| self.begin_commit(node)).collect();
+        drop(nodes);
+        for wait in waits {
+            if let Err(error) = self.replicator.block_on(wait) {
+                tracing::debug!(%error, "cannot commit a closed file before a cut");
+            }
+        }
     }
 }

@@ -13,11 +13,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::commit_timer::{CommitIntervals, TICKS};
+use super::commit::Committer;
+use super::commit_timer::{CommitIntervals, CommitTimer, TICKS};
 use super::pending::Changes;
+use super::staged::Flusher;
+use crate::vfs::base::Base;
+use crate::vfs::base::budget::DirtyBudget;
+use crate::vfs::base::policies::Policies;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::node::Node;
+use crate::vfs::journal::patch::Patcher;
+use crate::vfs::node::{Node, NodeTable};
+use crate::vfs::options::VfsOptions;
+use crate::vfs::shared::Shared;
 
 /// A flush starts between the third and the fourth tick after a change,
 /// which leaves one tick for the disk. Files that are closed sooner cost no extra flush.
@@ -39,12 +46,40 @@ pub(crate) struct Uncommitted {
     pub acknowledged: bool,
 }
 
-impl Vfs {
+/// Flushes and commits the files that stay dirty.
+pub(crate) struct IntervalFlush {
+    commit_timer: CommitTimer,
+    options: Arc<VfsOptions>,
+    nodes: Arc<NodeTable>,
+    budget: Arc<DirtyBudget>,
+    policies: Arc<Policies>,
+    flusher: Arc<Flusher>,
+    committer: Arc<Committer>,
+    patcher: Arc<Patcher>,
+}
+
+impl IntervalFlush {
+    pub fn new(
+        shared: &Shared,
+        base: &Base,
+        flusher: &Arc<Flusher>,
+        committer: &Arc<Committer>,
+        patcher: &Arc<Patcher>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            commit_timer: CommitTimer::default(),
+            options: Arc::clone(&shared.options),
+            nodes: Arc::clone(&shared.nodes),
+            budget: Arc::clone(&base.budget),
+            policies: Arc::clone(&base.policies),
+            flusher: Arc::clone(flusher),
+            committer: Arc::clone(committer),
+            patcher: Arc::clone(patcher),
+        })
+    }
+
     /// Starts the timer's thread, which ends when the filesystem is closed or dropped.
-    pub(crate) fn start_commit_timer(
-        self: &Arc<Self>,
-        intervals: CommitIntervals,
-    ) -> std::io::Result<()> {
+    pub fn start(self: &Arc<Self>, intervals: CommitIntervals) -> std::io::Result<()> {
         if self.options.read_only {
             return Ok(());
         }
@@ -54,16 +89,12 @@ impl Vfs {
     }
 
     /// Stops the timer without a last commit.
-    pub(crate) fn stop_commit_timer(&self) {
+    pub fn stop(&self) {
         self.commit_timer.stop();
     }
 
     /// The failure of one file is latched in that file, and does not stop the others.
-    pub(crate) fn commit_tick(
-        &self,
-        intervals: CommitIntervals,
-        now: Instant,
-    ) -> Result<(), VfsError> {
+    pub fn commit_tick(&self, intervals: CommitIntervals, now: Instant) -> Result<(), VfsError> {
         let flush_age = intervals.local / TICKS * FLUSH_AFTER_TICKS;
         let mut persisted = Instant::now();
         for (node, changes) in self.changed_files() {
@@ -72,39 +103,33 @@ impl Vfs {
             }
             if changes.age(now) >= intervals.replication
                 && !changes.commit_queued
-                && self.needs_copies(&node)
+                && self.policies.needs_copies(&node)
                 && !self.is_left_in_journal(&node, &changes, now)
             {
                 node.pending.update(|changes| changes.commit_queued = true);
-                self.commit_later(&node);
+                self.committer.commit_later(&node);
             }
             // Thousands of open files must not delay the metadata.
             if persisted.elapsed() >= intervals.local / TICKS {
-                self.persist()?;
+                self.flusher.persist()?;
                 persisted = Instant::now();
             }
         }
-        self.persist()
+        self.flusher.persist()
     }
 
     /// The dirty files that have a name; a crash deletes the others anyway.
-    pub(in crate::vfs) fn changed_files(
-        &self,
-    ) -> impl Iterator<Item = (Arc<Node>, Changes)> + use<> {
+    fn changed_files(&self) -> impl Iterator<Item = (Arc<Node>, Changes)> + use<> {
         self.nodes.all().into_iter().filter_map(|node| {
-            let (changes, row) = (node.pending.get()?, node.row());
+            let changes = node.pending.get()?;
+            let row = node.row();
             let changes = Changes { written: changes.written.min(row.size), ..changes };
             (row.nlink > 0).then_some((node, changes))
         })
     }
 
-    pub(in crate::vfs) fn needs_copies(&self, node: &Node) -> bool {
-        // The commit reports a policy that cannot be read.
-        self.policy_of(node.ino).map_or(true, |policy| self.replicator.wants_copies(&policy))
-    }
-
     fn is_left_in_journal(&self, node: &Node, changes: &Changes, now: Instant) -> bool {
-        self.defer_seal(node, changes, now).unwrap_or_else(|error| {
+        self.patcher.defer_seal(node, changes, now).unwrap_or_else(|error| {
             tracing::warn!(ino = %node.ino, %error, "cannot journal an open file; committing it");
             false
         })
@@ -119,9 +144,9 @@ impl Vfs {
             return;
         }
         let needs_sync = state.staging.as_ref().is_some_and(|staging| !staging.fits_record());
-        let synced = if needs_sync { self.sync_staging(node, &mut state) } else { Ok(()) };
-        let recorded = synced.and_then(|()| self.record_staged(node, &mut state));
-        self.account_dirty_bytes(&mut state);
+        let synced = if needs_sync { self.flusher.sync_staging(node, &mut state) } else { Ok(()) };
+        let recorded = synced.and_then(|()| self.flusher.record_staged(node, &mut state));
+        self.budget.account_dirty_bytes(&mut state);
         match recorded {
             Ok(()) => {}
             Err(_) if changes.flush_failed => {}
@@ -133,15 +158,11 @@ impl Vfs {
         }
     }
 
-    pub(crate) fn uncommitted(&self) -> Uncommitted {
+    pub fn uncommitted(&self) -> Uncommitted {
         self.uncommitted_at(Instant::now(), self.commit_timer.intervals())
     }
 
-    pub(crate) fn uncommitted_at(
-        &self,
-        now: Instant,
-        intervals: Option<&CommitIntervals>,
-    ) -> Uncommitted {
+    pub fn uncommitted_at(&self, now: Instant, intervals: Option<&CommitIntervals>) -> Uncommitted {
         let limit = intervals.map_or(Duration::MAX, |all| (all.replication + all.local) * 2);
         let mut total = Uncommitted::default();
         for (node, changes) in self.changed_files().filter(|(_, changes)| !changes.journaled) {
@@ -151,7 +172,8 @@ impl Vfs {
             total.bytes += changes.written;
             total.acknowledged |= changes.acknowledged;
             total.oldest = total.oldest.max(changes.age(now));
-            total.overdue += u64::from(changes.age(now) > limit && self.needs_copies(&node));
+            total.overdue +=
+                u64::from(changes.age(now) > limit && self.policies.needs_copies(&node));
         }
         total
     }

@@ -10,21 +10,25 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::hash_queue::LeafRange;
+use super::content_builder::ContentBuilder;
+use super::hash_queue::{HashQueue, LeafRange};
 use super::leaf_hashes::LeafHash;
 use super::streaming_upload::StagedLeaf;
-use crate::content::{Link, encode_leaves};
-use crate::replication::{Level, Policy, WaitOn};
+use crate::content::{Link, Zeros, encode_leaves};
+use crate::replication::{Level, Policy, Replicator, WaitOn};
 use crate::runtime::buffers::Buffer;
 use crate::store::{LeafReader, Staging};
 use crate::types::{Checksum, SegmentId, sha256};
+use crate::vfs::base::Base;
+use crate::vfs::base::budget::DirtyBudget;
+use crate::vfs::base::policies::Policies;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::{Node, NodeState};
+use crate::vfs::options::VfsOptions;
+use crate::vfs::shared::Shared;
 
 /// Number of consecutive leaves that make a long stream. Leaves this far behind the writer are
 /// assumed to be on disk.
@@ -50,7 +54,30 @@ pub(crate) struct HashedLeaf {
     pub block: Option<Bytes>,
 }
 
-impl Vfs {
+/// Hashes staged leaves, behind a writer or for a commit.
+pub(crate) struct LeafHasher {
+    replicator: Arc<Replicator>,
+    options: Arc<VfsOptions>,
+    zeros: Arc<Zeros>,
+    hash_queue: Arc<HashQueue>,
+    budget: Arc<DirtyBudget>,
+    policies: Arc<Policies>,
+    builder: Arc<ContentBuilder>,
+}
+
+impl LeafHasher {
+    pub fn new(shared: &Shared, base: &Base, builder: &Arc<ContentBuilder>) -> Arc<Self> {
+        Arc::new(Self {
+            replicator: Arc::clone(&shared.replicator),
+            options: Arc::clone(&shared.options),
+            zeros: Arc::clone(&shared.zeros),
+            hash_queue: Arc::clone(&shared.hash_queue),
+            budget: Arc::clone(&base.budget),
+            policies: Arc::clone(&base.policies),
+            builder: Arc::clone(builder),
+        })
+    }
+
     /// Returns how many leaves a thread hashes at once.
     fn hash_batch_len(&self) -> usize {
         let leaf = self.options.profile.chunk_size as usize;
@@ -59,11 +86,11 @@ impl Vfs {
     }
 
     /// Starts the hashing threads, which end when the filesystem is dropped.
-    pub(crate) fn start_write_behind(self: &Arc<Self>) -> Result<(), VfsError> {
+    pub fn start(self: &Arc<Self>) -> Result<(), VfsError> {
         let weak = Arc::downgrade(self);
         let hash = move |ranges: &[LeafRange]| {
-            if let Some(vfs) = weak.upgrade() {
-                vfs.hash_written_leaves(ranges);
+            if let Some(hasher) = weak.upgrade() {
+                hasher.hash_written_leaves(ranges);
             }
         };
         let started = self.hash_queue.start(self.options.hash_threads, self.hash_batch_len(), hash);
@@ -72,12 +99,7 @@ impl Vfs {
 
     /// Queues the leaves that a write completed for hashing, if a caller will wait for their hashes
     /// or they belong to a long stream.
-    pub(crate) fn note_written(
-        &self,
-        node: &Arc<Node>,
-        state: &mut NodeState,
-        (start, len): (u64, u64),
-    ) {
+    pub fn note_written(&self, node: &Arc<Node>, state: &mut NodeState, start: u64, len: u64) {
         let sequential = state.hashes.run.end == start;
         let first = if sequential { state.hashes.run.start } else { start };
         state.hashes.run = first..start + len;
@@ -87,7 +109,7 @@ impl Vfs {
         if !sequential || !staged || filled.is_empty() || !self.options.profile.raw_leaves {
             return;
         }
-        let waits = self.policy_of_locked(&state.record).is_ok_and(|policy| {
+        let waits = self.policies.policy_of_locked(&state.record).is_ok_and(|policy| {
             policy.level != Level::LocalDurability || policy.wait_on == WaitOn::Close
         });
         if !waits && start - first < STREAM_LEAVES * size {
@@ -150,7 +172,7 @@ impl Vfs {
             // Upload each leaf only once, or a file that is overwritten repeatedly would fill the
             // backends.
             if let Some(policy) = awaited.filter(|_| previous.is_none()) {
-                let in_memory = self.memory_bytes.load(Ordering::Relaxed);
+                let in_memory = self.budget.memory_bytes();
                 let room = (self.options.dirty_bytes / 2).saturating_sub(in_memory);
                 let retained = self.hash_queue.retained.retain(bytes, room);
                 let leaf = StagedLeaf { index, link, reader, checksum, retained };
@@ -164,12 +186,12 @@ impl Vfs {
         );
         drop(state);
         uncacheable.iter().for_each(LeafReader::uncache);
-        self.count_hashed(link.size);
+        self.builder.count_hashed(link.size);
     }
 
     /// Returns the file's policy if it makes a close or sync wait for backends.
     fn awaits_copies(&self, state: &NodeState) -> Option<Policy> {
-        let policy = self.policy_of_locked(&state.record).ok()?;
+        let policy = self.policies.policy_of_locked(&state.record).ok()?;
         let local = matches!(policy.level, Level::LocalDurability | Level::Progressive);
         // An unlinked file is never replicated, and a hard-linked file has the policies of all its
         // names.
@@ -182,12 +204,12 @@ impl Vfs {
         let staging = state.staging.as_ref()?;
         let hashed = state.hashes.of(staging.id()).get(&index)?.generation;
         let reader = staging.leaf_reader(index).filter(|leaf| leaf.generation() == hashed)?;
-        let policy = self.policy_of_locked(&state.record).ok()?;
+        let policy = self.policies.policy_of_locked(&state.record).ok()?;
         (!self.replicator.wants_copies(&policy)).then_some(reader)
     }
 
     /// Hashes the leaves that are not `known`, in parallel when there are many. Returns all in order.
-    pub(crate) fn hash_leaves(
+    pub fn hash_leaves(
         &self,
         staging: &Staging,
         dirty: &[u64],
@@ -227,7 +249,7 @@ impl Vfs {
             let len = staging.len().saturating_sub(index * leaf_size).min(leaf_size);
             let mut buffer = Buffer::with_capacity(len as usize);
             staging.read_leaf(*index, &mut buffer)?;
-            self.count_hashed(len);
+            self.builder.count_hashed(len);
             buffers.push(buffer);
         }
         let data: Vec<&[u8]> = buffers.iter().map(AsRef::as_ref).collect();

@@ -14,7 +14,7 @@ impl Volume {
     pub(crate) fn start_following(&self, intent: Intent) -> Result<(), Failure> {
         let Some(follower) = &self.follower else { return Ok(()) };
         let files = follower.patched_files();
-        self.vfs.publish(&mut || Ok(files.clone())).map_err(failed)?;
+        self.vfs.base.following.publish(&mut || Ok(files.clone())).map_err(failed)?;
         follower.progress().head.inspect(|head| self.checkpointer.show(head));
         if intent == Intent::Follow
             && let Err(error) = self.catch_up()
@@ -41,11 +41,11 @@ impl Volume {
         let updated = follower.update(&Poll {
             backends: &backends,
             bridge: &self.bridge,
-            reader: Some(self.vfs.as_ref()),
+            reader: Some(self.vfs.base.following.as_ref()),
             is_final: false,
             failed: &report,
         });
-        self.vfs.wake_readers();
+        self.vfs.base.locks.wake_readers();
         let shown = self.checkpointer.newest().map(|(_, id)| id);
         if let Some(head) = follower.progress().head.filter(|head| Some(head.cid) != shown) {
             let reachable: Vec<_> = backends.into_iter().map(|(id, _)| id).collect();
@@ -56,7 +56,7 @@ impl Volume {
 
     /// Fails if some of a follower's files have data that their CIDs do not cover yet.
     pub(crate) fn require_sealed(&self) -> Result<(), Failure> {
-        let files = self.vfs.unsealed_files() as u64;
+        let files = self.vfs.base.following.unsealed_files() as u64;
         if files == 0 {
             return Ok(());
         }

@@ -89,7 +89,7 @@ impl RecoveryWorker {
 
     /// A note that cannot be read counts as present, so that the attempt reports the error.
     fn awaits_backends(&self) -> bool {
-        !self.vfs.held_files().is_empty()
+        !self.vfs.write.recovery.held_files().is_empty()
             || PendingRollback::exists(&self.namespace).unwrap_or(true)
     }
 
@@ -113,7 +113,7 @@ impl RecoveryWorker {
     }
 
     fn repair_held_files(&self) -> Result<bool, Failure> {
-        if self.vfs.held_files().is_empty() {
+        if self.vfs.write.recovery.held_files().is_empty() {
             return Ok(true);
         }
         let mut survey = self.survey();
@@ -122,8 +122,8 @@ impl RecoveryWorker {
         journal.copy.save_patches(&history.vector, self.checkpointer.dir()).map_err(failed)?;
         let is_final =
             journal.failures.is_empty() && survey.backends.len() == self.registry.specs().len();
-        self.vfs.repair_held_files(is_final).map_err(failed)?;
-        Ok(self.vfs.held_files().is_empty())
+        self.vfs.write.recovery.repair_held_files(is_final).map_err(failed)?;
+        Ok(self.vfs.write.recovery.held_files().is_empty())
     }
 
     /// Looks for the blocks of some more files. Returns false after an error.
@@ -161,7 +161,7 @@ impl RecoveryWorker {
             if restored.contains(&file.ino) {
                 continue;
             }
-            match self.vfs.roll_back(file.ino, &file.root).map_err(failed)? {
+            match self.vfs.write.recovery.roll_back(file.ino, &file.root).map_err(failed)? {
                 Rollback::Restored => {
                     restored.insert(file.ino);
                     unsent.earlier.add(&self.namespace, file.parent, &file.name).map_err(failed)?;

@@ -8,17 +8,68 @@ mod rebuild;
 mod write;
 
 pub(super) use self::write::DeltaWriter;
-use crate::store::BaseReader;
+use std::sync::Arc;
+
+use crate::metadata::Namespace;
+use crate::replication::Replicator;
+use crate::runtime::Clock;
+use crate::store::{BaseReader, LocalStore};
 use crate::types::Cid;
+use crate::vfs::base::Base;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::base::policies::Policies;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::read::content::BaseContent;
+use crate::vfs::node::NodeTable;
+use crate::vfs::options::VfsOptions;
+use crate::vfs::read::content::ContentReader;
+use crate::vfs::read::demand_fetch::DemandFetch;
+use crate::vfs::shared::Shared;
+use crate::vfs::write::WritePath;
+use crate::vfs::write::content_builder::ContentBuilder;
 
 /// Returns the bytes that a base has in the range of a leaf, which may be none.
-fn base_leaf(vfs: &Vfs, root: Option<Cid>, size: u64, index: u64) -> Result<Vec<u8>, VfsError> {
-    let leaf_size = u64::from(vfs.options.profile.chunk_size);
+fn base_leaf(
+    deltas: &Deltas,
+    root: Option<Cid>,
+    size: u64,
+    index: u64,
+) -> Result<Vec<u8>, VfsError> {
+    let leaf_size = u64::from(deltas.options.profile.chunk_size);
     let start = index.saturating_mul(leaf_size);
     let mut bytes = vec![0; size.saturating_sub(start).min(leaf_size) as usize];
-    BaseContent { vfs, root, size }.read_at(start, &mut bytes)?;
+    deltas.reader.content_of(root, size).read_at(start, &mut bytes)?;
     Ok(bytes)
+}
+
+/// Stores and rebuilds the versions that are kept as deltas.
+pub(crate) struct Deltas {
+    namespace: Arc<Namespace>,
+    store: Arc<LocalStore>,
+    replicator: Arc<Replicator>,
+    clock: Arc<dyn Clock>,
+    options: Arc<VfsOptions>,
+    nodes: Arc<NodeTable>,
+    inodes: Arc<Inodes>,
+    policies: Arc<Policies>,
+    fetch: Arc<DemandFetch>,
+    reader: Arc<ContentReader>,
+    builder: Arc<ContentBuilder>,
+}
+
+impl Deltas {
+    pub fn new(shared: &Shared, base: &Base, write: &WritePath) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: Arc::clone(&shared.namespace),
+            store: Arc::clone(&shared.store),
+            replicator: Arc::clone(&shared.replicator),
+            clock: Arc::clone(&shared.clock),
+            options: Arc::clone(&shared.options),
+            nodes: Arc::clone(&shared.nodes),
+            inodes: Arc::clone(&base.inodes),
+            policies: Arc::clone(&base.policies),
+            fetch: Arc::clone(&base.fetch),
+            reader: Arc::clone(&base.reader),
+            builder: Arc::clone(&write.builder),
+        })
+    }
 }

@@ -2,25 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 
-use parking_lot::Mutex;
 use rustix::io::Errno;
-use tokio::sync::oneshot;
 
-use super::base_leaf;
 use super::format::{Index, LeafEdit, TRAILER_LEN, damaged};
+use super::{Deltas, base_leaf};
 use crate::content::{Changed, Link};
 use crate::metadata::{ContentCommit, ContentRecord, InodeRecord, TreeView, VersionDelta};
-use crate::runtime::{Step, Worker};
 use crate::store::{BaseReader, RetainedBlocks};
 use crate::types::{Cid, Ino};
 use crate::vfs::cut::record_below;
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::read::content::BaseContent;
-use crate::vfs::write::commit::Rebuild;
+use crate::vfs::write::content_builder::Rebuild;
 
 /// Tells a rebuild that its caller no longer waits.
 type IsCancelled<'c> = &'c dyn Fn() -> bool;
@@ -38,8 +31,8 @@ struct StoredEdit {
 
 /// The deltas of one version, oldest first.
 struct Chain<'c> {
-    vfs: &'c Vfs,
-    deltas: &'c [VersionDelta],
+    deltas: &'c Deltas,
+    steps: &'c [VersionDelta],
     is_cancelled: IsCancelled<'c>,
 }
 
@@ -48,30 +41,29 @@ impl Chain<'_> {
         if (self.is_cancelled)() {
             return Err(Errno::INTR.into());
         }
-        let VersionDelta { data, data_size, .. } = self.deltas[delta];
+        let VersionDelta { data, data_size, .. } = self.steps[delta];
         if offset.saturating_add(len) > data_size {
             return Err(invalid(damaged("is too short")));
         }
         let mut bytes = vec![0; len as usize];
-        BaseContent { vfs: self.vfs, root: Some(data), size: data_size }
-            .read_at(offset, &mut bytes)?;
+        self.deltas.reader.content_of(Some(data), data_size).read_at(offset, &mut bytes)?;
         Ok(bytes)
     }
 
     fn index(&self, delta: usize) -> Result<Index, VfsError> {
-        let end = self.deltas[delta].data_size.saturating_sub(TRAILER_LEN as u64);
+        let end = self.steps[delta].data_size.saturating_sub(TRAILER_LEN as u64);
         let mut trailer = [0; TRAILER_LEN];
         trailer.copy_from_slice(&self.read(delta, end, TRAILER_LEN as u64)?);
         let len = Index::len_in(trailer).map_err(invalid)?;
         let bytes = self.read(delta, end.saturating_sub(len), len)?;
-        Index::decode(&bytes, self.vfs.options.profile.chunk_size).map_err(invalid)
+        Index::decode(&bytes, self.deltas.options.profile.chunk_size).map_err(invalid)
     }
 
     /// Returns how the version differs from the base, and the edits of each changed leaf.
     fn changes(&self) -> Result<(Changed, BTreeMap<u64, Vec<StoredEdit>>), VfsError> {
         let mut changes = Changed::default();
         let mut edits: BTreeMap<u64, Vec<StoredEdit>> = BTreeMap::new();
-        for delta in 0..self.deltas.len() {
+        for delta in 0..self.steps.len() {
             let index = self.index(delta)?;
             changes.zeros = index.zeros;
             let mut next = 0;
@@ -92,8 +84,8 @@ impl Chain<'_> {
         ino: Ino,
         record: &InodeRecord,
     ) -> Result<(ContentCommit, RetainedBlocks), VfsError> {
-        let vfs = self.vfs;
-        let Some(&VersionDelta { base, base_size, .. }) = self.deltas.first() else {
+        let deltas = self.deltas;
+        let Some(&VersionDelta { base, base_size, .. }) = self.steps.first() else {
             return Err(invalid(damaged("is missing")));
         };
         let (changes, edits) = self.changes()?;
@@ -105,93 +97,61 @@ impl Chain<'_> {
             size: record.size,
             changes: &changes,
         };
-        let (commit, nodes) = vfs.changed_nodes(&rebuild, Vec::new())?;
+        let (commit, nodes) = deltas.builder.changed_nodes(&rebuild, Vec::new())?;
         if commit.root != record.content {
             return Err(invalid(damaged("does not match the file's CID")));
         }
         let leaves = changes.leaves.values().map(|link| link.cid);
-        let retained = vfs.store.retain(leaves.chain(nodes.iter().map(|node| node.cid)).collect());
+        let retained =
+            deltas.store.retain(leaves.chain(nodes.iter().map(|node| node.cid)).collect());
         for ((index, link), edits) in changes.leaves.iter().zip(edits.values()) {
-            if vfs.store.contains(&link.cid)? {
+            if deltas.store.contains(&link.cid)? {
                 continue;
             }
-            let mut leaf = base_leaf(vfs, base, base_size, *index)?;
+            let mut leaf = base_leaf(deltas, base, base_size, *index)?;
             for StoredEdit { edit, delta, offset } in edits {
                 let data = self.read(*delta, *offset, edit.data_len() as u64)?;
                 edit.apply(&mut leaf, &data).map_err(invalid)?;
             }
-            if vfs.store_leaf(leaf)? != *link {
+            if deltas.builder.store_leaf(leaf)? != *link {
                 return Err(invalid(damaged("does not match a block's CID")));
             }
         }
-        vfs.store.append(&nodes)?;
-        vfs.store.sync_appended()?;
+        deltas.store.append(&nodes)?;
+        deltas.store.sync_appended()?;
         let record = ContentRecord { holes: record.holes, ..commit.record };
         Ok((ContentCommit { record, ..commit }, retained))
     }
 }
 
-impl Vfs {
+impl Deltas {
     /// Returns the content of a file that is shown below `.restore-points`.
     fn browsed_content(&self, ino: Ino) -> Result<Option<(Cid, InodeRecord)>, VfsError> {
-        let record = ino.is_in_restore_points().then(|| self.record(ino)).transpose()?;
+        let record = ino.is_in_restore_points().then(|| self.inodes.record(ino)).transpose()?;
         Ok(record.and_then(|record| Some((record.content?, record))))
     }
 
     /// Returns whether opening a file may download its deltas. The open itself reports any error.
-    pub(crate) fn opens_by_rebuilding(&self, ino: Ino) -> bool {
+    pub fn opens_by_rebuilding(&self, ino: Ino) -> bool {
         let Ok(Some((root, _))) = self.browsed_content(ino) else { return false };
         self.namespace.deltas_to_rebuild(&root).is_ok_and(|deltas| deltas.is_some())
     }
 
     /// Makes a file readable for as long as the result is kept, if it is stored as deltas.
-    pub(in crate::vfs) fn rebuild_browsed(
+    pub fn rebuild_browsed(
         &self,
         ino: Ino,
         is_cancelled: IsCancelled<'_>,
     ) -> Result<Option<RetainedBlocks>, VfsError> {
         let Some((root, record)) = self.browsed_content(ino)? else { return Ok(None) };
         let Some(deltas) = self.namespace.deltas_to_rebuild(&root)? else { return Ok(None) };
-        let chain = Chain { vfs: self, deltas: &deltas, is_cancelled };
+        let chain = Chain { deltas: self, steps: &deltas, is_cancelled };
         Ok(Some(chain.rebuild(ino, &record)?.1))
-    }
-
-    /// The steps of [`Vfs::open_file`] for a file that [`Vfs::opens_by_rebuilding`].
-    pub(crate) fn open_rebuilt_steps(
-        self: &Arc<Self>,
-        ino: Ino,
-        options: OpenOptions,
-    ) -> impl FnMut() -> Result<Step<HandleId, VfsError>, VfsError> + Send + use<> {
-        let vfs = Arc::clone(self);
-        let rebuilt = Arc::new(Mutex::new(None));
-        move || {
-            if let Some(retained) = rebuilt.lock().take() {
-                return vfs.open_retaining(ino, options, retained).map(Step::Done);
-            }
-            if options.write || options.truncate {
-                vfs.refuse_read_only(&[ino])?;
-            }
-            let (done, ended) = oneshot::channel();
-            let rebuilder = Arc::clone(&vfs);
-            let rebuild = move || {
-                let retained = rebuilder.rebuild_browsed(ino, &|| done.is_closed());
-                drop(rebuilder);
-                // The caller may have been interrupted.
-                drop(done.send(retained));
-            };
-            Worker::new("cairn-rebuild").run(rebuild).map_err(invalid)?;
-            let rebuilt = Arc::clone(&rebuilt);
-            Ok(Step::wait(async move {
-                let retained = ended.await.map_err(|_| Errno::IO)??;
-                *rebuilt.lock() = Some(retained);
-                Ok(())
-            }))
-        }
     }
 
     /// Rebuilds the files at or below `top` that are stored as deltas. `view` is a restore point, or
     /// `top` is shown in one. The caller must have a hold on the store.
-    pub(in crate::vfs::cut) fn rebuild_below(
+    pub fn rebuild_below(
         &self,
         view: &TreeView<'_>,
         top: Ino,
@@ -204,15 +164,15 @@ impl Vfs {
                 && let Some(record) = record_below(view, ino, top)?
                 && let Some(deltas) = self.namespace.deltas_to_rebuild(&root)?
             {
-                let chain = Chain { vfs: self, deltas: &deltas, is_cancelled };
+                let chain = Chain { deltas: self, steps: &deltas, is_cancelled };
                 commits.push(chain.rebuild(ino, &record)?.0);
             }
         }
         Ok(commits)
     }
 
-    /// Like [`Vfs::rebuild_below`], and records the contents, so that files can refer to them.
-    pub(crate) fn rebuild_for_restore(
+    /// Like [`Self::rebuild_below`], and records the contents, so that files can refer to them.
+    pub fn rebuild_for_restore(
         &self,
         view: &TreeView<'_>,
         top: Ino,
@@ -224,11 +184,13 @@ impl Vfs {
                 // Otherwise the restored file would have no replica until its upload.
                 self.replicator.fetch_all(&[cid])?;
                 let link = Link { cid, size: commit.size, tsize: commit.record.tsize };
-                let whole = self.new_record(Vec::new(), &link, (commit.record.blocks, true), "");
+                let whole =
+                    self.builder.new_record(Vec::new(), &link, commit.record.blocks, true, "");
                 commit.record.copies = whole.copies;
             }
-            let numbers = self.policy_numbers_in(view, commit.ino, &view.inode(commit.ino)?)?;
-            self.namespace.note_contents(&[self.with_policy(commit, numbers)])?;
+            let numbers =
+                self.policies.policy_numbers_in(view, commit.ino, &view.inode(commit.ino)?)?;
+            self.namespace.note_contents(&[self.builder.with_policy(commit, numbers)])?;
         }
         Ok(())
     }

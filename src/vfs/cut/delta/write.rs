@@ -1,15 +1,14 @@
 //! Makes the delta of a file that a restore point has sealed.
 
-use super::base_leaf;
 use super::format::{Index, LeafEdit};
+use super::{Deltas, base_leaf};
 use crate::content::Changed;
 use crate::metadata::{ContentCommit, InodeRecord, MAX_DELTA_CHAIN, VersionDelta};
 use crate::vfs::cut::seal::SealedEdit;
 use crate::vfs::cut::state::{ChainTip, ChainTips};
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::journal::deferral::is_costly_to_upload;
-use crate::vfs::write::commit::Rebuild;
+use crate::vfs::journal::patch::is_costly_to_upload;
+use crate::vfs::write::content_builder::Rebuild;
 
 /// Further files of one point are uploaded as blocks.
 const MAX_FILES: usize = 64;
@@ -18,15 +17,15 @@ const CACHE_DIVISOR: u64 = 4;
 
 /// Stores the deltas of one restore point.
 pub(in crate::vfs::cut) struct DeltaWriter<'v> {
-    vfs: &'v Vfs,
+    deltas: &'v Deltas,
     /// Those of the previous point.
     earlier: ChainTips,
     tips: ChainTips,
 }
 
 impl<'v> DeltaWriter<'v> {
-    pub fn new(vfs: &'v Vfs, earlier: ChainTips) -> Self {
-        Self { vfs, earlier, tips: ChainTips::new() }
+    pub fn new(deltas: &'v Deltas, earlier: ChainTips) -> Self {
+        Self { deltas, earlier, tips: ChainTips::new() }
     }
 
     pub fn into_tips(self) -> ChainTips {
@@ -36,22 +35,22 @@ impl<'v> DeltaWriter<'v> {
     /// Stores a delta for a sealed file, unless its leaves are worth uploading. Returns whether the
     /// point can do without them.
     pub fn add(&mut self, commit: &ContentCommit, edit: &SealedEdit) -> Result<bool, VfsError> {
-        let vfs = self.vfs;
+        let deltas = self.deltas;
         let Some(root) = commit.root else { return Ok(false) };
-        if self.tips.len() >= MAX_FILES || !is_worth_a_delta(vfs, commit, edit)? {
+        if self.tips.len() >= MAX_FILES || !is_worth_a_delta(deltas, commit, edit)? {
             return Ok(false);
         }
         let tip = self.earlier.remove(&commit.ino);
-        if let Some(known) = vfs.namespace.version_delta(&root)? {
+        if let Some(known) = deltas.namespace.version_delta(&root)? {
             self.tips.extend(tip.filter(|tip| tip.root == root).map(|tip| (commit.ino, tip)));
-            let is_complete = vfs.namespace.deltas_to_rebuild(&root)?.is_some();
+            let is_complete = deltas.namespace.deltas_to_rebuild(&root)?.is_some();
             return Ok(is_complete && known.ino == commit.ino);
         }
         let previous = match tip {
-            Some(tip) if can_continue(vfs, &tip, edit)? => Some(tip),
+            Some(tip) if can_continue(deltas, &tip, edit)? => Some(tip),
             _ => None,
         };
-        let data = store_delta(vfs, commit, edit, previous.as_ref())?;
+        let data = store_delta(deltas, commit, edit, previous.as_ref())?;
         let Some(data_root) = data.root else { return Ok(false) };
         let delta = VersionDelta {
             ino: commit.ino,
@@ -62,17 +61,17 @@ impl<'v> DeltaWriter<'v> {
             data_size: data.size,
             has_base_reference: false,
         };
-        vfs.store.sync_appended()?;
-        if !vfs.namespace.add_version_delta(&root, &delta, &data, vfs.now())? {
+        deltas.store.sync_appended()?;
+        if !deltas.namespace.add_version_delta(&root, &delta, &data, deltas.clock.now())? {
             return Ok(false);
         }
-        vfs.replicator.submit(&[data_root]);
+        deltas.replicator.submit(&[data_root]);
         let leaves = edit.changes.leaves.clone();
         let tip = ChainTip {
             root,
             base: delta.base,
             length: previous.map_or(1, |tip| tip.length + 1),
-            retained: vfs.store.retain(leaves.values().map(|link| link.cid).collect()),
+            retained: deltas.store.retain(leaves.values().map(|link| link.cid).collect()),
             leaves,
         };
         self.tips.insert(commit.ino, tip);
@@ -81,46 +80,48 @@ impl<'v> DeltaWriter<'v> {
 }
 
 /// A delta cannot say that a leaf is no longer changed, as after a truncation.
-fn can_continue(vfs: &Vfs, tip: &ChainTip, edit: &SealedEdit) -> Result<bool, VfsError> {
+fn can_continue(deltas: &Deltas, tip: &ChainTip, edit: &SealedEdit) -> Result<bool, VfsError> {
     Ok(tip.base == edit.base.content
         && tip.length < MAX_DELTA_CHAIN
         && tip.leaves.keys().all(|index| edit.changes.leaves.contains_key(index))
-        && vfs.namespace.deltas_to_rebuild(&tip.root)?.is_some())
+        && deltas.namespace.deltas_to_rebuild(&tip.root)?.is_some())
 }
 
 fn is_worth_a_delta(
-    vfs: &Vfs,
+    deltas: &Deltas,
     commit: &ContentCommit,
     edit: &SealedEdit,
 ) -> Result<bool, VfsError> {
     let leaf_bytes: u64 = edit.changes.leaves.values().map(|link| link.size).sum();
-    let pending = vfs.nodes.get(commit.ino).and_then(|node| node.pending.get());
+    let pending = deltas.nodes.get(commit.ino).and_then(|node| node.pending.get());
     let is_costly = pending.is_some_and(|changes| is_costly_to_upload(leaf_bytes, changes.written));
-    let is_native = vfs.options.profile.raw_leaves && edit.base.profile.is_empty();
+    let is_native = deltas.options.profile.raw_leaves && edit.base.profile.is_empty();
     if !is_costly || !is_native || !commit.enqueue {
         return Ok(false);
     }
-    let fits = vfs.store.lasting_bytes()?.is_none_or(|bytes| leaf_bytes <= bytes / CACHE_DIVISOR);
-    let is_known = commit.root.map_or(Ok(true), |root| vfs.namespace.is_stored_in_blocks(&root))?;
+    let fits =
+        deltas.store.lasting_bytes()?.is_none_or(|bytes| leaf_bytes <= bytes / CACHE_DIVISOR);
+    let is_known =
+        commit.root.map_or(Ok(true), |root| deltas.namespace.is_stored_in_blocks(&root))?;
     Ok(fits && !is_known)
 }
 
 /// Stores the delta from `previous`, or else from the base, as a content of its own.
 fn store_delta(
-    vfs: &Vfs,
+    deltas: &Deltas,
     commit: &ContentCommit,
     edit: &SealedEdit,
     previous: Option<&ChainTip>,
 ) -> Result<ContentCommit, VfsError> {
-    let mut content = NewContent { vfs, buffer: Vec::new(), stored: Changed::default() };
+    let mut content = NewContent { deltas, buffer: Vec::new(), stored: Changed::default() };
     let mut leaves = Vec::new();
     for (index, link) in &edit.changes.leaves {
         let old = match previous.and_then(|tip| tip.leaves.get(index)) {
             Some(old) if old == link => continue,
-            Some(old) => vfs.load(&old.cid)?.to_vec(),
-            None => base_leaf(vfs, edit.base.content, edit.base_size, *index)?,
+            Some(old) => deltas.fetch.load(&old.cid)?.to_vec(),
+            None => base_leaf(deltas, edit.base.content, edit.base_size, *index)?,
         };
-        let new = vfs.load(&link.cid)?;
+        let new = deltas.fetch.load(&link.cid)?;
         leaves.push(LeafEdit::between(*index, link.cid, old, &new, &mut content.buffer));
         content.store_leaves(false)?;
     }
@@ -134,22 +135,22 @@ fn store_delta(
         size: content.stored.leaves.values().map(|link| link.size).sum(),
         changes: &content.stored,
     };
-    vfs.store_nodes(&rebuild, commit.record.policies.clone())
+    deltas.builder.store_nodes(&rebuild, commit.record.policies.clone())
 }
 
 /// A content that is stored leaf by leaf while it grows.
 struct NewContent<'v> {
-    vfs: &'v Vfs,
+    deltas: &'v Deltas,
     buffer: Vec<u8>,
     stored: Changed,
 }
 
 impl NewContent<'_> {
     fn store_leaves(&mut self, is_end: bool) -> Result<(), VfsError> {
-        let leaf_size = self.vfs.options.profile.chunk_size as usize;
+        let leaf_size = self.deltas.options.profile.chunk_size as usize;
         while self.buffer.len() >= if is_end { 1 } else { leaf_size } {
             let rest = self.buffer.split_off(leaf_size.min(self.buffer.len()));
-            let link = self.vfs.store_leaf(std::mem::replace(&mut self.buffer, rest))?;
+            let link = self.deltas.builder.store_leaf(std::mem::replace(&mut self.buffer, rest))?;
             self.stored.leaves.insert(self.stored.leaves.len() as u64, link);
         }
         Ok(())

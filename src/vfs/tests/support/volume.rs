@@ -311,7 +311,7 @@ impl TestVolume {
     /// Drops all in-memory state, and waits for the threads to exit.
     fn leave(&mut self) {
         let Some(Open { vfs, engine, namespace, shutdown }) = self.open.take() else { return };
-        vfs.committer.abandon();
+        vfs.shared.commit_queue.abandon();
         shutdown.trigger();
         drop((vfs, namespace));
         let own = matches!(&self.disk, Disk::Simulated(..));

@@ -108,7 +108,7 @@ impl RestorePointKeeper {
             let Some(vfs) = self.vfs.upgrade().filter(|_| !self.registry.is_fenced()) else {
                 return Next::Continue;
             };
-            let created = vfs.finish_restore_point().map_err(failed).and_then(|()| {
+            let created = vfs.restore_points.finish().map_err(failed).and_then(|()| {
                 for change in vfs.bursts().take_mass_changes() {
                     self.report_mass_change(&vfs, change, mountpoint.as_deref())?;
                 }
@@ -118,7 +118,7 @@ impl RestorePointKeeper {
             let mut done = self.remove_expired().and(created);
             let points = self.namespace.restore_points();
             if !Arc::ptr_eq(&std::mem::replace(&mut listed, Arc::clone(&points)), &points) {
-                vfs.restore_points_changed();
+                vfs.restore_points.invalidate_listings();
             }
             drop(vfs);
             if done.is_ok() && swept.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
@@ -144,9 +144,9 @@ impl RestorePointKeeper {
         let Some(interval) = self.config.interval() else { return Ok(()) };
         let has_files = self.config.quiet().is_some() && self.namespace.stats().files > 0;
         if (has_files || self.is_overdue(interval))
-            && vfs.unchanged_state().map_err(failed)?.is_none()
+            && vfs.restore_points.unchanged_state().map_err(failed)?.is_none()
         {
-            vfs.create_restore_point(PointKind::BeforeBurst).map_err(failed)?;
+            vfs.restore_points.create(PointKind::BeforeBurst).map_err(failed)?;
         }
         Ok(())
     }
@@ -161,7 +161,7 @@ impl RestorePointKeeper {
             .quiet()
             .zip(unsaved.latest)
             .is_some_and(|(quiet, at)| at.elapsed() >= quiet);
-        if vfs.unchanged_state().map_err(failed)?.is_none() {
+        if vfs.restore_points.unchanged_state().map_err(failed)?.is_none() {
             let kind = if is_quiet && vfs.bursts().take_permit(BurstSign::Strong) {
                 PointKind::BeforeBurst
             } else if self.is_overdue(interval) && since.elapsed() >= interval.min(BURST_GRACE) {
@@ -173,7 +173,7 @@ impl RestorePointKeeper {
                 }
                 return Ok(());
             };
-            vfs.create_restore_point(kind).map_err(failed)?;
+            vfs.restore_points.create(kind).map_err(failed)?;
             unsaved.commits = self.namespace.commits();
             (unsaved.since, unsaved.latest) = (None, None);
         } else if is_quiet || self.config.quiet().is_none() || unsaved.latest.is_none() {
@@ -191,7 +191,7 @@ impl RestorePointKeeper {
         mountpoint: Option<&Path>,
     ) -> Result<(), Failure> {
         // It may have been begun since this round finished one, or been removed.
-        vfs.finish_restore_point().map_err(failed)?;
+        vfs.restore_points.finish().map_err(failed)?;
         if self.namespace.restore_points().get(point).is_none() {
             return Ok(());
         }
@@ -238,7 +238,7 @@ impl RestorePointKeeper {
                 break;
             }
             let Some(vfs) = self.vfs.upgrade() else { break };
-            vfs.finish_restore_point().map_err(failed)?;
+            vfs.restore_points.finish().map_err(failed)?;
         }
         Ok(())
     }

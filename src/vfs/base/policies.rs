@@ -9,24 +9,28 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rustix::io::Errno;
 
-use crate::metadata::{EventKind, InodeRecord, MetadataError, TreeView, merge_policies};
+use super::access::WriteAccess;
+use super::inodes::Inodes;
+use super::locks::FileLocks;
+use super::policy_walker::PolicyWalker;
+use crate::metadata::{EventKind, InodeRecord, MetadataError, Namespace, TreeView, merge_policies};
 use crate::replication::{
-    Assignment, Policy, ReplicationError, canonical_rule, expression, split_rule,
+    Assignment, Policy, ReplicationError, Replicator, canonical_rule, expression, split_rule,
 };
-use crate::types::{Cid, FileKind, Ino, printable_path};
+use crate::types::{Cid, FileKind, Ino};
 use crate::vfs::error::VfsError;
-use crate::vfs::filesystem::Vfs;
+use crate::vfs::node::Node;
+use crate::vfs::options::VfsOptions;
+use crate::vfs::shared::Shared;
 
 /// Maximum pins per transaction.
 const BATCH_CONTENTS: usize = 512;
 /// Maximum number of shared pins that a walk remembers, at 8 bytes each. Beyond it, their policies
 /// are never lowered.
 const MAX_SHARED_CONTENTS: usize = 1 << 20;
-/// Maximum directory entries searched to find an inode's path for an event. In a large directory, a
-/// full search would take longer than the change itself.
-const MAX_PATH_SEARCH_ENTRIES: u64 = 4096;
 
 /// Returns the first 8 bytes of the digest, which is uniformly distributed. A collision can only
 /// keep an extra policy, never drop one.
@@ -40,7 +44,7 @@ fn digest_prefix(root: &Cid) -> u64 {
 
 /// A policy walk in progress.
 struct Walk<'v> {
-    vfs: &'v Vfs,
+    policies: &'v Policies,
     whole: bool,
     /// Digest prefixes of the shared pins visited so far.
     seen: HashSet<u64>,
@@ -62,10 +66,10 @@ impl Walk<'_> {
     }
 
     fn write(&mut self) -> Result<(), VfsError> {
-        if self.vfs.policy_walker.is_stopped() {
+        if self.policies.policy_walker.is_stopped() {
             return Err(Errno::SHUTDOWN.into());
         }
-        let shared = self.vfs.replicator.assign(&std::mem::take(&mut self.batch))?;
+        let shared = self.policies.replicator.assign(&std::mem::take(&mut self.batch))?;
         if self.whole && self.seen.len() < MAX_SHARED_CONTENTS {
             self.seen.extend(shared.iter().map(digest_prefix));
         }
@@ -73,16 +77,45 @@ impl Walk<'_> {
     }
 }
 
-impl Vfs {
+/// The mount's policy, and the walks that apply changed rules.
+pub(crate) struct Policies {
+    policy: RwLock<Policy>,
+    policy_walker: PolicyWalker,
+    namespace: Arc<Namespace>,
+    replicator: Arc<Replicator>,
+    options: Arc<VfsOptions>,
+    locks: Arc<FileLocks>,
+    access: Arc<WriteAccess>,
+    inodes: Arc<Inodes>,
+}
+
+impl Policies {
+    pub fn new(
+        shared: &Shared,
+        locks: &Arc<FileLocks>,
+        access: &Arc<WriteAccess>,
+        inodes: &Arc<Inodes>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            policy: RwLock::new(shared.options.policy.clone()),
+            policy_walker: PolicyWalker::default(),
+            namespace: Arc::clone(&shared.namespace),
+            replicator: Arc::clone(&shared.replicator),
+            options: Arc::clone(&shared.options),
+            locks: Arc::clone(locks),
+            access: Arc::clone(access),
+            inodes: Arc::clone(inodes),
+        })
+    }
+
     /// Starts the walker's thread, which resumes the walks that an earlier mount left unfinished.
-    pub(crate) fn start_policy_walker(self: &Arc<Self>) -> Result<(), VfsError> {
+    pub fn start_walks(self: &Arc<Self>) -> Result<(), VfsError> {
         let due = !self.namespace.walks_due()?.is_empty();
         let weak = Arc::downgrade(self);
         let started = self.policy_walker.start(due, move || Some(weak.upgrade()?.walk_due()));
         started.map_err(|e| VfsError::Replication(e.into()))
     }
 
-    /// Sets the volume's policy for future writes. `policy` includes this mount's overrides.
     pub fn set_policy(&self, policy: Policy) {
         *self.policy.write() = policy;
         self.policy_changed();
@@ -93,18 +126,16 @@ impl Vfs {
         self.policy_walker.note_change();
     }
 
-    /// Returns the number of [`Vfs::policy_changed`] calls so far.
-    pub(crate) fn policy_changes(&self) -> u64 {
+    /// Returns the number of [`Self::policy_changed`] calls so far.
+    pub fn policy_changes(&self) -> u64 {
         self.policy_walker.version()
     }
 
-    /// Resolves policy names again after their definitions changed.
     pub fn definitions_changed(&self) {
         self.policy_changed();
         self.policy_walker.wake();
     }
 
-    /// Returns the policy names that files or directories use but that are not defined.
     pub fn undefined_policies(&self) -> Vec<String> {
         let candidates = self.replicator.policies().undefined();
         self.policy_walker.undefined_among(&candidates)
@@ -113,7 +144,7 @@ impl Vfs {
     /// Returns the effective policy of an inode: the volume's, overridden by the rule of each
     /// ancestor and then by its own.
     pub fn policy_of(&self, ino: Ino) -> Result<Policy, VfsError> {
-        let inode = self.record(ino)?;
+        let inode = self.inodes.record(ino)?;
         self.policy_below((ino != Ino::ROOT).then_some(inode.parent), &inode.policy)
     }
 
@@ -129,17 +160,14 @@ impl Vfs {
 
     /// Returns the policy of a file whose state the caller has locked. Its ancestors must not be
     /// locked.
-    pub(crate) fn policy_of_locked(&self, record: &InodeRecord) -> Result<Policy, VfsError> {
+    pub fn policy_of_locked(&self, record: &InodeRecord) -> Result<Policy, VfsError> {
         self.policy_below(Some(record.parent), &record.policy)
     }
 
     /// Returns the rules set on an inode and its ancestors, root first, each with the inode that it
     /// is set on.
-    ///
-    /// # Errors
-    /// `NotFound` if the inode does not exist.
     pub fn rules_at(&self, ino: Ino) -> Result<Vec<(Ino, String)>, VfsError> {
-        Self::rules_by(ino, |at| self.record(at))
+        Self::rules_by(ino, |at| self.inodes.record(at))
     }
 
     /// Like `rules_at`, but bypasses the caches. A walk can start before the caches see a new rule,
@@ -155,7 +183,8 @@ impl Vfs {
         ino: Ino,
         load: impl Fn(Ino) -> Result<InodeRecord, VfsError>,
     ) -> Result<Vec<(Ino, String)>, VfsError> {
-        let (mut rules, mut next) = (Vec::new(), Some(ino));
+        let mut rules = Vec::new();
+        let mut next = Some(ino);
         while let Some(at) = next {
             let inode = match load(at) {
                 // The directory was deleted while the file is still open, so it contributes no
@@ -192,7 +221,7 @@ impl Vfs {
     }
 
     /// Returns the policy number for `rules`, or 0 (the volume's policy) if all numbers are in use.
-    fn number_of(&self, mount: &str, rules: &[String]) -> Result<u32, VfsError> {
+    pub fn number_of(&self, mount: &str, rules: &[String]) -> Result<u32, VfsError> {
         match self.replicator.policy_number(&expression(mount, rules)) {
             Err(error @ ReplicationError::TooManyPolicies(_)) => {
                 tracing::warn!(%error, "too many policies; falling back to the volume's policy");
@@ -203,11 +232,7 @@ impl Vfs {
     }
 
     /// Returns the policy numbers of a file, one for each directory that links to it.
-    pub(crate) fn policy_numbers(
-        &self,
-        ino: Ino,
-        record: &InodeRecord,
-    ) -> Result<Vec<u32>, VfsError> {
+    pub fn policy_numbers(&self, ino: Ino, record: &InodeRecord) -> Result<Vec<u32>, VfsError> {
         if self.options.mount_rule.is_empty() && !self.has_rules() {
             return Ok(Vec::new());
         }
@@ -215,7 +240,7 @@ impl Vfs {
     }
 
     /// Like `policy_numbers`, by the rules in `view`.
-    pub(crate) fn policy_numbers_in(
+    pub fn policy_numbers_in(
         &self,
         view: &TreeView<'_>,
         ino: Ino,
@@ -240,14 +265,14 @@ impl Vfs {
     }
 
     /// Returns the policy that the rules in `view` give an inode.
-    pub(crate) fn policy_in(&self, view: &TreeView<'_>, ino: Ino) -> Result<Policy, VfsError> {
+    pub fn policy_in(&self, view: &TreeView<'_>, ino: Ino) -> Result<Policy, VfsError> {
         let base = self.policy.read().clone();
         Ok(self.replicator.policies().resolve(&base, &Self::rules_in(view, ino)?).policy)
     }
 
     /// Returns the rule that an inode in `directory` needs to keep what rules had changed in its
     /// `saved` policy, or `None` if its `own` rule does that.
-    pub(crate) fn rule_to_keep(
+    pub fn rule_to_keep(
         &self,
         saved: &Policy,
         directory: Ino,
@@ -303,7 +328,7 @@ impl Vfs {
     }
 
     /// Returns whether a move between these directories changes the rules that apply.
-    pub(crate) fn have_different_rules(&self, from: Ino, to: Ino) -> Result<bool, VfsError> {
+    pub fn have_different_rules(&self, from: Ino, to: Ino) -> Result<bool, VfsError> {
         Ok(from != to
             && self.has_rules()
             && self.rules(Some(from), "")? != self.rules(Some(to), "")?)
@@ -311,7 +336,7 @@ impl Vfs {
 
     /// Applies the destination's policy after a rename or link. `due` says that a walk has already
     /// been requested.
-    pub(crate) fn reapply_policy_after_move(
+    pub fn reapply_policy_after_move(
         &self,
         inos: &[Ino],
         dirs: (Ino, Ino),
@@ -331,12 +356,8 @@ impl Vfs {
         Ok(())
     }
 
-    /// Validates `rule` for an inode, and returns the policy that would result.
-    ///
-    /// # Errors
-    /// `InvalidPolicy` if the rule is not valid.
     pub fn check_rule(&self, ino: Ino, rule: &str) -> Result<Policy, VfsError> {
-        let inode = self.record(ino)?;
+        let inode = self.inodes.record(ino)?;
         let inherited = self.policy_below((ino != Ino::ROOT).then_some(inode.parent), "")?;
         let base = self.policy.read().clone();
         let checked = self.replicator.policies().check_rule(&base, &inherited, rule);
@@ -345,70 +366,31 @@ impl Vfs {
 
     /// Sets an inode's rule, which overrides its inherited policy. An empty rule restores
     /// inheritance. Existing pins are updated in the background.
-    ///
-    /// # Errors
-    /// `InvalidPolicy`, `ENOSPC` if there are too many policies, or a metadata error.
     pub fn set_policy_at(&self, ino: Ino, rule: &str) -> Result<(), VfsError> {
         self.set_rule(ino, rule)?;
         self.policy_walker.wake();
-        self.replicator.events().emit(EventKind::PolicySet, &self.event_subject(ino), rule);
+        self.replicator.events().emit(EventKind::PolicySet, &self.inodes.event_subject(ino), rule);
         Ok(())
     }
 
-    /// Returns the inode's path for use in an event, or its number if a short search finds no path.
-    pub(crate) fn event_subject(&self, ino: Ino) -> String {
-        match self.namespace.path_within(ino, MAX_PATH_SEARCH_ENTRIES).unwrap_or_default() {
-            Some(path) => printable_path(&path),
-            None => format!("inode {ino}"),
-        }
-    }
-
-    /// Like [`Vfs::set_policy_at`], but updates the existing pins before returning. Returns their
-    /// number.
-    ///
-    /// # Errors
-    /// The errors of `set_policy_at`. If the walk fails, it continues in the background.
-    pub fn set_policy_now(
-        &self,
-        ino: Ino,
-        rule: &str,
-        progress: &mut dyn FnMut(u64),
-    ) -> Result<u64, VfsError> {
-        self.set_rule(ino, rule)?;
-        self.converge(ino, progress)
-    }
-
-    fn set_rule(&self, ino: Ino, rule: &str) -> Result<(), VfsError> {
-        self.refuse_read_only(&[ino])?;
+    pub fn set_rule(&self, ino: Ino, rule: &str) -> Result<(), VfsError> {
+        self.access.refuse_read_only(&[ino])?;
         self.check_rule(ino, rule)?;
         let rule = &canonical_rule(rule);
-        self.refuse_busy(ino)?;
-        let inode = self.record(ino)?;
+        self.locks.refuse_busy(ino)?;
+        let inode = self.inodes.record(ino)?;
         let rules = self.rules((ino != Ino::ROOT).then_some(inode.parent), rule)?;
         // Registering a number turns on rule lookups for all inodes.
         self.replicator.policy_number(&expression("", &rules))?;
         self.namespace.set_policy(ino, rule)?;
-        self.reload(&[ino])?;
+        self.inodes.reload(&[ino])?;
         self.policy_changed();
         Ok(())
-    }
-
-    /// Commits all dirty files, then applies the current policies to the pins under `ino`. Returns
-    /// the number of pins.
-    ///
-    /// # Errors
-    /// Fails on a metadata error. A requested walk then continues in the background.
-    pub fn converge(&self, ino: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64, VfsError> {
-        let done = self.commit_all().and_then(|()| self.walk(ino, progress));
-        done.inspect_err(|_| self.policy_walker.wake())
     }
 
     /// Evaluates all pins of a tree that was just recovered; the filesystem must be closed
     /// afterwards. The pins have the volume's policy, so the pending walk runs only if some inode
     /// has a rule (`ruled`).
-    ///
-    /// # Errors
-    /// Fails on a metadata error. The next mount then runs the walk.
     pub fn converge_recovered(&self, ruled: bool) -> Result<(), VfsError> {
         if ruled {
             self.walk_due()?;
@@ -460,11 +442,13 @@ impl Vfs {
     /// Assigns each pin under `top` the policies of the files that use it, and queues missing
     /// replicas. A pin that is also used outside `top` keeps its existing policies; a walk from the
     /// root recomputes them all.
-    fn walk(&self, top: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64, VfsError> {
+    pub fn walk(&self, top: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64, VfsError> {
         let due = self.namespace.walks_due()?;
         let token = due.into_iter().find(|(ino, _)| *ino == top).map(|(_, token)| token);
-        let (whole, seen, batch) = (top == Ino::ROOT, HashSet::new(), HashMap::new());
-        let mut walk = Walk { vfs: self, whole, seen, batch, contents: 0 };
+        let whole = top == Ino::ROOT;
+        let seen = HashSet::new();
+        let batch = HashMap::new();
+        let mut walk = Walk { policies: self, whole, seen, batch, contents: 0 };
         match self.namespace.inode(top) {
             Ok(inode) if inode.kind == FileKind::Directory => {
                 self.walk_file(&mut walk, top, &inode, Some(&Arc::new(self.rules_stored(top)?)))?;
@@ -545,7 +529,7 @@ impl Vfs {
 
     /// Requests walks for inodes whose policy may have changed, such as files committed during a
     /// policy change.
-    pub(crate) fn follow_policies(&self, inos: impl Iterator<Item = Ino>) {
+    pub fn follow_policies(&self, inos: impl Iterator<Item = Ino>) {
         for ino in inos {
             let followed = self.namespace.request_walk(ino);
             if let Err(error) = followed {
@@ -553,5 +537,29 @@ impl Vfs {
             }
         }
         self.policy_walker.wake();
+    }
+
+    pub fn stop_walks(&self) {
+        self.policy_walker.stop();
+    }
+
+    pub fn resume_walks(&self) {
+        self.policy_walker.wake();
+    }
+
+    pub fn set_policy_text(&self, ino: Ino, value: &[u8]) -> Result<(), VfsError> {
+        let text = std::str::from_utf8(value).map_err(|_| Errno::INVAL)?;
+        // C programs often count the terminator, and a value read from a file may have a BOM.
+        let text = text.trim_matches(['\0', '\u{feff}']).trim();
+        let set = self.set_policy_at(ino, text);
+        if let Err(error @ VfsError::InvalidPolicy(_)) = &set {
+            tracing::info!(%error, %ino, "rejected an invalid policy");
+        }
+        set
+    }
+
+    pub fn needs_copies(&self, node: &Node) -> bool {
+        // The commit reports a policy that cannot be read.
+        self.policy_of(node.ino).map_or(true, |policy| self.replicator.wants_copies(&policy))
     }
 }

@@ -17,7 +17,7 @@ use crate::runtime::Worker;
 use crate::store::Staging;
 use crate::vfs::error::Errno;
 use crate::vfs::node::{Node, NodeState};
-use crate::vfs::read::fetched_blocks::Brought;
+use crate::vfs::read::fetched_blocks::FetchedBlocks;
 
 /// Maximum files per batch.
 const BATCH_FILES: usize = 256;
@@ -39,7 +39,7 @@ pub(crate) struct CommitRequest {
     pub node: Arc<Node>,
     pub waiters: Vec<CommitWaiter>,
     /// Blocks of the base content that were fetched after an earlier attempt found them missing.
-    pub fetched: Brought,
+    pub fetched: FetchedBlocks,
 }
 
 #[derive(Default)]
@@ -62,14 +62,14 @@ impl Queue {
 
 /// The queue of files to commit.
 #[derive(Default)]
-pub(crate) struct Committer {
+pub(crate) struct CommitQueue {
     queue: Mutex<Queue>,
     wake: Condvar,
     /// Signalled when the queue shrinks.
     space_freed: Condvar,
 }
 
-impl Committer {
+impl CommitQueue {
     /// Starts the commit threads. Each calls `run`, which drains the queue with [`Self::take`].
     pub fn start(&self, run: impl Fn() + Clone + Send + 'static) -> std::io::Result<()> {
         for _ in 0..THREADS {
@@ -115,7 +115,7 @@ impl Committer {
         self.push_request(CommitRequest {
             node: Arc::clone(node),
             waiters,
-            fetched: Brought::default(),
+            fetched: FetchedBlocks::default(),
         });
     }
 

@@ -1,5 +1,5 @@
 //! The state and the thread that apply policy changes to existing pins. The walk itself is in
-//! `ops::policy`.
+//! `policies`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
-use super::error::VfsError;
 use crate::runtime::Worker;
+use crate::vfs::error::VfsError;
 
 /// Delay before a failed walk is retried.
 const RETRY_DELAY: Duration = Duration::from_mins(1);

@@ -1,0 +1,127 @@
+//! Accounts for the memory and disk space of data that is not committed yet.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::metadata::Namespace;
+use crate::runtime::{Held, Spool};
+use crate::store::{LocalStore, Staging, StagingOptions, StoreError};
+use crate::types::Ino;
+use crate::vfs::error::VfsError;
+use crate::vfs::node::{Node, NodeState, NodeTable};
+use crate::vfs::options::VfsOptions;
+use crate::vfs::shared::Shared;
+
+/// The totals of all dirty files. Each is the sum of their shares in `NodeState`.
+pub(crate) struct DirtyBudget {
+    memory_bytes: AtomicU64,
+    /// Disk space that commits will need.
+    owed_bytes: AtomicU64,
+    /// Number of changes to staged data so far.
+    changes: AtomicU64,
+    spool: Arc<Spool>,
+    namespace: Arc<Namespace>,
+    store: Arc<LocalStore>,
+    options: Arc<VfsOptions>,
+    nodes: Arc<NodeTable>,
+}
+
+impl DirtyBudget {
+    pub fn new(shared: &Shared) -> Arc<Self> {
+        Arc::new(Self {
+            memory_bytes: AtomicU64::default(),
+            owed_bytes: AtomicU64::default(),
+            changes: AtomicU64::default(),
+            spool: Spool::new(shared.store.root(), shared.options.held_bytes),
+            namespace: Arc::clone(&shared.namespace),
+            store: Arc::clone(&shared.store),
+            options: Arc::clone(&shared.options),
+            nodes: Arc::clone(&shared.nodes),
+        })
+    }
+
+    pub fn changes(&self) -> u64 {
+        self.changes.load(Ordering::Acquire)
+    }
+
+    pub fn dirty_bytes(&self) -> (u64, u64) {
+        let leaf = u64::from(self.options.profile.chunk_size);
+        let staged = |node: &Arc<Node>| {
+            // Skip a locked file: the lock holder is committing it.
+            let state = node.state.try_read()?;
+            let staging = state.staging.as_ref()?;
+            let leaves: u64 = staging.dirty_runs().iter().map(|run| run.end - run.start).sum();
+            Some(staging.len().min(leaves.saturating_mul(leaf)))
+        };
+        let dirty = self.nodes.all().iter().filter_map(staged).sum();
+        (dirty, self.memory_bytes())
+    }
+
+    pub fn memory_bytes(&self) -> u64 {
+        self.memory_bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn owed_bytes(&self) -> u64 {
+        self.owed_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Updates the dirty-memory and disk-space totals from the file's staging.
+    pub fn account_dirty_bytes(&self, state: &mut NodeState) {
+        let held = state.staging.as_ref().map_or(0, Staging::memory_bytes);
+        self.memory_bytes.fetch_add(held.wrapping_sub(state.charged), Ordering::Relaxed);
+        state.charged = held;
+        let owed = state.staging.as_ref().map_or(0, Staging::owed_bytes);
+        self.owed_bytes.fetch_add(owed.wrapping_sub(state.owed), Ordering::Relaxed);
+        state.owed = owed;
+        self.changes.fetch_add(1, Ordering::Release);
+    }
+
+    /// Returns the disk space that a write and its commit need.
+    pub fn cost_of(&self, state: &NodeState, offset: u64, len: u64) -> u64 {
+        match &state.staging {
+            Some(staging) => staging.cost_of(offset, len),
+            None => Staging::first_cost(state.record.size, &self.staging_options(), offset, len),
+        }
+    }
+
+    pub fn admit(&self, cost: u64) -> Result<(), VfsError> {
+        Ok(self.store.admit(cost, self.owed_bytes())?)
+    }
+
+    pub fn staging_options(&self) -> StagingOptions {
+        StagingOptions {
+            memory_limit: self
+                .options
+                .memory_file_bytes
+                .min(u64::from(self.options.profile.chunk_size)),
+            leaf_size: u64::from(self.options.profile.chunk_size),
+        }
+    }
+
+    /// Charges quotas for a file that is, or is about to be, `len` bytes long.
+    pub fn count_growth(
+        &self,
+        ino: Ino,
+        state: &NodeState,
+        len: u64,
+        forced: bool,
+    ) -> Result<(), VfsError> {
+        // The staging itself rejects a length above its maximum.
+        let growth = len.min(Staging::MAX_LEN).cast_signed() - state.stored_size.cast_signed();
+        Ok(self.namespace.stage_growth(ino, growth, forced)?)
+    }
+
+    /// Buffers the data of a write that has to wait, in memory or on disk.
+    pub fn buffer_write(&self, bytes: &[u8]) -> Result<Held, VfsError> {
+        if let Some(held) = self.spool.in_memory(bytes) {
+            return Ok(held);
+        }
+        self.store.admit(bytes.len() as u64, self.owed_bytes())?;
+        let held = self.spool.on_disk(bytes);
+        Ok(held.map_err(|error| StoreError::io(self.store.root(), error))?)
+    }
+
+    pub fn held_bytes(&self) -> u64 {
+        self.spool.held().0
+    }
+}

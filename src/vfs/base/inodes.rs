@@ -1,0 +1,184 @@
+//! Reads inodes through the caches, and keeps those in step with the metadata.
+
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+
+use super::following::FollowedTree;
+use crate::metadata::{InodeFlags, InodeRecord, MetadataError, Namespace};
+use crate::types::{Ino, printable_path};
+use crate::vfs::cache::directory_cids::DirectoryCidCache;
+use crate::vfs::cache::inodes::InodeCache;
+use crate::vfs::cache::kernel::KernelCaches;
+use crate::vfs::error::VfsError;
+use crate::vfs::node::{Node, NodeState, NodeTable};
+use crate::vfs::shared::Shared;
+
+/// Number of lock stripes that the directories share.
+const STRIPES: usize = 256;
+
+/// Maximum directory entries searched to find an inode's path for an event. In a large directory, a
+/// full search would take longer than the change itself.
+const MAX_PATH_SEARCH_ENTRIES: u64 = 4096;
+
+/// The inodes as readers see them, and the directories' locks.
+pub(crate) struct Inodes {
+    stripes: Vec<Mutex<()>>,
+    namespace: Arc<Namespace>,
+    nodes: Arc<NodeTable>,
+    inode_cache: Arc<InodeCache>,
+    directory_cids: Arc<DirectoryCidCache>,
+    kernel: Arc<KernelCaches>,
+    following: Arc<FollowedTree>,
+}
+
+impl Inodes {
+    pub fn new(
+        shared: &Shared,
+        kernel: &Arc<KernelCaches>,
+        following: &Arc<FollowedTree>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            stripes: (0..STRIPES).map(|_| Mutex::new(())).collect(),
+            namespace: Arc::clone(&shared.namespace),
+            nodes: Arc::clone(&shared.nodes),
+            inode_cache: Arc::clone(&shared.inode_cache),
+            directory_cids: Arc::clone(&shared.directory_cids),
+            kernel: Arc::clone(kernel),
+            following: Arc::clone(following),
+        })
+    }
+
+    /// Returns the inode's path for use in an event, or its number if a short search finds no path.
+    pub fn event_subject(&self, ino: Ino) -> String {
+        match self.namespace.path_within(ino, MAX_PATH_SEARCH_ENTRIES).unwrap_or_default() {
+            Some(path) => printable_path(&path),
+            None => format!("inode {ino}"),
+        }
+    }
+
+    pub fn stripe(&self, directory: Ino) -> MutexGuard<'_, ()> {
+        self.stripes[(directory.0 as usize) % STRIPES].lock()
+    }
+
+    /// Locks the stripes of two directories, in a fixed order to avoid deadlock.
+    pub fn two_stripes(&self, a: Ino, b: Ino) -> (MutexGuard<'_, ()>, Option<MutexGuard<'_, ()>>) {
+        let x = (a.0 as usize) % STRIPES;
+        let y = (b.0 as usize) % STRIPES;
+        match x.cmp(&y) {
+            std::cmp::Ordering::Equal => (self.stripes[x].lock(), None),
+            std::cmp::Ordering::Less => (self.stripes[x].lock(), Some(self.stripes[y].lock())),
+            std::cmp::Ordering::Greater => {
+                let first = self.stripes[y].lock();
+                (self.stripes[x].lock(), Some(first))
+            }
+        }
+    }
+
+    pub fn node(&self, ino: Ino) -> Result<Arc<Node>, VfsError> {
+        if let Some(node) = self.nodes.get(ino) {
+            return Ok(node);
+        }
+        loop {
+            let seen = self.inode_cache.version(ino);
+            let record = self.record(ino)?;
+            // Insert under the version lock, so that a stale record is never published.
+            let guard = self.inode_cache.lock(ino);
+            if guard.version() == seen {
+                return self.nodes.get_or_load(ino, || Ok(record));
+            }
+        }
+    }
+
+    /// Returns the inode record as readers see it, including uncommitted writes.
+    pub fn record(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
+        if let Some(node) = self.nodes.get(ino) {
+            return Ok(node.row());
+        }
+        if let Some(record) = self.inode_cache.get(ino) {
+            return Ok(record);
+        }
+        let seen = self.inode_cache.version(ino);
+        let record = self.following.stored_record(ino)?;
+        self.inode_cache.insert(ino, record.clone(), seen);
+        Ok(record)
+    }
+
+    /// Refreshes the caches and in-memory state of inodes whose records changed in the engine. Each
+    /// record is read under the state lock, so a concurrent commit is either included in it or runs
+    /// afterwards.
+    pub fn reload(&self, inos: &[Ino]) -> Result<(), VfsError> {
+        for ino in inos {
+            self.inode_cache.invalidate(*ino);
+            if let Some(node) = self.nodes.get(*ino) {
+                let mut state = node.state.write();
+                match self.namespace.inode(*ino) {
+                    Ok(row) => state.apply_stored_record(row),
+                    Err(MetadataError::NotFound) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the changes of directories that are in progress.
+    pub fn await_directory_changes(&self) {
+        self.stripes.iter().for_each(|stripe| drop(stripe.lock()));
+    }
+
+    /// Invalidates the CIDs of a directory and its ancestors.
+    pub fn invalidate_directory_cids(&self, directory: Ino) -> Result<(), VfsError> {
+        self.directory_cids.invalidate_path(directory, |at| Ok(self.record(at)?.parent))
+    }
+
+    /// Invalidates all cached directory CIDs. The next request recomputes a CID and stores its DAG
+    /// nodes again, since no record keeps those in the store.
+    pub fn forget_directory_cids(&self) {
+        self.directory_cids.invalidate_all();
+    }
+
+    /// Invalidates the CIDs of all directories that contain a file whose content changed.
+    pub fn content_changed(&self, ino: Ino) -> Result<(), VfsError> {
+        if self.directory_cids.note_change() {
+            for parent in self.namespace.parents(ino)? {
+                self.invalidate_directory_cids(parent)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn by_number(&self, ino: Ino) -> Result<(Ino, InodeRecord), VfsError> {
+        let record = self.record(ino)?;
+        if record.nlink == 0 {
+            return Err(MetadataError::NotFound.into());
+        }
+        Ok((ino, record))
+    }
+
+    pub fn flags(&self, ino: Ino) -> Result<InodeFlags, VfsError> {
+        if !self.record(ino)?.has_xattrs {
+            return Ok(InodeFlags::default());
+        }
+        Ok(self.namespace.flags(ino)?)
+    }
+
+    /// [`Self::flags`] for the write path, which reads the attribute only once.
+    pub fn flags_of_locked(
+        &self,
+        node: &Node,
+        state: &mut NodeState,
+    ) -> Result<InodeFlags, VfsError> {
+        if state.record.has_xattrs && state.flags.is_none() {
+            state.flags = Some(self.namespace.flags(node.ino)?);
+        }
+        Ok(state.flags.unwrap_or_default())
+    }
+
+    /// Drops the cached attributes of an inode whose row was changed directly.
+    pub fn invalidate_attributes(&self, ino: Ino) -> Result<(), VfsError> {
+        self.reload(&[ino])?;
+        self.kernel.invalidate_attributes(ino);
+        Ok(())
+    }
+}

@@ -1,0 +1,142 @@
+//! Locks the state of files, without blocking a request's thread on a commit.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
+use rustix::io::Errno;
+use tokio::sync::watch;
+
+use crate::metadata::Namespace;
+use crate::replication::Replicator;
+use crate::types::{Ino, Name};
+use crate::vfs::cut::capture::Captures;
+use crate::vfs::error::VfsError;
+use crate::vfs::node::{Node, NodeState, NodeTable};
+use crate::vfs::read::demand_fetch::{Missing, can_defer, defer};
+use crate::vfs::shared::Shared;
+
+const COMMIT_POLL: std::time::Duration = std::time::Duration::from_secs(1);
+
+/// Knows which files are busy, and shows a cut each file before it changes.
+pub(crate) struct FileLocks {
+    /// Number of files that are being committed or synced.
+    busy_nodes: AtomicUsize,
+    commits_ended: watch::Sender<u64>,
+    namespace: Arc<Namespace>,
+    replicator: Arc<Replicator>,
+    nodes: Arc<NodeTable>,
+    captures: Arc<Captures>,
+}
+
+impl FileLocks {
+    pub fn new(shared: &Shared) -> Arc<Self> {
+        Arc::new(Self {
+            busy_nodes: AtomicUsize::default(),
+            commits_ended: watch::Sender::new(0),
+            namespace: Arc::clone(&shared.namespace),
+            replicator: Arc::clone(&shared.replicator),
+            nodes: Arc::clone(&shared.nodes),
+            captures: Arc::clone(&shared.captures),
+        })
+    }
+
+    pub fn watch_commits(&self) -> watch::Receiver<u64> {
+        self.commits_ended.subscribe()
+    }
+
+    /// Wakes the requests that wait for a commit or for patches, so that they check again.
+    pub fn wake_readers(&self) {
+        self.commits_ended.send_modify(|count| *count += 1);
+    }
+
+    pub fn has_busy_files(&self) -> bool {
+        self.busy_nodes.load(Ordering::Acquire) > 0
+    }
+
+    /// Locks the state for reading. Inside `DemandFetch::with_fetched`, never blocks on a commit.
+    ///
+    /// # Errors
+    /// Aborts the work in the scope if the file is busy.
+    pub fn read_node<'n>(
+        &self,
+        node: &'n Node,
+    ) -> Result<RwLockReadGuard<'n, NodeState>, VfsError> {
+        self.refuse_if_busy(node)?;
+        Ok(node.state.read())
+    }
+
+    /// Like [`Self::read_node`], but locks for a change.
+    ///
+    /// # Errors
+    /// Aborts the work in the scope if the file is busy.
+    pub fn write_node<'n>(
+        &self,
+        node: &'n Node,
+    ) -> Result<RwLockWriteGuard<'n, NodeState>, VfsError> {
+        self.refuse_if_busy(node)?;
+        let mut state = node.state.write();
+        self.captures.before_change(node.ino, &mut state);
+        Ok(state)
+    }
+
+    /// Checks that `ino` is not being committed or synced. Call it before changing a record that
+    /// in-memory state must follow, and before locking the directory. A commit that starts right
+    /// after the check blocks the caller.
+    ///
+    /// # Errors
+    /// Aborts the work in the scope if the file is busy.
+    pub fn refuse_busy(&self, ino: Ino) -> Result<(), VfsError> {
+        self.nodes.get(ino).map_or(Ok(()), |node| self.refuse_if_busy(&node))
+    }
+
+    /// Like [`Self::refuse_busy`], but by name. A missing name is left for the operation itself to
+    /// report.
+    ///
+    /// # Errors
+    /// Aborts the work in the scope if the file is busy.
+    pub fn refuse_busy_name(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
+        // Usually no file is busy, and the lookup can be skipped.
+        if !self.has_busy_files() || !can_defer() {
+            return Ok(());
+        }
+        let found = self.namespace.lookup(parent, name);
+        found.map_or(Ok(()), |dentry| self.refuse_busy(dentry.ino))
+    }
+
+    /// Calls [`Node::mark_busy`] and counts the node as busy.
+    pub fn mark_busy(&self, node: &Node, state: &NodeState) {
+        self.busy_nodes.fetch_add(1, Ordering::Release);
+        node.mark_busy(state);
+    }
+
+    /// Calls [`Node::clear_busy`] and stops counting the node as busy.
+    pub fn clear_busy(&self, node: &Node) {
+        node.clear_busy();
+        self.busy_nodes.fetch_sub(1, Ordering::Release);
+    }
+
+    fn refuse_if_busy(&self, node: &Node) -> Result<(), VfsError> {
+        if !node.is_busy() || !can_defer() {
+            return Ok(());
+        }
+        // Subscribe before checking again, so that a commit that ends in between is not missed.
+        let ended = self.watch_commits();
+        if !node.is_busy() {
+            return Ok(());
+        }
+        self.await_commit(ended)
+    }
+
+    /// Waits briefly for the next commit or update. Inside `DemandFetch::with_fetched`, aborts the
+    /// work until then.
+    pub fn await_commit(&self, mut ended: watch::Receiver<u64>) -> Result<(), VfsError> {
+        if !can_defer() {
+            // The caller checks again in any case.
+            drop(self.replicator.bridge().wait(COMMIT_POLL, ended.changed()));
+            return Ok(());
+        }
+        defer(Missing::Commit(ended));
+        Err(Errno::AGAIN.into())
+    }
+}

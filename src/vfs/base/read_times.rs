@@ -1,0 +1,188 @@
+//! Access times, following the `relatime` rule of mount(8): a read updates atime if it is not later
+//! than mtime or ctime, or is a day old.
+//!
+//! The kernel leaves atime to the daemon (it sets `S_NOATIME`) and requests it again after each
+//! READ, READLINK and READDIR. Reads served from the page cache never reach the daemon, so opening
+//! a file for reading counts as a read.
+//!
+//! A new time is buffered in memory and overlaid on the record, so a read costs no transaction.
+//! Buffered times are written every few minutes, when the buffer is full, and at shutdown; a crash
+//! loses them. The write does not mark the record as changed, so the time reaches a checkpoint only
+//! with the record's next change.
+//!
+//! Tracks when each pin was last read, for tiers that move replicas by access time (`by=access`).
+//! Nothing is tracked unless a policy has such a tier.
+//!
+//! As with atime, opening a file for reading counts as a read. One time per pin is buffered in
+//! memory and written to its record after a few minutes and at shutdown, at most once an hour. A
+//! crash loses the buffered times. A time reaches a checkpoint with the record's next other change,
+//! or with the next base checkpoint.
+
+use std::sync::Arc;
+
+use crate::metadata::{InodeRecord, Namespace};
+use crate::replication::Replicator;
+use crate::runtime::Clock;
+use crate::types::{AccessTimes, Ino, Timestamp};
+use crate::vfs::cache::inodes::InodeCache;
+use crate::vfs::cache::pending_atimes::{
+    ATIME_BATCH_ROWS, MAX_PENDING_ATIMES, PendingAtime, PendingAtimes,
+};
+use crate::vfs::cache::pending_reads::{
+    MAX_PENDING_READS, PendingReads, READ_BATCH_ROWS, READ_RESOLUTION_S, ReadThrottle,
+};
+use crate::vfs::error::VfsError;
+use crate::vfs::node::{NodeState, NodeTable};
+use crate::vfs::options::VfsOptions;
+use crate::vfs::shared::Shared;
+
+/// Age in seconds at which an access time is always updated.
+const DAY_S: i64 = 24 * 60 * 60;
+
+/// The kernel's `relatime_need_update` (fs/inode.c), for a record whose effective access time is
+/// `atime`.
+fn needs_update(atime: Timestamp, record: &InodeRecord, now: Timestamp) -> bool {
+    atime <= record.mtime
+        || atime <= record.ctime
+        || now.seconds.saturating_sub(atime.seconds) >= DAY_S
+}
+
+/// The times of reads that are not written to the metadata yet.
+pub(crate) struct ReadTimes {
+    pending_atimes: PendingAtimes,
+    pending_reads: PendingReads,
+    namespace: Arc<Namespace>,
+    replicator: Arc<Replicator>,
+    clock: Arc<dyn Clock>,
+    options: Arc<VfsOptions>,
+    nodes: Arc<NodeTable>,
+    inode_cache: Arc<InodeCache>,
+}
+
+impl ReadTimes {
+    pub fn new(shared: &Shared) -> Arc<Self> {
+        Arc::new(Self {
+            pending_atimes: PendingAtimes::new(shared.options.access_times),
+            pending_reads: PendingReads::default(),
+            namespace: Arc::clone(&shared.namespace),
+            replicator: Arc::clone(&shared.replicator),
+            clock: Arc::clone(&shared.clock),
+            options: Arc::clone(&shared.options),
+            nodes: Arc::clone(&shared.nodes),
+            inode_cache: Arc::clone(&shared.inode_cache),
+        })
+    }
+
+    pub fn set_access_times(&self, mode: AccessTimes) {
+        self.pending_atimes.set_mode(mode);
+    }
+
+    /// Records a read of an inode, given its stored or in-memory record. Returns true if the
+    /// `relatime` rule updated its access time.
+    pub fn note_access(&self, ino: Ino, record: &InodeRecord) -> bool {
+        if self.options.read_only
+            || ino.is_frozen()
+            || !self.pending_atimes.is_enabled_for(record.kind)
+        {
+            return false;
+        }
+        let now = self.clock.now();
+        let pending = self.pending_atimes.get(ino).filter(|access| access.stored == record.atime);
+        if !needs_update(pending.map_or(record.atime, |access| access.now), record, now) {
+            return false;
+        }
+        let pending = self.pending_atimes.put(ino, PendingAtime { stored: record.atime, now });
+        if pending >= MAX_PENDING_ATIMES
+            && let Err(error) = self.write_access_times(1)
+        {
+            tracing::warn!(%error, "cannot write access times");
+        }
+        true
+    }
+
+    /// Writes the pending access times if their delay has expired.
+    pub fn write_due_access_times(&self) {
+        if self.pending_atimes.is_due(self.clock.now())
+            && let Err(error) =
+                self.write_access_times(MAX_PENDING_ATIMES.div_ceil(ATIME_BATCH_ROWS))
+        {
+            tracing::warn!(%error, "cannot write access times; retrying later");
+        }
+    }
+
+    /// Writes at most `pages` batches of pending access times.
+    pub fn write_access_times(&self, pages: usize) -> Result<(), VfsError> {
+        for _ in 0..pages {
+            let page = self.pending_atimes.next_batch();
+            if page.is_empty() {
+                return Ok(());
+            }
+            let rows: Vec<_> = page.iter().map(|(ino, a)| (*ino, a.stored, a.now)).collect();
+            self.namespace.set_access_times(&rows)?;
+            let mut done = Vec::with_capacity(page.len());
+            for (ino, access) in page {
+                self.inode_cache.invalidate(ino);
+                if let Some(node) = self.nodes.get(ino) {
+                    // The lock holder is committing the file, so leave this time pending.
+                    let Some(mut state) = node.state.try_write() else { continue };
+                    if state.record.atime == access.stored {
+                        state.record.atime = access.now;
+                    }
+                }
+                done.push((ino, access));
+            }
+            if done.is_empty() {
+                return Ok(());
+            }
+            self.pending_atimes.remove_written(&done);
+        }
+        Ok(())
+    }
+
+    /// Records a read of the file's content.
+    pub fn note_content_read(&self, throttle: &ReadThrottle, state: &NodeState) {
+        let Some(root) = state.record.content else { return };
+        let now_s = self.clock.now().seconds;
+        if !throttle.should_report(now_s) {
+            return;
+        }
+        if !self.options.read_only && self.replicator.policies().counts_access() {
+            self.pending_reads.put(root, now_s);
+        }
+    }
+
+    /// Writes the pending last-read times if they are due.
+    pub fn write_due_reads(&self) {
+        if self.pending_reads.is_due(self.clock.now())
+            && let Err(error) = self.write_reads()
+        {
+            tracing::warn!(%error, "cannot write last-read times; retrying later");
+            self.pending_reads.postpone(self.clock.now());
+        }
+    }
+
+    /// Writes all pending last-read times.
+    ///
+    /// # Errors
+    /// Fails if the metadata cannot be updated.
+    pub fn write_reads(&self) -> Result<(), VfsError> {
+        // The loop is bounded; times added meanwhile may stay pending.
+        for _ in 0..MAX_PENDING_READS.div_ceil(READ_BATCH_ROWS) {
+            let page = self.pending_reads.next_batch();
+            if page.is_empty() {
+                break;
+            }
+            self.namespace.set_contents_read(&page, READ_RESOLUTION_S)?;
+            self.pending_reads.remove_written(&page);
+        }
+        Ok(())
+    }
+
+    pub fn pending_atime(&self, ino: Ino) -> Option<PendingAtime> {
+        self.pending_atimes.get(ino)
+    }
+
+    pub fn forget_atime(&self, ino: Ino) {
+        self.pending_atimes.forget(ino);
+    }
+}

@@ -1,0 +1,317 @@
+//! Changes the data of regular files: write, truncate, allocate, and share content.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use rustix::io::Errno;
+
+use crate::metadata::{ContentCommit, ContentRecord, Namespace};
+use crate::replication::Replicator;
+use crate::runtime::Clock;
+use crate::store::{LocalStore, Staging};
+use crate::types::FileKind;
+use crate::vfs::base::Base;
+use crate::vfs::base::access::WriteAccess;
+use crate::vfs::base::budget::DirtyBudget;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::base::locks::FileLocks;
+use crate::vfs::base::policies::Policies;
+use crate::vfs::cache::inodes::InodeCache;
+use crate::vfs::cut::bursts::Bursts;
+use crate::vfs::cut::restore_point::PointMaker;
+use crate::vfs::error::VfsError;
+use crate::vfs::handle::{Handle, HandleId, HandleTable};
+use crate::vfs::node::{Node, NodeState};
+use crate::vfs::options::VfsOptions;
+use crate::vfs::read::content::{BaseContent, ContentReader};
+use crate::vfs::shared::Shared;
+use crate::vfs::write::WritePath;
+use crate::vfs::write::backpressure::Backpressure;
+use crate::vfs::write::hash_queue::HashQueue;
+use crate::vfs::write::write_behind::LeafHasher;
+
+/// Applies requests to a file's staging, and keeps its size, times and quotas in step.
+pub(crate) struct FileWriter {
+    namespace: Arc<Namespace>,
+    store: Arc<LocalStore>,
+    replicator: Arc<Replicator>,
+    clock: Arc<dyn Clock>,
+    options: Arc<VfsOptions>,
+    handles: Arc<HandleTable>,
+    inode_cache: Arc<InodeCache>,
+    bursts: Arc<Bursts>,
+    hash_queue: Arc<HashQueue>,
+    budget: Arc<DirtyBudget>,
+    locks: Arc<FileLocks>,
+    access: Arc<WriteAccess>,
+    inodes: Arc<Inodes>,
+    policies: Arc<Policies>,
+    reader: Arc<ContentReader>,
+    hasher: Arc<LeafHasher>,
+    backpressure: Arc<Backpressure>,
+    restore_points: Arc<PointMaker>,
+}
+
+impl FileWriter {
+    pub fn new(
+        shared: &Shared,
+        base: &Base,
+        write: &WritePath,
+        restore_points: &Arc<PointMaker>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: Arc::clone(&shared.namespace),
+            store: Arc::clone(&shared.store),
+            replicator: Arc::clone(&shared.replicator),
+            clock: Arc::clone(&shared.clock),
+            options: Arc::clone(&shared.options),
+            handles: Arc::clone(&shared.handles),
+            inode_cache: Arc::clone(&shared.inode_cache),
+            bursts: Arc::clone(&shared.bursts),
+            hash_queue: Arc::clone(&shared.hash_queue),
+            budget: Arc::clone(&base.budget),
+            locks: Arc::clone(&base.locks),
+            access: Arc::clone(&base.access),
+            inodes: Arc::clone(&base.inodes),
+            policies: Arc::clone(&base.policies),
+            reader: Arc::clone(&base.reader),
+            hasher: Arc::clone(&write.hasher),
+            backpressure: Arc::clone(&write.backpressure),
+            restore_points: Arc::clone(restore_points),
+        })
+    }
+
+    /// Writes `data` at `offset`, or at the end if the handle is in append mode. Returns the new
+    /// file size.
+    pub fn write(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError> {
+        let handle = self.handles.get(id)?;
+        handle.deliver()?;
+        self.access.refuse_fenced()?;
+        let mut state = self.locks.write_node(&handle.node)?;
+        self.inodes.flags_of_locked(&handle.node, &mut state)?.permit_addition()?;
+        let at = if handle.options.append { state.record.size } else { offset };
+        self.write_to(&handle, &mut state, at, data)
+    }
+
+    /// Writes back pages that were modified through a memory mapping. The kernel sends them on any
+    /// mapped handle, so append mode is ignored, and a latched failure is left for a system call to
+    /// report. The immutable flag is ignored too, because the pages may be older than it.
+    pub fn write_mapped(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError> {
+        let handle = self.handles.get(id)?;
+        if handle.is_revoked {
+            return Err(Errno::ROFS.into());
+        }
+        let mut state = self.locks.write_node(&handle.node)?;
+        self.write_to(&handle, &mut state, offset, data)
+    }
+
+    fn write_to(
+        &self,
+        handle: &Handle,
+        state: &mut NodeState,
+        at: u64,
+        data: &[u8],
+    ) -> Result<u64, VfsError> {
+        let cost = self.budget.cost_of(state, at, data.len() as u64);
+        self.backpressure.refuse_until_evicted(cost)?;
+        self.budget.admit(cost)?;
+        let end = at.saturating_add(data.len() as u64);
+        let len = end.max(state.record.size);
+        if at < state.record.size && !state.dirty {
+            self.bursts.note_loss(&self.namespace, handle.node.ino, &state.record);
+        }
+        self.change(&handle.node, state, len, |staging, base| staging.write_at(at, data, base))?;
+        state.unjournaled.wrote(at..end);
+        handle.node.pending.update(|changes| changes.written += data.len() as u64);
+        self.hasher.note_written(&handle.node, state, at, data.len() as u64);
+        handle.note_write();
+        Ok(state.record.size)
+    }
+
+    /// Applies a change that makes the staged file `len` bytes long, creating the staging if
+    /// needed. Maintains the size, times, quotas and memory budget.
+    fn change(
+        &self,
+        node: &Arc<Node>,
+        state: &mut NodeState,
+        len: u64,
+        apply: impl FnOnce(&mut Staging, &BaseContent<'_>) -> Result<(), crate::store::StoreError>,
+    ) -> Result<(), VfsError> {
+        if state.record.kind != FileKind::File {
+            return Err(Errno::INVAL.into());
+        }
+        self.bursts.note_write();
+        let record = state.record.clone();
+        let resized = len != record.size;
+        if resized {
+            self.budget.count_growth(node.ino, state, len, false)?;
+        }
+        let fresh = state.staging.is_none();
+        let staging = state.staging.get_or_insert_with(|| {
+            self.store.stage(node.ino, record.size, self.budget.staging_options())
+        });
+        let base = self.reader.base_of(&record, staging.original_size());
+        // Spill first: a failure after the change would leave it partly applied.
+        let in_memory = self.budget.memory_bytes() + self.hash_queue.retained.bytes();
+        let over = in_memory > self.options.dirty_bytes;
+        let spilled = if over { staging.spill() } else { Ok(()) };
+        let result = spilled.and_then(|()| apply(staging, &base));
+        let size = staging.len();
+        if let Err(error) = result {
+            if fresh && let Some(staging) = state.staging.take() {
+                // Nothing changed, so the committed content is still complete.
+                staging.discard()?;
+            } else {
+                state.unjournaled.invalidate();
+                self.undo_growth(state);
+                if state.dirty {
+                    node.pending.changed();
+                }
+            }
+            if resized {
+                self.budget.count_growth(node.ino, state, state.record.size, true)?;
+            }
+            self.budget.account_dirty_bytes(state);
+            return Err(error.into());
+        }
+        self.budget.account_dirty_bytes(state);
+        let now = self.clock.now();
+        state.record.size = size;
+        state.record.mtime = now;
+        state.record.ctime = now;
+        state.dirty = true;
+        node.pending.changed();
+        Ok(())
+    }
+
+    /// Truncates the staging back to the recorded size after a failed change. If that fails too,
+    /// the record takes the staging's size.
+    fn undo_growth(&self, state: &mut NodeState) {
+        let Some(staging) = &mut state.staging else { return };
+        if staging.len() > state.record.size {
+            let base = self.reader.base_of(&state.record, staging.original_size());
+            if let Err(error) = staging.set_len(state.record.size, &base) {
+                tracing::warn!(%error, "cannot undo a failed write; the file keeps its new size");
+                (state.record.size, state.dirty) = (staging.len(), true);
+            }
+        }
+    }
+
+    /// Truncates or extends a file, which need not be open.
+    pub fn truncate_node(
+        &self,
+        node: &Arc<Node>,
+        size: u64,
+        seen: Option<&AtomicU64>,
+    ) -> Result<(), VfsError> {
+        node.failures.lock().deliver(seen)?;
+        let before = node.row();
+        if size < before.size {
+            self.restore_points.before_removal(&before);
+        }
+        let mut state = self.locks.write_node(node)?;
+        if size < state.record.size && !state.dirty {
+            self.bursts.note_loss(&self.namespace, node.ino, &state.record);
+        }
+        if state.record.size == size && state.staging.is_none() && state.record.content.is_none() {
+            return Ok(());
+        }
+        self.change(node, &mut state, size, |staging, base| staging.set_len(size, base))?;
+        state.unjournaled.truncated(size);
+        Ok(())
+    }
+
+    pub fn fallocate(&self, id: HandleId, range: Range<u64>, mode: i32) -> Result<(), VfsError> {
+        use rustix::fs::FallocateFlags as F;
+        let flags = F::from_bits_retain(mode.cast_unsigned());
+        let handle = self.handles.get(id)?;
+        if !handle.options.write {
+            return Err(Errno::BADF.into());
+        }
+        self.access.refuse_fenced()?;
+        let keep = flags.contains(F::KEEP_SIZE);
+        handle.deliver()?;
+        let mut state = self.locks.write_node(&handle.node)?;
+        let protection = self.inodes.flags_of_locked(&handle.node, &mut state)?;
+        if (flags - F::KEEP_SIZE).is_empty() {
+            protection.permit_addition()?;
+            let len = range.end.saturating_sub(range.start);
+            self.budget.admit(self.budget.cost_of(&state, range.start, len))?;
+        } else {
+            protection.permit_change()?;
+        }
+        let size = state.record.size;
+        let len = if keep || range.is_empty() { size } else { size.max(range.end) };
+        let node = &handle.node;
+        let changed = match flags - F::KEEP_SIZE {
+            f if f.is_empty() => {
+                self.change(node, &mut state, len, |s, base| s.allocate(range, keep, base))
+            }
+            F::PUNCH_HOLE if keep => {
+                self.change(node, &mut state, len, |s, base| s.zero_range(range, true, base))
+            }
+            F::ZERO_RANGE => {
+                self.change(node, &mut state, len, |s, base| s.zero_range(range, keep, base))
+            }
+            _ => Err(Errno::OPNOTSUPP.into()),
+        };
+        if changed.is_ok() && !(flags - F::KEEP_SIZE).is_empty() {
+            // A patch cannot describe a hole.
+            state.unjournaled.invalidate();
+        }
+        handle.changed();
+        changed
+    }
+
+    pub fn share_content(
+        &self,
+        source: &Arc<Node>,
+        target: &Arc<Node>,
+        len: u64,
+    ) -> Result<Option<u64>, VfsError> {
+        let record = {
+            let state = self.locks.read_node(source)?;
+            if state.dirty || state.record.size > len {
+                return Ok(None);
+            }
+            state.record.clone()
+        };
+        let Some(root) = record.content else { return Ok(None) };
+        let Some(content) = self.namespace.content(&root)? else { return Ok(None) };
+        self.access.refuse_fenced()?;
+        let mut state = self.locks.write_node(target)?;
+        self.inodes.flags_of_locked(target, &mut state)?.permit_addition()?;
+        if state.dirty || state.staging.is_some() || state.record.size > 0 {
+            return Ok(None);
+        }
+        // The replica limits come from the destination's policy.
+        let policy = self.policies.policy_of_locked(&state.record)?;
+        let pin = self.replicator.judge(&policy, &content.copies);
+        let min = policy.min;
+        let target_copies = policy.target;
+        let max = policy.max;
+        let commit = ContentCommit {
+            shared: true,
+            ino: target.ino,
+            version: state.record.version,
+            root: Some(root),
+            record: ContentRecord { min, target: target_copies, max, pin, ..content },
+            enqueue: self.replicator.wants_copies(&policy),
+            size: record.size,
+            mtime: self.clock.now(),
+        };
+        let enqueued = commit.enqueue;
+        if self.namespace.commit_contents(&[commit])? != [true] {
+            return Ok(None);
+        }
+        state.apply_stored_record(self.namespace.inode(target.ino)?);
+        drop(state);
+        self.inode_cache.invalidate(target.ino);
+        if enqueued {
+            self.replicator.submit(&[root]);
+        }
+        self.inodes.content_changed(target.ino)?;
+        Ok(Some(record.size))
+    }
+}

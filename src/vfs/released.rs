@@ -1,0 +1,481 @@
+//! The public methods of [`Vfs`] that one component implements.
+
+use std::fs::File;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::cache::kernel::KernelCache;
+use super::error::VfsError;
+use super::filesystem::Vfs;
+use super::handle::{HandleId, OpenOptions};
+use super::ops::attr::{SetAttr, StatFs};
+use super::ops::dir::DirEntry;
+use super::ops::graft::Making;
+use super::ops::snapshots::Progress;
+use super::ops::sync::Next;
+use super::read::fetched_blocks::FetchedBlocks;
+use crate::content::Link;
+use crate::metadata::{
+    Created, InodeRecord, NewNode, QuotaLimits, QuotaUsage, RenameMode, SetAttributes, SnapshotNote,
+};
+use crate::replication::Policy;
+use crate::runtime::{Held, Step};
+use crate::types::forward::forward;
+use crate::types::{AccessTimes, Acl, FileKind, Ino, Name};
+
+forward! {
+    Vfs => base.kernel;
+    /// Registers the kernel cache that later changes invalidate.
+    fn set_kernel_cache(&self, cache: Arc<dyn KernelCache>);
+}
+
+forward! {
+    Vfs => base.budget;
+    /// Returns a counter that increases with each change to uncommitted data.
+    #[must_use]
+    fn changes(&self) -> u64;
+    /// Returns the number of uncommitted bytes, and how many of them are in memory.
+    fn dirty_bytes(&self) -> (u64, u64);
+    /// Returns the bytes of blocked writes that are buffered in memory.
+    fn held_bytes(&self) -> u64;
+}
+
+forward! {
+    Vfs => base.inodes;
+    /// Invalidates all cached directory CIDs. The next request recomputes a CID and stores its DAG
+    /// nodes again, since no record keeps those in the store.
+    fn forget_directory_cids(&self);
+    /// Looks up a linked inode by its number.
+    ///
+    /// # Errors
+    /// `NotFound` if the inode does not exist or has been unlinked.
+    fn by_number(&self, ino: Ino) -> Result<(Ino, InodeRecord), VfsError>;
+}
+
+forward! {
+    Vfs => base.read_times;
+    /// Changes the access-time mode, as on a remount.
+    fn set_access_times(&self, mode: AccessTimes);
+}
+
+forward! {
+    Vfs => base.policies;
+    /// Sets the volume's policy for future writes. `policy` includes this mount's overrides.
+    fn set_policy(&self, policy: Policy);
+    /// Resolves policy names again after their definitions changed.
+    fn definitions_changed(&self);
+    /// Returns the policy names that files or directories use but that are not defined.
+    fn undefined_policies(&self) -> Vec<String>;
+    /// Returns the effective policy of an inode: the volume's, overridden by the rule of each
+    /// ancestor and then by its own.
+    fn policy_of(&self, ino: Ino) -> Result<Policy, VfsError>;
+    /// Returns the rules set on an inode and its ancestors, root first, each with the inode that it
+    /// is set on.
+    ///
+    /// # Errors
+    /// `NotFound` if the inode does not exist.
+    fn rules_at(&self, ino: Ino) -> Result<Vec<(Ino, String)>, VfsError>;
+    /// Validates `rule` for an inode, and returns the policy that would result.
+    ///
+    /// # Errors
+    /// `InvalidPolicy` if the rule is not valid.
+    fn check_rule(&self, ino: Ino, rule: &str) -> Result<Policy, VfsError>;
+    /// Sets an inode's rule, which overrides its inherited policy. An empty rule restores
+    /// inheritance. Existing pins are updated in the background.
+    ///
+    /// # Errors
+    /// `InvalidPolicy`, `ENOSPC` if there are too many policies, or a metadata error.
+    fn set_policy_at(&self, ino: Ino, rule: &str) -> Result<(), VfsError>;
+    /// Evaluates all pins of a tree that was just recovered; the filesystem must be closed
+    /// afterwards. The pins have the volume's policy, so the pending walk runs only if some inode
+    /// has a rule (`ruled`).
+    ///
+    /// # Errors
+    /// Fails on a metadata error. The next mount then runs the walk.
+    fn converge_recovered(&self, ruled: bool) -> Result<(), VfsError>;
+}
+
+forward! {
+    Vfs => write.builder;
+    /// Returns the bytes of leaves and DAG nodes hashed since the filesystem was opened.
+    fn hashed_bytes(&self) -> u64;
+}
+
+forward! {
+    Vfs => write.committer;
+    /// Commits all dirty files, and makes their data and metadata durable locally.
+    ///
+    /// # Errors
+    /// Returns the first failure.
+    fn commit_all(&self) -> Result<(), VfsError>;
+}
+
+forward! {
+    Vfs => snapshots;
+    /// Takes a snapshot of a directory at one moment, which is after everything written before the
+    /// call. Returns once the snapshot is durable locally.
+    ///
+    /// # Errors
+    /// `Exists`, `NotADirectory`, or a commit error. `EROFS` if the mount is read-only or `top` is
+    /// inside a snapshot.
+    fn create_snapshot(&self, name: &Name, top: Ino, progress: Progress<'_>)
+        -> Result<SnapshotNote, VfsError>;
+    /// Removes a snapshot.
+    ///
+    /// # Errors
+    /// `NotFound`, `EROFS`, or `EBUSY` while one of its files is open.
+    fn remove_snapshot(&self, name: &Name) -> Result<(), VfsError>;
+}
+
+forward! {
+    Vfs => writer;
+    /// Writes `data` at `offset`, or at the end if the handle is in append mode. Returns the new
+    /// file size.
+    ///
+    /// # Errors
+    /// `ENOSPC`, `EFBIG` or `EIO`. The failure of an earlier commit is reported once.
+    fn write(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError>;
+    /// Writes back pages that were modified through a memory mapping. The kernel sends them on any
+    /// mapped handle, so append mode is ignored, and a latched failure is left for a system call to
+    /// report. The immutable flag is ignored too, because the pages may be older than it.
+    ///
+    /// # Errors
+    /// `ENOSPC`, `EFBIG` or `EIO`.
+    fn write_mapped(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError>;
+    /// Implements `fallocate`: preallocates, punches a hole (keeping the size) or zeroes a range.
+    ///
+    /// # Errors
+    /// `EOPNOTSUPP` for other modes, `ENOSPC` or `EFBIG`.
+    fn fallocate(&self, id: HandleId, range: Range<u64>, mode: i32) -> Result<(), VfsError>;
+}
+
+forward! {
+    Vfs => attributes;
+    /// Sets the times of a directory that an import has filled, and invalidates the kernel's
+    /// listing of it.
+    ///
+    /// # Errors
+    /// `NotFound` if the directory does not exist.
+    fn set_times(&self, ino: Ino, times: &SetAttributes) -> Result<(), VfsError>;
+    /// Implements `chmod`, `chown`, `truncate` and `utimens`. The kernel has already checked
+    /// permissions.
+    ///
+    /// # Errors
+    /// `EISDIR` or `EINVAL` for a size change of anything but a regular file; `ENOSPC` or `EFBIG`
+    /// if the file cannot grow.
+    fn set_attributes(&self, ino: Ino, set: &SetAttr) -> Result<InodeRecord, VfsError>;
+    /// Returns whether a write or a change of owner would clear setuid or setgid.
+    ///
+    /// # Errors
+    /// `NotFound` if the inode does not exist.
+    fn has_privileges(&self, ino: Ino) -> Result<bool, VfsError>;
+    /// Clears setuid and setgid before an unprivileged write, and invalidates the kernel's cached
+    /// attributes.
+    ///
+    /// # Errors
+    /// Fails if the metadata cannot be updated.
+    fn revoke_privileges(&self, ino: Ino) -> Result<(), VfsError>;
+    /// Returns the space at an inode: that of the local disk, or of the smallest enclosing quota if
+    /// that is smaller. Never contacts a backend.
+    ///
+    /// # Errors
+    /// `EIO` if the usage cannot be read.
+    fn stat_fs(&self, ino: Ino) -> Result<StatFs, VfsError>;
+    /// Sets a directory's quota. Returns its usage, including uncommitted writes, once the quota is
+    /// enforced.
+    ///
+    /// # Errors
+    /// `ENOTDIR`, `EROFS`, or `ENOSPC` if there are too many quotas.
+    fn set_quota(&self, ino: Ino, limits: QuotaLimits) -> Result<QuotaUsage, VfsError>;
+    /// Removes a directory's quota.
+    ///
+    /// # Errors
+    /// `ENODATA` if it has no quota, or `EROFS`.
+    fn remove_quota(&self, ino: Ino) -> Result<(), VfsError>;
+}
+
+forward! {
+    Vfs => xattrs;
+    /// Returns the names of the stored attributes. Virtual attributes are omitted, so that copy
+    /// tools do not carry them along.
+    ///
+    /// # Errors
+    /// `NotFound` if the inode does not exist.
+    fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, VfsError>;
+    /// Removes an extended attribute. Removing `user.cairn.policy` clears the inode's override.
+    ///
+    /// # Errors
+    /// `NoAttribute`, or `EPERM` for another virtual attribute.
+    fn remove_xattr(&self, ino: Ino, name: &[u8]) -> Result<(), VfsError>;
+    /// Sets the ACL called `name`, either `acl::ACCESS` or `acl::DEFAULT`. An empty list
+    /// removes it. `drop_setgid` says that the caller may not keep the setgid bit.
+    ///
+    /// # Errors
+    /// `EACCES` for a default ACL on a non-directory, or `EOPNOTSUPP` for a symlink.
+    fn set_acl(&self, ino: Ino, name: &[u8], list: &Acl, drop_setgid: bool)
+        -> Result<(), VfsError>;
+}
+
+forward! {
+    Vfs => directories;
+    /// Resolves a path from the root without following symlinks.
+    ///
+    /// # Errors
+    /// `NotFound` or `NotADirectory` if a component cannot be resolved.
+    fn resolve(&self, path: &[Name]) -> Result<Ino, VfsError>;
+    /// Looks up `name` in `parent`, and returns its inode number and attributes.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no such entry.
+    fn lookup(&self, parent: Ino, name: &Name) -> Result<(Ino, InodeRecord), VfsError>;
+    /// Creates a file, directory, symlink or special file.
+    ///
+    /// # Errors
+    /// `Exists` if the name is taken, `NotFound` if the parent is missing, `EROFS` or `ENOSPC`.
+    fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created, VfsError>;
+    /// Returns the target of a symlink.
+    ///
+    /// # Errors
+    /// `EINVAL` if the inode is not a symlink.
+    fn read_link(&self, ino: Ino) -> Result<Vec<u8>, VfsError>;
+    /// Creates a hard link.
+    ///
+    /// # Errors
+    /// `Exists`, `NotPermitted` or `TooManyLinks`.
+    fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord, VfsError>;
+    /// Removes a directory entry that is not a directory.
+    ///
+    /// # Errors
+    /// `NotFound` or `IsADirectory`.
+    fn unlink(&self, parent: Ino, name: &Name) -> Result<(), VfsError>;
+    /// Removes an empty directory.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotADirectory`, `NotEmpty`.
+    fn remove_directory(&self, parent: Ino, name: &Name) -> Result<(), VfsError>;
+    /// Implements `renameat2`.
+    ///
+    /// # Errors
+    /// The POSIX errors of [`crate::metadata::Namespace::rename`].
+    fn rename(&self, from: (Ino, &Name), to: (Ino, &Name), mode: RenameMode)
+        -> Result<(), VfsError>;
+    /// Passes the entries after `cookie` to `is_full` until it returns true or the directory ends.
+    ///
+    /// # Errors
+    /// `NotADirectory` if `ino` is not a directory.
+    fn list_until(&self, ino: Ino, cookie: u64, is_full: impl FnMut(DirEntry) -> bool)
+        -> Result<(), VfsError>;
+    /// Returns up to `limit` entries after `cookie`. An empty page marks the end of the directory.
+    ///
+    /// # Errors
+    /// `NotADirectory` if `ino` is not a directory.
+    fn read_directory(&self, ino: Ino, cookie: u64, limit: usize)
+        -> Result<Vec<DirEntry>, VfsError>;
+}
+
+forward! {
+    Vfs => files;
+    /// Opens a regular file.
+    ///
+    /// # Errors
+    /// `NotFound`; EISDIR, EROFS.
+    fn open_file(&self, ino: Ino, options: OpenOptions) -> Result<HandleId, VfsError>;
+    /// Reads up to `buf.len()` bytes and returns the count, which is smaller at the end of the
+    /// file.
+    ///
+    /// # Errors
+    /// `EIO` if no intact replica is available.
+    fn read(&self, id: HandleId, offset: u64, buf: &mut [u8]) -> Result<usize, VfsError>;
+    /// Implements `lseek` with `SEEK_DATA` or `SEEK_HOLE`.
+    ///
+    /// # Errors
+    /// `ENXIO` if `offset` is past the end, or if no data follows it.
+    fn seek(&self, id: HandleId, offset: u64, hole: bool) -> Result<u64, VfsError>;
+    /// Releases a handle after its last descriptor is closed.
+    ///
+    /// # Errors
+    /// Fails if an unlinked file cannot be deleted.
+    fn release(&self, id: HandleId) -> Result<(), VfsError>;
+}
+
+forward! {
+    Vfs => syncs;
+    /// Returns whether closing this handle may have to wait or report an error.
+    fn close_waits(&self, id: HandleId) -> bool;
+    /// Whether [`Vfs::flush`] may have to wait for a disk or a backend.
+    fn flush_waits(&self, id: HandleId) -> bool;
+    /// Records that a signal interrupted a wait on this handle. Its next close returns `EINTR`
+    /// instead of waiting.
+    fn interrupted(&self, id: HandleId);
+}
+
+impl Vfs {
+    /// Invalidates the attributes that the kernel has cached for `ino`.
+    pub fn changed_behind(&self, ino: Ino) {
+        self.base.kernel.invalidate_attributes(ino);
+    }
+
+    /// Invalidates the listing that the kernel has cached for `directory`.
+    pub fn names_changed_behind(&self, directory: Ino) {
+        self.base.kernel.invalidate_listing(directory);
+    }
+
+    /// Returns the version to take before reading attributes that the kernel may cache.
+    pub fn seen(&self) -> u64 {
+        self.base.kernel.version()
+    }
+
+    /// Returns whether the kernel may cache attributes that were read after version `seen`.
+    pub fn may_keep(&self, ino: Ino, seen: u64) -> bool {
+        self.base.kernel.may_cache(ino, seen)
+    }
+
+    /// Returns how long the kernel may cache a lookup that failed after version `seen`, if at all.
+    pub fn lease_absence(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
+        self.base.kernel.negative_lease(directory, name, seen)
+    }
+
+    /// Buffers the data of a write that has to wait, in memory or on disk.
+    ///
+    /// # Errors
+    /// `NoSpace`, or an I/O error of the local disk.
+    pub fn hold(&self, bytes: &[u8]) -> Result<Held, VfsError> {
+        self.base.budget.buffer_write(bytes)
+    }
+
+    /// Runs `work`, which reads content, without waiting for a backend. If blocks are missing,
+    /// returns a `Wait` that fetches them; the caller then reruns `work` from the start with the
+    /// same `fetched`.
+    ///
+    /// # Errors
+    /// Returns the error of `work`, or `NoSpace` if there is no space to keep a fetched block.
+    pub fn near<T>(
+        &self,
+        fetched: &FetchedBlocks,
+        work: impl FnOnce() -> Result<T, VfsError>,
+    ) -> Result<Step<T, VfsError>, VfsError> {
+        self.base.fetch.with_fetched(fetched, work)
+    }
+
+    /// Passes `accept` a local file with the same bytes, unverified, for FUSE passthrough. Returns
+    /// `None` if the file could be written to (decision 0022), is small or sparse, or is not stored
+    /// in a single local file.
+    ///
+    /// # Errors
+    /// Fails if the metadata or the store cannot be read, or if `accept` fails.
+    pub fn lend<T>(
+        &self,
+        ino: Ino,
+        accept: impl FnOnce(&File) -> std::io::Result<T>,
+    ) -> Result<Option<T>, VfsError> {
+        self.base.reader.lend(ino, accept)
+    }
+
+    /// The non-blocking steps of [`Vfs::link_of`].
+    pub fn link_steps(
+        self: &Arc<Self>,
+        ino: Ino,
+    ) -> impl FnMut() -> Result<Step<Link, VfsError>, VfsError> + Send + use<> {
+        self.cids.link_steps(ino)
+    }
+
+    /// Returns the attributes as readers see them, including uncommitted changes.
+    ///
+    /// # Errors
+    /// `NotFound` if the inode does not exist.
+    pub fn attributes(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
+        self.attributes.get(ino)
+    }
+
+    /// The steps that read a virtual attribute. Some attributes commit dirty data first.
+    pub fn get_xattr_steps(
+        self: &Arc<Self>,
+        ino: Ino,
+        name: &[u8],
+    ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>, VfsError> + Send + use<> {
+        self.xattrs.get_xattr_steps(ino, name)
+    }
+
+    /// Sets an extended attribute.
+    ///
+    /// # Errors
+    /// `EPERM` for a read-only virtual attribute, `EINVAL` for an invalid policy, `E2BIG` or
+    /// `ERANGE` for a bad length, and `Exists` or `NoAttribute` depending on the flags.
+    pub fn set_xattr(
+        &self,
+        ino: Ino,
+        name: &[u8],
+        value: &[u8],
+        (create, replace): (bool, bool),
+    ) -> Result<(), VfsError> {
+        self.xattrs.set_xattr(ino, name, value, (create, replace))
+    }
+
+    /// Creates an inode with the current time and exactly the given mode.
+    ///
+    /// # Errors
+    /// See [`Vfs::create`].
+    pub fn make(
+        &self,
+        parent: Ino,
+        name: &Name,
+        kind: FileKind,
+        (mode, rdev): (u32, u32),
+        (uid, gid): (u32, u32),
+        target: &[u8],
+    ) -> Result<Created, VfsError> {
+        self.directories.make(parent, name, kind, (mode, rdev), (uid, gid), target)
+    }
+
+    /// Creates an inode on behalf of a process, restricting the mode by its umask or by the
+    /// directory's default ACL.
+    ///
+    /// # Errors
+    /// See [`Vfs::create`].
+    pub fn make_masked(
+        &self,
+        parent: Ino,
+        name: &Name,
+        kind: FileKind,
+        (mode, umask, rdev): (u32, u32, u32),
+        (uid, gid): (u32, u32),
+        target: &[u8],
+    ) -> Result<Created, VfsError> {
+        self.directories.make_masked(parent, name, kind, (mode, umask, rdev), (uid, gid), target)
+    }
+
+    /// The steps of a copy between files; see [`Vfs::copy_range`].
+    pub fn copy_steps(
+        self: &Arc<Self>,
+        (from, from_offset): (HandleId, u64),
+        (to, to_offset): (HandleId, u64),
+        len: u64,
+    ) -> impl FnMut() -> Result<Step<u64, VfsError>, VfsError> + Send + use<> {
+        self.files.copy_steps((from, from_offset), (to, to_offset), len)
+    }
+
+    /// The steps of [`Vfs::flush`].
+    pub fn flush_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
+        self.syncs.flush_steps(id)
+    }
+
+    /// The steps of [`Vfs::fsync`].
+    pub fn fsync_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
+        self.syncs.fsync_steps(id)
+    }
+
+    /// The steps of [`Vfs::sync_directory`].
+    pub fn sync_directory_steps(
+        self: &Arc<Self>,
+        ino: Ino,
+    ) -> impl FnMut() -> Result<Step<(), VfsError>, VfsError> + Send + use<> {
+        self.syncs.sync_directory_steps(ino)
+    }
+
+    /// Begins creating `name` in `parent` without a kernel request. Blocks for up to 1.5 s, until
+    /// any negative dentry for the name has expired.
+    pub fn begin_making(self: &Arc<Self>, parent: Ino, name: &Name) -> Making {
+        self.grafts.begin_making(parent, name)
+    }
+}

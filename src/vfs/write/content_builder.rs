@@ -1,0 +1,287 @@
+//! Builds the DAG and the content record of a changed file, for commits, cuts and imports.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+
+use crate::content::{Changed, ContentError, Link, Zeros, holes, leaf, rebuild};
+use crate::metadata::{
+    ContentCommit, ContentRecord, CopyRecord, CopyState, InodeRecord, Namespace, VerifyMethod,
+};
+use crate::replication::Replicator;
+use crate::runtime::Clock;
+use crate::store::LocalStore;
+use crate::telemetry;
+use crate::types::{BackendId, Block, Cid, Ino, Timestamp};
+use crate::vfs::base::Base;
+use crate::vfs::base::budget::DirtyBudget;
+use crate::vfs::base::policies::Policies;
+use crate::vfs::error::VfsError;
+use crate::vfs::options::VfsOptions;
+use crate::vfs::read::demand_fetch::DemandFetch;
+use crate::vfs::shared::Shared;
+
+/// A file whose changed leaves are hashed.
+pub(crate) struct Rebuild<'r> {
+    pub ino: Ino,
+    /// Has the base content and the new modification time.
+    pub record: &'r InodeRecord,
+    /// The size of the base.
+    pub original_size: u64,
+    pub size: u64,
+    pub changes: &'r Changed,
+}
+
+/// File content that an import has already written to the store.
+#[derive(Debug, Clone)]
+pub struct GraftContent {
+    /// The root CID, file size and total DAG size.
+    pub link: Link,
+    /// Number of blocks in the DAG.
+    pub blocks: u64,
+    /// The name of the content profile, or empty for the volume's own.
+    pub profile: String,
+}
+
+/// Makes content, but gives it to no inode.
+pub(crate) struct ContentBuilder {
+    hashed_bytes: AtomicU64,
+    namespace: Arc<Namespace>,
+    store: Arc<LocalStore>,
+    replicator: Arc<Replicator>,
+    clock: Arc<dyn Clock>,
+    options: Arc<VfsOptions>,
+    zeros: Arc<Zeros>,
+    budget: Arc<DirtyBudget>,
+    policies: Arc<Policies>,
+    fetch: Arc<DemandFetch>,
+}
+
+impl ContentBuilder {
+    pub fn new(shared: &Shared, base: &Base) -> Arc<Self> {
+        Arc::new(Self {
+            hashed_bytes: AtomicU64::default(),
+            namespace: Arc::clone(&shared.namespace),
+            store: Arc::clone(&shared.store),
+            replicator: Arc::clone(&shared.replicator),
+            clock: Arc::clone(&shared.clock),
+            options: Arc::clone(&shared.options),
+            zeros: Arc::clone(&shared.zeros),
+            budget: Arc::clone(&base.budget),
+            policies: Arc::clone(&base.policies),
+            fetch: Arc::clone(&base.fetch),
+        })
+    }
+
+    /// Returns the commit of a changed file, and its new blocks apart from the changed leaves.
+    pub fn changed_nodes(
+        &self,
+        rebuild: &Rebuild<'_>,
+        numbers: Vec<u32>,
+    ) -> Result<(ContentCommit, Vec<Block>), VfsError> {
+        let (commit, mut nodes) = self.rebuild_content(rebuild, numbers)?;
+        let zero_leaf = self.zeros.full(0).filter(|_| !rebuild.changes.zeros.is_empty());
+        nodes.extend(zero_leaf.map(|link| Block { cid: link.cid, data: self.zeros.leaf_block() }));
+        Ok((commit, nodes))
+    }
+
+    pub fn store_nodes(
+        &self,
+        rebuild: &Rebuild<'_>,
+        numbers: Vec<u32>,
+    ) -> Result<ContentCommit, VfsError> {
+        let (commit, nodes) = self.changed_nodes(rebuild, numbers)?;
+        self.store.append(&nodes)?;
+        Ok(commit)
+    }
+
+    pub fn store_leaf(&self, bytes: Vec<u8>) -> Result<Link, VfsError> {
+        self.store.admit(bytes.len() as u64, self.budget.owed_bytes())?;
+        self.count_hashed(bytes.len() as u64);
+        let (link, block) = leaf(&self.options.profile, &bytes);
+        let data = block.unwrap_or_else(|| Bytes::from(bytes));
+        self.store.append(&[Block { cid: link.cid, data }])?;
+        Ok(link)
+    }
+
+    pub fn hashed_bytes(&self) -> u64 {
+        self.hashed_bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn count_hashed(&self, bytes: u64) {
+        self.hashed_bytes.fetch_add(bytes, Ordering::Relaxed);
+        crate::telemetry::metrics().vfs_hashed_bytes.inc_by(bytes);
+    }
+
+    /// Builds the DAG of a changed file. Returns its commit and the new interior nodes.
+    pub fn rebuild_content(
+        &self,
+        &Rebuild { ino, record, original_size, size, changes }: &Rebuild<'_>,
+        numbers: Vec<u32>,
+    ) -> Result<(ContentCommit, Vec<Block>), VfsError> {
+        let profile = self.options.profile;
+        let base = match &record.content {
+            Some(root) if record.profile.is_empty() => {
+                self.namespace.content(root)?.map(|base| (*root, base))
+            }
+            _ => None,
+        };
+        // The unchanged parts are local only if the base content was.
+        let whole = base.as_ref().is_none_or(|(_, base)| base.is_here());
+        let old =
+            base.map(|(root, base)| Link { cid: root, size: original_size, tsize: base.tsize });
+        let metrics = telemetry::metrics();
+        metrics.vfs_leaves_hashed.inc_by(changes.leaves.len() as u64);
+        let mut nodes = Vec::new();
+        let (root, count, holes) = if size == 0 {
+            (None, 0, 0)
+        } else {
+            let rebuilt = rebuild(
+                &profile,
+                old.as_ref(),
+                size,
+                (changes, &self.zeros),
+                &mut |id| self.fetch.load(id),
+                &mut |cid, data| {
+                    self.count_hashed(data.len() as u64);
+                    nodes.push(Block { cid, data });
+                    Ok::<(), ContentError>(())
+                },
+            )?;
+            metrics.vfs_nodes_hashed.inc_by(rebuilt.nodes_hashed);
+            let holes = self.holes_after(record.holes, old.as_ref(), changes, size)?;
+            (Some(rebuilt.root), rebuilt.blocks, holes)
+        };
+        let link = root.unwrap_or(Link { cid: Cid::default(), size: 0, tsize: 0 });
+        let commit = ContentCommit {
+            shared: false,
+            ino,
+            version: record.version,
+            root: root.map(|root| root.cid),
+            // Content that is not fully local has no replica yet.
+            enqueue: self.wants_copies(&numbers) || !whole,
+            record: ContentRecord { holes, ..self.new_record(numbers, &link, count, whole, "") },
+            size,
+            mtime: record.mtime,
+        };
+        Ok((commit, nodes))
+    }
+
+    /// Returns `commit` under the policies `numbers`.
+    pub fn with_policy(&self, commit: ContentCommit, numbers: Vec<u32>) -> ContentCommit {
+        let policy = self.replicator.policies().of(&numbers);
+        let record = ContentRecord {
+            min: policy.min,
+            target: policy.target,
+            max: policy.max,
+            pin: self.replicator.judge(&policy, &commit.record.copies),
+            policies: numbers,
+            ..commit.record
+        };
+        ContentCommit {
+            record,
+            enqueue: commit.enqueue || self.replicator.wants_copies(&policy),
+            ..commit
+        }
+    }
+
+    /// Returns the hole bytes of a changed file: the old total, minus the holes in changed leaves,
+    /// plus the new holes. The cost is proportional to the change.
+    fn holes_after(
+        &self,
+        before: u64,
+        old: Option<&Link>,
+        changes: &Changed,
+        size: u64,
+    ) -> Result<u64, VfsError> {
+        let chunk = u64::from(self.options.profile.chunk_size);
+        let of_leaves = changes.leaves.values().filter(|link| self.zeros.covers(link));
+        let of_runs = changes.zeros.iter().map(|run| (run.end - run.start) * chunk);
+        let new: u64 = of_leaves.map(|link| link.size).sum::<u64>() + of_runs.sum::<u64>();
+        let Some(old) = old.filter(|_| before > 0) else { return Ok(new) };
+        let mut leaves: Vec<Range<u64>> = changes.leaves.keys().map(|at| *at..at + 1).collect();
+        leaves.extend(changes.zeros.iter().cloned());
+        leaves.sort_by_key(|run| run.start);
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        let cut = size.min(old.size)..old.size;
+        for range in leaves.iter().map(|run| run.start * chunk..run.end * chunk).chain([cut]) {
+            match ranges.last_mut() {
+                Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
+                _ => ranges.push(range),
+            }
+        }
+        let gone = holes(old, &ranges, &self.zeros, &mut |id| self.fetch.load(id))?;
+        Ok(before.saturating_sub(gone) + new)
+    }
+
+    fn wants_copies(&self, numbers: &[u32]) -> bool {
+        self.replicator.wants_copies(&self.replicator.policies().of(numbers))
+    }
+
+    pub fn new_record(
+        &self,
+        numbers: Vec<u32>,
+        link: &Link,
+        blocks: u64,
+        whole: bool,
+        profile: &str,
+    ) -> ContentRecord {
+        let policy = self.replicator.policies().of(&numbers);
+        let now: Timestamp = self.clock.now();
+        let local = CopyRecord {
+            backend: BackendId::local(),
+            state: CopyState::Verified,
+            at: now,
+            method: VerifyMethod::Written,
+        };
+        // Data in a local cache does not count as a replica.
+        let counts = whole && !self.replicator.registry().is_local_cache();
+        let copies = if counts { vec![local] } else { Vec::new() };
+        ContentRecord {
+            size: link.size,
+            tsize: link.tsize,
+            blocks,
+            refs: 0,
+            profile: profile.to_owned(),
+            min: policy.min,
+            target: policy.target,
+            max: policy.max,
+            pin: self.replicator.judge(&policy, &copies),
+            copies,
+            holes: 0,
+            policies: numbers,
+            created_s: now.seconds,
+            accessed_s: now.seconds,
+        }
+    }
+
+    /// Builds the commit that attaches content already in the store to a new inode.
+    pub fn content_commit(
+        &self,
+        ino: Ino,
+        record: &InodeRecord,
+        content: &GraftContent,
+        mtime: Timestamp,
+    ) -> Result<ContentCommit, VfsError> {
+        let numbers = self.policies.policy_numbers(ino, record)?;
+        // If the holes cannot be counted, assume none; the figure may be too low.
+        let all = 0..content.link.size;
+        let counted = holes(&content.link, &[all], &self.zeros, &mut |id| self.fetch.load(id));
+        let holes = counted.unwrap_or_default();
+        let enqueue = self.wants_copies(&numbers);
+        let counted =
+            self.new_record(numbers, &content.link, content.blocks, true, &content.profile);
+        Ok(ContentCommit {
+            shared: false,
+            ino,
+            version: record.version,
+            root: Some(content.link.cid),
+            record: ContentRecord { holes, ..counted },
+            enqueue,
+            size: content.link.size,
+            mtime,
+        })
+    }
+}

@@ -1,0 +1,402 @@
+//! Makes files readable again after a crash or a recovery.
+//!
+//! It turns downloaded patches into staged files, which are then adopted like those of a crash.
+//!
+//! After a crash, a staging file is rebuilt from the journal too. Its own checksums cannot tell
+//! damage from a later write in place.
+
+use std::io::ErrorKind;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::commit::Committer;
+use super::staged::Flusher;
+use super::stranded::StrandedFiles;
+use crate::metadata::{Chain, EventKind, InodeRecord, MetadataError, Namespace, StagedRecord};
+use crate::replication::{Checkpointer, Replicator, SavedPatches, restore_fallback};
+use crate::runtime::failpoint;
+use crate::store::{LocalStore, Staging, StoreError};
+use crate::types::{Cid, FileKind, Ino, SegmentId};
+use crate::vfs::base::Base;
+use crate::vfs::base::budget::DirtyBudget;
+use crate::vfs::base::inodes::Inodes;
+use crate::vfs::cache::inodes::InodeCache;
+use crate::vfs::cache::kernel::KernelCaches;
+use crate::vfs::error::VfsError;
+use crate::vfs::node::NodeTable;
+use crate::vfs::read::content::ContentReader;
+use crate::vfs::shared::Shared;
+
+/// Replays, adopts and rolls back the files that a crash has left uncommitted.
+pub(crate) struct CrashRecovery {
+    namespace: Arc<Namespace>,
+    store: Arc<LocalStore>,
+    replicator: Arc<Replicator>,
+    checkpointer: Arc<Checkpointer>,
+    nodes: Arc<NodeTable>,
+    inode_cache: Arc<InodeCache>,
+    stranded: Arc<StrandedFiles>,
+    kernel: Arc<KernelCaches>,
+    budget: Arc<DirtyBudget>,
+    inodes: Arc<Inodes>,
+    reader: Arc<ContentReader>,
+    flusher: Arc<Flusher>,
+    committer: Arc<Committer>,
+}
+
+impl CrashRecovery {
+    pub fn new(
+        shared: &Shared,
+        base: &Base,
+        flusher: &Arc<Flusher>,
+        committer: &Arc<Committer>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            namespace: Arc::clone(&shared.namespace),
+            store: Arc::clone(&shared.store),
+            replicator: Arc::clone(&shared.replicator),
+            checkpointer: Arc::clone(&shared.checkpointer),
+            nodes: Arc::clone(&shared.nodes),
+            inode_cache: Arc::clone(&shared.inode_cache),
+            stranded: Arc::clone(&shared.stranded),
+            kernel: Arc::clone(&base.kernel),
+            budget: Arc::clone(&base.budget),
+            inodes: Arc::clone(&base.inodes),
+            reader: Arc::clone(&base.reader),
+            flusher: Arc::clone(flusher),
+            committer: Arc::clone(committer),
+        })
+    }
+
+    /// Stages every chain that has saved patches. Needs no backend, and can be repeated after a crash.
+    pub fn replay_patches(&self) -> Result<(), VfsError> {
+        let patches = SavedPatches::open(self.checkpointer.dir())?;
+        let staged_chains =
+            if patches.is_empty() { Vec::new() } else { self.namespace.staged_chains()? };
+        for (ino, chain) in self.namespace.unreplayed_chains()? {
+            if !patches.of(chain.id).is_empty() {
+                let staging = self.replay_chain(ino, &chain, &patches)?;
+                self.record_replayed(ino, &chain, &staging)?;
+                failpoint::reach("journal.replay.staged");
+            }
+        }
+        for (ino, chain, staged) in staged_chains {
+            if self.can_rebuild(ino, &chain, &staged, &patches)?
+                && let Err(error) = self.rebuild_staged(ino, &chain, &staged, &patches)
+            {
+                tracing::warn!(%error, %ino, "cannot rebuild a synced file from the journal; keeping the local copy");
+            }
+        }
+        if !patches.is_empty() {
+            self.namespace.engine().persist()?;
+            failpoint::reach("journal.replay.persisted");
+        }
+        Ok(patches.remove()?)
+    }
+
+    /// Repairs the held files from the saved patches, and lets them be opened. `is_final` means that
+    /// no further patches will turn up, so the others are adopted as they are.
+    pub fn repair_held_files(&self, is_final: bool) -> Result<(), VfsError> {
+        let patches = SavedPatches::open(self.checkpointer.dir())?;
+        let staged_chains = self.namespace.staged_chains()?;
+        for ino in self.stranded.held() {
+            let is_rewritten = self.nodes.get(ino).is_some_and(|node| node.state.read().dirty);
+            let found = staged_chains.iter().find(|(one, ..)| *one == ino && !is_rewritten);
+            if let Some((_, chain, staged)) = found {
+                if self.can_rebuild(ino, chain, staged, &patches)? {
+                    self.rebuild_staged(ino, chain, staged, &patches)?;
+                } else if !is_final {
+                    continue;
+                }
+                for (_, staged) in self.namespace.staged()?.iter().filter(|(one, _)| *one == ino) {
+                    self.adopt_record(ino, staged, false)?;
+                }
+                self.namespace.engine().persist()?;
+                self.inodes.content_changed(ino)?;
+                self.kernel.invalidate_attributes(ino);
+            }
+            self.stranded.release(ino);
+        }
+        Ok(patches.remove()?)
+    }
+
+    /// Returns whether the journal has all recorded changes of a staging file. For a damaged one, it
+    /// may lack the last, whose sync the crash has interrupted.
+    fn can_rebuild(
+        &self,
+        ino: Ino,
+        chain: &Chain,
+        staged: &StagedRecord,
+        patches: &SavedPatches,
+    ) -> Result<bool, VfsError> {
+        let saved = patches.of(chain.id).len() as u64;
+        if Staging::has_bytes(&staged.pages) || saved == 0 || saved + 1 < chain.patches {
+            return Ok(false);
+        }
+        if saved >= chain.patches {
+            return Ok(saved == chain.patches);
+        }
+        let sizes = (staged.size, staged.base_size, self.namespace.inode(ino)?.size);
+        let local = self.store.adopt(ino, sizes, &staged.pages, self.budget.staging_options());
+        Ok(!local.is_ok_and(|staging| staging.damage().is_none()))
+    }
+
+    /// Replaces a file's staged bytes by those of its whole chain, and reports a difference.
+    fn rebuild_staged(
+        &self,
+        ino: Ino,
+        chain: &Chain,
+        staged: &StagedRecord,
+        patches: &SavedPatches,
+    ) -> Result<(), VfsError> {
+        let replayed = self.replay_chain(ino, chain, patches)?;
+        let ranges = patches.of(chain.id).iter().flat_map(|saved| &saved.edit.ranges);
+        let difference = match self.is_staged_as(ino, staged, &replayed, ranges) {
+            Ok(true) => None,
+            Ok(false) => Some("was damaged, or had later writes that were never synced".to_owned()),
+            Err(error) => Some(format!("was unreadable ({error})")),
+        };
+        self.record_replayed(ino, chain, &replayed)?;
+        if let Some(difference) = difference {
+            let detail =
+                format!("rebuilt from the journal; after a crash, the local copy {difference}");
+            self.replicator.events().emit(
+                EventKind::CopyRepaired,
+                &self.inodes.event_subject(ino),
+                &detail,
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns whether the bytes that `staged` records equal those of `expected` in `ranges`.
+    fn is_staged_as<'r>(
+        &self,
+        ino: Ino,
+        staged: &StagedRecord,
+        expected: &Staging,
+        ranges: impl Iterator<Item = &'r Range<u64>>,
+    ) -> Result<bool, VfsError> {
+        let inode = self.namespace.inode(ino)?;
+        let sizes = (staged.size, staged.base_size, inode.size);
+        let local = self.store.adopt(ino, sizes, &staged.pages, self.budget.staging_options())?;
+        if local.damage().is_some() {
+            return Ok(false);
+        }
+        let base = self.reader.base_of(&inode, inode.size);
+        let read = |staging: &Staging, range: &Range<u64>| {
+            let mut bytes = vec![0; (range.end - range.start) as usize];
+            staging.read_at(range.start, &mut bytes, &base).map(|_| bytes)
+        };
+        for range in ranges {
+            if read(&local, range)? != read(expected, range)? {
+                return Ok(false);
+            }
+        }
+        Ok(local.len() == expected.len())
+    }
+
+    fn replay_chain(
+        &self,
+        ino: Ino,
+        chain: &Chain,
+        patches: &SavedPatches,
+    ) -> Result<Staging, VfsError> {
+        let inode = self.namespace.inode(ino)?;
+        let mut staging = self.store.stage(ino, inode.size, self.budget.staging_options());
+        let base = self.reader.base_of(&inode, inode.size);
+        if inode.content.is_some() {
+            // A staging in memory would read its base.
+            staging.spill()?;
+        }
+        for saved in patches.of(chain.id) {
+            staging.set_len(saved.edit.keep.min(staging.len()), &base)?;
+            staging.set_len(saved.edit.size, &base)?;
+            let data = patches.data(saved)?;
+            let mut rest = data.as_slice();
+            for range in &saved.edit.ranges {
+                let part;
+                (part, rest) = rest.split_at((range.end - range.start) as usize);
+                staging.write_at(range.start, part, &base)?;
+            }
+        }
+        if !staging.is_row() {
+            staging.sync()?;
+        }
+        Ok(staging)
+    }
+
+    fn record_replayed(&self, ino: Ino, chain: &Chain, staging: &Staging) -> Result<(), VfsError> {
+        let staged = StagedRecord {
+            size: staging.len(),
+            base: self.namespace.inode(ino)?.content,
+            base_size: staging.base_size(),
+            mtime: chain.mtime,
+            pages: staging.pages(),
+        };
+        Ok(self.namespace.put_staged(ino, &staged)?)
+    }
+
+    /// Replaces the content `lost` of an inode by its previous one.
+    pub fn roll_back(&self, ino: Ino, lost: &Cid) -> Result<Rollback, VfsError> {
+        let node = self.inodes.node(ino)?;
+        let mut state = node.state.write();
+        let inode = self.namespace.inode(ino)?;
+        let outcome = if state.dirty || inode.content != Some(*lost) {
+            Rollback::NotNeeded
+        } else if inode.kind == FileKind::Directory {
+            self.namespace.set_directory_blocks(ino, None)?;
+            Rollback::NotNeeded
+        } else if restore_fallback(&self.namespace, ino, &inode)? {
+            Rollback::Restored
+        } else {
+            Rollback::NoFallback
+        };
+        let inode = self.namespace.inode(ino)?;
+        self.replicator.submit(inode.content.as_slice());
+        self.inode_cache.invalidate(ino);
+        state.leaves = None;
+        state.apply_stored_record(inode);
+        drop(state);
+        self.nodes.retire(&node);
+        self.inodes.forget_directory_cids();
+        self.kernel.invalidate_attributes(ino);
+        Ok(outcome)
+    }
+
+    /// Whether a crash has left staged bytes that this mount could not adopt: it is read-only,
+    /// or their row or staging file is damaged.
+    pub fn has_stranded_bytes(&self) -> Result<bool, VfsError> {
+        let is_adopted = |ino| self.nodes.get(ino).is_some_and(|node| node.pending.get().is_some());
+        self.stranded
+            .exist(|| Ok(self.namespace.staged()?.iter().any(|(ino, _)| !is_adopted(*ino))))
+    }
+
+    /// Returns the files that cannot be opened until a backend's journal repairs them.
+    pub fn held_files(&self) -> Vec<Ino> {
+        self.stranded.held()
+    }
+
+    /// Adopts the staged data that a crash left, and queues it for commit.
+    pub fn adopt_staged(&self) -> Result<(), VfsError> {
+        let mut repairable = Vec::new();
+        if self.checkpointer.has_unread_journal() {
+            repairable.extend(self.namespace.staged_chains()?.into_iter().map(|(ino, ..)| ino));
+        }
+        let mut kept = Vec::new();
+        for (ino, staged) in self.namespace.staged()? {
+            kept.extend(self.adopt_record(ino, &staged, repairable.contains(&ino))?);
+        }
+        if !kept.is_empty() {
+            self.namespace.engine().persist()?;
+            failpoint::reach("vfs.adopt.persisted");
+        }
+        self.store.discard_staging_except(&kept)?;
+        Ok(())
+    }
+
+    /// Adopts one file, and returns the staging file that must be kept. A damaged file is held
+    /// instead if it `is_repairable`.
+    fn adopt_record(
+        &self,
+        ino: Ino,
+        staged: &StagedRecord,
+        is_repairable: bool,
+    ) -> Result<Option<SegmentId>, VfsError> {
+        let id = Staging::id_in(&staged.pages);
+        let record: InodeRecord = match self.namespace.inode(ino) {
+            Ok(record) if record.content == staged.base && record.nlink > 0 => record,
+            Ok(_) | Err(MetadataError::NotFound) => {
+                self.namespace.delete_staged(ino)?;
+                return Ok(None);
+            }
+            Err(error @ MetadataError::Damaged { .. }) => {
+                // The data itself is intact, so keep it until the record is repaired.
+                if id.is_none() && !Staging::has_bytes(&staged.pages) {
+                    return Err(error.into());
+                }
+                tracing::error!(%ino, %error, "inode is damaged; keeping its synced data until repair");
+                return Ok(id);
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let sizes = (staged.size, staged.base_size, record.size);
+        let found = self.store.adopt(ino, sizes, &staged.pages, self.budget.staging_options());
+        if is_repairable && !found.as_ref().is_ok_and(|staging| staging.damage().is_none()) {
+            self.stranded.hold(ino);
+            let detail = "its synced data is damaged on this disk; it cannot be opened until the \
+                          backends are reachable or removed";
+            self.replicator.events().emit(
+                EventKind::CopyLost,
+                &self.inodes.event_subject(ino),
+                detail,
+            );
+            return Ok(id);
+        }
+        let mut staging = match found {
+            // A missing staging file must not make other files unreadable. Keep the record, so
+            // that the next mount adopts the file if it is restored.
+            Err(StoreError::Io { path, source }) if source.kind() == ErrorKind::NotFound => {
+                let subject = self.inodes.event_subject(ino);
+                let path = path.display();
+                tracing::error!(file = subject, %path, "staging file missing; synced data is lost");
+                let detail =
+                    format!("{path} is missing; restore it and mount again, or rewrite the file");
+                self.replicator.events().emit(EventKind::WriteLost, &subject, &detail);
+                return Ok(None);
+            }
+            found => found?,
+        };
+        if let Some(Range { start, end }) = staging.damage() {
+            let detail = format!(
+                "bytes {start} to {end} differ from what was synced, and no journal has them; the \
+                 disk damaged them, or a power cut interrupted a later write"
+            );
+            self.replicator.events().emit(
+                EventKind::CopyCorrupt,
+                &self.inodes.event_subject(ino),
+                &detail,
+            );
+        }
+        let mut kept = None;
+        if !staging.is_in_memory() {
+            // The adopted file may be a new copy of one that was sealed as a segment.
+            staging.sync()?;
+            kept = Some(staging.id());
+        }
+        let node = self.inodes.node(ino)?;
+        let mut state = node.state.write();
+        // Preserve a truncation made after the record was written.
+        state.record.size = staging.len();
+        state.record.mtime = staged.mtime;
+        state.record.ctime = state.record.ctime.max(staged.mtime);
+        state.staging = Some(staging);
+        state.unjournaled.invalidate();
+        state.dirty = true;
+        node.pending.changed();
+        node.pending.update(|changes| {
+            (changes.acknowledged, changes.written) = (true, staged.size);
+        });
+        self.budget.count_growth(ino, &state, state.record.size, true)?;
+        // Record the adopted state, so that it survives another crash.
+        match self.flusher.record_staged(&node, &mut state) {
+            // The old record can be adopted again, and the file must be readable now.
+            Err(VfsError::Metadata(MetadataError::NoSpace)) => state.recorded = true,
+            recorded => recorded?,
+        }
+        failpoint::reach("vfs.adopt.adopted");
+        drop(state);
+        self.committer.commit_later(&node);
+        Ok(kept)
+    }
+}
+
+/// The result of [`CrashRecovery::roll_back`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Rollback {
+    Restored,
+    /// No backend has an earlier content.
+    NoFallback,
+    /// The inode has newer changes, or is a directory, which loses only its imported CID.
+    NotNeeded,
+}
