@@ -57,7 +57,7 @@ pub(crate) fn execute(
             let top = find_as(volume, &who, (Ino::ROOT, &names), Principal::SEARCH, &what)?;
             let record = volume.namespace.inode(top).map_err(failed)?;
             if record.kind == FileKind::Directory
-                && !who.may(&volume.namespace, (top, &record), LIST).map_err(failed)?
+                && !who.may(&volume.namespace.tree, (top, &record), LIST).map_err(failed)?
             {
                 return Err(denied(&what));
             }
@@ -76,7 +76,7 @@ pub(crate) fn execute(
 fn check_readable(volume: &Volume, who: &Principal, path: &[u8]) -> Result<(), Failure> {
     let (names, what) = split_path(path)?;
     let ino = find_as(volume, who, (Ino::ROOT, &names), Principal::SEARCH, &what)?;
-    if who.may_read_all(&volume.namespace, ino).map_err(failed)? {
+    if who.may_read_all(&volume.namespace.tree, ino).map_err(failed)? {
         return Ok(());
     }
     Err(denied(&what))
@@ -99,7 +99,7 @@ fn filter_entry(
         }
         ino => ino?,
     };
-    if entry.pin.is_some() && !who.may_read_all(&volume.namespace, ino).map_err(failed)? {
+    if entry.pin.is_some() && !who.may_read_all(&volume.namespace.tree, ino).map_err(failed)? {
         entry.pin = None;
     }
     Ok(Some(entry))

@@ -210,7 +210,7 @@ impl Walk<'_> {
         let is_directory = |inode: &InodeRecord| inode.kind == FileKind::Directory;
         let content = |one: &InodeRecord| (one.kind, one.content, one.target.clone(), one.rdev);
         // Patches have no CID until they are replayed.
-        let chain = theirs.and_then(|ino| self.theirs.chain(ino));
+        let chain = theirs.and_then(|ino| self.theirs.chains.get(ino));
         let differs = |a: &InodeRecord, b: &InodeRecord| match &chain {
             Some(chain) if !chain.is_sealed(b) => !chain.ends_at(a.size, a.mtime),
             _ => content(a) != content(b),

@@ -65,7 +65,7 @@ fn describe_point(point: &RestorePoint) -> Snapshot {
 
 /// Returns the restore point with this name, unless a snapshot has the name too.
 fn find_point(volume: &Volume, text: &str) -> Option<RestorePoint> {
-    let points = volume.namespace.restore_points();
+    let points = volume.namespace.points.list();
     let point = points.all.iter().find(|point| point.name() == text)?;
     // If the snapshots cannot be listed, the caller's own search reports that.
     let snapshots = volume.namespace.snapshots().ok()?;
@@ -96,7 +96,7 @@ impl Operation for HoldSnapshot {
         };
         refuse_read_only(volume)?;
         let _hold = volume.store.hold();
-        volume.namespace.hold_restore_point(point.number, self.held).map_err(failed)?;
+        volume.namespace.points.hold(point.number, self.held).map_err(failed)?;
         settle(volume)?;
         Ok(describe_point(&RestorePoint { held: self.held, ..point }))
     }
@@ -161,7 +161,7 @@ impl Operation for ListSnapshots {
         let all = volume.namespace.snapshots().map_err(failed)?;
         let mut snapshots: Vec<_> =
             all.iter().map(|(name, _, note)| describe(name, note)).collect();
-        let points = volume.namespace.restore_points();
+        let points = volume.namespace.points.list();
         for point in points.all.iter().filter(|point| point.is_pinned()).map(describe_point) {
             let position = snapshots.partition_point(|earlier| earlier.created <= point.created);
             snapshots.insert(position, point);
@@ -183,14 +183,15 @@ impl Operation for ShowSnapshot {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<SnapshotDetails, Error> {
         let mut exclusive_bytes = 0;
         if let Some(point) = find_point(volume, &self.name) {
-            let counted = volume.namespace.each_file_version::<MetadataError>(&mut |version| {
-                if version.points == 1 && version.newest.number == point.number {
-                    let record = volume.namespace.content(&version.root)?;
-                    let record = record.filter(|one| one.refs == u64::from(point.is_pinned()));
-                    exclusive_bytes += record.map_or(0, |record| record.size);
-                }
-                Ok(())
-            });
+            let counted =
+                volume.namespace.points.each_file_version::<MetadataError>(&mut |version| {
+                    if version.points == 1 && version.newest.number == point.number {
+                        let record = volume.namespace.content(&version.root)?;
+                        let record = record.filter(|one| one.refs == u64::from(point.is_pinned()));
+                        exclusive_bytes += record.map_or(0, |record| record.size);
+                    }
+                    Ok(())
+                });
             counted.map_err(failed)?;
             return Ok(SnapshotDetails { snapshot: describe_point(&point), exclusive_bytes });
         }
@@ -212,7 +213,7 @@ impl Operation for RemoveSnapshot {
         let text = self.name.as_str();
         if let Some(point) = find_point(volume, text) {
             refuse_read_only(volume)?;
-            if volume.namespace.remove_restore_points(&[point.number]).map_err(failed)? == 0 {
+            if volume.namespace.points.remove(&[point.number]).map_err(failed)? == 0 {
                 return Err(usage(format!(
                     "snapshot `{text}` is held\nhint: run {} first",
                     Suggestion::cairn("snapshot release").arg(point.name()).on(&volume.dir)

@@ -146,7 +146,7 @@ impl FileTree {
         node: (Ino, &InodeRecord),
         wanted: u32,
     ) -> Result<(), BackendError> {
-        let may = self.principal()?.may(&volume.namespace, node, wanted);
+        let may = self.principal()?.may(&volume.namespace.tree, node, wanted);
         if may.map_err(|error| backend_error(error.into()))? { Ok(()) } else { Err(self.denied()) }
     }
 
@@ -262,7 +262,7 @@ impl Tree for FileTree {
     fn cid(&self, found: &Found) -> Result<Cid, BackendError> {
         let volume = upgrade(&self.volume)?;
         let cid = volume.vfs.link_of(Ino(found.inode)).map_err(backend_error)?.cid;
-        let may = self.principal()?.may_read_all(&volume.namespace, Ino(found.inode));
+        let may = self.principal()?.may_read_all(&volume.namespace.tree, Ino(found.inode));
         if may.map_err(|error| backend_error(error.into()))? {
             return Ok(cid);
         }

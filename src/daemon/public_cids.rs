@@ -193,7 +193,8 @@ impl PublicCids {
         let mut pending = vec![(Ino::SNAPSHOTS, SNAPSHOTS_FOLDER.to_vec()), (Ino::ROOT, vec![])];
         while let Some((directory, path)) = pending.pop() {
             let Some(record) = inode(directory)? else { continue };
-            let open = Principal::Anyone.may(namespace, (directory, &record), Principal::SEARCH);
+            let open =
+                Principal::Anyone.may(&namespace.tree, (directory, &record), Principal::SEARCH);
             if !open.map_err(metadata_error)? {
                 continue;
             }
@@ -224,7 +225,7 @@ impl PublicCids {
                             false
                         }
                         (Wanted::File(_), content) => content.is_some(),
-                        _ => (namespace.origin(entry.ino, &file).map_err(metadata_error)?)
+                        _ => (namespace.tree.origin(entry.ino, &file).map_err(metadata_error)?)
                             .and_then(|imported| imported.wide_cid())
                             .is_some_and(|imported| cid::is_equivalent(&imported.narrow(), &id)),
                     };

@@ -1,4 +1,4 @@
-//! [`Namespace`], the handle to a volume's metadata, and the transactions that change it.
+//! Runs the transactions that change a volume's metadata.
 //!
 //! The operations are in `namespace`, `catalog`, `checkpoint` and `events`. Each is atomic and
 //! immediately visible, and becomes durable with [`Engine::persist`]. None checks the caller's
@@ -10,7 +10,7 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
@@ -23,7 +23,6 @@ use super::journal::tracker::{JournalEffects, Tracker};
 use super::keys;
 use super::namespace::quota::ledger::{Charges, Quotas, detached_directory_error};
 use super::records::{InodeRecord, Stored, decode, encode};
-use super::restore_points::browsing::Browsing;
 use super::restore_points::records::Points;
 use crate::types::{FileKind, Ino};
 
@@ -60,30 +59,24 @@ pub(crate) struct CommitState {
     pub(super) released: u64,
 }
 
-/// A volume's POSIX tree and catalog, stored in an [`Engine`].
-pub struct Namespace {
+/// The engine, and the state that must change together with each commit.
+pub(crate) struct Database {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) commit_state: Mutex<CommitState>,
     pub(super) journal: Mutex<Tracker>,
-    /// Incremented after each commit is reflected in [`Namespace::stats`].
+    /// Incremented after each commit is reflected in [`Database::stats`].
     pub(super) commits: AtomicU64,
     pub(super) numbers: Mutex<std::ops::Range<u64>>,
     pub(super) quotas: Quotas,
-    /// Held while a snapshot is created or removed.
-    pub(super) snapshots: Mutex<()>,
     /// Replaced under the commit lock whenever a restore point changes.
     pub(super) points: RwLock<Arc<Points>>,
-    /// Held while versions are swept.
-    pub(super) version_sweep: Mutex<()>,
-    pub(super) has_unswept_versions: AtomicBool,
-    pub(super) browsing: Mutex<Browsing>,
     /// Set by the layer that interprets policies.
     pub(super) strictest: RwLock<Option<KeepStrictest>>,
 }
 
 /// A transaction, with its pending changes to counters, quotas and dirty marks.
 pub(crate) struct Tx<'t> {
-    pub(super) tree: &'t Namespace,
+    pub(super) db: &'t Database,
     pub(super) inner: &'t mut dyn Transaction,
     pub(super) delta: StatsDelta,
     pub(super) charges: Charges,
@@ -152,13 +145,16 @@ impl Tx<'_> {
     }
 }
 
-impl Namespace {
-    /// Returns the underlying engine, for persisting and for the block index.
+impl Database {
     pub fn engine(&self) -> &Arc<dyn Engine> {
         &self.engine
     }
 
-    /// Returns the volume-wide counters.
+    /// Reads a committed row.
+    pub fn row<T: Stored>(&self, key: &[u8]) -> Result<Option<T>, MetadataError> {
+        self.engine.get(key)?.map(|value| decode(key, &value)).transpose()
+    }
+
     pub fn stats(&self) -> Stats {
         self.commit_state.lock().stats.clone()
     }
@@ -178,7 +174,7 @@ impl Namespace {
     /// Runs `body` in a transaction, retrying until it commits. After repeated conflicts the last
     /// attempt holds the commit lock throughout, which excludes all other commits. Engine
     /// backpressure is applied before taking the lock, never under it.
-    pub(super) fn run<T>(
+    pub fn run<T>(
         &self,
         mut body: impl FnMut(&mut Tx<'_>) -> Result<T, MetadataError>,
     ) -> Result<T, MetadataError> {
@@ -205,18 +201,19 @@ impl Namespace {
         }
     }
 
-    pub(super) fn begin(&self) -> Result<OpenTransaction<'_>, MetadataError> {
-        let (generation, points) = (self.quotas.generation(), self.restore_points());
+    pub fn begin(&self) -> Result<OpenTransaction<'_>, MetadataError> {
+        let generation = self.quotas.generation();
+        let points = self.restore_points();
         Ok(OpenTransaction { inner: self.engine.begin()?, generation, points })
     }
 
-    pub(super) fn attempt<T>(
+    pub fn attempt<T>(
         &self,
         begun: &mut OpenTransaction<'_>,
         body: &mut impl FnMut(&mut Tx<'_>) -> Result<T, MetadataError>,
     ) -> Result<(T, SideEffects), MetadataError> {
         let mut tx = Tx {
-            tree: self,
+            db: self,
             inner: begun.inner.as_mut(),
             delta: StatsDelta::default(),
             charges: Charges::default(),
@@ -233,7 +230,7 @@ impl Namespace {
         Ok((value, SideEffects { delta, charges, marked, journal }))
     }
 
-    pub(super) fn commit(
+    pub fn commit(
         &self,
         commit_state: &mut CommitState,
         begun: OpenTransaction<'_>,
@@ -287,13 +284,12 @@ impl Namespace {
         Ok(commit)
     }
 
-    /// Returns a lower bound on the numbers of all future inodes.
     pub fn numbers_from(&self) -> Ino {
         Ino(self.numbers.lock().start)
     }
 
     /// Allocates an inode number that this volume has never used.
-    pub(crate) fn next_ino(&self) -> Result<Ino, MetadataError> {
+    pub fn next_ino(&self) -> Result<Ino, MetadataError> {
         let mut numbers = self.numbers.lock();
         if numbers.is_empty() {
             let end = numbers.end + INO_BATCH;
@@ -310,6 +306,26 @@ impl Namespace {
         let number = numbers.start;
         numbers.start += 1;
         Ok(Ino(number))
+    }
+
+    /// Sets the function that prunes a pin's policy set when it grows too large. Only the first
+    /// call has an effect.
+    pub fn keep_strictest_by(&self, keep: KeepStrictest) {
+        // Later callers pass an equivalent function.
+        self.strictest.write().get_or_insert(keep);
+    }
+
+    /// Undoes [`Self::keep_strictest_by`], for a new session on an open tree.
+    pub fn forget_strictest(&self) {
+        self.strictest.write().take();
+    }
+
+    pub fn has_quotas(&self) -> bool {
+        self.quotas.generation() > 0
+    }
+
+    pub fn restore_points(&self) -> Arc<Points> {
+        Arc::clone(&self.points.read())
     }
 }
 

@@ -26,6 +26,7 @@ pub(crate) mod keys;
 mod namespace;
 mod open;
 mod records;
+mod released;
 mod restore_points;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -40,7 +41,6 @@ pub use self::catalog::policy_set::{KeepStrictest, merge_policies};
 pub use self::catalog::stats::Stats;
 pub use self::checkpoint::change::Change;
 pub use self::checkpoint::dirty_marks::MarkToken;
-pub use self::database::Namespace;
 pub use self::engine::embedded::EmbeddedEngine;
 #[cfg(any(test, fuzzing))]
 pub use self::engine::embedded::fuzz_log;
@@ -73,6 +73,7 @@ pub use self::namespace::snapshots::SnapshotNote;
 pub(crate) use self::namespace::tree_copy::Restoration;
 pub use self::namespace::tree_copy::TreeCounts;
 pub(crate) use self::namespace::view::TreeView;
+pub use self::open::Namespace;
 pub use self::records::{
     BackendRecord, ContentRecord, CopyRecord, CopyState, DentryRecord, InodeRecord, MoveKind,
     MoveRecord, PinState, PolicyRecord, QueueRecord, StagedRecord, TryRecord, VerifyMethod,

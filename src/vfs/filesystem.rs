@@ -121,7 +121,7 @@ impl Vfs {
         }
         vfs.write.recovery.replay_patches()?;
         // A read-only mount must show what a replicated level has acknowledged.
-        if !vfs.shared.options.read_only || vfs.shared.namespace.chain_count() > 0 {
+        if !vfs.shared.options.read_only || vfs.shared.namespace.chains.count() > 0 {
             vfs.write.recovery.adopt_staged()?;
         }
         if !vfs.shared.options.read_only {
@@ -235,7 +235,7 @@ impl Vfs {
         self.shared.journal.stop();
         let result = committed
             .and(kept)
-            .and(self.write.sealer.release_chains(self.shared.namespace.chains(), false));
+            .and(self.write.sealer.release_chains(self.shared.namespace.chains.all(), false));
         // No batch limit, so that every pending access time is written.
         let written = self.base.read_times.write_access_times(usize::MAX);
         result.and(written).and(self.base.read_times.write_reads())?;

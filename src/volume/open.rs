@@ -86,7 +86,7 @@ impl Volume {
         }
         let mut folder_owner = None;
         let (lock, bridge) = if let Some(open) = handover {
-            open.namespace.forget_strictest();
+            open.namespace.db.forget_strictest();
             (Arc::clone(&open.lock), open.bridge.clone())
         } else {
             folder_owner = FolderOwner::of(dir, start.intent.writes())?;

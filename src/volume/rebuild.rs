@@ -173,7 +173,7 @@ impl Stage {
         let mut merged = LocalHistory::of(&head.manifest);
         merged.merge(&history.vector);
         merged.store(new)?;
-        new.note_covered(&Version::of(&head.manifest))?;
+        new.chains.note_covered(&Version::of(&head.manifest))?;
         new.note_checkpoint(merged.highest())?;
         new.set_queue_paused(old.is_queue_paused()?)?;
         KeptPaths::load(old)?.store(new)?;
@@ -181,8 +181,8 @@ impl Stage {
         if let Some(spending) = old.stored_spending()? {
             new.store_spending(&spending)?;
         }
-        if let Some(session) = old.read_note::<String>(&Note::LastSession)? {
-            new.write_note(&Note::LastSession, &session)?;
+        if let Some(session) = old.notes.read::<String>(&Note::LastSession)? {
+            new.notes.write(&Note::LastSession, &session)?;
         }
         Ok(recovered)
     }
@@ -228,9 +228,9 @@ impl Stage {
         let (mut stranded, mut failure) = (0, None);
         // The journal has replicated these, so the new tree descends from them.
         let mut journaled = BTreeMap::new();
-        for (ino, chain) in old.chains() {
+        for (ino, chain) in old.chains.all() {
             let inode =
-                old.linked_inode(ino)?.filter(|inode| chain.ends_at(inode.size, inode.mtime));
+                old.tree.linked_inode(ino)?.filter(|inode| chain.ends_at(inode.size, inode.mtime));
             if let Some(root) = inode.and_then(|inode| inode.content) {
                 *journaled.entry(root).or_insert(0) += 1;
             }

@@ -184,7 +184,7 @@ pub(crate) fn complete_folder(
     let conflicts = volume.checkpointer.conflicts().len();
     if let Err(error) = sealed {
         tracing::warn!(%error, "cannot seal every file from the journal; the mount retries");
-        volume.namespace.note_covered(&Version::of(manifest)).map_err(failed)?;
+        volume.namespace.chains.note_covered(&Version::of(manifest)).map_err(failed)?;
         volume.namespace.engine().persist().map_err(failed)?;
         volume.stop();
         return Ok(conflicts);
@@ -306,7 +306,11 @@ fn load(
     namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
     let reachable: BTreeSet<BackendId> = survey.backends.iter().map(|one| one.id.clone()).collect();
     let unreadable = unreadable(&namespace, &reachable).map_err(failed)?;
-    namespace.save_coverage().and_then(|()| namespace.engine().persist()).map_err(failed)?;
+    namespace
+        .catalog
+        .save_coverage()
+        .and_then(|()| namespace.engine().persist())
+        .map_err(failed)?;
     let mut unreachable = backends.specs.clone();
     unreachable.retain(|spec| !reachable.contains(&spec.id));
     let settings = RestoredSettings::default();
@@ -334,7 +338,7 @@ fn lacks_names(surveyed: &Surveyed) -> bool {
 }
 
 fn size_with_journal(namespace: &Namespace, mut bytes: u64) -> Result<u64, MetadataError> {
-    for (ino, chain) in namespace.chains() {
+    for (ino, chain) in namespace.chains.all() {
         match namespace.inode(ino) {
             Ok(inode) if chain.version == Some(inode.version) => {
                 bytes = bytes.saturating_sub(inode.size).saturating_add(chain.size);

@@ -202,7 +202,7 @@ impl Assessor {
     pub fn assess(&self) -> Safety {
         // Before the coverage, so that a check that ends meanwhile shows in one of the two.
         let (places, being_checked) = self.backends_being_checked();
-        let (stats, coverage) = (self.namespace.stats(), self.namespace.coverage());
+        let (stats, coverage) = (self.namespace.stats(), self.namespace.catalog.coverage());
         let mut metadata = self.checkpointer.metadata_state();
         metadata
             .holders
@@ -289,7 +289,7 @@ impl Assessor {
         }
         let unreplayed = match following {
             Some(_) => Ok(0),
-            None => self.namespace.unreplayed_chains().map(|chains| chains.len() as u64),
+            None => self.namespace.chains.unreplayed_chains().map(|chains| chains.len() as u64),
         };
         match unreplayed {
             Ok(0) => {}
@@ -370,7 +370,7 @@ impl Assessor {
             unreplicated,
             backlog: None,
             lag_ms: lag.as_millis() as u64,
-            journal_files: self.namespace.chain_count() as u64,
+            journal_files: self.namespace.chains.count() as u64,
             following,
         }
     }
@@ -426,7 +426,7 @@ impl Assessor {
             ConditionKind::CheckpointNotReplicated => self.is_every_backend_unplugged(&places),
             ConditionKind::UnreadableFiles => {
                 self.vfs.write.recovery.held_files().is_empty()
-                    && self.namespace.coverage().files(is_lost) == 0
+                    && self.namespace.catalog.coverage().files(is_lost) == 0
             }
             _ => false,
         }

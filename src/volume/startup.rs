@@ -311,7 +311,7 @@ impl Startup<'_> {
         let ownership = Ownership::new(self.identity.id, description, recheck, take_over);
         Ok(Session {
             ownership: Arc::new(ownership.map_err(failed)?.elected(epoch)),
-            previous: namespace.read_note(&Note::LastSession).map_err(failed)?,
+            previous: namespace.notes.read(&Note::LastSession).map_err(failed)?,
             recheck,
             floor: 0,
             has_unread_journal: false,
@@ -468,7 +468,9 @@ impl Startup<'_> {
         configured: usize,
     ) -> Result<(), ReplicationError> {
         let checkpoints = self.dir.join("checkpoints");
-        if namespace.unreplayed_chains()?.is_empty() || checkpoints.join(PATCH_FILE).try_exists()? {
+        if namespace.chains.unreplayed_chains()?.is_empty()
+            || checkpoints.join(PATCH_FILE).try_exists()?
+        {
             return Ok(());
         }
         let journal = survey.read_journal();
@@ -493,7 +495,8 @@ impl Startup<'_> {
         survey: impl FnOnce() -> Survey,
     ) -> Result<bool, Failure> {
         let checkpoints = self.dir.join("checkpoints");
-        let staged = namespace.staged_chains().map_err(|e| metadata_failure(self.dir, &e))?;
+        let staged =
+            namespace.chains.staged_chains().map_err(|e| metadata_failure(self.dir, &e))?;
         if self.options.handover().is_some()
             || staged.iter().all(|(_, _, record)| Staging::has_bytes(&record.pages))
         {

@@ -49,7 +49,7 @@ pub(crate) fn find_as(
     names.iter().try_fold(top, |at, name| {
         let record = namespace.inode(at).map_err(fail)?;
         if record.kind == FileKind::Directory
-            && !who.may(namespace, (at, &record), wanted).map_err(fail)?
+            && !who.may(&namespace.tree, (at, &record), wanted).map_err(fail)?
         {
             return Err(denied(what));
         }
@@ -121,14 +121,14 @@ fn check_permissions(
     let mut at = Ino::ROOT;
     for name in &entry.parents {
         let record = volume.namespace.inode(at).map_err(failed)?;
-        if !who.may(&volume.namespace, (at, &record), Principal::SEARCH).map_err(failed)? {
+        if !who.may(&volume.namespace.tree, (at, &record), Principal::SEARCH).map_err(failed)? {
             return Err(denied("lacks search permission on a parent directory"));
         }
         at = volume.namespace.lookup(at, name).map_err(failed)?.ino;
     }
     let above = volume.namespace.inode(entry.parent).map_err(failed)?;
     let wanted = Principal::WRITE | Principal::SEARCH;
-    if !who.may(&volume.namespace, (entry.parent, &above), wanted).map_err(failed)? {
+    if !who.may(&volume.namespace.tree, (entry.parent, &above), wanted).map_err(failed)? {
         return Err(denied("lacks write permission on the parent directory"));
     }
     let existing = match volume.vfs.lookup(entry.parent, &entry.name) {

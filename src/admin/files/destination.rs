@@ -2,7 +2,6 @@
 
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::TreeView;
 use crate::protocol::operations::past::{Destination, SuggestDestination};
 use crate::types::{FileKind, Ino, Name};
 use crate::volume::lookup::split_path;
@@ -33,7 +32,7 @@ fn copy_name(name: &str, attempt: u64) -> String {
 impl Operation for SuggestDestination {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Destination, Error> {
         let (mut names, _) = split_path(&self.path)?;
-        let view = TreeView::of(&volume.namespace).map_err(failed)?;
+        let view = volume.namespace.views.now().map_err(failed)?;
         let is_taken = view.resolve(Ino::ROOT, &names).map_err(failed)?.is_some();
         let name = names.pop().map_or_else(|| "volume".to_owned(), |name| typable(&name));
         let mut directory = Ino::ROOT;

@@ -78,7 +78,7 @@ impl Editor<'_> {
     }
 
     fn require(&self, inode: (Ino, &InodeRecord), wanted: u32, what: &str) -> Result<(), Failure> {
-        let allowed = principal(&self.access)?.may(&self.volume.namespace, inode, wanted);
+        let allowed = principal(&self.access)?.may(&self.volume.namespace.tree, inode, wanted);
         if allowed.map_err(failed)? { Ok(()) } else { Err(denied(what)) }
     }
 

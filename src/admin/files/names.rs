@@ -67,7 +67,7 @@ fn refused(errno: Errno, what: &str) -> Failure {
 impl EntryPath {
     /// Fails with `Denied` if an immutable or append-only flag forbids changing the entry.
     pub fn check_flags(&self, volume: &Volume) -> Result<(), Failure> {
-        let permitted = volume.namespace.permit_entry_change(self.parent, &self.name);
+        let permitted = volume.namespace.tree.permit_entry_change(self.parent, &self.name);
         permitted.map_err(|error| vfs_failure(error.into(), &self.what))
     }
 
@@ -153,7 +153,7 @@ impl NameEditor {
         let old = from.as_bytes();
         let new = entry.name.as_bytes();
         entry.check_flags(volume)?;
-        if volume.namespace.permit_entry_change(entry.parent, from).is_ok()
+        if volume.namespace.tree.permit_entry_change(entry.parent, from).is_ok()
             && let Ok(Some(at)) = self.directory(entry)
             && rustix::fs::renameat_with(&at, old, &at, new, RenameFlags::NOREPLACE).is_ok()
         {

@@ -86,7 +86,7 @@ impl Operation for BrowsePast {
         let state = state_of(volume, &names, self.at.as_deref())?;
         let (view, top) = state.open(volume, &names)?;
         let top = top.map(|ino| TreeNode::load(&view, ino)).transpose().map_err(failed)?;
-        let current = TreeView::of(&volume.namespace).map_err(failed)?;
+        let current = volume.namespace.views.now().map_err(failed)?;
         let mut found = PastDirectory {
             at: state.moment(),
             shown_at: None,

@@ -79,7 +79,7 @@ impl DirectoryNames {
 
 /// Opens a restore point, unless it has just expired.
 fn open(namespace: &Namespace, point: u64) -> Result<Option<TreeView<'_>>, MetadataError> {
-    match TreeView::at(namespace, point) {
+    match namespace.views.at(point) {
         Err(MetadataError::NotFound) => Ok(None),
         view => view.map(Some),
     }
@@ -178,7 +178,7 @@ impl Search<'_> {
 impl Operation for ListDeleted {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<DeletedPaths, Error> {
         volume.vfs.restore_points.finish().map_err(failed)?;
-        let current = TreeView::of(&volume.namespace).map_err(failed)?;
+        let current = volume.namespace.views.now().map_err(failed)?;
         let directories: BTreeSet<Option<Ino>> = if let Some(path) = &self.directory {
             // A directory that was deleted and created again has had several inodes.
             let (names, _) = split_path(path)?;
@@ -203,6 +203,7 @@ impl Operation for ListDeleted {
         for directory in directories {
             volume
                 .namespace
+                .points
                 .each_former_entry(directory, &mut |point, parent, name| {
                     search.visit(point, parent, name)
                 })

@@ -88,7 +88,7 @@ impl InPlace<'_, '_> {
 
     fn walk(&mut self, top: Ino, parent: Ino, path: &[Name]) -> Result<(), Error> {
         let volume = self.volume;
-        let current = TreeView::of(&volume.namespace).map_err(failed)?;
+        let current = volume.namespace.views.now().map_err(failed)?;
         let existing = current.resolve(Ino::ROOT, path).map_err(failed)?;
         let mut walk =
             Comparison::new((self.view, Some(top)), (&current, existing)).map_err(failed)?;
@@ -157,14 +157,14 @@ impl InPlace<'_, '_> {
         entry: &EntryPath,
         new: Option<&TreeNode>,
     ) -> Result<bool, MetadataError> {
-        match self.volume.namespace.permit_entry_change(entry.parent, &entry.name) {
+        match self.volume.namespace.tree.permit_entry_change(entry.parent, &entry.name) {
             Err(MetadataError::NotPermitted(_)) => return Ok(true),
             permitted => permitted?,
         }
         let Some(top) = new.filter(|new| new.is_directory() && self.deletes) else {
             return Ok(false);
         };
-        let current = TreeView::of(&self.volume.namespace)?;
+        let current = self.volume.namespace.views.now()?;
         let mut walk = Comparison::new((&current, Some(top.ino)), (&current, None))?;
         while let Some(step) = walk.step()? {
             let Compared::Entry(pair) = step else { continue };
@@ -191,7 +191,10 @@ impl InPlace<'_, '_> {
         let Some(name) = parents.pop_if(is_visible) else { return Ok(()) };
         let entry = EntryPath { parents, parent: directory.staging.directory, name, what };
         if let Some(old) = &pair.old
-            && self.restoration.skips(&volume.namespace, old.ino, &old.inode).map_err(failed)?
+            && self
+                .restoration
+                .skips(&volume.namespace.points, old.ino, &old.inode)
+                .map_err(failed)?
         {
             return Ok(());
         }

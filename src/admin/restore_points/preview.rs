@@ -7,7 +7,7 @@ use super::last_state::last_state_with;
 use super::select::{State, path_of};
 use crate::admin::error::{Error, failed};
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{Compared, Comparison, MetadataError, Namespace, TreeNode, TreeView};
+use crate::metadata::{Compared, Comparison, MetadataError, Namespace, TreeNode};
 use crate::protocol::failure::ErrorCode;
 use crate::protocol::operations::past::{AffectedPaths, Effect, PreviewRestore, RestorePreview};
 use crate::types::{FileKind, Ino, Name};
@@ -43,7 +43,7 @@ pub(super) fn effect_of(
     }
     let content = old.inode.content.filter(|_| old.inode.kind == FileKind::File);
     Ok(Some(match new {
-        _ if !content.map_or(Ok(true), |root| namespace.is_stored(&root))? => Effect::Lost,
+        _ if !content.map_or(Ok(true), |root| namespace.points.is_stored(&root))? => Effect::Lost,
         None => Effect::Recreated,
         Some(new) if !new.flags().is_empty() => Effect::Protected,
         Some(new) if new.is_directory() => Effect::Blocked,
@@ -74,7 +74,7 @@ impl Operation for PreviewRestore {
             let text = format!("{} did not exist at that time", path_of(&top));
             return Err(Error::new(ErrorCode::NotFound, text));
         }
-        let mut current = TreeView::of(&volume.namespace).map_err(failed)?;
+        let mut current = volume.namespace.views.now().map_err(failed)?;
         if current.resolve(Ino::ROOT, &top).map_err(failed)?.is_some() {
             // A restore also replaces what has been written to open files.
             current = volume.vfs.cuts.cut(Ino::ROOT).map_err(failed)?.view;

@@ -92,7 +92,7 @@ impl Operation for LocateVersion {
                 report.directories += 1;
                 walk.enter(pair);
             } else if !restoration
-                .skips(&volume.namespace, node.ino, &node.inode)
+                .skips(&volume.namespace.points, node.ino, &node.inode)
                 .map_err(failed)?
             {
                 report.files += 1;
@@ -162,7 +162,7 @@ pub(crate) fn create_directory(
 /// Returns the name of a restore point that has the current tree.
 fn point_of_now(volume: &Volume) -> Result<String, Error> {
     if volume.vfs.restore_points.unchanged_state().map_err(failed)?.is_some()
-        && let Some(newest) = volume.namespace.restore_points().all.last()
+        && let Some(newest) = volume.namespace.points.list().all.last()
     {
         return Ok(newest.name());
     }
@@ -190,7 +190,7 @@ impl Operation for RestorePath {
         let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
         let mut restoration = Restoration { skips_lost_files: true, ..Restoration::default() };
         let inode = view.inode(top).map_err(failed)?;
-        if restoration.skips(&volume.namespace, top, &inode).map_err(failed)? {
+        if restoration.skips(&volume.namespace.points, top, &inode).map_err(failed)? {
             let text = format!(
                 "the content of that version of {} is no longer stored\nhint: {} \
                  shows which versions are; older ones may be in a backup",

@@ -56,7 +56,7 @@ impl State {
     pub fn earlier(volume: &Volume) -> Result<Vec<Self>, Error> {
         volume.vfs.restore_points.finish().map_err(failed)?;
         let mut all: Vec<_> =
-            volume.namespace.restore_points().all.iter().map(Self::of_point).collect();
+            volume.namespace.points.list().all.iter().map(Self::of_point).collect();
         for (name, top, note) in volume.namespace.snapshots().map_err(failed)? {
             let name = String::from_utf8_lossy(name.as_bytes()).into_owned();
             all.push(Self::new(name, note.created, Source::Snapshot(top, note.path)));
@@ -163,8 +163,8 @@ impl State {
             Error::new(ErrorCode::NotFound, text)
         })?;
         let view = match &self.source {
-            Source::Point(point) => TreeView::at(&volume.namespace, point.number),
-            _ => TreeView::of(&volume.namespace),
+            Source::Point(point) => volume.namespace.views.at(point.number),
+            _ => volume.namespace.views.now(),
         };
         let view = view.map_err(|error| match error {
             MetadataError::NotFound => {

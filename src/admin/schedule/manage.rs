@@ -136,7 +136,7 @@ impl Operation for RemoveSchedule {
         volume.schedule_log.retain(&settings.schedules);
         record_event(volume, EventKind::SettingChanged, &format!("schedules.{name}"), "removed");
         volume.registry.activity().note();
-        let points = volume.namespace.restore_points();
+        let points = volume.namespace.points.list();
         let own = points.all.iter().filter(|point| point.schedule.as_ref() == Some(&name));
         Ok(RemovedSchedule { snapshots: own.count() as u64, removed: name })
     }

@@ -52,7 +52,7 @@ pub(super) fn perform(
 
 fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<(), Error> {
     let own = || -> Vec<RestorePoint> {
-        let points = volume.namespace.restore_points();
+        let points = volume.namespace.points.list();
         let is_own = |point: &&RestorePoint| point.schedule.as_ref() == Some(&spec.name);
         points.all.iter().filter(is_own).cloned().collect()
     };
@@ -77,7 +77,7 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<(),
     let unkept = points.iter().zip(reasons).filter(|(point, why)| why.is_empty() && !point.held);
     let expired: Vec<&RestorePoint> = unkept.map(|(point, _)| point).collect();
     let numbers: Vec<u64> = expired.iter().map(|point| point.number).collect();
-    if volume.namespace.remove_restore_points(&numbers).map_err(failed)? > 0 {
+    if volume.namespace.points.remove(&numbers).map_err(failed)? > 0 {
         for point in expired {
             volume.events.emit(EventKind::SnapshotRemoved, &point.name(), "expired");
         }

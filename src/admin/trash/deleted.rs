@@ -65,7 +65,7 @@ fn in_restore_points(
     is_wanted: &dyn Fn(&Cid) -> bool,
 ) -> Result<HashMap<Cid, DeletedFile>, MetadataError> {
     let mut newest: HashMap<Cid, (u64, Ino, InodeRecord)> = HashMap::new();
-    namespace.each_file_version::<MetadataError>(&mut |version| {
+    namespace.points.each_file_version::<MetadataError>(&mut |version| {
         let number = version.newest.number;
         if is_wanted(&version.root) && newest.get(&version.root).is_none_or(|old| old.0 < number) {
             newest.insert(version.root, (number, version.ino, version.inode));
@@ -79,7 +79,7 @@ fn in_restore_points(
     }
     let mut found = HashMap::new();
     for ((number, directory), mut files) in directories {
-        let view = match TreeView::at(namespace, number) {
+        let view = match namespace.views.at(number) {
             Err(MetadataError::NotFound) => continue,
             view => view?,
         };
@@ -171,7 +171,7 @@ pub(super) fn deleted_along(
         if !is_rooted || names.iter().zip(top).any(|(own, wanted)| own != wanted) {
             continue;
         }
-        if volume.namespace.linked_inode(entry.ino)?.is_none() {
+        if volume.namespace.tree.linked_inode(entry.ino)?.is_none() {
             inodes.entry(names).or_insert(entry.ino);
         }
         if inodes.len() > limit {
@@ -208,7 +208,7 @@ pub(super) fn deleted_since(
                 ControlFlow::Continue(())
             })?;
         }
-        if volume.namespace.linked_inode(ino)?.is_none() {
+        if volume.namespace.tree.linked_inode(ino)?.is_none() {
             deleted.push((names, inode));
         }
     }

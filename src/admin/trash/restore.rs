@@ -211,8 +211,8 @@ struct PathRestore<'v> {
 impl<'v> PathRestore<'v> {
     fn points_with(volume: &'v Volume, path: &[Name]) -> Result<Vec<TreeView<'v>>, MetadataError> {
         let mut views = Vec::new();
-        for point in volume.namespace.restore_points().all.iter().rev() {
-            let view = match TreeView::at(&volume.namespace, point.number) {
+        for point in volume.namespace.points.list().all.iter().rev() {
+            let view = match volume.namespace.views.at(point.number) {
                 Err(MetadataError::NotFound) => continue,
                 view => view?,
             };

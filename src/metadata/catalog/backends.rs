@@ -1,10 +1,11 @@
 //! The stored state of each backend, and the pause flag of the replication queue.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use super::coverage::TrustedSince;
 use super::notes::Note;
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -49,15 +50,21 @@ impl Tx<'_> {
     }
 }
 
-impl Namespace {
-    /// Returns the record of every backend that has one.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
+/// The rows of backends, and of the migrations between them.
+pub(crate) struct BackendRows {
+    pub(super) db: Arc<Database>,
+}
+
+impl BackendRows {
+    pub fn new(db: &Arc<Database>) -> Arc<Self> {
+        Arc::new(Self { db: Arc::clone(db) })
+    }
+
     pub fn backend_records(&self) -> Result<Vec<(BackendId, BackendRecord)>, MetadataError> {
         let mut rows = Vec::new();
-        let (start, end) = ([keys::BACKEND], [keys::BACKEND + 1]);
-        self.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
+        let start = [keys::BACKEND];
+        let end = [keys::BACKEND + 1];
+        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
             rows.push((key.to_vec(), value.to_vec()));
             ControlFlow::Continue(())
         })?;
@@ -69,20 +76,12 @@ impl Namespace {
         rows.iter().map(row).collect()
     }
 
-    /// Returns whether the user has paused the replication queue.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn is_queue_paused(&self) -> Result<bool, MetadataError> {
-        Ok(self.engine.get(keys::PAUSED)?.is_some())
+        Ok(self.db.engine.get(keys::PAUSED)?.is_some())
     }
 
-    /// Pauses or resumes the replication queue.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     pub fn set_queue_paused(&self, paused: bool) -> Result<(), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             if paused {
                 tx.inner.put(keys::PAUSED, &[1]);
             } else {
@@ -94,19 +93,12 @@ impl Namespace {
 
     /// Returns whether the local store was last recorded as a cache. In that mode no content record
     /// lists a local replica.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn is_cache_noted(&self) -> Result<bool, MetadataError> {
-        Ok(self.engine.get(keys::CACHE)?.is_some())
+        Ok(self.db.engine.get(keys::CACHE)?.is_some())
     }
 
-    /// Records whether the local store is a cache.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     pub fn note_cache(&self, cache: bool) -> Result<(), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             if cache {
                 tx.inner.put(keys::CACHE, &[1]);
             } else {
@@ -119,15 +111,12 @@ impl Namespace {
     /// Stores a backend's record, or deletes it if `record` is `None`. The backend's replicas must
     /// be removed before its record. If `trusted_since` changes, it must be later than the last
     /// check of every replica on the backend.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     pub fn set_backend_record(
         &self,
         id: &BackendId,
         record: Option<&BackendRecord>,
     ) -> Result<(), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             let before: Option<BackendRecord> = tx.get(&key(id))?;
             let since = |record: Option<&BackendRecord>| record.map(|record| record.trusted_since);
             if since(before.as_ref()).unwrap_or_default() != since(record).unwrap_or_default() {

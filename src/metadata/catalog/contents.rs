@@ -1,13 +1,17 @@
 //! Content records: reference counts, replicas and replication queue entries.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
+use super::backends::BackendRows;
+use super::notes::Notes;
 use super::policy_set::merge_policies;
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::journal::chain::Chain;
 use crate::metadata::keys;
+use crate::metadata::namespace::inodes::InodeEditor;
 use crate::metadata::records::{
     ContentRecord, CopyRecord, CopyState, InodeRecord, PinState, QueueRecord, Stored, damaged,
     decode, encode,
@@ -144,7 +148,8 @@ impl Tx<'_> {
                 }
             },
         };
-        let (after, row) = (ContentRecord { refs: 1, ..record }, QueueRecord::new(now));
+        let after = ContentRecord { refs: 1, ..record };
+        let row = QueueRecord::new(now);
         self.put_content(root, before.as_ref(), &after)?;
         self.set_queue(root, None, Some(&row));
         self.index_pin(root, (before.as_ref(), None), (Some(&after), Some(&row)));
@@ -172,7 +177,7 @@ impl Tx<'_> {
         if before.refs == 0 {
             let row = match now {
                 Some(now) => Some(QueueRecord::new(now)),
-                None => self.tree.queue_row(root)?,
+                None => self.db.row(&keys::of_cid(keys::QUEUE, root))?,
             };
             self.set_queue(root, None, row.as_ref());
             self.index_pin(root, (Some(&before), None), (Some(&after), row.as_ref()));
@@ -193,7 +198,7 @@ impl Tx<'_> {
         let mut after =
             before.clone().unwrap_or_else(|| ContentRecord { refs: 0, ..commit.record.clone() });
         after.refs += u64::from(new);
-        Namespace::merge_copies(&mut after.copies, &commit.record.copies);
+        Catalog::merge_copies(&mut after.copies, &commit.record.copies);
         // Unreferenced content carries no policy requirements from other files.
         let was_unreferenced = before.as_ref().is_some_and(|record| record.refs == 0);
         let raised = was_unreferenced
@@ -205,7 +210,7 @@ impl Tx<'_> {
                 (commit.record.min, commit.record.target, commit.record.max);
         } else {
             merge_policies(&mut after.policies, &commit.record.policies);
-            if let Some(keep) = self.tree.strictest.read().as_ref() {
+            if let Some(keep) = self.db.strictest.read().as_ref() {
                 keep(&mut after.policies);
             }
             after.min = after.min.max(commit.record.min);
@@ -249,12 +254,12 @@ impl Tx<'_> {
             return Ok(());
         }
         let mut copies = before.as_ref().map(|record| record.copies.clone()).unwrap_or_default();
-        Namespace::merge_copies(&mut copies, &commit.record.copies);
+        Catalog::merge_copies(&mut copies, &commit.record.copies);
         let after = ContentRecord { refs: 0, copies, ..commit.record.clone() };
         self.put_content(root, before.as_ref(), &after)
     }
 
-    /// Performs one update of [`Namespace::update_contents`], given the rows that this transaction
+    /// Performs one update of [`Catalog::update_contents`], given the rows that this transaction
     /// has read.
     pub(crate) fn update_content(
         &mut self,
@@ -262,7 +267,8 @@ impl Tx<'_> {
         (before, row): (&ContentRecord, Option<&QueueRecord>),
         change: &mut ContentChange<'_>,
     ) -> Result<(), MetadataError> {
-        let (mut after, mut new_row) = (before.clone(), row.cloned());
+        let mut after = before.clone();
+        let mut new_row = row.cloned();
         change(root, &mut after, &mut new_row);
         after.refs = before.refs;
         if after.refs == 0 {
@@ -311,40 +317,58 @@ impl Tx<'_> {
     }
 }
 
-impl Namespace {
+/// The content records, their indexes and the replication queue.
+pub(crate) struct Catalog {
+    pub(super) db: Arc<Database>,
+    inodes: Arc<InodeEditor>,
+    pub(super) notes: Arc<Notes>,
+    pub(super) backends: Arc<BackendRows>,
+}
+
+impl Catalog {
+    pub fn new(
+        db: &Arc<Database>,
+        inodes: &Arc<InodeEditor>,
+        notes: &Arc<Notes>,
+        backends: &Arc<BackendRows>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            db: Arc::clone(db),
+            inodes: Arc::clone(inodes),
+            notes: Arc::clone(notes),
+            backends: Arc::clone(backends),
+        })
+    }
+
     /// Commits new content for files, several hundred per transaction.
     ///
     /// Returns one flag per commit. The flag is false if the inode's version has changed, the inode
     /// was deleted, or shared content has lost its last reference.
-    ///
-    /// # Errors
-    /// Fails with `Storage`, `NoSpace` or `Contended`, or with `QuotaExceeded` for growth that was
-    /// not staged first. Earlier pages remain committed.
     pub fn commit_contents(&self, commits: &[ContentCommit]) -> Result<Vec<bool>, MetadataError> {
         let mut done = Vec::with_capacity(commits.len());
         for page in commits.chunks(PAGE) {
             let flags: Result<Vec<bool>, _> =
-                self.run(|tx| page.iter().map(|commit| tx.commit_content(commit)).collect());
+                self.db.run(|tx| page.iter().map(|commit| tx.commit_content(commit)).collect());
             done.extend(flags?);
         }
         Ok(done)
     }
 
     /// Records the content of `commits` without attaching it to their files.
-    pub(crate) fn note_contents(&self, commits: &[ContentCommit]) -> Result<(), MetadataError> {
+    pub fn note_contents(&self, commits: &[ContentCommit]) -> Result<(), MetadataError> {
         commits.chunks(PAGE).try_for_each(|page| {
-            self.run(|tx| page.iter().try_for_each(|commit| tx.put_unreferenced(commit)))
+            self.db.run(|tx| page.iter().try_for_each(|commit| tx.put_unreferenced(commit)))
         })
     }
 
     /// Attaches the block file of an imported directory, or without `commit`, detaches it together
     /// with the directory's origin. The commit's size and time are not used.
-    pub(crate) fn set_directory_blocks(
+    pub fn set_directory_blocks(
         &self,
         ino: Ino,
         commit: Option<&ContentCommit>,
     ) -> Result<(), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
             if let Some(root) = inode.content.take() {
                 tx.release_content(&root, inode.ctime.seconds)?;
@@ -363,11 +387,8 @@ impl Namespace {
     /// Prevents recovery from falling back on an empty file's earlier content. Call this before
     /// acknowledging the file at a durability level above the local disk. Has no effect on a file
     /// with content.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`, `Storage`, `NoSpace` or `Contended`.
     pub fn settle_empty(&self, ino: Ino) -> Result<(), MetadataError> {
-        self.update_inode(ino, &mut |inode| {
+        self.inodes.update_inode(ino, &mut |inode| {
             if inode.content.is_none() {
                 inode.former = Some(cid::of_nothing());
             }
@@ -376,62 +397,41 @@ impl Namespace {
         Ok(())
     }
 
-    /// Returns the content record of `root`, if any.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn content(&self, root: &Cid) -> Result<Option<ContentRecord>, MetadataError> {
-        let key = keys::of_cid(keys::CONTENT, root);
-        self.engine.get(&key)?.map(|value| decode(&key, &value)).transpose()
+        self.db.row(&keys::of_cid(keys::CONTENT, root))
     }
 
-    /// Returns the replication queue row of `root`, if any.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn queue_row(&self, root: &Cid) -> Result<Option<QueueRecord>, MetadataError> {
-        let key = keys::of_cid(keys::QUEUE, root);
-        self.engine.get(&key)?.map(|value| decode(&key, &value)).transpose()
+        self.db.row(&keys::of_cid(keys::QUEUE, root))
     }
 
-    /// Returns up to `limit` content records after `after`, in CID byte order.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn contents_page(
         &self,
         after: Option<&Cid>,
         limit: usize,
     ) -> Result<Vec<(Cid, ContentRecord)>, MetadataError> {
-        cid_page(self.engine.snapshot()?.as_ref(), keys::CONTENT, after, limit)
+        cid_page(self.db.engine.snapshot()?.as_ref(), keys::CONTENT, after, limit)
     }
 
-    /// Returns up to `limit` queue rows after `after`, in CID byte order.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn queue_page(
         &self,
         after: Option<&Cid>,
         limit: usize,
     ) -> Result<Vec<(Cid, QueueRecord)>, MetadataError> {
-        cid_page(self.engine.snapshot()?.as_ref(), keys::QUEUE, after, limit)
+        cid_page(self.db.engine.snapshot()?.as_ref(), keys::QUEUE, after, limit)
     }
 
     /// Updates the replicas, pin state, limits and queue rows of `roots`, many per transaction.
     ///
     /// Missing records are skipped, `refs` is never changed, and unreferenced content gets no queue
     /// row. After a conflict, `change` may run again for the same root with the current rows.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     pub fn update_contents(
         &self,
         roots: &[Cid],
         change: &mut ContentChange<'_>,
     ) -> Result<(), MetadataError> {
         for page in roots.chunks(PAGE) {
-            self.run(|tx| {
+            self.db.run(|tx| {
                 for root in page {
                     let Some(before) =
                         tx.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))?
@@ -447,15 +447,12 @@ impl Namespace {
         Ok(())
     }
 
-    /// Applies `change` to every content record, page by page, and returns the number of records.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     pub fn update_all_contents(
         &self,
         change: &mut ContentChange<'_>,
     ) -> Result<u64, MetadataError> {
-        let (mut after, mut count) = (None, 0);
+        let mut after = None;
+        let mut count = 0;
         loop {
             let page = self.contents_page(after.as_ref(), PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(count) };
@@ -466,10 +463,6 @@ impl Namespace {
         }
     }
 
-    /// Visits every content record in one snapshot, until `visit` breaks.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn each_content(
         &self,
         visit: &mut dyn FnMut(&Cid, &ContentRecord) -> ControlFlow<()>,
@@ -479,8 +472,9 @@ impl Namespace {
             let cid = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
             Ok::<_, MetadataError>((cid, decode::<ContentRecord>(key, value)?))
         };
-        let (start, end) = ([keys::CONTENT], [keys::CONTENT + 1]);
-        self.engine.snapshot()?.scan(&start, &end, &mut |key, value| match row(key, value) {
+        let start = [keys::CONTENT];
+        let end = [keys::CONTENT + 1];
+        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| match row(key, value) {
             Ok((cid, record)) => visit(&cid, &record),
             Err(error) => {
                 outcome = Err(error);
@@ -495,9 +489,6 @@ impl Namespace {
     ///
     /// Deletes the record if no backend holds a replica, or if it has had no local replica since
     /// before `oldest_s`. Returns the number of deleted records.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`. Earlier pages remain committed.
     pub fn remove_unreferenced(
         &self,
         roots: &[Cid],
@@ -505,7 +496,7 @@ impl Namespace {
     ) -> Result<u64, MetadataError> {
         let mut removed = 0;
         for page in roots.chunks(PAGE) {
-            removed += self.run(|tx| {
+            removed += self.db.run(|tx| {
                 let mut count = 0;
                 for root in page {
                     let key = keys::of_cid(keys::CONTENT, root);
@@ -532,15 +523,12 @@ impl Namespace {
 
     /// Records read times, in seconds, on records that are at least `apart_s` out of date. The rows
     /// are not marked dirty, because a read does not justify a checkpoint.
-    ///
-    /// # Errors
-    /// Fails with `Storage`, `NoSpace` or `Contended`.
     pub fn set_contents_read(
         &self,
         times: &[(Cid, i64)],
         apart_s: i64,
     ) -> Result<(), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             for (root, at_s) in times {
                 let key = keys::of_cid(keys::CONTENT, root);
                 let record: Option<ContentRecord> = tx.get(&key)?;
@@ -556,10 +544,6 @@ impl Namespace {
         })
     }
 
-    /// Removes a departed backend's replicas from every content record.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     pub fn forget_backend(&self, backend: &BackendId) -> Result<u64, MetadataError> {
         self.update_all_contents(&mut |_, record, _| {
             record.copies.retain(|copy| copy.backend != *backend);
@@ -584,6 +568,16 @@ impl Namespace {
                 }
             }
         }
+    }
+
+    /// Like `RestorePoints::is_stored`, without the versions that must be rebuilt first.
+    pub fn is_stored_in_blocks(&self, root: &Cid) -> Result<bool, MetadataError> {
+        let Some(record) = self.content(root)? else { return Ok(false) };
+        if record.good_copies().next().is_some() || root.hash().code() == cid::IDENTITY {
+            return Ok(true);
+        }
+        // A cache holds new files without a replica record.
+        Ok(record.refs > 0 && record.copies.is_empty() && self.backends.is_cache_noted()?)
     }
 }
 

@@ -6,10 +6,10 @@ use std::ops::ControlFlow;
 use serde::{Deserialize, Serialize};
 
 use super::backends;
+use super::contents::Catalog;
 use super::coverage::{Coverage, FileCoverage, Holders, Tally};
 use super::notes::Note;
 use super::stats::Stats;
-use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{ContentRecord, decode, encode};
@@ -22,10 +22,10 @@ struct SavedCoverage {
     pub(super) rows: Vec<(Holders, Tally)>,
 }
 
-impl Namespace {
+impl Catalog {
     /// Returns file counts by the set of locations that hold them.
-    pub(crate) fn coverage(&self) -> FileCoverage {
-        let commit_state = self.commit_state.lock();
+    pub fn coverage(&self) -> FileCoverage {
+        let commit_state = self.db.commit_state.lock();
         FileCoverage {
             table: commit_state.coverage.clone(),
             current_files: commit_state.stats.files,
@@ -33,8 +33,8 @@ impl Namespace {
     }
 
     /// Returns the replica count and occupied bytes of each location. Holes occupy no space.
-    pub(crate) fn stored_per_backend(&self) -> BTreeMap<BackendId, (u64, u64)> {
-        let commit_state = self.commit_state.lock();
+    pub fn stored_per_backend(&self) -> BTreeMap<BackendId, (u64, u64)> {
+        let commit_state = self.db.commit_state.lock();
         let mut stored = commit_state.stats.backends.clone();
         for (holders, tally) in commit_state.coverage.0.iter().filter(|(_, t)| t.hole_bytes != 0) {
             for holder in &holders.copies {
@@ -48,41 +48,39 @@ impl Namespace {
 
     /// Returns the total size of all files minus their holes. Holes in shared content are
     /// subtracted once, regardless of how many files share it.
-    pub(crate) fn bytes_without_holes(&self) -> u64 {
-        let commit_state = self.commit_state.lock();
+    pub fn bytes_without_holes(&self) -> u64 {
+        let commit_state = self.db.commit_state.lock();
         let holes: i64 = commit_state.coverage.0.values().map(|tally| tally.hole_bytes).sum();
         commit_state.stats.bytes.saturating_add_signed(-holes)
     }
 
     /// Saves the table, so that the next open needs no scan unless a content record changes first.
-    pub(crate) fn save_coverage(&self) -> Result<(), MetadataError> {
+    pub fn save_coverage(&self) -> Result<(), MetadataError> {
         let (stats, coverage) = {
-            let commit_state = self.commit_state.lock();
+            let commit_state = self.db.commit_state.lock();
             (commit_state.stats.clone(), commit_state.coverage.clone())
         };
         let rows = coverage.0.into_iter().collect();
-        self.write_note(
-            &Note::Coverage,
-            &SavedCoverage { fingerprint: self.fingerprint(&stats)?, rows },
-        )
+        self.notes
+            .write(&Note::Coverage, &SavedCoverage { fingerprint: self.fingerprint(&stats)?, rows })
     }
 
     /// Loads the saved table, or recounts it. No transaction may run meanwhile.
-    pub(crate) fn open_coverage(&self) -> Result<(), MetadataError> {
-        let fingerprint = self.fingerprint(&self.stats())?;
-        let coverage = match self.read_note::<SavedCoverage>(&Note::Coverage) {
+    pub fn open_coverage(&self) -> Result<(), MetadataError> {
+        let fingerprint = self.fingerprint(&self.db.stats())?;
+        let coverage = match self.notes.read::<SavedCoverage>(&Note::Coverage) {
             Ok(Some(saved)) if saved.fingerprint == fingerprint => {
                 Coverage(saved.rows.into_iter().collect())
             }
             Ok(_) | Err(MetadataError::Damaged { .. }) => self.count_coverage()?,
             Err(error) => return Err(error),
         };
-        self.commit_state.lock().coverage = coverage;
+        self.db.commit_state.lock().coverage = coverage;
         Ok(())
     }
 
-    pub(crate) fn count_coverage(&self) -> Result<Coverage, MetadataError> {
-        let snapshot = self.engine.snapshot()?;
+    fn count_coverage(&self) -> Result<Coverage, MetadataError> {
+        let snapshot = self.db.engine.snapshot()?;
         let since = backends::trusted_since(snapshot.as_ref())?;
         let mut coverage = Coverage::default();
         snapshot.scan(&[keys::CONTENT], &[keys::CONTENT + 1], &mut |key, value| {
@@ -101,7 +99,7 @@ impl Namespace {
     /// include the time of the latest one).
     fn fingerprint(&self, stats: &Stats) -> Result<u64, MetadataError> {
         let mut bytes = encode(stats);
-        bytes.extend(self.engine.get(keys::CHECKPOINT)?.unwrap_or_default());
+        bytes.extend(self.db.engine.get(keys::CHECKPOINT)?.unwrap_or_default());
         Ok(xxhash_rust::xxh3::xxh3_64(&bytes))
     }
 }

@@ -10,5 +10,5 @@ pub(super) mod notes;
 pub(super) mod pins;
 pub(super) mod policies;
 pub(super) mod policy_set;
-mod staged;
+pub(super) mod staged;
 pub(super) mod stats;

@@ -1,10 +1,12 @@
 //! Small JSON values that upper layers keep beside the tree. They share the tree's write-ahead
 //! log, so they are exactly as old as the tree, but they are not part of checkpoints.
 
+use std::sync::Arc;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::database::Namespace;
+use crate::metadata::database::Database;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{Stored, damaged, decode, encode};
@@ -79,31 +81,33 @@ pub(crate) struct NoteRecord {
 
 impl Stored for NoteRecord {}
 
-impl Namespace {
+/// The rows that hold the state of higher layers.
+pub(crate) struct Notes {
+    db: Arc<Database>,
+}
+
+impl Notes {
+    pub fn new(db: &Arc<Database>) -> Arc<Self> {
+        Arc::new(Self { db: Arc::clone(db) })
+    }
+
     /// Reads a note; `None` if it was never written.
-    pub(crate) fn read_note<T: DeserializeOwned>(
-        &self,
-        note: &Note<'_>,
-    ) -> Result<Option<T>, MetadataError> {
+    pub fn read<T: DeserializeOwned>(&self, note: &Note<'_>) -> Result<Option<T>, MetadataError> {
         let key = note.key();
         let value = self.stored_note(&key)?.map(|json| serde_json::from_slice(&json));
         value.transpose().map_err(|error| damaged(&key, error.to_string()))
     }
 
     /// Writes a note. It becomes durable with the next sync of the engine.
-    pub(crate) fn write_note(
-        &self,
-        note: &Note<'_>,
-        value: &impl Serialize,
-    ) -> Result<(), MetadataError> {
+    pub fn write(&self, note: &Note<'_>, value: &impl Serialize) -> Result<(), MetadataError> {
         let key = note.key();
         let json = serde_json::to_vec(value).map_err(|error| damaged(&key, error.to_string()))?;
         self.store_note(&key, &json)
     }
 
     /// Deletes notes in one transaction.
-    pub(crate) fn remove_notes(&self, notes: &[Note<'_>]) -> Result<(), MetadataError> {
-        self.run(|tx| {
+    pub fn remove(&self, notes: &[Note<'_>]) -> Result<(), MetadataError> {
+        self.db.run(|tx| {
             notes.iter().for_each(|note| tx.inner.delete(&note.key()));
             Ok(())
         })
@@ -111,45 +115,29 @@ impl Namespace {
 
     fn store_note(&self, key: &[u8], json: &[u8]) -> Result<(), MetadataError> {
         let record = encode(&NoteRecord { json: json.to_vec() });
-        self.run(|tx| {
+        self.db.run(|tx| {
             tx.inner.put(key, &record);
             Ok(())
         })
     }
 
     fn stored_note(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
-        let value = self.engine.get(key)?;
+        let value = self.db.engine.get(key)?;
         value.map(|value| decode::<NoteRecord>(key, &value).map(|note| note.json)).transpose()
     }
 
-    /// Stores the active alarms for the volume's next writer session.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn store_alarms(&self, json: &[u8]) -> Result<(), MetadataError> {
         self.store_note(keys::ALARMS, json)
     }
 
-    /// Returns the value saved by [`Namespace::store_alarms`].
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn stored_alarms(&self) -> Result<Option<Vec<u8>>, MetadataError> {
         self.stored_note(keys::ALARMS)
     }
 
-    /// Stores the current month's backend read and request totals.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn store_spending(&self, json: &[u8]) -> Result<(), MetadataError> {
         self.store_note(keys::SPENT, json)
     }
 
-    /// Returns the value saved by [`Namespace::store_spending`].
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn stored_spending(&self) -> Result<Option<Vec<u8>>, MetadataError> {
         self.stored_note(keys::SPENT)
     }

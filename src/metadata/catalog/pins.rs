@@ -3,8 +3,9 @@
 use std::ops::{ControlFlow, RangeInclusive};
 
 use super::backends;
+use super::contents::Catalog;
 use super::stats::StatsDelta;
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::Tx;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -308,17 +309,14 @@ fn key_page(reader: &dyn Reader, start: &[u8], end: &[u8]) -> Result<Vec<Vec<u8>
     Ok(page)
 }
 
-impl Namespace {
+impl Catalog {
     /// Returns the next page of queued roots after the key `after`, riskiest first ([`Risk`]), each
     /// with its index key. An empty page marks the end.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn waiting_page(&self, after: Option<&[u8]>) -> Result<Vec<(Vec<u8>, Cid)>, MetadataError> {
         let order = PinOrder::Waiting;
         let first = [keys::AT_RISK, QUEUED];
         let start = after.map_or_else(|| first.to_vec(), |after| [after, &[0]].concat());
-        let page = key_page(self.engine.snapshot()?.as_ref(), &start, &keys::end_of(&first))?;
+        let page = key_page(self.db.engine.snapshot()?.as_ref(), &start, &keys::end_of(&first))?;
         let named = |key: Vec<u8>| match order.root_in(&key) {
             Some(root) => Ok((key, root)),
             None => Err(damaged(&key, "invalid content ID")),
@@ -330,9 +328,6 @@ impl Namespace {
     ///
     /// At most `max_examined` rows are read, so the cost does not depend on how selective the
     /// filter is. A page may therefore be empty without being the last.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn pins_page(
         &self,
         order: &PinOrder,
@@ -341,7 +336,7 @@ impl Namespace {
         wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
     ) -> Result<PinPage, MetadataError> {
         let mut page = PinPage::default();
-        let snapshot = self.engine.snapshot()?;
+        let snapshot = self.db.engine.snapshot()?;
         let reader = snapshot.as_ref();
         let mut outcome = Ok(());
         let mut last: Option<Vec<u8>> = None;
@@ -385,29 +380,30 @@ impl Namespace {
 
     /// Builds the pin indexes for a volume that has none, in bounded pages, and returns replica
     /// counts by state. An interrupted build restarts from the beginning.
-    pub(crate) fn build_pin_indexes(&self) -> Result<StatsDelta, MetadataError> {
-        let since = backends::trusted_since(self.engine.snapshot()?.as_ref())?;
-        let pins = self.stats().pins;
+    pub fn build_pin_indexes(&self) -> Result<StatsDelta, MetadataError> {
+        let since = backends::trusted_since(self.db.engine.snapshot()?.as_ref())?;
+        let pins = self.db.stats().pins;
         tracing::info!(pins, "upgrading an older volume: building the pin indexes");
         for table in [keys::AT_RISK, keys::DAMAGED, keys::HELD, keys::SORTED] {
             // Clear the rows of an interrupted build. A version without these indexes may have
             // changed content records since.
             let mut start = vec![table];
             loop {
-                let page = key_page(self.engine.snapshot()?.as_ref(), &start, &[table + 1])?;
+                let page = key_page(self.db.engine.snapshot()?.as_ref(), &start, &[table + 1])?;
                 let Some(last) = page.last() else { break };
-                self.run(|tx| {
+                self.db.run(|tx| {
                     page.iter().for_each(|key| tx.inner.delete(key));
                     Ok(())
                 })?;
                 start = [last.as_slice(), &[0]].concat();
             }
         }
-        let (mut start, mut counted) = (vec![keys::CONTENT], StatsDelta::default());
+        let mut start = vec![keys::CONTENT];
+        let mut counted = StatsDelta::default();
         loop {
-            let page = key_page(self.engine.snapshot()?.as_ref(), &start, &[keys::CONTENT + 1])?;
+            let page = key_page(self.db.engine.snapshot()?.as_ref(), &start, &[keys::CONTENT + 1])?;
             let Some(last) = page.last() else { return Ok(counted) };
-            let records = self.run(|tx| {
+            let records = self.db.run(|tx| {
                 let mut records = Vec::new();
                 for key in &page {
                     // A damaged row must not prevent startup: `fsck` reports it.

@@ -1,9 +1,9 @@
 //! Replication policies, and the pending tree walks that apply them.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
-use super::policy_set::KeepStrictest;
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, PolicyRecord, damaged, decode, encode};
@@ -23,20 +23,25 @@ impl Tx<'_> {
     }
 }
 
-impl Namespace {
+/// The numbered policies, the rules on inodes, and the requests for walks.
+pub(crate) struct PolicyRows {
+    db: Arc<Database>,
+}
+
+impl PolicyRows {
+    pub fn new(db: &Arc<Database>) -> Arc<Self> {
+        Arc::new(Self { db: Arc::clone(db) })
+    }
+
     fn rows_of(&self, table: u8) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
         let mut rows = Vec::new();
-        self.engine.snapshot()?.scan(&[table], &[table + 1], &mut |key, value| {
+        self.db.engine.snapshot()?.scan(&[table], &[table + 1], &mut |key, value| {
             rows.push((key.to_vec(), value.to_vec()));
             ControlFlow::Continue(())
         })?;
         Ok(rows)
     }
 
-    /// Returns every policy number with its expression.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn policy_expressions(&self) -> Result<Vec<(u32, String)>, MetadataError> {
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let number = key.get(1..).and_then(|bytes| bytes.try_into().ok());
@@ -46,37 +51,18 @@ impl Namespace {
         self.rows_of(keys::POLICY)?.iter().map(row).collect()
     }
 
-    /// Assigns `expression` to a policy number.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     pub fn keep_policy(&self, number: u32, expression: &str) -> Result<(), MetadataError> {
         let row = PolicyRecord { expression: expression.to_owned() };
-        self.run(|tx| {
+        self.db.run(|tx| {
             tx.inner.put(&key(number), &encode(&row));
             Ok(())
         })
     }
 
-    /// Sets the function that prunes a pin's policy set when it grows too large. Only the first
-    /// call has an effect.
-    pub fn keep_strictest_by(&self, keep: KeepStrictest) {
-        // Later callers pass an equivalent function.
-        self.strictest.write().get_or_insert(keep);
-    }
-
-    /// Undoes [`Namespace::keep_strictest_by`], for a new session on an open tree.
-    pub(crate) fn forget_strictest(&self) {
-        self.strictest.write().take();
-    }
-
     /// Sets an inode's policy and requests a walk in the same transaction. An empty policy inherits
     /// from the parent.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`, `Storage` or `Contended`.
     pub fn set_policy(&self, ino: Ino, text: &str) -> Result<InodeRecord, MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             let before = tx.inode(ino)?;
             let inode = InodeRecord { policy: text.to_owned(), ..before.clone() };
             tx.delta.inode(Some(&before), Some(&inode));
@@ -86,21 +72,13 @@ impl Namespace {
         })
     }
 
-    /// Requests a policy walk starting at `ino`.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     pub fn request_walk(&self, ino: Ino) -> Result<(), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             tx.request_walk(ino);
             Ok(())
         })
     }
 
-    /// Returns the pending policy walks, each with its token.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn walks_due(&self) -> Result<Vec<(Ino, u64)>, MetadataError> {
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let ino = keys::number_in(key).ok_or_else(|| damaged(key, "invalid inode number"))?;
@@ -109,13 +87,9 @@ impl Namespace {
         self.rows_of(keys::WALK)?.iter().map(row).collect()
     }
 
-    /// Marks a walk as finished. A walk that was requested in the meantime stays pending.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     pub fn walk_done(&self, ino: Ino, token: u64) -> Result<(), MetadataError> {
         let key = keys::number(keys::WALK, ino.0);
-        self.run(|tx| {
+        self.db.run(|tx| {
             if tx.get::<u64>(&key)? == Some(token) {
                 tx.inner.delete(&key);
             }
@@ -123,32 +97,21 @@ impl Namespace {
         })
     }
 
-    /// Returns the mark last passed to [`Namespace::note_policies`].
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn noted_policies(&self) -> Result<Option<u64>, MetadataError> {
-        let row = self.engine.get(keys::POLICIES)?;
+        let row = self.db.engine.get(keys::POLICIES)?;
         row.map(|value| decode(keys::POLICIES, &value)).transpose()
     }
 
     /// Records that the configured policies identified by `mark` have been applied to all pins.
     /// This makes a checkpoint due, because the manifest includes the policies.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     pub fn note_policies(&self, mark: u64) -> Result<(), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             tx.inner.put(keys::POLICIES, &encode(&mark));
             tx.marked.push(keys::inode(Ino::ROOT));
             Ok(())
         })
     }
 
-    /// Visits the inodes that have their own policy. Scans the whole inode table.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn each_policy(
         &self,
         visit: &mut dyn FnMut(Ino, &str) -> ControlFlow<()>,
@@ -163,20 +126,22 @@ impl Namespace {
     }
 
     /// Visits every inode of one snapshot of the metadata, in the order of their numbers.
-    pub(crate) fn each_inode(
+    pub fn each_inode(
         &self,
         visit: &mut dyn FnMut(Ino, &InodeRecord) -> ControlFlow<()>,
     ) -> Result<(), MetadataError> {
         let mut outcome = Ok(());
-        self.engine.snapshot()?.scan(&[keys::INODE], &[keys::INODE + 1], &mut |key, value| {
-            match decode::<InodeRecord>(key, value) {
+        self.db.engine.snapshot()?.scan(
+            &[keys::INODE],
+            &[keys::INODE + 1],
+            &mut |key, value| match decode::<InodeRecord>(key, value) {
                 Ok(inode) => visit(Ino(keys::number_in(key).unwrap_or_default()), &inode),
                 Err(error) => {
                     outcome = Err(error);
                     ControlFlow::Break(())
                 }
-            }
-        })?;
+            },
+        )?;
         outcome
     }
 }

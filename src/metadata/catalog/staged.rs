@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{StagedRecord, damaged, decode, encode};
@@ -27,14 +28,20 @@ impl Tx<'_> {
     }
 }
 
-impl Namespace {
+/// The rows of data that is synced but not committed.
+pub(crate) struct StagedRows {
+    db: Arc<Database>,
+}
+
+impl StagedRows {
+    pub fn new(db: &Arc<Database>) -> Arc<Self> {
+        Arc::new(Self { db: Arc::clone(db) })
+    }
+
     /// Records the staged bytes that are durable in the staging file. Replaces the previous record,
     /// writing only the bitmaps that changed.
-    ///
-    /// # Errors
-    /// Fails with `NotFound` if the inode was deleted, or with `Storage`.
     pub fn put_staged(&self, ino: Ino, staged: &StagedRecord) -> Result<(), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             tx.inode(ino)?;
             let header = keys::number(keys::STAGED, ino.0);
             let mut old: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
@@ -55,14 +62,10 @@ impl Namespace {
         })
     }
 
-    /// Like [`Namespace::put_staged`], but updates only the leaves in `staged.pages`; an empty
+    /// Like [`Self::put_staged`], but updates only the leaves in `staged.pages`; an empty
     /// entry deletes its leaf. The cost is proportional to the change, not to the file size.
-    ///
-    /// # Errors
-    /// Fails with `NotFound` if the inode was deleted, `Damaged` if its staged record is missing,
-    /// or `Storage`.
     pub fn put_staged_pages(&self, ino: Ino, staged: &StagedRecord) -> Result<(), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             tx.inode(ino)?;
             let header = keys::number(keys::STAGED, ino.0);
             tx.inner.get(&header)?.ok_or_else(|| damaged(&header, "the record is missing"))?;
@@ -79,35 +82,25 @@ impl Namespace {
         })
     }
 
-    /// Deletes a staged record after its bytes were sealed or discarded.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn delete_staged(&self, ino: Ino) -> Result<(), MetadataError> {
-        self.run(|tx| tx.remove_staged(ino))
+        self.db.run(|tx| tx.remove_staged(ino))
     }
 
     /// Returns the value that the inode's staged record stores for `leaf`. The value is empty if
     /// the leaf has no row, and `None` if there is no staged record.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn staged_page(&self, ino: Ino, leaf: u64) -> Result<Option<Vec<u8>>, MetadataError> {
-        let snapshot = self.engine.snapshot()?;
+        let snapshot = self.db.engine.snapshot()?;
         if snapshot.get(&keys::number(keys::STAGED, ino.0))?.is_none() {
             return Ok(None);
         }
         Ok(Some(snapshot.get(&leaf_key(ino, leaf))?.unwrap_or_default()))
     }
 
-    /// Returns the value that each staged record stores for `leaf`, paired with `leaf`.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn staged_at(&self, leaf: u64) -> Result<Vec<(u64, Vec<u8>)>, MetadataError> {
-        let (start, end) = ([keys::STAGED], [keys::STAGED + 1]);
+        let start = [keys::STAGED];
+        let end = [keys::STAGED + 1];
         let mut found = Vec::new();
-        self.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
+        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
             if keys::second_number_in(key) == Some(leaf) {
                 found.push((leaf, value.to_vec()));
             }
@@ -116,15 +109,12 @@ impl Namespace {
         Ok(found)
     }
 
-    /// Returns all staged records with their bitmaps.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn staged(&self) -> Result<Vec<(Ino, StagedRecord)>, MetadataError> {
-        let (start, end) = ([keys::STAGED], [keys::STAGED + 1]);
+        let start = [keys::STAGED];
+        let end = [keys::STAGED + 1];
         let mut records: Vec<(Ino, StagedRecord)> = Vec::new();
         let mut outcome = Ok(());
-        self.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
+        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
             let Some(ino) = keys::number_in(key).map(Ino) else { return ControlFlow::Continue(()) };
             match (keys::second_number_in(key), records.last_mut()) {
                 (Some(leaf), Some((last, record))) if *last == ino => {

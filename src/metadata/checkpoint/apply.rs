@@ -12,9 +12,10 @@ use std::path::Path;
 use super::change::Change;
 use super::dirty_marks::change_of;
 use super::read::{Rows, read_table};
+use super::restore::Loader;
 use super::tables::Table;
 use crate::metadata::catalog::notes::{Note, NoteRecord};
-use crate::metadata::database::{Namespace, OpenTransaction, SideEffects, Tx};
+use crate::metadata::database::{OpenTransaction, SideEffects, Tx};
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
@@ -72,7 +73,7 @@ pub(crate) struct TreeUpdate<'u> {
 
 /// An update that is ready to become visible.
 pub(crate) struct PreparedUpdate<'n> {
-    namespace: &'n Namespace,
+    loader: &'n Loader,
     begun: OpenTransaction<'n>,
     effects: SideEffects,
     changes_points: bool,
@@ -82,11 +83,11 @@ impl PreparedUpdate<'_> {
     /// # Errors
     /// `Contended` if one of its rows has changed since it was prepared.
     pub fn commit(self) -> Result<(), MetadataError> {
-        let Self { namespace, begun, effects, changes_points } = self;
-        if namespace.commit(&mut namespace.commit_state.lock(), begun, &effects)? != Commit::Done {
+        let Self { loader, begun, effects, changes_points } = self;
+        if loader.db.commit(&mut loader.db.commit_state.lock(), begun, &effects)? != Commit::Done {
             return Err(MetadataError::Contended);
         }
-        if changes_points { namespace.open_restore_points() } else { Ok(()) }
+        if changes_points { loader.points.load() } else { Ok(()) }
     }
 }
 
@@ -247,7 +248,7 @@ impl RowWriter<'_, '_> {
 
     /// Writes the differences between the tree and a base, except for the rows in `newer`.
     fn match_base(&mut self, base: &Path, newer: &RowSet) -> Result<(), MetadataError> {
-        let engine = self.tx.tree.engine.as_ref();
+        let engine = self.tx.db.engine.as_ref();
         for (prefix, table) in TABLES {
             let mut theirs = BaseRows(read_table(base, table)?.peekable());
             let mut last = Vec::new();
@@ -298,18 +299,18 @@ impl RowWriter<'_, '_> {
     }
 }
 
-impl Namespace {
+impl Loader {
     /// Prepares an update. `changing` is called for each inode whose attributes it may change.
-    pub(crate) fn prepare_update(
+    pub fn prepare_update(
         &self,
         update: &TreeUpdate<'_>,
         changing: &dyn Fn(Ino),
     ) -> Result<PreparedUpdate<'_>, MetadataError> {
-        self.engine.admit()?;
+        self.db.engine.admit()?;
         let is_large = update.base.is_some() || update.rows.rows.len() > MAX_LOGGED_ROWS;
-        let mut begun = if is_large { self.begin_bulk()? } else { self.begin()? };
-        let has_queue = self.stats().queued > 0;
-        let (changes_points, effects) = self.attempt(&mut begun, &mut |tx| {
+        let mut begun = if is_large { self.begin_bulk()? } else { self.db.begin()? };
+        let has_queue = self.db.stats().queued > 0;
+        let (changes_points, effects) = self.db.attempt(&mut begun, &mut |tx| {
             // The writer's rows include the versions that its restore points keep.
             tx.is_repair = true;
             let mut writer = RowWriter {
@@ -323,12 +324,12 @@ impl Namespace {
             };
             writer.apply(update).map(|()| writer.changes_points)
         })?;
-        Ok(PreparedUpdate { namespace: self, begun, effects, changes_points })
+        Ok(PreparedUpdate { loader: self, begun, effects, changes_points })
     }
 
     /// Sets the newest checkpoint that was started, which may be lower than before.
-    pub(crate) fn reset_checkpoint(&self, sequence: u64) -> Result<(), MetadataError> {
-        self.run(|tx| {
+    pub fn reset_checkpoint(&self, sequence: u64) -> Result<(), MetadataError> {
+        self.db.run(|tx| {
             tx.inner.put(keys::CHECKPOINT, &encode(&sequence));
             Ok(())
         })
@@ -336,14 +337,14 @@ impl Namespace {
 
     /// Rebuilds what updates do not maintain, so that this machine can write. New inode numbers start
     /// `ino_gap` above the highest known one, because the previous writer may have used more.
-    pub(crate) fn make_writable(&self, ino_gap: u64) -> Result<(), MetadataError> {
-        if self.read_note::<bool>(&Note::StaleLinks)?.is_some() {
+    pub fn make_writable(&self, ino_gap: u64) -> Result<(), MetadataError> {
+        if self.notes.read::<bool>(&Note::StaleLinks)?.is_some() {
             self.delete_parent_rows()?;
             self.count_links()?;
         }
-        self.recount_quotas()?;
-        let points = self.restore_points();
-        let next = self.run(|tx| {
+        self.quota.recount_quotas()?;
+        let points = self.db.restore_points();
+        let next = self.db.run(|tx| {
             let known = tx.get::<u64>(keys::NEXT_INO)?.unwrap_or(0);
             let known = known.max(points.all.last().map_or(0, |point| point.first_new_ino));
             let next = known.saturating_add(ino_gap);
@@ -356,7 +357,7 @@ impl Namespace {
             }
             Ok(next)
         })?;
-        *self.numbers.lock() = next..next;
+        *self.db.numbers.lock() = next..next;
         Ok(())
     }
 
@@ -364,7 +365,7 @@ impl Namespace {
         let mut start = vec![keys::PARENT];
         loop {
             let mut page = Vec::new();
-            self.engine.snapshot()?.scan(&start, &[keys::PARENT + 1], &mut |key, _| {
+            self.db.engine.snapshot()?.scan(&start, &[keys::PARENT + 1], &mut |key, _| {
                 page.push(key.to_vec());
                 if page.len() < DELETE_PAGE {
                     ControlFlow::Continue(())
@@ -372,7 +373,7 @@ impl Namespace {
                     ControlFlow::Break(())
                 }
             })?;
-            self.run(|tx| {
+            self.db.run(|tx| {
                 page.iter().for_each(|key| tx.inner.delete(key));
                 Ok(())
             })?;

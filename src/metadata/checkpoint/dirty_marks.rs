@@ -5,10 +5,11 @@
 //! epochs are cleared; later changes keep theirs.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use super::change::Change;
 use super::tables::Table;
-use crate::metadata::database::Namespace;
+use crate::metadata::database::Database;
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::traits::{Engine, Reader};
 use crate::metadata::error::MetadataError;
@@ -71,7 +72,8 @@ fn next_epoch(reader: &dyn Reader, from: u64) -> Result<Option<u64>, MetadataErr
 
 /// Returns the epochs that have marks: normally one, plus one per failed checkpoint.
 fn epochs(reader: &dyn Reader, from: u64) -> Result<Vec<u64>, MetadataError> {
-    let (mut epochs, mut at) = (Vec::new(), from);
+    let mut epochs = Vec::new();
+    let mut at = from;
     while let Some(epoch) = next_epoch(reader, at)? {
         epochs.push(epoch);
         at = epoch.saturating_add(1);
@@ -126,12 +128,18 @@ fn visit_marked(
     Ok(())
 }
 
-impl Namespace {
+/// Supplies the rows of checkpoints.
+pub(crate) struct DirtyMarks {
+    db: Arc<Database>,
+}
+
+impl DirtyMarks {
+    pub fn new(db: &Arc<Database>) -> Arc<Self> {
+        Arc::new(Self { db: Arc::clone(db) })
+    }
+
     /// Visits the rows of `tables` in one snapshot, until `visit` breaks. Each content record is
     /// visited once, with its replicas. Events and restore points are not visited.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn each_row(
         &self,
         tables: &[Table],
@@ -150,7 +158,7 @@ impl Namespace {
                 kinds.push(kind);
             }
         }
-        let snapshot = self.engine.snapshot()?;
+        let snapshot = self.db.engine.snapshot()?;
         let mut proceed = true;
         for kind in kinds {
             let mut outcome = Ok(());
@@ -180,20 +188,17 @@ impl Namespace {
     /// A delta consists of the rows changed since the marks were last cleared, read from one
     /// snapshot, and the events not yet checkpointed. A base consists of every row, each read at
     /// some point during this call, and the events not yet sealed into a file.
-    /// [`Namespace::rows_since`] makes a base consistent.
+    /// [`Self::rows_since`] makes a base consistent.
     ///
     /// All visited rows are durable in the engine on return. A checkpoint must not contain changes
     /// that the engine could still lose, because no later delta would undo them.
-    ///
-    /// # Errors
-    /// Fails with `Damaged`, `Storage` or the first error from `visit`, which ends the scan.
     pub fn snapshot_rows(
         &self,
         only_marked: bool,
         visit: &mut dyn FnMut(Change) -> Result<(), MetadataError>,
     ) -> Result<MarkToken, MetadataError> {
         let since = {
-            let commit_state = self.commit_state.lock();
+            let commit_state = self.db.commit_state.lock();
             // A base replaces the preceding deltas, so it must include their events.
             let taken = if only_marked { commit_state.events_taken } else { 0 };
             let events = commit_state.events_sealed.max(taken);
@@ -209,9 +214,6 @@ impl Namespace {
 
     /// Visits the rows changed and the events added since `since`, from one snapshot. Applied to a
     /// base, whose rows were read at different times, they yield the tree as of this snapshot.
-    ///
-    /// # Errors
-    /// Same as [`Namespace::snapshot_rows`].
     pub fn rows_since(
         &self,
         since: &MarkToken,
@@ -227,16 +229,16 @@ impl Namespace {
         visit: &mut dyn FnMut(Change) -> Result<(), MetadataError>,
     ) -> Result<MarkToken, MetadataError> {
         let (mut snapshot, mut token) = {
-            let mut commit_state = self.commit_state.lock();
+            let mut commit_state = self.db.commit_state.lock();
             // Changes after this snapshot are marked in the next epoch.
             commit_state.epoch += 1;
             let token = MarkToken {
                 epoch: commit_state.epoch,
                 events: commit_state.event,
                 rows: 0,
-                journal: self.journal.lock().snapshot(),
+                journal: self.db.journal.lock().snapshot(),
             };
-            (self.engine.snapshot()?, token)
+            (self.db.engine.snapshot()?, token)
         };
         let mut rows = 0;
         let mut count = |change| {
@@ -249,10 +251,10 @@ impl Namespace {
         } else {
             drop(snapshot);
             let tables = [keys::INODE, keys::DENTRY, keys::XATTR, keys::CONTENT];
-            scan_in_batches(self.engine.as_ref(), &tables, &mut |key, value| {
+            scan_in_batches(self.db.engine.as_ref(), &tables, &mut |key, value| {
                 change_of(key, Some(value))?.map_or(Ok(()), &mut count)
             })?;
-            snapshot = self.engine.snapshot()?;
+            snapshot = self.db.engine.snapshot()?;
         }
         let reader = snapshot.as_ref();
         crate::metadata::events::unsealed::between(
@@ -263,50 +265,40 @@ impl Namespace {
         )?;
         token.rows = rows;
         drop(snapshot);
-        self.engine.persist()?;
+        self.db.engine.persist()?;
         Ok(token)
     }
 
-    /// Records that checkpoint `sequence` is about to be written. [`Namespace::snapshot_rows`]
+    /// Records that checkpoint `sequence` is about to be written. [`Self::snapshot_rows`]
     /// makes the record durable, so the database knows the number of every existing checkpoint
     /// unless it has lost acknowledged writes.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn note_checkpoint(&self, sequence: u64) -> Result<(), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             let known = tx.get::<u64>(keys::CHECKPOINT)?.unwrap_or(0);
             tx.inner.put(keys::CHECKPOINT, &encode(&known.max(sequence)));
             Ok(())
         })
     }
 
-    /// Returns the sequence number of the newest checkpoint that was started, or 0 if none was.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn noted_checkpoint(&self) -> Result<u64, MetadataError> {
-        let value = self.engine.get(keys::CHECKPOINT)?;
+        let value = self.db.engine.get(keys::CHECKPOINT)?;
         value.map_or(Ok(0), |value| decode(keys::CHECKPOINT, &value))
     }
 
     /// Clears the marks covered by `token`. Call this once the checkpoint is durable. Rows that
     /// changed again are marked in a later epoch and stay dirty.
-    ///
-    /// # Errors
-    /// Fails with `Storage`. The remaining marks are then included in the next checkpoint.
     pub fn clear_marks(&self, token: &MarkToken) -> Result<(), MetadataError> {
-        let taken = self.commit_state.lock().marks_taken;
+        let taken = self.db.commit_state.lock().marks_taken;
         let end = keys::number(keys::MARK, token.epoch);
-        if !self.engine.expire(&[keys::MARK], &end) {
+        if !self.db.engine.expire(&[keys::MARK], &end) {
             self.delete_marks(keys::number(keys::MARK, taken), &end)?;
         }
-        self.run(|tx| {
+        self.db.run(|tx| {
             tx.inner.put(keys::MARKS_TAKEN, &encode(&token.epoch));
             tx.inner.put(keys::EVENTS_TAKEN, &encode(&token.events));
             Ok(())
         })?;
-        let mut commit_state = self.commit_state.lock();
+        let mut commit_state = self.db.commit_state.lock();
         commit_state.marks_taken = commit_state.marks_taken.max(token.epoch);
         commit_state.events_taken = commit_state.events_taken.max(token.events);
         Ok(())
@@ -315,12 +307,12 @@ impl Namespace {
     fn delete_marks(&self, mut start: Vec<u8>, end: &[u8]) -> Result<(), MetadataError> {
         loop {
             let mut page: Vec<Vec<u8>> = Vec::new();
-            self.engine.snapshot()?.scan(&start, end, &mut |mark, _| {
+            self.db.engine.snapshot()?.scan(&start, end, &mut |mark, _| {
                 page.push(mark.to_vec());
                 if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
             // Marks of past epochs are never written again, so these deletions cannot conflict.
-            self.run(|tx| {
+            self.db.run(|tx| {
                 page.iter().for_each(|mark| tx.inner.delete(mark));
                 Ok(())
             })?;
@@ -331,13 +323,9 @@ impl Namespace {
         }
     }
 
-    /// Returns whether anything changed since the marks were cleared. O(1).
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn has_marks(&self) -> Result<bool, MetadataError> {
         let taken = {
-            let commit_state = self.commit_state.lock();
+            let commit_state = self.db.commit_state.lock();
             MarkToken {
                 epoch: commit_state.marks_taken,
                 events: commit_state.events_taken,
@@ -348,24 +336,17 @@ impl Namespace {
         self.has_changed_since(&taken)
     }
 
-    /// Returns whether [`Namespace::rows_since`] has anything to visit. O(1).
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn has_changed_since(&self, token: &MarkToken) -> Result<bool, MetadataError> {
-        let events = self.commit_state.lock().event > token.events;
-        Ok(events || next_epoch(self.engine.snapshot()?.as_ref(), token.epoch)?.is_some())
+        let events = self.db.commit_state.lock().event > token.events;
+        Ok(events || next_epoch(self.db.engine.snapshot()?.as_ref(), token.epoch)?.is_some())
     }
 
     /// Returns whether inodes, names or extended attributes changed since the marks were cleared,
     /// and before the snapshot of `until` if one is given. Events, replica states and restore points
     /// do not count.
-    pub(crate) fn has_file_changes(
-        &self,
-        until: Option<&MarkToken>,
-    ) -> Result<bool, MetadataError> {
-        let taken = self.commit_state.lock().marks_taken;
-        let snapshot = self.engine.snapshot()?;
+    pub fn has_file_changes(&self, until: Option<&MarkToken>) -> Result<bool, MetadataError> {
+        let taken = self.db.commit_state.lock().marks_taken;
+        let snapshot = self.db.engine.snapshot()?;
         let mut found = false;
         for epoch in epochs(snapshot.as_ref(), taken)? {
             if until.is_some_and(|token| epoch >= token.epoch) {
@@ -390,15 +371,11 @@ impl Namespace {
         Ok(false)
     }
 
-    /// Counts the marks pending for the next delta, by scanning them.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn mark_count(&self) -> Result<u64, MetadataError> {
-        let taken = self.commit_state.lock().marks_taken;
+        let taken = self.db.commit_state.lock().marks_taken;
         let mut count = 0;
         let start = keys::number(keys::MARK, taken);
-        self.engine.snapshot()?.scan(&start, &[keys::MARK + 1], &mut |_, _| {
+        self.db.engine.snapshot()?.scan(&start, &[keys::MARK + 1], &mut |_, _| {
             count += 1;
             ControlFlow::Continue(())
         })?;

@@ -14,7 +14,7 @@ mod json_rows;
 mod manifest;
 mod merge;
 mod read;
-mod restore;
+pub(super) mod restore;
 mod sql;
 pub(super) mod tables;
 mod write;

@@ -1,17 +1,22 @@
 //! Loads the rows of a checkpoint into the engine.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use super::change::Change;
 use crate::metadata::catalog::contents::ContentChange;
+use crate::metadata::catalog::notes::Notes;
 use crate::metadata::catalog::stats::StatsDelta;
-use crate::metadata::database::{Namespace, OpenTransaction, Tx};
+use crate::metadata::database::{Database, OpenTransaction, Tx};
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
+use crate::metadata::journal::chains::Chains;
 use crate::metadata::keys;
+use crate::metadata::namespace::quota::manage::QuotaManager;
 use crate::metadata::open::FORMAT_WITH_RESTORE_POINTS;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
+use crate::metadata::restore_points::manage::RestorePoints;
 use crate::types::{Cid, FileKind, Ino};
 
 /// Directory entries processed per transaction when counting links.
@@ -20,20 +25,43 @@ const PAGE: usize = 1024;
 /// created after the checkpoint, leave no row.
 const RECOVERY_INO_GAP: u64 = 1 << 32;
 
-impl Namespace {
+/// Loads checkpoints and journal records.
+pub(crate) struct Loader {
+    pub(super) db: Arc<Database>,
+    pub(super) notes: Arc<Notes>,
+    pub(super) chains: Arc<Chains>,
+    pub(super) quota: Arc<QuotaManager>,
+    pub(super) points: Arc<RestorePoints>,
+}
+
+impl Loader {
+    pub fn new(
+        db: &Arc<Database>,
+        notes: &Arc<Notes>,
+        chains: &Arc<Chains>,
+        quota: &Arc<QuotaManager>,
+        points: &Arc<RestorePoints>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            db: Arc::clone(db),
+            notes: Arc::clone(notes),
+            chains: Arc::clone(chains),
+            quota: Arc::clone(quota),
+            points: Arc::clone(points),
+        })
+    }
+
     /// Loads a recovered checkpoint into an empty tree and rebuilds the derived rows (directory
     /// order, parents, orphans, counters, next inode number).
     ///
     /// `rows` must yield each row once, in its latest state. Rows are not marked dirty, because the
     /// checkpoint already contains them.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or any error from the iterator. The tree must not be used afterwards.
     pub fn load_rows(
         &self,
         rows: &mut dyn Iterator<Item = Result<Change, MetadataError>>,
     ) -> Result<u64, MetadataError> {
-        let (mut highest, mut linked) = (Ino::ROOT.0, false);
+        let mut highest = Ino::ROOT.0;
+        let mut linked = false;
         let count = self.load_in_bulk(&mut rows.inspect(|change| {
             if let Ok(Change::Inode(ino, inode)) = change {
                 linked |= inode.iter().any(|row| row.kind != FileKind::Directory && row.nlink > 1);
@@ -42,38 +70,36 @@ impl Namespace {
                 }
             }
         }))?;
-        self.open_restore_points()?;
-        self.open_journal()?;
-        let points = self.restore_points();
+        self.points.load()?;
+        self.chains.open_journal()?;
+        let points = self.db.restore_points();
         // Versions may exist of inodes that have no row any more.
         let highest = highest.max(points.all.last().map_or(0, |point| point.first_new_ino));
         let next = highest.saturating_add(RECOVERY_INO_GAP);
-        self.run(|tx| {
+        self.db.run(|tx| {
             if points.last_number > 0 {
                 tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
             }
             tx.inner.put(keys::NEXT_INO, &encode(&next));
             Ok(())
         })?;
-        *self.numbers.lock() = next..next;
+        *self.db.numbers.lock() = next..next;
         if linked {
             self.count_links()?;
         }
-        self.recount_quotas()?;
+        self.quota.recount_quotas()?;
         Ok(count)
     }
 
-    /// Performs the bulk-insert step of [`Namespace::load_rows`]. Content records need no other
+    /// Performs the bulk-insert step of [`Self::load_rows`]. Content records need no other
     /// step, so a separate thread can load them.
-    ///
-    /// # Errors
-    /// Same as [`Namespace::load_rows`].
     pub fn load_in_bulk(
         &self,
         rows: &mut dyn Iterator<Item = Result<Change, MetadataError>>,
     ) -> Result<u64, MetadataError> {
-        let (mut begun, mut count) = (self.begin_bulk()?, 0);
-        let ((), changes) = self.attempt(&mut begun, &mut |tx| {
+        let mut begun = self.begin_bulk()?;
+        let mut count = 0;
+        let ((), changes) = self.db.attempt(&mut begun, &mut |tx| {
             for row in &mut *rows {
                 load(tx, &row?)?;
                 tx.marked.clear();
@@ -84,27 +110,25 @@ impl Namespace {
         // Update the counters separately: holding their lock during the bulk commit would block the
         // other thread.
         require_committed(begun.inner.commit()?)?;
-        self.run(|tx| {
+        self.db.run(|tx| {
             tx.delta.clone_from(&changes.delta);
             Ok(count)
         })
     }
 
-    /// Like [`Namespace::update_all_contents`], for a freshly loaded tree that is not in use yet.
+    /// Like `Catalog::update_all_contents`, for a freshly loaded tree that is not in use yet.
     /// Uses a single commit that blocks all others, and marks no rows dirty. Intended for state
     /// that every recovery recomputes.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `Contended`.
     pub fn update_loaded_contents(
         &self,
         change: &mut ContentChange<'_>,
     ) -> Result<u64, MetadataError> {
-        let mut commit_state = self.commit_state.lock();
-        let (mut begun, mut count) = (self.begin_bulk()?, 0);
-        let ((), changes) = self.attempt(&mut begun, &mut |tx| {
+        let mut commit_state = self.db.commit_state.lock();
+        let mut begun = self.begin_bulk()?;
+        let mut count = 0;
+        let ((), changes) = self.db.attempt(&mut begun, &mut |tx| {
             let has_queued = tx.first_key_with_prefix(&[keys::QUEUE])?.is_some();
-            scan_in_batches(self.engine.as_ref(), &[keys::CONTENT], &mut |key, value| {
+            scan_in_batches(self.db.engine.as_ref(), &[keys::CONTENT], &mut |key, value| {
                 let root = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
                 let row =
                     if has_queued { tx.get(&keys::of_cid(keys::QUEUE, &root))? } else { None };
@@ -114,14 +138,14 @@ impl Namespace {
                 Ok(())
             })
         })?;
-        require_committed(self.commit(&mut commit_state, begun, &changes)?).map(|()| count)
+        require_committed(self.db.commit(&mut commit_state, begun, &changes)?).map(|()| count)
     }
 
     pub(super) fn begin_bulk(&self) -> Result<OpenTransaction<'_>, MetadataError> {
         Ok(OpenTransaction {
-            generation: self.quotas.generation(),
-            points: self.restore_points(),
-            inner: self.engine.begin_bulk()?,
+            generation: self.db.quotas.generation(),
+            points: self.db.restore_points(),
+            inner: self.db.engine.begin_bulk()?,
         })
     }
 
@@ -130,11 +154,11 @@ impl Namespace {
         let mut start = vec![keys::DENTRY];
         loop {
             let mut page = Vec::new();
-            self.engine.snapshot()?.scan(&start, &[keys::DENTRY + 1], &mut |key, value| {
+            self.db.engine.snapshot()?.scan(&start, &[keys::DENTRY + 1], &mut |key, value| {
                 page.push((key.to_vec(), value.to_vec()));
                 if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
-            self.run(|tx| {
+            self.db.run(|tx| {
                 for (key, value) in &page {
                     let dentry: DentryRecord = decode(key, value)?;
                     let Some(parent) = keys::number_in(key) else { continue };

@@ -22,8 +22,8 @@ use rusqlite::{Connection, ErrorCode, ToSql};
 use serde_json::Value;
 
 use super::tables::{Cell, Kind, Table, each_row};
-use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
+use crate::metadata::open::Namespace;
 
 /// Maximum length of a query, in bytes.
 pub const QUESTION_BYTES: i32 = 64 << 10;

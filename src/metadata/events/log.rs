@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use super::file::EventFile;
 use super::file::{self, Summary};
 use super::query::{EventPage, EventQuery, NumberedEvent, PageBuilder};
-use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
+use crate::metadata::open::Namespace;
 use crate::types::Timestamp;
 
 /// Number of unsealed events that triggers sealing. A trade-off: every base repeats all unsealed

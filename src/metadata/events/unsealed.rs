@@ -1,10 +1,11 @@
 //! Events that are still rows in the engine and not yet sealed into a file.
 
 use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::record::EventRecord;
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::traits::{Commit, Engine, Reader};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -26,7 +27,8 @@ pub(crate) fn scan_unsealed(
     sealed: u64,
     taken: u64,
 ) -> Result<(u64, u64), MetadataError> {
-    let (mut next, mut count) = (taken.max(sealed), 0);
+    let mut next = taken.max(sealed);
+    let mut count = 0;
     let start = keys::number(keys::EVENT, sealed);
     engine.snapshot()?.scan(&start, &[keys::EVENT + 1], &mut |key, _| {
         next = keys::number_in(key).map_or(next, |number| next.max(number.saturating_add(1)));
@@ -60,7 +62,8 @@ pub(crate) fn between(
     to: u64,
     visit: &mut dyn FnMut(u64, EventRecord) -> Result<(), MetadataError>,
 ) -> Result<(), MetadataError> {
-    let (start, end) = (keys::number(keys::EVENT, from), keys::number(keys::EVENT, to));
+    let start = keys::number(keys::EVENT, from);
+    let end = keys::number(keys::EVENT, to);
     let mut outcome = Ok(());
     reader.scan(&start, &end, &mut |key, value| {
         let number = keys::number_in(key).unwrap_or(0);
@@ -70,26 +73,28 @@ pub(crate) fn between(
     outcome
 }
 
-impl Namespace {
-    /// Records an event for the next checkpoint.
-    ///
-    /// # Errors
-    /// `Storage`.
+/// The events that are not sealed into a file yet.
+pub(crate) struct EventRows {
+    db: Arc<Database>,
+}
+
+impl EventRows {
+    pub fn new(db: &Arc<Database>) -> Arc<Self> {
+        Arc::new(Self { db: Arc::clone(db) })
+    }
+
     pub fn append_event(&self, event: &EventRecord) -> Result<(), MetadataError> {
         self.append_events(std::slice::from_ref(event)).map(drop)
     }
 
     /// Records events in one transaction, and returns the number of older events dropped to stay
     /// within the limit.
-    ///
-    /// # Errors
-    /// Fails with `Storage`. No event is recorded in that case.
     pub fn append_events(&self, events: &[EventRecord]) -> Result<u64, MetadataError> {
-        self.engine.admit()?;
+        self.db.engine.admit()?;
         // Number and commit under one lock, so that a checkpoint's snapshot contains every event
         // below the number that it records.
-        let mut commit_state = self.commit_state.lock();
-        let mut inner = self.engine.begin()?;
+        let mut commit_state = self.db.commit_state.lock();
+        let mut inner = self.db.engine.begin()?;
         let mut next = commit_state.event;
         for event in events {
             inner.put(&keys::number(keys::EVENT, next), &encode(event));
@@ -97,7 +102,8 @@ impl Namespace {
         }
         let rows = commit_state.event_rows + events.len() as u64;
         let excess = rows.saturating_sub(MAX_UNSEALED).min(commit_state.event_rows);
-        let dropped = oldest(self.engine.snapshot()?.as_ref(), commit_state.events_sealed, excess)?;
+        let dropped =
+            oldest(self.db.engine.snapshot()?.as_ref(), commit_state.events_sealed, excess)?;
         dropped.iter().for_each(|key| inner.delete(key));
         let mut sealed = commit_state.events_sealed;
         if let Some(last) = dropped.last().and_then(|key| keys::number_in(key)) {
@@ -110,34 +116,29 @@ impl Namespace {
                 commit_state.event = next;
                 commit_state.events_sealed = sealed;
                 commit_state.event_rows = rows - dropped;
-                self.commits.fetch_add(1, Ordering::Release);
+                self.db.commits.fetch_add(1, Ordering::Release);
                 Ok(dropped)
             }
             Commit::Conflict => Err(MetadataError::Contended),
         }
     }
 
-    /// Returns the range of numbers of the unsealed events.
     pub fn event_numbers(&self) -> Range<u64> {
-        let commit_state = self.commit_state.lock();
+        let commit_state = self.db.commit_state.lock();
         commit_state.events_sealed..commit_state.event
     }
 
-    /// Returns the number of unsealed events.
     pub fn event_rows(&self) -> u64 {
-        self.commit_state.lock().event_rows
+        self.db.commit_state.lock().event_rows
     }
 
-    /// Visits the unsealed events from number `from` on, in one snapshot.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn visit_events(
         &self,
         from: u64,
         visit: &mut dyn FnMut(u64, EventRecord) -> ControlFlow<()>,
     ) -> Result<(), MetadataError> {
-        let (snapshot, sealed) = (self.engine.snapshot()?, self.event_numbers().start);
+        let snapshot = self.db.engine.snapshot()?;
+        let sealed = self.event_numbers().start;
         let mut outcome = Ok(());
         let start = keys::number(keys::EVENT, from.max(sealed));
         snapshot.scan(&start, &[keys::EVENT + 1], &mut |key, value| {
@@ -153,13 +154,9 @@ impl Namespace {
         outcome
     }
 
-    /// Deletes the rows of the events below `end`, which must be in durable files.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn events_sealed(&self, end: u64) -> Result<(), MetadataError> {
         let start = {
-            let mut commit_state = self.commit_state.lock();
+            let mut commit_state = self.db.commit_state.lock();
             // If the tree was rolled back, skip ahead so that no number is reused.
             commit_state.event = commit_state.event.max(end);
             let start = commit_state.events_sealed;
@@ -167,7 +164,7 @@ impl Namespace {
             start
         };
         let mut page = Vec::new();
-        self.engine.snapshot()?.scan(
+        self.db.engine.snapshot()?.scan(
             &keys::number(keys::EVENT, start),
             &keys::number(keys::EVENT, end),
             &mut |key, _| {
@@ -176,15 +173,15 @@ impl Namespace {
             },
         )?;
         for keys in page.chunks(PAGE as usize) {
-            self.run(|tx: &mut Tx<'_>| {
+            self.db.run(|tx: &mut Tx<'_>| {
                 keys.iter().for_each(|key| tx.inner.delete(key));
                 Ok(())
             })?;
-            let mut commit_state = self.commit_state.lock();
+            let mut commit_state = self.db.commit_state.lock();
             commit_state.event_rows = commit_state.event_rows.saturating_sub(keys.len() as u64);
         }
         if start < end {
-            self.run(|tx| {
+            self.db.run(|tx| {
                 tx.inner.put(keys::EVENTS_SEALED, &encode(&end));
                 Ok(())
             })?;
@@ -194,16 +191,14 @@ impl Namespace {
 
     /// Loads the unsealed events of a recovered checkpoint. `sealed` is the first number after the
     /// sealed files. Subsequent events get unused numbers.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or any error from the iterator.
     pub fn load_events(
         &self,
         sealed: u64,
         events: &mut dyn Iterator<Item = Result<(u64, EventRecord), MetadataError>>,
     ) -> Result<u64, MetadataError> {
         let sealed = sealed.max(1);
-        let (mut next, mut count) = (sealed, 0);
+        let mut next = sealed;
+        let mut count = 0;
         loop {
             let page: Vec<(u64, EventRecord)> =
                 events.take(PAGE as usize).collect::<Result<_, _>>()?;
@@ -211,7 +206,7 @@ impl Namespace {
                 break;
             }
             let of_rows = || page.iter().filter(|(number, _)| *number >= sealed);
-            self.run(|tx| {
+            self.db.run(|tx| {
                 for (number, event) in of_rows() {
                     tx.inner.put(&keys::number(keys::EVENT, *number), &encode(event));
                 }
@@ -222,11 +217,11 @@ impl Namespace {
         }
         let next = next.saturating_add(RECOVERY_NUMBER_GAP);
         // The next number is persisted by the first event that uses it; see `scan_unsealed`.
-        self.run(|tx| {
+        self.db.run(|tx| {
             tx.inner.put(keys::EVENTS_SEALED, &encode(&sealed));
             Ok(())
         })?;
-        let mut commit_state = self.commit_state.lock();
+        let mut commit_state = self.db.commit_state.lock();
         commit_state.events_sealed = sealed;
         commit_state.event = commit_state.event.max(next);
         commit_state.event_rows = count;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use super::chains::Chains;
 use crate::metadata::catalog::notes::{Note, NoteRecord};
 use crate::metadata::checkpoint::dirty_marks::change_of;
 use crate::metadata::checkpoint::encode_row;
-use crate::metadata::database::Namespace;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -26,43 +26,43 @@ pub(crate) struct Capture {
     pub rows: Vec<u8>,
 }
 
-impl Namespace {
+impl Chains {
     /// Begins a session whose records and checkpoints are numbered above `floor`.
-    pub(crate) fn start_journal(&self, stream: WriterId, floor: u64) {
-        let mut journal = self.journal.lock();
+    pub fn start_journal(&self, stream: WriterId, floor: u64) {
+        let mut journal = self.db.journal.lock();
         (journal.stream, journal.position, journal.keys) = (Some(stream), 0, None);
         (journal.checkpoint, journal.last_snapshot) = (floor, floor);
     }
 
     /// Returns the sequence for a new checkpoint, which is at least `lowest`.
-    pub(crate) fn reserve_checkpoint(&self, lowest: u64) -> u64 {
-        let mut journal = self.journal.lock();
+    pub fn reserve_checkpoint(&self, lowest: u64) -> u64 {
+        let mut journal = self.db.journal.lock();
         journal.checkpoint = lowest.max(journal.position + 1);
         journal.checkpoint
     }
 
     /// Returns the sequence of this session's last record, or 0.
-    pub(crate) fn journal_position(&self) -> u64 {
-        self.journal.lock().position
+    pub fn journal_position(&self) -> u64 {
+        self.db.journal.lock().position
     }
 
     /// Returns the age of the oldest file change that no record or checkpoint has.
-    pub(crate) fn uncaptured_age(&self) -> Option<Duration> {
-        self.journal.lock().uncaptured_age()
+    pub fn uncaptured_age(&self) -> Option<Duration> {
+        self.db.journal.lock().uncaptured_age()
     }
 
     /// Returns the age of the oldest file change after the record or checkpoint `replicated`.
-    pub(crate) fn change_lag(&self, replicated: u64) -> Duration {
-        self.journal.lock().lag(replicated)
+    pub fn change_lag(&self, replicated: u64) -> Duration {
+        self.db.journal.lock().lag(replicated)
     }
 
     /// Captures the next record, without the rows that checkpoint `held` contains. Unless `force` is
     /// set, changes to replica records alone need no record. Persist the engine before sending the
     /// record, and allow one caller at a time.
-    pub(crate) fn capture_record(&self, held: u64, force: bool) -> Result<Capture, MetadataError> {
-        self.engine.admit()?;
-        let commit_state = self.commit_state.lock();
-        let mut journal = self.journal.lock();
+    pub fn capture_record(&self, held: u64, force: bool) -> Result<Capture, MetadataError> {
+        self.db.engine.admit()?;
+        let commit_state = self.db.commit_state.lock();
+        let mut journal = self.db.journal.lock();
         let previous = journal.position;
         let sequence = previous.max(journal.checkpoint) + 1;
         journal.anchor = journal.keys.as_ref().map_or(sequence, |_| journal.anchor.max(held));
@@ -78,21 +78,21 @@ impl Namespace {
         let changed = journal.keys.replace([].into()).unwrap_or_default();
         let version = serde_json::json!({ "writer": journal.stream, "sequence": sequence });
         let note = encode(&NoteRecord { json: version.to_string().into_bytes() });
-        let mut tx = self.engine.begin()?;
+        let mut tx = self.db.engine.begin()?;
         tx.put(&Note::LastRecord.key(), &note);
         tx.put(&Note::Covered.key(), &note);
         if tx.commit()? == Commit::Conflict {
             return Err(MetadataError::Contended);
         }
         journal.is_covered = true;
-        let snapshot = self.engine.snapshot()?;
+        let snapshot = self.db.engine.snapshot()?;
         drop((journal, commit_state));
         for key in changed.keys() {
             if let Some(change) = change_of(key, snapshot.get(key)?.as_deref())? {
                 encode_row(&change, &mut capture.rows)?;
             }
             if capture.rows.len() > MAX_ROW_BYTES {
-                self.journal.lock().anchor = sequence;
+                self.db.journal.lock().anchor = sequence;
                 return Ok(Capture { anchor: sequence, rows: Vec::new(), ..capture });
             }
         }
@@ -100,12 +100,9 @@ impl Namespace {
     }
 
     /// Notes that `version` contains every file change of a tree that is not in use yet.
-    pub(crate) fn note_covered(
-        &self,
-        version: &impl serde::Serialize,
-    ) -> Result<(), MetadataError> {
-        self.write_note(&Note::Covered, version)?;
-        self.journal.lock().is_covered = true;
+    pub fn note_covered(&self, version: &impl serde::Serialize) -> Result<(), MetadataError> {
+        self.notes.write(&Note::Covered, version)?;
+        self.db.journal.lock().is_covered = true;
         Ok(())
     }
 }

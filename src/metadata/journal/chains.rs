@@ -2,19 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use super::chain::{CHAINS, Chain};
-use crate::metadata::catalog::notes::Note;
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::catalog::notes::{Note, Notes};
+use crate::metadata::catalog::staged::StagedRows;
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
+use crate::metadata::namespace::directory::Tree;
 use crate::metadata::records::{InodeRecord, StagedRecord, damaged, encode};
 use crate::types::{FileKind, Ino, Timestamp, cid};
 
 impl Tx<'_> {
     pub(in crate::metadata) fn chain(&self, ino: Ino) -> Result<Option<Chain>, MetadataError> {
         // Most files have no chain, and need no lookup in the engine.
-        if !self.tree.journal.lock().chains.contains_key(&ino) {
+        if !self.db.journal.lock().chains.contains_key(&ino) {
             return Ok(None);
         }
         let key = Chain::key(ino);
@@ -61,55 +64,69 @@ impl Tx<'_> {
     }
 }
 
-impl Namespace {
-    pub(in crate::metadata) fn open_journal(&self) -> Result<(), MetadataError> {
+/// The files' chains of patches, and the changes that the next journal record takes.
+pub(crate) struct Chains {
+    pub(super) db: Arc<Database>,
+    tree: Arc<Tree>,
+    pub(super) notes: Arc<Notes>,
+    staging: Arc<StagedRows>,
+}
+
+impl Chains {
+    pub fn new(
+        db: &Arc<Database>,
+        tree: &Arc<Tree>,
+        notes: &Arc<Notes>,
+        staging: &Arc<StagedRows>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            db: Arc::clone(db),
+            tree: Arc::clone(tree),
+            notes: Arc::clone(notes),
+            staging: Arc::clone(staging),
+        })
+    }
+
+    pub fn open_journal(&self) -> Result<(), MetadataError> {
         let mut rows = Vec::new();
-        self.engine.snapshot()?.scan(CHAINS, &keys::end_of(CHAINS), &mut |key, value| {
+        self.db.engine.snapshot()?.scan(CHAINS, &keys::end_of(CHAINS), &mut |key, value| {
             rows.extend(
                 Chain::ino_of(key).map(|ino| Chain::decode(key, value).map(|row| (ino, row))),
             );
             ControlFlow::Continue(())
         })?;
         let chains = rows.into_iter().collect::<Result<_, _>>()?;
-        let is_covered = self.engine.get(&Note::Covered.key())?.is_some();
-        let mut journal = self.journal.lock();
+        let is_covered = self.db.engine.get(&Note::Covered.key())?.is_some();
+        let mut journal = self.db.journal.lock();
         (journal.chains, journal.is_covered) = (chains, is_covered);
         Ok(())
     }
 
-    pub(crate) fn chains(&self) -> BTreeMap<Ino, Chain> {
-        self.journal.lock().chains.clone()
+    pub fn all(&self) -> BTreeMap<Ino, Chain> {
+        self.db.journal.lock().chains.clone()
     }
 
-    pub(crate) fn chain(&self, ino: Ino) -> Option<Chain> {
-        self.journal.lock().chains.get(&ino).cloned()
+    pub fn get(&self, ino: Ino) -> Option<Chain> {
+        self.db.journal.lock().chains.get(&ino).cloned()
     }
 
-    pub(crate) fn chain_count(&self) -> usize {
-        self.journal.lock().chains.len()
+    pub fn count(&self) -> usize {
+        self.db.journal.lock().chains.len()
     }
 
     /// Returns the record after which the oldest chain of this session begins.
-    pub(crate) fn oldest_chain(&self) -> Option<u64> {
-        self.journal.lock().oldest_chain()
-    }
-
-    /// Returns a file's inode, unless it has no name.
-    pub(crate) fn linked_inode(&self, ino: Ino) -> Result<Option<InodeRecord>, MetadataError> {
-        match self.inode(ino) {
-            Err(MetadataError::NotFound) => Ok(None),
-            inode => inode.map(|inode| (inode.nlink > 0).then_some(inode)),
-        }
+    pub fn oldest(&self) -> Option<u64> {
+        self.db.journal.lock().oldest_chain()
     }
 
     /// Returns the chains of earlier sessions whose bytes are neither committed nor staged here.
-    pub(crate) fn unreplayed_chains(&self) -> Result<BTreeMap<Ino, Chain>, MetadataError> {
-        let (own, mut found) = (self.journal.lock().stream, BTreeMap::new());
-        for (ino, chain) in self.chains() {
+    pub fn unreplayed_chains(&self) -> Result<BTreeMap<Ino, Chain>, MetadataError> {
+        let (own, mut found) = (self.db.journal.lock().stream, BTreeMap::new());
+        for (ino, chain) in self.all() {
             // In this order, a concurrent commit is seen by one of the two lookups.
             if Some(chain.stream) != own
-                && self.engine.get(&keys::number(keys::STAGED, ino.0))?.is_none()
-                && self.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode))
+                && self.db.engine.get(&keys::number(keys::STAGED, ino.0))?.is_none()
+                && self.tree.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode))
             {
                 found.insert(ino, chain);
             }
@@ -118,15 +135,14 @@ impl Namespace {
     }
 
     /// Returns the staged records that a crash left, whose chains end in the same state.
-    pub(crate) fn staged_chains(&self) -> Result<Vec<(Ino, Chain, StagedRecord)>, MetadataError> {
+    pub fn staged_chains(&self) -> Result<Vec<(Ino, Chain, StagedRecord)>, MetadataError> {
         let mut found = Vec::new();
-        if self.chain_count() == 0 {
+        if self.count() == 0 {
             return Ok(found);
         }
-        for (ino, staged) in self.staged()? {
-            if let Some(chain) =
-                self.chain(ino).filter(|one| one.ends_at(staged.size, staged.mtime))
-                && self.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode))
+        for (ino, staged) in self.staging.staged()? {
+            if let Some(chain) = self.get(ino).filter(|one| one.ends_at(staged.size, staged.mtime))
+                && self.tree.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode))
             {
                 found.push((ino, chain, staged));
             }
@@ -135,8 +151,8 @@ impl Namespace {
     }
 
     /// Starts or extends a file's chain.
-    pub(crate) fn put_chain(&self, ino: Ino, chain: &Chain) -> Result<(), MetadataError> {
-        self.run(|tx| {
+    pub fn put(&self, ino: Ino, chain: &Chain) -> Result<(), MetadataError> {
+        self.db.run(|tx| {
             if let Some(old) = tx.chain(ino)?.filter(|old| old.id != chain.id) {
                 tx.supersede_chain(ino, &old)?;
             }
@@ -145,8 +161,8 @@ impl Namespace {
     }
 
     /// Changes the modification time that a replay or an adoption gives a journaled file.
-    pub(crate) fn set_chain_mtime(&self, ino: Ino, mtime: Timestamp) -> Result<(), MetadataError> {
-        self.run(|tx| {
+    pub fn set_mtime(&self, ino: Ino, mtime: Timestamp) -> Result<(), MetadataError> {
+        self.db.run(|tx| {
             let key = keys::number(keys::STAGED, ino.0);
             if let Some(staged) = tx.get::<StagedRecord>(&key)? {
                 tx.inner.put(&key, &encode(&StagedRecord { mtime, ..staged }));
@@ -156,14 +172,11 @@ impl Namespace {
     }
 
     /// Removes the given chains, unless they were replaced or extended meanwhile.
-    pub(crate) fn release_chains(
-        &self,
-        chains: &BTreeMap<Ino, Chain>,
-    ) -> Result<(), MetadataError> {
+    pub fn release(&self, chains: &BTreeMap<Ino, Chain>) -> Result<(), MetadataError> {
         if chains.is_empty() {
             return Ok(());
         }
-        self.run(|tx| {
+        self.db.run(|tx| {
             for (ino, chain) in chains {
                 if tx.chain(*ino)?.as_ref() == Some(chain) {
                     tx.supersede_chain(*ino, chain)?;

@@ -3,5 +3,5 @@
 
 pub(super) mod capture;
 pub(super) mod chain;
-mod chains;
+pub(super) mod chains;
 pub(super) mod tracker;

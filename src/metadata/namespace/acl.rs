@@ -1,7 +1,8 @@
 //! POSIX ACLs. The access ACL and the permission bits are kept in sync by the transaction that
 //! changes either.
 
-use crate::metadata::database::{Namespace, Tx};
+use super::inodes::InodeEditor;
+use crate::metadata::database::Tx;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::InodeRecord;
@@ -57,15 +58,12 @@ pub(super) fn follow_mode(tx: &mut Tx<'_>, ino: Ino, mode: u32) -> Result<(), Me
     Ok(())
 }
 
-impl Namespace {
+impl InodeEditor {
     /// Sets an ACL, or removes it if `list` is empty. `name` is [`acl::ACCESS`] or
     /// [`acl::DEFAULT`].
     ///
     /// An access ACL also sets the permission bits, and is stored only if they cannot represent it.
     /// Set `drop_setgid` if the caller is not in the file's group.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`.
     pub fn set_acl(
         &self,
         ino: Ino,
@@ -74,7 +72,7 @@ impl Namespace {
         drop_setgid: bool,
         now: Timestamp,
     ) -> Result<(), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
             let access = name == acl::ACCESS;
             if access && !list.is_empty() {

@@ -6,7 +6,6 @@ use std::ops::ControlFlow;
 
 use super::view::TreeView;
 use crate::metadata::catalog::contents::ContentCommit;
-use crate::metadata::database::Namespace;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -30,15 +29,6 @@ impl Reader for Overlay<'_> {
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), MetadataError> {
         self.rows.scan(start, end, visit)
-    }
-}
-
-impl Namespace {
-    /// Returns the committed tree. No transaction commits between `at_cut` and the view.
-    pub(crate) fn view_at_cut(&self, at_cut: impl FnOnce()) -> Result<TreeView<'_>, MetadataError> {
-        let _commits = self.commit_state.lock();
-        at_cut();
-        TreeView::of(self)
     }
 }
 

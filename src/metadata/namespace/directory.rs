@@ -1,15 +1,28 @@
-//! Lists directories and resolves inodes to paths.
+//! Reads inodes, lists directories and resolves inodes to paths.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
-use super::entries::order_key;
+use super::entries::{dentry_key, order_key};
+use super::flags::{InodeFlags, flags_key};
 use super::limits::MAX_DEPTH;
-use crate::metadata::database::Namespace;
+use super::origin::{ATTRIBUTE, Origin};
+use super::xattrs::is_internal;
+use crate::metadata::database::Database;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::records::{DentryRecord, OrderRecord, damaged, decode};
-use crate::types::{FileKind, Ino, Name};
+use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode};
+use crate::metadata::restore_points::browse::Views;
+use crate::metadata::restore_points::browsing::RESTORE_POINTS_FOLDER;
+use crate::types::{Cid, FileKind, Ino, Name};
+
+/// Directory entries read per page.
+const PAGE: usize = 1024;
+
+/// Callback for a tree walk. Receives the parent directory, the name and its entry.
+pub type NameVisit<'v> =
+    dyn FnMut(Ino, &Name, &DentryRecord) -> Result<ControlFlow<()>, MetadataError> + 'v;
 
 /// One page of a directory in cookie order.
 #[derive(Debug, Clone, Default)]
@@ -20,7 +33,7 @@ pub struct DirectoryPage {
     pub last: bool,
 }
 
-/// Like [`Namespace::read_directory`], but reads from the given snapshot.
+/// Like [`Tree::read_directory`], but reads from the given snapshot.
 pub(super) fn page(
     reader: &dyn Reader,
     ino: Ino,
@@ -56,15 +69,22 @@ pub(super) fn page(
     outcome.map(|()| page)
 }
 
-impl Namespace {
+/// Reads the current inodes, entries and extended attributes. It changes nothing.
+pub(crate) struct Tree {
+    db: Arc<Database>,
+    views: Arc<Views>,
+}
+
+impl Tree {
+    pub fn new(db: &Arc<Database>, views: &Arc<Views>) -> Arc<Self> {
+        Arc::new(Self { db: Arc::clone(db), views: Arc::clone(views) })
+    }
+
     /// Returns up to `limit` entries whose cookies are greater than `after`, in cookie order.
     ///
     /// An entry that exists throughout a listing is returned exactly once, regardless of other
     /// changes between pages (POSIX readdir). A missing inode or a non-directory yields an empty
     /// page.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
     pub fn read_directory(
         &self,
         ino: Ino,
@@ -72,15 +92,11 @@ impl Namespace {
         limit: usize,
     ) -> Result<DirectoryPage, MetadataError> {
         if ino.is_in_restore_points() {
-            return self.read_browsed_directory(ino, after, limit);
+            return self.views.read_browsed_directory(ino, after, limit);
         }
-        page(self.engine.snapshot()?.as_ref(), ino, after, limit)
+        page(self.db.engine.snapshot()?.as_ref(), ino, after, limit)
     }
 
-    /// Returns each directory that links to this inode, without duplicates.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`.
     pub fn parents(&self, ino: Ino) -> Result<Vec<Ino>, MetadataError> {
         let inode = self.inode(ino)?;
         if inode.kind == FileKind::Directory || inode.nlink <= 1 || ino.is_in_restore_points() {
@@ -88,7 +104,7 @@ impl Namespace {
         }
         let prefix = keys::number(keys::PARENT, ino.0);
         let mut parents = vec![];
-        self.engine.snapshot()?.scan(&prefix, &keys::end_of(&prefix), &mut |key, _| {
+        self.db.engine.snapshot()?.scan(&prefix, &keys::end_of(&prefix), &mut |key, _| {
             parents.extend(keys::second_number_in(key).map(Ino));
             ControlFlow::Continue(())
         })?;
@@ -97,24 +113,20 @@ impl Namespace {
 
     /// Returns a path from the root to the inode, for use in messages, or `None` for an orphan.
     /// Scans every ancestor directory.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`, or with `Damaged` if the parents form a cycle.
     pub fn path_of(&self, ino: Ino) -> Result<Option<Vec<u8>>, MetadataError> {
         self.path_within(ino, u64::MAX)
     }
 
-    /// Like [`Namespace::path_of`], but also returns `None` if more than `names` entries would have
+    /// Like [`Self::path_of`], but also returns `None` if more than `names` entries would have
     /// to be scanned. For callers that cannot wait for a large directory.
-    ///
-    /// # Errors
-    /// Same as [`Namespace::path_of`].
     pub fn path_within(&self, ino: Ino, names: u64) -> Result<Option<Vec<u8>>, MetadataError> {
         if ino.is_in_restore_points() {
             return Ok(None);
         }
-        let snapshot = self.engine.snapshot()?;
-        let (mut at, mut parts, mut left) = (ino, Vec::new(), names);
+        let snapshot = self.db.engine.snapshot()?;
+        let mut at = ino;
+        let mut parts = Vec::new();
+        let mut left = names;
         while at != Ino::ROOT {
             if parts.len() == MAX_DEPTH {
                 return Err(damaged(&keys::inode(ino), "its parents form a cycle"));
@@ -154,5 +166,153 @@ impl Namespace {
             path.extend_from_slice(part);
         }
         Ok(Some(if path.is_empty() { b"/".to_vec() } else { path }))
+    }
+
+    /// Visits every file with content at or below `top`. Returns false if `visit` stopped the walk.
+    ///
+    /// Holds only the pending directories and one page of entries in memory.
+    pub fn each_file(
+        &self,
+        top: Ino,
+        visit: &mut dyn FnMut(Ino, &Cid) -> ControlFlow<()>,
+    ) -> Result<bool, MetadataError> {
+        let inode = |ino: Ino| match self.inode(ino) {
+            Err(MetadataError::NotFound) => Ok(None),
+            other => other.map(Some),
+        };
+        match inode(top)? {
+            Some(record) if record.kind == FileKind::Directory => {}
+            Some(InodeRecord { content: Some(root), .. }) => {
+                return Ok(visit(top, &root).is_continue());
+            }
+            _ => return Ok(true),
+        }
+        self.each_name(top, &mut |_, _, dentry| {
+            if dentry.kind == FileKind::Directory {
+                return Ok(ControlFlow::Continue(()));
+            }
+            let root = inode(dentry.ino)?.and_then(|inode| inode.content);
+            Ok(root.map_or(ControlFlow::Continue(()), |root| visit(dentry.ino, &root)))
+        })
+    }
+
+    /// Visits every entry below the directory `top`, with its parent. Returns false if `visit`
+    /// stopped the walk. Uses as much memory as [`Self::each_file`].
+    pub fn each_name(&self, top: Ino, visit: &mut NameVisit<'_>) -> Result<bool, MetadataError> {
+        let mut stack = vec![top];
+        while let Some(directory) = stack.pop() {
+            let mut after = 0;
+            loop {
+                let page = match self.read_directory(directory, after, PAGE) {
+                    Err(MetadataError::NotFound) => break,
+                    other => other?,
+                };
+                after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
+                for (name, dentry) in &page.entries {
+                    if dentry.kind == FileKind::Directory {
+                        stack.push(dentry.ino);
+                    }
+                    if visit(directory, name, dentry)?.is_break() {
+                        return Ok(false);
+                    }
+                }
+                if page.last {
+                    break;
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns a file's inode, unless it has no name.
+    pub fn linked_inode(&self, ino: Ino) -> Result<Option<InodeRecord>, MetadataError> {
+        match self.inode(ino) {
+            Err(MetadataError::NotFound) => Ok(None),
+            inode => inode.map(|inode| (inode.nlink > 0).then_some(inode)),
+        }
+    }
+
+    pub fn lookup(&self, parent: Ino, name: &Name) -> Result<DentryRecord, MetadataError> {
+        let key = dentry_key(parent, name);
+        match self.views.tree_row(&key)? {
+            Some(value) => decode(&key, &value),
+            // The snapshots directory resolves by name but is not listed, so that tools that copy a
+            // tree skip it.
+            None if parent == Ino::ROOT
+                && name.as_bytes() == super::limits::SNAPSHOTS_FOLDER
+                && self.has_snapshots()? =>
+            {
+                Ok(DentryRecord { ino: Ino::SNAPSHOTS, kind: FileKind::Directory, cookie: 0 })
+            }
+            None if parent == Ino::ROOT
+                && name.as_bytes() == RESTORE_POINTS_FOLDER
+                && !self.db.restore_points().all.is_empty() =>
+            {
+                Ok(DentryRecord { ino: Ino::RESTORE_POINTS, kind: FileKind::Directory, cookie: 0 })
+            }
+            None => Err(MetadataError::NotFound),
+        }
+    }
+
+    pub fn flags(&self, ino: Ino) -> Result<InodeFlags, MetadataError> {
+        Ok(InodeFlags::from_letters(&self.views.tree_row(&flags_key(ino))?.unwrap_or_default()))
+    }
+
+    /// Checks ahead of time that flags allow removing or replacing a name, or creating it if it
+    /// does not exist.
+    pub fn permit_entry_change(&self, parent: Ino, name: &Name) -> Result<(), MetadataError> {
+        match self.lookup(parent, name) {
+            Err(MetadataError::NotFound) => self.flags(parent)?.permit_addition(),
+            entry => {
+                self.flags(parent)?.permit_change()?;
+                self.flags(entry?.ino)?.permit_change()
+            }
+        }
+    }
+
+    pub fn inode(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
+        let key = keys::inode(ino);
+        let value = self.views.tree_row(&key)?.ok_or(MetadataError::NotFound)?;
+        decode(&key, &value)
+    }
+
+    pub fn orphans(&self) -> Result<Vec<Ino>, MetadataError> {
+        let mut orphans = Vec::new();
+        let start = [keys::ORPHAN];
+        let end = [keys::ORPHAN + 1];
+        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, _| {
+            orphans.extend(keys::number_in(key).map(Ino));
+            ControlFlow::Continue(())
+        })?;
+        Ok(orphans)
+    }
+
+    pub fn origin(&self, ino: Ino, inode: &InodeRecord) -> Result<Option<Origin>, MetadataError> {
+        let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
+        Origin::decode(&key, if inode.has_xattrs { self.views.tree_row(&key)? } else { None })
+    }
+
+    pub fn has_snapshots(&self) -> Result<bool, MetadataError> {
+        Ok(self.db.engine.get(&keys::inode(Ino::SNAPSHOTS))?.is_some())
+    }
+
+    pub fn get_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>, MetadataError> {
+        if is_internal(name) {
+            return Err(MetadataError::NoAttribute);
+        }
+        let key = keys::under(keys::XATTR, ino, name);
+        self.views.tree_row(&key)?.ok_or(MetadataError::NoAttribute)
+    }
+
+    pub fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, MetadataError> {
+        let prefix = keys::number(keys::XATTR, ino.0);
+        let mut names = Vec::new();
+        self.views.snapshot_with(ino)?.scan(&prefix, &keys::end_of(&prefix), &mut |key, _| {
+            if !is_internal(&key[9..]) {
+                names.push(key[9..].to_vec());
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok(names)
     }
 }

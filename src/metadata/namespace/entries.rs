@@ -1,12 +1,13 @@
 //! Looks up, creates, links and removes directory entries.
 
+use std::sync::Arc;
+
 use super::flags::overriding_flags;
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, decode, encode};
-use crate::metadata::restore_points::browsing::RESTORE_POINTS_FOLDER;
+use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, encode};
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
 /// The initial attributes of a new inode.
@@ -21,7 +22,7 @@ pub struct NewNode {
     pub umask: Option<u32>,
     /// Owner's user ID.
     pub uid: u32,
-    /// Group ID. If the parent is setgid, [`Namespace::create`] uses the parent's group instead and
+    /// Group ID. If the parent is setgid, [`Entries::create`] uses the parent's group instead and
     /// makes a new directory setgid too.
     pub gid: u32,
     /// Device number of a device node.
@@ -48,7 +49,7 @@ pub struct Created {
 pub struct Removed {
     /// The inode number.
     pub ino: Ino,
-    /// The updated record. With `nlink == 0` the inode is an orphan until [`Namespace::reap`].
+    /// The updated record. With `nlink == 0` the inode is an orphan until `InodeEditor::reap`.
     pub inode: InodeRecord,
 }
 
@@ -201,7 +202,7 @@ pub(super) fn unlink_inode(
             }
         }
     }
-    if inode.parent != stored.parent && tx.tree.has_quotas() {
+    if inode.parent != stored.parent && tx.db.has_quotas() {
         // The links can be under different quotas if they predate those quotas.
         let chain = tx.quotas_in(inode.parent)?;
         tx.charge_move(ino, &stored, chain, true)?;
@@ -210,56 +211,34 @@ pub(super) fn unlink_inode(
     Ok(Removed { ino, inode })
 }
 
-impl Namespace {
-    /// Looks up `name` in the directory `parent`.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`.
-    pub fn lookup(&self, parent: Ino, name: &Name) -> Result<DentryRecord, MetadataError> {
-        let key = dentry_key(parent, name);
-        match self.tree_row(&key)? {
-            Some(value) => decode(&key, &value),
-            // The snapshots directory resolves by name but is not listed, so that tools that copy a
-            // tree skip it.
-            None if parent == Ino::ROOT
-                && name.as_bytes() == super::limits::SNAPSHOTS_FOLDER
-                && self.has_snapshots()? =>
-            {
-                Ok(DentryRecord { ino: Ino::SNAPSHOTS, kind: FileKind::Directory, cookie: 0 })
-            }
-            None if parent == Ino::ROOT
-                && name.as_bytes() == RESTORE_POINTS_FOLDER
-                && !self.restore_points().all.is_empty() =>
-            {
-                Ok(DentryRecord { ino: Ino::RESTORE_POINTS, kind: FileKind::Directory, cookie: 0 })
-            }
-            None => Err(MetadataError::NotFound),
-        }
+/// Creates, moves and removes directory entries.
+pub(crate) struct Entries {
+    pub(super) db: Arc<Database>,
+}
+
+impl Entries {
+    pub fn new(db: &Arc<Database>) -> Arc<Self> {
+        Arc::new(Self { db: Arc::clone(db) })
     }
 
-    /// Creates an inode and links it into `parent` as `name`.
-    ///
-    /// # Errors
-    /// Fails with `Exists`, `NotFound` (the parent was deleted), `NotADirectory` or
-    /// `QuotaExceeded`.
     pub fn create(
         &self,
         parent: Ino,
         name: &Name,
         node: &NewNode,
     ) -> Result<Created, MetadataError> {
-        self.create_as(self.next_ino()?, parent, name, node)
+        self.create_as(self.db.next_ino()?, parent, name, node)
     }
 
-    /// Like [`Namespace::create`], with a number from [`Namespace::next_ino`].
-    pub(crate) fn create_as(
+    /// Like [`Self::create`], with a number from [`Database::next_ino`].
+    pub fn create_as(
         &self,
         ino: Ino,
         parent: Ino,
         name: &Name,
         node: &NewNode,
     ) -> Result<Created, MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             let mut directory = tx.directory(parent)?;
             if directory.nlink == 0 {
                 return Err(MetadataError::NotFound);
@@ -283,12 +262,9 @@ impl Namespace {
 
     /// Creates an unnamed inode (`O_TMPFILE`). Until it is linked, it is an orphan and is not
     /// charged to any quota.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn create_orphan(&self, node: &NewNode) -> Result<Created, MetadataError> {
-        let ino = self.next_ino()?;
-        self.run(|tx| {
+        let ino = self.db.next_ino()?;
+        self.db.run(|tx| {
             let inode = InodeRecord { nlink: 0, ..new_inode(node) };
             tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &[1]);
             tx.put_inode(ino, &inode);
@@ -297,11 +273,6 @@ impl Namespace {
         })
     }
 
-    /// Creates a hard link to an inode.
-    ///
-    /// # Errors
-    /// Fails with `NotPermitted` for a directory, `Exists`, `TooManyLinks`, `NotFound` or
-    /// `CrossesQuota`. Linking an orphan can also fail with `QuotaExceeded`.
     pub fn link(
         &self,
         ino: Ino,
@@ -309,7 +280,7 @@ impl Namespace {
         name: &Name,
         now: Timestamp,
     ) -> Result<InodeRecord, MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
             if inode.kind == FileKind::Directory {
                 return Err(MetadataError::NotPermitted("cannot hard-link a directory"));
@@ -326,7 +297,7 @@ impl Namespace {
             if inode.nlink >= MAX_LINKS {
                 return Err(MetadataError::TooManyLinks(ino));
             }
-            if tx.tree.has_quotas() {
+            if tx.db.has_quotas() {
                 let chain = tx.quotas_in(parent)?;
                 if inode.nlink == 0 {
                     tx.charge_move(ino, &inode, chain, false)?;
@@ -354,9 +325,6 @@ impl Namespace {
 
     /// Removes a directory entry that does not refer to a directory. Immutable and append-only flags
     /// do not prevent this, so that a recovery can drop a lost file.
-    ///
-    /// # Errors
-    /// Fails with `NotFound` or `IsADirectory`.
     pub fn unlink(
         &self,
         parent: Ino,
@@ -367,15 +335,12 @@ impl Namespace {
             .map(|(removed, _)| removed)
     }
 
-    /// Like [`Namespace::unlink`], but also reaps the inode if this was its last link and `unused`
+    /// Like [`Self::unlink`], but also reaps the inode if this was its last link and `unused`
     /// returns true. The returned flag indicates whether it was reaped. It respects the immutable and
     /// append-only flags.
     ///
     /// The result of `unused` must stay valid until this returns. It may be called again after a
     /// conflict.
-    ///
-    /// # Errors
-    /// Same as [`Namespace::unlink`].
     pub fn unlink_unused(
         &self,
         parent: Ino,
@@ -383,7 +348,7 @@ impl Namespace {
         now: Timestamp,
         unused: &mut dyn FnMut(Ino) -> bool,
     ) -> Result<(Removed, bool), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             let mut directory = tx.directory(parent)?;
             let dentry: DentryRecord =
                 tx.get(&dentry_key(parent, name))?.ok_or(MetadataError::NotFound)?;
@@ -395,7 +360,7 @@ impl Namespace {
             tx.put_inode(parent, &directory);
             let removed = unlink_inode(tx, dentry.ino, parent, now)?;
             // With quotas, unlinking and reaping must be charged in separate transactions.
-            let reaped = removed.inode.nlink == 0 && !tx.tree.has_quotas() && unused(removed.ino);
+            let reaped = removed.inode.nlink == 0 && !tx.db.has_quotas() && unused(removed.ino);
             if reaped {
                 tx.reap(removed.ino, &removed.inode)?;
             }
@@ -403,17 +368,13 @@ impl Namespace {
         })
     }
 
-    /// Removes an empty directory.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`, `NotADirectory` or `NotEmpty`.
     pub fn rmdir(
         &self,
         parent: Ino,
         name: &Name,
         now: Timestamp,
     ) -> Result<Removed, MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             let mut directory = tx.directory(parent)?;
             let dentry: DentryRecord =
                 tx.get(&dentry_key(parent, name))?.ok_or(MetadataError::NotFound)?;

@@ -8,11 +8,11 @@ use std::fs::File;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::Tx;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::InodeRecord;
-use crate::types::{Ino, Name};
+use crate::types::Ino;
 
 thread_local! {
     static OVERRIDDEN: Cell<bool> = const { Cell::new(false) };
@@ -93,7 +93,7 @@ impl InodeFlags {
     }
 }
 
-fn key(ino: Ino) -> Vec<u8> {
+pub(super) fn flags_key(ino: Ino) -> Vec<u8> {
     keys::under(keys::XATTR, ino, InodeFlags::ATTRIBUTE.as_bytes())
 }
 
@@ -104,28 +104,6 @@ impl Tx<'_> {
         if !inode.has_xattrs || OVERRIDDEN.get() {
             return Ok(InodeFlags::default());
         }
-        Ok(InodeFlags::from_letters(&self.inner.get(&key(ino))?.unwrap_or_default()))
-    }
-}
-
-impl Namespace {
-    pub(crate) fn flags(&self, ino: Ino) -> Result<InodeFlags, MetadataError> {
-        Ok(InodeFlags::from_letters(&self.tree_row(&key(ino))?.unwrap_or_default()))
-    }
-
-    /// Checks ahead of time that flags allow removing or replacing a name, or creating it if it
-    /// does not exist.
-    pub(crate) fn permit_entry_change(
-        &self,
-        parent: Ino,
-        name: &Name,
-    ) -> Result<(), MetadataError> {
-        match self.lookup(parent, name) {
-            Err(MetadataError::NotFound) => self.flags(parent)?.permit_addition(),
-            entry => {
-                self.flags(parent)?.permit_change()?;
-                self.flags(entry?.ino)?.permit_change()
-            }
-        }
+        Ok(InodeFlags::from_letters(&self.inner.get(&flags_key(ino))?.unwrap_or_default()))
     }
 }

@@ -1,11 +1,11 @@
 //! Reads and updates inode attributes, and removes orphaned inodes.
 
-use std::ops::ControlFlow;
+use std::sync::Arc;
 
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, decode, encode};
+use crate::metadata::records::{InodeRecord, encode};
 use crate::types::{FileKind, Ino, Timestamp};
 
 /// Attributes to change. A `None` field is left unchanged.
@@ -27,21 +27,16 @@ pub struct SetAttributes {
     pub btime: Option<Timestamp>,
 }
 
-impl Namespace {
-    /// Returns the record of an inode, which may be an orphan.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`.
-    pub fn inode(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
-        let key = keys::inode(ino);
-        let value = self.tree_row(&key)?.ok_or(MetadataError::NotFound)?;
-        decode(&key, &value)
+/// Changes the records and extended attributes of existing inodes.
+pub(crate) struct InodeEditor {
+    pub(super) db: Arc<Database>,
+}
+
+impl InodeEditor {
+    pub fn new(db: &Arc<Database>) -> Arc<Self> {
+        Arc::new(Self { db: Arc::clone(db) })
     }
 
-    /// Applies `set` to an inode and returns the updated record.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`.
     pub fn set_attributes(
         &self,
         ino: Ino,
@@ -59,16 +54,12 @@ impl Namespace {
         })
     }
 
-    /// Applies `change` to an inode record. `change` may run again after a conflict.
-    ///
-    /// # Errors
-    /// Fails with `NotFound` or any error from `change`.
     pub fn update_inode(
         &self,
         ino: Ino,
         change: &mut dyn FnMut(&mut InodeRecord) -> Result<(), MetadataError>,
     ) -> Result<InodeRecord, MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             let before = tx.inode(ino)?;
             let mut inode = before.clone();
             change(&mut inode)?;
@@ -86,14 +77,11 @@ impl Namespace {
     /// Updates access times, given `(inode, old, new)` triples. Inodes that were deleted or whose
     /// atime is no longer `old` are skipped. The rows are not marked dirty, because a read does not
     /// justify a checkpoint.
-    ///
-    /// # Errors
-    /// Fails with `Storage`, `NoSpace` or `Contended`.
     pub fn set_access_times(
         &self,
         times: &[(Ino, Timestamp, Timestamp)],
     ) -> Result<(), MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             for (ino, was, now) in times {
                 let key = keys::inode(*ino);
                 let row: Option<InodeRecord> = tx.get(&key)?;
@@ -105,27 +93,10 @@ impl Namespace {
         })
     }
 
-    /// Returns the orphans (`nlink` 0), which are still open or were left by a crash.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
-    pub fn orphans(&self) -> Result<Vec<Ino>, MetadataError> {
-        let mut orphans = Vec::new();
-        let (start, end) = ([keys::ORPHAN], [keys::ORPHAN + 1]);
-        self.engine.snapshot()?.scan(&start, &end, &mut |key, _| {
-            orphans.extend(keys::number_in(key).map(Ino));
-            ControlFlow::Continue(())
-        })?;
-        Ok(orphans)
-    }
-
     /// Deletes an orphan's rows and releases its content reference. Does nothing if the inode was
     /// linked again or is already deleted.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn reap(&self, ino: Ino) -> Result<(), MetadataError> {
-        self.run(|tx| match tx.inode(ino) {
+        self.db.run(|tx| match tx.inode(ino) {
             Ok(inode) if inode.nlink == 0 => tx.reap(ino, &inode),
             Ok(_) | Err(MetadataError::NotFound) => Ok(()),
             Err(error) => Err(error),

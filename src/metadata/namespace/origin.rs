@@ -5,8 +5,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::inodes::InodeEditor;
 use super::view::TreeView;
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::Tx;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged};
@@ -40,7 +41,10 @@ impl Origin {
         WideCid::parse(&self.cid)
     }
 
-    fn decode(key: &[u8], value: Option<Vec<u8>>) -> Result<Option<Self>, MetadataError> {
+    pub(super) fn decode(
+        key: &[u8],
+        value: Option<Vec<u8>>,
+    ) -> Result<Option<Self>, MetadataError> {
         let origin = value.map(|value| serde_json::from_slice(&value)).transpose();
         origin.map_err(|error| damaged(key, error.to_string()))
     }
@@ -77,20 +81,11 @@ impl Tx<'_> {
     }
 }
 
-impl Namespace {
-    pub(crate) fn origin(
-        &self,
-        ino: Ino,
-        inode: &InodeRecord,
-    ) -> Result<Option<Origin>, MetadataError> {
-        let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
-        Origin::decode(&key, if inode.has_xattrs { self.tree_row(&key)? } else { None })
-    }
-
-    pub(crate) fn set_origin(&self, ino: Ino, origin: &Origin) -> Result<(), MetadataError> {
+impl InodeEditor {
+    pub fn set_origin(&self, ino: Ino, origin: &Origin) -> Result<(), MetadataError> {
         let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
         let value = serde_json::to_vec(origin).map_err(|e| damaged(&key, e.to_string()))?;
-        self.run(|tx| {
+        self.db.run(|tx| {
             let inode = tx.inode(ino)?;
             tx.inner.put(&key, &value);
             tx.marked.push(key.clone());

@@ -1,28 +1,23 @@
 //! Creates unnamed files, and manages the quota charges of orphans.
 
-use super::entries::{Created, NewNode, inherit};
+use super::entries::{Created, Entries, NewNode, inherit};
 use super::quota::ledger::QuotaChain;
 use super::quota::records::orphan_row;
-use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::types::{FileKind, Ino};
 
-impl Namespace {
+impl Entries {
     /// Creates an `O_TMPFILE` inode. It inherits group, ACL, policy and quotas from `parent`.
-    pub(crate) fn create_unnamed(
-        &self,
-        parent: Ino,
-        node: &NewNode,
-    ) -> Result<Created, MetadataError> {
-        let ino = self.next_ino()?;
-        self.run(|tx| {
+    pub fn create_unnamed(&self, parent: Ino, node: &NewNode) -> Result<Created, MetadataError> {
+        let ino = self.db.next_ino()?;
+        self.db.run(|tx| {
             let directory = tx.directory(parent)?;
             let mut inode = inherit(tx, (parent, &directory), ino, node)?;
             inode.nlink = 0;
             tx.charge_new(parent, &inode)?;
             let chain =
-                if self.has_quotas() { tx.quotas_in(parent)? } else { QuotaChain::default() };
+                if self.db.has_quotas() { tx.quotas_in(parent)? } else { QuotaChain::default() };
             tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &orphan_row(&chain));
             tx.put_inode(ino, &inode);
             tx.delta.inode(None, Some(&inode));
@@ -31,11 +26,11 @@ impl Namespace {
     }
 
     /// Charges an orphan to the quotas of its last directory, or releases it from all quotas.
-    pub(crate) fn charge_orphan(&self, ino: Ino, charged: bool) -> Result<(), MetadataError> {
-        if !self.has_quotas() {
+    pub fn charge_orphan(&self, ino: Ino, charged: bool) -> Result<(), MetadataError> {
+        if !self.db.has_quotas() {
             return Ok(());
         }
-        self.run(|tx| {
+        self.db.run(|tx| {
             let inode = match tx.inode(ino) {
                 Ok(inode) if inode.nlink == 0 => inode,
                 Ok(_) | Err(MetadataError::NotFound) => return Ok(()),

@@ -12,9 +12,9 @@ use quick_cache::sync::Cache;
 
 use crate::metadata::checkpoint::change::Change;
 use crate::metadata::checkpoint::tables::Table;
-use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
 use crate::metadata::namespace::limits::SNAPSHOTS_FOLDER;
+use crate::metadata::open::Namespace;
 use crate::metadata::records::PinState;
 use crate::types::{Cid, Ino, Name, printable_path};
 

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
+use super::directory::Tree;
 use super::limits::MAX_DEPTH;
-use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged};
@@ -31,16 +31,16 @@ impl Principal {
     /// Returns whether the inode itself grants all of `wanted`. Its ancestors are not examined.
     pub fn may(
         &self,
-        namespace: &Namespace,
+        tree: &Tree,
         (ino, record): (Ino, &InodeRecord),
         wanted: u32,
     ) -> Result<bool, MetadataError> {
         Ok(match self {
             Self::Owner => true,
-            Self::Anyone => namespace.access_list(ino, record)?.allows_anyone(wanted),
+            Self::Anyone => tree.access_list(ino, record)?.allows_anyone(wanted),
             Self::User(user) if user.uid == 0 => true,
             Self::User(user) => {
-                let list = namespace.access_list(ino, record)?;
+                let list = tree.access_list(ino, record)?;
                 list.allows((user.uid, &user.groups), (record.uid, record.gid), wanted)
             }
         })
@@ -48,10 +48,10 @@ impl Principal {
 
     /// Returns whether everything at and below `top` is readable, which access to its CID and DAG
     /// requires.
-    pub fn may_read_all(&self, namespace: &Namespace, top: Ino) -> Result<bool, MetadataError> {
+    pub fn may_read_all(&self, tree: &Tree, top: Ino) -> Result<bool, MetadataError> {
         let mut check = TreeCheck::new(top);
         loop {
-            if let Some(allowed) = check.step(namespace, self)? {
+            if let Some(allowed) = check.step(tree, self)? {
                 return Ok(allowed);
             }
         }
@@ -73,14 +73,14 @@ impl TreeCheck {
     /// Returns the verdict, or `None` if another step is needed.
     pub fn step(
         &mut self,
-        namespace: &Namespace,
+        tree: &Tree,
         principal: &Principal,
     ) -> Result<Option<bool>, MetadataError> {
         if matches!(principal, Principal::Owner) {
             return Ok(Some(true));
         }
         for ino in self.unchecked.drain(..) {
-            let record = match namespace.inode(ino) {
+            let record = match tree.inode(ino) {
                 // Removed since it was listed.
                 Err(MetadataError::NotFound) => continue,
                 record => record?,
@@ -91,7 +91,7 @@ impl TreeCheck {
                 // Whoever can search a directory can read the symlinks in it.
                 _ => continue,
             };
-            if !principal.may(namespace, (ino, &record), wanted)? {
+            if !principal.may(tree, (ino, &record), wanted)? {
                 return Ok(Some(false));
             }
             if record.kind == FileKind::Directory {
@@ -99,7 +99,7 @@ impl TreeCheck {
             }
         }
         let Some((directory, after)) = self.unlisted.pop() else { return Ok(Some(true)) };
-        let page = namespace.read_directory(directory, after, PAGE)?;
+        let page = tree.read_directory(directory, after, PAGE)?;
         if let Some((_, last)) = page.entries.last().filter(|_| !page.last) {
             self.unlisted.push((directory, last.cookie));
         }
@@ -108,7 +108,7 @@ impl TreeCheck {
     }
 }
 
-impl Namespace {
+impl Tree {
     /// Returns the inode's access ACL, or the equivalent of its mode.
     fn access_list(&self, ino: Ino, record: &InodeRecord) -> Result<Acl, MetadataError> {
         let stored = match record.has_xattrs.then(|| self.get_xattr(ino, acl::ACCESS)) {
@@ -120,7 +120,7 @@ impl Namespace {
 
     /// Removes from a snapshot's copy of `top` each permission class that could let in a user
     /// whom an ancestor of `top` keeps out. The snapshot has no copy of those ancestors.
-    pub(super) fn restrict_to_ancestors(
+    pub fn restrict_to_ancestors(
         &self,
         top: Ino,
         copy: &mut InodeRecord,

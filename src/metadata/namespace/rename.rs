@@ -1,11 +1,11 @@
 //! Renames and exchanges directory entries.
 
 use super::entries::{
-    NewNode, Removed, SETGID, add_entry, add_entry_at, count_link, dentry_key, new_inode,
+    Entries, NewNode, Removed, SETGID, add_entry, add_entry_at, count_link, dentry_key, new_inode,
     remove_entry, unlink_inode,
 };
 use super::limits::{MAX_DEPTH, MAX_LINKS};
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::Tx;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, damaged};
@@ -36,13 +36,7 @@ impl RenameMode {
     }
 }
 
-impl Namespace {
-    /// Renames an entry with `renameat2` semantics. Returns the replaced inode, if any.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`, `Exists` (for `NoReplace`), `NotADirectory`, `IsADirectory`,
-    /// `NotEmpty`, `Invalid` (moving a directory into itself), `TooManyLinks`, `CrossesQuota` (for
-    /// a directory or a hard-linked file) or `QuotaExceeded`.
+impl Entries {
     pub fn rename(
         &self,
         from: (Ino, &Name),
@@ -53,11 +47,8 @@ impl Namespace {
         self.rename_and_walk(from, to, mode, now, false)
     }
 
-    /// Like [`Namespace::rename`]. If `walk` is true, also requests a policy walk, so that the
+    /// Like [`Self::rename`]. If `walk` is true, also requests a policy walk, so that the
     /// moved inodes adopt the policy of their new location.
-    ///
-    /// # Errors
-    /// Same as [`Namespace::rename`].
     pub fn rename_and_walk(
         &self,
         from: (Ino, &Name),
@@ -67,10 +58,12 @@ impl Namespace {
         walk: bool,
     ) -> Result<Option<Removed>, MetadataError> {
         let whiteout = match mode {
-            RenameMode::Whiteout { uid, gid } => Some((self.next_ino()?, whiteout(uid, gid, now))),
+            RenameMode::Whiteout { uid, gid } => {
+                Some((self.db.next_ino()?, whiteout(uid, gid, now)))
+            }
             _ => None,
         };
-        self.run(|tx| {
+        self.db.run(|tx| {
             let source: DentryRecord =
                 tx.get(&dentry_key(from.0, from.1))?.ok_or(MetadataError::NotFound)?;
             let target: Option<DentryRecord> = tx.get(&dentry_key(to.0, to.1))?;
@@ -113,7 +106,7 @@ impl Namespace {
                 }
             }
             let same = from.0 == to.0;
-            if !same && tx.tree.has_quotas() {
+            if !same && tx.db.has_quotas() {
                 charge_rename(tx, (from.0, source.ino), to.0)?;
                 if let (Some(existing), RenameMode::Exchange) = (&target, mode) {
                     charge_rename(tx, (to.0, existing.ino), from.0)?;
@@ -152,7 +145,8 @@ impl Namespace {
             let mut removed = None;
             match (&target, mode) {
                 (Some(existing), RenameMode::Exchange) => {
-                    let (entry, cookie) = ((existing.ino, existing.kind), source.cookie);
+                    let entry = (existing.ino, existing.kind);
+                    let cookie = source.cookie;
                     add_entry_at(tx, (from.0, &mut old), from.1, entry, cookie, now);
                     if same {
                         new = old.clone();
@@ -194,7 +188,8 @@ impl Namespace {
 }
 
 fn whiteout(uid: u32, gid: u32, now: Timestamp) -> NewNode {
-    let (kind, target) = (FileKind::CharDevice, Vec::new());
+    let kind = FileKind::CharDevice;
+    let target = Vec::new();
     NewNode { kind, mode: 0, umask: None, uid, gid, rdev: 0, target, now }
 }
 
@@ -215,7 +210,8 @@ fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<(), MetadataError> 
 
 /// Moves a file's quota charge when it is renamed into another directory.
 fn charge_rename(tx: &mut Tx<'_>, (from, ino): (Ino, Ino), to: Ino) -> Result<(), MetadataError> {
-    let (old, new) = (tx.quotas_in(from)?, tx.quotas_in(to)?);
+    let old = tx.quotas_in(from)?;
+    let new = tx.quotas_in(to)?;
     if old == new {
         return Ok(());
     }

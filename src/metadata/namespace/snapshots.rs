@@ -8,20 +8,26 @@
 //! crash are deleted before the next snapshot is created or removed.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
+use super::directory::Tree;
 use super::entries::{NewNode, dentry_key, new_inode, order_key, remove_entry};
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
 use super::tree_copy::{
     CopyProgress, EntrySlot, InodeNumbering, Restoration, TreeCopier, TreeCounts,
 };
 use super::view::TreeView;
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
+use crate::metadata::restore_points::browse::Views;
+use crate::metadata::restore_points::manage::RestorePoints;
 use crate::types::{FileKind, Ino, Name, Timestamp};
+
 /// The extended attribute on a snapshot's root that holds its [`SnapshotNote`].
 const NOTE_XATTR: &[u8] = b"system.cairn.snapshot";
 /// The newest format of [`SnapshotNote`].
@@ -93,27 +99,46 @@ fn rename(
     Ok(())
 }
 
-impl Namespace {
-    /// Returns whether a snapshot was ever created.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
-    pub fn has_snapshots(&self) -> Result<bool, MetadataError> {
-        Ok(self.engine.get(&keys::inode(Ino::SNAPSHOTS))?.is_some())
+/// Copies trees into snapshots and out of them.
+pub(crate) struct SnapshotTrees {
+    changing: Mutex<()>,
+    pub(super) db: Arc<Database>,
+    views: Arc<Views>,
+    pub(super) tree: Arc<Tree>,
+    pub(super) points: Arc<RestorePoints>,
+}
+
+impl SnapshotTrees {
+    pub fn new(
+        db: &Arc<Database>,
+        views: &Arc<Views>,
+        tree: &Arc<Tree>,
+        points: &Arc<RestorePoints>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            changing: Mutex::default(),
+            db: Arc::clone(db),
+            views: Arc::clone(views),
+            tree: Arc::clone(tree),
+            points: Arc::clone(points),
+        })
     }
 
-    /// Returns the name, root inode and note of every snapshot, oldest first.
-    ///
-    /// # Errors
-    /// Fails with `Damaged` or `Storage`.
+    /// Excludes the creation and removal of snapshots.
+    pub fn lock(&self) -> MutexGuard<'_, ()> {
+        self.changing.lock()
+    }
+
     pub fn snapshots(&self) -> Result<Vec<(Name, Ino, SnapshotNote)>, MetadataError> {
         let mut found = Vec::new();
-        for (name, dentry) in self.read_directory(Ino::SNAPSHOTS, 0, MAX_LINKS as usize)?.entries {
+        for (name, dentry) in
+            self.tree.read_directory(Ino::SNAPSHOTS, 0, MAX_LINKS as usize)?.entries
+        {
             if name.as_bytes().starts_with(b".") {
                 continue;
             }
             let key = keys::under(keys::XATTR, dentry.ino, NOTE_XATTR);
-            let value = self.engine.get(&key)?.unwrap_or_default();
+            let value = self.db.engine.get(&key)?.unwrap_or_default();
             found.push((name, dentry.ino, SnapshotNote::decode(&value)?));
         }
         Ok(found)
@@ -124,10 +149,6 @@ impl Namespace {
     ///
     /// The caller must prevent garbage collection of currently referenced content until this
     /// returns.
-    ///
-    /// # Errors
-    /// Fails with `Invalid` if the name starts with a dot or is too long. Also fails with `Exists`,
-    /// `NotADirectory`, `NotFound`, `Damaged`, `Storage`, `NoSpace` or any error from `progress`.
     pub fn create_snapshot(
         &self,
         name: &Name,
@@ -135,11 +156,11 @@ impl Namespace {
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<SnapshotNote, MetadataError> {
-        self.create_snapshot_of(&TreeView::of(self)?, name, (top, path), now, progress)
+        self.create_snapshot_of(&self.views.now()?, name, (top, path), now, progress)
     }
 
-    /// Like [`Namespace::create_snapshot`], of the tree in `moment`.
-    pub(crate) fn create_snapshot_of(
+    /// Like [`Self::create_snapshot`], of the tree in `moment`.
+    pub fn create_snapshot_of(
         &self,
         moment: &TreeView<'_>,
         name: &Name,
@@ -150,12 +171,12 @@ impl Namespace {
         if name.as_bytes().starts_with(b".") {
             return Err(MetadataError::Invalid("a snapshot name cannot start with a dot"));
         }
-        let _one = self.snapshots.lock();
+        let _one = self.lock();
         self.clear_unfinished()?;
-        if self.lookup(Ino::SNAPSHOTS, name).is_ok() {
+        if self.tree.lookup(Ino::SNAPSHOTS, name).is_ok() {
             return Err(MetadataError::Exists);
         }
-        if self.inode(top)?.kind != FileKind::Directory {
+        if self.tree.inode(top)?.kind != FileKind::Directory {
             return Err(MetadataError::NotADirectory(top));
         }
         let hidden = hidden(name)?;
@@ -170,7 +191,7 @@ impl Namespace {
                 SnapshotNote { format: FORMAT, created: now, path, files, directories, bytes };
             let text = serde_json::to_vec(&note)
                 .map_err(|error| MetadataError::Storage(error.to_string()))?;
-            self.run(|tx| {
+            self.db.run(|tx| {
                 let inode = tx.inode(copied)?;
                 let key = keys::under(keys::XATTR, copied, NOTE_XATTR);
                 tx.inner.put(&key, &text);
@@ -191,28 +212,19 @@ impl Namespace {
         made
     }
 
-    /// Removes a snapshot. Content that nothing else refers to can then be garbage-collected.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`, `Storage` or `NoSpace`. An interrupted removal resumes before the
-    /// next snapshot is created.
     pub fn remove_snapshot(&self, name: &Name, now: Timestamp) -> Result<(), MetadataError> {
-        let _one = self.snapshots.lock();
+        let _one = self.lock();
         self.clear_unfinished()?;
-        if name.as_bytes().starts_with(b".") || !self.has_snapshots()? {
+        if name.as_bytes().starts_with(b".") || !self.tree.has_snapshots()? {
             return Err(MetadataError::NotFound);
         }
         let hidden = hidden(name)?;
-        self.run(|tx| rename(tx, (name, &hidden), now))?;
+        self.db.run(|tx| rename(tx, (name, &hidden), now))?;
         self.clear_unfinished()
     }
 
     /// Copies `top` and everything below it into the live tree under an unused name. The content
     /// that `top` refers to must be retained until this returns. An error may leave a partial copy.
-    ///
-    /// # Errors
-    /// Fails with `Exists`, `NotADirectory`, `NotFound`, `QuotaExceeded`, `Storage` or any error
-    /// from `progress`.
     pub fn copy_tree(
         &self,
         top: Ino,
@@ -220,12 +232,13 @@ impl Namespace {
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<(Ino, TreeCounts), MetadataError> {
-        let (view, mut restoration) = (TreeView::of(self)?, Restoration::default());
+        let view = self.views.now()?;
+        let mut restoration = Restoration::default();
         self.copy_from((&view, top), (parent, name), &mut restoration, now, progress)
     }
 
-    /// Like [`Namespace::copy_tree`], from any view.
-    pub(crate) fn copy_from(
+    /// Like [`Self::copy_tree`], from any view.
+    pub fn copy_from(
         &self,
         (view, top): (&TreeView<'_>, Ino),
         (parent, name): (Ino, &Name),
@@ -233,7 +246,7 @@ impl Namespace {
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<(Ino, TreeCounts), MetadataError> {
-        let cookie = self.run(|tx| {
+        let cookie = self.db.run(|tx| {
             let mut directory = tx.directory(parent)?;
             if directory.nlink == 0 {
                 return Err(MetadataError::NotFound);
@@ -255,7 +268,7 @@ impl Namespace {
 
     /// Allocates the next snapshot number, creating the snapshots directory on first use.
     fn reserve_snapshot(&self, now: Timestamp) -> Result<u64, MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             let key = keys::inode(Ino::SNAPSHOTS);
             let known: Option<InodeRecord> = tx.get(&key)?;
             let root = tx.inode(Ino::ROOT)?;
@@ -283,26 +296,25 @@ impl Namespace {
 
     /// Deletes incomplete snapshots left by a crash. Does nothing while a snapshot is being created
     /// or removed.
-    ///
-    /// # Errors
-    /// Fails with `Storage` or `NoSpace`.
     pub fn finish_snapshots(&self) -> Result<(), MetadataError> {
-        self.snapshots.try_lock().map_or(Ok(()), |_one| self.clear_unfinished())
+        self.changing.try_lock().map_or(Ok(()), |_one| self.clear_unfinished())
     }
 
     /// Deletes partially created and partially removed snapshots.
-    pub(super) fn clear_unfinished(&self) -> Result<(), MetadataError> {
-        if !self.has_snapshots()? {
+    pub fn clear_unfinished(&self) -> Result<(), MetadataError> {
+        if !self.tree.has_snapshots()? {
             return Ok(());
         }
-        let now = self.inode(Ino::SNAPSHOTS)?.ctime;
-        for (name, dentry) in self.read_directory(Ino::SNAPSHOTS, 0, MAX_LINKS as usize)?.entries {
+        let now = self.tree.inode(Ino::SNAPSHOTS)?.ctime;
+        for (name, dentry) in
+            self.tree.read_directory(Ino::SNAPSHOTS, 0, MAX_LINKS as usize)?.entries
+        {
             if name.as_bytes().starts_with(b".") {
                 // Delete inodes last, so that each content reference lasts as long as its inode.
                 for table in [keys::ORDER, keys::PARENT, keys::DENTRY, keys::XATTR, keys::INODE] {
                     self.clear_rows(table, dentry.cookie, now)?;
                 }
-                self.run(|tx| {
+                self.db.run(|tx| {
                     let mut directory = tx.directory(Ino::SNAPSHOTS)?;
                     remove_entry(tx, (Ino::SNAPSHOTS, &mut directory), &name, &dentry, now);
                     tx.put_inode(Ino::SNAPSHOTS, &directory);
@@ -316,14 +328,15 @@ impl Namespace {
     /// Deletes a snapshot's rows from one table.
     fn clear_rows(&self, table: u8, snapshot: u64, now: Timestamp) -> Result<(), MetadataError> {
         let first = |snapshot| keys::number(table, Ino(0).in_snapshot(snapshot).0);
-        let (mut start, end) = (first(snapshot), first(snapshot + 1));
+        let mut start = first(snapshot);
+        let end = first(snapshot + 1);
         loop {
             let mut page: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-            self.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
+            self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
                 page.push((key.to_vec(), value.to_vec()));
                 if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
-            self.run(|tx| {
+            self.db.run(|tx| {
                 for (key, value) in &page {
                     // A damaged inode row leaks its content reference, which `check` recounts.
                     if table == keys::INODE

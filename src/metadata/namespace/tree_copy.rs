@@ -9,13 +9,15 @@ use std::collections::HashMap;
 use super::entries::{count_link, dentry_key, order_key};
 use super::limits::FIRST_COOKIE;
 use super::origin::ATTRIBUTE as ORIGIN;
+use super::snapshots::SnapshotTrees;
 use super::view::TreeView;
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::Tx;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, encode};
-use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid};
+use crate::metadata::restore_points::manage::RestorePoints;
+use crate::types::{FileKind, Ino, Name, Timestamp};
 
 /// Maximum number of entries created per transaction.
 const PAGE: usize = 512;
@@ -54,12 +56,12 @@ impl Restoration {
     /// Returns whether a file is left out, and records it if so.
     pub fn skips(
         &mut self,
-        tree: &Namespace,
+        points: &RestorePoints,
         ino: Ino,
         inode: &InodeRecord,
     ) -> Result<bool, MetadataError> {
         let root = inode.content.filter(|_| self.skips_lost_files && inode.kind == FileKind::File);
-        if root.map_or(Ok(true), |root| tree.is_stored(&root))? {
+        if root.map_or(Ok(true), |root| points.is_stored(&root))? {
             return Ok(false);
         }
         self.lost_files += 1;
@@ -67,23 +69,6 @@ impl Restoration {
             self.first_lost.push(ino);
         }
         Ok(true)
-    }
-}
-
-impl Namespace {
-    /// Returns whether a file that gets `root` as its content can be expected to be readable.
-    pub(crate) fn is_stored(&self, root: &Cid) -> Result<bool, MetadataError> {
-        Ok(self.is_stored_in_blocks(root)? || self.deltas_to_rebuild(root)?.is_some())
-    }
-
-    /// Like [`Namespace::is_stored`], without the versions that must be rebuilt first.
-    pub(crate) fn is_stored_in_blocks(&self, root: &Cid) -> Result<bool, MetadataError> {
-        let Some(record) = self.content(root)? else { return Ok(false) };
-        if record.good_copies().next().is_some() || root.hash().code() == cid::IDENTITY {
-            return Ok(true);
-        }
-        // A cache holds new files without a replica record.
-        Ok(record.refs > 0 && record.copies.is_empty() && self.is_cache_noted()?)
     }
 }
 
@@ -112,7 +97,7 @@ struct Entry {
 }
 
 pub(crate) struct TreeCopier<'c, 'p> {
-    tree: &'c Namespace,
+    snapshots: &'c SnapshotTrees,
     from: &'c TreeView<'c>,
     numbers: InodeNumbering<'c>,
     now: Timestamp,
@@ -125,14 +110,24 @@ pub(crate) struct TreeCopier<'c, 'p> {
 
 impl<'c, 'p> TreeCopier<'c, 'p> {
     pub fn new(
-        tree: &'c Namespace,
+        snapshots: &'c SnapshotTrees,
         from: &'c TreeView<'c>,
         numbers: InodeNumbering<'c>,
         now: Timestamp,
         progress: CopyProgress<'p>,
     ) -> Self {
-        let (entries, stack) = (Vec::new(), Vec::new());
-        Self { tree, from, numbers, now, entries, stack, counts: TreeCounts::default(), progress }
+        let entries = Vec::new();
+        let stack = Vec::new();
+        Self {
+            snapshots,
+            from,
+            numbers,
+            now,
+            entries,
+            stack,
+            counts: TreeCounts::default(),
+            progress,
+        }
     }
 
     /// Copies `top` and everything below it to `slot`. Returns the copy's inode number and totals.
@@ -141,7 +136,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         if let (InodeNumbering::Snapshot(_), Some(entry)) =
             (&self.numbers, self.entries.first_mut())
         {
-            self.tree.restrict_to_ancestors(top, &mut entry.inode, &mut entry.xattrs)?;
+            self.snapshots.tree.restrict_to_ancestors(top, &mut entry.inode, &mut entry.xattrs)?;
         }
         if let (InodeNumbering::Live(_, restoration), Some(entry)) =
             (&mut self.numbers, self.entries.first_mut())
@@ -155,7 +150,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
                 for (name, DentryRecord { ino, cookie, .. }) in page {
                     let row = self.from.inode(ino)?;
                     if let InodeNumbering::Live(_, restoration) = &mut self.numbers
-                        && restoration.skips(self.tree, ino, &row)?
+                        && restoration.skips(&self.snapshots.points, ino, &row)?
                     {
                         continue;
                     }
@@ -175,7 +170,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
                 if let Some(known) = given.get(&ino) {
                     return Ok(*known);
                 }
-                let new = self.tree.next_ino()?;
+                let new = self.snapshots.db.next_ino()?;
                 if linked {
                     given.insert(ino, new);
                 }
@@ -196,7 +191,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         }
         let mut row = row;
         if let Some(root) = row.content.filter(|_| is_directory)
-            && !self.tree.is_stored(&root)?
+            && !self.snapshots.points.is_stored(&root)?
         {
             // The directory's imported blocks have expired, so it gets a new CID.
             row.content = None;
@@ -228,8 +223,9 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             InodeNumbering::Snapshot(_) => None,
             InodeNumbering::Live(below, _) => Some(below),
         };
-        let (from, now) = (self.from.rows.as_ref(), self.now);
-        let made = self.tree.run(|tx| put_all(tx, &entries, (from, now), below))?;
+        let from = self.from.rows.as_ref();
+        let now = self.now;
+        let made = self.snapshots.db.run(|tx| put_all(tx, &entries, (from, now), below))?;
         self.counts.files += made.files;
         self.counts.directories += made.directories;
         self.counts.bytes += made.bytes;
@@ -273,7 +269,9 @@ fn put_all(
 
 fn put_name(tx: &mut Tx<'_>, directory: &mut InodeRecord, entry: &Entry) {
     let EntrySlot { parent, name, cookie } = &entry.slot;
-    let (ino, kind, cookie) = (entry.ino, entry.inode.kind, *cookie);
+    let ino = entry.ino;
+    let kind = entry.inode.kind;
+    let cookie = *cookie;
     directory.entries += 1;
     directory.size += name.as_bytes().len() as u64;
     directory.nlink += u32::from(kind == FileKind::Directory);

@@ -5,13 +5,10 @@ use std::ops::ControlFlow;
 use super::limits::MAX_DEPTH;
 use super::quota::records::XATTR as QUOTA_XATTR;
 use super::xattrs;
-use crate::metadata::database::Namespace;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{ContentRecord, DentryRecord, InodeRecord, Stored, damaged, decode};
-use crate::metadata::restore_points::browse::BrowsingReader;
-use crate::metadata::restore_points::reader::PointReader;
 use crate::types::{Cid, Ino, Name};
 
 /// Maximum number of entries returned per call.
@@ -23,20 +20,8 @@ pub(crate) struct TreeView<'n> {
 }
 
 impl<'n> TreeView<'n> {
-    pub fn of(namespace: &'n Namespace) -> Result<Self, MetadataError> {
-        let rows = namespace.engine.snapshot()?;
-        Ok(Self { rows: Box::new(BrowsingReader { tree: namespace, rows }) })
-    }
-
-    /// Returns the tree at a restore point, or `NotFound` if that has been removed.
-    pub fn at(namespace: &'n Namespace, number: u64) -> Result<Self, MetadataError> {
-        let rows = namespace.engine.snapshot()?;
-        // Checked afterwards: a point that still exists had all of its versions in the snapshot.
-        let points = namespace.restore_points();
-        if points.get(number).or(points.newest()).is_none_or(|point| point.number != number) {
-            return Err(MetadataError::NotFound);
-        }
-        Ok(Self { rows: Box::new(PointReader { rows, number }) })
+    pub(in crate::metadata) fn new(rows: impl Reader + 'n) -> Self {
+        Self { rows: Box::new(rows) }
     }
 
     /// Resolves a path below `top` without following symbolic links.
@@ -71,7 +56,8 @@ impl<'n> TreeView<'n> {
     pub fn path_of(&self, mut ino: Ino) -> Result<Option<Vec<Name>>, MetadataError> {
         let mut names = Vec::new();
         while ino != Ino::ROOT && names.len() < MAX_DEPTH {
-            let (parent, mut found) = (self.inode(ino)?.parent, None);
+            let parent = self.inode(ino)?.parent;
+            let mut found = None;
             self.each_entry(parent, &mut |name, child| {
                 found = (child == ino).then(|| name.clone());
                 if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use crate::metadata::database::Namespace;
+use super::inodes::InodeEditor;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -10,7 +10,7 @@ use crate::types::{Ino, Timestamp};
 
 /// Returns whether an attribute is hidden from applications. Quotas and snapshot notes are stored
 /// as attributes, so that checkpoints include them.
-fn is_internal(name: &[u8]) -> bool {
+pub(super) fn is_internal(name: &[u8]) -> bool {
     name.starts_with(b"system.cairn.")
 }
 
@@ -30,24 +30,9 @@ pub(super) fn all_of(
     Ok(all)
 }
 
-impl Namespace {
-    /// Returns the value of an extended attribute.
-    ///
-    /// # Errors
-    /// Fails with `NoAttribute`.
-    pub fn get_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>, MetadataError> {
-        if is_internal(name) {
-            return Err(MetadataError::NoAttribute);
-        }
-        let key = keys::under(keys::XATTR, ino, name);
-        self.tree_row(&key)?.ok_or(MetadataError::NoAttribute)
-    }
-
+impl InodeEditor {
     /// Sets an extended attribute. `create` and `replace` correspond to `XATTR_CREATE` and
     /// `XATTR_REPLACE`.
-    ///
-    /// # Errors
-    /// Fails with `Exists` (for `create`), `NoAttribute` (for `replace`) or `NotFound`.
     pub fn set_xattr(
         &self,
         ino: Ino,
@@ -59,7 +44,7 @@ impl Namespace {
         if is_internal(name) {
             return Err(MetadataError::NotPermitted("this attribute is reserved for internal use"));
         }
-        self.run(|tx| {
+        self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
             let key = keys::under(keys::XATTR, ino, name);
             match tx.inner.get(&key)? {
@@ -76,31 +61,11 @@ impl Namespace {
         })
     }
 
-    /// Returns the names of an inode's extended attributes, excluding Cairn's internal ones.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
-    pub fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, MetadataError> {
-        let prefix = keys::number(keys::XATTR, ino.0);
-        let mut names = Vec::new();
-        self.snapshot_with(ino)?.scan(&prefix, &keys::end_of(&prefix), &mut |key, _| {
-            if !is_internal(&key[9..]) {
-                names.push(key[9..].to_vec());
-            }
-            ControlFlow::Continue(())
-        })?;
-        Ok(names)
-    }
-
-    /// Removes an extended attribute.
-    ///
-    /// # Errors
-    /// Fails with `NoAttribute`.
     pub fn remove_xattr(&self, ino: Ino, name: &[u8], now: Timestamp) -> Result<(), MetadataError> {
         if is_internal(name) {
             return Err(MetadataError::NoAttribute);
         }
-        self.run(|tx| {
+        self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
             let key = keys::under(keys::XATTR, ino, name);
             if tx.inner.get(&key)?.is_none() {

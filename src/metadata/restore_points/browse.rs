@@ -1,15 +1,19 @@
-//! Shows the restore points as read-only directories below [`Ino::RESTORE_POINTS`].
+//! Opens views of the tree, and shows the restore points as
+//! read-only directories below [`Ino::RESTORE_POINTS`].
 //!
 //! Nothing is stored for this. Each point that is visited gets a *slot*, a range of inode numbers
 //! like a snapshot's, and reads in that range are translated to reads at the point.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
-use super::browsing::{BY_TIME_FOLDER, ShownPoint};
+use parking_lot::Mutex;
+
+use super::browsing::{BY_TIME_FOLDER, Browsing, ShownPoint};
 use super::reader::PointReader;
 use super::records::{Points, RestorePoint};
-use crate::metadata::database::Namespace;
+use crate::metadata::database::Database;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -21,9 +25,9 @@ use crate::metadata::records::{DentryRecord, InodeRecord, decode, encode};
 use crate::types::{FileKind, Ino, Name};
 
 /// An engine snapshot that also has the rows of the browsed points.
-pub(crate) struct BrowsingReader<'n> {
-    pub tree: &'n Namespace,
-    pub rows: Box<dyn Reader + 'n>,
+struct BrowsingReader<'n> {
+    views: &'n Views,
+    rows: Box<dyn Reader + 'n>,
 }
 
 /// Returns the inode of a row that exists only by translation.
@@ -77,8 +81,8 @@ impl BrowsingReader<'_> {
     /// Returns the slot, folder and rows of the point of a browsed inode, unless it was removed.
     fn point_of(&self, ino: Ino) -> Option<(u64, Ino, PointReader<&dyn Reader>)> {
         let slot = ino.point_slot()?;
-        let ShownPoint { folder, number } = self.tree.browsing.lock().point_in(slot)?;
-        self.tree.restore_points().get(number)?;
+        let ShownPoint { folder, number } = self.views.browsing.lock().point_in(slot)?;
+        self.views.db.restore_points().get(number)?;
         Some((slot, folder, PointReader { rows: self.rows.as_ref(), number }))
     }
 }
@@ -89,8 +93,8 @@ impl Reader for BrowsingReader<'_> {
         if ino.lists_points() {
             let name = keys::rest_of(key).unwrap_or_default();
             return Ok(match key[0] {
-                keys::INODE => Some(encode(&self.tree.folder_of_points(ino)?)),
-                keys::DENTRY => self.tree.entry_of_point(ino, name).as_ref().map(encode),
+                keys::INODE => Some(encode(&self.views.folder_of_points(ino)?)),
+                keys::DENTRY => self.views.entry_of_point(ino, name).as_ref().map(encode),
                 _ => None,
             });
         }
@@ -129,35 +133,55 @@ impl Reader for BrowsingReader<'_> {
     }
 }
 
-impl Namespace {
+/// Reads the tree as of one moment.
+pub(crate) struct Views {
+    browsing: Mutex<Browsing>,
+    db: Arc<Database>,
+}
+
+impl Views {
+    pub fn new(db: &Arc<Database>) -> Arc<Self> {
+        Arc::new(Self { browsing: Mutex::default(), db: Arc::clone(db) })
+    }
+
+    /// Returns the tree as it is now.
+    pub fn now(&self) -> Result<TreeView<'_>, MetadataError> {
+        Ok(TreeView::new(BrowsingReader { views: self, rows: self.db.engine.snapshot()? }))
+    }
+
+    /// Returns the tree at a restore point, or `NotFound` if that has been removed.
+    pub fn at(&self, number: u64) -> Result<TreeView<'_>, MetadataError> {
+        let rows = self.db.engine.snapshot()?;
+        // Checked afterwards: a point that still exists had all of its versions in the snapshot.
+        let points = self.db.restore_points();
+        if points.get(number).or(points.newest()).is_none_or(|point| point.number != number) {
+            return Err(MetadataError::NotFound);
+        }
+        Ok(TreeView::new(PointReader { rows, number }))
+    }
+
     /// Returns a snapshot in which the rows of `ino` can be read.
-    pub(in crate::metadata) fn snapshot_with(
-        &self,
-        ino: Ino,
-    ) -> Result<Box<dyn Reader + '_>, MetadataError> {
-        let rows = self.engine.snapshot()?;
+    pub fn snapshot_with(&self, ino: Ino) -> Result<Box<dyn Reader + '_>, MetadataError> {
+        let rows = self.db.engine.snapshot()?;
         Ok(if ino.is_in_restore_points() {
-            Box::new(BrowsingReader { tree: self, rows })
+            Box::new(BrowsingReader { views: self, rows })
         } else {
             rows
         })
     }
 
     /// Reads an inode, an entry or an extended attribute.
-    pub(in crate::metadata) fn tree_row(
-        &self,
-        key: &[u8],
-    ) -> Result<Option<Vec<u8>>, MetadataError> {
+    pub fn tree_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
         match browsed_ino(key) {
             Some(ino) => self.snapshot_with(ino)?.get(key),
-            None => self.engine.get(key),
+            None => self.db.engine.get(key),
         }
     }
 
     /// Only the user of the daemon may enter, because a point has the permissions of its time, and
     /// nobody chose to keep it.
     fn folder_of_points(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
-        let newest = self.restore_points().all.last().map(|point| point.created);
+        let newest = self.db.restore_points().all.last().map(|point| point.created);
         let folder = new_inode(&NewNode {
             kind: FileKind::Directory,
             mode: 0o500,
@@ -166,7 +190,7 @@ impl Namespace {
             umask: None,
             rdev: 0,
             target: Vec::new(),
-            now: newest.map_or_else(|| self.inode(Ino::ROOT).map(|root| root.ctime), Ok)?,
+            now: newest.map_or_else(|| self.now()?.inode(Ino::ROOT).map(|root| root.ctime), Ok)?,
         });
         let parent = if ino == Ino::POINTS_BY_TIME { Ino::RESTORE_POINTS } else { Ino::ROOT };
         // A link count of 1 tells `find` that the number of subdirectories is unknown.
@@ -187,13 +211,13 @@ impl Namespace {
                 cookie: 0,
             });
         }
-        let points = self.restore_points();
+        let points = self.db.restore_points();
         let point = points.all.iter().find(|point| name_in(folder, point).as_bytes() == name)?;
         Some(self.entry_at(folder, point.number, &points))
     }
 
     fn page_of_points(&self, folder: Ino, after: u64, limit: usize) -> DirectoryPage {
-        let points = self.restore_points();
+        let points = self.db.restore_points();
         let later = points_in(folder, &points).filter(|point| FIRST_COOKIE + point.number > after);
         let mut named =
             later.filter_map(|point| Some((Name::new(name_in(folder, point)).ok()?, point)));
@@ -203,9 +227,9 @@ impl Namespace {
         DirectoryPage { entries: entries.collect(), last: named.next().is_none() }
     }
 
-    /// [`Namespace::read_directory`] for a browsed directory. It never changes, so the cookie of an
+    /// `Tree::read_directory` for a browsed directory. It never changes, so the cookie of an
     /// entry is its position in name order.
-    pub(in crate::metadata) fn read_browsed_directory(
+    pub fn read_browsed_directory(
         &self,
         ino: Ino,
         after: u64,
@@ -218,7 +242,7 @@ impl Namespace {
             Some((cookie, name)) => (cookie, Some(name)),
             None => (FIRST_COOKIE, None),
         };
-        let view = TreeView::of(self)?;
+        let view = self.now()?;
         let mut page = DirectoryPage { entries: Vec::new(), last: true };
         while page.last {
             let read = view.dentries_after(ino, name.as_ref())?;
@@ -239,5 +263,12 @@ impl Namespace {
             self.browsing.lock().add_cursor(ino, dentry.cookie, name.clone());
         }
         Ok(page)
+    }
+
+    /// Returns the committed tree. No transaction commits between `at_cut` and the view.
+    pub fn at_cut(&self, at_cut: impl FnOnce()) -> Result<TreeView<'_>, MetadataError> {
+        let _commits = self.db.commit_state.lock();
+        at_cut();
+        self.now()
     }
 }

@@ -29,7 +29,7 @@ impl Tx<'_> {
             if self.inner.get(&encoded)?.is_some() {
                 continue;
             }
-            let before = self.tree.engine.get(row)?;
+            let before = self.db.engine.get(row)?;
             if before == self.inner.get(row)? {
                 continue;
             }

@@ -6,10 +6,10 @@
 
 use std::sync::atomic::Ordering;
 
-use super::manage::put_point;
+use super::manage::{RestorePoints, put_point};
 use super::records::{LAST_NUMBER, PointKind, Points, RestorePoint, Version, VersionKey};
 use crate::metadata::catalog::contents::ContentCommit;
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::Tx;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::open::FORMAT_WITH_RESTORE_POINTS;
@@ -75,10 +75,10 @@ impl Tx<'_> {
     }
 }
 
-impl Namespace {
+impl RestorePoints {
     /// Fixes the moment of a new point, and calls `at_cut` while no transaction commits. It replaces
     /// any other unfinished point.
-    pub(crate) fn begin_restore_point(
+    pub fn begin(
         &self,
         kind: PointKind<'_>,
         now: Timestamp,
@@ -95,7 +95,7 @@ impl Namespace {
             let point = RestorePoint {
                 number,
                 created: now,
-                first_new_ino: self.numbers_from().0,
+                first_new_ino: self.db.numbers_from().0,
                 state: self.unchanged_state()?.unwrap_or(number),
                 schedule: kind.schedule().map(str::to_owned),
                 files: stats.files,
@@ -116,14 +116,14 @@ impl Namespace {
 
     /// Completes a point. `commits` are the files that had uncommitted data at its moment; their
     /// blocks must be durable.
-    pub(crate) fn finish_restore_point(
+    pub fn finish(
         &self,
         mut point: RestorePoint,
         commits: &[ContentCommit],
     ) -> Result<RestorePoint, MetadataError> {
         for page in commits.chunks(PAGE) {
-            let points = self.restore_points();
-            let old_bytes: u64 = self.run(|tx| {
+            let points = self.db.restore_points();
+            let old_bytes: u64 = self.db.run(|tx| {
                 // The point now differs from the committed tree.
                 tx.inner.delete(keys::UNCHANGED_SINCE);
                 page.iter().map(|commit| tx.replace_version(&points, &point, commit)).sum()
@@ -150,7 +150,7 @@ impl Namespace {
     }
 
     /// Gives up the unfinished point.
-    pub(crate) fn abandon_restore_point(&self) -> Result<(), MetadataError> {
+    pub fn abandon(&self) -> Result<(), MetadataError> {
         self.has_unswept_versions.store(true, Ordering::Release);
         self.edit_points(|_, points, _| {
             points.unfinished = None;

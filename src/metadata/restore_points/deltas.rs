@@ -10,10 +10,11 @@ use std::ops::ControlFlow;
 
 use serde::{Deserialize, Serialize};
 
+use super::manage::RestorePoints;
 use super::records::{RestorePoint, each_inode_version};
 use super::sweep::Predecessor;
 use crate::metadata::catalog::contents::ContentCommit;
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::Tx;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -103,31 +104,31 @@ impl Tx<'_> {
     }
 }
 
-impl Namespace {
-    pub(crate) fn version_delta(&self, root: &Cid) -> Result<Option<VersionDelta>, MetadataError> {
-        let key = key_of(root);
-        self.engine.get(&key)?.map(|value| decode(&key, &value)).transpose()
+impl RestorePoints {
+    pub fn version_delta(&self, root: &Cid) -> Result<Option<VersionDelta>, MetadataError> {
+        self.db.row(&key_of(root))
     }
 
-    pub(crate) fn version_deltas(&self) -> Result<HashMap<Cid, VersionDelta>, MetadataError> {
-        load_deltas(self.engine.snapshot()?.as_ref())
+    pub fn version_deltas(&self) -> Result<HashMap<Cid, VersionDelta>, MetadataError> {
+        load_deltas(self.db.engine.snapshot()?.as_ref())
     }
 
     /// Returns the deltas that rebuild `root`, oldest first. Returns `None` if it needs no rebuilding,
     /// or if one of them or their base is no longer stored.
-    pub(crate) fn deltas_to_rebuild(
+    pub fn deltas_to_rebuild(
         &self,
         root: &Cid,
     ) -> Result<Option<Vec<VersionDelta>>, MetadataError> {
         let Some(newest) = self.version_delta(root)? else { return Ok(None) };
-        let has_base = newest.base.map_or(Ok(true), |base| self.is_stored_in_blocks(&base))?;
-        if !has_base || self.is_stored_in_blocks(root)? {
+        let has_base =
+            newest.base.map_or(Ok(true), |base| self.catalog.is_stored_in_blocks(&base))?;
+        if !has_base || self.catalog.is_stored_in_blocks(root)? {
             return Ok(None);
         }
         let mut chain = Vec::new();
         let mut next = Some(newest);
         while let Some(delta) = next.filter(|_| chain.len() < MAX_DELTA_CHAIN) {
-            if !self.is_stored_in_blocks(&delta.data)? {
+            if !self.catalog.is_stored_in_blocks(&delta.data)? {
                 break;
             }
             let previous = delta.previous;
@@ -143,14 +144,14 @@ impl Namespace {
 
     /// Records a delta for the unfinished point. The blocks of `data` must be durable. Returns false
     /// and records nothing if the base is no longer stored.
-    pub(crate) fn add_version_delta(
+    pub fn add_version_delta(
         &self,
         root: &Cid,
         delta: &VersionDelta,
         data: &ContentCommit,
         now: Timestamp,
     ) -> Result<bool, MetadataError> {
-        self.run(|tx| {
+        self.db.run(|tx| {
             let base = delta.base.filter(|_| delta.previous.is_none());
             if let Some(base) = &base
                 && !tx.retain_content(base, Some(now))?
@@ -171,20 +172,22 @@ impl Namespace {
     ///
     /// It changes nothing while a point is unfinished, which may thus rely on the rows that it finds.
     /// Returns false if a point has interrupted it.
-    pub(crate) fn sweep_deltas(
+    pub fn sweep_deltas(
         &self,
         now: Timestamp,
         is_local: &dyn Fn(&Cid) -> Result<bool, MetadataError>,
     ) -> Result<bool, MetadataError> {
         let _one = self.version_sweep.lock();
-        let before = self.restore_points();
+        let before = self.db.restore_points();
         let deltas = self.version_deltas()?;
         if deltas.is_empty() || before.unfinished.is_some() {
             return Ok(deltas.is_empty());
         }
         let needed = self.needed_deltas(&deltas)?;
         let is_elsewhere = |root: &Cid| {
-            Ok::<_, MetadataError>(self.content(root)?.is_some_and(|record| record.is_elsewhere()))
+            Ok::<_, MetadataError>(
+                self.catalog.content(root)?.is_some_and(|record| record.is_elsewhere()),
+            )
         };
         for (root, delta) in &deltas {
             let mut is_kept = needed.by_any.contains(root);
@@ -198,17 +201,17 @@ impl Namespace {
             if is_kept && wants_base == delta.has_base_reference {
                 continue;
             }
-            self.run(|tx| match is_kept {
-                _ if self.restore_points().last_number != before.last_number => Ok(()),
+            self.db.run(|tx| match is_kept {
+                _ if self.db.restore_points().last_number != before.last_number => Ok(()),
                 true => tx.toggle_base_reference(root, delta, now),
                 false => tx.remove_delta(root, delta, now),
             })?;
         }
-        Ok(self.restore_points().last_number == before.last_number)
+        Ok(self.db.restore_points().last_number == before.last_number)
     }
 
     fn needed_deltas(&self, deltas: &HashMap<Cid, VersionDelta>) -> Result<Needed, MetadataError> {
-        let points = self.restore_points();
+        let points = self.db.restore_points();
         let mut predecessor = Predecessor::default();
         let mut needed = Needed::default();
         let add_chain = |roots: &mut HashSet<Cid>, mut next: Option<Cid>| {
@@ -217,7 +220,7 @@ impl Namespace {
                 next = delta.previous.filter(|_| is_new);
             }
         };
-        let rows = self.engine.snapshot()?;
+        let rows = self.db.engine.snapshot()?;
         each_inode_version::<MetadataError>(rows.as_ref(), &mut |key, version| {
             let seeing = points.seeing(key, predecessor.advance(key));
             if let Some(is_pinned) = seeing.map(RestorePoint::is_pinned).max() {

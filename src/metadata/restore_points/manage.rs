@@ -1,15 +1,19 @@
 //! Lists, holds and removes restore points.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
 
 use super::records::{Points, RestorePoint, point_key};
+use crate::metadata::catalog::contents::Catalog;
 use crate::metadata::catalog::stats::Stats;
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::traits::{Commit, transact};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{decode, encode};
+use crate::types::Cid;
 
 pub(super) fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<(), MetadataError> {
     let json = serde_json::to_vec(point).map_err(|e| MetadataError::Storage(e.to_string()))?;
@@ -19,23 +23,42 @@ pub(super) fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<(), Met
     Ok(())
 }
 
-impl Namespace {
-    pub(crate) fn restore_points(&self) -> Arc<Points> {
-        Arc::clone(&self.points.read())
+/// The restore points, with their versions and deltas.
+pub(crate) struct RestorePoints {
+    /// Held while versions are swept.
+    pub(super) version_sweep: Mutex<()>,
+    pub(super) has_unswept_versions: AtomicBool,
+    pub(super) db: Arc<Database>,
+    pub(super) catalog: Arc<Catalog>,
+}
+
+impl RestorePoints {
+    pub fn new(db: &Arc<Database>, catalog: &Arc<Catalog>) -> Arc<Self> {
+        Arc::new(Self {
+            version_sweep: Mutex::default(),
+            has_unswept_versions: AtomicBool::default(),
+            db: Arc::clone(db),
+            catalog: Arc::clone(catalog),
+        })
+    }
+
+    pub fn list(&self) -> Arc<Points> {
+        self.db.restore_points()
     }
 
     /// Reads the points from rows that were just opened or loaded.
-    pub(in crate::metadata) fn open_restore_points(&self) -> Result<(), MetadataError> {
-        let points = Points::load(self.engine.snapshot()?.as_ref())?;
+    pub fn load(&self) -> Result<(), MetadataError> {
+        let points = Points::load(self.db.engine.snapshot()?.as_ref())?;
         self.has_unswept_versions.store(points.last_number > 0, Ordering::Release);
-        *self.points.write() = Arc::new(points);
+        *self.db.points.write() = Arc::new(points);
         Ok(())
     }
 
     /// Returns the [`RestorePoint::state`] of the newest point, if the tree has not changed since.
-    pub(crate) fn unchanged_state(&self) -> Result<Option<u64>, MetadataError> {
-        let (points, key) = (self.restore_points(), keys::UNCHANGED_SINCE);
-        let since: Option<u64> = self.engine.get(key)?.map(|v| decode(key, &v)).transpose()?;
+    pub fn unchanged_state(&self) -> Result<Option<u64>, MetadataError> {
+        let points = self.db.restore_points();
+        let key = keys::UNCHANGED_SINCE;
+        let since: Option<u64> = self.db.engine.get(key)?.map(|v| decode(key, &v)).transpose()?;
         Ok(points.all.last().filter(|newest| since == Some(newest.number)).map(|point| point.state))
     }
 
@@ -44,21 +67,22 @@ impl Namespace {
         &self,
         mut edit: impl FnMut(&mut Tx<'_>, &mut Points, &Stats) -> Result<T, MetadataError>,
     ) -> Result<T, MetadataError> {
-        self.engine.admit()?;
-        let mut state = self.commit_state.lock();
-        let (mut points, mut begun) = (Points::clone(&self.restore_points()), self.begin()?);
+        self.db.engine.admit()?;
+        let mut state = self.db.commit_state.lock();
+        let mut points = Points::clone(&self.db.restore_points());
+        let mut begun = self.db.begin()?;
         let (value, changes) =
-            self.attempt(&mut begun, &mut |tx| edit(tx, &mut points, &state.stats))?;
-        if self.commit(&mut state, begun, &changes)? == Commit::Conflict {
+            self.db.attempt(&mut begun, &mut |tx| edit(tx, &mut points, &state.stats))?;
+        if self.db.commit(&mut state, begun, &changes)? == Commit::Conflict {
             return Err(MetadataError::Contended);
         }
-        *self.points.write() = Arc::new(points);
+        *self.db.points.write() = Arc::new(points);
         Ok(value)
     }
 
     /// Removes those of the points that are not held, and returns their count. Their versions stay
-    /// until [`Namespace::sweep_versions`].
-    pub(crate) fn remove_restore_points(&self, numbers: &[u64]) -> Result<u64, MetadataError> {
+    /// until [`Self::sweep_versions`].
+    pub fn remove(&self, numbers: &[u64]) -> Result<u64, MetadataError> {
         if numbers.is_empty() {
             return Ok(0);
         }
@@ -76,11 +100,7 @@ impl Namespace {
     }
 
     /// Keeps an automatic point from expiring for `seconds` of mounted time, and returns it.
-    pub(crate) fn keep_restore_point(
-        &self,
-        number: u64,
-        seconds: u64,
-    ) -> Result<RestorePoint, MetadataError> {
+    pub fn keep(&self, number: u64, seconds: u64) -> Result<RestorePoint, MetadataError> {
         self.edit_points(|tx, points, _| {
             let until_s = points.clock.seconds().saturating_add(seconds);
             let point = points.all.iter_mut().find(|point| point.number == number);
@@ -92,20 +112,20 @@ impl Namespace {
 
     /// Stores the clock by which points age, if one can expire. A crash sets it back to the last
     /// call, so that points stay longer.
-    pub(crate) fn save_mounted_time(&self) -> Result<(), MetadataError> {
-        let points = self.restore_points();
+    pub fn save_mounted_time(&self) -> Result<(), MetadataError> {
+        let points = self.db.restore_points();
         if points.all.iter().all(RestorePoint::is_pinned) {
             return Ok(());
         }
         // Not by `run`, whose commits count as activity.
-        transact(self.engine.as_ref(), |tx| {
+        transact(self.db.engine.as_ref(), |tx| {
             tx.put(keys::MOUNTED_SECONDS, &encode(&points.clock.seconds()));
             Ok(())
         })
     }
 
     /// Sets or ends a hold. The references of existing versions follow in the next sweep.
-    pub(crate) fn hold_restore_point(&self, number: u64, held: bool) -> Result<(), MetadataError> {
+    pub fn hold(&self, number: u64, held: bool) -> Result<(), MetadataError> {
         self.edit_points(|tx, points, _| {
             let point = points.all.iter_mut().find(|point| point.number == number);
             let point = point.ok_or(MetadataError::NotFound)?;
@@ -114,5 +134,10 @@ impl Namespace {
         })?;
         self.has_unswept_versions.store(true, Ordering::Release);
         Ok(())
+    }
+
+    /// Returns whether a file that gets `root` as its content can be expected to be readable.
+    pub fn is_stored(&self, root: &Cid) -> Result<bool, MetadataError> {
+        Ok(self.catalog.is_stored_in_blocks(root)? || self.deltas_to_rebuild(root)?.is_some())
     }
 }

@@ -1,14 +1,18 @@
 //! Deletes the versions that no restore point sees, and reports the content that versions keep.
+//!
+//! Finds the directory entries that were removed or replaced after a restore point. It reads only
+//! their versions, so the cost follows the changes and not the size of the tree.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
+use super::manage::RestorePoints;
 use super::records::{Points, RestorePoint, VERSIONS, Version, VersionKey, each_inode_version};
-use crate::metadata::database::{Namespace, Tx};
+use crate::metadata::database::Tx;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::records::InodeRecord;
-use crate::types::{Cid, Ino, Timestamp};
+use crate::metadata::records::{InodeRecord, damaged};
+use crate::types::{Cid, Ino, Name, Timestamp};
 
 /// Versions examined per transaction.
 const PAGE: usize = 512;
@@ -69,10 +73,10 @@ fn settle(tx: &mut Tx<'_>, key: &[u8], seen: SeenBy, now: Timestamp) -> Result<(
     Ok(())
 }
 
-impl Namespace {
+impl RestorePoints {
     /// Brings the versions in line with the points, if one was removed, held or released since the
     /// last sweep. It reads every version, and stops early once `is_cancelled`.
-    pub(crate) fn sweep_versions(
+    pub fn sweep_versions(
         &self,
         now: Timestamp,
         is_cancelled: &dyn Fn() -> bool,
@@ -94,18 +98,20 @@ impl Namespace {
         now: Timestamp,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<bool, MetadataError> {
-        let (points, end) = (self.restore_points(), keys::end_of(VERSIONS));
-        let (mut start, mut predecessor) = (VERSIONS.to_vec(), Predecessor::default());
+        let points = self.db.restore_points();
+        let end = keys::end_of(VERSIONS);
+        let mut start = VERSIONS.to_vec();
+        let mut predecessor = Predecessor::default();
         while !is_cancelled() {
             let mut page: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-            self.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
+            self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
                 page.push((key.to_vec(), value.to_vec()));
                 if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
             let mut unsettled = Vec::new();
             for (encoded, value) in &page {
-                let (key, version) =
-                    (VersionKey::decode(encoded)?, Version::decode(encoded, value)?);
+                let key = VersionKey::decode(encoded)?;
+                let version = Version::decode(encoded, value)?;
                 let seen = seen_by(&points, key, predecessor.advance(key));
                 let is_wanted = seen == SeenBy::Pinned && version.content(key.row).is_some();
                 // A higher number belongs to a point that was created during the sweep.
@@ -116,7 +122,7 @@ impl Namespace {
                 }
             }
             if !unsettled.is_empty() {
-                self.run(|tx| {
+                self.db.run(|tx| {
                     unsettled.iter().try_for_each(|(key, seen)| settle(tx, key, *seen, now))
                 })?;
             }
@@ -128,17 +134,17 @@ impl Namespace {
 
     /// Visits each earlier state of a file that has content, with the newest point that sees it and
     /// the number of points that do.
-    pub(crate) fn each_file_version<E: From<MetadataError>>(
+    pub fn each_file_version<E: From<MetadataError>>(
         &self,
         visit: &mut dyn FnMut(FileVersion<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        if self.restore_points().newest().is_none() {
+        if self.db.restore_points().newest().is_none() {
             return Ok(());
         }
         // The lock makes the points as old as the rows.
         let (rows, points) = {
-            let _commits = self.commit_state.lock();
-            (self.engine.snapshot()?, self.restore_points())
+            let _commits = self.db.commit_state.lock();
+            (self.db.engine.snapshot()?, self.db.restore_points())
         };
         let mut predecessor = Predecessor::default();
         each_inode_version(rows.as_ref(), &mut |key, version| {
@@ -153,6 +159,46 @@ impl Namespace {
             visit(FileVersion { ino, root, inode, newest, points: index + 1 })
         })
     }
+
+    /// Visits the former entries of one directory or of all, grouped by directory, each with the
+    /// last point before its change. That point may be older than the entry.
+    pub fn each_former_entry(
+        &self,
+        directory: Option<Ino>,
+        visit: &mut dyn FnMut(&RestorePoint, Ino, Name) -> Result<(), MetadataError>,
+    ) -> Result<(), MetadataError> {
+        let rows = self.db.engine.snapshot()?;
+        let points = self.db.restore_points();
+        let table = directory.map_or(vec![keys::DENTRY], |ino| keys::under(keys::DENTRY, ino, b""));
+        let mut start = [VERSIONS, table.as_slice()].concat();
+        let end = keys::end_of(&start);
+        loop {
+            let mut page = Vec::new();
+            rows.scan(&start, &end, &mut |key, value| {
+                page.push((key.to_vec(), value.to_vec()));
+                if page.len() < FORMER_ENTRIES {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
+            })?;
+            for (key, value) in &page {
+                let VersionKey { row, number } = VersionKey::decode(key)?;
+                let earlier = points.all.partition_point(|point| point.number <= number);
+                if let Some(point) = points.all[..earlier].last()
+                    && Version::decode(key, value)?.row.is_some()
+                {
+                    let name = keys::rest_of(row).and_then(|name| Name::new(name).ok());
+                    let entry = keys::number_in(row).zip(name);
+                    let (parent, name) = entry.ok_or_else(|| damaged(key, "it names no entry"))?;
+                    visit(point, Ino(parent), name)?;
+                }
+            }
+            let Some((last, _)) = page.pop() else { return Ok(()) };
+            start = last;
+            start.push(0);
+        }
+    }
 }
 
 /// An earlier state of a file with content.
@@ -165,3 +211,6 @@ pub(crate) struct FileVersion<'p> {
     /// The number of points that see it.
     pub points: usize,
 }
+
+/// Number of versions that are held in memory.
+const FORMER_ENTRIES: usize = 1024;

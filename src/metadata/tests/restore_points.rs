@@ -34,22 +34,22 @@ fn listing(view: &TreeView<'_>, top: Ino) -> Listing {
 }
 
 fn current(tree: &Namespace) -> Listing {
-    listing(&TreeView::of(tree).unwrap(), Ino::ROOT)
+    listing(&tree.views.now().unwrap(), Ino::ROOT)
 }
 
 fn earlier(tree: &Namespace, number: u64) -> Listing {
-    listing(&TreeView::at(tree, number).unwrap(), Ino::ROOT)
+    listing(&tree.views.at(number).unwrap(), Ino::ROOT)
 }
 
 fn point(tree: &Namespace, schedule: Option<&str>) -> u64 {
     let kind = schedule
         .map_or(crate::metadata::PointKind::Periodic, crate::metadata::PointKind::Scheduled);
-    let point = tree.begin_restore_point(kind, at(5), || ()).unwrap();
-    tree.finish_restore_point(point, &[]).unwrap().number
+    let point = tree.points.begin(kind, at(5), || ()).unwrap();
+    tree.points.finish(point, &[]).unwrap().number
 }
 
 fn sweep(tree: &Namespace) {
-    tree.sweep_versions(at(6), &|| false).unwrap();
+    tree.points.sweep_versions(at(6), &|| false).unwrap();
 }
 
 fn file(tree: &Namespace, parent: Ino, text: &str, content: u8) -> Ino {
@@ -136,7 +136,7 @@ fn change(tree: &Namespace, rng: &mut fastrand::Rng) {
 
 /// Asserts that exactly the contents of the files and of the pinned points are referenced.
 fn assert_references(tree: &Namespace, expected: &BTreeMap<u64, Listing>) {
-    let (points, now) = (tree.restore_points(), current(tree));
+    let (points, now) = (tree.db.restore_points(), current(tree));
     let pinned =
         points.all.iter().filter(|point| point.is_pinned()).map(|point| &expected[&point.number]);
     let wanted: BTreeSet<Cid> =
@@ -156,15 +156,15 @@ fn every_point_keeps_its_tree_through_random_changes() {
         let mut tree = tree_over(Arc::new(MemoryEngine::default()));
         for _ in 0..60 {
             (0..rng.u8(..12)).for_each(|_| change(&tree, &mut rng));
-            let is_unchanged = tree.unchanged_state().unwrap().is_some();
+            let is_unchanged = tree.points.unchanged_state().unwrap().is_some();
             assert!(!is_unchanged || expected.values().last() == Some(&current(&tree)));
             match (rng.u8(..10), rng.choice(expected.keys().copied().collect::<Vec<u64>>())) {
                 (0..=2, Some(number)) => {
-                    if tree.remove_restore_points(&[number]).unwrap() == 1 {
+                    if tree.points.remove(&[number]).unwrap() == 1 {
                         expected.remove(&number);
                     }
                 }
-                (3, Some(number)) => tree.hold_restore_point(number, rng.bool()).unwrap(),
+                (3, Some(number)) => tree.points.hold(number, rng.bool()).unwrap(),
                 (4, _) => tree = recovered(&tree),
                 (5, _) => tree = tree_over(Arc::clone(tree.engine())),
                 (kind, _) => {
@@ -181,8 +181,8 @@ fn every_point_keeps_its_tree_through_random_changes() {
             assert_sound(&tree);
         }
         for number in expected.into_keys() {
-            tree.hold_restore_point(number, false).unwrap();
-            tree.remove_restore_points(&[number]).unwrap();
+            tree.points.hold(number, false).unwrap();
+            tree.points.remove(&[number]).unwrap();
         }
         sweep(&tree);
         assert_eq!(versions(&tree), 0);
@@ -248,11 +248,16 @@ fn large_directory_is_restored_in_order_without_lost_files() {
         assert_eq!(earlier(tree, number), before);
 
         tree.remove_unreferenced(&[cid::of_raw(&[1])], (9, 0)).unwrap();
-        let view = TreeView::at(tree, number).unwrap();
+        let view = tree.views.at(number).unwrap();
         let mut restoration = Restoration { skips_lost_files: true, ..Restoration::default() };
         let place = (Ino::ROOT, &name("back"));
-        let copied =
-            tree.copy_from((&view, directory), place, &mut restoration, at(9), &mut |_| Ok(()));
+        let copied = tree.snapshots.copy_from(
+            (&view, directory),
+            place,
+            &mut restoration,
+            at(9),
+            &mut |_| Ok(()),
+        );
         let lost = view.path_of(restoration.first_lost[0]).unwrap().unwrap();
         assert_eq!((restoration.lost_files, lost), (1, vec![name("d"), order.remove(3)]));
         assert_eq!(names(copied.unwrap().0), order);
@@ -306,6 +311,6 @@ fn first_point_raises_the_format_and_is_no_file_change() {
         assert_eq!(format(tree), 12);
         point(tree, None);
         assert_eq!((format(tree), format(&recovered(tree))), (13, 13));
-        assert!(tree.has_marks().unwrap() && !tree.has_file_changes(None).unwrap());
+        assert!(tree.has_marks().unwrap() && !tree.marks.has_file_changes(None).unwrap());
     });
 }

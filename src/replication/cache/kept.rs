@@ -19,8 +19,8 @@ impl KeptPaths {
     /// Loads those that still exist.
     pub fn load(namespace: &Namespace) -> Result<Self, MetadataError> {
         let mut kept = BTreeSet::new();
-        for ino in namespace.read_note::<Vec<Ino>>(&Note::KeptPaths)?.unwrap_or_default() {
-            if namespace.linked_inode(ino)?.is_some() {
+        for ino in namespace.notes.read::<Vec<Ino>>(&Note::KeptPaths)?.unwrap_or_default() {
+            if namespace.tree.linked_inode(ino)?.is_some() {
                 kept.insert(ino);
             }
         }
@@ -28,7 +28,7 @@ impl KeptPaths {
     }
 
     pub fn store(&self, namespace: &Namespace) -> Result<(), MetadataError> {
-        namespace.write_note(&Note::KeptPaths, &self.0)?;
+        namespace.notes.write(&Note::KeptPaths, &self.0)?;
         namespace.engine().persist()
     }
 

@@ -180,7 +180,7 @@ impl Checkpointer {
     ) -> Result<Arc<Self>, ReplicationError> {
         let session = Session {
             ownership: Arc::new(Ownership::anonymous(options.volume)),
-            previous: namespace.read_note(&Note::LastSession)?,
+            previous: namespace.notes.read(&Note::LastSession)?,
             recheck: Duration::from_mins(5),
             floor: 0,
             has_unread_journal: false,
@@ -232,10 +232,10 @@ impl Checkpointer {
             state.peers.insert(spec.id, Peer { note, ..Peer::default() });
         }
         if registry.access() == BackendAccess::Write && !registry.is_empty() {
-            namespace.write_note(&Note::LastSession, &session.ownership.session())?;
+            namespace.notes.write(&Note::LastSession, &session.ownership.session())?;
             namespace.engine().persist()?;
         }
-        namespace.start_journal(options.writer.stream(), state.floor);
+        namespace.chains.start_journal(options.writer.stream(), state.floor);
         registry.set_ownership(Arc::clone(&session.ownership));
         let checkpointer = Arc::new(Self {
             namespace,
@@ -400,7 +400,7 @@ impl Checkpointer {
     /// Writes a checkpoint whose files count as unchanged since `version`.
     pub(crate) fn checkpoint_as(&self, version: Version) -> Result<(), ReplicationError> {
         self.write_local()?;
-        self.namespace.write_note(&Note::LastChange, &Some(&version))?;
+        self.namespace.notes.write(&Note::LastChange, &Some(&version))?;
         // While the tree had these changes, a later head of the same history looked diverged.
         self.conflicts.forget_descendants(&version)?;
         self.state.lock().history.last_change = Some(version);

@@ -127,7 +127,7 @@ fn json(value: &impl serde::Serialize) -> std::io::Result<Vec<u8>> {
 impl Follower {
     /// Returns whether a tree is a follower's.
     pub fn is_following(namespace: &Namespace) -> Result<bool, MetadataError> {
-        Ok(namespace.read_note::<u64>(&Note::Following)?.is_some())
+        Ok(namespace.notes.read::<u64>(&Note::Following)?.is_some())
     }
 
     /// Makes a tree a follower's. Unless it equals `loaded`, the first update replaces it, so its
@@ -136,12 +136,12 @@ impl Follower {
         match loaded {
             Some(head) => {
                 let text = String::from_utf8_lossy(&head.bytes);
-                namespace.write_note(&Note::FollowedManifest, &text)?;
+                namespace.notes.write(&Note::FollowedManifest, &text)?;
             }
-            None => namespace.remove_notes(&[Note::FollowedManifest])?,
+            None => namespace.notes.remove(&[Note::FollowedManifest])?,
         }
         let record = loaded.map_or(0, |head| position_of(&head.manifest));
-        namespace.write_note(&Note::Following, &record)?;
+        namespace.notes.write(&Note::Following, &record)?;
         namespace.engine().persist()
     }
 
@@ -153,12 +153,12 @@ impl Follower {
     ) -> Result<Self, ReplicationError> {
         std::fs::create_dir_all(checkpoints)?;
         mirror::remove_manifests(checkpoints)?;
-        namespace.reset_checkpoint(0)?;
-        namespace.remove_notes(&[Note::Lineage, Note::LastChange, Note::LastRecord])?;
-        let text = namespace.read_note::<String>(&Note::FollowedManifest)?;
+        namespace.loader.reset_checkpoint(0)?;
+        namespace.notes.remove(&[Note::Lineage, Note::LastChange, Note::LastRecord])?;
+        let text = namespace.notes.read::<String>(&Note::FollowedManifest)?;
         let progress = FollowProgress {
             head: text.map(|text| Head::decode(text.into())).transpose()?,
-            record: namespace.read_note(&Note::Following)?.unwrap_or(0),
+            record: namespace.notes.read(&Note::Following)?.unwrap_or(0),
             problem: Some("no backend has been read yet".to_owned()),
             current_at: None,
         };
@@ -378,22 +378,24 @@ impl Follower {
         reader.inspect(|reader| reader.set_updating(true));
         let changing = |ino| reader.into_iter().for_each(|reader| reader.invalidate(ino));
         let published =
-            namespace.prepare_update(update, &changing).map_err(Into::into).and_then(|prepared| {
-                let mut prepared = Some(prepared);
-                let mut commit = || {
-                    prepared.take().map_or(Ok(()), PreparedUpdate::commit)?;
-                    let mut progress = self.progress.lock();
-                    progress.head = newer.cloned().or(progress.head.take());
-                    progress.record = record;
-                    drop(progress);
-                    tail.files = patched_files(namespace, &self.spool.lock(), &tail.files)?;
-                    Ok(tail.files.clone())
-                };
-                match reader {
-                    Some(reader) => reader.publish(&mut commit),
-                    None => commit().map(drop),
-                }
-            });
+            namespace.loader.prepare_update(update, &changing).map_err(Into::into).and_then(
+                |prepared| {
+                    let mut prepared = Some(prepared);
+                    let mut commit = || {
+                        prepared.take().map_or(Ok(()), PreparedUpdate::commit)?;
+                        let mut progress = self.progress.lock();
+                        progress.head = newer.cloned().or(progress.head.take());
+                        progress.record = record;
+                        drop(progress);
+                        tail.files = patched_files(namespace, &self.spool.lock(), &tail.files)?;
+                        Ok(tail.files.clone())
+                    };
+                    match reader {
+                        Some(reader) => reader.publish(&mut commit),
+                        None => commit().map(drop),
+                    }
+                },
+            );
         reader.inspect(|reader| reader.set_updating(false));
         published?;
         failpoint::reach("follow.applied");
@@ -412,7 +414,7 @@ impl Follower {
         let obsolete = |record: &Header| {
             record.sequence <= if record.stream == stream { position } else { manifest.sequence }
         };
-        let live = self.namespace.chains().values().map(|chain| chain.id).collect();
+        let live = self.namespace.chains.all().values().map(|chain| chain.id).collect();
         self.spool.lock().prune(obsolete, &live)?;
         self.received.lock().prune(obsolete, &live)
     }

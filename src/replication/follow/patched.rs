@@ -99,7 +99,7 @@ pub(super) fn patched_files(
     before: &PatchedFiles,
 ) -> Result<PatchedFiles, MetadataError> {
     let mut files = PatchedFiles::new();
-    for (ino, chain) in namespace.chains() {
+    for (ino, chain) in namespace.chains.all() {
         let inode = match namespace.inode(ino) {
             Err(MetadataError::NotFound) => continue,
             inode => inode?,

@@ -35,8 +35,9 @@ fn local_only_pins(namespace: &Namespace) -> Result<Vec<(Cid, ContentRecord)>, R
 /// Returns the pins whose data is neither on a surveyed backend nor described by the journal.
 fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>, ReplicationError> {
     let mut journaled = std::collections::HashSet::new();
-    for (ino, chain) in namespace.chains() {
-        let inode = namespace.linked_inode(ino)?.filter(|one| chain.ends_at(one.size, one.mtime));
+    for (ino, chain) in namespace.chains.all() {
+        let inode =
+            namespace.tree.linked_inode(ino)?.filter(|one| chain.ends_at(one.size, one.mtime));
         journaled.extend(inode.and_then(|inode| inode.content));
     }
     let mut roots: Vec<Cid> = local_only_pins(namespace)?.into_iter().map(|pin| pin.0).collect();

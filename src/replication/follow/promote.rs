@@ -41,10 +41,10 @@ impl Follower {
             mirror::fetch(&self.checkpoints, file, &sources)?;
         }
         tail.is_finished = true;
-        namespace.remove_notes(&[Note::FollowedManifest])?;
+        namespace.notes.remove(&[Note::FollowedManifest])?;
         mirror::prune(&self.checkpoints, manifest)?;
         let epoch = survey.highest_epoch();
-        namespace.make_writable(INO_GAP * (1 + epoch % INO_GAP_STEPS))?;
+        namespace.loader.make_writable(INO_GAP * (1 + epoch % INO_GAP_STEPS))?;
 
         let mut history = LocalHistory::of(manifest);
         let mut tip = Version::of(manifest);
@@ -64,16 +64,16 @@ impl Follower {
         let unsent = roll_back(namespace, &unsent, &incomplete)?;
         self.adopt_events(manifest, survey)?;
 
-        namespace.note_covered(&tip)?;
+        namespace.chains.note_covered(&tip)?;
         history.last_change = Some(tip);
         history.store(namespace)?;
-        namespace.reset_checkpoint(manifest.sequence)?;
+        namespace.loader.reset_checkpoint(manifest.sequence)?;
         namespace.engine().persist()?;
         fs::write(self.checkpoints.join(INHERITED), "")?;
         let name = format!("manifest-{:012}.json", manifest.sequence);
         replace_file(&self.checkpoints.join(name), &head.bytes, 0o644)?;
         failpoint::reach("follow.promoting");
-        namespace.remove_notes(&[Note::Following])?;
+        namespace.notes.remove(&[Note::Following])?;
         namespace.engine().persist()?;
         Ok(unsent)
     }

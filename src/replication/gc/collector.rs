@@ -401,10 +401,10 @@ impl Pass<'_> {
         outcome?;
         let mut outcome = Ok(());
         // Read after the pins, so that content that was released meanwhile is in one of the two.
-        for base in namespace.chains().values().filter_map(|chain| chain.base) {
+        for base in namespace.chains.all().values().filter_map(|chain| chain.base) {
             self.keep_part(&mut mark, &base)?;
         }
-        namespace.each_inode(&mut |_, inode| {
+        namespace.policies.each_inode(&mut |_, inode| {
             outcome = self.keep_fallback(&mut mark, inode);
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
@@ -417,8 +417,10 @@ impl Pass<'_> {
                 None => Ok(()),
             }
         };
-        namespace.each_file_version(&mut |version| keep_version(&version.root))?;
-        for delta in namespace.version_deltas()?.values().filter(|one| one.previous.is_none()) {
+        namespace.points.each_file_version(&mut |version| keep_version(&version.root))?;
+        for delta in
+            namespace.points.version_deltas()?.values().filter(|one| one.previous.is_none())
+        {
             delta.base.iter().try_for_each(&mut keep_version)?;
         }
         Ok((mark, spared, released))

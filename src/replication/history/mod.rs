@@ -78,11 +78,11 @@ pub(crate) struct BackendNote {
 
 impl BackendNote {
     pub fn load(namespace: &Namespace, id: &BackendId) -> Result<Self, MetadataError> {
-        Ok(namespace.read_note(&Note::Backend(id))?.unwrap_or_default())
+        Ok(namespace.notes.read(&Note::Backend(id))?.unwrap_or_default())
     }
 
     pub fn store(&self, namespace: &Namespace, id: &BackendId) -> Result<(), MetadataError> {
-        namespace.write_note(&Note::Backend(id), self)
+        namespace.notes.write(&Note::Backend(id), self)
     }
 }
 
@@ -119,11 +119,11 @@ impl LocalHistory {
             return Err(ReplicationError::Behind { known, found, location });
         }
         let mut history = Self {
-            vector: namespace.read_note(&Note::Lineage)?.unwrap_or_default(),
-            last_change: namespace.read_note(&Note::LastChange)?.flatten(),
+            vector: namespace.notes.read(&Note::Lineage)?.unwrap_or_default(),
+            last_change: namespace.notes.read(&Note::LastChange)?.flatten(),
         };
         let is_current = known <= history.highest();
-        if let Some(Version { writer, sequence }) = namespace.read_note(&Note::LastRecord)? {
+        if let Some(Version { writer, sequence }) = namespace.notes.read(&Note::LastRecord)? {
             history.merge(&[(writer, sequence)].into());
         }
         if is_current {
@@ -147,8 +147,8 @@ impl LocalHistory {
     }
 
     pub fn store(&self, namespace: &Namespace) -> Result<(), MetadataError> {
-        namespace.write_note(&Note::LastChange, &self.last_change)?;
-        namespace.write_note(&Note::Lineage, &self.vector)
+        namespace.notes.write(&Note::LastChange, &self.last_change)?;
+        namespace.notes.write(&Note::Lineage, &self.vector)
     }
 
     /// Returns the highest sequence of any ancestor. New manifests must be numbered above it.
@@ -195,13 +195,13 @@ impl LocalHistory {
         namespace: &Namespace,
     ) -> Result<Relation, MetadataError> {
         let relation = self.relation(head, self.is_dirty(namespace)?);
-        let covered = namespace.read_note::<Version>(&Note::Covered)?;
+        let covered = namespace.notes.read::<Version>(&Note::Covered)?;
         if relation != Relation::Diverged || covered.is_none_or(|last| !last.is_in(&head.versions))
         {
             return Ok(relation);
         }
         let all_journaled = namespace.staged()?.iter().all(|(ino, staged)| {
-            namespace.chain(*ino).is_some_and(|chain| chain.ends_at(staged.size, staged.mtime))
+            namespace.chains.get(*ino).is_some_and(|chain| chain.ends_at(staged.size, staged.mtime))
         });
         Ok(if all_journaled { Relation::Ahead } else { Relation::Diverged })
     }
@@ -215,7 +215,7 @@ impl LocalHistory {
     ) -> Result<bool, MetadataError> {
         let is_new =
             self.last_change.is_none() && namespace.inode(crate::types::Ino::ROOT)?.entries == 0;
-        Ok(!is_new && namespace.has_file_changes(until)?)
+        Ok(!is_new && namespace.marks.has_file_changes(until)?)
     }
 
     /// Returns whether the tree has changes, or synced bytes of open files, that are in no

@@ -78,9 +78,9 @@ impl SavedPatches {
 
     /// Removes the unreplayed chains that have no patch here, and returns their number.
     pub fn release_lost_chains(&self, namespace: &Namespace) -> Result<usize, ReplicationError> {
-        let mut lost = namespace.unreplayed_chains()?;
+        let mut lost = namespace.chains.unreplayed_chains()?;
         lost.retain(|_, chain| self.of(chain.id).is_empty());
-        namespace.release_chains(&lost)?;
+        namespace.chains.release(&lost)?;
         Ok(lost.len())
     }
 

@@ -231,7 +231,7 @@ impl Changed {
     }
 
     pub fn inodes(mut self, namespace: &Namespace) -> BTreeSet<Ino> {
-        let chains = namespace.chains().into_iter();
+        let chains = namespace.chains.all().into_iter();
         let patched = chains.filter(|(_, chain)| self.chains.contains(&chain.id));
         self.inodes.extend(patched.map(|(ino, _)| ino));
         self.inodes

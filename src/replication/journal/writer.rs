@@ -243,7 +243,7 @@ impl Journal {
         let (places, total) = (self.shared.registry.places(), self.bytes() + bytes);
         let mut backends = places.all.iter().filter(|place| !place.id.is_local());
         total < MAX_BYTES
-            && self.shared.namespace.chain_count() < MAX_CHAINS
+            && self.shared.namespace.chains.count() < MAX_CHAINS
             && self.pending.lock().data.len() < MAX_PENDING_BYTES
             && backends.all(|place| quorum.allows_data(place, total) && is_affordable(place))
             && self.suffice(&self.ready_targets(), quorum)
@@ -277,9 +277,11 @@ impl Journal {
         let mut pending = self.pending.lock();
         let (id, after, index) = match chain {
             Some(chain) => (chain.id, chain.after, chain.patches),
-            None => {
-                (getrandom::u64().map_err(std::io::Error::other)?, namespace.journal_position(), 0)
-            }
+            None => (
+                getrandom::u64().map_err(std::io::Error::other)?,
+                namespace.chains.journal_position(),
+                0,
+            ),
         };
         let chain = Chain {
             id,
@@ -291,7 +293,7 @@ impl Journal {
             size: edit.size,
             mtime: inode.mtime,
         };
-        namespace.put_chain(ino, &chain)?;
+        namespace.chains.put(ino, &chain)?;
         pending.patches.push(Patch { chain: id, index, edit });
         pending.data.extend_from_slice(data);
         Ok(chain)
@@ -323,7 +325,8 @@ impl Journal {
         let held = targets.iter().map(|target| self.checkpointer.held_by(&target.id)).min();
         let mut pending = self.pending.lock();
         pending.captures += 1;
-        let capture = namespace.capture_record(held.unwrap_or(0), !pending.patches.is_empty())?;
+        let capture =
+            namespace.chains.capture_record(held.unwrap_or(0), !pending.patches.is_empty())?;
         let (patches, data) =
             (std::mem::take(&mut pending.patches), std::mem::take(&mut pending.data));
         let ticket =
@@ -430,7 +433,7 @@ impl Journal {
     pub fn is_complete_at(&self, id: &BackendId) -> bool {
         let record = self.acknowledged.load(Ordering::Acquire);
         let anchor = self.acknowledged_anchor.load(Ordering::Acquire);
-        let patches_after = self.shared.namespace.oldest_chain().filter(|after| *after < record);
+        let patches_after = self.shared.namespace.chains.oldest().filter(|after| *after < record);
         let target = self.targets().into_iter().find(|target| target.id == *id);
         let run = target.and_then(|target| self.checkpointer.streams().run_at(&target));
         record == 0
@@ -459,7 +462,7 @@ impl Journal {
         };
         let checkpoints = self.shared.registry.places().all.iter().map(|one| held(&one.id)).max();
         let records = self.targets().iter().filter_map(in_run).max();
-        self.shared.namespace.change_lag(checkpoints.max(records).unwrap_or(0))
+        self.shared.namespace.chains.change_lag(checkpoints.max(records).unwrap_or(0))
     }
 
     /// Returns the shortest `gather=` of the backends that take records now, if there are any.

@@ -153,7 +153,8 @@ pub(crate) fn unreadable(
 ) -> Result<Unreadable, ReplicationError> {
     let mut report = Unreadable::default();
     let is_reachable = |id: &BackendId| id.is_local() || reachable.contains(id);
-    let lacking = namespace.coverage().files(|all| !all.copies.iter().any(|c| is_reachable(&c.id)));
+    let lacking =
+        namespace.catalog.coverage().files(|all| !all.copies.iter().any(|c| is_reachable(&c.id)));
     if lacking == 0 {
         return Ok(report);
     }

@@ -37,15 +37,15 @@ fn needs_check((root, record): &(Cid, ContentRecord)) -> bool {
 
 impl BlockCheck<'_> {
     pub fn begin(namespace: &Namespace) -> Result<(), MetadataError> {
-        namespace.write_note(&Note::BlockCheck, &"")
+        namespace.notes.write(&Note::BlockCheck, &"")
     }
 
     pub fn is_pending(namespace: &Namespace) -> Result<bool, MetadataError> {
-        Ok(namespace.read_note::<String>(&Note::BlockCheck)?.is_some())
+        Ok(namespace.notes.read::<String>(&Note::BlockCheck)?.is_some())
     }
 
     fn position(namespace: &Namespace) -> Result<Option<Cid>, MetadataError> {
-        let position = namespace.read_note::<String>(&Note::BlockCheck)?;
+        let position = namespace.notes.read::<String>(&Note::BlockCheck)?;
         // Without a position, the check starts at the first content.
         Ok(position.and_then(|text| text.parse().ok()))
     }
@@ -74,7 +74,7 @@ impl BlockCheck<'_> {
         loop {
             let mut page = self.namespace.contents_page(after.as_ref(), PAGE)?;
             let Some((last, _)) = page.last() else {
-                self.namespace.remove_notes(&[Note::BlockCheck])?;
+                self.namespace.notes.remove(&[Note::BlockCheck])?;
                 return Ok(changed);
             };
             after = Some(*last);
@@ -90,7 +90,7 @@ impl BlockCheck<'_> {
                     }
                 }
                 if let Some((root, _)) = batch.last() {
-                    self.namespace.write_note(&Note::BlockCheck, &root.to_string())?;
+                    self.namespace.notes.write(&Note::BlockCheck, &root.to_string())?;
                 }
             }
             if page.len() >= CONCURRENCY && start.elapsed() >= time {

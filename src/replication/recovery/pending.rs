@@ -28,20 +28,20 @@ impl PendingRollback {
     pub(super) fn begin(namespace: &Namespace) -> Result<(), MetadataError> {
         let roots: Vec<_> = unplaced_contents(namespace)?.iter().map(Cid::to_string).collect();
         for (page, roots) in roots.chunks(PAGE).enumerate() {
-            namespace.write_note(&Note::UnrecordedContents(page), &roots)?;
+            namespace.notes.write(&Note::UnrecordedContents(page), &roots)?;
         }
-        namespace.write_note(&Note::PendingRollback, &roots.len().div_ceil(PAGE))
+        namespace.notes.write(&Note::PendingRollback, &roots.len().div_ceil(PAGE))
     }
 
     pub fn exists(namespace: &Namespace) -> Result<bool, MetadataError> {
-        Ok(namespace.read_note::<usize>(&Note::PendingRollback)?.is_some())
+        Ok(namespace.notes.read::<usize>(&Note::PendingRollback)?.is_some())
     }
 
     pub fn load(namespace: &Namespace) -> Result<Option<Self>, MetadataError> {
-        let Some(pages) = namespace.read_note(&Note::PendingRollback)? else { return Ok(None) };
+        let Some(pages) = namespace.notes.read(&Note::PendingRollback)? else { return Ok(None) };
         let mut unrecorded = BTreeSet::new();
         for page in 0..pages {
-            let roots = namespace.read_note::<Vec<String>>(&Note::UnrecordedContents(page))?;
+            let roots = namespace.notes.read::<Vec<String>>(&Note::UnrecordedContents(page))?;
             unrecorded.extend(roots.into_iter().flatten());
         }
         Ok(Some(Self { pages, unrecorded }))
@@ -49,7 +49,7 @@ impl PendingRollback {
 
     pub fn end(self, namespace: &Namespace) -> Result<(), MetadataError> {
         let pages = (0..self.pages).map(Note::UnrecordedContents);
-        namespace.remove_notes(&pages.chain([Note::PendingRollback]).collect::<Vec<_>>())
+        namespace.notes.remove(&pages.chain([Note::PendingRollback]).collect::<Vec<_>>())
     }
 
     /// Returns whether the previous writer had recorded no upload of `root`.

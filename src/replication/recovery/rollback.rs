@@ -54,8 +54,8 @@ pub(crate) fn rewind_to_chains(
     survey: &Survey,
 ) -> Result<HashSet<Ino>, ReplicationError> {
     let mut incomplete = HashSet::new();
-    for (ino, mut chain) in namespace.chains() {
-        let Some(inode) = namespace.linked_inode(ino)? else { continue };
+    for (ino, mut chain) in namespace.chains.all() {
+        let Some(inode) = namespace.tree.linked_inode(ino)? else { continue };
         let edits = patches.of(chain.id);
         let mut is_whole = edits.len() as u64 >= chain.patches;
         if chain.is_sealed(&inode) {
@@ -79,7 +79,7 @@ pub(crate) fn rewind_to_chains(
             incomplete.insert(ino);
         }
         let size = edits.last().map_or(chain.size, |last| last.edit.size);
-        namespace.put_chain(ino, &Chain { size, ..chain })?;
+        namespace.chains.put(ino, &Chain { size, ..chain })?;
     }
     Ok(incomplete)
 }
@@ -103,7 +103,7 @@ pub(crate) fn roll_back(
         let is_lost = inode.content.is_some_and(|root| lost.contains(&root));
         if is_lost && inode.kind == FileKind::Directory {
             // Only its imported CID is lost, not its entries.
-            namespace.set_directory_blocks(dentry.ino, None)?;
+            namespace.catalog.set_directory_blocks(dentry.ino, None)?;
         } else if is_lost && seen.insert(dentry.ino) {
             let back = restore_fallback(namespace, dentry.ino, &inode)?;
             let list = if back { &mut unsent.earlier } else { &mut unsent.missing };
@@ -135,7 +135,7 @@ pub(crate) fn names_of_contents(
         return Ok(names);
     }
     namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
-        let content = namespace.linked_inode(entry.ino)?.and_then(|inode| inode.content);
+        let content = namespace.tree.linked_inode(entry.ino)?.and_then(|inode| inode.content);
         if let Some(root) = content.filter(|root| roots.contains(root)) {
             names.push(ContentName {
                 parent,

@@ -103,7 +103,7 @@ impl FollowedTree {
         let mut deleted = following.deleted.write();
         deleted.retain(|_, last| last.until > now);
         for (ino, last) in std::mem::take(&mut *following.changing.lock()) {
-            if deleted.len() < MAX_DELETED && self.namespace.linked_inode(ino)?.is_none() {
+            if deleted.len() < MAX_DELETED && self.namespace.tree.linked_inode(ino)?.is_none() {
                 deleted.insert(ino, LastState { until: now + DELETED_TIME, ..last });
             }
         }
@@ -113,7 +113,7 @@ impl FollowedTree {
     /// Returns the number of a follower's files whose newest data has no CID yet.
     pub fn unsealed_files(&self) -> usize {
         let is_unsealed = |(ino, file): &(&Ino, &Arc<PatchedFile>)| {
-            !file.is_sealed && self.namespace.chain(**ino).is_some()
+            !file.is_sealed && self.namespace.chains.get(**ino).is_some()
         };
         let count = |of: &Following| of.files.read().iter().filter(is_unsealed).count();
         self.following.as_ref().map_or(0, count)
@@ -167,7 +167,7 @@ impl TreeReader for FollowedTree {
         let Some(following) = &self.following else { return };
         let mut changing = following.changing.lock();
         if changing.len() < MAX_DELETED
-            && let Ok(Some(record)) = self.namespace.linked_inode(ino)
+            && let Ok(Some(record)) = self.namespace.tree.linked_inode(ino)
         {
             changing.insert(
                 ino,

@@ -160,7 +160,7 @@ impl Inodes {
         if !self.record(ino)?.has_xattrs {
             return Ok(InodeFlags::default());
         }
-        Ok(self.namespace.flags(ino)?)
+        Ok(self.namespace.tree.flags(ino)?)
     }
 
     /// [`Self::flags`] for the write path, which reads the attribute only once.
@@ -170,7 +170,7 @@ impl Inodes {
         state: &mut NodeState,
     ) -> Result<InodeFlags, VfsError> {
         if state.record.has_xattrs && state.flags.is_none() {
-            state.flags = Some(self.namespace.flags(node.ino)?);
+            state.flags = Some(self.namespace.tree.flags(node.ino)?);
         }
         Ok(state.flags.unwrap_or_default())
     }

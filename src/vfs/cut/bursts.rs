@@ -202,7 +202,7 @@ impl Bursts {
             return;
         }
         let now = Instant::now();
-        let points = tree.restore_points();
+        let points = tree.points.list();
         let mut state = self.state.lock();
         let Some(newest) = points.newest().filter(|_| state.restores == 0) else { return };
         let State { runs, mass_changes, .. } = &mut *state;

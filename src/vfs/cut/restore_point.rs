@@ -12,7 +12,7 @@ use super::seal::{Cuts, SealedFile};
 use super::state::{BegunPoint, ChainTips, PointState};
 use super::{record_below, roots_of};
 use crate::content::Link;
-use crate::metadata::{ContentCommit, InodeRecord, Namespace, PointKind, RestorePoint, TreeView};
+use crate::metadata::{ContentCommit, InodeRecord, Namespace, PointKind, RestorePoint};
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::store::LocalStore;
@@ -112,7 +112,7 @@ impl PointMaker {
         let mut state = self.point.lock();
         self.finish_begun(&mut state)?;
         let is_written = state.writes != self.bursts.writes();
-        Ok(self.namespace.unchanged_state()?.filter(|_| !is_written))
+        Ok(self.namespace.points.unchanged_state()?.filter(|_| !is_written))
     }
 
     /// Completes the point that a request has begun, if any.
@@ -174,7 +174,8 @@ impl PointMaker {
             self.finish_begun(&mut state)?;
         }
         if state.begun.is_none()
-            && (state.writes != bursts.writes() || self.namespace.unchanged_state()?.is_none())
+            && (state.writes != bursts.writes()
+                || self.namespace.points.unchanged_state()?.is_none())
             && bursts.take_permit(sign)
         {
             state.begun = Some(self.begin_point(PointKind::BeforeBurst)?);
@@ -189,7 +190,7 @@ impl PointMaker {
         let writes = self.bursts.writes();
         let capture = Capture::new(&self.captures);
         let at_cut = || capture.begin(self.namespace.numbers_from());
-        let point = self.namespace.begin_restore_point(kind, self.clock.now(), at_cut)?;
+        let point = self.namespace.points.begin(kind, self.clock.now(), at_cut)?;
         Ok(BegunPoint { point, capture, writes, hold })
     }
 
@@ -206,13 +207,13 @@ impl PointMaker {
     ) -> Result<RestorePoint, VfsError> {
         let finished = self.seal_point(&point, capture, &mut state.deltas).and_then(|sealed| {
             self.cuts.sync_sealed(&sealed)?;
-            let point = self.namespace.finish_restore_point(point, &sealed)?;
+            let point = self.namespace.points.finish(point, &sealed)?;
             self.replicator.submit(&roots_of(&sealed));
             Ok(point)
         });
         drop(hold);
         let Ok(point) = finished else {
-            self.namespace.abandon_restore_point()?;
+            self.namespace.points.abandon()?;
             return finished;
         };
         state.writes = writes;
@@ -228,7 +229,7 @@ impl PointMaker {
         tips: &mut ChainTips,
     ) -> Result<Vec<ContentCommit>, VfsError> {
         let files = self.cuts.end_capture(capture);
-        let view = TreeView::at(&self.namespace, point.number)?;
+        let view = self.namespace.views.at(point.number)?;
         let mut sealed = Vec::new();
         let earlier = if point.is_pinned() { ChainTips::new() } else { std::mem::take(tips) };
         let mut deltas = DeltaWriter::new(&self.deltas, earlier);
@@ -285,7 +286,7 @@ impl PointMaker {
             return Ok(());
         }
         self.finish()?;
-        Ok(self.namespace.save_mounted_time()?)
+        Ok(self.namespace.points.save_mounted_time()?)
     }
 
     /// Invalidates the cached attributes and listings of the directories of restore points.

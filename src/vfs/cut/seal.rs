@@ -187,7 +187,7 @@ impl Cuts {
         let hold = self.store.hold();
         let capture = Capture::new(&self.captures);
         let mut time = self.clock.now();
-        let view = self.namespace.view_at_cut(|| {
+        let view = self.namespace.views.at_cut(|| {
             capture.begin(self.namespace.numbers_from());
             time = self.clock.now();
         })?;
@@ -210,7 +210,7 @@ impl Cuts {
     /// Makes the content that a cut has sealed durable and known, so that files can refer to it.
     pub fn keep_sealed(&self, cut: &Cut<'_>) -> Result<Vec<Cid>, VfsError> {
         self.sync_sealed(&cut.sealed)?;
-        self.namespace.note_contents(&cut.sealed)?;
+        self.namespace.catalog.note_contents(&cut.sealed)?;
         Ok(roots_of(&cut.sealed))
     }
 }

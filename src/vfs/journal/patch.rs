@@ -161,7 +161,7 @@ impl Patcher {
         let leaf_bytes = leaves * u64::from(self.options.profile.chunk_size);
         // After a commit, the file's next `fsync` waits until the new content has been uploaded.
         let would_block =
-            self.namespace.chain(node.ino).is_some() && self.replicator.is_backlogged();
+            self.namespace.chains.get(node.ino).is_some() && self.replicator.is_backlogged();
         if !would_block && !is_costly_to_upload(leaf_bytes, changes.written) {
             return Ok(false);
         }

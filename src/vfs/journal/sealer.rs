@@ -87,7 +87,7 @@ impl Sealer {
     }
 
     fn seal_tick(&self, checkpointed: &mut Instant) -> Result<(), VfsError> {
-        let chains = self.namespace.chains();
+        let chains = self.namespace.chains.all();
         let is_large = self.journal.is_large() && checkpointed.elapsed() >= CHECKPOINT_INTERVAL;
         let seal_all = self.journal.take_interrupted() || is_large;
         let mut nodes: Vec<_> = chains.keys().filter_map(|ino| self.nodes.get(*ino)).collect();
@@ -113,7 +113,7 @@ impl Sealer {
         // Also drops the change times that have been replicated.
         self.journal.lag();
         if let Some((age, delay)) =
-            self.namespace.uncaptured_age().zip(self.journal.batching_delay())
+            self.namespace.chains.uncaptured_age().zip(self.journal.batching_delay())
         {
             self.replicator.registry().activity().note();
             // Uploads take the whole delay once more, after the commit.
@@ -156,14 +156,14 @@ impl Sealer {
             }
         }
         if !released.is_empty() {
-            self.namespace.release_chains(&released)?;
+            self.namespace.chains.release(&released)?;
             failpoint::reach("journal.chain.released");
         }
         Ok(())
     }
 
     fn is_obsolete(&self, ino: Ino, chain: &Chain, acknowledging: bool) -> Result<bool, VfsError> {
-        let Some(inode) = self.namespace.linked_inode(ino)? else { return Ok(true) };
+        let Some(inode) = self.namespace.tree.linked_inode(ino)? else { return Ok(true) };
         let Some(root) = inode.content.filter(|_| chain.is_sealed(&inode)) else {
             return Ok(chain.is_sealed(&inode));
         };
@@ -177,13 +177,13 @@ impl Sealer {
     /// level. After one timeout it does not wait again until the backends have caught up.
     pub fn seal_closed_files(&self) {
         let registry = self.replicator.registry();
-        if self.namespace.chain_count() == 0
+        if self.namespace.chains.count() == 0
             || registry.write_refusal().is_some()
             || self.sealing_is_slow.load(Ordering::Relaxed)
         {
             return;
         }
-        let chains = self.namespace.chains();
+        let chains = self.namespace.chains.all();
         let nodes = chains.keys().filter_map(|ino| self.nodes.get(*ino));
         let closed =
             nodes.filter(|node| node.pending.get().is_some_and(|one| one.closed.is_some()));
@@ -192,7 +192,7 @@ impl Sealer {
             futures_util::future::try_join_all(commits).await?;
             for (ino, chain) in &chains {
                 let inode =
-                    self.namespace.linked_inode(*ino)?.filter(|inode| chain.is_sealed(inode));
+                    self.namespace.tree.linked_inode(*ino)?.filter(|inode| chain.is_sealed(inode));
                 if let Some((root, inode)) = inode.and_then(|inode| Some((inode.content?, inode))) {
                     self.replicator
                         .level_of_write(&root, &self.policies.policy_of_locked(&inode)?)

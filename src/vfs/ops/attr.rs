@@ -239,7 +239,7 @@ impl Attributes {
             if let Some(mtime) = mtime {
                 state.record.mtime = mtime;
                 if node.pending.is_journaled() {
-                    self.namespace.set_chain_mtime(ino, mtime)?;
+                    self.namespace.chains.set_mtime(ino, mtime)?;
                 } else if state.dirty {
                     // The staged record has an mtime of its own.
                     node.pending.changed();

@@ -106,9 +106,9 @@ impl Directories {
     pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created, VfsError> {
         self.access.refuse_read_only(&[parent])?;
         let _stripe = self.inodes.stripe(parent);
-        let ino = self.namespace.next_ino()?;
+        let ino = self.namespace.db.next_ino()?;
         let [seen, child_seen] = [parent, ino].map(|ino| self.inode_cache.version(ino));
-        let created = self.namespace.create_as(ino, parent, name, node)?;
+        let created = self.namespace.entries.create_as(ino, parent, name, node)?;
         if node.kind == FileKind::File {
             self.bursts.note_new_file();
             // Cache the record, because an open usually follows.

@@ -125,7 +125,7 @@ impl CidCalculator {
             {
                 return Ok(Step::wait(cids.committer.begin_commit(&node)));
             }
-            let view = TreeView::of(&cids.namespace)?;
+            let view = cids.namespace.views.now()?;
             let record = view.find_inode(ino)?.map_or_else(|| cids.inodes.record(ino), Ok)?;
             let link = cids.leaf_link(&view, ino, &record)?;
             link.map(Step::Done).ok_or_else(|| Errno::INVAL.into())
@@ -179,7 +179,7 @@ impl CidCalculator {
 
     /// Returns the CID to show for an inode's current `link`.
     pub fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid, VfsError> {
-        Ok(shown_cid(self.namespace.origin(ino, &self.inodes.record(ino)?)?.as_ref(), link))
+        Ok(shown_cid(self.namespace.tree.origin(ino, &self.inodes.record(ino)?)?.as_ref(), link))
     }
 
     /// Returns the link to the content of a file or symlink, or `None` for a special file.

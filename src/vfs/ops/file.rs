@@ -123,7 +123,7 @@ impl OpenFiles {
         }
         if options.write && self.namespace.has_quotas() && node.row().nlink == 0 {
             // The orphan was released from its quotas while no handle was open.
-            self.namespace.charge_orphan(ino, true)?;
+            self.namespace.entries.charge_orphan(ino, true)?;
         }
         node.opens.fetch_add(1, Ordering::AcqRel);
         let mut handle = Handle::new(node, options);
@@ -374,7 +374,7 @@ impl OpenFiles {
         let umask = Some(umask);
         let now = self.clock.now();
         let node = NewNode { kind, mode, umask, uid, gid, rdev: 0, target: Vec::new(), now };
-        let created = self.namespace.create_unnamed(parent, &node)?;
+        let created = self.namespace.entries.create_unnamed(parent, &node)?;
         let ino = created.ino;
         let id =
             self.open_file(ino, options).inspect_err(|_| self.orphans.release_forgotten(ino))?;

@@ -95,10 +95,10 @@ impl Making {
                 &blocks,
                 grafts.clock.now(),
             )?;
-            grafts.namespace.set_directory_blocks(ino, Some(&commit))?;
+            grafts.namespace.catalog.set_directory_blocks(ino, Some(&commit))?;
             grafts.replicator.submit(&[blocks.link.cid]);
         }
-        grafts.namespace.set_origin(ino, origin)?;
+        grafts.namespace.inodes.set_origin(ino, origin)?;
         grafts.inodes.reload(&[ino])?;
         let inode = grafts.namespace.inode(ino)?;
         grafts.inodes.invalidate_directory_cids(if inode.kind == FileKind::Directory {
@@ -227,7 +227,7 @@ impl Making {
         (parent, name): (Ino, &Name),
         progress: Progress<'_>,
     ) -> Result<TreeCounts, VfsError> {
-        let view = TreeView::of(&self.grafts.namespace)?;
+        let view = self.grafts.namespace.views.now()?;
         self.copy_from((&view, top), (parent, name), &mut Restoration::default(), progress)
     }
 
@@ -242,7 +242,13 @@ impl Making {
         let grafts = &self.grafts;
         grafts.access.refuse_read_only(&[parent])?;
         let now = grafts.clock.now();
-        let copied = grafts.namespace.copy_from(source, (parent, name), restoration, now, progress);
+        let copied = grafts.namespace.snapshots.copy_from(
+            source,
+            (parent, name),
+            restoration,
+            now,
+            progress,
+        );
         grafts.inodes.reload(&[parent])?;
         grafts.inodes.invalidate_directory_cids(parent)?;
         let (ino, counts) = copied?;

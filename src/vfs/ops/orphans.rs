@@ -127,7 +127,7 @@ impl Orphans {
         }
         if self.references.retain_orphan(ino) {
             // FORGET is asynchronous, but a program expects the space back when `unlink` returns.
-            return Ok(self.namespace.charge_orphan(ino, false)?);
+            return Ok(self.namespace.entries.charge_orphan(ino, false)?);
         }
         if let Some(node) = &node {
             let mut state = node.state.write();

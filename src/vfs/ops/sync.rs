@@ -200,7 +200,7 @@ impl Syncs {
             done += 1;
             progress(done, done + stack.len() as u64);
         }
-        self.sealer.release_chains(self.namespace.chains(), true)?;
+        self.sealer.release_chains(self.namespace.chains.all(), true)?;
         Ok(worst.max(self.checkpointer.acknowledge_with(&self.policies.policy_of(ino)?, patience)?))
     }
 
@@ -328,7 +328,7 @@ impl SyncRequest {
                         return Ok(wait);
                     }
                     self.syncs.sealer.release_chains(
-                        self.syncs.namespace.chain(ino).map(|one| (ino, one)),
+                        self.syncs.namespace.chains.get(ino).map(|one| (ino, one)),
                         true,
                     )?;
                     // Without a journal, a checkpoint for each `close` would cost too much.

@@ -107,7 +107,7 @@ impl Xattrs {
                 let user = user.get_or_insert_with(|| {
                     Principal::User(Arc::new(User { uid, groups: groups() }))
                 });
-                match tree.step(&xattrs.namespace, user)? {
+                match tree.step(&xattrs.namespace.tree, user)? {
                     Some(true) => check = None,
                     Some(false) => return Err(Errno::ACCESS.into()),
                     None => {

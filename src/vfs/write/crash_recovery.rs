@@ -72,8 +72,8 @@ impl CrashRecovery {
     pub fn replay_patches(&self) -> Result<(), VfsError> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;
         let staged_chains =
-            if patches.is_empty() { Vec::new() } else { self.namespace.staged_chains()? };
-        for (ino, chain) in self.namespace.unreplayed_chains()? {
+            if patches.is_empty() { Vec::new() } else { self.namespace.chains.staged_chains()? };
+        for (ino, chain) in self.namespace.chains.unreplayed_chains()? {
             if !patches.of(chain.id).is_empty() {
                 let staging = self.replay_chain(ino, &chain, &patches)?;
                 self.record_replayed(ino, &chain, &staging)?;
@@ -98,7 +98,7 @@ impl CrashRecovery {
     /// no further patches will turn up, so the others are adopted as they are.
     pub fn repair_held_files(&self, is_final: bool) -> Result<(), VfsError> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;
-        let staged_chains = self.namespace.staged_chains()?;
+        let staged_chains = self.namespace.chains.staged_chains()?;
         for ino in self.stranded.held() {
             let is_rewritten = self.nodes.get(ino).is_some_and(|node| node.state.read().dirty);
             let found = staged_chains.iter().find(|(one, ..)| *one == ino && !is_rewritten);
@@ -245,7 +245,7 @@ impl CrashRecovery {
         let outcome = if state.dirty || inode.content != Some(*lost) {
             Rollback::NotNeeded
         } else if inode.kind == FileKind::Directory {
-            self.namespace.set_directory_blocks(ino, None)?;
+            self.namespace.catalog.set_directory_blocks(ino, None)?;
             Rollback::NotNeeded
         } else if restore_fallback(&self.namespace, ino, &inode)? {
             Rollback::Restored
@@ -281,7 +281,8 @@ impl CrashRecovery {
     pub fn adopt_staged(&self) -> Result<(), VfsError> {
         let mut repairable = Vec::new();
         if self.checkpointer.has_unread_journal() {
-            repairable.extend(self.namespace.staged_chains()?.into_iter().map(|(ino, ..)| ino));
+            repairable
+                .extend(self.namespace.chains.staged_chains()?.into_iter().map(|(ino, ..)| ino));
         }
         let mut kept = Vec::new();
         for (ino, staged) in self.namespace.staged()? {

@@ -24,8 +24,10 @@ fn describe(
 ) -> Option<UnpluggedDisk> {
     let id = &spec.id;
     let away = registry.unplugged_for(id)?;
-    let missing =
-        namespace.coverage().files(|holders| holders.copies.iter().all(|copy| copy.id != *id));
+    let missing = namespace
+        .catalog
+        .coverage()
+        .files(|holders| holders.copies.iter().all(|copy| copy.id != *id));
     let lacks = if missing > 0 && Removable::of(&spec.url)?.is_complete {
         format!(" and lacks {}", counted(missing, "file", "files"))
     } else {

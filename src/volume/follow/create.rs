@@ -46,7 +46,7 @@ pub(crate) fn create_follower(
             _ => {}
         }
         namespace.note_cache(local.role == Some(LocalRole::Cache)).map_err(failed)?;
-        namespace.save_coverage().map_err(failed)?;
+        namespace.catalog.save_coverage().map_err(failed)?;
         Follower::begin(&namespace, Some(&head)).map_err(failed)?;
         let (backends, _) = found.identify(&options.from, loaded.backends)?;
         write_settings(dir, &backends.specs, &loaded.policy, &loaded.definitions)?;

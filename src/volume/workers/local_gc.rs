@@ -195,14 +195,15 @@ impl Collector {
 
     fn since_noted_pass(&self) -> Duration {
         // An unreadable note is replaced after the next pass.
-        let noted = self.namespace.read_note(&Note::LocalCollection).ok().flatten();
+        let noted = self.namespace.notes.read(&Note::LocalCollection).ok().flatten();
         apart(noted.unwrap_or(self.created), self.clock.now())
     }
 
     /// The note is a change that causes one more pass, so it is written rarely.
     fn note_pass(&self) {
         if self.since_noted_pass() >= NOTE_INTERVAL
-            && let Err(error) = self.namespace.write_note(&Note::LocalCollection, &self.clock.now())
+            && let Err(error) =
+                self.namespace.notes.write(&Note::LocalCollection, &self.clock.now())
         {
             tracing::warn!(%error, "cannot record the time of the local garbage collection");
         }
@@ -274,7 +275,7 @@ impl Collector {
             }
         }
         let keeps_versions =
-            !self.namespace.restore_points().all.is_empty() && !self.is_low_on_space(0);
+            !self.namespace.points.list().all.is_empty() && !self.is_low_on_space(0);
         let mut droppable = keeps_versions.then(HashSet::new);
         let mut outcome = Ok(());
         let scanned = self.namespace.each_content(&mut |root, record| {
@@ -292,7 +293,7 @@ impl Collector {
         scanned.map_err(failed)?;
         outcome?;
         if let Some(droppable) = &mut droppable {
-            self.namespace.each_file_version(&mut |version| {
+            self.namespace.points.each_file_version(&mut |version| {
                 let root = version.root;
                 if !droppable.contains(&root)
                     || self.namespace.content(&root)?.is_none_or(|record| record.is_elsewhere())

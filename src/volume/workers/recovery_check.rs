@@ -52,7 +52,7 @@ pub(crate) struct CheckRecord {
 
 impl CheckRecord {
     pub fn load(namespace: &Namespace, id: &BackendId) -> Result<Self, MetadataError> {
-        Ok(namespace.read_note(&Note::RecoveryCheck(id))?.unwrap_or_default())
+        Ok(namespace.notes.read(&Note::RecoveryCheck(id))?.unwrap_or_default())
     }
 
     /// Stands for a record that could not be loaded.
@@ -181,7 +181,7 @@ impl RecoveryCheck {
                 return false;
             }
         };
-        if let Err(error) = self.namespace.write_note(&Note::RecoveryCheck(id), &record) {
+        if let Err(error) = self.namespace.notes.write(&Note::RecoveryCheck(id), &record) {
             tracing::error!(backend = %id, %error, "cannot record the recovery check");
             return false;
         }

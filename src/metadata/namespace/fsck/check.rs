@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use super::problem::Problem;
 use super::repair::Fixes;
@@ -9,14 +10,17 @@ use crate::metadata::catalog::coverage::TrustedSince;
 use crate::metadata::catalog::pins::PinOrder;
 use crate::metadata::catalog::stats::{Stats, StatsDelta};
 use crate::metadata::catalog::{backends, pins};
-use crate::metadata::database::Namespace;
+use crate::metadata::database::Database;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::namespace::entries::order_key;
+use crate::metadata::namespace::directory::Tree;
+use crate::metadata::namespace::entries::{Entries, order_key};
 use crate::metadata::namespace::limits::{FIRST_COOKIE, MAX_DEPTH};
 use crate::metadata::namespace::quota::manage;
+use crate::metadata::namespace::quota::manage::QuotaManager;
 use crate::metadata::namespace::quota::records::UsageRecord;
+use crate::metadata::namespace::snapshots::SnapshotTrees;
 use crate::metadata::records::{
     ContentRecord, CopyState, DentryRecord, InodeRecord, OrderRecord, QueueRecord, Stored, decode,
     encode,
@@ -55,16 +59,38 @@ struct Checker<'c> {
     pass: u64,
 }
 
-impl Namespace {
+/// Checks and repairs the metadata.
+pub(crate) struct Fsck {
+    pub(super) db: Arc<Database>,
+    pub(super) tree: Arc<Tree>,
+    pub(super) entries: Arc<Entries>,
+    pub(super) quota: Arc<QuotaManager>,
+    snapshots: Arc<SnapshotTrees>,
+}
+
+impl Fsck {
+    pub fn new(
+        db: &Arc<Database>,
+        tree: &Arc<Tree>,
+        entries: &Arc<Entries>,
+        quota: &Arc<QuotaManager>,
+        snapshots: &Arc<SnapshotTrees>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            db: Arc::clone(db),
+            tree: Arc::clone(tree),
+            entries: Arc::clone(entries),
+            quota: Arc::clone(quota),
+            snapshots: Arc::clone(snapshots),
+        })
+    }
+
     /// Checks in one snapshot that entries, link counts, reference counts, indexes and counters are
     /// consistent. Returns the number of problems found or, with `repair`, repaired.
     ///
     /// `repair` fixes everything that can be derived from other rows. Inodes without a name are
     /// moved to `/lost+found`; none is discarded. Repair is not safe against concurrent changes, so
     /// use it only on an unmounted volume.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn check(
         &self,
         repair: bool,
@@ -72,12 +98,12 @@ impl Namespace {
     ) -> Result<u64, MetadataError> {
         // A partially created or removed snapshot would appear inconsistent.
         let _snapshots = self.snapshots.lock();
-        self.clear_unfinished()?;
-        let kept = self.snapshots().unwrap_or_default().into_iter();
+        self.snapshots.clear_unfinished()?;
+        let kept = self.snapshots.snapshots().unwrap_or_default().into_iter();
         let frozen: u64 = kept.map(|(_, _, note)| note.files + note.directories).sum();
         let (snapshot, stats) = {
-            let commit_state = self.commit_state.lock();
-            (self.engine.snapshot()?, commit_state.stats.clone())
+            let commit_state = self.db.commit_state.lock();
+            (self.db.engine.snapshot()?, commit_state.stats.clone())
         };
         let max_items = stats.pins.max(stats.files.saturating_add(stats.directories + frozen));
         let mut check = Checker {
@@ -346,7 +372,8 @@ impl Checker<'_> {
                 return Ok(());
             }
         };
-        let (is_in_pass, child_in_pass) = (self.is_in_pass(parent), self.is_in_pass(dentry.ino.0));
+        let is_in_pass = self.is_in_pass(parent);
+        let child_in_pass = self.is_in_pass(dentry.ino.0);
         if !is_in_pass && !child_in_pass {
             return Ok(());
         }
@@ -434,7 +461,8 @@ impl Checker<'_> {
                 });
             }
             if (named.entries, named.bytes) != (inode.entries, inode.size) {
-                let (found, said) = (named.entries, inode.entries);
+                let found = named.entries;
+                let said = inode.entries;
                 self.report_problem(Problem::EntryCount { ino, found, said });
                 (right.entries, right.size) = (named.entries, named.bytes);
             }
@@ -559,7 +587,8 @@ impl Checker<'_> {
             if rooted.len() as u64 > ITEMS_PER_PASS {
                 rooted.clear();
             }
-            let (mut at, mut path) = (ino, vec![ino]);
+            let mut at = ino;
+            let mut path = vec![ino];
             while at != Ino::ROOT.0 && !rooted.contains(&at) && path.len() <= MAX_DEPTH {
                 match check.inode(Ino(at))? {
                     Some(inode) => at = inode.parent.0,

@@ -1,5 +1,5 @@
 //! Consistency checks of the metadata, and repair of the rows that can be derived from others.
 
-mod check;
+pub(crate) mod check;
 pub(crate) mod problem;
 mod repair;

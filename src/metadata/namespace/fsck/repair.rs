@@ -3,9 +3,9 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
+use super::check::Fsck;
 use crate::metadata::catalog::backends;
 use crate::metadata::catalog::stats::{Stats, StatsDelta};
-use crate::metadata::database::Namespace;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -65,10 +65,10 @@ impl Fixes {
     }
 }
 
-impl Namespace {
+impl Fsck {
     pub(super) fn repair(&self, fixes: Fixes) -> Result<(), MetadataError> {
         for page in fixes.rows.chunks(PAGE) {
-            self.run(|tx| {
+            self.db.run(|tx| {
                 tx.is_repair = true;
                 for (key, value) in page {
                     match value {
@@ -86,25 +86,26 @@ impl Namespace {
         for ino in &fixes.rescues {
             self.rescue(*ino)?;
         }
-        let next = self.engine.get(keys::NEXT_INO)?;
+        let next = self.db.engine.get(keys::NEXT_INO)?;
         if let Some(next) = next.map(|value| decode::<u64>(keys::NEXT_INO, &value)).transpose()? {
-            let mut numbers = self.numbers.lock();
+            let mut numbers = self.db.numbers.lock();
             if numbers.end < next {
                 *numbers = next..next;
             }
         }
         self.recount()?;
-        self.recount_quotas()
+        self.quota.recount_quotas()
     }
 
     /// Rebuilds the per-parent link counts of `inodes`.
-    fn relink(&self, inodes: &HashSet<Ino>) -> Result<(), MetadataError> {
+    pub(super) fn relink(&self, inodes: &HashSet<Ino>) -> Result<(), MetadataError> {
         if inodes.is_empty() {
             return Ok(());
         }
         let mut counts: HashMap<(Ino, u64), u32> = HashMap::new();
-        let (start, end) = ([keys::DENTRY], [keys::DENTRY + 1]);
-        self.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
+        let start = [keys::DENTRY];
+        let end = [keys::DENTRY + 1];
+        self.db.engine.snapshot()?.scan(&start, &end, &mut |key, value| {
             if let (Some(parent), Ok(dentry)) =
                 (keys::number_in(key), decode::<DentryRecord>(key, value))
                 && inodes.contains(&dentry.ino)
@@ -120,7 +121,7 @@ impl Namespace {
         counts.retain(|(ino, _), _| names.get(ino).is_some_and(|names| *names > 1));
         let rows: Vec<_> = counts.into_iter().collect();
         for page in rows.chunks(PAGE) {
-            self.run(|tx| {
+            self.db.run(|tx| {
                 for ((ino, parent), count) in page {
                     let key = keys::under(keys::PARENT, *ino, &parent.to_be_bytes());
                     tx.inner.put(&key, &encode(count));
@@ -132,11 +133,11 @@ impl Namespace {
     }
 
     /// Links a nameless inode into `/lost+found`.
-    fn rescue(&self, ino: Ino) -> Result<(), MetadataError> {
+    pub(super) fn rescue(&self, ino: Ino) -> Result<(), MetadataError> {
         let Ok(folder_name) = Name::new(LOST_AND_FOUND) else { return Ok(()) };
         let Ok(name) = Name::new(format!("#{ino}")) else { return Ok(()) };
-        let root = self.inode(Ino::ROOT)?;
-        let folder = match self.lookup(Ino::ROOT, &folder_name) {
+        let root = self.tree.inode(Ino::ROOT)?;
+        let folder = match self.tree.lookup(Ino::ROOT, &folder_name) {
             Ok(dentry) => dentry.ino,
             Err(MetadataError::NotFound) => {
                 let node = NewNode {
@@ -149,14 +150,14 @@ impl Namespace {
                     target: Vec::new(),
                     now: root.mtime,
                 };
-                overriding_flags(|| self.create(Ino::ROOT, &folder_name, &node))?.ino
+                overriding_flags(|| self.entries.create(Ino::ROOT, &folder_name, &node))?.ino
             }
             Err(error) => return Err(error),
         };
-        if self.lookup(folder, &name).is_ok() {
+        if self.tree.lookup(folder, &name).is_ok() {
             return Ok(());
         }
-        self.run(|tx| {
+        self.db.run(|tx| {
             let mut directory = tx.directory(folder)?;
             let mut inode = tx.inode(ino)?;
             inode.parent = folder;
@@ -171,14 +172,10 @@ impl Namespace {
         })
     }
 
-    /// Recomputes the volume-wide counters from the rows and stores them.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn recount(&self) -> Result<(), MetadataError> {
         // Hold the commit lock, so that nothing changes between counting and storing.
-        let mut commit_state = self.commit_state.lock();
-        let snapshot = self.engine.snapshot()?;
+        let mut commit_state = self.db.commit_state.lock();
+        let snapshot = self.db.engine.snapshot()?;
         let since = backends::trusted_since(snapshot.as_ref())?;
         let mut delta = StatsDelta::default();
         let mut count = |table: u8, add: &mut dyn FnMut(&mut StatsDelta, &[u8], &[u8])| {
@@ -205,7 +202,7 @@ impl Namespace {
             }
         })?;
         let stats = Stats::default().plus(&delta).after(&commit_state.stats);
-        let mut inner = self.engine.begin()?;
+        let mut inner = self.db.engine.begin()?;
         inner.put(keys::STATS, &encode(&stats));
         match inner.commit()? {
             Commit::Done => (commit_state.stats, commit_state.coverage) = (stats, delta.coverage),

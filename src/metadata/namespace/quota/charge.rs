@@ -12,20 +12,20 @@ use crate::types::{FileKind, Ino};
 
 impl Tx<'_> {
     fn counts(&self) -> bool {
-        self.tree.quotas.generation() > 0
+        self.db.quotas.generation() > 0
     }
 
     fn chain_or_stale(&mut self, chain: Option<QuotaChain>, directory: Ino) -> QuotaChain {
         chain.unwrap_or_else(|| {
             self.charges.stale = Some(directory);
-            Arc::clone(&self.tree.quotas.none)
+            Arc::clone(&self.db.quotas.none)
         })
     }
 
     /// Returns the quotas that apply inside a directory.
     pub(crate) fn quotas_in(&mut self, directory: Ino) -> Result<QuotaChain, MetadataError> {
-        let tree = self.tree;
-        let chain = tree.quotas.chain(&|key| tree.engine.get(key), directory)?;
+        let db = self.db;
+        let chain = db.quotas.chain(&|key| db.engine.get(key), directory)?;
         Ok(self.chain_or_stale(chain, directory))
     }
 
@@ -35,8 +35,8 @@ impl Tx<'_> {
         ino: Ino,
         inode: &InodeRecord,
     ) -> Result<QuotaChain, MetadataError> {
-        let tree = self.tree;
-        let chain = tree.quotas.chain_of(&|key| tree.engine.get(key), ino, inode)?;
+        let db = self.db;
+        let chain = db.quotas.chain_of(&|key| db.engine.get(key), ino, inode)?;
         Ok(self.chain_or_stale(chain, inode.parent))
     }
 

@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use super::ledger::{Amount, Getter, MAX_QUOTAS, Quota, QuotaChain, find_quota_chain, getter};
 use super::records::{QuotaLimits, UsageRecord, XATTR, orphan_quotas};
-use crate::metadata::database::{CommitState, Namespace};
+use crate::metadata::database::{CommitState, Database};
 use crate::metadata::engine::traits::{Commit, Reader};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
+use crate::metadata::namespace::directory::Tree;
 use crate::metadata::records::{InodeRecord, decode};
 use crate::types::{FileKind, Ino, Timestamp};
 
@@ -98,20 +100,35 @@ pub(super) fn usage_key(ino: Ino) -> Vec<u8> {
     keys::number(keys::USAGE, ino.0)
 }
 
-impl Namespace {
+/// Sets, counts and reports directory quotas.
+pub(crate) struct QuotaManager {
+    pub(super) db: Arc<Database>,
+    pub(super) tree: Arc<Tree>,
+}
+
+impl QuotaManager {
+    pub fn new(db: &Arc<Database>, tree: &Arc<Tree>) -> Arc<Self> {
+        Arc::new(Self { db: Arc::clone(db), tree: Arc::clone(tree) })
+    }
+
     /// Loads the quotas, and recounts them if a crash interrupted a count.
-    pub(crate) fn open_quotas(&self) -> Result<(), MetadataError> {
+    pub fn open_quotas(&self) -> Result<(), MetadataError> {
         let mut rows = Vec::new();
-        self.engine.snapshot()?.scan(&[keys::USAGE], &[keys::USAGE + 1], &mut |key, value| {
-            rows.push((key.to_vec(), value.to_vec()));
-            ControlFlow::Continue(())
-        })?;
+        self.db.engine.snapshot()?.scan(
+            &[keys::USAGE],
+            &[keys::USAGE + 1],
+            &mut |key, value| {
+                rows.push((key.to_vec(), value.to_vec()));
+                ControlFlow::Continue(())
+            },
+        )?;
         let mut again = false;
         let mut found: HashMap<Ino, Quota> = HashMap::new();
         for (key, value) in &rows {
             let Some(ino) = keys::number_in(key).map(Ino) else { continue };
             let limits_key = limits_key(ino);
-            let limits = self.engine.get(&limits_key)?.and_then(|text| parse(&limits_key, &text));
+            let limits =
+                self.db.engine.get(&limits_key)?.and_then(|text| parse(&limits_key, &text));
             match (limits, decode::<UsageRecord>(key, value)) {
                 (Some(limits), Ok(usage)) if usage.counted => {
                     let used = Amount {
@@ -127,23 +144,20 @@ impl Namespace {
             return self.recount_quotas();
         }
         if !found.is_empty() {
-            let mut table = self.quotas.table();
+            let mut table = self.db.quotas.table();
             table.quotas = found;
-            self.quotas.invalidate_chains(&mut table);
+            self.db.quotas.invalidate_chains(&mut table);
         }
         Ok(())
     }
 
     /// Recounts and stores the usage of every quota. There must be no staged growth, so no file may
     /// be open for writing.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn recount_quotas(&self) -> Result<(), MetadataError> {
-        let _one = self.quotas.changing.lock();
-        self.engine.admit()?;
-        let _sequenced = self.commit_state.lock();
-        let snapshot = self.engine.snapshot()?;
+        let _one = self.db.quotas.changing.lock();
+        self.db.engine.admit()?;
+        let _sequenced = self.db.commit_state.lock();
+        let snapshot = self.db.engine.snapshot()?;
         let reader = snapshot.as_ref();
         let all = all_limits(reader)?;
         let counts = if all.is_empty() {
@@ -151,7 +165,7 @@ impl Namespace {
         } else {
             count(reader, &|ino| all.contains_key(&ino))?
         };
-        let mut inner = self.engine.begin()?;
+        let mut inner = self.db.engine.begin()?;
         reader.scan(&[keys::USAGE], &[keys::USAGE + 1], &mut |key, _| {
             inner.delete(key);
             ControlFlow::Continue(())
@@ -166,11 +180,11 @@ impl Namespace {
         if inner.commit()? == Commit::Conflict {
             return Err(MetadataError::Contended);
         }
-        let mut table = self.quotas.table();
+        let mut table = self.db.quotas.table();
         let had = !table.quotas.is_empty();
         table.quotas = found;
         if had || !table.quotas.is_empty() {
-            self.quotas.invalidate_chains(&mut table);
+            self.db.quotas.invalidate_chains(&mut table);
         }
         Ok(())
     }
@@ -180,11 +194,6 @@ impl Namespace {
     /// Existing usage is counted before this returns, and the quota is not enforced until then. If
     /// usage already exceeds the limits, only growth is refused. `stage` is called once the quota
     /// tracks changes, so that the caller can stage uncommitted writes.
-    ///
-    /// # Errors
-    /// Fails with `NotADirectory`, `NotFound`, `TooManyQuotas`, `Storage`, `NoSpace` or any error
-    /// from `stage`. The change is then rolled back. If the rollback also fails, the quota is not
-    /// enforced until it is set again or the volume is reopened.
     pub fn set_quota(
         &self,
         ino: Ino,
@@ -192,14 +201,14 @@ impl Namespace {
         now: Timestamp,
         stage: &mut dyn FnMut() -> Result<(), MetadataError>,
     ) -> Result<(), MetadataError> {
-        let _one = self.quotas.changing.lock();
-        self.engine.admit()?;
+        let _one = self.db.quotas.changing.lock();
+        self.db.engine.admit()?;
         let snapshot = {
             // Hold the commit lock, so that nothing changes between creating the quota and taking
             // the snapshot to count.
-            let mut commit_state = self.commit_state.lock();
+            let mut commit_state = self.db.commit_state.lock();
             let (known, quotas) = {
-                let table = self.quotas.table();
+                let table = self.db.quotas.table();
                 (table.quotas.get(&ino).copied(), table.quotas.len())
             };
             if known.is_none() && quotas >= MAX_QUOTAS {
@@ -213,15 +222,15 @@ impl Namespace {
             let staged = known.map_or(0, |known| known.staged);
             let quota = Quota { limits, used: Amount::default(), staged, counted: false };
             self.put_quota(&mut commit_state, ino, Some(quota), now)
-                .and_then(|()| self.engine.snapshot())
+                .and_then(|()| self.db.engine.snapshot())
         };
         let counted = snapshot.and_then(|snapshot| {
             stage()?;
             self.count_quota(ino, snapshot.as_ref())
         });
         if counted.is_err() {
-            let mut commit_state = self.commit_state.lock();
-            let left = self.quotas.table().quotas.get(&ino).is_some_and(|quota| !quota.counted);
+            let mut commit_state = self.db.commit_state.lock();
+            let left = self.db.quotas.table().quotas.get(&ino).is_some_and(|quota| !quota.counted);
             if left && let Err(error) = self.put_quota(&mut commit_state, ino, None, now) {
                 tracing::warn!(
                     %error, %ino,
@@ -235,15 +244,15 @@ impl Namespace {
     /// Adds the usage in a snapshot to a new quota, and starts enforcing it.
     fn count_quota(&self, ino: Ino, reader: &dyn Reader) -> Result<(), MetadataError> {
         let counted = count(reader, &|at| at == ino)?.remove(&ino).unwrap_or_default();
-        self.engine.admit()?;
-        let _sequenced = self.commit_state.lock();
-        let mut table = self.quotas.table();
+        self.db.engine.admit()?;
+        let _sequenced = self.db.commit_state.lock();
+        let mut table = self.db.quotas.table();
         // The directory may have been deleted.
         let Some(quota) = table.quotas.get_mut(&ino) else { return Ok(()) };
         let mut new = *quota;
         new.used.add(counted, 1);
         new.counted = true;
-        let mut inner = self.engine.begin()?;
+        let mut inner = self.db.engine.begin()?;
         inner.put(&usage_key(ino), &new.row());
         if inner.commit()? == Commit::Conflict {
             return Err(MetadataError::Contended);
@@ -252,15 +261,11 @@ impl Namespace {
         Ok(())
     }
 
-    /// Removes a directory's quota.
-    ///
-    /// # Errors
-    /// Fails with `NoAttribute` if the directory has no quota, or with `Storage`.
     pub fn remove_quota(&self, ino: Ino, now: Timestamp) -> Result<(), MetadataError> {
-        let _one = self.quotas.changing.lock();
-        self.engine.admit()?;
-        let mut commit_state = self.commit_state.lock();
-        if !self.quotas.table().quotas.contains_key(&ino) {
+        let _one = self.db.quotas.changing.lock();
+        self.db.engine.admit()?;
+        let mut commit_state = self.db.commit_state.lock();
+        if !self.db.quotas.table().quotas.contains_key(&ino) {
             return Err(MetadataError::NoAttribute);
         }
         self.put_quota(&mut commit_state, ino, None, now)
@@ -274,8 +279,8 @@ impl Namespace {
         quota: Option<Quota>,
         now: Timestamp,
     ) -> Result<(), MetadataError> {
-        let mut begun = self.begin()?;
-        let ((), changes) = self.attempt(&mut begun, &mut |tx| {
+        let mut begun = self.db.begin()?;
+        let ((), changes) = self.db.attempt(&mut begun, &mut |tx| {
             let mut inode = tx.directory(ino)?;
             let key = limits_key(ino);
             if let Some(quota) = quota {
@@ -298,20 +303,20 @@ impl Namespace {
         })?;
         // The commit lock is held, so no other transaction can have changed the rows that were
         // read.
-        if self.commit(commit_state, begun, &changes)? == Commit::Conflict {
+        if self.db.commit(commit_state, begun, &changes)? == Commit::Conflict {
             return Err(MetadataError::Contended);
         }
-        let mut table = self.quotas.table();
+        let mut table = self.db.quotas.table();
         let Some(quota) = quota else {
             table.drop_quota(ino);
-            self.quotas.invalidate_chains(&mut table);
+            self.db.quotas.invalidate_chains(&mut table);
             return Ok(());
         };
         if table.quotas.insert(ino, quota).is_none() {
-            self.quotas.invalidate_chains(&mut table);
+            self.db.quotas.invalidate_chains(&mut table);
         }
         if !quota.counted {
-            let get: Getter<'_> = &|key| self.engine.get(key);
+            let get: Getter<'_> = &|key| self.db.engine.get(key);
             table.adopt_staged(ino, &|file| {
                 let key = keys::inode(file);
                 let Some(row) = get(&key)? else { return Ok(false) };
@@ -353,7 +358,8 @@ pub(crate) fn compare(reader: &dyn Reader) -> Result<UsageComparison, MetadataEr
     let counts = count(reader, &|ino| all.contains_key(&ino))?;
     for ino in all.keys() {
         let used = counts.get(ino).copied().unwrap_or_default();
-        let (bytes, inodes) = (used.bytes.cast_unsigned(), used.inodes.cast_unsigned());
+        let bytes = used.bytes.cast_unsigned();
+        let inodes = used.inodes.cast_unsigned();
         let wanted = UsageRecord { bytes, inodes, counted: true };
         compared.entry(*ino).or_default().0 = Some(wanted);
     }

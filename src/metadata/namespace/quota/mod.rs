@@ -15,6 +15,6 @@
 
 mod charge;
 pub(crate) mod ledger;
-pub(super) mod manage;
+pub(crate) mod manage;
 pub(crate) mod records;
 mod usage;

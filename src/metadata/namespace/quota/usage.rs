@@ -3,34 +3,26 @@
 use std::sync::Arc;
 
 use super::ledger::{Getter, detached_directory_error, find_quota_chain, getter};
+use super::manage::QuotaManager;
 use super::records::QuotaUsage;
-use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, decode};
 use crate::types::{FileKind, Ino};
 
-impl Namespace {
-    /// Returns whether quotas are in use. If not, growth need not be staged.
-    pub fn has_quotas(&self) -> bool {
-        self.quotas.generation() > 0
-    }
-
+impl QuotaManager {
     /// Records that uncommitted writes make a file `growth` bytes longer (or shorter) than its
     /// stored size. Set `forced` if the growth has already happened and cannot be refused.
-    ///
-    /// # Errors
-    /// Fails with `QuotaExceeded`, which changes nothing, with `Damaged` if the file's directory is
-    /// missing, or with `Storage`.
     pub fn stage_growth(&self, ino: Ino, growth: i64, forced: bool) -> Result<(), MetadataError> {
-        if !self.has_quotas() {
+        if !self.db.has_quotas() {
             return Ok(());
         }
         loop {
             let moves = {
-                let mut table = self.quotas.table();
+                let mut table = self.db.quotas.table();
                 if let Some(entry) = table.staged.get(&ino) {
-                    let (chain, old) = (Arc::clone(&entry.chain), entry.growth);
+                    let chain = Arc::clone(&entry.chain);
+                    let old = entry.growth;
                     return table.stage(ino, chain, growth - old, growth, forced);
                 }
                 table.moves
@@ -38,17 +30,17 @@ impl Namespace {
             if growth == 0 {
                 return Ok(());
             }
-            let inode = match self.inode(ino) {
+            let inode = match self.tree.inode(ino) {
                 Err(MetadataError::NotFound) if forced => return Ok(()),
                 other => other?,
             };
-            let chain = self.quotas.chain_of(&|key| self.engine.get(key), ino, &inode)?;
+            let chain = self.db.quotas.chain_of(&|key| self.db.engine.get(key), ino, &inode)?;
             let Some(chain) = chain else {
                 // The inode may have moved between the reads. If so, the retry finds it.
                 self.ensure_attached(ino)?;
                 continue;
             };
-            let mut table = self.quotas.table();
+            let mut table = self.db.quotas.table();
             // If any inode has moved, the chain may be outdated, so retry.
             if table.moves == moves {
                 return table.stage(ino, chain, growth, growth, forced);
@@ -58,8 +50,9 @@ impl Namespace {
 
     /// Fails if, within one snapshot, the inode is linked below a directory that does not exist.
     fn ensure_attached(&self, ino: Ino) -> Result<(), MetadataError> {
-        let snapshot = self.engine.snapshot()?;
-        let (get, key) = (getter(snapshot.as_ref()), keys::inode(ino));
+        let snapshot = self.db.engine.snapshot()?;
+        let get = getter(snapshot.as_ref());
+        let key = keys::inode(ino);
         let Some(row) = get(&key)? else { return Ok(()) };
         let inode: InodeRecord = decode(&key, &row)?;
         if inode.nlink > 0 && find_quota_chain(&get, inode.parent, &|_| false)?.is_none() {
@@ -68,36 +61,28 @@ impl Namespace {
         Ok(())
     }
 
-    /// Returns the quotas that apply to an inode, nearest first.
-    ///
-    /// # Errors
-    /// Fails with `NotFound` or `Storage`.
     pub fn quotas_at(&self, ino: Ino) -> Result<Vec<QuotaUsage>, MetadataError> {
-        if !self.has_quotas() {
+        if !self.db.has_quotas() {
             return Ok(Vec::new());
         }
-        let inode = self.inode(ino)?;
-        let get: Getter<'_> = &|key| self.engine.get(key);
+        let inode = self.tree.inode(ino)?;
+        let get: Getter<'_> = &|key| self.db.engine.get(key);
         let chain = match inode.kind {
-            FileKind::Directory => self.quotas.chain(get, ino)?,
-            _ => self.quotas.chain_of(get, ino, &inode)?,
+            FileKind::Directory => self.db.quotas.chain(get, ino)?,
+            _ => self.db.quotas.chain_of(get, ino, &inode)?,
         };
-        let table = self.quotas.table();
+        let table = self.db.quotas.table();
         let usage = |at: &Ino| table.quotas.get(at).map(|quota| quota.usage(*at));
         Ok(chain.iter().flat_map(|chain| chain.iter()).filter_map(usage).collect())
     }
 
-    /// Returns all quotas at and below a directory.
-    ///
-    /// # Errors
-    /// Fails with `Storage`.
     pub fn quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>, MetadataError> {
         let mut all: Vec<QuotaUsage> =
-            self.quotas.table().quotas.iter().map(|(at, quota)| quota.usage(*at)).collect();
+            self.db.quotas.table().quotas.iter().map(|(at, quota)| quota.usage(*at)).collect();
         all.sort_by_key(|quota| quota.ino);
         let mut below = Vec::new();
         for quota in all {
-            let get: Getter<'_> = &|key| self.engine.get(key);
+            let get: Getter<'_> = &|key| self.db.engine.get(key);
             let path = find_quota_chain(get, quota.ino, &|at| at == ino)?;
             if path.is_some_and(|path| !path.is_empty()) {
                 below.push(quota);

@@ -31,7 +31,7 @@ impl Checkpointer {
     /// Returns whether rows have changed, or journal records were written, since the last checkpoint.
     pub(super) fn has_changes(&self) -> Result<bool, ReplicationError> {
         let newest = self.newest().map_or(0, |(manifest, _)| manifest.sequence);
-        Ok(self.namespace.journal_position() > newest || self.namespace.has_marks()?)
+        Ok(self.namespace.chains.journal_position() > newest || self.namespace.has_marks()?)
     }
 
     pub(super) fn needs_base(&self, state: &State) -> bool {
@@ -99,7 +99,7 @@ impl Checkpointer {
             state.history.prune(&on_backends);
             state.history.vector.clone()
         };
-        self.namespace.write_note(&Note::Lineage, &vector)?;
+        self.namespace.notes.write(&Note::Lineage, &vector)?;
         Ok(vector)
     }
 
@@ -115,7 +115,7 @@ impl Checkpointer {
         if !base && !self.has_changes()? {
             return Ok(None);
         }
-        let sequence = self.namespace.reserve_checkpoint(sequence);
+        let sequence = self.namespace.chains.reserve_checkpoint(sequence);
         let start = Instant::now();
         let dir = &self.options.dir;
         let mut versions = self.advance_history(sequence)?;
@@ -140,7 +140,7 @@ impl Checkpointer {
         }
         let stats = self.namespace.stats();
         let manifest = Manifest {
-            format: match self.namespace.restore_points().last_number {
+            format: match self.namespace.points.list().last_number {
                 0 => Manifest::format_for(&policies, self.namespace.has_snapshots()?),
                 _ => Manifest::FORMAT_WITH_RESTORE_POINTS,
             },
@@ -177,7 +177,7 @@ impl Checkpointer {
         if self.history().has_marked_changes(&self.namespace, Some(&token))? {
             // Stored before the marks are cleared: one of the two always shows the change.
             let change = Some(Version::of(&manifest));
-            self.namespace.write_note(&Note::LastChange, &change)?;
+            self.namespace.notes.write(&Note::LastChange, &change)?;
             self.state.lock().history.last_change = change;
         }
         self.namespace.clear_marks(&token)?;

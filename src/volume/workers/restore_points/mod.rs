@@ -103,7 +103,7 @@ impl RestorePointKeeper {
         let schedule = Schedule::new(POLL_INTERVAL, self.shutdown.clone(), activity);
         let mut swept = None::<Instant>;
         let mut unsaved = Unsaved::default();
-        let mut listed = self.namespace.restore_points();
+        let mut listed = self.namespace.points.list();
         Worker::new("cairn-points").every(schedule, move || {
             let Some(vfs) = self.vfs.upgrade().filter(|_| !self.registry.is_fenced()) else {
                 return Next::Continue;
@@ -116,13 +116,13 @@ impl RestorePointKeeper {
             });
             // Removal frees space, so it runs even if the creation has failed.
             let mut done = self.remove_expired().and(created);
-            let points = self.namespace.restore_points();
+            let points = self.namespace.points.list();
             if !Arc::ptr_eq(&std::mem::replace(&mut listed, Arc::clone(&points)), &points) {
                 vfs.restore_points.invalidate_listings();
             }
             drop(vfs);
             if done.is_ok() && swept.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
-                let saved = swept.map_or(Ok(()), |_| self.namespace.save_mounted_time());
+                let saved = swept.map_or(Ok(()), |_| self.namespace.points.save_mounted_time());
                 (done, swept) =
                     (saved.map_err(failed).and_then(|()| self.sweep()), Some(Instant::now()));
             }
@@ -134,8 +134,7 @@ impl RestorePointKeeper {
 
     /// Returns whether the interval has passed since the newest point.
     fn is_overdue(&self, interval: Duration) -> bool {
-        let last =
-            self.namespace.restore_points().all.last().map_or(self.began, |last| last.created);
+        let last = self.namespace.points.list().all.last().map_or(self.began, |last| last.created);
         // The distance also counts backwards, so that a clock that was set back stops nothing.
         Duration::from_nanos(self.clock.now().as_nanos().abs_diff(last.as_nanos())) >= interval
     }
@@ -192,10 +191,10 @@ impl RestorePointKeeper {
     ) -> Result<(), Failure> {
         // It may have been begun since this round finished one, or been removed.
         vfs.restore_points.finish().map_err(failed)?;
-        if self.namespace.restore_points().get(point).is_none() {
+        if self.namespace.points.list().get(point).is_none() {
             return Ok(());
         }
-        let point = self.namespace.keep_restore_point(point, MASS_CHANGE_KEPT_S).map_err(failed)?;
+        let point = self.namespace.points.keep(point, MASS_CHANGE_KEPT_S).map_err(failed)?;
         let word = |path: &Path| shell_word(&path.to_string_lossy());
         let place = mountpoint.map_or_else(|| format!("/ --volume {}", word(&self.dir)), word);
         let name = point.name();
@@ -212,29 +211,29 @@ impl RestorePointKeeper {
 
     pub fn remove_expired(&self) -> Result<(), Failure> {
         let keep_s = self.upkeep.read().replication.collect_grace_s;
-        let points = self.namespace.restore_points();
+        let points = self.namespace.points.list();
         let is_on = self.config.interval().is_some();
         let expired = expiry::expired(&points.all, points.clock.seconds(), keep_s, is_on);
-        self.namespace.remove_restore_points(&expired).map(drop).map_err(failed)
+        self.namespace.points.remove(&expired).map(drop).map_err(failed)
     }
 
     /// Removes every automatic point that the user does not hold, and returns their number.
     pub fn remove_all(&self) -> Result<u64, Failure> {
-        let points = self.namespace.restore_points();
+        let points = self.namespace.points.list();
         let automatic = points.all.iter().filter(|point| !point.is_pinned());
         let numbers: Vec<u64> = automatic.map(|point| point.number).collect();
-        self.namespace.remove_restore_points(&numbers).map_err(failed)
+        self.namespace.points.remove(&numbers).map_err(failed)
     }
 
     /// Deletes the versions and deltas of removed points, and updates the references of held ones.
     pub fn sweep(&self) -> Result<(), Failure> {
         let is_cancelled = || self.shutdown.is_triggered();
-        self.namespace.sweep_versions(self.clock.now(), &is_cancelled).map_err(failed)?;
+        self.namespace.points.sweep_versions(self.clock.now(), &is_cancelled).map_err(failed)?;
         let is_local = |block: &Cid| {
             self.store.contains(block).map_err(|error| MetadataError::Storage(error.to_string()))
         };
         for _ in 0..SWEEP_ATTEMPTS {
-            if self.namespace.sweep_deltas(self.clock.now(), &is_local).map_err(failed)? {
+            if self.namespace.points.sweep_deltas(self.clock.now(), &is_local).map_err(failed)? {
                 break;
             }
             let Some(vfs) = self.vfs.upgrade() else { break };

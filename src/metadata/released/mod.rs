@@ -1,0 +1,4 @@
+//! The public methods of `Namespace`, each of which one component implements.
+
+mod catalog;
+mod tree;
