@@ -3,17 +3,31 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-use fuser::{Errno, OpenAccMode, OpenFlags, Owner, RenameFlags};
+use fuser::{Errno, FileHandle, INodeNo, OpenAccMode, OpenFlags, Owner, RenameFlags, Request};
 
-use crate::metadata::RenameMode;
-use crate::types::{InvalidName, Name};
-use crate::vfs::OpenOptions;
+use super::reply::errno;
+use crate::metadata::{NewNode, RenameMode};
+use crate::types::{FileKind, Ino, Name, Timestamp};
+use crate::vfs::caller::Caller;
+use crate::vfs::interface::{Position, parse_name};
+use crate::vfs::{HandleId, OpenOptions};
 
 pub(super) fn name(name: &OsStr) -> Result<Name, Errno> {
-    Name::new(name.as_bytes()).map_err(|error| match error {
-        InvalidName::TooLong => Errno::ENAMETOOLONG,
-        InvalidName::Malformed => Errno::EINVAL,
-    })
+    parse_name(name.as_bytes()).map_err(|error| errno(&error))
+}
+
+pub(super) fn caller(request: &Request) -> Caller {
+    Caller { uid: request.uid(), gid: request.gid(), pid: request.pid() }
+}
+
+pub(super) fn position(ino: INodeNo, handle: FileHandle, offset: u64) -> Position {
+    Position { ino: Ino(ino.0), handle: HandleId(handle.0), offset }
+}
+
+pub(super) fn new_node(kind: FileKind, mode: u32, umask: u32, owner: Owner) -> NewNode {
+    let Owner { uid, gid } = owner;
+    let now = Timestamp::default();
+    NewNode { kind, mode, umask: Some(umask), uid, gid, rdev: 0, target: Vec::new(), now }
 }
 
 pub(super) fn open_options(flags: OpenFlags) -> OpenOptions {

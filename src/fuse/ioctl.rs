@@ -3,11 +3,7 @@
 //! The kernel has two pairs of them, and reads the old flags with `FS_IOC_FSGETXATTR` to decide
 //! whether a change needs `CAP_LINUX_IMMUTABLE`. Both pairs must therefore agree.
 
-use rustix::io::Errno;
-
 use crate::metadata::InodeFlags;
-use crate::types::Ino;
-use crate::vfs::{Vfs, VfsError};
 
 /// `FS_XFLAG_IMMUTABLE` and `FS_XFLAG_APPEND` are one bit below the `FS_*_FL` of the same names.
 const XFLAG_SHIFT: u32 = 1;
@@ -41,21 +37,5 @@ impl Ioctl {
     fn setting(bits: u32) -> Result<Self, fuser::Errno> {
         let flags = InodeFlags::from_bits(bits);
         if flags.bits() == bits { Ok(Self::SetFlags(flags)) } else { Err(fuser::Errno::EOPNOTSUPP) }
-    }
-
-    /// Returns the output of the call.
-    pub fn run(&self, vfs: &Vfs, ino: Ino, uid: Option<u32>) -> Result<Vec<u8>, VfsError> {
-        let current = vfs.base.inodes.flags(ino)?;
-        match *self {
-            Self::GetFlags { shift, bytes } => {
-                let mut output = (current.bits() >> shift).to_ne_bytes().to_vec();
-                output.resize(bytes, 0);
-                Ok(output)
-            }
-            Self::SetFlags(flags) if flags == current => Ok(Vec::new()),
-            // Before Linux 5.13, the kernel checks nothing.
-            Self::SetFlags(_) if uid != Some(0) => Err(Errno::PERM.into()),
-            Self::SetFlags(flags) => vfs.attributes.set_flags(ino, flags).map(|()| Vec::new()),
-        }
     }
 }

@@ -6,7 +6,6 @@
 //! `EINTR` if its caller is signalled (decision 0005).
 
 mod busy_poll;
-mod caller;
 mod capabilities;
 mod decode;
 mod filesystem;

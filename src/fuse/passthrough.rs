@@ -12,9 +12,11 @@ use std::sync::{Arc, Once, OnceLock};
 use fuser::{BackingId, FileHandle, FopenFlags, InitFlags, KernelConfig, ReplyOpen};
 use parking_lot::Mutex;
 
+use super::reply::open_flags;
 use crate::telemetry;
 use crate::types::Ino;
-use crate::vfs::{HandleId, Vfs};
+use crate::vfs::HandleId;
+use crate::vfs::interface::{Opened, Operations};
 
 #[derive(Default)]
 struct OpenInode {
@@ -48,27 +50,30 @@ impl Passthrough {
         agreed
     }
 
-    /// Replies to an open. Uses the flags `plain` if the file cannot use passthrough.
-    pub fn open(&self, vfs: &Vfs, (ino, id): (Ino, HandleId), plain: FopenFlags, reply: ReplyOpen) {
+    /// Replies to an open. A file that cannot use passthrough gets read requests.
+    pub fn open(&self, fs: &dyn Operations, ino: Ino, file: Opened, reply: ReplyOpen) {
+        let id = file.id;
         let backing = {
             let mut table = self.opened.lock();
             let opened = table.entry(ino).or_default();
             opened.handles.insert(id);
             Arc::clone(&opened.backing)
         };
-        match backing.get_or_init(|| self.open_backing(vfs, ino, &reply)) {
+        match backing.get_or_init(|| self.open_backing(fs, ino, &reply)) {
             Some(backing) => {
                 telemetry::metrics().fuse_passthrough_opens.inc();
                 reply.opened_passthrough(FileHandle(id.0), FopenFlags::FOPEN_NOFLUSH, backing);
             }
-            None => reply.opened(FileHandle(id.0), plain),
+            None => reply.opened(FileHandle(id.0), open_flags(file)),
         }
     }
 
     /// Errors are not passed to the reader: ordinary read requests find another replica or report
     /// the problem.
-    fn open_backing(&self, vfs: &Vfs, ino: Ino, reply: &ReplyOpen) -> Option<BackingId> {
-        vfs.lend(ino, |file| reply.open_backing(file)).unwrap_or_else(|error| {
+    fn open_backing(&self, fs: &dyn Operations, ino: Ino, reply: &ReplyOpen) -> Option<BackingId> {
+        let mut backing = None;
+        let lent = fs.lend(ino, &mut |file| reply.open_backing(file).map(|id| backing = Some(id)));
+        if let Err(error) = lent {
             self.warned.call_once(|| {
                 tracing::warn!(
                     %ino, %error,
@@ -76,8 +81,9 @@ impl Passthrough {
                      non-overlay filesystem with extended attributes; this is logged only once"
                 );
             });
-            None
-        })
+            return None;
+        }
+        backing
     }
 
     pub fn release(&self, ino: Ino, id: HandleId) {

@@ -3,13 +3,13 @@
 use std::time::SystemTime;
 
 use fuser::{
-    Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyCreate,
-    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyXattr, TimeOrNow,
+    Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate,
+    ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyXattr, TimeOrNow,
 };
 
-use crate::metadata::InodeRecord;
-use crate::types::{FileKind, Ino, Timestamp};
-use crate::vfs::{ActiveVfs, CacheTimes, HIDDEN, HandleId, StatFs, VfsError};
+use crate::types::{FileKind, Timestamp};
+use crate::vfs::interface::{Entry, Opened};
+use crate::vfs::{StatFs, VfsError};
 
 /// Inode numbers are never reused, so one generation is enough.
 pub(super) const GENERATION: Generation = Generation(0);
@@ -64,10 +64,11 @@ pub(super) fn kind_of_mode(mode: u32) -> Option<FileKind> {
     }
 }
 
-pub(super) fn attributes(ino: Ino, row: &InodeRecord) -> FileAttr {
+pub(super) fn attributes(entry: &Entry) -> FileAttr {
+    let row = &entry.record;
     let time = |at: Timestamp| -> SystemTime { at.to_system() };
     FileAttr {
-        ino: INodeNo(ino.0),
+        ino: INodeNo(entry.ino.0),
         size: row.size,
         blocks: match row.kind {
             FileKind::File => row.size.saturating_sub(row.holes).div_ceil(512),
@@ -97,96 +98,70 @@ pub(super) fn set_time(time: Option<TimeOrNow>) -> Option<Option<Timestamp>> {
     })
 }
 
-/// Whether the kernel may cache a name. Imports, snapshots and restore points are removed without
-/// its knowledge.
-pub(super) fn is_cacheable(directory: Ino, name: &[u8]) -> bool {
-    !matches!(directory, Ino::SNAPSHOTS | Ino::RESTORE_POINTS | Ino::POINTS_BY_TIME)
-        && !name.starts_with(HIDDEN.as_bytes())
-}
-
-/// Returns the flags for an open reply. The kernel sends FLUSH on close only if the close may have
-/// to wait.
-pub(super) fn open_flags(active: &ActiveVfs, id: HandleId) -> FopenFlags {
+pub(super) fn open_flags(opened: Opened) -> FopenFlags {
     let mut flags = FopenFlags::empty();
-    flags.set(FopenFlags::FOPEN_KEEP_CACHE, active.keeps_pages(id));
-    let vfs = active.get();
-    flags.set(FopenFlags::FOPEN_NOFLUSH, !vfs.close_waits(id));
+    flags.set(FopenFlags::FOPEN_KEEP_CACHE, opened.keeps_pages);
+    flags.set(FopenFlags::FOPEN_NOFLUSH, !opened.needs_flush);
     // This makes the kernel refuse a shared mapping, through which a program could overwrite.
-    flags.set(FopenFlags::FOPEN_DIRECT_IO, vfs.files.may_only_append(id));
+    flags.set(FopenFlags::FOPEN_DIRECT_IO, opened.may_only_append);
     flags
 }
 
-pub(super) fn send_created(
-    reply: ReplyCreate,
-    active: &ActiveVfs,
-    result: Result<(Ino, InodeRecord, HandleId), Errno>,
-) {
-    match result {
-        Ok((ino, row, id)) => {
-            let flags = open_flags(active, id);
-            let ttl = active.cache_times(true).entry;
-            reply.created(&ttl, &attributes(ino, &row), GENERATION, FileHandle(id.0), flags);
+/// A reply that can carry an error.
+pub(super) trait Reply: Send + 'static {
+    fn fail(self, error: Errno);
+}
+
+macro_rules! replies {
+    ($($kind:ident)*) => {$(
+        impl Reply for fuser::$kind {
+            fn fail(self, error: Errno) {
+                self.error(error);
+            }
         }
-        Err(error) => reply.error(error),
-    }
+    )*};
 }
 
-pub(super) fn send_statfs(reply: ReplyStatfs, result: Result<StatFs, Errno>) {
+replies!(ReplyAttr ReplyCreate ReplyData ReplyEmpty ReplyEntry ReplyIoctl ReplyLseek ReplyOpen);
+replies!(ReplyStatfs ReplyStatx ReplyWrite ReplyXattr);
+
+pub(super) fn send_created(reply: ReplyCreate, created: (Entry, Opened)) {
+    let (entry, opened) = created;
+    reply.created(
+        &entry.times.entry,
+        &attributes(&entry),
+        GENERATION,
+        FileHandle(opened.id.0),
+        open_flags(opened),
+    );
+}
+
+pub(super) fn send_statfs(reply: ReplyStatfs, stat: StatFs) {
     const BLOCK: u32 = 4096;
-    let blocks = |bytes| bytes / u64::from(BLOCK);
-    match result {
-        Ok(stat) => reply.statfs(
-            blocks(stat.capacity),
-            blocks(stat.free),
-            blocks(stat.available),
-            stat.inodes + stat.free_inodes,
-            stat.free_inodes,
-            BLOCK,
-            255,
-            BLOCK,
-        ),
-        Err(error) => reply.error(error),
-    }
+    let [capacity, free, available] =
+        [stat.capacity, stat.free, stat.available].map(|bytes| bytes / u64::from(BLOCK));
+    let inodes = stat.inodes + stat.free_inodes;
+    reply.statfs(capacity, free, available, inodes, stat.free_inodes, BLOCK, 255, BLOCK);
 }
 
-/// The caller must have taken a kernel reference to the inode.
-pub(super) fn send_entry(
-    reply: ReplyEntry,
-    times: CacheTimes,
-    result: Result<(Ino, InodeRecord), Errno>,
-) {
-    match result {
-        Ok((ino, row)) => reply.entry_with_ttls(
-            &times.attributes,
-            &times.entry,
-            &attributes(ino, &row),
-            GENERATION,
-        ),
-        Err(error) => reply.error(error),
-    }
+pub(super) fn send_entry(reply: ReplyEntry, entry: Entry) {
+    let times = entry.times;
+    reply.entry_with_ttls(&times.attributes, &times.entry, &attributes(&entry), GENERATION);
 }
 
-pub(super) fn send_empty(reply: ReplyEmpty, result: Result<(), Errno>) {
-    match result {
-        Ok(()) => reply.ok(),
-        Err(error) => reply.error(error),
-    }
+pub(super) fn send_attributes(reply: ReplyAttr, entry: Entry) {
+    reply.attr(&entry.times.attributes, &attributes(&entry));
 }
 
-/// Replies to the open of a file that cannot be written.
-pub(super) fn send_opened(reply: ReplyOpen, result: Result<HandleId, Errno>) {
-    match result {
-        Ok(id) => reply.opened(FileHandle(id.0), FopenFlags::FOPEN_NOFLUSH),
-        Err(error) => reply.error(error),
-    }
+pub(super) fn send_empty(reply: ReplyEmpty, (): ()) {
+    reply.ok();
 }
 
 /// A `size` of zero asks for the length of the value.
-pub(super) fn send_xattr(reply: ReplyXattr, size: u32, result: Result<Vec<u8>, Errno>) {
-    match result {
-        Ok(value) if size == 0 => reply.size(value.len() as u32),
-        Ok(value) if value.len() > size as usize => reply.error(Errno::ERANGE),
-        Ok(value) => reply.data(&value),
-        Err(error) => reply.error(error),
+pub(super) fn send_xattr(reply: ReplyXattr, size: u32, value: &[u8]) {
+    match size {
+        0 => reply.size(value.len() as u32),
+        _ if value.len() > size as usize => reply.error(Errno::ERANGE),
+        _ => reply.data(value),
     }
 }

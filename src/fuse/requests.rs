@@ -6,17 +6,15 @@ use std::time::Instant;
 
 use fuser::{Errno, Request};
 
-use super::reply::errno;
+use super::reply::{Reply, errno};
 use super::thread_pool::ThreadPool;
 use crate::runtime::{Bridge, Callers, Step, Watched};
 use crate::telemetry;
 use crate::vfs::VfsError;
-
-/// The result of one step of a request.
-pub(super) type StepResult<T> = Result<Step<T, VfsError>, VfsError>;
+use crate::vfs::interface::{Response, StepResult, Steps};
 
 /// Records the outcome and latency of a request, and converts its error to an errno.
-pub(super) fn record_outcome<T>(
+fn record_outcome<T>(
     operation: &'static str,
     start: Instant,
     result: Result<T, VfsError>,
@@ -49,43 +47,28 @@ pub(super) struct Requests {
     bridge: Bridge,
 }
 
-/// A request in progress, with its step function and reply callback.
-pub(super) struct Job<S, R> {
-    operation: &'static str,
-    start: Instant,
+/// The parts of a request that outlast its first step.
+pub(super) struct Call {
+    pub operation: &'static str,
+    pub start: Instant,
     /// The caller's thread ID, as reported by the kernel.
-    tid: u32,
-    step: S,
-    reply: R,
+    pub tid: u32,
     /// Called if a signal interrupts the wait.
-    on_interrupt: Option<Box<dyn FnOnce() + Send>>,
-    watched: Option<Watched>,
+    pub on_interrupt: Option<Box<dyn FnOnce() + Send>>,
 }
 
-impl<S, R> Job<S, R> {
-    pub fn new(operation: &'static str, request: &Request, step: S, reply: R) -> Self {
-        let tid = request.pid();
-        Self {
-            operation,
-            start: Instant::now(),
-            tid,
-            step,
-            reply,
-            on_interrupt: None,
-            watched: None,
-        }
+impl Call {
+    pub fn new(operation: &'static str, request: &Request) -> Self {
+        Self { operation, start: Instant::now(), tid: request.pid(), on_interrupt: None }
     }
+}
 
-    /// Sets the start time of a request whose first step ran before the job was built.
-    pub fn since(mut self, start: Instant) -> Self {
-        self.start = start;
-        self
-    }
-
-    pub fn on_interrupt(mut self, on_interrupt: impl FnOnce() + Send + 'static) -> Self {
-        self.on_interrupt = Some(Box::new(on_interrupt));
-        self
-    }
+/// A request that has further steps.
+struct Job<T> {
+    call: Call,
+    steps: Steps<T>,
+    reply: Box<dyn FnOnce(Result<T, VfsError>) + Send>,
+    watched: Option<Watched>,
 }
 
 impl Requests {
@@ -93,48 +76,48 @@ impl Requests {
         Ok(Arc::new(Self { pool: ThreadPool::start()?, callers: Callers::start()?, bridge }))
     }
 
+    /// Replies with `send` or with the error, as soon as the result is known.
+    pub fn complete<T: Send + 'static, R: Reply>(
+        self: &Arc<Self>,
+        call: Call,
+        response: Response<T>,
+        reply: R,
+        send: impl FnOnce(R, T) + Send + 'static,
+    ) {
+        let Call { operation, start, .. } = call;
+        let reply = move |result| match record_outcome(operation, start, result) {
+            Ok(value) => send(reply, value),
+            Err(error) => reply.fail(error),
+        };
+        let job = |steps, reply| Job { call, steps, reply: Box::new(reply), watched: None };
+        match response {
+            Response::Ready(result) => reply(result),
+            Response::Waiting(wait, steps) => self.resume(job(steps, reply), Ok(Step::Wait(wait))),
+            Response::Blocking(steps) => self.begin(job(steps, reply)),
+        }
+    }
+
     /// Runs the next step on the thread pool.
-    pub fn begin<T, S, R>(self: &Arc<Self>, mut job: Job<S, R>)
-    where
-        T: Send + 'static,
-        S: FnMut() -> StepResult<T> + Send + 'static,
-        R: FnOnce(Result<T, Errno>) + Send + 'static,
-    {
+    fn begin<T: Send + 'static>(self: &Arc<Self>, mut job: Job<T>) {
         let this = Arc::clone(self);
         self.pool.run(move || {
-            let step_result = (job.step)();
+            let step_result = (job.steps)();
             this.resume(job, step_result);
         });
     }
 
-    /// Runs the first step on the current thread.
-    pub fn run<T, S, R>(self: &Arc<Self>, mut job: Job<S, R>)
-    where
-        T: Send + 'static,
-        S: FnMut() -> StepResult<T> + Send + 'static,
-        R: FnOnce(Result<T, Errno>) + Send + 'static,
-    {
-        let step_result = (job.step)();
-        self.resume(job, step_result);
-    }
-
     /// Handles the result of a step: sends the reply, or waits and schedules the next step.
-    pub fn resume<T, S, R>(self: &Arc<Self>, mut job: Job<S, R>, step_result: StepResult<T>)
-    where
-        T: Send + 'static,
-        S: FnMut() -> StepResult<T> + Send + 'static,
-        R: FnOnce(Result<T, Errno>) + Send + 'static,
-    {
+    fn resume<T: Send + 'static>(self: &Arc<Self>, mut job: Job<T>, step_result: StepResult<T>) {
         let wait = match step_result {
-            Ok(Step::Done(value)) => return job.send_reply(Ok(value)),
+            Ok(Step::Done(value)) => return (job.reply)(Ok(value)),
             Ok(Step::Wait(wait)) => wait,
-            Err(error) => return job.send_reply(Err(error)),
+            Err(error) => return (job.reply)(Err(error)),
         };
         if job.watched.is_none() {
-            job.watched = self.callers.watch(job.tid);
+            job.watched = self.callers.watch(job.call.tid);
         }
         let Some(cancel) = job.watched.as_ref().map(|watched| watched.cancel().clone()) else {
-            return job.send_reply(Err(rustix::io::Errno::NOMEM.into()));
+            return (job.reply)(Err(rustix::io::Errno::NOMEM.into()));
         };
         let this = Arc::clone(self);
         self.bridge.spawn(async move {
@@ -142,7 +125,7 @@ impl Requests {
                 biased;
                 waited = wait => waited,
                 () = cancel.cancelled() => {
-                    if let Some(on_interrupt) = job.on_interrupt.take() {
+                    if let Some(on_interrupt) = job.call.on_interrupt.take() {
                         on_interrupt();
                     }
                     Err(rustix::io::Errno::INTR.into())
@@ -150,17 +133,8 @@ impl Requests {
             };
             match waited {
                 Ok(()) => this.begin(job),
-                Err(error) => job.send_reply(Err(error)),
+                Err(error) => (job.reply)(Err(error)),
             }
         });
-    }
-}
-
-impl<S, R> Job<S, R> {
-    fn send_reply<T>(self, result: Result<T, VfsError>)
-    where
-        R: FnOnce(Result<T, Errno>),
-    {
-        (self.reply)(record_outcome(self.operation, self.start, result));
     }
 }

@@ -16,6 +16,7 @@ use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::requests::Requests;
 use crate::types::Ino;
+use crate::vfs::interface::Operations;
 use crate::vfs::{ActiveVfs, KernelCache, Vfs};
 
 /// Kernel readahead in KiB: eight requests of the maximum size.
@@ -209,7 +210,7 @@ pub(crate) fn mount_active(
     let several = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
     let busy_poll = Arc::new(BusyPoll::new(if several { options.poll } else { Duration::ZERO }));
     let filesystem = CairnFs {
-        active: Arc::clone(active),
+        fs: Arc::<ActiveVfs>::clone(active),
         requests,
         busy_poll: Arc::clone(&busy_poll),
         readdirplus: ReaddirplusHeuristic::default(),

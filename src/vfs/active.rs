@@ -1,15 +1,31 @@
 //! The filesystem behind a mount. On a cluster's node it is replaced when the node's role changes, while
 //! the kernel keeps its inodes and open files.
 
+use std::fs::File;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
 use quick_cache::sync::Cache;
+use rustix::io::Errno;
 
+use super::caller::Caller;
+use super::error::VfsError;
 use super::filesystem::Vfs;
-use super::handle::HandleId;
-use crate::types::{Ino, Timestamp};
+use super::handle::{HandleId, OpenOptions};
+use super::interface::{
+    CacheTimes, Entry, Lookup, Opened, Operations, Position, Response, WriteMode, parse_name,
+};
+use super::ops::attr::{SetAttr, StatFs};
+use super::ops::dir::DirEntry;
+use super::ops::graft::HIDDEN;
+use super::ops::xattr::VIRTUAL_PREFIX;
+use super::read::fetched_blocks::FetchedBlocks;
+use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
+use crate::runtime::{Step, buffers};
+use crate::types::{Acl, Ino, Name, Timestamp, acl};
 
 /// The only writer notifies the kernel of the changes that bypass it.
 const EXCLUSIVE_TTL: Duration = Duration::from_hours(1);
@@ -18,21 +34,9 @@ pub(crate) const SHARED_TTL: Duration = Duration::from_secs(1);
 /// Number of files whose pages the kernel may keep from one open to the next.
 const CACHED_FILES: usize = 65_536;
 
-/// How long the kernel may cache a reply.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct CacheTimes {
-    pub attributes: Duration,
-    pub entry: Duration,
-}
-
-impl CacheTimes {
-    pub fn only_if(self, may_keep: bool) -> Self {
-        if may_keep { self } else { Self::default() }
-    }
-}
-
 pub(crate) struct ActiveVfs {
-    current: RwLock<Arc<Vfs>>,
+    /// Shared with the requests that wait, which continue on a replacement.
+    current: Arc<RwLock<Arc<Vfs>>>,
     /// On a mount whose tree other machines change: each file's version and ctime at its last open.
     opened: Option<Cache<Ino, (u64, Timestamp)>>,
 }
@@ -41,11 +45,7 @@ impl ActiveVfs {
     /// `is_shared` says that another machine writes the tree, or may do so later.
     pub fn new(vfs: Arc<Vfs>, is_shared: bool) -> Arc<Self> {
         let opened = is_shared.then(|| Cache::new(CACHED_FILES));
-        Arc::new(Self { current: RwLock::new(vfs), opened })
-    }
-
-    pub fn is_shared(&self) -> bool {
-        self.opened.is_some()
+        Arc::new(Self { current: Arc::new(RwLock::new(vfs)), opened })
     }
 
     /// Returns the filesystem, which is not replaced while the guard exists.
@@ -54,7 +54,7 @@ impl ActiveVfs {
     }
 
     /// Returns the cache times of a reply, which are zero unless it `may_keep`.
-    pub fn cache_times(&self, may_keep: bool) -> CacheTimes {
+    fn cache_times(&self, may_keep: bool) -> CacheTimes {
         match (may_keep, self.is_shared()) {
             (false, _) => CacheTimes::default(),
             (true, false) => CacheTimes { attributes: EXCLUSIVE_TTL, entry: EXCLUSIVE_TTL },
@@ -65,12 +65,12 @@ impl ActiveVfs {
         }
     }
 
-    pub fn may_cache_names(&self) -> bool {
+    fn may_cache_names(&self) -> bool {
         !self.is_shared() || self.get().base.access.refuse_fenced().is_ok()
     }
 
     /// Returns whether the pages that the kernel has of a file are valid for this new handle.
-    pub fn keeps_pages(&self, id: HandleId) -> bool {
+    fn keeps_pages(&self, id: HandleId) -> bool {
         let Some(opened) = &self.opened else { return true };
         let vfs = self.get();
         let Ok(ino) = vfs.shared.handles.get(id).map(|handle| handle.node.ino) else {
@@ -82,10 +82,384 @@ impl ActiveVfs {
         before == Some((record.version, record.ctime))
     }
 
+    fn entry(&self, ino: Ino, record: InodeRecord, may_keep: bool) -> Entry {
+        Entry { ino, record, times: self.cache_times(may_keep) }
+    }
+
+    fn opened(&self, id: HandleId) -> Opened {
+        let vfs = self.get();
+        Opened {
+            id,
+            keeps_pages: self.keeps_pages(id),
+            needs_flush: vfs.close_waits(id),
+            may_only_append: vfs.files.may_only_append(id),
+        }
+    }
+
+    fn make_referenced(&self, parent: Ino, name: &Name, node: NewNode) -> Result<Entry, VfsError> {
+        let vfs = self.get();
+        let created = vfs.create(parent, name, &NewNode { now: vfs.shared.clock.now(), ..node })?;
+        vfs.orphans.add_reference(created.ino);
+        Ok(self.entry(created.ino, created.inode, true))
+    }
+
+    /// Serves a request that locks a file's state. While the file is being committed or a block is
+    /// missing, the request waits without holding a thread or a lock.
+    fn retrying<T>(
+        &self,
+        work: impl Fn(&Vfs) -> Result<T, VfsError> + Send + 'static,
+    ) -> Response<T> {
+        let current = Arc::clone(&self.current);
+        let fetched = FetchedBlocks::default();
+        Response::start(move || {
+            let vfs = current.read_recursive();
+            vfs.base.fetch.with_fetched(&fetched, || work(&vfs))
+        })
+    }
+
+    fn change_inode(
+        &self,
+        ino: Ino,
+        change: impl Fn(&Vfs) -> Result<InodeRecord, VfsError> + Send + 'static,
+    ) -> Response<Entry> {
+        let seen = self.get().seen();
+        let times = self.cache_times(true);
+        self.retrying(move |vfs| {
+            let record = change(vfs)?;
+            Ok(Entry { ino, record, times: times.only_if(vfs.may_keep(ino, seen)) })
+        })
+    }
+
+    /// Returns whether a change to a file's data must clear setuid or setgid. The kernel signals that
+    /// only for writes and truncations.
+    fn revokes_privileges(&self, ino: Ino, caller: Caller) -> bool {
+        // The change itself reports any error.
+        self.get().has_privileges(ino).unwrap_or(false) && !caller.keeps_privileges()
+    }
+
     /// Moves the kernel's references and the open files to `new`, which then serves all requests.
     pub fn replace(&self, new: Arc<Vfs>) {
         let mut current = self.current.write();
         new.take_over_from(&current);
         std::mem::replace(&mut *current, new).base.locks.wake_readers();
+    }
+}
+
+/// Whether the kernel may cache a name. Imports, snapshots and restore points are removed without
+/// its knowledge.
+fn is_cacheable(directory: Ino, name: &[u8]) -> bool {
+    !matches!(directory, Ino::SNAPSHOTS | Ino::RESTORE_POINTS | Ino::POINTS_BY_TIME)
+        && !name.starts_with(HIDDEN.as_bytes())
+}
+
+impl Operations for ActiveVfs {
+    fn is_shared(&self) -> bool {
+        self.opened.is_some()
+    }
+
+    fn lookup(&self, parent: Ino, name: &[u8]) -> Response<Lookup> {
+        let vfs = self.get();
+        let seen = vfs.seen();
+        let by_number = |ino| Ok((ino, vfs.orphans.reference(ino)?.ok_or(Errno::NOENT)?));
+        let found = match name {
+            b"." => by_number(parent),
+            b".." => vfs.by_number(parent).and_then(|(_, record)| by_number(record.parent)),
+            _ => parse_name(name).and_then(|name| vfs.orphans.lookup_referenced(parent, &name)),
+        };
+        let is_cacheable = is_cacheable(parent, name);
+        Response::Ready(match found {
+            Ok((ino, record)) => {
+                Ok(Lookup::Found(self.entry(ino, record, is_cacheable && vfs.may_keep(ino, seen))))
+            }
+            Err(error)
+                if error.errno().0 == libc::ENOENT && is_cacheable && self.may_cache_names() =>
+            {
+                vfs.lease_absence(parent, name, seen).map(Lookup::Absent).ok_or(error)
+            }
+            Err(error) => Err(error),
+        })
+    }
+
+    fn forget(&self, ino: Ino, references: u64) {
+        self.get().orphans.forget(ino, references);
+    }
+
+    fn forget_all(&self) {
+        self.get().orphans.forget_all();
+    }
+
+    fn attributes(&self, ino: Ino) -> Response<Entry> {
+        let vfs = self.get();
+        let seen = vfs.seen();
+        Response::Ready(
+            vfs.attributes(ino).map(|record| self.entry(ino, record, vfs.may_keep(ino, seen))),
+        )
+    }
+
+    fn set_attributes(&self, ino: Ino, mut set: SetAttr) -> Response<Entry> {
+        if set.no_privileges && set.size.is_some() {
+            // If the record cannot be read, the change itself fails.
+            set.no_privileges = self.get().has_privileges(ino).unwrap_or(false);
+        }
+        self.change_inode(ino, move |vfs| vfs.set_attributes(ino, &set))
+    }
+
+    fn flags(&self, ino: Ino) -> Response<InodeFlags> {
+        Response::Ready(self.get().base.inodes.flags(ino))
+    }
+
+    fn set_flags(&self, ino: Ino, flags: InodeFlags, caller: Caller) -> Response<()> {
+        self.retrying(move |vfs| {
+            // Before Linux 5.13, the kernel checks nothing.
+            if !caller.is_root() && vfs.base.inodes.flags(ino)? != flags {
+                return Err(Errno::PERM.into());
+            }
+            vfs.attributes.set_flags(ino, flags)
+        })
+    }
+
+    fn read_link(&self, ino: Ino) -> Response<Vec<u8>> {
+        Response::Ready(self.get().read_link(ino))
+    }
+
+    fn make(&self, parent: Ino, name: &Name, node: NewNode) -> Response<Entry> {
+        Response::Ready(self.make_referenced(parent, name, node))
+    }
+
+    fn create(
+        &self,
+        parent: Ino,
+        name: &Name,
+        node: NewNode,
+        options: OpenOptions,
+    ) -> Response<(Entry, Opened)> {
+        Response::Ready(self.make_referenced(parent, name, node).and_then(|entry| {
+            let id = self
+                .get()
+                .open_file(entry.ino, options)
+                .inspect_err(|_| self.forget(entry.ino, 1))?;
+            Ok((entry, self.opened(id)))
+        }))
+    }
+
+    fn create_unnamed(
+        &self,
+        parent: Ino,
+        node: NewNode,
+        options: OpenOptions,
+        is_linkable: bool,
+    ) -> Response<(Entry, Opened)> {
+        let created = self.get().files.open_unnamed(parent, node, options, is_linkable);
+        Response::Ready(
+            created.map(|(ino, record, id)| (self.entry(ino, record, true), self.opened(id))),
+        )
+    }
+
+    fn link(&self, ino: Ino, parent: Ino, name: Name) -> Response<Entry> {
+        self.change_inode(ino, move |vfs| {
+            vfs.link(ino, parent, &name).inspect(|_| vfs.orphans.add_reference(ino))
+        })
+    }
+
+    fn unlink(&self, parent: Ino, name: Name) -> Response<()> {
+        self.retrying(move |vfs| vfs.unlink(parent, &name))
+    }
+
+    fn remove_directory(&self, parent: Ino, name: &Name) -> Response<()> {
+        Response::Ready(self.get().remove_directory(parent, name))
+    }
+
+    fn rename(
+        &self,
+        parent: Ino,
+        name: Name,
+        new_parent: Ino,
+        new_name: Name,
+        mode: RenameMode,
+    ) -> Response<()> {
+        self.retrying(move |vfs| vfs.rename((parent, &name), (new_parent, &new_name), mode))
+    }
+
+    fn list(
+        &self,
+        ino: Ino,
+        cookie: u64,
+        is_full: &mut dyn FnMut(DirEntry) -> bool,
+    ) -> Result<(), VfsError> {
+        self.get().list_until(ino, cookie, is_full)
+    }
+
+    fn listed_entry(&self, directory: Ino, listed: &DirEntry) -> Option<Entry> {
+        let vfs = self.get();
+        let seen = vfs.seen();
+        let ino = listed.ino;
+        let record = if listed.is_dot() {
+            vfs.attributes(ino).ok()?
+        } else {
+            vfs.orphans.reference(ino).ok()??
+        };
+        Some(self.entry(
+            ino,
+            record,
+            is_cacheable(directory, &listed.name) && vfs.may_keep(ino, seen),
+        ))
+    }
+
+    fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened> {
+        let vfs = self.get();
+        if !vfs.deltas.opens_by_rebuilding(ino) {
+            return Response::Ready(vfs.open_file(ino, options).map(|id| self.opened(id)));
+        }
+        let mut open = vfs.files.open_rebuilt_steps(ino, options);
+        Response::start(move || {
+            Ok(match open()? {
+                Step::Done(id) => Step::Done(Opened {
+                    id,
+                    keeps_pages: false,
+                    needs_flush: false,
+                    may_only_append: false,
+                }),
+                Step::Wait(wait) => Step::Wait(wait),
+            })
+        })
+    }
+
+    fn lend(
+        &self,
+        ino: Ino,
+        accept: &mut dyn FnMut(&File) -> io::Result<()>,
+    ) -> Result<(), VfsError> {
+        self.get().lend(ino, accept).map(drop)
+    }
+
+    fn read(&self, at: Position, len: usize) -> Response<Bytes> {
+        self.retrying(move |vfs| {
+            let mut read = 0;
+            let buffer = buffers::filled(len, |buffer| {
+                vfs.read(at.handle, at.offset, buffer).map(|count| read = count)
+            })?;
+            Ok(buffer.slice(..read))
+        })
+    }
+
+    fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()> {
+        let vfs = Arc::clone(&self.get());
+        let fetched = FetchedBlocks::default();
+        let attempt = move |vfs: &Vfs, data: &[u8]| {
+            vfs.base.fetch.with_fetched(&fetched, || {
+                if mode.revokes_privileges {
+                    vfs.revoke_privileges(at.ino)?;
+                }
+                let write = if mode.is_mapped { Vfs::write_mapped } else { Vfs::write };
+                write(vfs, at.handle, at.offset, data).map(drop)
+            })
+        };
+        let wait = match attempt(&vfs, data) {
+            Ok(Step::Wait(wait)) => wait,
+            ended => return Response::Ready(ended.map(drop)),
+        };
+        // `data` borrows the request buffer, so a write that has to wait needs its own copy.
+        let buffered = match vfs.base.budget.buffer_write(data) {
+            Ok(buffered) => buffered,
+            Err(error) => return Response::Ready(Err(error)),
+        };
+        let retry =
+            move || attempt(&vfs, &buffered.bytes().map_err(|e| VfsError::Replication(e.into()))?);
+        Response::Waiting(wait, Box::new(retry))
+    }
+
+    fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
+        let revokes = self.revokes_privileges(at.ino, caller);
+        self.retrying(move |vfs| {
+            if revokes {
+                vfs.revoke_privileges(at.ino)?;
+            }
+            vfs.fallocate(at.handle, at.offset..at.offset.saturating_add(len), mode)
+        })
+    }
+
+    fn seek(&self, from: Position, to_hole: bool) -> Response<u64> {
+        self.retrying(move |vfs| vfs.seek(from.handle, from.offset, to_hole))
+    }
+
+    fn copy(&self, from: Position, to: Position, len: u64, caller: Caller) -> Response<u64> {
+        let mut revokes = self.revokes_privileges(to.ino, caller);
+        let vfs = Arc::clone(&self.get());
+        let mut copy = vfs.copy_steps((from.handle, from.offset), (to.handle, to.offset), len);
+        Response::Blocking(Box::new(move || {
+            if std::mem::take(&mut revokes) {
+                vfs.revoke_privileges(to.ino)?;
+            }
+            copy()
+        }))
+    }
+
+    fn flush(&self, id: HandleId) -> Response<()> {
+        let vfs = Arc::clone(&self.get());
+        let steps = vfs.flush_steps(id);
+        // A flush that does not wait only queues the commit.
+        if vfs.flush_waits(id) {
+            Response::Blocking(Box::new(steps))
+        } else {
+            Response::start(steps)
+        }
+    }
+
+    fn fsync(&self, id: HandleId) -> Response<()> {
+        Response::Blocking(Box::new(self.get().fsync_steps(id)))
+    }
+
+    fn interrupted(&self, id: HandleId) {
+        self.get().interrupted(id);
+    }
+
+    fn release(&self, id: HandleId) -> Response<()> {
+        Response::Ready(self.get().release(id))
+    }
+
+    fn sync_directory(&self, ino: Ino) -> Response<()> {
+        Response::Blocking(Box::new(self.get().sync_directory_steps(ino)))
+    }
+
+    fn stat_fs(&self, ino: Ino) -> Response<StatFs> {
+        Response::Ready(self.get().stat_fs(ino))
+    }
+
+    fn get_xattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Response<Vec<u8>> {
+        if !name.starts_with(VIRTUAL_PREFIX) {
+            return Response::Ready(self.get().get_xattr(ino, name));
+        }
+        // The requested CID may have to be computed first.
+        Response::Blocking(Box::new(self.get().xattrs.get_xattr_steps_as(ino, name, caller)))
+    }
+
+    fn set_xattr(
+        &self,
+        ino: Ino,
+        name: Vec<u8>,
+        value: Vec<u8>,
+        flags: i32,
+        caller: Caller,
+    ) -> Response<()> {
+        let modes = (flags & libc::XATTR_CREATE != 0, flags & libc::XATTR_REPLACE != 0);
+        self.retrying(move |vfs| {
+            if name != acl::ACCESS && name != acl::DEFAULT {
+                return vfs.set_xattr(ino, &name, &value, modes);
+            }
+            let list = Acl::parse(&value).ok_or(Errno::INVAL)?;
+            // Only root and members of the file's group keep its setgid bit.
+            let group = vfs.attributes(ino)?.gid;
+            let is_member =
+                caller.is_root() || caller.gid == Some(group) || caller.groups().contains(&group);
+            vfs.set_acl(ino, &name, &list, !is_member)
+        })
+    }
+
+    fn list_xattrs(&self, ino: Ino) -> Response<Vec<Vec<u8>>> {
+        Response::Ready(self.get().list_xattrs(ino))
+    }
+
+    fn remove_xattr(&self, ino: Ino, name: Vec<u8>) -> Response<()> {
+        self.retrying(move |vfs| vfs.remove_xattr(ino, &name))
     }
 }

@@ -49,6 +49,12 @@ pub struct DirEntry {
     pub cookie: u64,
 }
 
+impl DirEntry {
+    pub(crate) fn is_dot(&self) -> bool {
+        matches!(self.name.as_slice(), b"." | b"..")
+    }
+}
+
 /// Changes names, each under its directory's lock.
 pub(crate) struct Directories {
     namespace: Arc<Namespace>,

@@ -13,7 +13,7 @@ use crate::content::Link;
 use crate::metadata::{InodeRecord, MetadataError, Namespace, NewNode};
 use crate::runtime::{Clock, Step, Worker};
 use crate::store::RetainedBlocks;
-use crate::types::{FileKind, Ino};
+use crate::types::Ino;
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
 use crate::vfs::base::following::FollowedTree;
@@ -364,16 +364,12 @@ impl OpenFiles {
     pub fn open_unnamed(
         &self,
         parent: Ino,
-        (mode, umask): (u32, u32),
-        (uid, gid): (u32, u32),
+        node: NewNode,
         options: OpenOptions,
         linkable: bool,
     ) -> Result<(Ino, InodeRecord, HandleId), VfsError> {
         self.access.refuse_read_only(&[parent])?;
-        let kind = FileKind::File;
-        let umask = Some(umask);
-        let now = self.clock.now();
-        let node = NewNode { kind, mode, umask, uid, gid, rdev: 0, target: Vec::new(), now };
+        let node = NewNode { now: self.clock.now(), ..node };
         let created = self.namespace.entries.create_unnamed(parent, &node)?;
         let ino = created.ino;
         let id =

@@ -14,6 +14,7 @@ use crate::vfs::base::access::WriteAccess;
 use crate::vfs::base::inodes::Inodes;
 use crate::vfs::base::locks::FileLocks;
 use crate::vfs::base::policies::Policies;
+use crate::vfs::caller::Caller;
 use crate::vfs::error::VfsError;
 use crate::vfs::node::NodeTable;
 use crate::vfs::options::VfsOptions;
@@ -85,16 +86,17 @@ impl Xattrs {
         }
     }
 
-    /// [`Self::get_xattr_steps`] for a process with this uid and these groups.
+    /// [`Self::get_xattr_steps`] for a process.
     ///
     /// The kernel checks only the inode itself, but a directory's CID is derived from everything
     /// below it. It is refused with EACCES unless the process can read all of that.
-    pub fn get_xattr_steps_as<G: Fn() -> Vec<u32> + Send>(
+    pub fn get_xattr_steps_as(
         self: &Arc<Self>,
         ino: Ino,
         name: &[u8],
-        (uid, groups): (u32, G),
-    ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>, VfsError> + Send + use<G> {
+        caller: Caller,
+    ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>, VfsError> + Send + use<> {
+        let uid = caller.uid.unwrap_or(u32::MAX);
         let xattrs = Arc::clone(self);
         let mut steps = self.get_xattr_steps(ino, name);
         let is_owner = uid == 0 || uid == rustix::process::geteuid().as_raw();
@@ -105,7 +107,7 @@ impl Xattrs {
                 && xattrs.inodes.record(ino)?.kind == FileKind::Directory
             {
                 let user = user.get_or_insert_with(|| {
-                    Principal::User(Arc::new(User { uid, groups: groups() }))
+                    Principal::User(Arc::new(User { uid, groups: caller.groups() }))
                 });
                 match tree.step(&xattrs.namespace.tree, user)? {
                     Some(true) => check = None,

@@ -1,0 +1,188 @@
+//! The interface between a mount and its filesystem: one call for each kernel request.
+//!
+//! Requests and results are plain data, and a call may answer later without holding a thread, so an
+//! implementation can be remote. Each [`Entry`] of a lookup, a creation or a link carries one
+//! reference, which the kernel returns through [`Operations::forget`].
+
+use std::fs::File;
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use rustix::io::Errno;
+
+use super::caller::Caller;
+use super::error::VfsError;
+use super::handle::{HandleId, OpenOptions};
+use super::ops::attr::{SetAttr, StatFs};
+use super::ops::dir::DirEntry;
+use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
+use crate::runtime::Step;
+use crate::types::{Ino, InvalidName, Name};
+
+pub(crate) type StepResult<T> = Result<Step<T, VfsError>, VfsError>;
+/// Continues a request. It blocks only on local resources, and holds no lock between calls.
+pub(crate) type Steps<T> = Box<dyn FnMut() -> StepResult<T> + Send>;
+
+pub(crate) enum Response<T> {
+    Ready(Result<T, VfsError>),
+    /// The steps follow when the future has resolved.
+    Waiting(BoxFuture<'static, Result<(), VfsError>>, Steps<T>),
+    /// Nothing has been done yet, because the first step may block for long.
+    Blocking(Steps<T>),
+}
+
+impl<T> Response<T> {
+    /// Runs the first step on this thread.
+    pub fn start(mut steps: impl FnMut() -> StepResult<T> + Send + 'static) -> Self {
+        match steps() {
+            Ok(Step::Done(value)) => Self::Ready(Ok(value)),
+            Ok(Step::Wait(wait)) => Self::Waiting(wait, Box::new(steps)),
+            Err(error) => Self::Ready(Err(error)),
+        }
+    }
+}
+
+/// How long the kernel may cache a reply.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct CacheTimes {
+    pub attributes: Duration,
+    pub entry: Duration,
+}
+
+impl CacheTimes {
+    pub fn only_if(self, may_keep: bool) -> Self {
+        if may_keep { self } else { Self::default() }
+    }
+}
+
+pub(crate) struct Entry {
+    pub ino: Ino,
+    pub record: InodeRecord,
+    pub times: CacheTimes,
+}
+
+#[expect(clippy::large_enum_variant, reason = "a lookup must not allocate for its result")]
+pub(crate) enum Lookup {
+    Found(Entry),
+    /// The kernel may deny the name for this long.
+    Absent(Duration),
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Opened {
+    pub id: HandleId,
+    /// The pages that the kernel has of the file are still valid.
+    pub keeps_pages: bool,
+    /// A close may have to wait or report an error.
+    pub needs_flush: bool,
+    pub may_only_append: bool,
+}
+
+/// An offset in an open file.
+#[derive(Clone, Copy)]
+pub(crate) struct Position {
+    pub ino: Ino,
+    pub handle: HandleId,
+    pub offset: u64,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct WriteMode {
+    /// The kernel writes back pages of a memory mapping.
+    pub is_mapped: bool,
+    /// The write clears setuid and setgid.
+    pub revokes_privileges: bool,
+}
+
+pub(crate) fn parse_name(name: &[u8]) -> Result<Name, VfsError> {
+    Name::new(name).map_err(|error| match error {
+        InvalidName::TooLong => Errno::NAMETOOLONG.into(),
+        InvalidName::Malformed => Errno::INVAL.into(),
+    })
+}
+
+/// The requests of a mount. The kernel has checked their permissions.
+pub(crate) trait Operations: Send + Sync {
+    /// Returns whether another machine may change the tree.
+    fn is_shared(&self) -> bool;
+    /// `name` may be `.` or `..`, by which NFS servers find an inode from its number.
+    fn lookup(&self, parent: Ino, name: &[u8]) -> Response<Lookup>;
+    fn forget(&self, ino: Ino, references: u64);
+    fn forget_all(&self);
+    fn attributes(&self, ino: Ino) -> Response<Entry>;
+    fn set_attributes(&self, ino: Ino, set: SetAttr) -> Response<Entry>;
+    fn flags(&self, ino: Ino) -> Response<InodeFlags>;
+    fn set_flags(&self, ino: Ino, flags: InodeFlags, caller: Caller) -> Response<()>;
+    fn read_link(&self, ino: Ino) -> Response<Vec<u8>>;
+    /// The filesystem replaces the time in `node` with its own, here and below.
+    fn make(&self, parent: Ino, name: &Name, node: NewNode) -> Response<Entry>;
+    fn create(
+        &self,
+        parent: Ino,
+        name: &Name,
+        node: NewNode,
+        options: OpenOptions,
+    ) -> Response<(Entry, Opened)>;
+    /// Implements `O_TMPFILE`.
+    fn create_unnamed(
+        &self,
+        parent: Ino,
+        node: NewNode,
+        options: OpenOptions,
+        is_linkable: bool,
+    ) -> Response<(Entry, Opened)>;
+    fn link(&self, ino: Ino, parent: Ino, name: Name) -> Response<Entry>;
+    fn unlink(&self, parent: Ino, name: Name) -> Response<()>;
+    fn remove_directory(&self, parent: Ino, name: &Name) -> Response<()>;
+    fn rename(
+        &self,
+        parent: Ino,
+        name: Name,
+        new_parent: Ino,
+        new_name: Name,
+        mode: RenameMode,
+    ) -> Response<()>;
+    /// Passes the entries after `cookie` to `is_full` until it returns true. Blocks meanwhile.
+    fn list(
+        &self,
+        ino: Ino,
+        cookie: u64,
+        is_full: &mut dyn FnMut(DirEntry) -> bool,
+    ) -> Result<(), VfsError>;
+    /// Looks up an entry while it is being listed. Returns `None` if it is gone or unreadable, which
+    /// the next lookup reports. `.` and `..` get no reference.
+    fn listed_entry(&self, directory: Ino, listed: &DirEntry) -> Option<Entry>;
+    fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened>;
+    /// Passes `accept` a local file with the same bytes, if there is one that cannot change.
+    fn lend(
+        &self,
+        ino: Ino,
+        accept: &mut dyn FnMut(&File) -> io::Result<()>,
+    ) -> Result<(), VfsError>;
+    fn read(&self, at: Position, len: usize) -> Response<Bytes>;
+    fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()>;
+    fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()>;
+    fn seek(&self, from: Position, to_hole: bool) -> Response<u64>;
+    fn copy(&self, from: Position, to: Position, len: u64, caller: Caller) -> Response<u64>;
+    fn flush(&self, id: HandleId) -> Response<()>;
+    fn fsync(&self, id: HandleId) -> Response<()>;
+    /// Records that a signal has ended the wait of a `flush` or `fsync`.
+    fn interrupted(&self, id: HandleId);
+    fn release(&self, id: HandleId) -> Response<()>;
+    fn sync_directory(&self, ino: Ino) -> Response<()>;
+    fn stat_fs(&self, ino: Ino) -> Response<StatFs>;
+    fn get_xattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Response<Vec<u8>>;
+    /// `flags` are those of setxattr(2).
+    fn set_xattr(
+        &self,
+        ino: Ino,
+        name: Vec<u8>,
+        value: Vec<u8>,
+        flags: i32,
+        caller: Caller,
+    ) -> Response<()>;
+    fn list_xattrs(&self, ino: Ino) -> Response<Vec<Vec<u8>>>;
+    fn remove_xattr(&self, ino: Ino, name: Vec<u8>) -> Response<()>;
+}
