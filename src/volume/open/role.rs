@@ -1,0 +1,56 @@
+//! The part that a session plays for its volume.
+
+use std::sync::Arc;
+
+use crate::replication::Follower;
+use crate::types::AccessTimes;
+use crate::volume::options::VolumeMode;
+use crate::volume::startup::StartOptions;
+
+/// Decided once, when the metadata is open.
+pub(super) enum Role {
+    /// Owns the volume, and writes to its backends.
+    Writer {
+        /// The follower whose tree it has taken over.
+        promoted: Option<Arc<Follower>>,
+    },
+    /// Mirrors the tree of another machine.
+    Follower(Arc<Follower>),
+    /// A cluster's node that shows the tree that it wrote as the leader, and accepts no changes.
+    Standby,
+    /// Uses this directory's own state, and writes to no backend.
+    Reader,
+}
+
+impl Role {
+    /// `follower` is present if the tree has been following another machine's.
+    pub fn decide(start: &StartOptions, follower: Option<Arc<Follower>>) -> Self {
+        match follower {
+            promoted if start.intent.writes() => Self::Writer { promoted },
+            Some(follower) => Self::Follower(follower),
+            None if start.node.is_some() => Self::Standby,
+            None => Self::Reader,
+        }
+    }
+
+    pub fn is_writer(&self) -> bool {
+        matches!(self, Self::Writer { .. })
+    }
+
+    pub fn is_standby(&self) -> bool {
+        matches!(self, Self::Standby)
+    }
+
+    pub fn follower(&self) -> Option<&Arc<Follower>> {
+        if let Self::Follower(follower) = self { Some(follower) } else { None }
+    }
+
+    /// Removes from the requested mode what this role cannot do.
+    pub fn restrict(&self, mode: VolumeMode) -> VolumeMode {
+        match self {
+            Self::Follower(_) => VolumeMode { read_only: true, ..mode },
+            Self::Standby => VolumeMode { access_times: AccessTimes::None, ..mode },
+            Self::Writer { .. } | Self::Reader => mode,
+        }
+    }
+}

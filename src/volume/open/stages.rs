@@ -1,0 +1,273 @@
+//! Starts the layers above the metadata, each from those below it.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::role::Role;
+use crate::config::{LocalRole, MemoryPlan, Settings};
+use crate::content::Profile;
+use crate::metadata::{CopyRecord, CopyState, EventKind, EventLog, Namespace, VerifyMethod};
+use crate::protocol::failure::{Failure, failed, usage};
+use crate::replication::machine::MachineOptions;
+use crate::replication::{
+    Checkpointer, CheckpointerOptions, EventFiles, Events, Registry, Replicator, ReplicatorOptions,
+    Session,
+};
+use crate::runtime::{Bridge, Clock, Shutdown};
+use crate::store::{LocalStore, StoreOptions, space_reserve};
+use crate::types::{BackendId, Ino, Timestamp, WriterId};
+use crate::vfs::{CommitIntervals, EngineIndex, Vfs, VfsOptions, VfsParts};
+use crate::volume::backend::connect::PACK_INDEX_DIR;
+use crate::volume::backend::disks::DiskWatcher;
+use crate::volume::backend::spending;
+use crate::volume::identity::Identity;
+use crate::volume::options::VolumeMode;
+use crate::volume::settings;
+use crate::volume::settings::{mount_rule, policy_fingerprint};
+use crate::volume::startup::{Attached, Handover};
+use crate::volume::workers::event_log::EventLogWorker;
+
+/// The inputs that all stages share.
+pub(super) struct Stages<'s> {
+    pub dir: &'s Path,
+    pub identity: &'s Identity,
+    pub settings: &'s Settings,
+    pub memory: &'s MemoryPlan,
+    pub role: &'s Role,
+    pub mode: &'s VolumeMode,
+    pub bridge: &'s Bridge,
+    pub clock: &'s Arc<dyn Clock>,
+    pub namespace: &'s Arc<Namespace>,
+    pub registry: &'s Arc<Registry>,
+    pub events: &'s Events,
+    pub shutdown: &'s Shutdown,
+}
+
+impl Stages<'_> {
+    /// Returns whether this session may turn a replica into a cache, or back.
+    fn sets_store_role(&self) -> bool {
+        !self.mode.read_only || self.role.follower().is_some()
+    }
+
+    pub fn open_store(&self, handover: Option<&Handover>) -> Result<Arc<LocalStore>, Failure> {
+        let config = &self.settings.config;
+        let cache = config.store.role == LocalRole::Cache;
+        // Do not evict while replica records may still claim a complete local copy.
+        let evicts =
+            cache && (self.sets_store_role() || self.namespace.is_cache_noted().map_err(failed)?);
+        let options = StoreOptions {
+            pack_bytes: config.store.pack_bytes.0,
+            cache_bytes: self.memory.node_cache,
+            verified_entries: self.memory.verified_entries(),
+            budget: evicts.then_some(config.store.cache_bytes.0),
+            ..StoreOptions::default()
+        };
+        let index = Arc::new(EngineIndex { engine: Arc::clone(self.namespace.engine()) });
+        let store = match handover {
+            Some(open) => Arc::clone(&open.store),
+            None => {
+                Arc::new(LocalStore::open(&self.dir.join("store"), index, options).map_err(failed)?)
+            }
+        };
+        if self.mode.is_served && !self.mode.read_only {
+            space_reserve(store.root()).claim();
+        }
+        Ok(store)
+    }
+
+    pub fn start_replicator(
+        &self,
+        store: &Arc<LocalStore>,
+        backends: Vec<Attached>,
+        reads_shutdown: &Shutdown,
+    ) -> Result<Arc<Replicator>, Failure> {
+        let config = &self.settings.config;
+        let policy = config.policy();
+        let cache = config.store.role == LocalRole::Cache;
+        let upkeep = config.upkeep();
+        let mut machine = MachineOptions { seed: fastrand::u64(..), ..MachineOptions::default() };
+        settings::apply_to_machine(&upkeep, &mut machine).map_err(usage)?;
+        let paused = self.namespace.is_queue_paused().map_err(failed)?;
+        self.registry.fleet().write().set_paused(None, paused);
+        self.registry.fleet().write().set_local_cache(cache);
+        self.registry.fleet().write().set_newest_proofs(self.namespace.stats().newest);
+        if !self.registry.is_passive() {
+            self.registry.fleet().write().enable_return_checks();
+        }
+        let new_role =
+            self.sets_store_role() && apply_store_role(self.namespace, cache, self.events)?;
+        let call_deadline = Duration::from_secs(config.replication.call_deadline_s);
+        for Attached { spec, record, opened } in backends {
+            self.registry.add(spec, record, opened);
+        }
+        DiskWatcher::new(self.dir, self.registry).update(policy.target.into());
+        crate::runtime::buffers::set_limit(self.memory.pooled());
+        let definitions = config.policies.clone();
+        let level_deadline = Duration::from_secs(config.replication.level_deadline_s);
+        spending::resume(self.namespace, self.registry);
+        let replicator = Replicator::new(
+            Arc::clone(self.namespace),
+            Arc::clone(store),
+            Arc::clone(self.registry),
+            self.bridge.clone(),
+            Arc::clone(self.clock),
+            ReplicatorOptions {
+                call_deadline,
+                level_deadline,
+                sending_bytes: self.memory.sending as usize,
+                ahead_bytes: self.memory.ahead,
+                events: self.events.clone(),
+                places_dir: Some(self.dir.join(PACK_INDEX_DIR)),
+                machine,
+                ..ReplicatorOptions::default()
+            },
+        )
+        .map_err(failed)?;
+        replicator.policies().define(&policy, &definitions).map_err(usage)?;
+        replicator.start_threads(reads_shutdown.clone()).map_err(failed)?;
+        if new_role {
+            if !cache {
+                record_cached_replicas(self.namespace, store, self.clock.now())?;
+            }
+            // The role change alters the replica counts, so queue the missing replicas.
+            if self.role.follower().is_none() {
+                replicator.replan().map_err(failed)?;
+            }
+            self.namespace.note_cache(cache).map_err(failed)?;
+        }
+        let fingerprint = policy_fingerprint(&policy, &definitions);
+        if !self.mode.read_only
+            && self.namespace.noted_policies().map_err(failed)? != Some(fingerprint)
+        {
+            // The policies were edited in the file, or an older version stored no fingerprint.
+            self.namespace.request_walk(Ino::ROOT).map_err(failed)?;
+            self.namespace.note_policies(fingerprint).map_err(failed)?;
+        }
+        Ok(replicator)
+    }
+
+    pub fn start_checkpointer(&self, session: Session) -> Result<Arc<Checkpointer>, Failure> {
+        let config = &self.settings.config;
+        Checkpointer::start_session(
+            Arc::clone(self.namespace),
+            Arc::clone(self.registry),
+            config.policy(),
+            self.bridge.clone(),
+            (Arc::clone(self.clock), self.shutdown.clone()),
+            CheckpointerOptions {
+                dir: self.dir.join("checkpoints"),
+                volume: self.identity.id,
+                writer: WriterId::random(),
+                profile: self.identity.profile.clone(),
+                delta_interval: Duration::from_secs(config.checkpoint.delta_interval_s.max(1)),
+                base_interval: Duration::from_secs(config.checkpoint.base_interval_s.max(1)),
+                base_bytes: config.checkpoint.base_bytes.0,
+                max_deltas: config.checkpoint.max_deltas as usize,
+                level_deadline: Duration::from_secs(config.replication.level_deadline_s),
+                definitions: config.policies.clone(),
+            },
+            Session { events: self.events.clone(), ..session },
+        )
+        .map_err(failed)
+    }
+
+    pub fn open_filesystem(
+        &self,
+        profile: Profile,
+        store: &Arc<LocalStore>,
+        replicator: &Arc<Replicator>,
+        checkpointer: &Arc<Checkpointer>,
+    ) -> Result<Arc<Vfs>, Failure> {
+        let Settings { config, commit, .. } = self.settings;
+        let vfs = Vfs::open(VfsParts {
+            namespace: Arc::clone(self.namespace),
+            store: Arc::clone(store),
+            replicator: Arc::clone(replicator),
+            checkpointer: Arc::clone(checkpointer),
+            clock: Arc::clone(self.clock),
+            options: VfsOptions {
+                profile,
+                policy: config.policy().overridden_by(&self.mode.policy_override).map_err(usage)?,
+                mount_rule: mount_rule(&self.mode.policy_override),
+                read_only: self.mode.read_only,
+                access_times: self.mode.access_times,
+                dirty_bytes: self.memory.dirty,
+                memory_file_bytes: config.mount.memory_file_bytes.0,
+                hash_threads: config.mount.hash_threads as usize,
+                commit_bytes: self.memory.commits,
+                held_bytes: self.memory.held(),
+                cached_rows: self.memory.cached_rows(),
+                cached_directories: self.memory.cached_directories(),
+                volume_dir: std::os::unix::ffi::OsStrExt::as_bytes(self.dir.as_os_str()).to_vec(),
+            },
+        })
+        .map_err(failed)?;
+        vfs.base.access.set_frozen(self.role.is_standby());
+        let intervals =
+            CommitIntervals { local: commit.interval(), replication: commit.replicate_open() };
+        vfs.write.interval.start(intervals).map_err(failed)?;
+        if self.role.is_writer() {
+            vfs.write.sealer.start(self.shutdown.clone()).map_err(failed)?;
+        }
+        Ok(vfs)
+    }
+
+    pub fn start_event_log(&self, log: &Arc<EventLog>) -> Result<(), Failure> {
+        let event_log_worker = EventLogWorker {
+            events: self.events.clone(),
+            log: Arc::clone(log),
+            files: EventFiles::new(
+                Arc::clone(self.registry),
+                self.bridge.clone(),
+                self.shutdown.clone(),
+                self.identity.id,
+            ),
+            config: self.settings.config.events.clone(),
+            clock: Arc::clone(self.clock),
+            shutdown: self.shutdown.clone(),
+            activity: self.registry.activity().clone(),
+        };
+        event_log_worker.start().map_err(failed)
+    }
+}
+
+/// Updates the replica records for the local store's role. Returns `true` if the role changed.
+///
+/// All local replica records are removed before a cache evicts anything. After a crash, the next
+/// open repeats this step.
+fn apply_store_role(namespace: &Namespace, cache: bool, events: &Events) -> Result<bool, Failure> {
+    if namespace.is_cache_noted().map_err(failed)? == cache {
+        return Ok(false);
+    }
+    if cache {
+        namespace.forget_backend(&BackendId::local()).map_err(failed)?;
+    }
+    let detail = if cache {
+        "now a cache; local data no longer counts as a copy"
+    } else {
+        "a replica again; missing data will be downloaded"
+    };
+    events.emit_at(EventKind::LocalRole, &BackendId::local(), "store", detail);
+    Ok(true)
+}
+
+/// Adds an unverified local replica record for each pin whose root block is in the former cache.
+///
+/// The cache may hold a complete copy, possibly the only one. The record counts only after
+/// verification.
+fn record_cached_replicas(
+    namespace: &Namespace,
+    store: &LocalStore,
+    at: Timestamp,
+) -> Result<(), Failure> {
+    let updated = namespace.update_all_contents(&mut |root, record, _| {
+        let known = record.copies.iter().any(|copy| copy.backend.is_local());
+        if record.refs > 0 && !known && store.contains(root).unwrap_or(true) {
+            let backend = BackendId::local();
+            let method = VerifyMethod::None;
+            record.copies.push(CopyRecord { backend, state: CopyState::Lost, at, method });
+        }
+    });
+    updated.map(drop).map_err(failed)
+}
