@@ -45,12 +45,29 @@ pub(super) struct UnixFs {
     pub mtime: Option<(i64, u32)>,
 }
 
-pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push((value as u8) | 0x80);
-        value >>= 7;
+pub(super) fn put_varint(out: &mut Vec<u8>, value: u64) {
+    out.extend_from_slice(unsigned_varint::encode::u64(value, &mut [0; 10]));
+}
+
+/// Reads a minimally encoded varint of at most `bits` bits: 64 in Protocol Buffers, and 63 in CAR
+/// files. The `unsigned_varint` crate would drop the excess bits of the tenth byte.
+pub(super) fn read_varint<E>(
+    bits: u32,
+    mut next_byte: impl FnMut() -> Result<u8, E>,
+    malformed: impl Fn(String) -> E,
+) -> Result<u64, E> {
+    let mut value = 0;
+    for shift in (0..bits).step_by(7) {
+        let byte = next_byte()?;
+        value |= u64::from(byte & 0x7f) << shift;
+        if byte == 0 && shift > 0 {
+            return Err(malformed("an over-long varint".into()));
+        }
+        if byte < 0x80 && (shift < 63 || byte == 1) {
+            return Ok(value);
+        }
     }
-    out.push(value as u8);
+    Err(malformed(format!("a varint over {bits} bits")))
 }
 
 /// Returns the length of `value` encoded as a varint.
@@ -150,21 +167,11 @@ enum Value {
 
 impl Fields {
     fn varint(&mut self) -> Result<u64, String> {
-        let mut value = 0u64;
-        for (index, byte) in self.rest.iter().enumerate().take(10) {
-            if index == 9 && *byte > 1 {
-                return Err("varint over 64 bits".into());
-            }
-            value |= u64::from(byte & 0x7f) << (7 * index);
-            if byte & 0x80 == 0 {
-                if *byte == 0 && index > 0 {
-                    return Err("an over-long varint".into());
-                }
-                drop(self.rest.split_to(index + 1));
-                return Ok(value);
-            }
-        }
-        Err("truncated varint".into())
+        let mut rest = self.rest.iter().copied();
+        let value =
+            read_varint(64, || rest.next().ok_or_else(|| "truncated varint".into()), String::from)?;
+        drop(self.rest.split_to(varint_len(value) as usize));
+        Ok(value)
     }
 
     fn next(&mut self) -> Result<Option<(u64, Value)>, String> {

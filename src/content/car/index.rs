@@ -14,6 +14,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
+use crate::content::dag_pb::read_varint;
 use crate::types::cid::{self, Cid};
 
 /// Multicodec of `MultihashIndexSorted`.
@@ -90,19 +91,7 @@ fn array<const N: usize>(input: &mut dyn Read) -> Result<[u8; N], String> {
 }
 
 fn varint(input: &mut dyn Read) -> Result<u64, String> {
-    let mut value = 0u64;
-    for index in 0..9 {
-        let [byte] = array(input)?;
-        value |= u64::from(byte & 0x7f) << (7 * index);
-        if byte & 0x80 == 0 {
-            return if byte == 0 && index > 0 {
-                Err("an over-long varint".into())
-            } else {
-                Ok(value)
-            };
-        }
-    }
-    Err("a varint over 63 bits".into())
+    read_varint(63, || array(input).map(|[byte]| byte), String::from)
 }
 
 /// Reads an index, calling `visit` for each row. Only zeros may follow the index.

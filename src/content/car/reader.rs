@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::error::CarError;
 use super::index::skip_zeros;
 use super::{HeaderMap, PRAGMA, V2_DATA_OFFSET, V2_HEADER};
+use crate::content::dag_pb::read_varint;
 use crate::runtime::buffers;
 use crate::types::{Block, Cid, WideCid, cid};
 
@@ -100,22 +101,10 @@ impl<R: Read> Counted<R> {
 
     /// Reads a minimally encoded varint of at most 63 bits (the unsigned-varint specification).
     fn varint(&mut self) -> Result<u64, CarError> {
-        let start = self.offset;
-        let bad = |reason: &str| CarError::Malformed { offset: start, reason: reason.to_owned() };
-        let mut value = 0u64;
-        for index in 0..9 {
-            let mut byte = [0u8];
-            self.exact(&mut byte, "a length")?;
-            value |= u64::from(byte[0] & 0x7f) << (7 * index);
-            if byte[0] & 0x80 == 0 {
-                return if byte[0] == 0 && index > 0 {
-                    Err(bad("an over-long varint"))
-                } else {
-                    Ok(value)
-                };
-            }
-        }
-        Err(bad("a varint over 63 bits"))
+        let offset = self.offset;
+        let mut byte = [0];
+        let next_byte = || self.exact(&mut byte, "a length").map(|()| byte[0]);
+        read_varint(63, next_byte, |reason| CarError::Malformed { offset, reason })
     }
 
     /// Reads `len` bytes incrementally, so that a bogus length cannot force a large allocation.

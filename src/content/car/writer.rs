@@ -9,7 +9,7 @@ use crate::types::{Cid, WideCid};
 /// Returns the length of `value` encoded as a varint.
 #[must_use]
 pub fn varint_len(value: u64) -> u64 {
-    u64::from((70 - (value | 1).leading_zeros()) / 7)
+    crate::content::dag_pb::varint_len(value)
 }
 
 /// Encodes a `CARv1` header, including its length prefix.
