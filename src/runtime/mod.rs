@@ -36,6 +36,7 @@ pub use self::cancel::Cancel;
 pub use self::clock::{Clock, ManualClock, SystemClock};
 pub(crate) use self::os::atomic_replace::rename_new;
 pub use self::os::atomic_replace::replace_file;
+pub(crate) use self::os::atomic_replace::replace_file_with;
 pub use self::os::descriptors::{descriptor_share, raise_descriptor_limit};
 pub(crate) use self::os::direct_io::write_direct;
 pub use self::os::disk_space::Room;

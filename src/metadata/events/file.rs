@@ -23,6 +23,7 @@ use super::kind::Severity;
 use super::query::{EventQuery, NumberedEvent};
 use super::record::EventRecord;
 use crate::metadata::error::MetadataError;
+use crate::runtime::replace_file_with;
 use crate::types::Timestamp;
 
 /// The newest format of an event file.
@@ -172,16 +173,12 @@ pub(super) fn write(
         ]))
         .build();
     let path = dir.join(file.name());
-    let temporary = path.with_extension("parquet.tmp");
-    let out = File::create(&temporary)?;
-    let mut writer = ArrowWriter::try_new(out, schema(), Some(properties)).map_err(failed)?;
-    writer.write(&batch_of(events)?).map_err(failed)?;
-    let out = writer.into_inner().map_err(failed)?;
-    out.sync_all()?;
-    file.bytes = out.metadata()?.len();
-    std::fs::rename(&temporary, &path)?;
-    File::open(dir)?.sync_all()?;
-    Ok(Some(file))
+    replace_file_with(&path, 0o666, |out| {
+        let mut writer = ArrowWriter::try_new(out, schema(), Some(properties)).map_err(failed)?;
+        writer.write(&batch_of(events)?).map_err(failed)?;
+        file.bytes = writer.into_inner().map_err(failed)?.metadata()?.len();
+        Ok(Some(file))
+    })
 }
 
 /// Reads the summary from a file's footer.

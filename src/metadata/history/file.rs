@@ -22,6 +22,7 @@ use parquet::file::properties::WriterProperties;
 use super::metric::Metric;
 use super::{Point, RESOLUTIONS, Series, SeriesKey};
 use crate::metadata::error::MetadataError;
+use crate::runtime::replace_file_with;
 
 /// The newest format of the file.
 const FORMAT: u32 = 1;
@@ -79,19 +80,16 @@ pub(super) fn write(path: &Path, all: &BTreeMap<SeriesKey, Series>) -> Result<()
         .set_compression(Compression::ZSTD(ZstdLevel::default()))
         .set_key_value_metadata(Some(vec![format]))
         .build();
-    let temporary = path.with_extension("parquet.tmp");
-    let out = File::create(&temporary)?;
-    let mut writer = ArrowWriter::try_new(out, schema(), Some(properties)).map_err(failed)?;
-    for (name, series) in all {
-        for (points, (step, _)) in series.iter().zip(RESOLUTIONS) {
-            let points: Vec<Point> = points.iter().copied().collect();
-            writer.write(&batch(name, step, &points)?).map_err(failed)?;
+    replace_file_with(path, 0o666, |out| {
+        let mut writer = ArrowWriter::try_new(out, schema(), Some(properties)).map_err(failed)?;
+        for (name, series) in all {
+            for (points, (step, _)) in series.iter().zip(RESOLUTIONS) {
+                let points: Vec<Point> = points.iter().copied().collect();
+                writer.write(&batch(name, step, &points)?).map_err(failed)?;
+            }
         }
-    }
-    writer.into_inner().map_err(failed)?.sync_all()?;
-    std::fs::rename(&temporary, path)?;
-    File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()?;
-    Ok(())
+        writer.close().map(drop).map_err(failed)
+    })
 }
 
 /// Reads all series, or none if the file does not exist. Unknown resolutions and metrics are

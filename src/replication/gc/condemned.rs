@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::runtime::replace_file_with;
 use crate::types::cid::sha256;
 use crate::types::{BackendId, Cid};
 
@@ -111,18 +112,17 @@ fn parse(line: &str) -> Option<Condemned> {
 /// Fails if the file cannot be written or synced.
 pub fn store(dir: &Path, id: &BackendId, all: &[Condemned], now_s: i64) -> std::io::Result<()> {
     fs::create_dir_all(dir)?;
-    let (to, temporary) = (path(dir, id), dir.join(format!("{id}.tmp")));
-    let mut out = BufWriter::new(File::create(&temporary)?);
-    let blocks = all.len() as u64;
-    let head = Head { format: FORMAT, backend: id.to_string(), written_s: now_s, blocks };
-    writeln!(out, "{}", serde_json::to_string(&head)?)?;
-    for Condemned { cid, bytes, since_s } in all {
-        writeln!(out, "{cid} {bytes} {since_s}")?;
-    }
-    writeln!(out, "end")?;
-    out.into_inner().map_err(std::io::IntoInnerError::into_error)?.sync_all()?;
-    fs::rename(&temporary, &to)?;
-    File::open(dir)?.sync_all()
+    replace_file_with(&path(dir, id), 0o666, |file| {
+        let mut out = BufWriter::new(file);
+        let blocks = all.len() as u64;
+        let head = Head { format: FORMAT, backend: id.to_string(), written_s: now_s, blocks };
+        writeln!(out, "{}", serde_json::to_string(&head)?)?;
+        for Condemned { cid, bytes, since_s } in all {
+            writeln!(out, "{cid} {bytes} {since_s}")?;
+        }
+        writeln!(out, "end")?;
+        out.flush()
+    })
 }
 
 /// Indexes the condemnation times by block key.

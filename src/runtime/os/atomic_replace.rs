@@ -19,6 +19,15 @@ const MAX_ACL_BYTES: usize = 64 << 10;
 /// # Errors
 /// Fails on an I/O error. The old file is unchanged unless only the final directory sync failed.
 pub fn replace_file(path: &Path, data: &[u8], mode: u32) -> io::Result<()> {
+    replace_file_with(path, mode, |file| file.write_all(data))
+}
+
+/// Like [`replace_file`], with the content that `write` produces.
+pub(crate) fn replace_file_with<T, E: From<io::Error>>(
+    path: &Path,
+    mode: u32,
+    write: impl FnOnce(&mut File) -> Result<T, E>,
+) -> Result<T, E> {
     let old = match fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         old => Some(old?),
@@ -26,7 +35,7 @@ pub fn replace_file(path: &Path, data: &[u8], mode: u32) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     // A leftover from an earlier attempt may have a different mode.
     match fs::remove_file(&temporary) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
         _ => {}
     }
     let mode = if old.is_some() { 0o600 } else { mode };
@@ -34,10 +43,11 @@ pub fn replace_file(path: &Path, data: &[u8], mode: u32) -> io::Result<()> {
     if let Some(old) = &old {
         copy_access(path, old, &file)?;
     }
-    file.write_all(data)?;
+    let written = write(&mut file)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
-    File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+    File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()?;
+    Ok(written)
 }
 
 /// Renames `from`, and fails if `to` exists.
