@@ -12,7 +12,7 @@ use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::backend::ListPage;
+use super::backend::{ListPage, Usage};
 use super::error::{BackendError, ErrorKind};
 use super::pacing::{request_rate, with_request_rate};
 use crate::types::{Block, Cid};
@@ -128,6 +128,24 @@ impl Counter {
     fn failed(&self) {
         *self.state.lock() = State::default();
     }
+}
+
+/// Returns the usage of a backend within its `capacity=`, on storage with this size and free space.
+pub(super) fn usage<P: Counted>(
+    backend: &Arc<P>,
+    capacity: Option<u64>,
+    size: Option<u64>,
+    free: Option<u64>,
+) -> Usage {
+    let Some(capacity) = capacity else {
+        // The storage may be shared, so Cairn's own usage is taken from the replica records.
+        return Usage { used_bytes: None, capacity_bytes: size, available_bytes: free };
+    };
+    start(backend);
+    let used_bytes = backend.counter().known();
+    let left = |used| capacity.saturating_sub(used).min(free.unwrap_or(u64::MAX));
+    let capacity_bytes = Some(capacity.min(size.unwrap_or(u64::MAX)));
+    Usage { used_bytes, capacity_bytes, available_bytes: used_bytes.map(left) }
 }
 
 /// Starts the background listing if it is needed and has not started yet.

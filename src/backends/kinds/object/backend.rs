@@ -157,17 +157,7 @@ impl Backend for ObjectBackend {
     async fn usage(&self) -> Result<Usage, BackendError> {
         self.bucket.check().await?;
         let (size, free) = self.bucket.room().await?;
-        let Some(capacity) = self.options.capacity else {
-            // The store may be shared, so Cairn's own usage is taken from the replica records.
-            return Ok(Usage { used_bytes: None, capacity_bytes: size, available_bytes: free });
-        };
-        capacity::start(&self.bucket);
-        let used = self.bucket.counter.known();
-        let smaller =
-            |limit: u64, there: Option<u64>| there.map_or(limit, |bytes| limit.min(bytes));
-        let left = used.map(|used| smaller(capacity.saturating_sub(used), free));
-        let capacity_bytes = Some(smaller(capacity, size));
-        Ok(Usage { used_bytes: used, capacity_bytes, available_bytes: left })
+        Ok(capacity::usage(&self.bucket, self.options.capacity, size, free))
     }
 
     async fn probe(&self) -> Result<(), BackendError> {

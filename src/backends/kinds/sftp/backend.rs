@@ -183,20 +183,8 @@ impl Backend for SftpBackend {
         let probe = |link: Arc<Connection>| async move { link.disk(root).await };
         let disk = self.remote.links.on(probe).await;
         let disk = disk.map_err(|f| self.remote.fail("query the free space of", f))?;
-        let Some(capacity) = self.options.capacity else {
-            let (size, free) = (disk.map(|d| d.capacity), disk.map(|d| d.available));
-            return Ok(Usage { used_bytes: None, capacity_bytes: size, available_bytes: free });
-        };
-        capacity::start(&self.remote);
-        let used = self.remote.counter.known();
-        let smaller =
-            |limit: u64, there: Option<u64>| there.map_or(limit, |bytes| limit.min(bytes));
-        let left = used.map(|used| capacity.saturating_sub(used));
-        Ok(Usage {
-            used_bytes: used,
-            capacity_bytes: Some(smaller(capacity, disk.map(|d| d.capacity))),
-            available_bytes: left.map(|left| smaller(left, disk.map(|d| d.available))),
-        })
+        let (size, free) = disk.map(|disk| (disk.capacity, disk.available)).unzip();
+        Ok(capacity::usage(&self.remote, self.options.capacity, size, free))
     }
 
     async fn probe(&self) -> Result<(), BackendError> {
