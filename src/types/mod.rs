@@ -4,6 +4,7 @@
 //! rely on it. This module performs no I/O.
 
 pub mod acl;
+mod backoff;
 mod block;
 mod checksum;
 pub mod cid;
@@ -22,6 +23,7 @@ pub(crate) mod version;
 mod wide_cid;
 
 pub use self::acl::Acl;
+pub(crate) use self::backoff::Backoff;
 pub use self::block::Block;
 pub use self::checksum::Checksum;
 pub use self::cid::Cid;

@@ -38,7 +38,7 @@ use crate::replication::scrub::suspects::SuspectReplicas;
 use crate::runtime::Bridge;
 use crate::store::{LocalStore, StoreError};
 use crate::telemetry;
-use crate::types::{BackendId, Block, Cid, cid};
+use crate::types::{BackendId, Backoff, Block, Cid, cid};
 
 /// Assumed size of a leaf of unknown length. `NODE_BYTES` is the same for a node.
 const LEAF_BYTES: u64 = 1 << 20;
@@ -50,7 +50,7 @@ const MIN_EARLY_BYTES: usize = 256 << 10;
 
 /// How long a follower's read waits for the writer's upload, and the bounds of the pause between tries.
 const UPLOAD_WAIT: Duration = Duration::from_mins(1);
-const UPLOAD_POLL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+const UPLOAD_POLL: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// The detail text of a repair event caused by a read.
 const FOUND_BY_READER: &str = "found by a reader";
@@ -354,7 +354,9 @@ impl Fetcher {
         if inline_block(root).is_none() && !self.store.contains(root)? {
             return Ok((false, 0));
         }
-        let (mut bytes, mut failure, mut met) = (0, None, VisitedBlocks::default());
+        let mut bytes = 0;
+        let mut failure = None;
+        let mut met = VisitedBlocks::default();
         let walked = walk_post_order(
             root,
             &mut |id| Ok(!self.calls.stop.is_cancelled() && met.first(id)),
@@ -441,7 +443,9 @@ impl Fetcher {
         self.local_writer.store_verified(block.clone()).await;
         drop(memory);
         if rotten {
-            let (store, events, id) = (Arc::clone(&self.store), self.events.clone(), wanted.cid);
+            let store = Arc::clone(&self.store);
+            let events = self.events.clone();
+            let id = wanted.cid;
             self.calls.bridge.spawn_blocking(move || {
                 // Report a repair only if the block was actually stored.
                 if matches!(store.get(&id), Ok(Some(_))) {
@@ -471,7 +475,8 @@ impl Fetcher {
     ) -> ReadOutcome {
         let whereabouts = &wanted.whereabouts;
         let strategy = whereabouts.strategy().unwrap_or_else(|| self.policies.base().strategy);
-        let (start, mut pause) = (Instant::now(), UPLOAD_POLL.0);
+        let start = Instant::now();
+        let mut pause = UPLOAD_POLL;
         loop {
             let places =
                 self.registry.sources(wanted.bytes, whereabouts, strategy == Strategy::Cost);
@@ -490,14 +495,14 @@ impl Fetcher {
             if outcome.answer.is_ok() || !may_arrive || start.elapsed() >= UPLOAD_WAIT {
                 return outcome;
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(UPLOAD_POLL.1);
+            tokio::time::sleep(pause.advance()).await;
         }
     }
 
     /// Replaces a corrupt block on a backend for which no replica record is known.
     fn repair(&self, place: ReadSource, block: Block) -> impl Future<Output = ()> + use<> {
-        let (bridge, fence) = (self.calls.bridge.clone(), self.registry.ownership());
+        let bridge = self.calls.bridge.clone();
+        let fence = self.registry.ownership();
         let (events, ReadSource { id, backend, .. }) = (self.events.clone(), place);
         async move {
             let cid = block.cid;
@@ -566,7 +571,9 @@ async fn replace(
         Err(error) => return Err(error.into()),
     }
     let Some(fence) = fence else { return Ok(RepairOutcome::NotOurs) };
-    let (with, id, at) = (bridge.clone(), id.clone(), Arc::clone(backend));
+    let with = bridge.clone();
+    let id = id.clone();
+    let at = Arc::clone(backend);
     let claim =
         bridge.spawn_blocking(move || fence.holds(&id, &Source { backend: &at, bridge: &with }));
     if !claim.await.map_err(|error| ReplicationError::Io(std::io::Error::other(error)))?? {

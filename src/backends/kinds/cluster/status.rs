@@ -11,7 +11,7 @@ use super::backend::ClusterBackend;
 use super::error::of_message;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::ipfs::listing::LENGTH;
-use crate::types::Cid;
+use crate::types::{Backoff, Cid};
 
 /// CIDs per status request. At 110 characters each, they must fit the server's 4 KiB header limit.
 const CIDS_PER_REQUEST: usize = 30;
@@ -20,7 +20,7 @@ const CONCURRENCY: usize = 4;
 /// Maximum time to wait for a pin or unpin to complete. The caller's deadline is usually shorter.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Initial and maximum polling interval.
-const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(500));
+const POLL_INTERVALS: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
 
 /// One line of a `/pins` response.
 #[derive(Deserialize)]
@@ -208,8 +208,10 @@ impl ClusterBackend {
 
     /// Waits until enough peers have pinned every holder. Retries each failed pin once.
     pub(super) async fn wait_until_pinned(&self, holders: &[Cid]) -> Result<(), BackendError> {
-        let (mut left, mut recovered) = (holders.to_vec(), HashSet::new());
-        let (since, mut pause) = (Instant::now(), POLL_INTERVALS.0);
+        let mut left = holders.to_vec();
+        let mut recovered = HashSet::new();
+        let since = Instant::now();
+        let mut pause = POLL_INTERVALS;
         let (min, _) = self.copies;
         loop {
             let seen = self.statuses(&left).await?;
@@ -241,15 +243,16 @@ impl ClusterBackend {
                 );
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(POLL_INTERVALS.1);
+            tokio::time::sleep(pause.advance()).await;
         }
     }
 
     /// Waits until no peer reports any of the pins. This takes a while if the cluster batches
     /// updates.
     pub(super) async fn wait_until_unpinned(&self, holders: &[Cid]) -> Result<(), BackendError> {
-        let (mut left, since, mut pause) = (holders.to_vec(), Instant::now(), POLL_INTERVALS.0);
+        let mut left = holders.to_vec();
+        let since = Instant::now();
+        let mut pause = POLL_INTERVALS;
         loop {
             let seen = self.statuses(&left).await?;
             let is_gone =
@@ -263,8 +266,7 @@ impl ClusterBackend {
                     format!("{}: {} pins did not complete in time", self.rpc.at(), left.len());
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(POLL_INTERVALS.1);
+            tokio::time::sleep(pause.advance()).await;
         }
     }
 

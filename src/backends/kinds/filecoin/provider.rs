@@ -15,13 +15,13 @@ use crate::backends::http::client::said;
 use crate::backends::http::error::{self, ErrorHints, is_absent};
 use crate::backends::http::rpc::{Answer, Rpc};
 use crate::runtime::progress::restart_deadline;
-use crate::types::Cid;
+use crate::types::{Backoff, Cid};
 
 /// How long the provider and the chain may take to complete one step.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(4);
 /// A call may wait minutes for the chain, but none of its requests should.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(5));
+const POLL_INTERVALS: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
 
 pub(super) static SCHEME: Scheme = Scheme {
     plain: "filecoin+http",
@@ -61,12 +61,12 @@ fn of_answer(at: &str, status: StatusCode, wait: Option<u64>, body: &[u8]) -> Ba
 /// A wait with growing pauses. It extends the call's deadline, up to [`SETTLE_TIMEOUT`].
 pub(super) struct Polling {
     started: Instant,
-    pause: Duration,
+    pause: Backoff,
 }
 
 impl Polling {
     pub fn start() -> Self {
-        Self { started: Instant::now(), pause: POLL_INTERVALS.0 }
+        Self { started: Instant::now(), pause: POLL_INTERVALS }
     }
 
     /// Sleeps, or fails if the time is up. `what` is the event that is awaited.
@@ -75,9 +75,8 @@ impl Polling {
             let message = format!("still waiting for {what} after {SETTLE_TIMEOUT:?}; retrying");
             return Err(BackendError::new(ErrorKind::Timeout, message));
         }
-        restart_deadline(tokio::time::Instant::now() + self.pause);
-        tokio::time::sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(POLL_INTERVALS.1);
+        restart_deadline(tokio::time::Instant::now() + self.pause.delay());
+        tokio::time::sleep(self.pause.advance()).await;
         Ok(())
     }
 }
@@ -123,7 +122,8 @@ impl Provider {
         let response = self.0.post_json("pdp/piece", &json!({ "pieceCid": text })).await?;
         if response.status == StatusCode::CREATED {
             let path = format!("pdp/piece/upload/{}", self.id_in(&response)?);
-            let (len, body) = (data.len(), ("application/octet-stream", data.into()));
+            let len = data.len();
+            let body = ("application/octet-stream", data.into());
             self.0.transfer(len, Method::PUT, (&path, &[]), &[], Some(body)).await?;
         }
         let mut polling = Polling::start();
@@ -143,7 +143,8 @@ impl Provider {
         piece: &Cid,
         signed: &Hex,
     ) -> Result<String, BackendError> {
-        let (keeper, signed) = (service.to_string(), signed.to_string());
+        let keeper = service.to_string();
+        let signed = signed.to_string();
         let request =
             json!({ "recordKeeper": keeper, "pieces": pieces(&[*piece]), "extraData": signed });
         let response = self.0.post_json("pdp/data-sets/create-and-add", &request).await?;
@@ -216,7 +217,8 @@ impl Provider {
         piece: &Cid,
         range: Range<u64>,
     ) -> Result<Option<Bytes>, BackendError> {
-        let (path, len) = (format!("piece/{piece}"), (range.end - range.start) as usize);
+        let path = format!("piece/{piece}");
+        let len = (range.end - range.start) as usize;
         let header = format!("bytes={}-{}", range.start, range.end - 1);
         let headers = [(RANGE, header.as_str())];
         let data = match self.0.transfer(len, Method::GET, (&path, &[]), &headers, None).await {

@@ -18,7 +18,7 @@ use super::api::{Data, File, FileKind};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::multipart::{CONTENT_TYPE, ChunkedBody, in_form};
 use crate::runtime::progress::restart_deadline;
-use crate::types::Cid;
+use crate::types::{Backoff, Cid};
 
 /// Archives above this size in bytes are uploaded in chunks. This is the limit in Pinata's own
 /// client, below the documented 100 MB.
@@ -28,7 +28,7 @@ const CHUNK_BYTES: u64 = 48_000_000;
 /// Maximum time to wait for an archive to be processed or served.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Initial and maximum polling interval.
-const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(3));
+const POLL_INTERVALS: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(3));
 /// Maximum number of consecutive chunk failures.
 const ATTEMPTS_MAX: u32 = 3;
 /// Maximum number of unfinished uploads to remember.
@@ -79,7 +79,8 @@ impl Upload<'_> {
 
 /// Returns up to `max` bytes of `pieces` starting at `offset`, without copying.
 fn part(pieces: &VecDeque<Bytes>, offset: u64, max: u64) -> VecDeque<Bytes> {
-    let (mut skip, mut left) = (offset, max);
+    let mut skip = offset;
+    let mut left = max;
     let mut part = VecDeque::new();
     for piece in pieces {
         let len = piece.len() as u64;
@@ -207,7 +208,8 @@ impl PinataAccount {
     /// Creates a TUS upload and returns its URL. The URL must have the same origin, because chunk
     /// requests carry the API key.
     async fn begin(&self, upload: &Upload<'_>, len: u64) -> Result<String, BackendError> {
-        let (len, metadata) = (len.to_string(), upload.metadata());
+        let len = len.to_string();
+        let metadata = upload.metadata();
         let headers =
             [RESUMABLE, (UPLOAD_LENGTH, len.as_str()), (UPLOAD_METADATA, metadata.as_str())];
         let response = self.uploads.exchange(Method::POST, ("files", &[]), &headers, None).await?;
@@ -267,7 +269,7 @@ impl PinataAccount {
 
     /// Polls for the file of a resumable upload by its CID, since TUS reports no file ID.
     async fn find(&self, upload: &Upload<'_>, until: Instant) -> Result<File, BackendError> {
-        let mut wait = POLL_INTERVALS.0;
+        let mut wait = POLL_INTERVALS;
         loop {
             let mut files = self.files_of(upload.kind, &upload.root).await?;
             if let Some(file) = files.pop() {
@@ -279,7 +281,7 @@ impl PinataAccount {
 
     /// Polls until the file has a CID. Deletes the file and fails if the CID is not `root`.
     async fn follow(&self, id: &str, root: &Cid, until: Instant) -> Result<File, BackendError> {
-        let mut wait = POLL_INTERVALS.0;
+        let mut wait = POLL_INTERVALS;
         loop {
             let Some(file) = self.file(id).await? else {
                 self.ended(root);
@@ -306,11 +308,11 @@ impl PinataAccount {
     /// sleep would end after `until`.
     pub(super) async fn pause(
         &self,
-        wait: &mut Duration,
+        wait: &mut Backoff,
         until: Instant,
         root: &Cid,
     ) -> Result<(), BackendError> {
-        if Instant::now() + *wait > until {
+        if Instant::now() + wait.delay() > until {
             let message = format!(
                 "{} received the archive of {root} but has not imported it after \
                  {SETTLE_TIMEOUT:?}; it will be checked again",
@@ -319,15 +321,14 @@ impl PinataAccount {
             return Err(BackendError::new(ErrorKind::Timeout, message));
         }
         restart_deadline(tokio::time::Instant::now());
-        tokio::time::sleep(*wait).await;
-        *wait = (*wait * 2).min(POLL_INTERVALS.1);
+        tokio::time::sleep(wait.advance()).await;
         Ok(())
     }
 
     /// Returns the initial polling interval and the deadline for the gateway to serve a new
     /// archive.
-    pub(super) fn serve_timeout() -> (Duration, Instant) {
-        (POLL_INTERVALS.0, Instant::now() + SETTLE_TIMEOUT)
+    pub(super) fn serve_timeout() -> (Backoff, Instant) {
+        (POLL_INTERVALS, Instant::now() + SETTLE_TIMEOUT)
     }
 }
 

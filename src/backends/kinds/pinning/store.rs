@@ -23,14 +23,14 @@ use crate::backends::http::error::is_absent;
 use crate::backends::ipfs::car::generations;
 use crate::backends::kinds::peer::wire::RAW;
 use crate::runtime::progress::restart_deadline;
-use crate::types::{Block, Cid, cid};
+use crate::types::{Backoff, Block, Cid, cid};
 
 /// Maximum number of concurrent requests. Kept low because services meter requests.
 const CONCURRENCY: usize = 8;
 /// Maximum time to wait for a pin or unpin to complete. A pin request stays active after a timeout.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Initial and maximum polling interval.
-const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
+const POLL_INTERVALS: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
 /// Minimum time between dials of the service. Kubo keeps its connections for at least this long.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout for dialing one delegate.
@@ -220,7 +220,9 @@ impl PinningBackend {
     ) -> Result<(), BackendError> {
         let mut left: Vec<Cid> = wanted.keys().copied().collect();
         left.sort_by_key(Cid::to_bytes);
-        let (mut again, since, mut pause) = (HashSet::new(), Instant::now(), POLL_INTERVALS.0);
+        let mut again = HashSet::new();
+        let since = Instant::now();
+        let mut pause = POLL_INTERVALS;
         loop {
             let seen = self.seen(&left).await?;
             left.retain(|holder| !is_pinned(seen.get(holder)));
@@ -257,8 +259,7 @@ impl PinningBackend {
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             restart_deadline(tokio::time::Instant::now());
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(POLL_INTERVALS.1);
+            tokio::time::sleep(pause.advance()).await;
         }
     }
 
@@ -351,7 +352,9 @@ impl PinningBackend {
     /// Deletes all pin requests for `holders` and waits until they are gone. Returns whether any
     /// existed.
     pub(super) async fn remove_requests(&self, holders: &[Cid]) -> Result<bool, BackendError> {
-        let (since, mut pause, mut was) = (Instant::now(), POLL_INTERVALS.0, false);
+        let since = Instant::now();
+        let mut pause = POLL_INTERVALS;
+        let mut was = false;
         loop {
             let seen = self.seen(holders).await?;
             let requests: Vec<&Request> = seen.values().flatten().collect();
@@ -366,8 +369,7 @@ impl PinningBackend {
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             restart_deadline(tokio::time::Instant::now());
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(POLL_INTERVALS.1);
+            tokio::time::sleep(pause.advance()).await;
         }
     }
 
