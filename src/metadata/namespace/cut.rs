@@ -1,5 +1,4 @@
-//! The metadata side of a cut: one point in the order of commits, and the files that had
-//! uncommitted data then.
+//! Shows the files that had uncommitted data at a cut in its view.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;

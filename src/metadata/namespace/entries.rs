@@ -1,4 +1,4 @@
-//! Looks up, creates, links and removes directory entries.
+//! Creates, links and removes directory entries.
 
 use std::sync::Arc;
 

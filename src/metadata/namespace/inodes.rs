@@ -1,4 +1,4 @@
-//! Reads and updates inode attributes, and removes orphaned inodes.
+//! Updates inode attributes, and removes orphaned inodes.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Reads, writes and lists extended attributes.
+//! Sets and removes extended attributes.
 
 use std::ops::ControlFlow;
 

@@ -1,5 +1,5 @@
-//! Opens views of the tree, and shows the restore points as
-//! read-only directories below [`Ino::RESTORE_POINTS`].
+//! Opens views of the tree, and shows the restore points as read-only directories below
+//! [`Ino::RESTORE_POINTS`].
 //!
 //! Nothing is stored for this. Each point that is visited gets a *slot*, a range of inode numbers
 //! like a snapshot's, and reads in that range are translated to reads at the point.

@@ -1,6 +1,6 @@
 //! Deletes the versions that no restore point sees, and reports the content that versions keep.
 //!
-//! Finds the directory entries that were removed or replaced after a restore point. It reads only
+//! Also finds the directory entries that were removed or replaced after a restore point. It reads only
 //! their versions, so the cost follows the changes and not the size of the tree.
 
 use std::ops::ControlFlow;

@@ -1,4 +1,4 @@
-//! The interface through which the kernel's caches are invalidated.
+//! Decides what the kernel may cache, and invalidates its caches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub trait KernelCache: Send + Sync {
     fn invalidate_listing(&self, directory: Ino);
 }
 
-/// Decides what the kernel may cache, and invalidates it.
+/// The connection to the kernel, and the creations that it does not know of.
 pub(crate) struct KernelCaches {
     kernel: RwLock<Option<Arc<dyn KernelCache>>>,
     external_creates: ExternalCreates,
